@@ -37,8 +37,8 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: Cluster {{ $labels.cluster }} has no metad leader
-          description: No metad that Prometheus can scrape is the leader. Commands fail, and the next failure of a node or drive can stop I/O.
+          summary: Cluster {{ $labels.cluster }} has no leader
+          description: No metadata server that Prometheus can scrape is the leader. Commands fail, and the next failure of a host or drive can stop I/O.
           runbook_url: docs/guides/runbook.md#blockdquorumlost
 
       - alert: BlockdMetricsMissing
@@ -52,7 +52,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Prometheus has no targets for {{ with $labels.cluster }}cluster {{ . }}{{ else }}blockd{{ end }}
-          description: Service discovery returns nothing, so no other alert can fire. All metads may be down, or the token or CA may be wrong.
+          description: Service discovery returns nothing, so no other alert can fire. All metadata servers may be down, or the token or CA may be wrong.
           runbook_url: docs/guides/runbook.md#blockdmetricsmissing
 
       # The excluded codes have alerts of their own.
@@ -71,8 +71,8 @@ groups:
       - alert: BlockdHealthWarning
         expr: |
           max by (cluster, code) (max_over_time(blockd_cluster_health_checks{severity="warn",
-            code!~"NODE_(DOWN|MAINTENANCE)|METAD_DOWN|VOLUME_(DEGRADED|SINGLE_COPY)",
-            code!~"BACKUP_(DAMAGED|FAILED|OVERDUE|TASKS_STALLED)|DRILL_(FAILED|OVERDUE)|STANDBY_LAGGING|TIER_FULL",
+            code!~"HOST_(DOWN|MAINTENANCE)|METADATA_SERVER_DOWN|VOLUME_(DEGRADED|SINGLE_COPY)",
+            code!~"BACKUP_(DAMAGED|FAILED|OVERDUE|TASKS_STALLED)|RESTORE_TEST_(FAILED|OVERDUE)|STANDBY_LAGGING|TIER_FULL",
             code!~"CLUSTER_(FILLING_UP|NO_REBUILD_SPACE)|JOB_STALLED",
             code!~"DRIVE_(DOWN|FAILING|WEARING_OUT|MEDIA_ERRORS)|CLOCK_SKEW|POLICY_LATE|CERTIFICATE_EXPIRING"}[1m])) > 0
         for: 1h
@@ -101,7 +101,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Volumes of cluster {{ $labels.cluster }} cannot be read or written
-          description: The cluster reports {{ $labels.code }}. Start the nodes that are down.
+          description: The cluster reports {{ $labels.code }}. Start the hosts that are down.
           runbook_url: docs/guides/runbook.md#blockddataunavailable
 
       - alert: BlockdVolumeStalled
@@ -109,7 +109,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: I/O on volume {{ $labels.volume }} is stalled
-          description: A guest on node {{ $labels.node }} has been waiting for a request for {{ $value | humanizeDuration }}.
+          description: A guest on host {{ $labels.node }} has been waiting for a request for {{ $value | humanizeDuration }}.
           runbook_url: docs/guides/runbook.md#blockdvolumestalled
 
       - alert: BlockdVolumeErrors
@@ -198,7 +198,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: No backup daemon of cluster {{ $labels.cluster }} is working
-          description: Jobs are waiting, but no node runs them. Check `systemctl status blockd-backup`.
+          description: Jobs are waiting, but no host runs them. Check `systemctl status blockd-backup`.
           runbook_url: docs/guides/runbook.md#blockdbackuptasksstalled
 
       - alert: BlockdDrillFailed
@@ -206,7 +206,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: The restore drill of volume {{ $labels.volume }} has failed
+          summary: The restore test of volume {{ $labels.volume }} has failed
           description: Its newest backup in {{ $labels.repository }} may be unusable. `blockctl status` gives the reason.
           runbook_url: docs/guides/runbook.md#blockddrillfailed
 
@@ -215,7 +215,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Restore drills of plan {{ $labels.policy }} are overdue
+          summary: Restore tests of plan {{ $labels.policy }} are overdue
           description: The number of volumes whose backups were not tested in time is {{ $value }}.
           runbook_url: docs/guides/runbook.md#blockddrilloverdue
 
@@ -289,8 +289,8 @@ groups:
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: Cluster {{ $labels.cluster }} has no room to rebuild a lost node
-          description: After the loss of a node, {{ $value | humanize1024 }}B of data would stay degraded.
+          summary: Cluster {{ $labels.cluster }} has no room to rebuild a lost host
+          description: After the loss of a host, {{ $value | humanize1024 }}B of data would stay degraded.
           runbook_url: docs/guides/runbook.md#blockdcannotrebuild
 
   - name: blockd-nodes
@@ -303,8 +303,8 @@ groups:
         for: 10m
         labels: {severity: critical}
         annotations:
-          summary: Node {{ $labels.node }} is down
-          description: The node has been down for about 10 minutes, and is not in maintenance.
+          summary: Host {{ $labels.node }} is down
+          description: The host has been down for about 10 minutes, and is not in maintenance.
           runbook_url: docs/guides/runbook.md#blockdnodedown
 
       # If the whole host is down, BlockdNodeDown reports it.
@@ -316,8 +316,8 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: The metad on {{ $labels.node }} is down
-          description: It has not contacted the leader for about 10 minutes. The loss of another metad may cost the quorum.
+          summary: The metadata server on {{ $labels.node }} is down
+          description: It has not contacted the leader for about 10 minutes. The loss of another metadata server may cost the quorum.
           runbook_url: docs/guides/runbook.md#blockdmetaddown
 
       - alert: BlockdScrapeFailing
@@ -345,8 +345,8 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: Node {{ $labels.node }} cannot reach node {{ $labels.peer }}
-          description: The cluster reports neither node as down, so the network between them is probably at fault.
+          summary: Host {{ $labels.node }} cannot reach host {{ $labels.peer }}
+          description: The cluster reports neither host as down, so the network between them is probably at fault.
           runbook_url: docs/guides/runbook.md#blockdlinkdown
 
       - alert: BlockdMaintenanceLong
@@ -354,8 +354,8 @@ groups:
         for: 12h
         labels: {severity: warning}
         annotations:
-          summary: Node {{ $labels.node }} has been in maintenance for 12 hours
-          description: While the node is in maintenance, its failure causes neither a rebuild nor an alert.
+          summary: Host {{ $labels.node }} has been in maintenance for 12 hours
+          description: While the host is in maintenance, its failure causes neither a rebuild nor an alert.
           runbook_url: docs/guides/runbook.md#blockdmaintenancelong
 
       # The offsets are relative to the leader, so the node that seems wrong depends on which metad leads.
@@ -365,7 +365,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The clocks of cluster {{ $labels.cluster }} disagree
-          description: A node's clock differs from the metad leader's by {{ $value | humanizeDuration }}.
+          description: A host's clock differs from the cluster leader's by {{ $value | humanizeDuration }}.
           runbook_url: docs/guides/runbook.md#blockdclockskew
 
   - name: blockd-drives
@@ -377,8 +377,8 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Drive {{ $labels.drive }} on node {{ $labels.node }} is down
-          description: The node is running, but the drive has failed or is missing.
+          summary: Drive {{ $labels.drive }} on host {{ $labels.node }} is down
+          description: The host is running, but the drive has failed or is missing.
           runbook_url: docs/guides/runbook.md#blockddrivedown
 
       # The windows of this rule and the next keep the alert firing while the node reboots.
@@ -386,7 +386,7 @@ groups:
         expr: min by (cluster, node, drive) (min_over_time(blockd_drive_smart_passed[30m])) == 0
         labels: {severity: warning}
         annotations:
-          summary: Drive {{ $labels.drive }} on node {{ $labels.node }} predicts its own failure
+          summary: Drive {{ $labels.drive }} on host {{ $labels.node }} predicts its own failure
           description: The device fails its SMART self-assessment. Replace it.
           runbook_url: docs/guides/runbook.md#blockddrivefailing
 
@@ -394,7 +394,7 @@ groups:
         expr: max by (cluster, node, drive) (max_over_time(blockd_drive_wear_ratio[30m])) >= 0.9
         labels: {severity: warning}
         annotations:
-          summary: Drive {{ $labels.drive }} on node {{ $labels.node }} is wearing out
+          summary: Drive {{ $labels.drive }} on host {{ $labels.node }} is wearing out
           description: The device has used {{ $value | humanizePercentage }} of its rated endurance.
           runbook_url: docs/guides/runbook.md#blockddrivewearingout
 
@@ -404,7 +404,7 @@ groups:
             increase(blockd_drive_media_errors_total[1d]) > 0 or increase(blockd_drive_bad_blocks_found_total[1d]) > 0)
         labels: {severity: warning}
         annotations:
-          summary: Drive {{ $labels.drive }} on node {{ $labels.node }} is collecting errors
+          summary: Drive {{ $labels.drive }} on host {{ $labels.node }} is collecting errors
           description: The drive has had new media errors or bad blocks in the last 24 hours.
           runbook_url: docs/guides/runbook.md#blockddriveerrors
 
@@ -415,7 +415,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: Drive {{ $labels.drive }} on node {{ $labels.node }} is slow
+          summary: Drive {{ $labels.drive }} on host {{ $labels.node }} is slow
           description: Its mean latency is {{ $value | humanizeDuration }}, and has been above 20 ms for 15 minutes.
           runbook_url: docs/guides/runbook.md#blockddrivelatencyhigh
 

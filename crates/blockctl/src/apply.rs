@@ -20,7 +20,7 @@ pub struct Apply {
     /// The file, or `-` for standard input.
     #[arg(short, long, value_name = "FILE")]
     file: PathBuf,
-    /// Allow changes that move replicas between drives. They run as jobs in the background.
+    /// Allow changes that move copies between drives. They run as jobs in the background.
     #[arg(long = "move")]
     allow_moves: bool,
 }

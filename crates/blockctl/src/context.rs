@@ -17,7 +17,7 @@ pub struct Context {
     /// Use the development cluster in this directory (see `blockctl dev up`).
     #[arg(long, global = true, conflicts_with = "endpoint")]
     pub dir: Option<PathBuf>,
-    /// Addresses of the cluster's metads, separated by commas, or the absolute path of a metad's socket
+    /// Addresses of the cluster's metadata servers, separated by commas, or the absolute path of a metadata server's socket
     /// [default: /run/metad/admin.sock, or else `BLOCKD_ENDPOINT`, or else those in the configuration file]
     #[arg(long, global = true, value_name = "HOST:PORT", value_delimiter = ',')]
     endpoint: Vec<String>,
@@ -58,8 +58,8 @@ impl Context {
             Some(socket) if is_socket(&socket) => Ok(socket),
             None if self.config.is_none() => Ok(LOCAL_SOCKET.into()),
             _ => Err(Failure::usage(
-                "this command works only through a metad's local socket",
-                "run it as root on that metad's host, without --endpoint and --config",
+                "this command works only through a metadata server's local socket",
+                "run it as root on that metadata server's host, without --endpoint and --config",
             )),
         }
     }

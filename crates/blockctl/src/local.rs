@@ -16,8 +16,8 @@ pub const DEFAULT_SOCKET: &str = kernel_devices::DEFAULT_SOCKET;
 /// The options that select the blockd on this host, for commands that act on that host only.
 #[derive(clap::Args, Debug)]
 pub struct LocalNode {
-    /// Node of a development cluster, such as n3 [default: n1]
-    #[arg(long)]
+    /// Host of a development cluster, such as n3 [default: n1]
+    #[arg(long = "host", value_name = "HOST")]
     node: Option<String>,
     /// Path of blockd's admin socket.
     #[arg(long, value_name = "PATH", default_value = DEFAULT_SOCKET)]
@@ -29,8 +29,8 @@ impl LocalNode {
     pub fn admin_socket(&self, context: &Context) -> Result<PathBuf> {
         if self.node.is_some() && context.dir.is_none() {
             return Err(Failure::usage(
-                "--node selects a node of a development cluster, and needs --dir",
-                "run the command on that node's host, without --node",
+                "--host selects a host of a development cluster, and needs --dir",
+                "run the command on that host, without --host",
             ));
         }
         let first = (self.socket.as_os_str() == DEFAULT_SOCKET).then_some("n1");
@@ -64,7 +64,7 @@ pub fn socket_of(context: &Context, node: Option<&str>, socket: &Path) -> Result
         (Some(cluster), Some(node)) => {
             let Some(daemon) = cluster.daemons()?.into_iter().find(|daemon| daemon.to_string() == node)
             else {
-                let message = format!("the development cluster has no node \"{node}\"");
+                let message = format!("the development cluster has no host \"{node}\"");
                 return Err(Failure::new(ErrorCode::NOT_FOUND, message).fix("blockctl dev status"));
             };
             cluster.admin_socket(daemon.number)

@@ -49,7 +49,7 @@ fn running_node(cluster: &DevCluster) -> Result<PathBuf> {
     let nodes = cluster.daemons()?.into_iter().filter(|daemon| daemon.role == Role::Blockd);
     let mut sockets = nodes.map(|node| cluster.nbd_socket(node.number));
     sockets.find(|socket| UnixStream::connect(socket).is_ok()).ok_or_else(|| {
-        let message = "no node of the development cluster accepts NBD connections";
+        let message = "no host of the development cluster accepts NBD connections";
         Failure::new(ErrorCode::NBD_FAILED, message)
             .with_exit(exit::UNREACHABLE)
             .fix("blockctl dev start all")
@@ -144,7 +144,7 @@ pub fn import(
 
 /// Write a volume or snapshot as a raw disk image.
 ///
-/// The volume may be attached on any node. The image shows it at one point in time, as after a power failure, because
+/// The volume may be attached on any host. The image shows it at one point in time, as after a power failure, because
 /// it is read from a temporary snapshot. A file is sparse, and appears under its name only when it is complete.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!(
@@ -202,7 +202,7 @@ pub struct ImportImage {
     /// the image [default: the source's size, rounded up to 512 bytes]
     #[arg(long, value_parser = parse_size)]
     size: Option<u64>,
-    /// Number of replicas, from 1 to 5 [default: as in `volume create`]
+    /// Number of copies, from 1 to 5 [default: as in `volume create`]
     #[arg(long, value_name = "N")]
     copies: Option<u32>,
     #[command(flatten)]

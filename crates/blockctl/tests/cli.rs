@@ -37,7 +37,7 @@ fn a_dry_run_describes_the_action_and_changes_nothing() {
         (&["dev", "start", "m1", "n1"], "Would start m1, n1\n"),
         (&["dev", "down"], "Would stop all daemons in "),
         (&["dev", "down", "--wipe"], "Would delete the cluster in "),
-        (&["dev", "up"], "Would start 1 node in "),
+        (&["dev", "up"], "Would start 1 host in "),
     ] {
         let output = blockctl(dir.path(), &[&["--dry-run"], args].concat());
         assert!(
@@ -65,7 +65,7 @@ fn drive_add_on_a_development_cluster_never_uses_the_machines_own_blockd() {
     let dir = tempfile::tempdir().unwrap();
     let output = blockctl(dir.path(), &["drive", "add", "/dev/null", "--yes"]);
     assert_eq!(output.status.code(), Some(2), "{}", output_text(&output));
-    assert!(output_text(&output).contains("--dir requires --node"), "{}", output_text(&output));
+    assert!(output_text(&output).contains("--dir requires --host"), "{}", output_text(&output));
 }
 
 #[test]

@@ -188,8 +188,8 @@ impl Config {
         }
         if self.data_address.is_wildcard() {
             return Err(format!(
-                "data_address: {} is a wildcard address, which other nodes cannot connect to. Use this \
-                 node's own address",
+                "data_address: {} is a wildcard address, which other hosts cannot connect to. Use this \
+                 host's own address",
                 self.data_address
             ));
         }

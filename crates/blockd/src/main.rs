@@ -26,7 +26,7 @@ The configuration keys are described in docs/reference/configuration.md.";
     name = "blockd",
     version,
     long_version = platform::long_version(),
-    about = "Run a storage node: store replicas on local drives and serve volumes to guests",
+    about = "Run a storage host: store copies on local drives and serve volumes to guests",
     after_help = EXAMPLES,
     args_conflicts_with_subcommands = true
 )]

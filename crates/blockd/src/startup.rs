@@ -386,7 +386,7 @@ fn identify(
         {
             Identity { cluster, node }
         }
-        ref other => bail!("the credential in state_dir is that of {other}, not of this node"),
+        ref other => bail!("the credential in state_dir is that of {other}, not of this host"),
     };
     request.node = identity.node.0;
     request.cluster = identity.cluster.0.to_be_bytes().to_vec();
@@ -461,8 +461,8 @@ fn wait_while_clone(
     let Some(reason) = state.dir.read(CLONE_FILE)? else { return Ok(()) };
     tracing::error!(
         reason,
-        "this host stays out of the cluster. If it is a clone, run blockctl node reset on it. See \
-         docs/guides/nodes-and-drives.md#after-cloning-a-host"
+        "this host stays out of the cluster. If it is a clone, run blockctl host reset on it. See \
+         docs/guides/hosts-and-drives.md#after-cloning-a-host"
     );
     // The boot of the host must not wait for an administrator.
     platform::notify_ready();
@@ -502,7 +502,7 @@ fn join(
             tracing::warn!(
                 waited_s,
                 tried,
-                "still waiting to join the cluster: no metad leader is reachable. Check that the metads \
+                "still waiting to join the cluster: no leader is reachable. Check that the metadata servers \
                  are running"
             );
         }
@@ -515,7 +515,7 @@ fn mount_drives(config: &Config, member: &Arc<Member>) -> anyhow::Result<()> {
     let search = Search::new(member, &config.drives)?;
     let member = member.clone();
     if search.is_done() {
-        tracing::info!("no drives are configured; this node only serves NBD clients");
+        tracing::info!("no drives are configured; this host only serves NBD clients");
     }
     let thread = std::thread::Builder::new().name("mount".into());
     thread.spawn(move || search.run(&member)).context("cannot start the mount thread")?;

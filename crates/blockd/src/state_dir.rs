@@ -152,7 +152,7 @@ impl StateDir {
         let file: IdentityFile = toml::from_str(&text).map_err(|e| self.damaged("node.toml", e))?;
         let stored_cluster = parse_cluster(&file.cluster).map_err(|e| self.damaged("node.toml", e))?;
         let (stored, configured) = if let Some(other) = node.filter(|node| node.0 != file.node) {
-            (format!("node {}", file.node), format!("node_id = {}", other.0))
+            (format!("host {}", file.node), format!("node_id = {}", other.0))
         } else if let Some(other) = cluster.filter(|cluster| *cluster != stored_cluster) {
             let [stored, other] = [stored_cluster, other].map(format_cluster);
             (format!("cluster {stored}"), format!("cluster = {other}"))
@@ -495,7 +495,7 @@ mod tests {
         let confirm = || std::fs::remove_file(dir.path().join(CLONE_FILE)).is_ok();
         start("mac z");
         start("mac a,mac b").set_drive(DriveId(1), Path::new("/dev/a")).unwrap();
-        assert!(!confirm(), "a node without drives has nothing outdated");
+        assert!(!confirm(), "a host without drives has nothing outdated");
         for (machine, is_refused) in [
             ("mac a", false),
             ("mac b,mac c", false),

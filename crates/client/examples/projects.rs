@@ -28,7 +28,7 @@ pub async fn run(metad_socket: &str) -> Result<(), Box<dyn Error>> {
 
     // A refusal has a stable code, a cause and a remedy.
     let error = cluster.resize_volume("genomics/reads", 4 * GIB).await.expect_err("the quota is 3 GiB");
-    let refusal = error.refusal().ok_or("metad did not respond")?;
+    let refusal = error.refusal().ok_or("the cluster did not respond")?;
     println!("E{}: {} ({})", refusal.code, refusal.message, refusal.fix);
     cluster.resize_volume("genomics/reads", 2 * GIB).await?;
 

@@ -26,7 +26,7 @@ fn unreadable(error: Unreadable) -> ControlError {
     let failure = Failure::new(ErrorCode::INVALID_RECORD, "The state of the backups cannot be read")
         .with_exit(exit::STATE)
         .cause(error.to_string())
-        .fix("upgrade this host to the release of the metad leader");
+        .fix("upgrade this host to the release of the cluster leader");
     ControlError::Refused(Box::new(failure.into()))
 }
 

@@ -53,7 +53,7 @@ pub enum ControlError {
     #[error("{}", .0.message)]
     Refused(Box<ErrorDetail>),
     /// No metad could be reached, or none of them is the leader.
-    #[error("cannot reach a metad leader at {endpoints}: {cause}")]
+    #[error("cannot reach a cluster leader at {endpoints}: {cause}")]
     Unreachable {
         /// The addresses that were tried, separated by commas.
         endpoints: String,
@@ -62,7 +62,7 @@ pub enum ControlError {
     },
     /// Too few metads are reachable to elect a leader.
     #[error(
-        "the metads have no quorum; reachable: {}; unreachable: {}",
+        "the metadata servers have no quorum; reachable: {}; unreachable: {}",
         reachable.join(", "),
         unreachable.join(", ")
     )]
@@ -75,7 +75,7 @@ pub enum ControlError {
         outcome_unknown: bool,
     },
     /// All metads respond, but none of them belongs to a cluster.
-    #[error("no metad at {endpoints} belongs to a cluster")]
+    #[error("no metadata server at {endpoints} belongs to a cluster")]
     NoCluster {
         /// The addresses that were tried, separated by commas.
         endpoints: String,
@@ -186,7 +186,7 @@ impl Control {
     /// Creates a client that sends all requests through `channel`, such as one from [`api::loopback`].
     #[must_use]
     pub fn over(channel: Channel) -> Control {
-        let name = "this metad".to_owned();
+        let name = "this metadata server".to_owned();
         let directory =
             Directory { endpoints: vec![name.clone()], channels: [(name, channel)].into(), current: 0 };
         Control {
@@ -474,7 +474,7 @@ pub async fn call_local<R, T>(
     let mut rpc = LocalRpc::new(channel(socket, None)?);
     attempt(socket, timeout, method(&mut rpc, request)).await.map_err(|failure| match failure {
         Failure::Refused(detail) => ControlError::Refused(detail),
-        Failure::NotLeader(_) => unreachable("this metad is not the leader".into()),
+        Failure::NotLeader(_) => unreachable("this metadata server is not the leader".into()),
         Failure::Unreachable(cause) => unreachable(cause),
         Failure::OutcomeUnknown(cause) => ControlError::OutcomeUnknown { cause },
     })
@@ -578,14 +578,14 @@ fn classify(status: &Status) -> Failure {
             }
             Code::Unimplemented => Failure::Refused(Box::new(
                 errors::Failure::new(ErrorCode::UNSUPPORTED_REQUEST, message)
-                    .cause("metad runs another release than this client, as happens during an upgrade")
-                    .fix("finish the upgrade, or run the command on the metad leader's host; see blockctl status")
+                    .cause("the cluster runs another release than this client, as happens during an upgrade")
+                    .fix("finish the upgrade, or run the command on the cluster leader's host; see blockctl status")
                     .into(),
             )),
             Code::FailedPrecondition | Code::NotFound => Failure::Refused(Box::new(
                 errors::Failure::new(ErrorCode::UNSUPPORTED_REQUEST, message)
-                    .cause(format!("metad returned the gRPC status {:?}", status.code()))
-                    .fix("use a client of the same version as metad")
+                    .cause(format!("the cluster returned the gRPC status {:?}", status.code()))
+                    .fix("use a client of the same version as the cluster")
                     .into(),
             )),
             _ => Failure::OutcomeUnknown(message),

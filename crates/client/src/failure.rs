@@ -11,18 +11,18 @@ impl From<ControlError> for Failure {
             ControlError::Refused(detail) => Failure::from(*detail),
             ControlError::Unreachable { endpoints, cause } => Failure::new(
                 ErrorCode::NO_LEADER,
-                format!("cannot reach a metad leader at {endpoints}"),
+                format!("cannot reach a cluster leader at {endpoints}"),
             )
             .cause(cause)
             .fix(
-                "start the metads, and check the addresses, the network and the client certificate; if the \
+                "start the metadata servers, and check the addresses, the network and the client certificate; if the \
                          hosts have been replaced, name a current one once with --endpoint HOST:PORT",
             ),
             ControlError::NoQuorum { reachable, unreachable, outcome_unknown } => {
                 let up = reachable.len();
                 let all = reachable.len() + unreachable.len();
                 let message = format!(
-                    "the metads have lost their quorum: {up} of {all} reachable, {} needed",
+                    "the metadata servers have lost their quorum: {up} of {all} reachable, {} needed",
                     all / 2 + 1
                 );
                 let exit = if outcome_unknown { exit::UNKNOWN_OUTCOME } else { exit::UNREACHABLE };
@@ -31,10 +31,10 @@ impl From<ControlError> for Failure {
                     .cause(format!("reachable: {}", list(&reachable)))
                     .cause(format!("unreachable: {}", list(&unreachable)))
                     .cause(if outcome_unknown { "a requested change may still take effect" } else { "" })
-                    .fix("start the other metads; if they are lost, see docs/guides/metadata-recovery.md")
+                    .fix("start the other metadata servers; if they are lost, see docs/guides/metadata-recovery.md")
             }
             ControlError::NoCluster { .. } => Failure::new(ErrorCode::NO_CLUSTER, error.to_string())
-                .cause("the metads are new, or their state directories were lost")
+                .cause("the metadata servers are new, or their state directories were lost")
                 .fix("blockctl cluster init; for an existing cluster, see docs/guides/metadata-recovery.md"),
             ControlError::OutcomeUnknown { cause } => {
                 Failure::new(ErrorCode::TIMEOUT, "the request timed out and its outcome is unknown")
@@ -53,7 +53,7 @@ impl From<ControlError> for Failure {
             }
             ControlError::NotConfigured { denied: false } => {
                 Failure::new(ErrorCode::NOT_CONFIGURED, error.to_string())
-                    .cause("no metad is running on this host, and no configuration file was found")
+                    .cause("no metadata server is running on this host, and no configuration file was found")
                     .fix("start metad, run `blockctl cluster init` or `cluster join`, or use --config")
             }
             ControlError::InvalidFile { .. } => {

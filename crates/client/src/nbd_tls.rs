@@ -34,7 +34,7 @@ impl Session {
             .and_then(|peer| peer.identity().map(|identity| identity.subject.clone()))
         {
             Some(Subject::Node(_)) => Ok(Session(connection)),
-            _ => Err(io::Error::other("the server's certificate is not that of a storage node")),
+            _ => Err(io::Error::other("the server's certificate is not that of a storage host")),
         }
     }
 

@@ -57,7 +57,7 @@ impl Survey {
         match self.0.get(address) {
             Some(Err(reason)) => reason,
             Some(Ok(info)) if info.members.is_empty() => "belongs to no cluster",
-            _ => "another metad responds there",
+            _ => "another metadata server responds there",
         }
     }
 
@@ -90,7 +90,7 @@ impl Survey {
             return format!("the system disk of {} is slow or hangs", slow.label());
         }
         if self.has_majority() {
-            return "a majority of the metads responds, but no leader does; they may be unable to reach each \
+            return "a majority of the metadata servers responds, but no leader does; they may be unable to reach each \
                     other"
                 .into();
         }
@@ -129,7 +129,7 @@ mod tests {
     fn a_hanging_disk_is_named() {
         let mut survey = survey(&[1, 2], &[]);
         survey.0.get_mut("m2:1").unwrap().as_mut().unwrap().disk_delay_ms = 9000;
-        assert!(survey.describe().starts_with("the system disk of metad 2 "));
+        assert!(survey.describe().starts_with("the system disk of metadata server 2 "));
     }
 
     #[test]
@@ -140,9 +140,12 @@ mod tests {
         assert!(matches!(survey(&[], &[1, 2, 3]).verdict(false), Some(ControlError::NoCluster { .. })));
         let Some(ControlError::NoQuorum { reachable, unreachable, .. }) = survey(&[2], &[3]).verdict(false)
         else {
-            panic!("a metad without state is not part of a quorum")
+            panic!("a metadata server without state is not part of a quorum")
         };
-        assert_eq!(reachable, ["metad 2 at m2:1"]);
-        assert_eq!(unreachable, ["metad 1 at m1:1 (refused)", "metad 3 at m3:1 (belongs to no cluster)"]);
+        assert_eq!(reachable, ["metadata server 2 at m2:1"]);
+        assert_eq!(
+            unreachable,
+            ["metadata server 1 at m1:1 (refused)", "metadata server 3 at m3:1 (belongs to no cluster)"]
+        );
     }
 }

@@ -1656,7 +1656,7 @@ impl ::prost::Name for NodeBuild {
         "/blockd.stored.NodeBuild".into()
     }
 }
-/// Renames a node, and the metad on its host.
+/// Renames a node, together with its metad.
 #[derive(Clone, PartialEq, Eq, ::prost::Message)]
 pub struct NodeRename {
     #[prost(message, required, tag = "1")]

@@ -231,7 +231,7 @@ impl Service {
     }
 
     /// Decides, as of the latest event, whether a blockd process may register. Only the leader's answer counts.
-    /// `metad_boot_id` is the boot id that the metad of the node's host has just reported, if any.
+    /// `metad_boot_id` is the boot id that the metad of the node has just reported, if any.
     ///
     /// # Errors
     ///

@@ -6,7 +6,7 @@ use api::v1::VolumeState;
 /// Describes the problem of a volume that has this state in the cluster, if it has one.
 pub fn of_cluster(volume: &str, state: VolumeState) -> Option<String> {
     let problem = match state {
-        VolumeState::Degraded => "degraded, with fewer in-sync replicas than copies",
+        VolumeState::Degraded => "degraded, because not all of its copies are in sync",
         VolumeState::Damaged => "damaged, and reads of its lost blocks fail",
         VolumeState::Unavailable | VolumeState::Frozen => "unavailable, and its I/O waits",
         _ => return None,

@@ -113,7 +113,7 @@ impl Config {
     /// Checks the values and resolves the paths against `base`. An error starts with the offending key.
     fn validate(self, base: &Path) -> Result<Config, String> {
         if self.id == Some(0) {
-            return Err("id: must be at least 1 and unique among the cluster's metads".into());
+            return Err("id: must be at least 1 and unique among the cluster's metadata servers".into());
         }
         if self.advertise.is_none() && self.address.is_wildcard() {
             return Err(format!(

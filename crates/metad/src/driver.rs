@@ -88,7 +88,7 @@ pub struct NodeContacts {
 
 /// The driver task has ended, which happens only during shutdown.
 #[derive(Debug, thiserror::Error)]
-#[error("metad is shutting down")]
+#[error("the metadata server is shutting down")]
 pub struct ShuttingDown;
 
 impl Driver {
@@ -398,7 +398,7 @@ impl Task {
             MachineCall::Apply { entries, done } => {
                 let outcomes: Result<Vec<_>, _> = entries.into_iter().map(|e| self.apply(e)).collect();
                 if let Err(e) = &outcomes {
-                    tracing::error!(error = %e, "cannot decode a committed command, so Raft will stop; upgrade this metad");
+                    tracing::error!(error = %e, "cannot decode a committed command, so Raft will stop; upgrade this metadata server");
                 }
                 let mut changes = outcomes.iter().flatten().flat_map(|(_, changes)| changes);
                 if changes
@@ -518,7 +518,7 @@ impl Task {
         let Some(watch) = self.watches.get(&node) else { return };
         if let Err(mpsc::error::TrySendError::Full(_)) = watch.updates.try_send(update) {
             let name = self.state.node_name(node);
-            tracing::warn!(node = name, "closing the watch stream of a node that is not reading it");
+            tracing::warn!(node = name, "closing the watch stream of a host that is not reading it");
             let number = watch.number;
             send(&self.calls, move |task| task.close_watch(node, number));
         }
@@ -558,7 +558,7 @@ async fn propose(raft: &Raft, command: EncodedCommand) -> Option<(LogIndex, Resp
 }
 
 pub fn shutting_down(_: ShuttingDown) -> Status {
-    Status::unavailable("metad is shutting down")
+    Status::unavailable("the metadata server is shutting down")
 }
 
 impl From<ShuttingDown> for Status {

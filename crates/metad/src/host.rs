@@ -97,7 +97,7 @@ impl Host {
         match credential {
             Some(credential) => local.start(credential).await?,
             None if dir.path().join(DATABASE_FILE).exists() => bail!(
-                "{} has a database but no {CREDENTIAL_FILE}. Move the directory away, and replace this metad as \
+                "{} has a database but no {CREDENTIAL_FILE}. Move the directory away, and replace this metadata server as \
                  docs/guides/metadata-recovery.md describes",
                 dir.path().display()
             ),
@@ -203,12 +203,12 @@ async fn check_not_clone(
         let security = Security::Metad(Tls::new(credential.clone())?, id);
         let call = tokio::time::timeout(CLONE_CHECK_TIMEOUT, api::tls::connect(&previous, &security));
         if matches!(call.await, Ok(Ok(_))) {
-            dir.write(CLONE_FILE, &format!("This host is a clone of metad {id} at {previous}"))?;
+            dir.write(CLONE_FILE, &format!("This host is a clone of metadata server {id} at {previous}"))?;
         }
     }
     if let Some(reason) = dir.read(CLONE_FILE)? {
         bail!(
-            "{reason}. Run blockctl node reset on it, or see docs/guides/nodes-and-drives.md#after-cloning-a-host"
+            "{reason}. Run blockctl host reset on it, or see docs/guides/hosts-and-drives.md#after-cloning-a-host"
         );
     }
     if has_moved && let Some(address) = address {
@@ -279,7 +279,11 @@ async fn route(local: &LocalRpc, own: &axum::Router, mut request: Request) -> Re
     let user = match uid {
         Some(0) => "root".to_owned(),
         Some(uid) if uid == rustix::process::geteuid().as_raw() => format!("uid{uid}"),
-        _ => return Err(Status::permission_denied("only root and metad's own user may use this socket")),
+        _ => {
+            return Err(Status::permission_denied(
+                "only root and the metadata server's own user may use this socket",
+            ));
+        }
     };
     // The dashboard names the token for which it acts, which can only reduce the rights of this socket's client.
     let account = match request.headers().get(api::tokens::CALLER_HEADER) {

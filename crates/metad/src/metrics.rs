@@ -23,7 +23,7 @@ fn health(raft: &Metrics) -> (StatusCode, String) {
     match (&raft.running_state, raft.current_leader) {
         (Err(error), _) => (StatusCode::SERVICE_UNAVAILABLE, format!("Raft has stopped: {error}\n")),
         (Ok(()), None) => (StatusCode::SERVICE_UNAVAILABLE, "no leader is known\n".into()),
-        (Ok(()), Some(leader)) => (StatusCode::OK, format!("ok, the leader is metad {leader}\n")),
+        (Ok(()), Some(leader)) => (StatusCode::OK, format!("ok, the leader is metadata server {leader}\n")),
     }
 }
 
@@ -40,14 +40,18 @@ pub fn add(page: &mut Page, raft: &Metrics) {
     let members = raft.membership_config.membership().nodes().count();
     page.add_process("metad", crate::VERSION);
     for (name, help, value) in [
-        ("metad_is_leader", "1 if this metad is the Raft leader", is_leader.into()),
-        ("metad_has_leader", "1 if this metad knows a leader", raft.current_leader.is_some().into()),
+        ("metad_is_leader", "1 if this metadata server is the Raft leader", is_leader.into()),
+        (
+            "metad_has_leader",
+            "1 if this metadata server knows a leader",
+            raft.current_leader.is_some().into(),
+        ),
         ("metad_raft_term", "Current Raft term", raft.current_term),
         ("metad_raft_last_log_index", "Index of the last log entry", raft.last_log_index.unwrap_or(0)),
         ("metad_raft_applied_index", "Index of the last applied log entry", index(raft.last_applied)),
         ("metad_raft_snapshot_index", "Index of the last log entry in the snapshot", index(raft.snapshot)),
         ("metad_raft_purged_index", "Index of the last purged log entry", index(raft.purged)),
-        ("metad_raft_members", "Number of voters and learners in the Raft group", members as u64),
+        ("metad_raft_members", "Number of members of the Raft group", members as u64),
     ] {
         page.add(name, help, Value::Gauge(value));
     }
@@ -79,7 +83,7 @@ mod tests {
         };
         expect("GET /healthz", 503).await;
         raft.send_modify(|metrics| metrics.current_leader = Some(3));
-        assert!(expect("GET /healthz", 200).await.ends_with("\r\n\r\nok, the leader is metad 3\n"));
+        assert!(expect("GET /healthz", 200).await.ends_with("\r\n\r\nok, the leader is metadata server 3\n"));
         assert!(expect("GET /metrics", 200).await.contains("\nmetad_is_leader 1\n"));
         expect("GET /x", 404).await;
         expect("POST /metrics", 405).await;

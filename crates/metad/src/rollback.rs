@@ -46,8 +46,8 @@ impl Verdict {
     /// Fails if the metadata is outdated.
     pub fn check(&self) -> Result<(), Status> {
         let Some(evidence) = self.evidence.get() else { return Ok(()) };
-        let message = "the metadata is older than the drives, so metad refuses to use it";
-        let fix = "run blockctl cluster backup FILE --allow-stale on a voter's host, and restore that file as in \
+        let message = "the metadata is older than the drives, so the cluster refuses to use it";
+        let fix = "run blockctl cluster backup FILE --allow-stale on an active metadata server's host, and restore that file as in \
                    docs/guides/metadata-recovery.md";
         Err(crate::access::refuse(ErrorCode::METADATA_OUTDATED, [message, evidence.as_str(), fix]))
     }

@@ -70,7 +70,7 @@ pub async fn run(members: Members, driver: Driver) {
             Some(Change::Demote(id)) => members.retire(id, true).await,
         };
         if let Err(status) = result {
-            tracing::warn!(error = status.message(), "cannot change the voters; retrying");
+            tracing::warn!(error = status.message(), "cannot change the active metadata servers; retrying");
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
@@ -86,7 +86,11 @@ async fn complete_departures(members: &Members, due: &mut BTreeMap<MetadId, Inst
             continue;
         }
         if let Err(status) = members.retire(id, false).await {
-            tracing::warn!(metad = id, error = status.message(), "cannot remove a metad yet; retrying");
+            tracing::warn!(
+                metad = id,
+                error = status.message(),
+                "cannot remove a metadata server yet; retrying"
+            );
             due.insert(id, now + DEPARTURE_DELAY);
         }
     }

@@ -1,5 +1,5 @@
 ---
-- name: Upgrade one node at a time
+- name: Upgrade one host at a time
   hosts: blockd
   become: true
   gather_facts: false

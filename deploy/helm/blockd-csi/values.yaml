@@ -82,7 +82,7 @@ failover:
 
 controller:
   replicaCount: 2
-  # Use the host's network if pods cannot reach the metads from the pod network.
+  # Use the host's network if pods cannot reach the metadata servers from the pod network.
   hostNetwork: false
   # The port for /metrics and /healthz.
   httpPort: 9808

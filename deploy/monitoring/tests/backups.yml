@@ -66,7 +66,7 @@ tests:
           - exp_labels: {severity: warning, cluster: a}
             exp_annotations:
               summary: No backup daemon of cluster a is working
-              description: Jobs are waiting, but no node runs them. Check `systemctl status blockd-backup`.
+              description: Jobs are waiting, but no host runs them. Check `systemctl status blockd-backup`.
               runbook_url: docs/guides/runbook.md#blockdbackuptasksstalled
       - {alertname: BlockdBackupTasksStalled, eval_time: 12m, exp_alerts: []}
 
@@ -81,7 +81,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: a, repository: r, volume: v}
             exp_annotations:
-              summary: The restore drill of volume v has failed
+              summary: The restore test of volume v has failed
               description: Its newest backup in r may be unusable. `blockctl status` gives the reason.
               runbook_url: docs/guides/runbook.md#blockddrillfailed
       - {alertname: BlockdDrillFailed, eval_time: 12m, exp_alerts: []}
@@ -97,7 +97,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: a, policy: p}
             exp_annotations:
-              summary: Restore drills of plan p are overdue
+              summary: Restore tests of plan p are overdue
               description: The number of volumes whose backups were not tested in time is 1.
               runbook_url: docs/guides/runbook.md#blockddrilloverdue
       - {alertname: BlockdDrillOverdue, eval_time: 12m, exp_alerts: []}

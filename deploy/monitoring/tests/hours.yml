@@ -6,8 +6,8 @@ tests:
   - name: a warning that has no alert of its own
     interval: 30m
     input_series:
-      - {series: 'blockd_cluster_health_checks{cluster="a", code="METAD_FEW", severity="warn"}', values: 1x2}
-      - {series: 'blockd_cluster_health_checks{cluster="a", code="NODE_MAINTENANCE", severity="warn"}', values: 1x2}
+      - {series: 'blockd_cluster_health_checks{cluster="a", code="METADATA_FEW_SERVERS", severity="warn"}', values: 1x2}
+      - {series: 'blockd_cluster_health_checks{cluster="a", code="HOST_MAINTENANCE", severity="warn"}', values: 1x2}
       - {series: 'blockd_cluster_health_checks{cluster="a", code="POLICY_LATE", severity="warn"}', values: 1x2}
       - {series: 'blockd_cluster_health_checks{cluster="a", code="BACKUP_OVERDUE", severity="warn"}', values: 1x2}
     alert_rule_test:
@@ -15,10 +15,10 @@ tests:
       - alertname: BlockdHealthWarning
         eval_time: 1h
         exp_alerts:
-          - exp_labels: {severity: warning, cluster: a, code: METAD_FEW}
+          - exp_labels: {severity: warning, cluster: a, code: METADATA_FEW_SERVERS}
             exp_annotations:
-              summary: Cluster a reports the warning METAD_FEW
-              description: Run `blockctl status` and `blockctl explain METAD_FEW`.
+              summary: Cluster a reports the warning METADATA_FEW_SERVERS
+              description: Run `blockctl status` and `blockctl explain METADATA_FEW_SERVERS`.
               runbook_url: docs/guides/runbook.md#blockdhealthwarning
 
   - name: a job stays blocked
@@ -70,7 +70,7 @@ tests:
               description: At the recent rate of growth, the free space lasts for 10.0 days.
               runbook_url: docs/guides/runbook.md#blockdfullsoon
 
-  - name: the replicas of a lost node would not fit
+  - name: the copies of a lost host would not fit
     interval: 30m
     input_series:
       - {series: 'blockd_cluster_free_after_node_loss_bytes{cluster="a"}', values: -2147483648x2}
@@ -82,8 +82,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: a}
             exp_annotations:
-              summary: Cluster a has no room to rebuild a lost node
-              description: After the loss of a node, 2GiB of data would stay degraded.
+              summary: Cluster a has no room to rebuild a lost host
+              description: After the loss of a host, 2GiB of data would stay degraded.
               runbook_url: docs/guides/runbook.md#blockdcannotrebuild
 
   - name: maintenance is forgotten
@@ -98,8 +98,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: a, node: n1}
             exp_annotations:
-              summary: Node n1 has been in maintenance for 12 hours
-              description: While the node is in maintenance, its failure causes neither a rebuild nor an alert.
+              summary: Host n1 has been in maintenance for 12 hours
+              description: While the host is in maintenance, its failure causes neither a rebuild nor an alert.
               runbook_url: docs/guides/runbook.md#blockdmaintenancelong
 
   - name: new media errors and bad blocks count, but old ones do not
@@ -116,12 +116,12 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: a, node: n1, drive: d1}
             exp_annotations:
-              summary: Drive d1 on node n1 is collecting errors
+              summary: Drive d1 on host n1 is collecting errors
               description: The drive has had new media errors or bad blocks in the last 24 hours.
               runbook_url: docs/guides/runbook.md#blockddriveerrors
           - exp_labels: {severity: warning, cluster: a, node: n1, drive: d2}
             exp_annotations:
-              summary: Drive d2 on node n1 is collecting errors
+              summary: Drive d2 on host n1 is collecting errors
               description: The drive has had new media errors or bad blocks in the last 24 hours.
               runbook_url: docs/guides/runbook.md#blockddriveerrors
       - {alertname: BlockdDriveErrors, eval_time: 26h, exp_alerts: []}

@@ -3,7 +3,7 @@ rule_files: [../rules.yml]
 evaluation_interval: 1m
 
 tests:
-  - name: all metads of one of two clusters go down
+  - name: all metadata servers of one of two clusters go down
     interval: 1m
     input_series:
       - {series: 'up{cluster="a", daemon="metad", host="n1"}', values: 1 1 0x4 1}
@@ -18,12 +18,12 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, cluster: a}
             exp_annotations:
-              summary: Cluster a has no metad leader
-              description: No metad that Prometheus can scrape is the leader. Commands fail, and the next failure of a node or drive can stop I/O.
+              summary: Cluster a has no leader
+              description: No metadata server that Prometheus can scrape is the leader. Commands fail, and the next failure of a host or drive can stop I/O.
               runbook_url: docs/guides/runbook.md#blockdquorumlost
       - {alertname: BlockdQuorumLost, eval_time: 7m, exp_alerts: []}
 
-  - name: a metad runs, but has no quorum
+  - name: a metadata server runs, but has no quorum
     interval: 1m
     input_series:
       - {series: 'up{cluster="a", daemon="metad", host="n1"}', values: 1x4}
@@ -35,8 +35,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, cluster: a}
             exp_annotations:
-              summary: Cluster a has no metad leader
-              description: No metad that Prometheus can scrape is the leader. Commands fail, and the next failure of a node or drive can stop I/O.
+              summary: Cluster a has no leader
+              description: No metadata server that Prometheus can scrape is the leader. Commands fail, and the next failure of a host or drive can stop I/O.
               runbook_url: docs/guides/runbook.md#blockdquorumlost
 
   - name: the targets of one of two clusters disappear
@@ -52,7 +52,7 @@ tests:
           - exp_labels: {severity: critical, cluster: a}
             exp_annotations:
               summary: Prometheus has no targets for cluster a
-              description: Service discovery returns nothing, so no other alert can fire. All metads may be down, or the token or CA may be wrong.
+              description: Service discovery returns nothing, so no other alert can fire. All metadata servers may be down, or the token or CA may be wrong.
               runbook_url: docs/guides/runbook.md#blockdmetricsmissing
 
   - name: the targets of the only cluster disappear
@@ -67,7 +67,7 @@ tests:
           - exp_labels: {severity: critical, cluster: a}
             exp_annotations:
               summary: Prometheus has no targets for cluster a
-              description: Service discovery returns nothing, so no other alert can fire. All metads may be down, or the token or CA may be wrong.
+              description: Service discovery returns nothing, so no other alert can fire. All metadata servers may be down, or the token or CA may be wrong.
               runbook_url: docs/guides/runbook.md#blockdmetricsmissing
 
   - name: discovery has never worked
@@ -82,24 +82,24 @@ tests:
           - exp_labels: {severity: critical}
             exp_annotations:
               summary: Prometheus has no targets for blockd
-              description: Service discovery returns nothing, so no other alert can fire. All metads may be down, or the token or CA may be wrong.
+              description: Service discovery returns nothing, so no other alert can fire. All metadata servers may be down, or the token or CA may be wrong.
               runbook_url: docs/guides/runbook.md#blockdmetricsmissing
 
   - name: an error that has no alert of its own
     interval: 1m
     input_series:
-      - {series: 'blockd_cluster_health_checks{cluster="a", code="REPLICA_DIFFERS", severity="error"}', values: 1x5}
+      - {series: 'blockd_cluster_health_checks{cluster="a", code="COPY_DIFFERS", severity="error"}', values: 1x5}
       - {series: 'blockd_cluster_health_checks{cluster="a", code="DRIVE_FULL", severity="error"}', values: 1x5}
-      - {series: 'blockd_cluster_health_checks{cluster="a", code="METAD_FEW", severity="warn"}', values: 1x5}
+      - {series: 'blockd_cluster_health_checks{cluster="a", code="METADATA_FEW_SERVERS", severity="warn"}', values: 1x5}
     alert_rule_test:
       - {alertname: BlockdHealthError, eval_time: 4m, exp_alerts: []}
       - alertname: BlockdHealthError
         eval_time: 5m
         exp_alerts:
-          - exp_labels: {severity: critical, cluster: a, code: REPLICA_DIFFERS}
+          - exp_labels: {severity: critical, cluster: a, code: COPY_DIFFERS}
             exp_annotations:
-              summary: Cluster a reports the error REPLICA_DIFFERS
-              description: Run `blockctl status` and `blockctl explain REPLICA_DIFFERS`.
+              summary: Cluster a reports the error COPY_DIFFERS
+              description: Run `blockctl status` and `blockctl explain COPY_DIFFERS`.
               runbook_url: docs/guides/runbook.md#blockdhealtherror
 
   - name: the keys of encrypted volumes are unavailable or missing
@@ -135,7 +135,7 @@ tests:
           - exp_labels: {severity: critical, cluster: a, code: VOLUME_UNAVAILABLE}
             exp_annotations:
               summary: Volumes of cluster a cannot be read or written
-              description: The cluster reports VOLUME_UNAVAILABLE. Start the nodes that are down.
+              description: The cluster reports VOLUME_UNAVAILABLE. Start the hosts that are down.
               runbook_url: docs/guides/runbook.md#blockddataunavailable
       - {alertname: BlockdDataUnavailable, eval_time: 4m, exp_alerts: []}
 
@@ -152,7 +152,7 @@ tests:
           - exp_labels: {severity: critical, cluster: a, node: n1, volume: db}
             exp_annotations:
               summary: I/O on volume db is stalled
-              description: A guest on node n1 has been waiting for a request for 1m 5s.
+              description: A guest on host n1 has been waiting for a request for 1m 5s.
               runbook_url: docs/guides/runbook.md#blockdvolumestalled
       - {alertname: BlockdVolumeStalled, eval_time: 3m, exp_alerts: []}
 
@@ -286,7 +286,7 @@ tests:
               description: Writes that need new space fail on a full drive, even if other drives have room.
               runbook_url: docs/guides/runbook.md#blockddrivenearlyfull
 
-  - name: a node stays down, unlike one in maintenance
+  - name: a host stays down, unlike one in maintenance
     interval: 1m
     input_series:
       - {series: 'blockd_node_up{cluster="a", node="n1"}', values: 0x10 1 1}
@@ -302,12 +302,12 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, cluster: a, node: n1}
             exp_annotations:
-              summary: Node n1 is down
-              description: The node has been down for about 10 minutes, and is not in maintenance.
+              summary: Host n1 is down
+              description: The host has been down for about 10 minutes, and is not in maintenance.
               runbook_url: docs/guides/runbook.md#blockdnodedown
       - {alertname: BlockdNodeDown, eval_time: 12m, exp_alerts: []}
 
-  - name: a metad is down, but neither with its node nor for maintenance
+  - name: a metadata server is down, but neither with its host nor for maintenance
     interval: 1m
     input_series:
       - {series: 'blockd_metad_up{cluster="a", node="witness"}', values: 0x10}
@@ -323,8 +323,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: a, node: witness}
             exp_annotations:
-              summary: The metad on witness is down
-              description: It has not contacted the leader for about 10 minutes. The loss of another metad may cost the quorum.
+              summary: The metadata server on witness is down
+              description: It has not contacted the leader for about 10 minutes. The loss of another metadata server may cost the quorum.
               runbook_url: docs/guides/runbook.md#blockdmetaddown
 
   - name: running daemons cannot be scraped
@@ -355,7 +355,7 @@ tests:
               description: The cluster does not report this daemon as down. Alerts that need its metrics cannot fire.
               runbook_url: docs/guides/runbook.md#blockdscrapefailing
 
-  - name: a link between two running nodes is down
+  - name: a link between two running hosts is down
     interval: 1m
     input_series:
       - {series: 'blockd_link_up{cluster="a", node="n1", peer="n2"}', values: 0x10}
@@ -372,8 +372,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: a, node: n1, peer: n2}
             exp_annotations:
-              summary: Node n1 cannot reach node n2
-              description: The cluster reports neither node as down, so the network between them is probably at fault.
+              summary: Host n1 cannot reach host n2
+              description: The cluster reports neither host as down, so the network between them is probably at fault.
               runbook_url: docs/guides/runbook.md#blockdlinkdown
 
   - name: a clock is behind
@@ -390,10 +390,10 @@ tests:
           - exp_labels: {severity: warning, cluster: a}
             exp_annotations:
               summary: The clocks of cluster a disagree
-              description: A node's clock differs from the metad leader's by 1m 30s.
+              description: A host's clock differs from the cluster leader's by 1m 30s.
               runbook_url: docs/guides/runbook.md#blockdclockskew
 
-  - name: a drive is down while its node is up
+  - name: a drive is down while its host is up
     interval: 1m
     input_series:
       - {series: 'blockd_drive_up{cluster="a", node="n1", drive="d1"}', values: 0x5}
@@ -408,8 +408,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: a, node: n1, drive: d1}
             exp_annotations:
-              summary: Drive d1 on node n1 is down
-              description: The node is running, but the drive has failed or is missing.
+              summary: Drive d1 on host n1 is down
+              description: The host is running, but the drive has failed or is missing.
               runbook_url: docs/guides/runbook.md#blockddrivedown
 
   - name: a failed self-assessment is remembered during a reboot
@@ -424,7 +424,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: a, node: n1, drive: d1}
             exp_annotations:
-              summary: Drive d1 on node n1 predicts its own failure
+              summary: Drive d1 on host n1 predicts its own failure
               description: The device fails its SMART self-assessment. Replace it.
               runbook_url: docs/guides/runbook.md#blockddrivefailing
 
@@ -440,7 +440,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: a, node: n1, drive: d1}
             exp_annotations:
-              summary: Drive d1 on node n1 is wearing out
+              summary: Drive d1 on host n1 is wearing out
               description: The device has used 90% of its rated endurance.
               runbook_url: docs/guides/runbook.md#blockddrivewearingout
 
@@ -460,6 +460,6 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: a, node: n1, drive: d1}
             exp_annotations:
-              summary: Drive d1 on node n1 is slow
+              summary: Drive d1 on host n1 is slow
               description: Its mean latency is 50ms, and has been above 20 ms for 15 minutes.
               runbook_url: docs/guides/runbook.md#blockddrivelatencyhigh

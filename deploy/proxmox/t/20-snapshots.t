@@ -33,7 +33,7 @@ subtest 'snapshots of a running VM, and a rollback right after it has stopped' =
     is_deeply(snapshots('vm-200-none'), {}, 'a missing volume has none');
 };
 
-subtest 'clones from a snapshot, while the VM runs on another node' => sub {
+subtest 'clones from a snapshot, while the VM runs on another host' => sub {
     my $vm = TestVm->start(200, 'vm-200-disk-0');
     on_node(2);
     activate('vm-200-disk-0', 'newer');
@@ -58,7 +58,7 @@ subtest 'a template and its linked clones' => sub {
     like(error_of { $PLUGIN->volume_resize($SCFG, $STORE, $base, 8 * MIB, 0) }, qr/read-only/);
 
     my @readers = map { on_node($_); TestVm->start(210, $base, 'read-only' => \1) } 2, 1;
-    ok($_->io('read -P 5 0 64k'), 'several nodes read it at once') for @readers;
+    ok($_->io('read -P 5 0 64k'), 'several hosts read it at once') for @readers;
     @readers = ();
 
     my ($first, $second) = map { clone($base, $_) } 211, 212;

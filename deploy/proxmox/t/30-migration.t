@@ -19,7 +19,7 @@ my sub has_permit($disk) {
     return defined(ctl("volume show $disk")->{migration});
 }
 
-subtest 'a VM migrates to another node and back' => sub {
+subtest 'a VM migrates to another host and back' => sub {
     my $disk = alloc(300);
     my $vm = TestVm->start(300, $disk);
     $vm->io('write -P 1 0 4k');
@@ -62,7 +62,7 @@ subtest 'a migration accepts volumes that the source does not have open' => sub 
     like(error_of { activate($efi) }, qr/not attached on the source/, 'but not a disk in use');
 };
 
-subtest 'only the node of a running VM can activate its disk' => sub {
+subtest 'only the host of a running VM can activate its disk' => sub {
     on_node(1);
     my $vm = TestVm->start(303, my $disk = alloc(303));
     configure_guest(1, 303, "scsi0: $STORE:$disk\n");
@@ -74,10 +74,10 @@ subtest 'only the node of a running VM can activate its disk' => sub {
     configure_guest(1, 304, "\n");
 
     on_node(2);
-    like(error_of { activate($disk) }, qr/$disk: it is attached on node n1; fix: stop guest 303/);
+    like(error_of { activate($disk) }, qr/$disk: it is attached on host n1; fix: stop guest 303/);
     {
         local $ENV{PVE_MIGRATED_FROM} = 'pve1';
-        like(error_of { activate($disk) }, qr/attached on node n1/, 'it is not the migrating VM');
+        like(error_of { activate($disk) }, qr/attached on host n1/, 'it is not the migrating VM');
     }
     configure_guest(2, 304, "scsi0: $STORE:$disk\n");
     like(error_of { activate($disk) }, qr/stop guest 303/, 'a second guest has the same disk');

@@ -44,7 +44,7 @@ subtest "a container's volume is mapped, grown, backed up and freed" => sub {
     ok(!-l $device && !-l $snapshot, 'freeing unmaps both');
 };
 
-subtest 'a container returns to a node that still has its old device' => sub {
+subtest 'a container returns to a host that still has its old device' => sub {
     my $disk = alloc(501);
     local $SIG{__WARN__} = sub($warning) { like($warning, qr/will be fenced/) };
     my $pattern = 0;
@@ -52,7 +52,7 @@ subtest 'a container returns to a node that still has its old device' => sub {
         configure_guest($node, 501, "rootfs: $STORE:$disk,size=4M\n", 'lxc');
         on_node($node);
         my @requests = ("read -P $pattern 0 4k", 'write -P ' . ++$pattern . ' 0 4k');
-        ok(io(map_volume($disk), @requests), "on node $node");
+        ok(io(map_volume($disk), @requests), "on host $node");
     }
 };
 

@@ -31,7 +31,7 @@ my $status = do {
     no warnings 'once';
     local $PVE::Storage::Custom::BlockdPlugin::STATUS_TIMEOUT = 60;
     wait_until('all drives are up', sub { ctl('status')->{drives_up} == 3 });
-    wait_until('all nodes have reported', sub { !ctl('df --copies=3')->{provisional} });
+    wait_until('all hosts have reported', sub { !ctl('df --copies=3')->{provisional} });
     status();
 };
 my ($total, $available, $used, $active) = @$status;
@@ -62,6 +62,6 @@ free($disk);
 
 ok($PLUGIN->activate_storage($STORE, $SCFG, {}));
 on_node(4);
-like(error_of { $PLUGIN->activate_storage($STORE, $SCFG, {}) }, qr/needs blockd on this node/);
+like(error_of { $PLUGIN->activate_storage($STORE, $SCFG, {}) }, qr/needs blockd on this host/);
 
 done_testing();

@@ -77,7 +77,7 @@ subtest 'linked clones, renamed disks and imports stay in the project' => sub {
 
 subtest 'the quota is the size of the storage' => sub {
     wait_until('all drives are up', sub { ctl('status')->{drives_up} == 3 });
-    wait_until('all nodes have reported', sub { !ctl('df --copies=3')->{provisional} });
+    wait_until('all hosts have reported', sub { !ctl('df --copies=3')->{provisional} });
     is_deeply(status(), [20 * MIB, 5 * MIB, 15 * MIB, 1], 'sizes count as used');
     ctl('project set team quota=10MB');
     is_deeply(status(), [10_000_000, 0, 10_000_000, 1], 'a quota below the usage');

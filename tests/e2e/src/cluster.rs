@@ -77,7 +77,7 @@ impl ClusterBuilder {
         let cluster =
             Cluster { host: self.host, nodes: self.nodes, dir, work_dir, _watchdog, succeeded: false };
         let mut up =
-            cluster.command(&format!("dev up --nodes {} --drive-size {}", self.nodes, self.drive_size));
+            cluster.command(&format!("dev up --hosts {} --drive-size {}", self.nodes, self.drive_size));
         if self.sparse_zeroes {
             up.env("BLOCKD_TEST_SPARSE_ZEROES", "1");
         }
@@ -306,7 +306,7 @@ impl Cluster {
     /// by convention, so this node can fail without breaking their connections.
     pub fn remote_replica(&self, volume: &str) -> Result<String> {
         let remote = self.replicas(volume)?.into_iter().find(|node| node != "n1");
-        remote.with_context(|| format!("volume {volume} has no replica outside n1"))
+        remote.with_context(|| format!("volume {volume} has no copy outside n1"))
     }
 
     /// Returns the names of all volumes.

@@ -82,7 +82,7 @@ impl Scenarios {
         let victim = u32::try_from(cluster.pid(&cluster.remote_replica(VOLUME)?)?)?;
         let drops = || {
             std::fs::read_to_string(cluster.dir().join("n1/log"))
-                .map(|log| log.matches("marking replicas stale").count())
+                .map(|log| log.matches("marking copies stale").count())
         };
         let mut guest = cluster.start_load("n1", VOLUME, LOG, "")?;
         guest.wait_for_writes(self.writes)?;

@@ -54,7 +54,7 @@ impl Cluster {
             .try_for_each(|node| self.restart_with(node, "encrypt_replication", &encrypt.to_string()))?;
         let links = 2 * (nodes.len() as u64 - 1);
         nodes.iter().try_for_each(|node| {
-            wait_until("the nodes to connect", 60, || {
+            wait_until("the hosts to connect", 60, || {
                 let unencrypted = self.plain_metric(node, "blockd_peer_connections_unencrypted")?;
                 let all = self.plain_metric(node, "blockd_peer_connections")?;
                 Ok((all, unencrypted) == (links, if encrypt { 0 } else { links }))

@@ -122,7 +122,7 @@ pub fn after_work(cluster: &Cluster, count: u32, work: impl FnOnce() -> Result<(
     let inode = cluster.nbd_socket("n1").metadata()?.ino();
     let mut blockd = Some(systemd.start()?);
     let settle =
-        || eventually(120, || cluster.ctl("node ok-to-stop n1").and(cluster.ctl("node ok-to-stop n2")));
+        || eventually(120, || cluster.ctl("host ok-to-stop n1").and(cluster.ctl("host ok-to-stop n2")));
     settle()?;
     work()?;
     let remote = cluster.start_load("n2", "remote", "remote.log", "")?;

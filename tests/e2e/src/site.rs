@@ -67,7 +67,7 @@ impl Cluster {
             ensure!(status.uint("drives_up")? == status.uint("drives")?, "{status}");
             ensure!(status.uint("volumes_unhealthy")? == 0, "{status}");
             ensure!(
-                status.list("checks")?.iter().all(|check| check["code"] != "REPLICA_UNCOMPARED"),
+                status.list("checks")?.iter().all(|check| check["code"] != "COPY_UNCOMPARED"),
                 "{status}"
             );
             Ok(())

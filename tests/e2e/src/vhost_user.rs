@@ -24,7 +24,7 @@ type Queue = VirtioBlkQueue<'static, usize>;
 impl Cluster {
     /// Creates the vhost-user-blk socket of `volume` on `node`, and returns its path. Options may follow the name.
     pub fn attach(&self, node: &str, volume: &str) -> Result<String> {
-        Ok(self.json(&format!("volume attach {volume} --vhost-user --node {node}"))?.string("socket")?.into())
+        Ok(self.json(&format!("volume attach {volume} --vhost-user --host {node}"))?.string("socket")?.into())
     }
 }
 

@@ -154,7 +154,7 @@ impl ClusterHandle {
     }
 
     fn token(&self, options: &[&str]) -> Result<String> {
-        let response = self.ctl_on(1, &[&["node", "add"], options].concat())?;
+        let response = self.ctl_on(1, &[&["host", "add"], options].concat())?;
         Ok(response.string("token")?.to_owned())
     }
 }
@@ -235,7 +235,7 @@ impl Cluster {
             );
             let state = c.handle.process_dir(Process::Blockd(n)).join("state");
             std::fs::create_dir_all(&state)?;
-            std::fs::write(state.join("join-token"), c.handle.token(&["--node-only"])?)?;
+            std::fs::write(state.join("join-token"), c.handle.token(&["--storage-only"])?)?;
             c.configure(Process::Blockd(n), &text)?;
             // This waits until the node has joined, so node IDs match the numbers in the node names.
             c.add_drive(n)?;
@@ -273,10 +273,10 @@ impl Cluster {
     /// Initializes the cluster, makes all metads voters, and creates the user for further commands.
     fn init(&self) -> Result<()> {
         let handle = &self.handle;
-        handle.ctl_on(1, &["cluster", "init", "--name", "jepsen-like", "--node-name", "n1"])?;
+        handle.ctl_on(1, &["cluster", "init", "--name", "jepsen-like", "--host-name", "n1"])?;
         for n in 2..=METADS {
-            handle.ctl_on(n, &["cluster", "join", &handle.token(&[])?, "--node-name", &format!("n{n}")])?;
-            handle.ctl_on(1, &["cluster", "promote-metad", &n.to_string()])?;
+            handle.ctl_on(n, &["cluster", "join", &handle.token(&[])?, "--host-name", &format!("n{n}")])?;
+            handle.ctl_on(1, &["cluster", "promote-server", &n.to_string()])?;
         }
         handle.ctl_on(
             1,

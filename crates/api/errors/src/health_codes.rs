@@ -17,14 +17,14 @@ health_codes! {
     /// trying. `blockctl alert list` shows the reason. Correct the target with `blockctl alert set`, or remove it.
     ALERT_UNDELIVERED "Alerts cannot be delivered"
 
-    /// All reachable replicas of these volumes have lost power, and a replica that may have newer writes is down. After
+    /// All reachable copies of these volumes have lost power, and a copy that may have newer writes is down. After
     /// five minutes, or `down_out` if that is shorter, the volumes go on without it and keep every flushed write. They
-    /// keep waiting if the other replicas are no majority, are fewer than `min_in_sync`, or differ in flushed data.
+    /// keep waiting if the other copies are no majority, are fewer than `min_in_sync`, or differ in flushed data.
     /// They also wait if one of those drives has failed since its host booted, because their guests may still be running.
     /// Bring the host back then. If it is lost for good, run `blockctl recovery accept-loss --all`.
     AWAITING_ABSENT_HOST "Volumes are waiting for a host after a power failure"
 
-    /// A verification or a drill has found that an object in the repository is missing or corrupt, so these backups
+    /// A verification or a restore test has found that an object in the repository is missing or corrupt, so these backups
     /// cannot be restored completely. `blockctl backup verify` names them all. Back the volumes up again with `--full`,
     /// and verify again. The warning ends when each of the backups has passed a verification or has been deleted.
     BACKUP_DAMAGED "Backups are damaged"
@@ -49,8 +49,8 @@ health_codes! {
     BACKUP_READ_ONLY "A recovered repository is still read-only"
 
     /// Jobs of the backup daemons are waiting, and no daemon has worked on any for two minutes, or for twelve if one is
-    /// waiting for a retry. Check `systemctl status blockd-backup` on the nodes. A daemon takes work only while its
-    /// node's blockd is running. One daemon is enough to resume all jobs.
+    /// waiting for a retry. Check `systemctl status blockd-backup` on the hosts. A daemon takes work only while its
+    /// host's blockd is running. One daemon is enough to resume all jobs.
     BACKUP_TASKS_STALLED "No backup daemon is working"
 
     /// A plan has backed a guest up, and none does now, because the name, the labels or the class of a disk have
@@ -59,19 +59,19 @@ health_codes! {
     BACKUP_UNCOVERED "A guest is no longer backed up"
 
     /// A blockd renews its certificate after a third of its lifetime, and this one has been unable to. Once the
-    /// certificate has expired, the node can reach neither metad nor its peers. The node's log gives the reason,
+    /// certificate has expired, the host can reach neither the cluster nor its peers. The host's log gives the reason,
     /// which is often a full or read-only `state_dir`.
     ///
-    /// This code is also used for metads, users and API tokens. The last two are never renewed
+    /// This code is also used for metadata servers, users and API tokens. The last two are never renewed
     /// automatically: run `blockctl user create --replace` or `blockctl token create --replace`.
     CERTIFICATE_EXPIRING "A certificate expires soon"
 
     /// The Kubernetes driver finds the cluster through the addresses in its Secret, which it cannot update. Hosts have
-    /// been added, removed or moved since, and at most one of those addresses still belongs to a metad. Without it, no
+    /// been added, removed or moved since, and at most one of those addresses still belongs to a metadata server. Without it, no
     /// claim can be created or attached. Follow `docs/guides/kubernetes.md#replace-the-credential`.
     CLIENT_ADDRESSES_STALE "A client is about to lose the cluster"
 
-    /// A host's clock differs from that of most nodes by more than five seconds. Correct it, for example with NTP.
+    /// A host's clock differs from that of most hosts by more than five seconds. Correct it, for example with NTP.
     /// If the leader's clock is off by more than a minute, plans neither create nor delete snapshots. A leader
     /// that is more than an hour ahead gives way. A host whose date is past the end of the certificates cannot connect.
     CLOCK_SKEW "A host's clock is wrong"
@@ -80,12 +80,12 @@ health_codes! {
     /// `blockctl df` shows the forecast.
     CLUSTER_FILLING_UP "Cluster will be full soon"
 
-    /// Volumes cannot be created yet. Run `blockctl drive add PATH` on each storage node.
+    /// Volumes cannot be created yet. Run `blockctl drive add PATH` on each storage host.
     CLUSTER_NO_DRIVES "Cluster has no drives"
 
-    /// If the named node fails, the others lack the space to rebuild its replicas, and volumes stay degraded until
+    /// If the named host fails, the others lack the space to rebuild its copies, and volumes stay degraded until
     /// it returns. Add drives or free space.
-    CLUSTER_NO_REBUILD_SPACE "Too little space to rebuild a node"
+    CLUSTER_NO_REBUILD_SPACE "Too little space to rebuild a host"
 
     /// The sizes of the volumes, multiplied by their copies, exceed `overcommit_percent` (default 400) of
     /// the drives' capacity. The largest volume is left out while the cluster is less than half full.
@@ -94,14 +94,19 @@ health_codes! {
     CLUSTER_OVERCOMMITTED "Volumes are much larger than the drives"
 
     /// The daemons have run different releases for more than an hour, so an upgrade is probably unfinished.
-    /// That is safe, but the new release's features stay off. `blockctl node list --versions` lists the daemons.
+    /// That is safe, but the new release's features stay off. `blockctl host list --versions` lists the daemons.
     CLUSTER_VERSIONS_MIXED "Daemons run different releases"
 
-    /// Another version was installed on these hosts, but their daemons still run the previous one. The hosts restart
-    /// them in turns, as soon as no volume would block. If they wait, the warning gives the reason. After a failed
-    /// restart, or in a cluster that cannot do without a host, run `blockctl cluster upgrade`. To restart a host at
-    /// once and without any check, run `systemctl try-restart metad blockd` on it.
-    RESTART_PENDING "An installed version waits for a restart"
+    /// `blockctl volume verify` found a copy that matches its checksums but holds other data than the
+    /// newest copy. Guests may read that data. Run `blockctl volume verify VOLUME --repair`, and consider
+    /// replacing the drive. The error ends when a verification finds no difference.
+    COPY_DIFFERS "A copy differs from the others"
+
+    /// The drive was not shut down cleanly, so it may have lost writes that it had reported as flushed. Its
+    /// copies are compared with their peers automatically, which normally takes seconds. Until then they
+    /// are read only if no other copy is left. If the warning stays, start the hosts that are down, or
+    /// wait for the resync.
+    COPY_UNCOMPARED "Copies have not been compared since an unclean shutdown"
 
     /// The metadata was restored, so its rules, plans and trash may be outdated. Until you resume the cluster,
     /// nothing expires, no lifecycle rule is applied, and no standby is updated. Guests and scheduled backups
@@ -109,27 +114,19 @@ health_codes! {
     /// `blockctl recovery resume`.
     DELETIONS_PAUSED "Automatic deletions wait for a review"
 
-    /// A backup could not be restored, or the drill's command has rejected the restored volume. Assume that the backup
-    /// is unusable. The warning ends when a drill of the volume passes.
-    DRILL_FAILED "A restore drill has failed"
-
-    /// A plan's drill is late by one interval of its schedule, but by at least ten minutes and at most a day. Either
-    /// no backup daemon is running, or the drills, which run one at a time, cannot keep up with the schedule.
-    DRILL_OVERDUE "A scheduled restore drill is overdue"
-
-    /// Some blocks are corrupt or unreadable. They are repaired automatically from other replicas, and
-    /// guests are unaffected as long as one replica is intact. `VOLUME_DAMAGED` reports blocks that
-    /// are bad on every replica. If a drive keeps developing bad blocks, retire it with
+    /// Some blocks are corrupt or unreadable. They are repaired automatically from other copies, and
+    /// guests are unaffected as long as one copy is intact. `VOLUME_DAMAGED` reports blocks that
+    /// are bad on every copy. If a drive keeps developing bad blocks, retire it with
     /// `blockctl drive drain DRIVE`.
     DRIVE_BAD_BLOCKS "Drive has bad blocks"
 
-    /// The node reported the drive as failed, or has not served it for two seconds. Its replicas are
+    /// The host reported the drive as failed, or has not served it for two seconds. Its copies are
     /// rebuilt on other drives after `down_out` at the latest. `blockctl drive list` identifies the
-    /// drive, and the node's log and kernel log give the reason.
+    /// drive, and the host's log and kernel log give the reason.
     DRIVE_DOWN "Drive has failed"
 
     /// The drive has failed reads or writes, or has returned corrupt data. blockd repairs each block of which another
-    /// replica has an intact copy, but the warning stays until you have judged the drive. `blockctl drive scrub DRIVE`
+    /// copy is intact, but the warning stays until you have judged the drive. `blockctl drive scrub DRIVE`
     /// checks all its data. Replace the drive if the counts grow. Otherwise run `blockctl drive clear DRIVE`.
     DRIVE_ERRORS "Drive has had errors"
 
@@ -138,7 +135,7 @@ health_codes! {
     DRIVE_FAILING "Drive predicts its own failure"
 
     /// Usage is above `full_percent` (default 95). The remaining space is reserved for resync and
-    /// repair. On volumes with a replica on this drive, writes that need new space fail with ENOSPC.
+    /// repair. On volumes with a copy on this drive, writes that need new space fail with ENOSPC.
     /// Reads, overwrites, discards and deletions still work.
     ///
     /// Add drives, or free space: run `fstrim` in guests, delete snapshots, or delete volumes with
@@ -151,15 +148,15 @@ health_codes! {
     DRIVE_GROWN "Drive does not use all of its device"
 
     /// The device's count of unrecoverable media errors has risen in the last 24 hours. Affected blocks are
-    /// repaired from other replicas. If the count keeps rising, retire the drive with `blockctl drive drain DRIVE`.
+    /// repaired from other copies. If the count keeps rising, retire the drive with `blockctl drive drain DRIVE`.
     DRIVE_MEDIA_ERRORS "Drive has new media errors"
 
     /// Usage is above `critical_percent` (default 90). At `full_percent`, writes that need new space
     /// start to fail. Free space or add drives now.
     DRIVE_NEARLY_FULL "Drive is nearly full"
 
-    /// The drive's node is running, but has not mounted the drive, or has just lost it. That is normal
-    /// for a moment after blockd starts. Otherwise the node's log and its `/healthz` page give the reason.
+    /// The drive's host is running, but has not mounted the drive, or has just lost it. That is normal
+    /// for a moment after blockd starts. Otherwise the host's log and its `/healthz` page give the reason.
     DRIVE_NOT_SERVING "Drive is not serving"
 
     /// The drive had an I/O error or hung, and blockd has mounted it again. Look for the cause in the kernel log, and
@@ -167,9 +164,9 @@ health_codes! {
     /// a day without a failure, or with `blockctl drive clear DRIVE`.
     DRIVE_RETRIED "Drive has failed and is in use again"
 
-    /// The drive may be missing acknowledged writes. Its replicas are no longer read, and are rebuilt
+    /// The drive may be missing acknowledged writes. Its copies are no longer read, and are rebuilt
     /// on other drives. Add a replacement with `blockctl drive add` unless other drives can take the
-    /// replicas, and then drain and remove this drive. E1106 lists the steps.
+    /// copies, and then drain and remove this drive. E1106 lists the steps.
     DRIVE_ROLLED_BACK "Drive was restored from an image or copied"
 
     /// These drives have not verified all their data for twice the period in the setting `scrub`, and for at least a
@@ -183,7 +180,7 @@ health_codes! {
     DRIVE_SLOW "Drive is much slower than the others"
 
     /// A test read has failed or timed out, although the drive still counts as up. The kernel
-    /// log of its node usually gives the reason. blockd fails a drive that hangs after `drive_timeout_secs`.
+    /// log of its host usually gives the reason. blockd fails a drive that hangs after `drive_timeout_secs`.
     DRIVE_TEST_FAILED "Drive has failed a test read"
 
     /// Usage is above `warn_percent` (default 80). Writes are not affected yet. Plan to free space or
@@ -194,7 +191,7 @@ health_codes! {
     /// together, so replace them one at a time before they fail.
     DRIVE_WEARING_OUT "Drive is wearing out"
 
-    /// After a fire drill had crashed a node, an acknowledged write was missing or the replicas differed. Other volumes
+    /// After a fire drill had crashed a host, an acknowledged write was missing or the copies differed. Other volumes
     /// may be at the same risk. Run `blockctl doctor`, and report the failure. The error ends when you delete the
     /// drill's volume, or when `blockctl job list` no longer shows the drill.
     FIRE_DRILL_FAILED "A fire drill has found wrong data"
@@ -204,26 +201,70 @@ health_codes! {
     /// it in Proxmox VE.
     GUEST_DISKS_UNPROTECTED "Some disks of a guest are not protected"
 
-    /// Every request of a connected guest fails, because the volume may differ from what the guest has seen. Its replicas
+    /// Every request of a connected guest fails, because the volume may differ from what the guest has seen. Its copies
     /// may have lost unflushed writes, or the volume was used elsewhere, rolled back or deleted. Restart the guest, or stop
     /// it if it has been replaced. The error ends when the guest disconnects.
     GUEST_FENCED "A guest gets only I/O errors"
 
-    /// blockd waits 10 ms or more for a CPU whenever it has work. That delays every volume with a replica on the host,
+    /// The backup daemon of every host checks each repository, each hook that a plan names, and each Redis
+    /// server of the read cache. Typical causes are a file system that one host has not mounted, a hook that was not
+    /// installed on a new host, and a firewall. A failed check is repeated at least once a minute.
+    HOST_CHECK_FAILED "A host cannot use a repository, a hook or a Redis server"
+
+    /// A second machine runs with a copy of this host's state directory, and is being refused. The host and its guests
+    /// are not affected. Switch the clone off, or run `blockctl host reset` on it. Do not remove or revoke the host,
+    /// because that applies to the original. A crashed host that starts in new hardware is refused too. Do not reset
+    /// that one; see `docs/guides/hosts-and-drives.md#after-replacing-a-mainboard`.
+    HOST_CLONE_REFUSED "A clone of a host is running"
+
+    /// The host was stopped, has sent no heartbeat for `node_dead` (default 2 seconds), or can reach
+    /// fewer than half of its peers. After `down_out` (default 10 minutes), its copies are rebuilt on
+    /// other hosts that have free capacity.
+    HOST_DOWN "Host is down"
+
+    /// The host has gone down several times in a row. Because each failure pauses guest I/O, the host
+    /// counts as down until its heartbeats have been steady for a while. That period grows with each
+    /// failure, up to one minute, and resets after ten minutes without a failure. Check the host's log,
+    /// network and power.
+    HOST_FLAPPING "Host is flapping"
+
+    /// `blockctl host maintenance on` was run for the host. However long it is down, its copies are not
+    /// rebuilt on other hosts. Run `blockctl host maintenance off HOST` when the work is finished, or if the
+    /// host will not return.
+    HOST_MAINTENANCE "Host is in maintenance"
+
+    /// blockd keeps a table of the stored data and a block map for each drive in memory. The host estimates
+    /// that they will take more than three quarters of the host's memory when the drives are full. The kernel may then
+    /// kill blockd or a guest. Add memory, lower the setting `block_map`, or move a drive to another host.
+    HOST_MEMORY_LOW "Host has too little memory for its drives"
+
+    /// blockd waits 10 ms or more for a CPU whenever it has work. That delays every volume with a copy on the host,
     /// and is not held against its drives or links. Move guests away, stop the process that takes the CPUs, or raise a
     /// CPU limit on blockd. If all hosts are equally busy, this is reported only as the cause of another problem.
     HOST_OVERLOADED "A host is short of CPU time"
+
+    /// This is a line from the host's `/healthz` page that no other finding covers, such as a
+    /// volume that waits to attach. The host's log has the details.
+    HOST_PROBLEM "Host reports a problem"
+
+    /// The leader does not know the state of these hosts, because it was just elected or their blockd
+    /// has just exited or started. Within seconds, each host either reports or is marked down.
+    HOST_UNREPORTED "Hosts have not reported"
+
+    /// The host counts as up, but has sent no result to `blockctl doctor` within eight seconds. That is normal for a
+    /// moment after a restart or an election. Otherwise check the host's log, its load and its network to the metadata servers.
+    HOST_UNRESPONSIVE "Host has not examined itself"
 
     /// A drain, move, flatten, shrink or recovery has made no progress for ten minutes. The message gives
     /// the reason if it is known. The job continues by itself once that is resolved. `blockctl job cancel JOB` gives it up.
     JOB_STALLED "A job makes no progress"
 
-    /// The named metad could not unwrap the keys of encrypted volumes, so they could not be attached if it became
+    /// The named metadata server could not unwrap the keys of encrypted volumes, so they could not be attached if it became
     /// the leader. Copy the key file, and any token or certificate that it names, to that host. No restart is
-    /// needed. `blockctl key status` shows the state of each metad.
-    KEYS_NOT_ON_ALL_METADS "A metad lacks the wrapping key"
+    /// needed. `blockctl key status` shows the state of each metadata server.
+    KEYS_NOT_ON_ALL_HOSTS "A metadata server lacks the wrapping key"
 
-    /// The metad leader cannot read its key file, or the key service is unreachable, sealed or refuses the token.
+    /// The cluster leader cannot read its key file, or the key service is unreachable, sealed or refuses the token.
     /// Attached volumes keep working, but no encrypted volume can be created or attached. If a blockd restarts,
     /// the guests of its encrypted volumes wait. They continue by themselves once the cause is resolved.
     KEYS_UNAVAILABLE "Keys cannot be unwrapped"
@@ -241,142 +282,101 @@ health_codes! {
     /// volumes do not outdate a kit.
     KIT_OUTDATED "The recovery kit is outdated"
 
-    /// Messages between two nodes arrive damaged although they pass TCP's checksum. blockd rejects them and connects
-    /// again, so guests wait but get no wrong data. If several links are affected, the message begins with the node that
+    /// Messages between two hosts arrive damaged although they pass TCP's checksum. blockd rejects them and connects
+    /// again, so guests wait but get no wrong data. If several links are affected, the message begins with the host that
     /// they share. Check its network card, the card's offloads, its memory and its switch port.
-    LINK_CORRUPTING "Packets between two nodes are corrupted"
+    LINK_CORRUPTING "Packets between two hosts are corrupted"
 
-    /// Two running nodes cannot connect to each other's data port. Check the cables, switches, routes and
+    /// Two running hosts cannot connect to each other's data port. Check the cables, switches, routes and
     /// firewalls between them.
-    LINK_DOWN "Network between two nodes is partitioned"
+    LINK_DOWN "Network between two hosts is partitioned"
 
-    /// TCP keeps retransmitting 1 % or more of the packets between two nodes, and guests wait for that. If several links
-    /// are affected, the message begins with the node that they share. Check its cable, optic and switch port, and
+    /// TCP keeps retransmitting 1 % or more of the packets between two hosts, and guests wait for that. If several links
+    /// are affected, the message begins with the host that they share. Check its cable, optic and switch port, and
     /// whether the port is congested. `ip -s link` shows the errors of a host's interfaces.
-    /// Loss on the metads' network, between a node and the leader, delays commands and failovers instead.
-    LINK_LOSSY "Packet loss between two nodes"
+    /// Loss on the metadata servers' network, between a host and the leader, delays commands and failovers instead.
+    LINK_LOSSY "Packet loss between two hosts"
 
-    /// Small packets pass between two nodes but full-size ones are lost, or the nodes have different MTUs.
-    /// Connections then work until they carry data. Set the same MTU on all nodes and on every switch between them.
+    /// Small packets pass between two hosts but full-size ones are lost, or the hosts have different MTUs.
+    /// Connections then work until they carry data. Set the same MTU on all hosts and on every switch between them.
     /// For an MTU of 9000, `ping -M do -s 8972 PEER` tests the path.
-    LINK_MTU_MISMATCH "MTU mismatch between two nodes"
+    LINK_MTU_MISMATCH "MTU mismatch between two hosts"
 
-    /// Packets or connections pass between two nodes in only one direction. The usual cause is a firewall rule on
-    /// the node that cannot be reached, or a missing route on the other.
-    LINK_ONE_WAY "One-way partition between two nodes"
+    /// Packets or connections pass between two hosts in only one direction. The usual cause is a firewall rule on
+    /// the host that cannot be reached, or a missing route on the other.
+    LINK_ONE_WAY "One-way partition between two hosts"
 
-    /// Even the shortest round trip between two nodes takes 10 ms, or 50 ms if they are in different zones, and five
+    /// Even the shortest round trip between two hosts takes 10 ms, or 50 ms if they are in different zones, and five
     /// times as long as on the fastest other link. Check the route, the negotiated speed and other traffic on the path.
-    /// If the nodes are far apart on purpose, put them into different zones.
+    /// If the hosts are far apart on purpose, put them into different zones.
     /// A link is also slow if it needs over a second for a test of 256 KiB, for example because of a rate limit.
-    LINK_SLOW "Slow network between two nodes"
+    LINK_SLOW "Slow network between two hosts"
 
-    /// The metad is missing much of the Raft log. It catches up automatically. Until then, it does not
-    /// count as able to take over from the leader.
-    METAD_BEHIND "metad is lagging"
-
-    /// Writes to the metad's `state_dir` take at least 400 milliseconds, or do not complete. Check the system disk of
+    /// Writes to the metadata server's `state_dir` take at least 400 milliseconds, or do not complete. Check the system disk of
     /// its host, the kernel log, and other programs that write to that disk. The volumes' data is not affected. Such a
-    /// metad leads only if no majority of the voters is much faster, and catches up when its disk recovers.
-    METAD_DISK_SLOW "The system disk of a metad is slow or hangs"
+    /// metadata server leads only if no majority of the active metadata servers is much faster, and catches up when its disk recovers.
+    METADATA_DISK_SLOW "The system disk of a metadata server is slow or hangs"
 
-    /// Start the metad. If it is permanently gone, remove it with `blockctl cluster remove-metad`, or its whole
-    /// host with `blockctl node remove`. A standby, or the next host to join, then becomes a voter.
-    METAD_DOWN "metad is not responding"
-
-    /// With fewer than three voters, losing one leaves the cluster without a leader. Add hosts with
+    /// With fewer than three active metadata servers, losing one leaves the cluster without a leader. Add hosts with
     /// `blockctl cluster join`. With `--witness`, a small machine without drives is enough. If `status`
-    /// lists a standby, the leader cannot connect to it, or the setting `auto_voters` is off.
-    METAD_FEW "Too few metads"
+    /// lists a spare, the leader cannot connect to it, or the setting `auto_voters` is off.
+    METADATA_FEW_SERVERS "Too few metadata servers"
 
-    /// The metad runs, but large messages between it and another voter are lost or late, in one direction or in both.
+    /// The metadata server runs, but large messages between it and another active metadata server are lost or late, in one direction or in both.
     /// Check the MTU, the firewalls and the latency between their addresses. The volumes' data is not affected, but
-    /// the metads may not survive the loss of another voter.
-    METAD_NOT_REPLICATING "metad cannot exchange log entries"
+    /// the metadata servers may not survive the loss of another active metadata server.
+    METADATA_NOT_REPLICATING "A metadata server cannot exchange log entries"
 
-    /// The dashboard and the alerts report this when their metad cannot reach a leader. Attached volumes keep
-    /// working, but nothing can be attached or changed, and a further failure blocks I/O. Start the metads that are
+    /// The dashboard and the alerts report this when their metadata server cannot reach a leader. Attached volumes keep
+    /// working, but nothing can be attached or changed, and a further failure blocks I/O. Start the metadata servers that are
     /// down, or repair the network between them. `blockctl doctor` names them.
-    METAD_NO_QUORUM "The metads have no leader"
+    METADATA_NO_QUORUM "The metadata servers have no leader"
 
-    /// `blockctl doctor` has received no response from any metad of a cluster. Start the metads, and check the
+    /// The metadata server is missing much of the Raft log. It catches up automatically. Until then, it does not
+    /// count as able to take over from the leader.
+    METADATA_SERVER_BEHIND "A metadata server is lagging"
+
+    /// Start the metadata server. If it is permanently gone, remove it with `blockctl cluster remove-server`, or its whole
+    /// host with `blockctl host remove`. A spare, or the next host to join, then takes its place.
+    METADATA_SERVER_DOWN "A metadata server is not responding"
+
+    /// `blockctl doctor` has received no response from any metadata server of a cluster. Start the metadata servers, and check the
     /// addresses, the network and the client certificate.
-    METAD_UNREACHABLE "No metad responds"
-
-    /// The backup daemon of every node checks each repository, each hook that a plan names, and each Redis
-    /// server of the read cache. Typical causes are a file system that one host has not mounted, a hook that was not
-    /// installed on a new host, and a firewall. A failed check is repeated at least once a minute.
-    NODE_CHECK_FAILED "A node cannot use a repository, a hook or a Redis server"
-
-    /// A second host runs with a copy of this node's state directory, and is being refused. The node and its guests
-    /// are not affected. Switch the clone off, or run `blockctl node reset` on it. Do not remove or revoke the node,
-    /// because that applies to the original. A crashed host that starts in new hardware is refused too. Do not reset
-    /// that one; see `docs/guides/nodes-and-drives.md#after-replacing-a-mainboard`.
-    NODE_CLONE_REFUSED "A clone of a node is running"
-
-    /// The node was stopped, has sent no heartbeat for `node_dead` (default 2 seconds), or can reach
-    /// fewer than half of its peers. After `down_out` (default 10 minutes), its replicas are rebuilt on
-    /// other nodes that have free capacity.
-    NODE_DOWN "Node is down"
-
-    /// The node has gone down several times in a row. Because each failure pauses guest I/O, the node
-    /// counts as down until its heartbeats have been steady for a while. That period grows with each
-    /// failure, up to one minute, and resets after ten minutes without a failure. Check the node's log,
-    /// network and power.
-    NODE_FLAPPING "Node is flapping"
-
-    /// `blockctl node maintenance on` was run for the node. However long it is down, its replicas are not
-    /// rebuilt on other nodes. Run `blockctl node maintenance off NODE` when the work is finished, or if the
-    /// node will not return.
-    NODE_MAINTENANCE "Node is in maintenance"
-
-    /// blockd keeps a table of the stored data and a block map for each drive in memory. The node estimates
-    /// that they will take more than three quarters of the host's memory when the drives are full. The kernel may then
-    /// kill blockd or a guest. Add memory, lower the setting `block_map`, or move a drive to another host.
-    NODE_MEMORY_LOW "Node has too little memory for its drives"
-
-    /// This is a line from the node's `/healthz` page that no other finding covers, such as a
-    /// volume that waits to attach. The node's log has the details.
-    NODE_PROBLEM "Node reports a problem"
-
-    /// The leader does not know the state of these nodes, because it was just elected or their blockd
-    /// has just exited or started. Within seconds, each node either reports or is marked down.
-    NODE_UNREPORTED "Nodes have not reported"
-
-    /// The node counts as up, but has sent no result to `blockctl doctor` within eight seconds. That is normal for a
-    /// moment after a restart or an election. Otherwise check the node's log, its load and its network to the metads.
-    NODE_UNRESPONSIVE "Node has not examined itself"
+    METADATA_UNREACHABLE "No metadata server responds"
 
     /// A plan's snapshot has been due for ten minutes. `blockctl plan list PLAN` gives the
-    /// reason. For example, plans skip a guest that has a replica on a full drive, because
+    /// reason. For example, plans skip a guest that has a copy on a full drive, because
     /// overwrites after a snapshot need new space. Once the cause is resolved, the most recent missed
     /// run takes place.
     POLICY_LATE "Scheduled snapshot is overdue"
 
-    /// On this node, every link of corosync uses the same network card as blockd. A rebuild or a busy guest can delay
-    /// corosync until the node loses quorum, and Proxmox VE then reboots a node with HA guests. Add a corosync link on
+    /// On this host, every link of corosync uses the same network card as blockd. A rebuild or a busy guest can delay
+    /// corosync until the host loses quorum, and Proxmox VE then reboots a host with HA guests. Add a corosync link on
     /// another card; 1 Gbit/s is enough. Only `blockctl doctor` reports this.
     PROXMOX_COROSYNC_LINK "blockd shares corosync's link"
 
     /// The firewall of Proxmox VE is enabled, and lacks a rule or an address that `blockctl proxmox firewall` adds.
-    /// Unless rules of your own admit blockd, a node is cut off when it next reconnects. Only `blockctl doctor`
+    /// Unless rules of your own admit blockd, a host is cut off when it next reconnects. Only `blockctl doctor`
     /// reports this.
     PROXMOX_FIREWALL "Proxmox VE's firewall lacks blockd's rules"
 
     /// The host's LVM reads blockd's devices. A guest's volume group can then appear on the host, and a stalled volume
-    /// blocks pvestatd. Run `/usr/libexec/blockd-pve/lvm-filter add` on that node. Only `blockctl doctor` reports this.
+    /// blocks pvestatd. Run `/usr/libexec/blockd-pve/lvm-filter add` on that host. Only `blockctl doctor` reports this.
     PROXMOX_LVM_FILTER "LVM scans the disks of guests"
 
-    /// `blockctl volume verify` found a replica that matches its checksums but holds other data than the
-    /// newest replica. Guests may read that data. Run `blockctl volume verify VOLUME --repair`, and consider
-    /// replacing the drive. The error ends when a verification finds no difference.
-    REPLICA_DIFFERS "A replica differs from the others"
+    /// Another version was installed on these hosts, but their daemons still run the previous one. The hosts restart
+    /// them in turns, as soon as no volume would block. If they wait, the warning gives the reason. After a failed
+    /// restart, or in a cluster that cannot do without a host, run `blockctl cluster upgrade`. To restart a host at
+    /// once and without any check, run `systemctl try-restart metad blockd` on it.
+    RESTART_PENDING "An installed version waits for a restart"
 
-    /// The drive was not shut down cleanly, so it may have lost writes that it had reported as flushed. Its
-    /// replicas are compared with their peers automatically, which normally takes seconds. Until then they
-    /// are read only if no other replica is left. If the warning stays, start the nodes that are down, or
-    /// wait for the resync.
-    REPLICA_UNCOMPARED "Replicas have not been compared since an unclean shutdown"
+    /// A backup could not be restored, or the restore test's command has rejected the restored volume. Assume that the backup
+    /// is unusable. The warning ends when a restore test of the volume passes.
+    RESTORE_TEST_FAILED "A restore test has failed"
+
+    /// A plan's restore test is late by one interval of its schedule, but by at least ten minutes and at most a day. Either
+    /// no backup daemon is running, or the restore tests, which run one at a time, cannot keep up with the schedule.
+    RESTORE_TEST_OVERDUE "A scheduled restore test is overdue"
 
     /// A drive is above `warn_percent`, and holds volumes with the property `rewind`. Their oldest minutes are dropped
     /// once the drive is above `critical_percent`, and all of them if a guest's write needs the space. Clone the
@@ -387,7 +387,7 @@ health_codes! {
     /// that time. `blockctl volume show` gives the reason for each volume.
     REWIND_INTERRUPTED "Rewind history is not being recorded"
 
-    /// The volume itself is readable, but these earlier states contain blocks of which no in-sync replica has an
+    /// The volume itself is readable, but these earlier states contain blocks of which no in-sync copy has an
     /// intact copy. A clone, rollback or backup of them cannot read those blocks. A snapshot cannot be repaired, so
     /// copy what you need and delete it. This is only a warning if blockd took the snapshots for its own purposes.
     SNAPSHOT_DAMAGED "Snapshots have lost data"
@@ -402,13 +402,13 @@ health_codes! {
     /// shows the lag and any failure. See `docs/guides/disaster-recovery.md`.
     STANDBY_LAGGING "A standby is too far behind"
 
-    /// The file system with the `state_dir` of a blockd or metad has less than 2 % and less than 1 GiB
+    /// The file system with the `state_dir` of a blockd or metadata server has less than 2 % and less than 1 GiB
     /// free, or no free inodes. The daemons continue on the space that they have reserved. Once that is used
-    /// up, a metad exits, and a blockd can neither start nor record a drive failure.
+    /// up, a metadata server exits, and a blockd can neither start nor record a drive failure.
     /// Free space now, but delete nothing inside the state directory.
     STATE_DIR_FULL "System disk is full"
 
-    /// The file system with the `state_dir` of a blockd or metad has less than 10 % and less than
+    /// The file system with the `state_dir` of a blockd or metadata server has less than 10 % and less than
     /// 10 GiB free. Free space, but delete nothing inside the state directory.
     STATE_DIR_NEARLY_FULL "System disk is nearly full"
 
@@ -428,44 +428,44 @@ health_codes! {
     /// With the setting `trash_gives_way=off`, the trash stays and the write fails instead.
     TRASH_AT_RISK "Volumes in the trash may be erased early"
 
-    /// Some chunks have fewer in-sync replicas than their volume's `min_in_sync`. Writes to them block,
-    /// or fail on volumes created with `--fail-when-degraded`. Reads still work. Start the nodes that
+    /// Some chunks have fewer in-sync copies than their volume's `min_in_sync`. Writes to them block,
+    /// or fail on volumes created with `--fail-when-degraded`. Reads still work. Start the hosts that
     /// are down. `blockctl volume list` shows the affected volumes.
     VOLUME_BELOW_MIN "Volumes cannot accept writes"
 
-    /// No in-sync replica has an intact copy of some blocks, so reading them fails. The rest of the volume works.
-    /// Start any node that is down, because its replica may have the blocks. Otherwise stop the guest and run
+    /// Some blocks are intact in no in-sync copy, so reading them fails. The rest of the volume works.
+    /// Start any host that is down, because its copy may have the blocks. Otherwise stop the guest and run
     /// `blockctl restore GUEST POINT`. The error also ends when the blocks are overwritten or discarded, or the
-    /// volume is deleted. See `docs/guides/lost-replicas.md#if-a-block-is-bad-on-all-replicas`.
+    /// volume is deleted. See `docs/guides/lost-copies.md#if-a-block-is-bad-on-all-copies`.
     VOLUME_DAMAGED "Volume has lost data"
 
-    /// Some chunks have fewer in-sync replicas than configured. Guests are unaffected. The cluster
-    /// restores redundancy automatically, by resynchronizing stale replicas or creating new ones.
+    /// Some chunks have fewer in-sync copies than configured. Guests are unaffected. The cluster
+    /// restores redundancy automatically, by resynchronizing stale copies or creating new ones.
     VOLUME_DEGRADED "Volumes have reduced redundancy"
 
     /// After a restore from an older backup or a recovery from the drives, the drives reported volumes
-    /// that metad does not know. List them with `blockctl drive list --orphans`. Keep each one with
+    /// that the cluster does not know. List them with `blockctl drive list --orphans`. Keep each one with
     /// `blockctl recovery adopt`, or erase it with `blockctl recovery discard`.
     VOLUME_FOUND "Drives hold unknown volumes"
 
-    /// The metadata was restored, and metad cannot yet confirm that its record of these volumes is
+    /// The metadata was restored, and the cluster cannot yet confirm that its record of these volumes is
     /// current. They become available once enough of their drives have reported their contents. Start
-    /// the nodes that are down. `blockctl volume show VOLUME` shows which drives are missing.
+    /// the hosts that are down. `blockctl volume show VOLUME` shows which drives are missing.
     VOLUME_FROZEN "Volumes are waiting for drive reports"
 
-    /// Some replicas of these volumes are outside their pool or their allowed zones, or share a zone
-    /// although the failure domain is the zone. That follows a cancelled move, a change of a node's
+    /// Some copies of these volumes are outside their pool or their allowed zones, or share a zone
+    /// although the failure domain is the zone. That follows a cancelled move, a change of a host's
     /// zone, `--keep-data` or a metadata restore. The data is intact, and does not move by itself. Run
     /// `blockctl volume move VOLUME`, or add `--pool POOL` if the volume should be elsewhere.
-    VOLUME_MISPLACED "Volumes have replicas in the wrong pool or zone"
+    VOLUME_MISPLACED "Volumes have copies in the wrong pool or zone"
 
-    /// These volumes were created while only one node had drives, so the loss of a drive loses their data.
-    /// They get a second and a third copy automatically when other nodes have drives. To keep one copy on
+    /// These volumes were created while only one host had drives, so the loss of a drive loses their data.
+    /// They get a second and a third copy automatically when other hosts have drives. To keep one copy on
     /// purpose and end the warning, run `blockctl volume set VOLUME copies=1`.
     VOLUME_NOT_REPLICATED "Volumes have no second copy yet"
 
     /// These volumes have `latency=low`, but their commits wait for a drive that `blockctl drive list` marks as slow.
-    /// Balancing moves the replicas if the pool has fast drives with free space in enough nodes and zones. Otherwise
+    /// Balancing moves the copies if the pool has fast drives with free space in enough hosts and zones. Otherwise
     /// add such drives, or set `latency=none`. If `auto_balance` is off, run `blockctl cluster balance`.
     VOLUME_ON_SLOW_DRIVE "Volumes that ask for low latency are on slow drives"
 
@@ -474,9 +474,9 @@ health_codes! {
     /// to be hard disks; `blockctl drive set --media` corrects that.
     VOLUME_ON_SLOW_MEDIA "Volumes that ask for fast media are on hard disks"
 
-    /// Some chunks of these volumes have only one in-sync replica on a running node, and writes
-    /// continue on it. If that replica's drive is lost, so are those writes: a stale replica is not
-    /// used in its place. Start the nodes that are down. The warning ends when a second replica is
+    /// Some chunks of these volumes have only one in-sync copy on a running host, and writes
+    /// continue on it. If that copy's drive is lost, so are those writes: a stale copy is not
+    /// used in its place. Start the hosts that are down. The warning ends when a second copy is
     /// in-sync.
     VOLUME_SINGLE_COPY "Volumes run on a single copy"
 
@@ -485,11 +485,11 @@ health_codes! {
     VOLUME_SLOW "Volume has a high latency"
 
     /// A guest has been waiting for a request for at least five seconds. The message names the likely
-    /// cause and the nodes involved. The request is not lost, and completes once the cause is resolved.
+    /// cause and the hosts involved. The request is not lost, and completes once the cause is resolved.
     VOLUME_STALLED "A guest's I/O is stalled"
 
-    /// Some chunks have no in-sync replica on a running node, so reads and writes to them block. Start
-    /// the nodes that are down. If their drives are lost for good, `blockctl recovery accept-stale VOLUME
-    /// --dry-run` shows whether outdated replicas exist, and what they lack.
+    /// Some chunks have no in-sync copy on a running host, so reads and writes to them block. Start
+    /// the hosts that are down. If their drives are lost for good, `blockctl recovery accept-stale VOLUME
+    /// --dry-run` shows whether outdated copies exist, and what they lack.
     VOLUME_UNAVAILABLE "Data is unavailable"
 }

@@ -39,7 +39,7 @@ impl fmt::Display for ErrorCode {
 
 /// The documentation of an error code or of a [health code](crate::health_codes).
 pub struct Explanation {
-    /// The code as it is displayed, such as `E1203` or `NODE_DOWN`.
+    /// The code as it is displayed, such as `E1203` or `HOST_DOWN`.
     pub code: &'static str,
     /// A summary of a few words.
     pub title: &'static str,

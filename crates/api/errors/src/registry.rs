@@ -40,29 +40,29 @@ impl ErrorCode {
 }
 
 error_codes! {
-    /// Over TCP, metad serves only clients with a certificate of the cluster. On a host of the cluster, run
+    /// Over TCP, a metadata server serves only clients with a certificate of the cluster. On a host of the cluster, run
     /// `blockctl` as root without `--endpoint`. For other machines, create a certificate with
     /// `blockctl user create`. See `docs/guides/users.md`.
     CERTIFICATE_REQUIRED = 2100, PERMISSION, "Client certificate required"
 
     /// The role of the user or token does not include the request, or the request names an object outside its
-    /// project. `docs/guides/users.md` lists what each role may do. A node can act only as itself.
+    /// project. `docs/guides/users.md` lists what each role may do. A host can act only as itself.
     FORBIDDEN = 2101, PERMISSION, "Request is not permitted"
 
     /// The user was deleted or has a newer certificate, or the host was removed, revoked or replaced. A user
     /// needs `blockctl user create`. A host needs an empty state directory and `blockctl cluster join`.
     CERTIFICATE_REVOKED = 2102, PERMISSION, "Certificate was revoked"
 
-    /// None of the metads that the token lists responded as the leader. The `cause` line has the result for each.
+    /// None of the metadata servers that the token lists responded as the leader. The `cause` line has the result for each.
     /// Check that port 7400 is open and that the clock of this host is right. A token also stops working when
     /// the certificate authority is replaced.
     JOIN_UNREACHABLE = 2103, UNREACHABLE, "Cannot reach the cluster to join"
 
-    /// `blockctl node list --metads` lists the enrolled metads. If the host was reinstalled, remove its old metad with
-    /// `blockctl cluster remove-metad`, and join again. Otherwise, choose another name with `--node-name`.
-    METAD_ENROLLED = 2104, CONFLICT, "Metad is already enrolled"
+    /// `blockctl host list --metadata` lists the enrolled metadata servers. If the host was reinstalled, remove its old metadata server with
+    /// `blockctl cluster remove-server`, and join again. Otherwise, choose another name with `--host-name`.
+    METAD_ENROLLED = 2104, CONFLICT, "Metadata server is already enrolled"
 
-    /// `blockctl` looks for the socket of a local metad, then at `BLOCKD_ENDPOINT`, and then for a configuration
+    /// `blockctl` looks for the socket of a local metadata server, then at `BLOCKD_ENDPOINT`, and then for a configuration
     /// file. On a host of the cluster, check `systemctl status metad`. Elsewhere, copy the directory that
     /// `blockctl user create` wrote to `~/.config/blockd`.
     NOT_CONFIGURED = 2105, UNREACHABLE, "No cluster found"
@@ -70,7 +70,7 @@ error_codes! {
     /// Every daemon must learn of the new authority before the old one is retired. Meanwhile the daemons keep
     /// working, but users whose certificates are from the old authority may be locked out: see `blockctl user list`.
     /// A daemon that is down during `blockctl cluster rotate-ca --skip-down` cannot connect afterwards:
-    /// run `blockctl cluster join` with a new token on its host.
+    /// run `blockctl cluster join` on it, with a new token.
     ROTATION_WAITING = 2106, STATE, "Rotation is waiting for daemons"
 
     /// The configuration file must have the keys `endpoints` and `certificates`, and the directory that it names
@@ -82,14 +82,14 @@ error_codes! {
     /// that these daemons are stopped, or reconnect them. Do not repeat the request.
     REVOCATION_NOT_IN_FORCE = 2108, FAILURE, "Revocation is saved but not yet in force"
 
-    /// The date of the metad leader is more than an hour ahead of most voters' or most nodes' dates, so a new certificate
+    /// The date of the cluster leader is more than an hour ahead of most metadata servers' or most hosts' dates, so a new certificate
     /// could last longer than intended. `blockctl doctor` names the wrong clock. Correct it, and try again.
     LEADER_DATE_AHEAD = 2109, STATE, "Leader's date is too far ahead to issue a certificate"
 
     /// A host belongs to one cluster, under one name and address. To move it to another address, see
-    /// `docs/guides/nodes-and-drives.md#change-ip-addresses`.
-    /// To start over, run `blockctl node remove` on another host, and then
-    /// `blockctl node reset` on this one.
+    /// `docs/guides/hosts-and-drives.md#change-ip-addresses`.
+    /// To start over, run `blockctl host remove` on another host, and then
+    /// `blockctl host reset` on this one.
     HOST_HAS_CLUSTER = 2300, CONFLICT, "Host already belongs to a cluster"
 
     /// `--address` and `--storage-address` name the host on which the command runs, as the other hosts reach it.
@@ -97,11 +97,11 @@ error_codes! {
     /// it to 127.0.1.1 in `/etc/hosts` instead.
     UNUSABLE_ADDRESS = 2301, USAGE, "Address cannot be used on this host"
 
-    /// A host that joins must be able to connect to metad (port 7400) on a voter and, unless it is a witness, to
-    /// blockd (port 7420) on the other nodes. Check the firewall and the routes, and run the command again.
+    /// A host that joins must be able to connect to port 7400 of an active metadata server and, unless it is a witness, to
+    /// blockd (port 7420) on the other hosts. Check the firewall and the routes, and run the command again.
     HOSTS_UNREACHABLE = 2302, UNREACHABLE, "Cannot reach the other hosts"
 
-    /// `blockctl node reset` deletes the host's keys and its copy of the metadata, so the cluster must have
+    /// `blockctl host reset` deletes the host's keys and its copy of the metadata, so the cluster must have
     /// removed the host first. If the cluster no longer exists, or is to be given up, add `--abandon`.
     HOST_NOT_REMOVED = 2303, PRECONDITION, "Host has not been removed"
 
@@ -113,12 +113,12 @@ error_codes! {
     /// continues where it stopped.
     SERVICE_FAILED = 2305, FAILURE, "Daemon did not start or stop"
 
-    /// The message gives the reason. A volume can be attached on only one node at a time, and
-    /// `blockctl volume show` names that node.
+    /// The message gives the reason. A volume can be attached on only one host at a time, and
+    /// `blockctl volume show` names that host.
     DEVICE_NOT_OPENED = 2400, STATE, "Cannot open the volume for a kernel device"
 
     /// `blockctl volume attach --device --list` shows the devices of this host. `blockctl volume show` tells on which
-    /// node a volume is attached.
+    /// host a volume is attached.
     NOT_MAPPED = 2401, NOT_FOUND, "Volume is not mapped"
 
     /// The cause gives the reason for each method that was tried. Mapping needs root, and one of the kernel modules
@@ -190,7 +190,7 @@ error_codes! {
     UNUSABLE_DESTINATION = 2423, CONFLICT, "Destination of the image cannot be used"
 
     /// Kubernetes has attached the volume to a host, and detaches it when its pods there have stopped. If that
-    /// host is dead, give its node the taint `node.kubernetes.io/out-of-service`. If the Kubernetes cluster no
+    /// host is dead, give its Kubernetes node the taint `node.kubernetes.io/out-of-service`. If the Kubernetes cluster no
     /// longer exists, run `blockctl volume detach --kubernetes`.
     PUBLISHED = 2500, STATE, "Volume is published"
 
@@ -202,17 +202,17 @@ error_codes! {
     /// old device may have outdated data in its cache, so it cannot continue. Delete the pod.
     CLAIM_LOST = 2502, STATE, "Device has lost its claim on the volume"
 
-    /// Kubernetes reports a node as not ready, but its host is still in contact with blockd, or the metad leader is
-    /// too new to know. Its pods may be working, so they keep their volumes. To move them anyway, give the node the
+    /// A Kubernetes node is not ready, but its host is still in contact with blockd, or the cluster leader is
+    /// too new to know. Its pods may be working, so they keep their volumes. To move them anyway, give the host the
     /// taint `node.kubernetes.io/out-of-service`.
     HOST_ALIVE = 2509, STATE, "Host may still be running"
 
-    /// A metad serves the dashboard once it belongs to a cluster, unless its `metad.toml` has `web_address = "off"`
-    /// or another program uses the port. `blockctl node list --versions` shows metads that are too old to have one.
+    /// A metadata server serves the dashboard once it belongs to a cluster, unless its `metad.toml` has `web_address = "off"`
+    /// or another program uses the port. `blockctl host list --versions` shows metadata servers that are too old to have one.
     NO_DASHBOARD = 2602, PRECONDITION, "Dashboard is not available"
 
     /// The HTTP API and the metrics pages need the header `Authorization: Bearer TOKEN`. Create a token with
-    /// `blockctl token create`. A dashboard session also ends after a day, and when its metad restarts.
+    /// `blockctl token create`. A dashboard session also ends after a day, and when its metadata server restarts.
     INVALID_API_TOKEN = 2610, PERMISSION, "Token is missing or invalid"
 
     /// The token's role does not include this route. `blockctl token list` shows the role of each token, and
@@ -231,12 +231,12 @@ error_codes! {
     /// routes.
     UNKNOWN_ROUTE = 2614, NOT_FOUND, "Unknown HTTP route"
 
-    /// One metad serves at most 128 event streams, and each open dashboard uses one. Close some, or use another
-    /// metad. A project's members do not count, and can have 64 streams together.
+    /// One metadata server serves at most 128 event streams, and each open dashboard uses one. Close some, or use another
+    /// metadata server. A project's members do not count, and can have 64 streams together.
     TOO_MANY_STREAMS = 2615, FULL, "Too many event streams"
 
-    /// A standby metad has no copy of the tokens. Without a leader, it accepts only those that it has seen before.
-    /// Use the dashboard of a voter, or restore the quorum.
+    /// A spare metadata server has no copy of the tokens. Without a leader, it accepts only those that it has seen before.
+    /// Use the dashboard of an active metadata server, or restore the quorum.
     API_TOKEN_UNCHECKED = 2616, UNREACHABLE, "Token cannot be checked"
 
     /// `blockctl doctor --bundle` writes only to a new file. Choose another name, or delete the old bundle.
@@ -288,7 +288,7 @@ error_codes! {
     /// the entry another name to create a new object.
     NOT_APPLICABLE = 2721, STATE, "Difference cannot be applied in place"
 
-    /// The file gives a volume another placement, or puts a drive with replicas into another pool. That copies data,
+    /// The file gives a volume another placement, or puts a drive with data into another pool. That copies data,
     /// so `blockctl apply` does it only with `--move`, and the API only with `allow_moves`. Nothing was changed.
     APPLY_MOVES_DATA = 2722, PRECONDITION, "Applying the file would move data"
 
@@ -306,16 +306,16 @@ error_codes! {
     /// `--set pool=NAME`, or give its class or project a pool.
     POOL_REQUIRED = 2733, PRECONDITION, "Volume needs a pool"
 
-    /// Each copy needs its own node, or its own zone if the failure domain is the zone. Only drives of
+    /// Each copy needs its own host, or its own zone if the failure domain is the zone. Only drives of
     /// the volume's pool and its allowed zones count. Add drives to the pool, or use fewer copies.
     TOO_FEW_DOMAINS = 2734, PRECONDITION, "Too few failure domains in the pool"
 
-    /// Without these drives, a volume that has replicas on them could not keep all of its copies in its
+    /// Without these drives, a volume that has data on them could not keep all of its copies in its
     /// pool. Add other drives to that pool, or move the volume. To let volumes change pools together
     /// with their drives, use `--keep-data`.
     DRIVES_NEEDED = 2735, PRECONDITION, "Drives are needed by their pool"
 
-    /// The replicas that would have to move do not fit into the space for jobs at their destination, beside
+    /// The copies that would have to move do not fit into the space for jobs at their destination, beside
     /// the volumes that are already moving there. Nothing was changed. Free space there, or add drives.
     POOL_FULL = 2736, FULL, "Not enough space in the pool"
 
@@ -342,15 +342,15 @@ error_codes! {
     /// with `--head`, or together with the files that continue it.
     AUDIT_RECORD_EXPIRED = 2761, PRECONDITION, "Audit record is no longer retained"
 
-    /// metad wraps the key of each encrypted volume with a key from its key file or from Vault, and could not use
+    /// The cluster wraps the key of each encrypted volume with a key from its key file or from Vault, and could not use
     /// that key. The `cause` line says why. If the cluster has never had an encrypted volume, run
     /// `blockctl key generate`. Otherwise restore the file from a copy, because a new key cannot replace it.
-    /// `blockctl key status` checks all metads. See `docs/guides/encryption.md`.
+    /// `blockctl key status` checks all metadata servers. See `docs/guides/encryption.md`.
     KEY_UNAVAILABLE = 2800, PRECONDITION, "Wrapping key is unavailable"
 
-    /// A new wrapping key is not used until every metad that responds has it, so that it cannot be lost with one
+    /// A new wrapping key is not used until every metadata server that responds has it, so that it cannot be lost with one
     /// host. Copy the key file to the named hosts. No restart is needed.
-    KEY_NOT_ON_ALL_METADS = 2801, PRECONDITION, "Wrapping key is not on all metad hosts"
+    KEY_NOT_ON_ALL_METADS = 2801, PRECONDITION, "Wrapping key is not on all metadata servers"
 
     /// The file is not from `blockctl key export`, is truncated, or comes from a newer release. Neither the key
     /// file nor a backup of the metadata can be imported.
@@ -390,7 +390,7 @@ error_codes! {
     UNKNOWN_REPOSITORY = 2820, NOT_FOUND, "Unknown backup repository"
 
     /// The URL is `s3://BUCKET/PREFIX` or an absolute path. A new repository needs an empty directory or prefix. A
-    /// directory must be on a file system that every node has mounted at the same path.
+    /// directory must be on a file system that every host has mounted at the same path.
     UNUSABLE_REPOSITORY = 2821, NOT_FOUND, "No usable repository at this location"
 
     /// The key or passphrase is not the one with which the repository was created. On a cluster that still uses the
@@ -421,22 +421,22 @@ error_codes! {
     /// standby. If this cluster has replaced that one, use `blockctl backup create --take-over`.
     NOT_BACKUP_OWNER = 2828, CONFLICT, "Another cluster owns the volume's backups"
 
-    /// The backup daemon could not read the snapshot or write the volume through its node's NBD socket, or a file
+    /// The backup daemon could not read the snapshot or write the volume through its host's NBD socket, or a file
     /// could not be written. Check `blockctl status` and the free space.
     TRANSFER_FAILED = 2829, FAILURE, "Backup or restore cannot transfer data"
 
-    /// A hook is an executable in `/etc/blockd/hooks`, on every node. The file and the directory must belong to root,
+    /// A hook is an executable in `/etc/blockd/hooks`, on every host. The file and the directory must belong to root,
     /// and must not be writable by other users.
     UNUSABLE_HOOK = 2830, PRECONDITION, "Hook is missing or unsafe"
 
-    /// A freeze hook, a thaw hook or a drill's command exited with an error or ran out of time. The `cause` line has
+    /// A freeze hook, a thaw hook or a restore test's command exited with an error or ran out of time. The `cause` line has
     /// the end of its output. If the thaw has failed, check that the application is not still frozen.
     HOOK_FAILED = 2831, FAILURE, "Hook failed"
 
     /// The job was cancelled, or the daemons that ran it died again and again. Earlier backups are not affected.
     TASK_INTERRUPTED = 2832, FAILURE, "Backup job was interrupted"
 
-    /// Backups, restores and drills are run by `blockd-backup`, which should run on every node. In a development
+    /// Backups, restores and restore tests are run by `blockd-backup`, which should run on every host. In a development
     /// cluster, `blockctl dev up --backup` starts it.
     NO_BACKUP_DAEMON = 2835, PRECONDITION, "No backup daemon is running"
 
@@ -445,7 +445,7 @@ error_codes! {
     REPOSITORY_IN_USE = 2836, STATE, "Repository exists or is in use"
 
     /// The backup is intact, but the restored volume did not return what was written to it. This points to a fault of
-    /// the cluster or of a node's memory. Run `blockctl doctor`, and repeat the job.
+    /// the cluster or of a host's memory. Run `blockctl doctor`, and repeat the job.
     RESTORE_MISMATCH = 2837, FAILURE, "Restored data differs from its backup"
 
     /// The cluster knows a repository by the ID that it got when it was created. The address leads to a repository with
@@ -526,27 +526,27 @@ error_codes! {
     /// A request to the scratch volume failed or took over a minute. `blockctl doctor` looks for the cause.
     BENCH_FAILED = 2941, FAILURE, "Benchmark failed"
 
-    /// `blockctl proxmox` runs as root on a Proxmox VE node. The Proxmox cluster must have quorum, which
+    /// `blockctl proxmox` runs as root on a Proxmox VE host. The Proxmox cluster must have quorum, which
     /// `pvecm status` shows.
     PROXMOX_UNAVAILABLE = 3010, PRECONDITION, "Proxmox VE cluster is unavailable"
 
-    /// The cause contains the message of the program that failed. Other nodes are reached with SSH as root, as for a
+    /// The cause contains the message of the program that failed. Other hosts are reached with SSH as root, as for a
     /// migration. Correct the cause and run the command again: it skips the steps that are complete.
-    PROXMOX_COMMAND_FAILED = 3011, FAILURE, "Command failed on a Proxmox VE node"
+    PROXMOX_COMMAND_FAILED = 3011, FAILURE, "Command failed on a Proxmox VE host"
 
-    /// `blockctl proxmox setup` needs all nodes online, one version of the packages, and an address for each node on
+    /// `blockctl proxmox setup` needs all hosts online, one version of the packages, and an address for each host on
     /// the storage network. It erases only disks that it lists as unused. The cause names the unmet condition.
     PROXMOX_SETUP_REFUSED = 3012, PRECONDITION, "Proxmox VE cluster cannot be set up"
 
-    /// `blockctl proxmox setup` never creates a cluster beside another, because nodes would then see different disks
-    /// under one name. If the metads are on other hosts, add one node with `blockctl cluster join` first. If they are
-    /// lost, restore the metadata. If a node was reinstalled, remove its old entry with `blockctl node remove`. To
-    /// give up an old cluster and its data, run `blockctl node reset` on its nodes, erase its drives, and remove its
+    /// `blockctl proxmox setup` never creates a cluster beside another, because hosts would then see different disks
+    /// under one name. If the metadata servers are on other hosts, add one of these with `blockctl cluster join` first. If they are
+    /// lost, restore the metadata. If a host was reinstalled, remove its old entry with `blockctl host remove`. To
+    /// give up an old cluster and its data, run `blockctl host reset` on its hosts, erase its drives, and remove its
     /// storage with `pvesm remove`.
-    PROXMOX_OTHER_CLUSTER = 3013, CONFLICT, "Nodes have traces of another cluster"
+    PROXMOX_OTHER_CLUSTER = 3013, CONFLICT, "Hosts have traces of another cluster"
 
     /// `blockctl proxmox adopt` needs an LVM-thin or ZFS storage, a blockd storage that uses the default pool without a
-    /// class or a project, and blockd on every node. See `docs/guides/proxmox-adoption.md`.
+    /// class or a project, and blockd on every host. See `docs/guides/proxmox-adoption.md`.
     ADOPTION_UNSUPPORTED = 3020, PRECONDITION, "Storage is not suitable for an adoption"
 
     /// At some step of the plan, no further disk fits with all its copies. Nothing was changed. If the thin pools have
@@ -591,19 +591,19 @@ error_codes! {
     /// The credential does not suit the user's role or way of logging in. `blockctl user list` shows both.
     WRONG_KIND_OF_USER = 3128, PRECONDITION, "User cannot have this credential"
 
-    /// A reboot needs a node that `blockctl node ok-to-stop` allows to stop. A shutdown needs all volumes to be unused,
+    /// A reboot needs a host that `blockctl host ok-to-stop` allows to stop. A shutdown needs all volumes to be unused,
     /// and a fire drill or an upgrade needs a healthy cluster. Nothing was changed.
-    PROCEDURE_REFUSED = 3150, PRECONDITION, "Nodes cannot be stopped now"
+    PROCEDURE_REFUSED = 3150, PRECONDITION, "Hosts cannot be stopped now"
 
     /// Only one reboot, shutdown, upgrade, restart or fire drill runs at a time, and only one replacement of each
     /// drive. Wait for the other job, or cancel it.
     PROCEDURE_RUNNING = 3151, CONFLICT, "Another procedure is running"
 
     /// A reboot, a shutdown, an upgrade, a fire drill or a replacement has met an unexpected fault or a time limit.
-    /// It stops no further node, and has ended any maintenance that it had started.
+    /// It stops no further host, and has ended any maintenance that it had started.
     PROCEDURE_STOPPED = 3152, FAILURE, "Procedure has ended early"
 
-    /// An acknowledged write was missing, or the replicas of the scratch volume differed. The cause is faulty hardware
+    /// An acknowledged write was missing, or the copies of the scratch volume differed. The cause is faulty hardware
     /// or a bug in blockd. The volume is kept as evidence. Check your own volumes with `blockctl volume verify`.
     FIRE_DRILL_FOUND_DAMAGE = 3153, FAILURE, "Fire drill has found wrong data"
 

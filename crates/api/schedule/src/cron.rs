@@ -231,7 +231,7 @@ mod tests {
         assert_eq!(
             chrono_tz::TZ_VARIANTS.len(),
             597,
-            "older metads cannot read a new name, so it needs a new level"
+            "older metadata servers cannot read a new name, so it needs a new level"
         );
     }
 

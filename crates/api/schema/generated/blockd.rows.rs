@@ -2680,7 +2680,7 @@ pub struct Problem {
     /// The health code.
     #[prost(string, required, tag = "1")]
     pub code: ::prost::alloc::string::String,
-    /// Identifies it, such as `NODE_DOWN/node03`.
+    /// Identifies it, such as `HOST_DOWN/node03`.
     #[prost(string, required, tag = "2")]
     pub key: ::prost::alloc::string::String,
     /// Whether another problem has caused it.

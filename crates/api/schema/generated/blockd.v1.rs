@@ -1171,7 +1171,7 @@ pub enum EventKind {
     Balanced = 51,
     /// "Volume NAME: ... found on drive DRIVE, REPAIRED repaired from other replicas".
     BadBlocks = 52,
-    /// "Volume NAME: no replica has an intact copy of ..., starting at byte FIRST; reads there fail until the data is
+    /// "Volume NAME: no drive has an intact copy of ..., starting at byte FIRST; reads there fail until the data is
     /// overwritten".
     BlocksLost = 53,
     /// "Volume NAME: verification found that the replica on drive DRIVE differs".
@@ -1716,7 +1716,7 @@ pub enum JobKind {
     /// Restores a backup into a new volume.
     Restore = 11,
     /// Tests a backup by restoring it.
-    Drill = 12,
+    RestoreTest = 12,
     /// Checks the backups in a repository.
     Verify = 13,
     /// Frees the space that no backup needs.
@@ -1771,7 +1771,7 @@ impl JobKind {
             Self::Scan => "JOB_KIND_SCAN",
             Self::Backup => "JOB_KIND_BACKUP",
             Self::Restore => "JOB_KIND_RESTORE",
-            Self::Drill => "JOB_KIND_DRILL",
+            Self::RestoreTest => "JOB_KIND_RESTORE_TEST",
             Self::Verify => "JOB_KIND_VERIFY",
             Self::Prune => "JOB_KIND_PRUNE",
             Self::Delete => "JOB_KIND_DELETE",
@@ -1806,7 +1806,7 @@ impl JobKind {
             "JOB_KIND_SCAN" => Some(Self::Scan),
             "JOB_KIND_BACKUP" => Some(Self::Backup),
             "JOB_KIND_RESTORE" => Some(Self::Restore),
-            "JOB_KIND_DRILL" => Some(Self::Drill),
+            "JOB_KIND_RESTORE_TEST" => Some(Self::RestoreTest),
             "JOB_KIND_VERIFY" => Some(Self::Verify),
             "JOB_KIND_PRUNE" => Some(Self::Prune),
             "JOB_KIND_DELETE" => Some(Self::Delete),
@@ -2187,7 +2187,7 @@ pub struct AddDeviceRequest {
     /// Node name, or node id in the form `n3`.
     #[prost(string, tag = "1")]
     pub node: ::prost::alloc::string::String,
-    /// Absolute path of the block device or file on that node's host.
+    /// Absolute path of the block device or file on that node.
     #[prost(string, tag = "2")]
     pub path: ::prost::alloc::string::String,
     /// If not empty, the device must have this serial number. A path may name another disk after a reboot.
@@ -4411,7 +4411,7 @@ impl ::prost::Name for InitResponse {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 #[prost(skip_debug)]
 pub struct JoinRequest {
-    /// A join token that is not node-only.
+    /// A join token that is not storage-only.
     #[prost(string, tag = "1")]
     pub token: ::prost::alloc::string::String,
     /// Name of this host in the cluster. If empty, the short host name is used.
@@ -8037,7 +8037,7 @@ pub enum VolumeState {
     Growing = 5,
     /// The metadata was restored, and the volume waits for its drives to report their replicas.
     Frozen = 6,
-    /// No in-sync replica has an intact copy of some blocks, so reading them fails.
+    /// Some blocks are intact in no in-sync copy, so reading them fails.
     Damaged = 7,
 }
 impl VolumeState {
@@ -13006,7 +13006,7 @@ impl ::prost::Name for AreaCheck {
 /// One problem.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Finding {
-    /// A code that `blockctl explain` knows, such as `NODE_DOWN`.
+    /// A code that `blockctl explain` knows, such as `HOST_DOWN`.
     #[prost(string, tag = "1")]
     pub code: ::prost::alloc::string::String,
     /// The area of the problem.
@@ -13030,7 +13030,7 @@ pub struct Finding {
     /// The host on which to run the command, if that matters.
     #[prost(string, optional, tag = "8")]
     pub next_host: ::core::option::Option<::prost::alloc::string::String>,
-    /// Identifies the problem while its texts change, such as `NODE_DOWN/node03`. It is unique within a response.
+    /// Identifies the problem while its texts change, such as `HOST_DOWN/node03`. It is unique within a response.
     #[prost(string, tag = "9")]
     pub key: ::prost::alloc::string::String,
     /// The key of the root cause, if this problem is a consequence of another one.
@@ -13172,7 +13172,7 @@ pub struct HealthCheck {
     /// Severity.
     #[prost(enumeration = "Health", tag = "1")]
     pub health: i32,
-    /// Stable identifier of the check, such as `NODE_DOWN`.
+    /// Stable identifier of the check, such as `HOST_DOWN`.
     #[prost(string, tag = "2")]
     pub code: ::prost::alloc::string::String,
     /// Human-readable description.
@@ -13196,7 +13196,7 @@ pub struct HealthCheck {
     /// Observations that are too long for `text`. May be empty.
     #[prost(string, tag = "9")]
     pub details: ::prost::alloc::string::String,
-    /// For `NODE_CHECK_FAILED`, the error of the first node.
+    /// For `HOST_CHECK_FAILED`, the error of the first node.
     #[prost(message, optional, tag = "10")]
     pub error: ::core::option::Option<ErrorDetail>,
     /// Whether the diagnosis has concluded this from measurements and tests.
@@ -13636,7 +13636,7 @@ pub enum Area {
     /// The metads and their leader.
     Quorum = 1,
     /// The blockd daemons.
-    Nodes = 2,
+    Hosts = 2,
     /// The releases of the daemons.
     Versions = 3,
     /// The clocks of the hosts.
@@ -13663,7 +13663,7 @@ impl Area {
         match self {
             Self::Unspecified => "AREA_UNSPECIFIED",
             Self::Quorum => "AREA_QUORUM",
-            Self::Nodes => "AREA_NODES",
+            Self::Hosts => "AREA_HOSTS",
             Self::Versions => "AREA_VERSIONS",
             Self::Clocks => "AREA_CLOCKS",
             Self::Certificates => "AREA_CERTIFICATES",
@@ -13679,7 +13679,7 @@ impl Area {
         match value {
             "AREA_UNSPECIFIED" => Some(Self::Unspecified),
             "AREA_QUORUM" => Some(Self::Quorum),
-            "AREA_NODES" => Some(Self::Nodes),
+            "AREA_HOSTS" => Some(Self::Hosts),
             "AREA_VERSIONS" => Some(Self::Versions),
             "AREA_CLOCKS" => Some(Self::Clocks),
             "AREA_CERTIFICATES" => Some(Self::Certificates),

@@ -82,9 +82,9 @@ impl crate::v1::MetadMember {
     pub fn label(&self) -> String {
         let Self { id, name, address, .. } = self;
         if name.is_empty() {
-            format!("metad {id} at {address}")
+            format!("metadata server {id} at {address}")
         } else {
-            format!("metad {id} on {name} at {address}")
+            format!("metadata server {id} on {name} at {address}")
         }
     }
 }
@@ -95,7 +95,7 @@ impl crate::v1::MetadInfo {
     pub fn label(&self) -> String {
         match self.members.iter().find(|member| member.id == self.id) {
             Some(member) => member.label(),
-            None => format!("metad {} at {}", self.id, self.address),
+            None => format!("metadata server {} at {}", self.id, self.address),
         }
     }
 }

@@ -201,14 +201,14 @@ pub mod cluster_service_client {
         ) -> std::result::Result<tonic::Response<super::DrainResponse>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.HostService/DrainNode", request.into_request()).await
         }
-        /// Removes a node and the metad on its host, or a witness. Nothing is removed unless both can be.
+        /// Removes a node and its metad, or a witness. Nothing is removed unless both can be.
         pub async fn remove_node(
             &mut self,
             request: impl tonic::IntoRequest<super::RemoveNodeRequest>,
         ) -> std::result::Result<tonic::Response<super::RemovedHost>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.HostService/RemoveNode", request.into_request()).await
         }
-        /// Renames a node, and the metad on its host. The node may be running.
+        /// Renames a node, together with its metad. The node may be running.
         pub async fn rename_node(
             &mut self,
             request: impl tonic::IntoRequest<super::RenameNodeRequest>,
@@ -287,14 +287,14 @@ pub mod cluster_service_client {
         ) -> std::result::Result<tonic::Response<super::DriveGrowth>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.HostService/GrowDrive", request.into_request()).await
         }
-        /// Lists the block devices of a node's host, and whether each can become a drive.
+        /// Lists the block devices of a node, and whether each can become a drive.
         pub async fn list_devices(
             &mut self,
             request: impl tonic::IntoRequest<super::ListDevicesRequest>,
         ) -> std::result::Result<tonic::Response<super::HostDevices>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.HostService/ListDevices", request.into_request()).await
         }
-        /// Formats an unused device of a node's host, and adds it as a drive. This can take over a minute.
+        /// Formats an unused device of a node, and adds it as a drive. This can take over a minute.
         pub async fn add_device(
             &mut self,
             request: impl tonic::IntoRequest<super::AddDeviceRequest>,

@@ -87,6 +87,6 @@ pub async fn enroll(
     let failure =
         Failure::new(ErrorCode::JOIN_UNREACHABLE, "cannot reach the cluster that the join token names")
             .cause(failures.join("; "))
-            .fix("check that its metads are running, and that no firewall blocks their port");
+            .fix("check that its metadata servers are running, and that no firewall blocks their port");
     Err(error::status(Code::Unavailable, &failure.into()))
 }

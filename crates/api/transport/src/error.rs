@@ -58,7 +58,7 @@ pub fn not_leader(leader: Option<String>) -> Status {
         Code::Unavailable,
         &ErrorDetail {
             code: ErrorCode::NOT_LEADER.number(),
-            message: "this metad is not the leader".into(),
+            message: "this metadata server is not the leader".into(),
             cause: leader
                 .as_ref()
                 .map_or_else(|| "no leader is known".into(), |l| format!("the leader is at {l}")),

@@ -34,7 +34,7 @@ pub fn is_recent(basis: &HostState, now: &HostState) -> bool {
 }
 
 impl Package {
-    /// Returns the connection for a blockd, which also acts for the metad on its host.
+    /// Returns the connection for a blockd, which also acts for its metad.
     #[must_use]
     pub fn of_node() -> Package {
         let dir = std::env::var_os(DIR_VARIABLE).map(PathBuf::from);

@@ -119,7 +119,9 @@ pub async fn connect(address: &str, security: &Security) -> io::Result<TlsStream
         let server = crate::pki::peer(stream.get_ref().1).and_then(|c| Some(c.identity()?.subject.clone()));
         if !server.as_ref().is_some_and(|server| security.accepts(server)) {
             let server = server.map_or("unknown".into(), |server| server.to_string());
-            return Err(io::Error::other(format!("the server is {server}, not the expected metad")));
+            return Err(io::Error::other(format!(
+                "the server is {server}, not the expected metadata server"
+            )));
         }
         // In TLS 1.3 a client learns only from the server's first message whether its certificate was accepted.
         // Waiting for it keeps a rejection from looking like a request with an unknown outcome.

@@ -61,7 +61,7 @@ async fn publish(daemon: &Daemon, checks: Vec<HostCheck>) {
     let has_changed =
         daemon.state().find::<DaemonStatus>(&daemon.node).is_some_and(|own| own.checks != checks);
     if has_changed && let Err(error) = daemon.announce(|status| status.checks.clone_from(&checks)).await {
-        tracing::warn!(%error, "cannot store the results of this node's checks");
+        tracing::warn!(%error, "cannot store the results of this host's checks");
     }
 }
 
@@ -97,7 +97,7 @@ async fn check_repository(daemon: &Daemon, name: &str) -> Result<()> {
         ErrorCode::WRONG_REPOSITORY,
         format!("{url} is a copy that lacks the cluster's latest writes"),
     )
-    .fix(format!("mount one file system on all nodes, then run: blockctl repository set {name} --url {url}")))
+    .fix(format!("mount one file system on all hosts, then run: blockctl repository set {name} --url {url}")))
 }
 
 /// Reports a locked repository whose latest prune, which renews the locks, has failed or was cancelled.

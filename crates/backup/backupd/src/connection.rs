@@ -55,7 +55,7 @@ impl Connection {
         // The ticket must not appear in messages.
         let name = export.split(':').next().unwrap_or_default();
         let failed = |cause: String| {
-            Error::new(ErrorCode::TRANSFER_FAILED, format!("cannot open {name} on node {}", daemon.node))
+            Error::new(ErrorCode::TRANSFER_FAILED, format!("cannot open {name} on host {}", daemon.node))
                 .cause(cause.replace(export, name))
                 .fix("blockctl status")
                 .outage()

@@ -139,7 +139,7 @@ impl Error {
     pub(crate) fn abandoned(attempts: u32) -> Error {
         let message = format!("the task was given up after {attempts} interrupted attempts");
         Error::interrupted(Kind::Permanent, &message)
-            .fix("check `journalctl -u blockd-backup` on the nodes for crashes")
+            .fix("check `journalctl -u blockd-backup` on the hosts for crashes")
     }
 }
 

@@ -42,7 +42,7 @@ pub fn locate(options: &Options, name: &str) -> Result<PathBuf> {
     let refuse = |cause: String| {
         Error::new(ErrorCode::UNUSABLE_HOOK, format!("cannot run the hook {name}"))
             .cause(cause)
-            .fix(format!("on every node: install -o root -m 755 FILE {}", path.display()))
+            .fix(format!("on every host: install -o root -m 755 FILE {}", path.display()))
     };
     if !schema::backups::is_valid_name(name) {
         return Err(refuse("the name is not that of a file in the hooks directory".into()));
@@ -131,7 +131,7 @@ impl Process {
 fn failed(name: &str, cause: String) -> Error {
     Error::new(ErrorCode::HOOK_FAILED, format!("the hook {name} failed"))
         .cause(cause)
-        .fix("run the hook by hand on the node that `blockctl job show` names")
+        .fix("run the hook by hand on the host that `blockctl job show` names")
 }
 
 /// Runs a hook to its end.

@@ -12,13 +12,13 @@ const EXAMPLES: &str = "Examples:
   blockd-backup --max-tasks 4 --log-format json
 
 The repositories and plans are part of the cluster's metadata. See docs/guides/backups.md.
-After SIGTERM, other nodes continue this node's tasks.";
+After SIGTERM, other hosts continue this host's tasks.";
 
 #[derive(Parser)]
 #[command(
     name = "blockd-backup",
     version,
-    about = "Run backups, restores, drills, standbys and lifecycle rules on this node",
+    about = "Run backups, restores, restore tests, standbys and lifecycle rules on this host",
     after_help = EXAMPLES
 )]
 struct Arguments {

@@ -18,10 +18,10 @@ pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// The daemon's flags.
 #[derive(clap::Args, Clone, Debug)]
 pub struct Options {
-    /// Local socket of this host's metad. Repeat it to name several.
+    /// Local socket of this host's metadata server. Repeat it to name several.
     #[arg(long, value_name = "PATH", default_value = client::discovery::LOCAL_SOCKET)]
     pub metad_socket: Vec<String>,
-    /// Admin socket of this host's blockd, which reports the node's name and its NBD socket.
+    /// Admin socket of this host's blockd, which reports the host's name and its NBD socket.
     #[arg(long, value_name = "PATH", default_value = "/run/blockd/admin.sock")]
     pub blockd_socket: PathBuf,
     /// Unix socket on which to serve backups over NBD. Only its owner can connect.
@@ -30,13 +30,13 @@ pub struct Options {
     /// Directory in which the daemon notes the thaw hooks that still have to run.
     #[arg(long, value_name = "DIR", default_value = "/var/lib/blockd-backup")]
     pub state_dir: PathBuf,
-    /// Directory with the executables that policies and drills can name.
+    /// Directory with the executables that policies and restore tests can name.
     #[arg(long, value_name = "DIR", default_value = "/etc/blockd/hooks")]
     pub hooks_dir: PathBuf,
     /// Program that lists, freezes and restores the guests of Proxmox VE. Other hosts do not have it.
     #[arg(long, value_name = "PATH", default_value = "/usr/libexec/blockd-pve/guest", hide = true)]
     pub proxmox_helper: PathBuf,
-    /// Number of scheduled tasks that this node runs at once. As many again can run for restores and commands.
+    /// Number of scheduled tasks that this host runs at once. As many again can run for restores and commands.
     #[arg(long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..=64))]
     pub max_tasks: u16,
 }

@@ -50,7 +50,7 @@ async fn renamed(daemon: &Daemon) {
 /// Starts this program again in the same process, and returns only if that fails. The daemon's announcement and its
 /// claims carry the node's name, so it gives them up under the old name and takes them again under the new one.
 fn restart() -> anyhow::Result<()> {
-    tracing::info!("the node was renamed; restarting");
+    tracing::info!("the host was renamed; restarting");
     let mut arguments = std::env::args_os();
     let program = arguments.next().context("the name of this program is unknown")?;
     Err(std::process::Command::new(program).args(arguments).exec()).context("cannot restart blockd-backup")

@@ -200,7 +200,7 @@ impl Obstacle {
             }
             Self::Fuse => {
                 "If the mount caches listings, a prune can destroy another host's backups. Use S3, NFS or SMB, \
-                 or accept that risk by creating the file on every node"
+                 or accept that risk by creating the file on every host"
             }
             Self::Clock => "Correct the clock of this host or of the server",
             Self::Denied => "Check the credentials and permissions, and that the storage is not read-only",

@@ -28,7 +28,7 @@ const DETACH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Measure the speed of a scratch volume, and check the promises of the classes.
 ///
-/// The command creates a volume, runs seven tests on it from this node, and deletes it. It shows the results beside
+/// The command creates a volume, runs seven tests on it from this host, and deletes it. It shows the results beside
 /// the latency of the drives and the network. It touches no other volume, but competes with running guests for about
 /// a minute. If the command is killed, its volume expires after two minutes.
 #[derive(clap::Args, Debug)]

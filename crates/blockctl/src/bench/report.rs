@@ -97,7 +97,7 @@ impl Floor {
                 if *round_trip_us == Some(0.0) { "local".into() } else { latency(*round_trip_us) };
             [drive.node_name.clone(), drive_id(drive.id), latency(*read_us), round_trip]
         });
-        table(&["NODE", "DRIVE", "4 KIB READ", "ROUND TRIP"], rows)
+        table(&["HOST", "DRIVE", "4 KIB READ", "ROUND TRIP"], rows)
     }
 
     fn json(&self) -> Value {
@@ -136,7 +136,7 @@ impl Report {
         let shown = ["pool", "class", "iops", "throughput"].into_iter();
         let shown = shown.filter_map(|key| Some(format!(", {key} {}", self.property(key)?)));
         let size = exact_size(self.volume.size);
-        let copies = count(self.volume.copies, "replica");
+        let copies = count(self.volume.copies, "copy");
         let encrypted = text_if(!self.volume.key.is_empty(), ", encrypted");
         format!(
             "Measured a volume from {} ({size}, {copies}{}{encrypted})",

@@ -187,7 +187,7 @@ async fn export(context: &Context, path: &Path) -> Result<Output> {
 
 /// Check that no record was edited, removed or reordered, and that the log is not truncated.
 ///
-/// Without a file, the cluster's own log is checked. A file, from `audit export` or from a metad's `audit_file`, must
+/// Without a file, the cluster's own log is checked. A file, from `audit export` or from a metadata server's `audit_file`, must
 /// hold all records that the cluster retains now, unless you give `--head` or `--partial`.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!("audit verify", "audit verify audit.jsonl", "audit verify audit.jsonl.1 --partial"))]

@@ -7,13 +7,13 @@ use crate::prelude::*;
 pub enum Command {
     /// Show the settings, and the size and the counters of each cache.
     ///
-    /// Each node caches blocks of snapshots that it reads from other nodes, and each backup daemon caches chunks of
+    /// Each host caches blocks of snapshots that it reads from other hosts, and each backup daemon caches chunks of
     /// instant restores. The counters start with the process, and may be a few seconds old.
     #[command(after_help = examples!("cache show", "cache show --format json"))]
     Show,
     /// Empty all caches, and stop using the entries that are in Redis.
     ///
-    /// This is never needed for correctness. The nodes do it within about two seconds.
+    /// This is never needed for correctness. The hosts do it within about two seconds.
     #[command(after_help = examples!("cache clear"))]
     Clear,
     /// Change the settings of all caches. The others keep their values.
@@ -154,7 +154,7 @@ async fn stats(control: &Control) -> Result<Output> {
         }
     }
     let header =
-        ["NODE", "CACHE", "USED", "ENTRIES", "HITS", "FETCHED", "EVICTIONS", "FROM REDIS", "REDIS ERRORS"];
+        ["HOST", "CACHE", "USED", "ENTRIES", "HITS", "FETCHED", "EVICTIONS", "FROM REDIS", "REDIS ERRORS"];
     let text = format!("{}\n\n{}", settings_text(&settings), table(&header, caches.iter().map(Cache::row)));
     let json = json!({"settings": json::of(&settings), "caches": Value::from_iter(caches.iter().map(Cache::to_json))});
     Ok(Output::new("cache.stats/2", json, text))

@@ -8,20 +8,20 @@ use proto::limits::SHARDS_MAX;
 pub enum Command {
     /// Create a development cluster, or restart the one in the directory.
     ///
-    /// The cluster has three metads, and each node has one drive in a sparse file. Its trash is disabled
+    /// The cluster has three metadata servers, and each host has one drive in a sparse file. Its trash is disabled
     /// unless you set `trash`. The command prints a link that logs in to the dashboard with the admin token `dev`.
     #[command(after_help = examples!(
         "--dir /tmp/dev dev up",
-        "--dir /tmp/dev dev up --nodes 5 --drive-size 2GiB --set down_out=20s",
+        "--dir /tmp/dev dev up --hosts 5 --drive-size 2GiB --set down_out=20s",
     ))]
     Up {
-        /// Number of nodes in a new cluster, at most 99 [default: 3]
-        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=99))]
+        /// Number of hosts in a new cluster, at most 99 [default: 3]
+        #[arg(long = "hosts", value_name = "N", value_parser = clap::value_parser!(u32).range(1..=99))]
         nodes: Option<u32>,
         /// Size of each drive in a new cluster [default: 10GiB]
         #[arg(long, value_name = "SIZE", value_parser = parse_size)]
         drive_size: Option<u64>,
-        /// Number of shards of each node. A node that is running keeps its number until it restarts [default: 1]
+        /// Number of shards of each host. A host that is running keeps its number until it restarts [default: 1]
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=SHARDS_MAX as i64))]
         shards: Option<u8>,
         /// Number of slices of each drive in a new cluster. Each needs 256 MiB [default: 1]
@@ -30,7 +30,7 @@ pub enum Command {
         /// Cluster setting to apply, as with `config set`. Repeat for each one.
         #[arg(long, value_name = "KEY=VALUE", value_parser = values::key_value)]
         set: Vec<(String, String)>,
-        /// Also run a backup daemon for each node, from now on. Their hooks directory is DIR/hooks.
+        /// Also run a backup daemon for each host, from now on. Their hooks directory is DIR/hooks.
         #[arg(long)]
         backup: bool,
     },
@@ -40,7 +40,7 @@ pub enum Command {
         "--dir /tmp/dev dev kill metad-leader --signal STOP",
     ))]
     Kill {
-        /// Daemons to signal: a node (n3), a metad (m1), a backup daemon (b2), metad-leader, or all.
+        /// Daemons to signal: a host (n3), a metadata server (m1), a backup daemon (b2), metad-leader, or all.
         #[arg(required = true, value_name = "DAEMON")]
         daemons: Vec<String>,
         /// Signal to send. After KILL and TERM, the command waits for the daemons to exit.
@@ -50,7 +50,7 @@ pub enum Command {
     /// Start daemons that have exited, and resume those that are stopped.
     #[command(after_help = examples!("--dir /tmp/dev dev start n3", "--dir /tmp/dev dev start all"))]
     Start {
-        /// Daemons to start: a node (n3), a metad (m1), a backup daemon (b2), or all.
+        /// Daemons to start: a host (n3), a metadata server (m1), a backup daemon (b2), or all.
         #[arg(required = true, value_name = "DAEMON")]
         daemons: Vec<String>,
     },
@@ -117,7 +117,7 @@ impl Command {
 async fn up(context: &Context, cluster: &DevCluster, options: &Options, backup: bool) -> Result<Output> {
     let dir = cluster.path().display();
     let nodes =
-        count(cluster.info().map_or(options.nodes.unwrap_or(DEFAULT_NODES), |info| info.nodes), "node");
+        count(cluster.info().map_or(options.nodes.unwrap_or(DEFAULT_NODES), |info| info.nodes), "host");
     if let Some(output) = context.preview(&format!("start {nodes} in {dir}")) {
         dev_cluster::check_up(cluster, options)?;
         return Ok(output);
@@ -127,7 +127,7 @@ async fn up(context: &Context, cluster: &DevCluster, options: &Options, backup: 
         dev_cluster::add_backup_daemons(cluster).await?;
     }
     let text = format!(
-        "Started 3 metads and {nodes} with {} drives in {dir}\nNBD URI: nbd+unix:///VOLUME?socket={}",
+        "Started 3 metadata servers and {nodes} with {} drives in {dir}\nNBD URI: nbd+unix:///VOLUME?socket={}",
         format_size(info.drive_size),
         cluster.nbd_socket(1).display()
     );

@@ -18,27 +18,27 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {
-    /// List the drives of all nodes, or the devices of a host that could become drives.
-    #[command(visible_alias = "ls", after_help = examples!("drive list", "drive list --available --node n3"))]
+    /// List the drives of all hosts, or the devices of a host that could become drives.
+    #[command(visible_alias = "ls", after_help = examples!("drive list", "drive list --available --host n3"))]
     List {
         /// List the block devices of this host instead, with the reason why a device cannot be added. This needs
         /// no cluster.
         #[arg(long)]
         available: bool,
-        /// With `--available`, list the devices of this node's host instead.
-        #[arg(long, requires = "available")]
+        /// With `--available`, list the devices of this host instead.
+        #[arg(long = "host", value_name = "HOST", requires = "available")]
         node: Option<String>,
-        /// List the replicas that belong to no volume instead, and the volumes that a metadata recovery has found.
+        /// List the copies that belong to no volume instead, and the volumes that a metadata recovery has found.
         ///
-        /// TO ERASE counts replicas of deleted volumes and moved chunks whose node has not yet confirmed erasing
-        /// them. UNKNOWN counts replicas that this cluster has no record of; they are left untouched.
+        /// TO ERASE counts copies of deleted volumes and moved chunks whose host has not yet confirmed erasing
+        /// them. UNKNOWN counts copies that this cluster has no record of; they are left untouched.
         #[arg(long, conflicts_with_all = ["available", "node"])]
         orphans: bool,
     },
     /// Show a drive's state, usage, errors and last scrub.
     #[command(after_help = examples!("drive show 3fa8"))]
     Show {
-        /// The drive's ID, a unique prefix of the ID, or its path if only one node has that path.
+        /// The drive's ID, a unique prefix of the ID, or its path if only one host has that path.
         drive: String,
     },
     Add(Add),
@@ -50,18 +50,18 @@ pub enum Command {
     /// again. If the command is interrupted, run it again.
     #[command(after_help = examples!("drive grow 3fa8"))]
     Grow {
-        /// The drive's ID, a unique prefix of the ID, or its path if only one node has that path.
+        /// The drive's ID, a unique prefix of the ID, or its path if only one host has that path.
         drive: String,
         /// Use the added space even if it holds a file system or other known data. The reason is logged.
         #[arg(long, value_name = "REASON")]
         force: Option<String>,
     },
-    /// Verify all data on a drive now, and repair its bad blocks from other replicas.
+    /// Verify all data on a drive now, and repair its bad blocks from other copies.
     ///
     /// The job keeps the drive busy for at most half of the time. It starts over if the drive is mounted again.
     #[command(after_help = examples!("drive scrub 3fa8 --wait"))]
     Scrub {
-        /// The drive's ID, a unique prefix of the ID, or its path if only one node has that path.
+        /// The drive's ID, a unique prefix of the ID, or its path if only one host has that path.
         drive: String,
         #[command(flatten)]
         wait: OptionalWait,
@@ -71,16 +71,16 @@ pub enum Command {
     /// The data on the drive does not change. Run this after a scrub has found nothing more, or after you have fixed the cause.
     #[command(after_help = examples!("drive clear 3fa8"))]
     Clear {
-        /// The drive's ID, a unique prefix of the ID, or its path if only one node has that path.
+        /// The drive's ID, a unique prefix of the ID, or its path if only one host has that path.
         drive: String,
     },
-    /// Move all replicas off a drive.
+    /// Move all copies off a drive.
     ///
-    /// Volumes stay online and fully replicated. The drive receives no new replicas until the drain is
+    /// Volumes stay online and fully replicated. The drive receives no new copies until the drain is
     /// undone.
     #[command(after_help = examples!("drive drain 3fa8 --wait", "drive drain 3fa8 --undo"))]
     Drain {
-        /// The drive's ID, a unique prefix of the ID, or its path if only one node has that path.
+        /// The drive's ID, a unique prefix of the ID, or its path if only one host has that path.
         drive: String,
         #[command(flatten)]
         drain: DrainOptions,
@@ -88,7 +88,7 @@ pub enum Command {
     /// Remove a drained drive from the cluster.
     #[command(visible_alias = "rm", after_help = examples!("drive remove 3fa8"))]
     Remove {
-        /// The drive's ID, a unique prefix of the ID, or its path if only one node has that path.
+        /// The drive's ID, a unique prefix of the ID, or its path if only one host has that path.
         drive: String,
     },
 }
@@ -124,24 +124,24 @@ impl Command {
     }
 }
 
-/// Format a drive and add it to a node.
+/// Format a drive and add it to a host.
 ///
-/// The device is on this host, unless `--node` names another. `drive list --available` shows the unused devices.
+/// The device is on this host, unless `--host` names another. `drive list --available` shows the unused devices.
 #[derive(clap::Args, Debug)]
-#[command(after_help = examples!("drive add /dev/nvme0n1 --node n3", "drive add /dev/sdb --force 'old LVM disk'"))]
+#[command(after_help = examples!("drive add /dev/nvme0n1 --host n3", "drive add /dev/sdb --force 'old LVM disk'"))]
 pub struct Add {
     /// Block device or file to use as a drive.
     path: PathBuf,
-    /// Name or ID of the node whose host has the device [default: the node whose blockd runs on this host]
-    #[arg(long, conflicts_with = "socket")]
+    /// Name or ID of the host that has the device [default: this host]
+    #[arg(long = "host", value_name = "HOST", conflicts_with = "socket")]
     node: Option<String>,
-    /// With `--node`, refuse the device unless it has this serial number.
+    /// With `--host`, refuse the device unless it has this serial number.
     #[arg(long, requires = "node", conflicts_with = "socket")]
     serial: Option<String>,
     /// Path of blockd's admin socket.
     #[arg(long, value_name = "PATH", default_value = local::DEFAULT_SOCKET)]
     socket: PathBuf,
-    /// Add a drive that is already formatted, and keep its data. The drive may come from another node of the
+    /// Add a drive that is already formatted, and keep its data. The drive may come from another host of the
     /// cluster that is down. For a drive that has failed, this also resets the counts of its retries and I/O errors.
     #[arg(long)]
     no_format: bool,
@@ -152,7 +152,7 @@ pub struct Add {
     #[arg(long)]
     pool: Option<String>,
     /// Divide the drive into this many slices, from 1 to 8, so that as many shards can serve it [default: up to 4 for a
-    /// large NVMe device, depending on the node's cores, and otherwise 1]
+    /// large NVMe device, depending on the host's cores, and otherwise 1]
     #[arg(long, value_name = "N", conflicts_with = "no_format")]
     #[arg(value_parser = clap::value_parser!(u8).range(1..=i64::from(SLICES_MAX)))]
     slices: Option<u8>,
@@ -169,8 +169,8 @@ impl Add {
     async fn run(self, context: &Context) -> Result<Output> {
         // The default socket belongs to this machine's own blockd, which is not part of a development cluster.
         if self.node.is_none() && context.dir.is_some() && self.socket.as_os_str() == local::DEFAULT_SOCKET {
-            let fix = "name the node that gets the drive, such as --node n1";
-            return Err(Failure::usage("--dir requires --node", fix));
+            let fix = "name the host that gets the drive, such as --host n1";
+            return Err(Failure::usage("--dir requires --host", fix));
         }
         // blockd has a different working directory.
         let path =
@@ -183,7 +183,7 @@ impl Add {
             Some(node) if self.is_remote(context) => {
                 identify(context, node, &path, self.serial.clone()).await?
             }
-            Some(node) => (format!("{path} on node {node}"), String::new()),
+            Some(node) => (format!("{path} on host {node}"), String::new()),
             None => (path.clone(), String::new()),
         };
         let preview = match self.no_format {
@@ -204,7 +204,7 @@ impl Add {
         let size =
             format_size(added.capacity) + &text_if(added.slices > 1, format!(", {} slices", added.slices));
         let mut text = format!("Added drive {id} at {path} ({size})");
-        text += &text_if(added.slices < slices && slices > 1, ". This node's blockd is too old for slices");
+        text += &text_if(added.slices < slices && slices > 1, ". This host's blockd is too old for slices");
         if self.no_format {
             // Adding a drive needs no leader. Without one, the warning stays and names its own remedy.
             let cleared = tokio::time::timeout(CLEAR_TIMEOUT, clear_io_errors(context, &id)).await;
@@ -261,11 +261,11 @@ impl Add {
 /// Replace a working, failed or missing drive with another device of its host.
 ///
 /// The command formats the device and adds it to the old drive's pool. A job then drains and removes the old drive,
-/// while volumes stay online. `drive list --available --node NODE` shows the unused devices.
+/// while volumes stay online. `drive list --available --host HOST` shows the unused devices.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!("drive replace 3fa8 /dev/nvme1n1"))]
 pub struct Replace {
-    /// The old drive's ID, a unique prefix of the ID, or its path if only one node has that path.
+    /// The old drive's ID, a unique prefix of the ID, or its path if only one host has that path.
     drive: String,
     /// Absolute path of the new device on the old drive's host.
     path: String,
@@ -374,7 +374,7 @@ async fn identify(
 ) -> Result<(String, String)> {
     let mut devices = remote_devices(context, node.into()).await?.devices.into_iter();
     let serial = pin.or_else(|| devices.find(|device| device.path == path)?.serial);
-    let place = format!("{path} (serial {}) on node {node}", serial.as_deref().unwrap_or("unknown"));
+    let place = format!("{path} (serial {}) on host {node}", serial.as_deref().unwrap_or("unknown"));
     Ok((place, serial.unwrap_or_default()))
 }
 
@@ -445,10 +445,10 @@ fn format_list(drives: &[v1::Drive]) -> Output {
     let unused = |bytes: u64| text_if(bytes > 0, format!(" (+{} unused)", format_size(bytes)));
     let text = columns!(for drive in drives => {
         "ID" => drive_id(drive.id),
-        "NODE" => drive.node_name,
+        "HOST" => drive.node_name,
         "PATH" => drive.path,
         "STATE" => drive.state(),
-        "REPLICAS" => drive.replicas,
+        "COPIES" => drive.replicas,
         "VOLUMES" => drive.volumes,
         "USED" => format_size(drive.used),
         "CAPACITY" => format_size(drive.capacity) + &unused(drive.grown_by),
@@ -464,7 +464,7 @@ fn format_list(drives: &[v1::Drive]) -> Output {
 fn format_drive(drive: &v1::Drive) -> Output {
     let text = details(&[
         ("Drive", drive_id(drive.id)),
-        ("Node", drive.node_name.clone()),
+        ("Host", drive.node_name.clone()),
         ("Path", drive.path.clone()),
         ("Disk", disk_of(drive)),
         ("Pool", drive.pool.clone()),
@@ -479,7 +479,7 @@ fn format_drive(drive: &v1::Drive) -> Output {
                 format!("{} (`blockctl drive grow` adds it)", format_size(drive.grown_by)),
             ),
         ),
-        ("Replicas", format!("{} (from {})", drive.replicas, count(drive.volumes, "volume"))),
+        ("Copies", format!("{} (from {})", drive.replicas, count(drive.volumes, "volume"))),
         (
             "Scrub",
             drive.scrub_percent.map(|percent| format!("{percent}% of the current pass")).unwrap_or_default(),
@@ -493,7 +493,7 @@ fn format_drive(drive: &v1::Drive) -> Output {
         let capacity = format_size(slice.capacity);
         [drive_id(slice.id), slice.state().to_string(), slice.replicas.to_string(), used, capacity]
     });
-    let slices = table(&["SLICE", "STATE", "REPLICAS", "USED", "CAPACITY"], rows);
+    let slices = table(&["SLICE", "STATE", "COPIES", "USED", "CAPACITY"], rows);
     let slices = text_if(!drive.slices.is_empty(), format!("\n\n{slices}"));
     Output::new("drive.show/1", json::of(drive), text + &slices)
 }

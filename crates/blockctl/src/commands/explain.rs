@@ -9,7 +9,7 @@ pub fn explain(input: &str) -> Result<Output> {
     let matches = |entry: &&Explanation| entry.code == code || entry.code == format!("E{code}");
     let Some(entry) = ErrorCode::explanations().chain(health_codes::EXPLANATIONS).find(matches) else {
         return Err(Failure::new(ErrorCode::UNKNOWN_CODE, format!("unknown code \"{input}\""))
-            .fix("give an error code such as E1203, or a health code such as NODE_DOWN"));
+            .fix("give an error code such as E1203, or a health code such as HOST_DOWN"));
     };
     let code = entry.code;
     let title = entry.title;

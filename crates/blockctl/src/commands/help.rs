@@ -10,7 +10,7 @@ pub const COMMON: &[Group] = &[
     ("Watch the cluster", "status doctor df top events job alert dashboard"),
     ("Protect guests", "plan timeline restore repository kit"),
     ("Manage volumes", "volume snapshot backup"),
-    ("Set up and maintain", "cluster node drive proxmox user config"),
+    ("Set up and maintain", "cluster host drive proxmox user config"),
     ("Try it out", "demo"),
 ];
 

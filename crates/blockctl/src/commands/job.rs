@@ -77,7 +77,7 @@ impl Command {
     }
 }
 
-/// The options of the commands whose jobs move replicas in the background. They wait by default only if a person has
+/// The options of the commands whose jobs move copies in the background. They wait by default only if a person has
 /// typed them.
 #[derive(clap::Args, Debug)]
 pub struct OptionalWait {
@@ -103,10 +103,10 @@ impl OptionalWait {
     }
 }
 
-/// The options of `node drain` and `drive drain`.
+/// The options of `host drain` and `drive drain`.
 #[derive(clap::Args, Debug)]
 pub struct DrainOptions {
-    /// Stop draining and accept new replicas again.
+    /// Stop draining and accept new copies again.
     #[arg(long, conflicts_with_all = ["wait", "no_wait"])]
     pub undo: bool,
     #[command(flatten)]

@@ -16,17 +16,17 @@ const REWRAP_TIMEOUT: Duration = Duration::from_secs(120);
 pub enum Command {
     /// Add a random wrapping key to the key file on this host, and create the file if necessary.
     ///
-    /// Run this on one host only, and copy the file to all other hosts with a metad. The command needs no cluster.
+    /// Run this on one host only, and copy the file to all other hosts with a metadata server. The command needs no cluster.
     /// The new key wraps the data keys of new volumes, and `key rotate` applies it to the existing ones. If the
     /// file's newest key is in Vault, the command asks for confirmation.
     #[command(after_help = examples!("key generate", "key generate /mnt/secure/keys.toml"))]
     Generate {
-        /// Key file, as in metad's `key_file` [default: /etc/blockd/keys.toml, or that of the cluster in `--dir`]
+        /// Key file, as in `key_file` in metad.toml [default: /etc/blockd/keys.toml, or that of the cluster in `--dir`]
         file: Option<PathBuf>,
     },
-    /// Show the wrapping keys in use, and check that each metad can unwrap the data keys.
+    /// Show the wrapping keys in use, and check that each metadata server can unwrap the data keys.
     ///
-    /// Exits with 1 if a data key is missing, or if a metad that responds cannot unwrap the keys.
+    /// Exits with 1 if a data key is missing, or if a metadata server that responds cannot unwrap the keys.
     #[command(after_help = examples!("key status"))]
     Status,
     /// List the data keys, and the volumes that need each.
@@ -123,7 +123,7 @@ fn generate(context: &Context, file: Option<PathBuf>) -> Result<Output> {
     let text = format!(
         "Added wrapping key {name} to {file}\n{}\
          Without this key, encrypted volumes are lost. To keep it safe, run: blockctl kit save FILE{}",
-        text_if(!is_shared, "Copy the file to all other hosts with a metad, with mode 600\n"),
+        text_if(!is_shared, "Copy the file to all other hosts with a metadata server, with mode 600\n"),
         text_if(!is_new, "\nThen apply the key to existing volumes: blockctl key rotate"),
     );
     Ok(Output::new("key.generate/1", json!({"file": file, "wrapping_key": name, "created": is_new}), text))
@@ -166,7 +166,7 @@ fn status(v1::Keys { keys, metads }: &v1::Keys) -> Output {
         };
         [metad.name.clone(), list(&metad.wrapping_keys), state.into()]
     };
-    let rows = table(&["METAD", "KEY FILE", "STATE"], metads.iter().map(row));
+    let rows = table(&["HOST", "KEY FILE", "STATE"], metads.iter().map(row));
     let metads = Value::from_iter(metads.iter().map(json::of));
     let json = json!({
         "data_keys": keys.len() - missing, "missing": missing, "unused": unused, "wrapped_by": in_use, "metads": metads,
@@ -206,8 +206,7 @@ async fn rotate(context: &Context, rewrap_only: bool) -> Result<Output> {
             list(&replaced)
         )
     } else {
-        let hint =
-            "\nTo rotate, first run `blockctl key generate`, and copy the key file to all hosts with a metad";
+        let hint = "\nTo rotate, first run `blockctl key generate`, and copy the key file to all hosts with a metadata server";
         let hint = text_if(rotated.wrapping_kind() == v1::WrappingKind::File, hint);
         format!("No data key had another wrapping key than {wrapping_key}{hint}")
     };

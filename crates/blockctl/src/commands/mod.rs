@@ -64,7 +64,7 @@ pub struct Cli {
 pub enum Command {
     /// Show the cluster's health and capacity, and what to do about each problem.
     ///
-    /// The first line names the cause of the worst problem. Without a quorum, the command names the missing metads and fails.
+    /// The first line names the cause of the worst problem. Without a quorum, the command names the missing metadata servers and fails.
     #[command(after_help = examples!("status", "status --watch", "status --format json"))]
     Status {
         /// Keep running, and show each change. In JSON, each change is one line.
@@ -74,8 +74,8 @@ pub enum Command {
     /// Create, join, test and shut down the cluster.
     #[command(subcommand, after_help = examples!("cluster init"))]
     Cluster(cluster::Command),
-    /// List, add, reboot and remove nodes.
-    #[command(subcommand, after_help = examples!("node list"))]
+    /// List, add, reboot and remove hosts.
+    #[command(subcommand, name = "host", after_help = examples!("host list"))]
     Node(node::Command),
     /// List, add, replace and remove drives.
     #[command(subcommand, after_help = examples!("drive list"))]
@@ -121,7 +121,7 @@ pub enum Command {
     /// Save, verify and import the recovery kit, which has the keys to the backups.
     #[command(subcommand, after_help = examples!("kit save blockd-kit.age"))]
     Kit(kit::Command),
-    /// Manage the caches for templates on other nodes and for instant restores.
+    /// Manage the caches for templates on other hosts and for instant restores.
     #[command(subcommand, after_help = examples!("cache show"))]
     Cache(cache::Command),
     Apply(crate::apply::Apply),
@@ -133,7 +133,7 @@ pub enum Command {
     User(user::Command),
     /// Manage the tokens for the dashboard, the HTTP API and the metrics pages.
     ///
-    /// These API tokens cannot add a host to the cluster. `node add` creates the join tokens for that.
+    /// These API tokens cannot add a host to the cluster. `host add` creates the join tokens for that.
     #[command(subcommand, after_help = examples!("token create ann --role admin"))]
     Token(monitoring::token::Command),
     /// Set up blockd on a Proxmox VE cluster.
@@ -154,7 +154,7 @@ pub enum Command {
     /// List, follow and cancel background jobs.
     #[command(subcommand, after_help = examples!("job list"))]
     Job(job::Command),
-    /// Recover from the loss of the metadata, or of a volume's current replicas.
+    /// Recover from the loss of the metadata, or of a volume's current copies.
     #[command(subcommand, after_help = examples!("recovery restore-metadata metadata.backup"))]
     Recovery(recovery::Command),
     Demo(demo::Demo),
@@ -172,7 +172,7 @@ pub enum Command {
         shell: clap_complete::Shell,
     },
     /// Explain an error code or a health code.
-    #[command(after_help = examples!("explain E1203", "explain NODE_DOWN"))]
+    #[command(after_help = examples!("explain E1203", "explain HOST_DOWN"))]
     Explain {
         /// Code from an error message or from `status`.
         code: String,

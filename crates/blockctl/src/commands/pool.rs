@@ -13,7 +13,7 @@ pub enum Command {
     Create {
         /// Name of the pool.
         pool: String,
-        /// The drives, each by its ID, a unique prefix of the ID, or its path if only one node has that path.
+        /// The drives, each by its ID, a unique prefix of the ID, or its path if only one host has that path.
         drives: Vec<String>,
         #[command(flatten)]
         options: AssignOptions,
@@ -38,7 +38,7 @@ pub enum Command {
 /// The options of the commands that change the pool of drives.
 #[derive(clap::Args, Debug)]
 pub struct AssignOptions {
-    /// Leave the replicas on the drives. Volumes that then lie entirely in the drives' new pool join it.
+    /// Leave the copies on the drives. Volumes that then lie entirely in the drives' new pool join it.
     #[arg(long)]
     keep_data: bool,
     #[command(flatten)]
@@ -100,7 +100,7 @@ impl AssignOptions {
             return Ok(change.preview());
         };
         let texts =
-            [format!("{past} {object}"), format!("{past} {object}. Replicas of other pools are moving off")];
+            [format!("{past} {object}"), format!("{past} {object}. Copies of other pools are moving off")];
         finish(&self.wait, change.control(), &format!("pool.{verb}/2"), &response, texts).await
     }
 }
@@ -147,7 +147,7 @@ async fn show(context: &Context, name: &str) -> Result<Output> {
     let free = format!(
         "{} with {} of each chunk",
         format_size(capacity.usable_free),
-        count(capacity.copies, "replica")
+        count(capacity.copies, "copy")
     );
     let text = details(&[
         ("Pool", pool.name.clone()),
@@ -163,12 +163,12 @@ async fn show(context: &Context, name: &str) -> Result<Output> {
 
 /// Move drives into another pool, or correct a drive's media type.
 ///
-/// If drives leave a pool, a job moves their replicas to its remaining drives. The command is refused if they would not
+/// If drives leave a pool, a job moves their copies to its remaining drives. The command is refused if they would not
 /// fit there.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!("drive set 3fa8 77c1 --pool fast", "drive set 3fa8 --media ssd"))]
 pub struct SetDrives {
-    /// The drives, each by its ID, a unique prefix of the ID, or its path if only one node has that path.
+    /// The drives, each by its ID, a unique prefix of the ID, or its path if only one host has that path.
     #[arg(required = true)]
     drives: Vec<String>,
     /// The new pool, which may be `default`.
@@ -226,7 +226,7 @@ const PLACING: [&str; 5] = ["pool", "failure_domain", "zones", "all_zones", "wai
 /// Move a volume and its snapshots to another pool, tier or zone.
 ///
 /// The volume stays online and fully replicated. Data that a clone reads from its parent stays with the parent. Without
-/// options, the command moves the replicas that violate the volume's current placement.
+/// options, the command moves the copies that violate the volume's current placement.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!(
     "volume move db --pool fast --wait",
@@ -241,10 +241,10 @@ pub struct Move {
     /// The pool to move to.
     #[arg(long)]
     pool: Option<String>,
-    /// Keep the copies of each chunk on different nodes, or in different zones.
+    /// Keep the copies of each chunk on different hosts, or in different zones.
     #[arg(long, value_name = "DOMAIN", value_parser = ["node", "zone"])]
     failure_domain: Option<String>,
-    /// Use only nodes in these zones, separated by commas.
+    /// Use only hosts in these zones, separated by commas.
     #[arg(long, value_delimiter = ',')]
     zones: Vec<String>,
     /// Lift the restriction to certain zones.
@@ -327,7 +327,7 @@ pub fn placement_text(volume: &v1::Volume) -> String {
     else {
         return String::new();
     };
-    let misplaced = count(placement.misplaced_replicas, "replica");
+    let misplaced = count(placement.misplaced_replicas, "copy");
     let mut lines = vec![target_text(placement)];
     match (placement.job, placement.misplaced_replicas) {
         (Some(job), _) => lines.push(format!("job j{job} has {misplaced} left to move there")),

@@ -1,4 +1,4 @@
-//! The commands whose steps the metad leader takes: `node reboot`, `cluster shutdown`, `cluster upgrade`,
+//! The commands whose steps the metad leader takes: `host reboot`, `cluster shutdown`, `cluster upgrade`,
 //! `cluster drill` and `drive replace`.
 
 use super::job::{self, Reminder, Waiting};
@@ -14,10 +14,10 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Shows the effects of a procedure, asks for confirmation and runs it. `node` is empty except for a reboot.
 pub async fn run(context: &Context, kind: v1::JobKind, node: String, waiting: Waiting) -> Result<Output> {
     let (schema, action, word) = match kind {
-        v1::JobKind::Reboot => ("node.reboot/1", format!("reboot the host of node {node}"), node.as_str()),
+        v1::JobKind::Reboot => ("node.reboot/1", format!("reboot host {node}"), node.as_str()),
         v1::JobKind::Shutdown => ("cluster.shutdown/1", "power off all hosts".into(), "shutdown"),
         v1::JobKind::Upgrade => ("cluster.upgrade/1", "upgrade one host after another".into(), "upgrade"),
-        _ => ("cluster.drill/1", "crash blockd on one node after another".into(), "drill"),
+        _ => ("cluster.drill/1", "crash blockd on one host after another".into(), "drill"),
     };
     let request = v1::PlanProcedureRequest { kind: kind.into(), node: node.clone() };
     let plan = context.control()?.call(request, Rpc::plan_procedure).await?;

@@ -105,7 +105,7 @@ pub enum Command {
         file: PathBuf,
         /// Volume to create, or to update from an incremental stream.
         volume: String,
-        /// Number of replicas of the volume that a full stream creates, from 1 to 5 [default: as in `volume create`]
+        /// Number of copies of the volume that a full stream creates, from 1 to 5 [default: as in `volume create`]
         #[arg(long, value_name = "N")]
         copies: Option<u32>,
         /// Encrypt the volume that a full stream creates. An incremental stream is refused with this option unless
@@ -139,7 +139,7 @@ impl Command {
 /// Create snapshots of guests or volumes.
 ///
 /// A snapshot contains every write that was acknowledged before the command started, and is durable when the
-/// command returns. The volume stays online. Every node exports the snapshot read-only as `VOLUME@SNAPSHOT`.
+/// command returns. The volume stays online. Every host exports the snapshot read-only as `VOLUME@SNAPSHOT`.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!(
     "snapshot create web@monday",
@@ -322,7 +322,7 @@ impl Export {
 
 #[derive(clap::Args, Debug)]
 pub struct NbdSocket {
-    /// NBD socket of the node to transfer the data through. Not used with `--dir`.
+    /// NBD socket of the host to transfer the data through. Not used with `--dir`.
     #[arg(long, value_name = "PATH", default_value = "/run/blockd/nbd.sock")]
     nbd: PathBuf,
 }

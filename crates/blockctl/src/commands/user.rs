@@ -122,7 +122,7 @@ pub struct Create {
     #[arg(long, value_name = "DIR", required_unless_present = "helm")]
     output: Option<PathBuf>,
     /// Print a provisioner's files as values for the Helm chart instead. For a new user, this also turns on the setting
-    /// `remote_nbd`, which opens port 10809 of the nodes.
+    /// `remote_nbd`, which opens port 10809 of the hosts.
     #[arg(long, conflicts_with = "output")]
     helm: bool,
     /// Time after which the certificate expires.
@@ -225,7 +225,7 @@ async fn enable_remote_nbd(change: &Change) -> Result<()> {
     let request =
         v1::SetConfigRequest { key: "remote_nbd".into(), value: "on".into(), request_id: request_id() };
     let verb = if change.send(request, Rpc::set_config).await?.is_some() { "Set" } else { "Would set" };
-    eprintln!("{verb} remote_nbd=on, so that Kubernetes hosts can connect to the nodes");
+    eprintln!("{verb} remote_nbd=on, so that Kubernetes hosts can connect to the storage hosts");
     Ok(())
 }
 

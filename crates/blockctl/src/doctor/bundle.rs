@@ -22,11 +22,11 @@ const ROOT: &str = "blockd-bundle";
 /// The commands whose JSON describes the cluster, each with the name of its file.
 const STATE: [(&str, &[&str]); 14] = [
     ("status", &["status"]),
-    ("versions", &["node", "list", "--versions"]),
+    ("versions", &["host", "list", "--versions"]),
     ("settings", &["config", "get"]),
     ("orphans", &["drive", "list", "--orphans"]),
     ("events", &["events", "--limit=10000"]),
-    ("nodes", &["node", "list"]),
+    ("nodes", &["host", "list"]),
     ("drives", &["drive", "list"]),
     ("volumes", &["volume", "list"]),
     ("trash", &["volume", "list", "--trash"]),
@@ -133,7 +133,7 @@ impl Bundle {
             self.try_add(&format!("metads/{id}.log"), sent(&mut metad.info.log));
         }
         for (address, reason) in &evidence.silent_metads {
-            self.missing.push(format!("the log of the metad at {address}: {reason}"));
+            self.missing.push(format!("the log of the metadata server at {address}: {reason}"));
         }
         let nodes: Vec<_> = evidence.nodes().map(|node| (node.id, node.name.clone())).collect();
         for (id, name) in nodes {
@@ -143,7 +143,7 @@ impl Bundle {
                     self.try_add(&format!("nodes/{name}.metrics"), sent(&mut examination.metrics));
                 }
                 None => {
-                    self.missing.push(format!("the log and metrics of node {name}: it has not responded"))
+                    self.missing.push(format!("the log and metrics of host {name}: it has not responded"))
                 }
             }
         }

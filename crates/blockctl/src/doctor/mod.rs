@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 /// Check the cluster or one volume, and name the cause of any problem.
 ///
-/// The command checks the quorum, nodes, versions, clocks, certificates, each link between two nodes with small and
+/// The command checks the quorum, hosts, versions, clocks, certificates, each link between two hosts with small and
 /// large packets, drives, capacity and attachments. It ends with one verdict and the next command to run. It changes
 /// nothing, and also works without a quorum. On Proxmox VE, it also checks the firewall, LVM's filter and corosync's links.
 ///

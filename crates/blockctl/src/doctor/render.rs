@@ -109,7 +109,7 @@ fn volume_sections(volume: &VolumePath) -> Vec<String> {
         let state = replica.fault.as_deref().unwrap_or("in-sync");
         [replica.node.clone(), drive_id(replica.drive), round_trip, read, state.into()]
     });
-    let replicas = table(&["NODE", "DRIVE", "ROUND TRIP", "TEST READ", "REPLICAS"], rows);
+    let replicas = table(&["HOST", "DRIVE", "ROUND TRIP", "TEST READ", "COPIES"], rows);
     let latency =
         volume.latency.as_ref().map_or("No requests were measured in the last minute.".into(), latency_text);
     vec![format!("Volume {} is {state} and {attached}.\n{replicas}", volume.name), latency]

@@ -26,10 +26,10 @@ const ADD_DRIVES: &str =
 
 /// Create a cluster on this host, and print the command that adds the next one.
 ///
-/// The command writes /etc/blockd/metad.toml and blockd.toml, starts both services, and waits until the node is up.
+/// The command writes /etc/blockd/metad.toml and blockd.toml, starts both services, and waits until the host is up.
 /// If it fails, correct the cause and run it again.
 ///
-/// With `--endpoint SOCKET`, it only creates the cluster in the running metad that has this socket.
+/// With `--endpoint SOCKET`, it only creates the cluster in the running metadata server that has this socket.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!(
     "cluster init --address 10.0.0.1",
@@ -48,10 +48,10 @@ pub struct Init {
 
 /// Add this host to a cluster.
 ///
-/// The command writes /etc/blockd/metad.toml and blockd.toml, starts both services, and waits until the node is up.
+/// The command writes /etc/blockd/metad.toml and blockd.toml, starts both services, and waits until the host is up.
 /// If it fails, correct the cause and run it again with the same token.
 ///
-/// With `--endpoint SOCKET`, it only enrolls the running metad that has this socket.
+/// With `--endpoint SOCKET`, it only enrolls the running metadata server that has this socket.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!(
     "cluster join $TOKEN",
@@ -59,13 +59,13 @@ pub struct Init {
     "cluster join $TOKEN --witness",
 ))]
 pub struct Join {
-    /// Join token from `cluster init` or `node add`, or - to read it from standard input.
+    /// Join token from `cluster init` or `host add`, or - to read it from standard input.
     token: String,
     /// IP address or name at which the other hosts reach this one. The default port is 7400 [default: the address
     /// from which this host reaches the cluster]
     #[arg(long, value_name = "HOST", value_parser = metad_address)]
     address: Option<Address>,
-    /// Run only metad. The host takes part in the quorum, but neither stores nor attaches volumes, and needs no
+    /// Run only a metadata server. The host takes part in the quorum, but neither stores nor attaches volumes, and needs no
     /// access to the storage network.
     #[arg(long, conflicts_with_all = ["storage_address", "zone"])]
     witness: bool,
@@ -77,11 +77,11 @@ pub struct Join {
 #[derive(clap::Args, Debug)]
 struct NodeOptions {
     /// This host's IP address or name on a separate network for volume data. The default port is 7420 [default: the
-    /// host of --address, unless the other nodes are on another network]
+    /// host of --address, unless the other hosts are on another network]
     #[arg(long, value_name = "HOST", value_parser = |text: &str| Address::with_default_port(text, DATA_PORT))]
     storage_address: Option<Address>,
     /// Name of this host in the cluster [default: its short host name]
-    #[arg(long, value_name = "NAME", value_parser = name)]
+    #[arg(long = "host-name", value_name = "NAME", value_parser = name)]
     node_name: Option<String>,
     /// Failure domain that contains this host, such as a rack [default: none]
     #[arg(long, value_parser = name)]
@@ -104,7 +104,7 @@ fn name(text: &str) -> Result<String, String> {
 fn already_a_member(cause: impl AsRef<str>) -> Failure {
     Failure::new(ErrorCode::HOST_HAS_CLUSTER, "this host already belongs to a cluster")
         .cause(cause)
-        .fix("check blockctl status; to start over, remove the node and run blockctl node reset")
+        .fix("check blockctl status; to start over, remove the host and run blockctl host reset")
 }
 
 impl Init {
@@ -165,7 +165,7 @@ impl Init {
         let next = format!(
             "Until a second host joins, this one has the only copy of the metadata and of each volume.\n\n\
              {ADD_DRIVES}\n\nAdd the next host by running this on it within an hour:\n\n    blockctl cluster join {token}\n\n\
-             Each token admits one host. For each further host, get another with: blockctl node add\n\n\
+             Each token admits one host. For each further host, get another with: blockctl host add\n\n\
              {login}"
         );
         let mut output = host.report("cluster.init/1", &headline, Some(&control), &next).await?;
@@ -179,17 +179,21 @@ impl Join {
         let Join { token, address, witness, node } = self;
         let token = read_token(&token)?;
         if context.names_cluster() {
-            let change = context.local_change("enroll the metad")?;
+            let change = context.local_change("enroll the metadata server")?;
             let request =
                 v1::JoinRequest { token: token.to_string(), name: node.node_name.unwrap_or_default() };
             let joined =
                 change.send_local(&context.local_socket()?, ENROLL_TIMEOUT, request, LocalRpc::join).await?;
             let Some(v1::JoinResponse { id, cluster }) = joined else { return Ok(change.preview()) };
             let json = json!({"metad": id, "cluster": hex::encode(cluster), "changed": true});
-            return Ok(Output::new("cluster.join/1", json, format!("Joined the cluster as metad {id}")));
+            return Ok(Output::new(
+                "cluster.join/1",
+                json,
+                format!("Joined the cluster as metadata server {id}"),
+            ));
         }
         if witness && token.node_only {
-            return Err(Failure::usage("a node-only token cannot add a witness", "blockctl node add"));
+            return Err(Failure::usage("a storage-only token cannot add a witness", "blockctl host add"));
         }
         let mut host = Host::examine(node)?;
         // A member that has missed a rotation or a recovery also has another authority, but cannot reach its cluster.
@@ -236,7 +240,7 @@ impl Join {
 
 fn read_token(argument: &str) -> Result<Token> {
     let text = if argument == "-" { read_line("standard input")? } else { argument.to_owned() };
-    let fix = "copy the whole output of blockctl node add from a host of the cluster";
+    let fix = "copy the whole output of blockctl host add from a host of the cluster";
     text.parse().map_err(|error: api::pki::Error| {
         Failure::new(ErrorCode::INVALID_JOIN_TOKEN, error.to_string()).with_exit(exit::USAGE).fix(fix)
     })
@@ -296,7 +300,7 @@ impl Host {
         }
         let name = node_name.or(configured).or_else(platform::host_name).unwrap_or_default();
         let name = self::name(&name)
-            .map_err(|_| Failure::usage("the host name is not a valid name", "add --node-name"))?;
+            .map_err(|_| Failure::usage("the host name is not a valid name", "add --host-name"))?;
         Ok(Host {
             name,
             zone,
@@ -351,7 +355,7 @@ impl Host {
         let route = route_to(&token.metads).map_err(|cause| {
             Failure::new(ErrorCode::HOSTS_UNREACHABLE, "cannot reach the cluster that issued the token")
                 .cause(cause)
-                .fix("check the network and the firewall, and that metad runs on those hosts")
+                .fix("check the network and the firewall, and that the metadata server runs on those hosts")
         })?;
         // A host whose metad has lost its state keeps its address.
         let was_member = self.metad_credential.is_some() || self.blockd_credential.is_some();
@@ -386,7 +390,7 @@ impl Host {
         let peers: Vec<String> = others.map(|node| node.data_address).collect();
         let local = if peers.is_empty() { Ok(route) } else { route_to(&peers) };
         let local = local.map_err(|cause| {
-            Failure::new(ErrorCode::HOSTS_UNREACHABLE, "cannot reach any other node on the storage network")
+            Failure::new(ErrorCode::HOSTS_UNREACHABLE, "cannot reach any other host on the storage network")
                 .cause(cause)
                 .fix("connect this host to that network and run the command again, or add --witness")
         })?;
@@ -411,8 +415,8 @@ impl Host {
             // Without systemd, a process with the previous address may still be running.
             info.is_ok_and(|info| !reconfigured || info.address == address.to_string())
         };
-        if !wait_for("metad to start", START_TIMEOUT, responds).await {
-            return Err(self.metad.failure(format!("metad does not respond at {socket}")));
+        if !wait_for("the metadata server to start", START_TIMEOUT, responds).await {
+            return Err(self.metad.failure(format!("the metadata server does not respond at {socket}")));
         }
         Ok(Control::new(vec![socket], DEFAULT_TIMEOUT)?)
     }
@@ -438,11 +442,11 @@ impl Host {
         if !works {
             self.start_blockd(&create_token(control, true).await?, reconfigured).await?;
         }
-        if wait_for(&format!("node {node} to come up"), START_TIMEOUT, is_up).await {
+        if wait_for(&format!("host {node} to come up"), START_TIMEOUT, is_up).await {
             return Ok(());
         }
-        let cause = format!("the other nodes must be able to connect to {storage}");
-        Err(self.blockd.failure(format!("node {node} has joined, but is not up")).cause(cause))
+        let cause = format!("the other hosts must be able to connect to {storage}");
+        Err(self.blockd.failure(format!("host {node} has joined, but is not up")).cause(cause))
     }
 
     /// Like [`Host::start_node`] for a host that may not query the cluster.
@@ -458,12 +462,12 @@ impl Host {
         if reconfigured || !trusts(self.blockd_credential.as_ref(), token) || !is_registered().await {
             self.start_blockd(&token.to_string(), reconfigured).await?;
         }
-        if wait_for("blockd to reach the other nodes", START_TIMEOUT, is_registered).await {
+        if wait_for("blockd to reach the other hosts", START_TIMEOUT, is_registered).await {
             return Ok(());
         }
         Err(self
             .blockd
-            .failure(format!("node {} has joined, but reaches no other node from {storage}", self.name)))
+            .failure(format!("host {} has joined, but reaches no other host from {storage}", self.name)))
     }
 
     async fn start_blockd(&mut self, token: &str, reconfigured: bool) -> Result<()> {
@@ -498,7 +502,7 @@ impl Host {
             let warning = if settled {
                 ""
             } else {
-                "; it should be a voter, so check that the other hosts can connect to it"
+                "; it should be active, so check that the other hosts can connect to it"
             };
             metad = format!("{} ({role}{warning})", address.unwrap_or_default());
             for (key, value) in [("name", status.name), ("cluster", id), ("role", role.into())] {
@@ -509,7 +513,7 @@ impl Host {
         let properties = [
             ("Cluster", cluster),
             ("Host", self.name.clone()),
-            ("Metad", metad),
+            ("Metadata server", metad),
             ("Storage address", storage),
         ];
         Ok(Output::new(schema, json, format!("{headline}\n{}\n\n{next}", details(&properties))))
@@ -525,6 +529,6 @@ async fn metad_role(control: &Control, address: &str) -> (&'static str, bool) {
         is_voter = voters.iter().any(|metad| metad.address == address);
         is_voter || voters.len() >= api::voters_for(listed.metads.len())
     };
-    let settled = wait_for("metad to become a voter", PROMOTION_TIMEOUT, is_settled).await;
-    (if is_voter { "voter" } else { "standby" }, settled)
+    let settled = wait_for("the metadata server to become active", PROMOTION_TIMEOUT, is_settled).await;
+    (if is_voter { "active" } else { "spare" }, settled)
 }

@@ -18,7 +18,7 @@ const HEADER: &str =
 /// The options that say how the daemons are installed.
 #[derive(clap::Args, Debug)]
 pub struct Installation {
-    /// Do not use systemctl. You start and stop metad and blockd yourself, and the command says when.
+    /// Do not use systemctl. You start and stop the daemons yourself, and the command says when.
     #[arg(long)]
     no_systemd: bool,
     /// Use etc, var and run in this directory, to try several hosts on one machine.
@@ -37,7 +37,7 @@ impl Installation {
             .map_err(|error| Failure::io(existing.display(), &error.into()))?;
         if !self.no_systemd {
             systemctl(&["cat", "metad.service", "blockd.service"]).map_err(|cause| {
-                Failure::new(ErrorCode::SERVICES_MISSING, "systemd cannot run metad and blockd on this host")
+                Failure::new(ErrorCode::SERVICES_MISSING, "systemd cannot run the daemons on this host")
                     .cause(cause)
                     .fix("install the blockd package, or add --no-systemd and start the daemons yourself")
             })?;

@@ -1,4 +1,4 @@
-//! `blockctl node preflight`.
+//! `blockctl host preflight`.
 
 use super::DATA_PORT;
 use crate::host::network::path;
@@ -19,7 +19,7 @@ const ROUND_TRIP_MAX: Duration = Duration::from_millis(2);
 /// How long the cluster may take to list its nodes.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Measure this host's devices and its network paths to the other nodes.
+/// Measure this host's devices and its network paths to the other hosts.
 ///
 /// The command warns of a device below 100 GB, 1,000 IOPS or 100 MB/s or without power-loss protection, of a round
 /// trip above 2 ms, of a path that drops packets of the full MTU, and if io_uring is unavailable. It takes a few
@@ -28,12 +28,12 @@ const CLUSTER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Writes are measured only on a device that is empty and not in use, in a region of 256 MiB that is zeroed again
 /// afterwards. Any other device that you name is only read.
 #[derive(clap::Args, Debug)]
-#[command(after_help = examples!("node preflight", "node preflight /dev/nvme0n1 --peer 10.0.0.2 --peer node03"))]
+#[command(after_help = examples!("host preflight", "host preflight /dev/nvme0n1 --peer 10.0.0.2 --peer node03"))]
 pub struct Preflight {
     /// Block devices or files to measure [default: the whole disks that `drive list --available` offers]
     #[arg(value_name = "DEVICE")]
     devices: Vec<PathBuf>,
-    /// Address of a host on the storage network. Repeat for each one [default: the cluster's other nodes]
+    /// Address of a host on the storage network. Repeat for each one [default: the cluster's other hosts]
     #[arg(long, value_name = "HOST", value_parser = |text: &str| Address::with_default_port(text, DATA_PORT))]
     peer: Vec<Address>,
     /// Exit with 1 if there is a warning.
@@ -92,7 +92,7 @@ async fn other_nodes(context: &Context, report: &mut Report) -> Vec<Address> {
     let mut peers: Vec<Address> = nodes.iter().filter_map(|node| node.data_address.parse().ok()).collect();
     peers.retain(|peer| !peer.resolve().is_ok_and(|peer| std::net::UdpSocket::bind((peer.ip(), 0)).is_ok()));
     if peers.is_empty() {
-        report.skipped.push("the network: no other node is known; name the other hosts with --peer".into());
+        report.skipped.push("the network: no other host is known; name the other hosts with --peer".into());
     }
     peers
 }

@@ -1,4 +1,4 @@
-//! `blockctl node reset`.
+//! `blockctl host reset`.
 
 use super::credential_of;
 use crate::host::installation::{Daemon, Installation};
@@ -11,13 +11,13 @@ use std::io;
 
 /// Make this host forget its cluster, so that it can join one again.
 ///
-/// Run this on a host after `node remove`, or on a refused clone of a host. It stops metad and blockd, and deletes
+/// Run this on a host after `host remove`, or on a refused clone of a host. It stops the daemons, and deletes
 /// their configuration files, keys and state. It does not read or write any drive.
 #[derive(clap::Args, Debug)]
-#[command(after_help = examples!("node reset", "node reset --abandon"))]
+#[command(after_help = examples!("host reset", "host reset --abandon"))]
 pub struct Reset {
-    /// Reset the host even if it is still a member, or if the cluster cannot be asked. If it can, the host's metad
-    /// leaves it first, so that the others keep their quorum. On the last voter, this destroys the cluster's metadata.
+    /// Reset the host even if it is still a member, or if the cluster cannot be asked. If it can, the host's metadata server
+    /// leaves it first, so that the others keep their quorum. On the last active metadata server, this destroys the cluster's metadata.
     #[arg(long = "abandon")]
     force: bool,
     #[command(flatten)]
@@ -27,7 +27,7 @@ pub struct Reset {
 impl Reset {
     pub async fn run(self, context: &Context) -> Result<Output> {
         if context.names_cluster() {
-            return Err(Failure::usage("node reset applies to this host only", "omit --dir and --endpoint"));
+            return Err(Failure::usage("host reset applies to this host only", "omit --dir and --endpoint"));
         }
         let [metad, blockd] = self.installation.daemons()?;
         if !self.force {
@@ -77,7 +77,7 @@ async fn check_removed(metad: &Daemon, blockd: &Daemon) -> Result<()> {
     let remove = if is_clone(metad) {
         "this host is a clone; stop its blockd, and try again"
     } else {
-        "run blockctl node remove NODE on another host first, or add --abandon"
+        "run blockctl host remove HOST on another host first, or add --abandon"
     };
     if credential_of(metad)?.is_none() || is_clone(metad) {
         // A node can only be removed while it is down.
@@ -86,8 +86,8 @@ async fn check_removed(metad: &Daemon, blockd: &Daemon) -> Result<()> {
     }
     if is_clone(blockd) {
         return refuse(
-            "blockd on this host is a clone, but its metad may be the original",
-            "if the other host runs the metad too, add --abandon",
+            "blockd on this host is a clone, but its metadata server may be the original",
+            "if the other host runs the metadata server too, add --abandon",
         );
     }
     let control = Control::new(vec![metad.admin_socket().display().to_string()], DEFAULT_TIMEOUT)?;

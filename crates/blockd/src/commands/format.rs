@@ -10,10 +10,10 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 const EXAMPLES: &str = "Examples:
-  blockd format /dev/nvme0n1 --cluster 5f0c9d2e7a4b4c1d8e3f6a7b8c9d0e1f --node 3
-  blockd format drive.img --size 10GiB --cluster 5f0c9d2e7a4b4c1d8e3f6a7b8c9d0e1f --node 3
+  blockd format /dev/nvme0n1 --cluster 5f0c9d2e7a4b4c1d8e3f6a7b8c9d0e1f --host 3
+  blockd format drive.img --size 10GiB --cluster 5f0c9d2e7a4b4c1d8e3f6a7b8c9d0e1f --host 3
 
-On a running node, `blockctl drive add` formats and mounts a drive in one step.";
+On a running host, `blockctl drive add` formats and mounts a drive in one step.";
 
 #[derive(clap::Args)]
 #[command(about = "Format a drive for blockd", after_help = EXAMPLES)]
@@ -23,8 +23,8 @@ pub struct Arguments {
     /// Cluster id, 32 hexadecimal digits.
     #[arg(long, value_parser = parse_cluster)]
     cluster: ClusterId,
-    /// Id of the node that will own the drive.
-    #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
+    /// Id of the host that will own the drive.
+    #[arg(long = "host", value_name = "ID", value_parser = clap::value_parser!(u32).range(1..))]
     node: u32,
     /// Size of the file to create, such as 10GiB. Ignored if PATH exists.
     #[arg(long, value_parser = parse_size)]

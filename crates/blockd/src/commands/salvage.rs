@@ -27,9 +27,9 @@ const EXAMPLES: &str = "Examples:
 #[command(
     after_help = EXAMPLES,
     about = "Recover a volume from offline drives into an image file",
-    long_about = "Recover a volume from offline drives into an image file.\n\nStop blockd first. metad is not \
+    long_about = "Recover a volume from offline drives into an image file.\n\nStop blockd first. The cluster is not \
          needed, and the drives are never modified. Give all drives that you have, because a single \
-         replica may lack the latest writes. Without a volume, the command lists the volumes on the \
+         copy may lack the latest writes. Without a volume, the command lists the volumes on the \
          drives.\n\nThe exit code is 0 if the image is complete, and 3 if data is missing or may be out of \
          date."
 )]
@@ -178,5 +178,5 @@ fn describe_branch(branch: &Branch) -> Value {
 
 /// Names the drives that hold in-sync replicas of the branch but were not read.
 fn missing(branch: &Branch) -> Vec<String> {
-    branch.missing.iter().map(|(node, drive)| format!("{drive} (node ID {})", node.0)).collect()
+    branch.missing.iter().map(|(node, drive)| format!("{drive} (host ID {})", node.0)).collect()
 }

@@ -9,7 +9,7 @@ use std::process::ExitCode;
 
 #[derive(clap::Args)]
 #[command(
-    about = "Read the SMART data of this node's drives with smartctl, and store it for the daemon",
+    about = "Read the SMART data of this host's drives with smartctl, and store it for the daemon",
     after_help = "Examples:\n  blockd smart\n\nblockd-smart.timer runs this command every ten minutes. It needs root."
 )]
 pub struct Arguments {

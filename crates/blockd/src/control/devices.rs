@@ -73,7 +73,7 @@ impl Devices {
                 Err(error(ErrorCode::NOT_FOUND, message, format!("blockctl {kind} list")))
             }
             _ => {
-                let message = format!("cannot look up {kind} {name}: blockd cannot reach a metad leader");
+                let message = format!("cannot look up {kind} {name}: blockd cannot reach a cluster leader");
                 Err(error(ErrorCode::NO_LEADER, message, "blockctl status"))
             }
         }
@@ -126,8 +126,8 @@ impl BlockdDevices for Devices {
         let shard = Handle(self.member.shards().get(0).clone());
         let guests = from_shard(shard.call(move |exports, _| exports.hub.forget_lost(&name))).await?;
         if guests == 0 {
-            let message = format!("volume {volume} has no lost guest on this node");
-            let fix = "run the command on the node to which the guest was connected";
+            let message = format!("volume {volume} has no lost guest on this host");
+            let fix = "run the command on the host to which the guest was connected";
             return Err(error(ErrorCode::NOT_FOUND, message, fix));
         }
         tracing::warn!(volume, guests, "an administrator has declared the lost guests dead");

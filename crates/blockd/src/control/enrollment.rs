@@ -124,7 +124,7 @@ pub async fn keep_renewed(member: Arc<Member>, hosts: Hosts) {
         let problem =
             renew(&member, &hosts).await.err().map(|error| format!("{error:#}")).unwrap_or_default();
         if problem != logged && !problem.is_empty() {
-            tracing::error!(problem, "cannot renew this node's certificate");
+            tracing::error!(problem, "cannot renew this host's certificate");
         }
         logged = problem;
         tokio::time::sleep(platform::until_tick(RENEW_INTERVAL)).await;
@@ -160,7 +160,7 @@ async fn renew(member: &Member, hosts: &Hosts) -> anyhow::Result<()> {
     };
     if let Some(certificates) = certificates {
         let new = api::enroll::credential(&certificates, old.key().clone())
-            .context("metad sent an invalid certificate")?;
+            .context("the cluster sent an invalid certificate")?;
         let tls = tls.clone();
         let path = member.state.dir.path().join(CREDENTIAL_FILE);
         tokio::task::spawn_blocking(move || new.save(&path).and_then(|()| tls.replace(new))).await??;

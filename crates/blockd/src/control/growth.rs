@@ -149,7 +149,7 @@ fn not_serving(drive: DriveId) -> Failure {
 }
 
 fn unreadable(drive: DriveId, cause: impl Display) -> Failure {
-    refusal(ErrorCode::DRIVE_IO_ERROR, drive, cause).fix("check the kernel log of its node")
+    refusal(ErrorCode::DRIVE_IO_ERROR, drive, cause).fix("check the kernel log of its host")
 }
 
 fn unsupported(drive: DriveId, error: LayoutError) -> Failure {

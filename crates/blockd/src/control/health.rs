@@ -177,20 +177,20 @@ fn reason(state: &DriveState) -> String {
             "replaying the journal. If this takes long, check the kernel log for device errors".into()
         }
         DriveState::AwaitingConfirmation { refusal: None } => {
-            "waiting for the metad leader to confirm the drive's mount history".into()
+            "waiting for the cluster leader to confirm the drive's mount history".into()
         }
         DriveState::AwaitingConfirmation { refusal: Some(MetaRefusal::UnknownDrive) } => {
-            "metad does not know this drive. It is not registered yet, or it was removed from the cluster. \
+            "the cluster does not know this drive. It is not registered yet, or it was removed from the cluster. \
              To reuse a removed drive, reformat it: blockctl drive add PATH --force=REASON"
                 .into()
         }
         DriveState::AwaitingConfirmation { refusal: Some(refusal) } => {
-            format!("metad refused to confirm the drive: {}", node::describe_refusal(refusal))
+            format!("the cluster refused to confirm the drive: {}", node::describe_refusal(refusal))
         }
         DriveState::RolledBack => {
-            "the drive was restored from an image or copied, so its replicas cannot be trusted. Add a \
+            "the drive was restored from an image or copied, so its copies cannot be trusted. Add a \
              replacement drive, then run blockctl drive drain DRIVE and blockctl drive remove DRIVE on this one \
-             (docs/guides/nodes-and-drives.md#replace-a-drive)"
+             (docs/guides/hosts-and-drives.md#replace-a-drive)"
                 .into()
         }
         DriveState::Failed(failure) => format!("{failure}. {}", remedy(failure)),
@@ -247,9 +247,9 @@ pub fn problems(member: &Member, status: &Status) -> Vec<NodeProblem> {
         Some(volume_problem(volume, text))
     });
     let metad_problem = match member.metad.last_response() {
-        None => Some("no metad has responded yet".to_string()),
+        None => Some("no metadata server has responded yet".to_string()),
         Some((_, ago)) if ago.as_secs() >= 5 => {
-            Some(format!("no metad has responded for {}", format_age(ago)))
+            Some(format!("no metadata server has responded for {}", format_age(ago)))
         }
         Some(_) => None,
     };

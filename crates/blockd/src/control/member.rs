@@ -254,7 +254,7 @@ impl Member {
         match self.metad.register(&request).await {
             Ok(response) => {
                 self.shards.broadcast(|| ToShard::NodeName(response.name.clone()));
-                tracing::info!(node = response.name, drives = count, "registered with metad");
+                tracing::info!(node = response.name, drives = count, "registered with the cluster");
                 locked(&self.snapshot).refused = None;
                 *locked(&self.attempt) = RegistrationAttempt::Unspecified;
                 self.registered.send_replace(Some(added));
@@ -263,21 +263,21 @@ impl Member {
             Err(CallError::Unavailable) => RETRY_INTERVAL,
             Err(error @ CallError::Refused { code: ErrorCode::NODE_RUNNING, .. }) => {
                 if attempt == RegistrationAttempt::First {
-                    tracing::warn!(%error, "waiting until the node's previous process is silent");
+                    tracing::warn!(%error, "waiting until the host's previous process is silent");
                 }
                 *locked(&self.attempt) = RegistrationAttempt::Deferred;
                 locked(&self.snapshot).refused = Some(error.to_string());
                 RETRY_INTERVAL
             }
             Err(CallError::Refused { code: ErrorCode::HOST_IS_CLONE, message, .. }) => {
-                tracing::error!(error = message, "exiting, so that no node can use the copies of the drives");
+                tracing::error!(error = message, "exiting, so that no host can use the copies of the drives");
                 if let Err(error) = self.state.dir.write(CLONE_FILE, &message) {
                     tracing::error!(%error, "cannot mark state_dir as a clone");
                 }
                 shard::sys::exit_now(1)
             }
             Err(ref error @ CallError::Refused { ref message, ref cause, ref fix, .. }) => {
-                tracing::error!(error = message, cause, fix, "metad refused to register this node");
+                tracing::error!(error = message, cause, fix, "the cluster refused to register this host");
                 locked(&self.snapshot).refused = Some(error.to_string());
                 REFUSED_RETRY_INTERVAL
             }
@@ -359,7 +359,7 @@ impl Member {
         runtime.spawn(async move { done.send(self.metad.call(&request).await).is_ok() });
         if wait.recv_timeout(timeout) != Ok(MetaResponse::Ok) {
             tracing::info!(
-                "cannot report the shutdown to metad, which will see only that heartbeats have ended"
+                "cannot report the shutdown to the cluster, which will see only that heartbeats have ended"
             );
         }
     }
@@ -378,12 +378,15 @@ impl Member {
                         Ok(Some(event)) => self.forward_update(&event.update),
                         Ok(None) => break,
                         Err(status) => {
-                            tracing::debug!(status = status.message(), "metad watch stream failed");
+                            tracing::debug!(
+                                status = status.message(),
+                                "the metadata server watch stream failed"
+                            );
                             break;
                         }
                     }
                 },
-                Err(error) => tracing::debug!(%error, "cannot open the metad watch stream"),
+                Err(error) => tracing::debug!(%error, "cannot open the metadata server watch stream"),
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
@@ -408,7 +411,7 @@ impl Member {
                 self.shards.broadcast(|| ToShard::Watch(update.clone()));
             }
             Err(error) => {
-                tracing::error!(%error, "cannot decode an update from metad; check that the versions match")
+                tracing::error!(%error, "cannot decode an update from the cluster; check that the versions match")
             }
         }
     }

@@ -84,10 +84,10 @@ pub struct MetadClient {
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
     /// No leader responded before the deadline. The call can be retried.
-    #[error("no metad is reachable, or no leader is elected")]
+    #[error("no metadata server is reachable, or no leader is elected")]
     Unavailable,
     /// The leader rejected the request with this explanation.
-    #[error("metad refused the request: {message}. Cause: {cause}. Fix: {fix}")]
+    #[error("the cluster refused the request: {message}. Cause: {cause}. Fix: {fix}")]
     #[expect(missing_docs, reason = "the error message explains the fields")]
     Refused { code: ErrorCode, message: String, cause: String, fix: String },
 }
@@ -186,7 +186,7 @@ impl MetadClient {
         let directory = locked(&self.directory);
         let reason = |a: &String| directory.failed.get(a).map_or("not tried yet", String::as_str).to_string();
         let all: Vec<String> = directory.addresses.iter().map(|a| format!("{a} ({})", reason(a))).collect();
-        if all.is_empty() { "no metad address is known".into() } else { all.join(", ") }
+        if all.is_empty() { "no metadata server address is known".into() } else { all.join(", ") }
     }
 
     fn note_failure(&self, address: &str, reason: String) {
@@ -245,7 +245,7 @@ impl MetadClient {
                 fix: "check blockd's configuration".into(),
             });
         }
-        tracing::debug!(metad = address, status = %status.message(), "metad call failed; trying the next address");
+        tracing::debug!(metad = address, status = %status.message(), "a call to the cluster failed; trying the next address");
         self.note_failure(address, root_cause(status));
         let redirected = leader.as_ref().is_some_and(|l| !l.is_empty());
         self.advance(address, leader);
@@ -306,7 +306,7 @@ impl MetadClient {
             Ok(a) => {
                 self.set_members(a.metad);
                 proto::compat::decode(&a.response).unwrap_or_else(|error| {
-                    tracing::error!(%error, "cannot decode a response from metad; check that the versions match");
+                    tracing::error!(%error, "cannot decode a response from the cluster; check that the versions match");
                     MetaResponse::Unavailable
                 })
             }
@@ -315,7 +315,7 @@ impl MetadClient {
                 MetaResponse::Refused(proto::control::MetaRefusal::UnknownNode)
             }
             Err(error) => {
-                tracing::debug!(%error, "request to metad failed");
+                tracing::debug!(%error, "request to the cluster failed");
                 MetaResponse::Unavailable
             }
         }

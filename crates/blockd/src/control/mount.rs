@@ -75,7 +75,7 @@ pub enum MountError {
     #[error("{0}: blockd is shutting down")]
     Stopping(PathBuf),
     #[error(
-        "{0}: the drive was removed from the cluster and its replicas were moved. To reuse it, reformat \
+        "{0}: the drive was removed from the cluster and its copies were moved. To reuse it, reformat \
          it: blockctl drive add PATH --force=REASON"
     )]
     /// The drive was removed from the cluster.

@@ -35,7 +35,7 @@ const LOG_EVERY_ATTEMPTS: u32 = 20;
 enum SearchError {
     #[error(
         "no disk holds this drive (at its last path: {at_last_path}). Nothing was changed. Connect the drive, or \
-         replace it (docs/guides/nodes-and-drives.md#replace-a-drive)"
+         replace it (docs/guides/hosts-and-drives.md#replace-a-drive)"
     )]
     NotFound { at_last_path: String },
     #[error(
@@ -45,11 +45,11 @@ enum SearchError {
     Ambiguous(Vec<String>),
     #[error(
         "{path} may be a copy of this drive, because {reason}. Nothing was changed. Connect the drive, or replace it \
-         (docs/guides/nodes-and-drives.md#replace-a-drive)"
+         (docs/guides/hosts-and-drives.md#replace-a-drive)"
     )]
     MaybeCopy { path: PathBuf, reason: &'static str },
     #[error(
-        "this path from blockd.toml is not a drive of this node ({0}). Nothing was changed. Connect the drive, or \
+        "this path from blockd.toml is not a drive of this host ({0}). Nothing was changed. Connect the drive, or \
          correct the path"
     )]
     Misconfigured(String),

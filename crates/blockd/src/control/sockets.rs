@@ -169,7 +169,7 @@ impl Sockets {
     pub async fn detach(&self, volume: String, force: bool, is_dry_run: bool) -> Result<(), Status> {
         let mut all = self.by_volume.lock().await;
         let Some(socket) = all.get(&volume) else {
-            let message = format!("volume {volume} has no vhost-user socket on this node");
+            let message = format!("volume {volume} has no vhost-user socket on this host");
             let fix = "for a block device, add --device; blockctl volume attach --list shows the sockets";
             return Err(error(ErrorCode::NOT_FOUND, message, fix));
         };

@@ -106,7 +106,7 @@ async fn forget_removed_drives(member: Arc<Member>) {
         }
         let removed = member.metad.removed_drives(absent.iter().map(|drive| drive.0).collect()).await;
         for drive in absent.into_iter().filter(|drive| removed.contains(&drive.0)) {
-            tracing::info!(%drive, "the missing drive was removed from the cluster, or is on another node");
+            tracing::info!(%drive, "the missing drive was removed from the cluster, or is on another host");
             member.mounts.forget(drive);
             member.shards().broadcast(|| ToShard::ForgetDrive(drive));
             member.clone().handle(0, ToControl::Removed { drive }).await;
@@ -123,7 +123,7 @@ async fn store_metad_addresses(member: Arc<Member>) {
         if current != stored {
             stored.clone_from(&current);
             if let Err(error) = member.update_state_dir(move |state| state.set_metads(current)).await {
-                tracing::warn!(%error, "cannot record the metads' addresses in state_dir");
+                tracing::warn!(%error, "cannot record the metadata servers' addresses in state_dir");
             }
         }
     }
@@ -138,7 +138,7 @@ async fn store_name(member: Arc<Member>) {
             let new = name.clone();
             match member.update_state_dir(move |state| state.set_name(new)).await {
                 Ok(()) => stored = name,
-                Err(error) => tracing::warn!(%error, "cannot record the node's name in state_dir"),
+                Err(error) => tracing::warn!(%error, "cannot record the host's name in state_dir"),
             }
         }
         tokio::time::sleep(platform::until_tick(INTERVAL)).await;
@@ -154,7 +154,7 @@ async fn store_members(member: Arc<Member>) {
         if !current.is_empty()
             && let Err(error) = member.update_state_dir(move |state| state.set_members(&current)).await
         {
-            tracing::warn!(%error, "cannot record the cluster's nodes in state_dir");
+            tracing::warn!(%error, "cannot record the cluster's hosts in state_dir");
             tokio::time::sleep(INTERVAL).await;
             members.mark_changed();
         }

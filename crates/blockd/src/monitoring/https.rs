@@ -75,7 +75,7 @@ impl Site {
                 (StatusCode::UNAUTHORIZED, [(WWW_AUTHENTICATE, "Bearer")], text).into_response()
             }
             Err(Rejection::Unverifiable) => {
-                let text = "The token cannot be checked, because this node cannot reach a metad leader.\n";
+                let text = "The token cannot be checked, because this host cannot reach a cluster leader.\n";
                 (StatusCode::SERVICE_UNAVAILABLE, text).into_response()
             }
         }

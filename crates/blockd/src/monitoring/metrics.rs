@@ -50,19 +50,19 @@ fn render(
     let mut gauge = |name, help, value: usize| page.add(name, help, Gauge(value as u64));
     gauge("blockd_guest_connections", "Connected NBD clients", status.clients);
     gauge("blockd_guest_requests_in_flight", "Guest requests that have not completed", status.in_flight);
-    gauge("blockd_peer_connections", "Connections to other nodes", status.links);
+    gauge("blockd_peer_connections", "Connections to other hosts", status.links);
     gauge(
         "blockd_peer_connections_unencrypted",
         "Peer connections without encryption",
         status.unencrypted_links,
     );
-    gauge("blockd_sessions", "Sessions on this node, including maintenance", snapshot.sessions.len());
+    gauge("blockd_sessions", "Sessions on this host, including maintenance", snapshot.sessions.len());
     let mut counter = |name, help, total| page.add(name, help, Counter(total));
     counter("blockd_guest_requests", "Guest requests received", status.requests);
     counter("blockd_guest_connections_rejected", "NBD clients dropped because of a limit", status.rejected);
     counter("blockd_handshakes_failed", "Connections that were not authenticated", status.failed_handshakes);
-    counter("blockd_peer_received_bytes", "Bytes received from other nodes", status.link_bytes_in);
-    counter("blockd_peer_sent_bytes", "Bytes sent to other nodes", status.link_bytes_out);
+    counter("blockd_peer_received_bytes", "Bytes received from other hosts", status.link_bytes_in);
+    counter("blockd_peer_sent_bytes", "Bytes sent to other hosts", status.link_bytes_out);
     counter("blockd_event_loop_iterations", "Iterations of the event loop", status.iterations);
     counter("blockd_io_uring_enter_calls", "Calls of io_uring_enter", status.enter_calls);
     let latencies = Kind::ALL
@@ -99,7 +99,7 @@ fn add_cache(page: &mut Page, cache: &CacheStats) {
     page.add("blockd_cache_entries", "Entries in the read cache", Gauge(cache.entries));
     let mut counter = |name, help, total| page.add(name, help, Counter(total));
     counter("blockd_cache_hit_bytes", "Bytes served without a fetch of their own", cache.hit_bytes);
-    counter("blockd_cache_fetched_bytes", "Bytes fetched from other nodes", cache.fetched_bytes);
+    counter("blockd_cache_fetched_bytes", "Bytes fetched from other hosts", cache.fetched_bytes);
     counter("blockd_cache_evictions", "Entries dropped because of a limit", cache.evictions);
     counter("blockd_cache_redis_hit_bytes", "Bytes that Redis has supplied", cache.redis_hit_bytes);
     counter("blockd_cache_redis_errors", "Failed or unauthentic exchanges with Redis", cache.redis_errors);
@@ -171,9 +171,7 @@ fn add_drives(page: &mut Page, drives: &[DriveReport], snapshot: &ClusterSnapsho
     each.counter("blockd_drive_flushes", "Flush operations", |d| d.counts.flushes);
     each.counter("blockd_drive_read_bytes", "Bytes read", |d| d.counts.bytes_read);
     each.counter("blockd_drive_written_bytes", "Bytes written", |d| d.counts.bytes_written);
-    each.counter("blockd_drive_data_written_bytes", "Bytes of replica data written", |d| {
-        d.journal.data_bytes
-    });
+    each.counter("blockd_drive_data_written_bytes", "Bytes of copy data written", |d| d.journal.data_bytes);
     each.gauge("blockd_drive_write_through", "1 if guests' flushes need not wait for the drive", |d| {
         u64::from(d.journal.write_through)
     });
@@ -251,7 +249,7 @@ fn add_sessions(page: &mut Page, status: &Status, sessions: &[SessionStatus]) {
         vec![("branch", session.branch.0.to_string()), ("volume", volume)]
     };
     let mut each = page.group(sessions.iter().map(|session| (labels(session), session)));
-    each.gauge("blockd_session_degraded_chunks", "Chunks with a replica out of sync", |s| {
+    each.gauge("blockd_session_degraded_chunks", "Chunks with a copy out of sync", |s| {
         u64::from(s.degraded_chunks)
     });
     each.gauge("blockd_session_resync_remaining_bytes", "Bytes still to compare or transfer", |s| {

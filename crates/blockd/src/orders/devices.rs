@@ -77,7 +77,7 @@ fn check(request: &v1::AddDeviceRequest) -> Result<(), Failure> {
         }
     };
     let Some((cause, fix)) = objection(device.as_ref(), is_file, request) else { return Ok(()) };
-    let message = format!("cannot add {} on node {}", request.path, request.node);
+    let message = format!("cannot add {} on host {}", request.path, request.node);
     Err(Failure::new(ErrorCode::DEVICE_NOT_AVAILABLE, message).cause(cause).fix(fix))
 }
 
@@ -87,7 +87,7 @@ fn objection(
     is_file: bool,
     request: &v1::AddDeviceRequest,
 ) -> Option<(String, &'static str)> {
-    let choose = "choose a device from blockctl drive list --available --node NODE";
+    let choose = "choose a device from blockctl drive list --available --host HOST";
     let Some(device) = device else { return Some(("it is not a disk of that host".into(), choose)) };
     if !request.serial.is_empty() && device.serial.as_ref() != Some(&request.serial) {
         return Some((format!("its serial number is not {}", request.serial), choose));
@@ -99,7 +99,7 @@ fn objection(
         // A failed drive may hold the last copy of a volume.
         Some((
             reason,
-            "to overwrite it, run blockctl drive add PATH --force=REASON on its host, without --node",
+            "to overwrite it, run blockctl drive add PATH --force=REASON on its host, without --host",
         ))
     } else {
         request.force.is_empty().then_some((reason, "to overwrite it, add --force=REASON"))

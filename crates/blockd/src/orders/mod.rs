@@ -28,7 +28,7 @@ pub struct Orders {
 }
 
 fn refusal(message: impl Into<String>) -> Failure {
-    Failure::new(ErrorCode::BLOCKD_REFUSED, message).fix("read the log of that node's blockd")
+    Failure::new(ErrorCode::BLOCKD_REFUSED, message).fix("read the log of that host's blockd")
 }
 
 impl Orders {

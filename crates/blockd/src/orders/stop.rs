@@ -100,10 +100,10 @@ impl Stopper {
             return Err("the order to stop has arrived too late".into());
         }
         if self.is_stopping.swap(true, Ordering::SeqCst) {
-            return Err("the node is already stopping".into());
+            return Err("the host is already stopping".into());
         }
         let action = order.action();
-        tracing::warn!(%action, "stopping on the order of the metad leader; see blockctl job list");
+        tracing::warn!(%action, "stopping on the order of the cluster leader; see blockctl job list");
         let this = self.clone();
         tokio::task::spawn_blocking(move || {
             let result = match action {

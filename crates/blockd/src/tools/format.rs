@@ -191,7 +191,7 @@ fn existing_contents(path: &Path, file: &File, size: u64) -> io::Result<Option<S
     Ok(Some(match read_superblock(file)? {
         Ok(found) => {
             let cluster = crate::state_dir::format_cluster(found.cluster);
-            format!("a blockd drive ({}) of node {} in cluster {cluster}", found.drive, found.node)
+            format!("a blockd drive ({}) of host {} in cluster {cluster}", found.drive, found.node)
         }
         Err(Failure::NoSuperblock) => "a blockd drive with damaged superblocks".into(),
         Err(failure) => format!("a blockd drive that this version cannot read ({failure})"),
@@ -246,7 +246,7 @@ pub enum SuperblockError {
     NotFirstSlice { path: PathBuf, drive: DriveId, index: u8 },
     #[error(
         "{path}: slice {index} of drive {drive} should begin at byte {offset}, which holds {found}. Nothing was \
-         changed. The drive was partly overwritten; replace it (docs/guides/nodes-and-drives.md#replace-a-drive)"
+         changed. The drive was partly overwritten; replace it (docs/guides/hosts-and-drives.md#replace-a-drive)"
     )]
     /// A slice is missing, or something else is in its place.
     BadSlice { path: PathBuf, drive: DriveId, index: u8, offset: u64, found: String },
@@ -258,7 +258,7 @@ pub fn remedy(failure: &Failure) -> &'static str {
     match failure {
         Failure::Foreign(_) => {
             "Nothing was changed. Check that the path names the intended disk. To adopt a drive from another \
-             node of this cluster: blockctl drive add --no-format PATH"
+             host of this cluster: blockctl drive add --no-format PATH"
         }
         Failure::NoSuperblock => {
             "Nothing was changed. Check that the path names the intended disk, because device names can \
@@ -286,7 +286,7 @@ pub fn remedy(failure: &Failure) -> &'static str {
              volumes are healthy again"
         }
         Failure::JournalLost | Failure::TableLost(_) | Failure::ChecksumsLost(_) | Failure::Inconsistent => {
-            "Its data cannot be trusted and must come from the other replicas. Replace the drive, or \
+            "Its data cannot be trusted and must come from the other copies. Replace the drive, or \
              reformat it: blockctl drive add PATH --force=REASON"
         }
         Failure::Io { .. } | Failure::Flush { .. } | Failure::Hung { .. } => {
@@ -473,7 +473,7 @@ mod tests {
         assert!(
             again.contains("To overwrite it: blockctl drive add PATH --force=REASON")
                 && again.contains("contains a blockd drive")
-                && again.contains("of node n3 in cluster 0"),
+                && again.contains("of host n3 in cluster 0"),
             "{again}"
         );
         let by_hand =

@@ -11,7 +11,7 @@
 //! the table. Data that nothing verifies is never copied, because it may belong to another volume.
 //!
 //! The result is known to be current only if every in-sync replica was read. Otherwise the [`Report`] marks
-//! the range as stale. See `docs/guides/lost-replicas.md`.
+//! the range as stale. See `docs/guides/lost-copies.md`.
 
 use anyhow::{Context, bail};
 use proto::inventory::{BranchInventory, ReplicaInventory};
@@ -810,7 +810,7 @@ fn copies(
     let lineage = |candidate: &DriveReplica<'_>| candidate.epoch.0 >> (32 - LINEAGE_BITS);
     let newest =
         found.iter().max_by_key(|candidate| (lineage(candidate), candidate.replica.configuration.number));
-    let newest = &newest.expect("a chunk has at least one replica here").replica.configuration;
+    let newest = &newest.expect("a chunk has at least one copy here").replica.configuration;
     let replica_of = |member: &Member| {
         let matches = |candidate: &&DriveReplica<'_>| {
             sources[candidate.source].store.drive_id() == Some(member.location.drive)

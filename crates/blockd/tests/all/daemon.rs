@@ -138,7 +138,7 @@ impl NodeService for FakeMetad {
         let response = match request {
             MetaRequest::Volumes { .. } => MetaResponse::Volumes(vec![summary]),
             MetaRequest::Clients { .. } => MetaResponse::Ok,
-            _ => panic!("the fake node sends no other request"),
+            _ => panic!("the fake host sends no other request"),
         };
         let response = postcard::to_stdvec(&response).unwrap();
         Ok(Response::new(NodeResponse { response, metad: Vec::new() }))
@@ -147,7 +147,7 @@ impl NodeService for FakeMetad {
         &self,
         _: Request<api::v1::AdoptDriveRequest>,
     ) -> Result<Response<api::v1::Done>, Status> {
-        Err(Status::unimplemented("the fake cluster has one node"))
+        Err(Status::unimplemented("the fake cluster has one host"))
     }
     async fn removed_drives(
         &self,
@@ -342,7 +342,7 @@ fn healthz_lists_each_problem_with_cause_and_remedy() {
             volume: "v7".into(),
             kind: proto::control::SessionKind::Guest,
             since: proto::Time(1),
-            reason: "the volume is attached on node n3".into(),
+            reason: "the volume is attached on host n3".into(),
             exports: 1,
             queued_requests: 4,
         });
@@ -367,7 +367,7 @@ fn healthz_lists_each_problem_with_cause_and_remedy() {
         "No such file",
         "Retrying every 30 s",
         "volume v7 has been waiting to attach for ",
-        "(exports: 1, blocked requests: 4): the volume is attached on node n3",
+        "(exports: 1, blocked requests: 4): the volume is attached on host n3",
     ] {
         assert!(page.contains(want), "{want}: {page}");
     }

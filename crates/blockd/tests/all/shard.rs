@@ -145,7 +145,7 @@ impl TestShard {
         }
     }
     pub fn next_event(&self) -> &'static str {
-        self.events.recv_timeout(Duration::from_secs(5)).expect("the fake node reports an event")
+        self.events.recv_timeout(Duration::from_secs(5)).expect("the fake host reports an event")
     }
 }
 
@@ -278,16 +278,16 @@ fn list_and_info_open_nothing_and_refusals_give_a_reason() {
     let (_g, event) = Guest::connect(&shard.socket, "held", Goal::Go);
     let ClientEvent::Refused { message, .. } = event else { panic!("{event:?}") };
     assert!(
-        message.starts_with("cannot open volume \"held\" on node n5: it is attached on node n7. "),
+        message.starts_with("cannot open volume \"held\" on host n5: it is attached on host n7. "),
         "{message}"
     );
     assert!(
-        message.contains("Disconnect its clients there, or run `blockctl volume migrate VOLUME --to NODE`")
+        message.contains("Disconnect its clients there, or run `blockctl volume migrate VOLUME --to HOST`")
             && !message.contains("--force")
     );
     let (_g, event) = Guest::connect(&shard.socket, "none", Goal::Go);
     let ClientEvent::Refused { message, .. } = event else { panic!("{event:?}") };
-    assert!(message.contains("cannot open volume \"none\" on node n5: there is no such volume"), "{message}");
+    assert!(message.contains("cannot open volume \"none\" on host n5: there is no such volume"), "{message}");
     shard.stop();
 }
 

@@ -180,7 +180,7 @@ fn modified_byte_closes_the_link_before_it_is_delivered() {
         let _ = (&to_b).write_all(&rest);
         assert_eq!([b.next_event(), b.next_event()], ["accepted", "link closed"]);
     });
-    assert!(b.status().link_bytes_out < MODIFIED, "the fake node echoes all that it gets");
+    assert!(b.status().link_bytes_out < MODIFIED, "the fake host echoes all that it gets");
     assert_eq!(b.status().peers[&NodeId(6)].corrupt, 1);
     [a, b].into_iter().for_each(TestShard::stop);
 }

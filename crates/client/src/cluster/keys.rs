@@ -29,7 +29,7 @@ impl Cluster {
     /// Wraps all data keys with the last key of the key file. No data is rewritten, and volumes may be in use.
     ///
     /// If that key is in Vault, Vault first creates a new version of it, and a retry may create a further one.
-    /// Otherwise, append a new key to the file on all metad hosts before this call.
+    /// Otherwise, append a new key to the file on all metads before this call.
     ///
     /// ```no_run
     /// # async fn example(cluster: client::Cluster) -> Result<(), Box<dyn std::error::Error>> {

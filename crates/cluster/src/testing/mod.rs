@@ -200,7 +200,7 @@ impl World {
     pub fn node(&mut self, op: impl Into<Op>) -> MetaResponse {
         match self.apply(None, op) {
             Response::Node(a) => a,
-            other => panic!("expected a node response: {other:?}"),
+            other => panic!("expected a host response: {other:?}"),
         }
     }
     /// Applies one of the leader's own commands, and returns whether it took effect.

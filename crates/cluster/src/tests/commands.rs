@@ -77,7 +77,7 @@ fn a_volume_is_created_by_a_maintenance_session_and_then_ready() {
     assert_eq!((row.assigned, session.node, session.process), (Some(NodeId(1)), NodeId(1), ProcessNumber(1)));
     // Another node can take over the creation, but only after it is assigned.
     let rejected = old_epoch(Epoch(1));
-    assert_eq!(world.attach(branch, 2, SessionKind::Maintenance), rejected, "node 2 is not assigned");
+    assert_eq!(world.attach(branch, 2, SessionKind::Maintenance), rejected, "host 2 is not assigned");
     assert!(world.internal(Assign { branch, epoch: Epoch(1), node: Some(NodeId(2)) }));
     assert!(!world.internal(Assign { branch, epoch: Epoch(1), node: Some(NodeId(2)) }), "duplicate");
     let attachment = world.attached(branch, 2, SessionKind::Maintenance);
@@ -92,7 +92,7 @@ fn a_volume_is_created_by_a_maintenance_session_and_then_ready() {
         .flat_map(|c| c.members.iter().map(|m| m.location.incarnation.0))
         .collect();
     incarnations.sort_unstable();
-    assert_eq!(incarnations, (1..=9).collect::<Vec<u64>>(), "each replica has its own incarnation");
+    assert_eq!(incarnations, (1..=9).collect::<Vec<u64>>(), "each copy has its own incarnation");
     let created = |epoch, placement| created_op(branch, epoch, placement);
     let old = old_epoch(Epoch(2));
     assert_eq!(world.node(created(Epoch(1), 1)), old);
@@ -141,7 +141,7 @@ fn creation_replaces_a_failed_drive_or_continues_without_it() {
     assert_eq!(
         c0.members[0].location,
         attachment.configurations()[0].members[0].location,
-        "created replicas are kept"
+        "created copies are kept"
     );
     assert_eq!((c1.number, states(&c1)), (ConfigNumber(1), vec![InSync, InSync, Stale]));
     assert_eq!((c2.number, states(&c2)), (ConfigNumber(1), vec![InSync, InSync, Stale]));
@@ -240,7 +240,7 @@ fn orphans_reported_at_mount_become_garbage() {
     assert_eq!(
         garbage,
         vec![all[1], all[2]],
-        "replicas in use and incarnations that metad never issued are spared"
+        "copies in use and incarnations that the leader never issued are spared"
     );
     assert_eq!(world.state.drives()[&drive_of(1)].capacity, 1 << 40);
 }
@@ -291,8 +291,8 @@ fn a_volume_is_renamed_grown_and_given_another_class() {
     let op = |min_in_sync| copies_op(volume, 2, min_in_sync);
     assert_eq!(world.admin(op(Some(3))), Err(AdminRefusal::BadMinInSync { min_in_sync: 3, copies: 2 }));
     assert_eq!(world.admin(op(None)), Ok(AdminResponse::Done));
-    assert_eq!(world.state.chunks(branch).unwrap().unhealthy(), 4, "every chunk has a surplus replica");
-    assert!(world.state.is_healthy(branch), "surplus replicas do not make the volume unhealthy");
+    assert_eq!(world.state.chunks(branch).unwrap().unhealthy(), 4, "every chunk has a surplus copy");
+    assert!(world.state.is_healthy(branch), "surplus copies do not make the volume unhealthy");
 }
 
 #[test]
@@ -386,8 +386,8 @@ fn every_refusal_has_a_unique_code_a_message_a_cause_and_a_remedy() {
         drive.failure().fix,
         "blockctl drive add PATH, blockctl drive drain 0000000000abcdef, then blockctl drive remove 0000000000abcdef"
     );
-    assert_eq!(all[18].failure().message, "Volume x is attached on node n3");
-    assert_eq!(all[22].failure().message, "The volume needs 3 nodes with a usable drive; available: 2");
+    assert_eq!(all[18].failure().message, "Volume x is attached on host n3");
+    assert_eq!(all[22].failure().message, "The volume needs 3 hosts with a usable drive; available: 2");
 }
 
 #[test]

@@ -38,7 +38,7 @@ fn with_reboot() -> World {
     let targets = vec![ProcedureTarget { node: 1, name: "node-1".into(), ..Default::default() }];
     let start = ProcedureStart {
         kind: JobKind::Reboot.into(),
-        target: "node node-1".into(),
+        target: "host node-1".into(),
         progress: ProcedureProgress { targets, ..Default::default() },
         ..Default::default()
     };

@@ -729,7 +729,7 @@ proptest! {
             fleet.start(n);
         }
         fleet.until("healthy", 120, |fleet| ["a", "b", "c"].iter().all(|v| fleet.has_reached(v, WaitFor::Healthy)));
-        fleet.until("surplus replicas pruned", 60, |fleet| {
+        fleet.until("surplus copies pruned", 60, |fleet| {
             branches.iter().all(|b| fleet.state.chunks(*b).unwrap().iter().all(|(_, c)| c.members.len() == 3))
         });
         fleet.settle(60);

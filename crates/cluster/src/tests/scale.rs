@@ -39,7 +39,7 @@ impl RowCounter {
 
     /// Creates a volume with all the commands that this takes, from `VolumeCreate` to the final detach.
     fn volume(&mut self, name: String, placer: &mut Placer, geometry: Geometry) {
-        let plan = placer.plan(3, geometry.chunks(), 1 << geometry.chunk_shift, None).expect("enough nodes");
+        let plan = placer.plan(3, geometry.chunks(), 1 << geometry.chunk_shift, None).expect("enough hosts");
         self.apply(VolumeCreate { name, geometry, class: Class::default(), plan, ..Default::default() });
         let branch = BranchId(self.state.header().last_branch);
         let epoch = self.state.branches()[&branch].epoch;

@@ -161,7 +161,7 @@ fn an_isolated_node_is_marked_down_despite_its_heartbeats() {
     fleet.until("down", 4, |fleet| fleet.state.node_down(NodeId(1)));
     fleet.run(Span::secs(3));
     assert!(fleet.state.node_down(NodeId(1)), "heartbeats do not bring it back up");
-    assert!((2..=5).all(|n| !fleet.state.node_down(NodeId(n))), "nodes that miss one peer stay up");
+    assert!((2..=5).all(|n| !fleet.state.node_down(NodeId(n))), "hosts that miss one peer stay up");
     fleet.node_mut(1).cut.clear();
     fleet.until("up", 2, |fleet| !fleet.state.node_down(NodeId(1)));
 }
@@ -251,7 +251,7 @@ fn a_session_unknown_to_metad_is_fenced() {
     // Detach the epoch without the node's knowledge.
     fleet.send(NodeId(1), Purpose::Other, MetaRequest::Detach { branch, epoch, clean: false });
     assert!(fleet.state.branches()[&branch].session.is_none());
-    assert!(fleet.nodes[&NodeId(1)].sessions.contains_key(&branch), "the node does not know yet");
+    assert!(fleet.nodes[&NodeId(1)].sessions.contains_key(&branch), "the host does not know yet");
     fleet.run(Span::secs(2));
     assert!(fleet.nodes[&NodeId(1)].sessions.is_empty(), "the next heartbeat triggers the fence");
 }
@@ -317,7 +317,7 @@ fn after_an_hour_without_a_leader_nodes_have_a_minute_to_come_back() {
     fleet.now = fleet.now + Span::secs(3600);
     fleet.event(ServiceEvent::BecameLeader);
     fleet.run(Span::secs(50));
-    assert!(fleet.placements() == 0, "the node may still be booting");
+    assert!(fleet.placements() == 0, "the host may still be booting");
     fleet.until("rebuild started", 30, |fleet| fleet.placements() > 0);
 }
 
@@ -438,7 +438,7 @@ fn a_drained_node_is_emptied_without_losing_a_copy() {
     for _ in 0..600 {
         fleet.run(Span::millis(100));
         let least = fleet.state.chunks(branch).unwrap().iter().map(|(_, c)| c.in_sync_count()).min();
-        assert!(least >= Some(3), "every chunk keeps three in-sync replicas: {least:?}");
+        assert!(least >= Some(3), "every chunk keeps three in-sync copies: {least:?}");
         if fleet.replicas_on_node(branch, n) == 0 {
             break;
         }
@@ -530,7 +530,7 @@ fn cluster_status_reports_failures() {
         (Health::Warn, false),
         "another failure would block writes"
     );
-    assert_eq!(codes, ["VOLUME_DEGRADED", "NODE_DOWN"]);
+    assert_eq!(codes, ["VOLUME_DEGRADED", "HOST_DOWN"]);
     fleet.kill(2);
     fleet.run(Span::secs(4));
     let status = fleet.status();
@@ -554,31 +554,31 @@ fn status_announces_a_rebuild_only_if_another_node_has_capacity() {
     let action = |fleet: &mut Fleet, code: &str| {
         fleet.status().checks.iter().find(|c| c.code == code).unwrap().action.clone()
     };
-    let without = "no other node has capacity: add a node, or start node-2";
+    let without = "no other host has capacity: add a host, or start node-2";
     let (mut fleet, _) = Fleet::with_volume(3, 100);
     fleet.kill(2);
     fleet.run(Span::secs(4));
-    assert_eq!(action(&mut fleet, "NODE_DOWN"), without);
-    let down = fleet.status().checks.into_iter().find(|check| check.code == "NODE_DOWN").unwrap();
-    assert_eq!(down.plan, "its replicas are not rebuilt, because no other node has capacity");
+    assert_eq!(action(&mut fleet, "HOST_DOWN"), without);
+    let down = fleet.status().checks.into_iter().find(|check| check.code == "HOST_DOWN").unwrap();
+    assert_eq!(down.plan, "its copies are not rebuilt, because no other host has capacity");
     assert_eq!(down.subject.unwrap().node, Some(2));
     assert_eq!(
         action(&mut fleet, "VOLUME_DEGRADED"),
-        "no other node has capacity: add a node, or start the nodes that are down",
-        "three copies on three nodes"
+        "no other host has capacity: add a host, or start the hosts that are down",
+        "three copies on three hosts"
     );
     assert_eq!(fleet.show("v").faults[0].action, without);
     // A fourth node provides capacity for the rebuild.
     fleet.add(4);
     fleet.run(Span::secs(2));
-    let announcement = action(&mut fleet, "NODE_DOWN");
-    assert!(announcement.starts_with("rebuild on other nodes starts in "), "{announcement}");
+    let announcement = action(&mut fleet, "HOST_DOWN");
+    assert!(announcement.starts_with("rebuild on other hosts starts in "), "{announcement}");
     let fault = fleet.show("v").faults[0].action.clone();
-    assert!(fault.starts_with("rebuild on other nodes starts in "), "{fault}");
+    assert!(fault.starts_with("rebuild on other hosts starts in "), "{fault}");
     // The announced rebuild takes place.
     fleet.set("down_out", "5s");
     fleet.until("healed", 60, |fleet| fleet.has_reached("v", WaitFor::Healthy));
-    assert_eq!(action(&mut fleet, "NODE_DOWN"), "no replicas need rebuilding: start the node, or remove it");
+    assert_eq!(action(&mut fleet, "HOST_DOWN"), "no copies need rebuilding: start the host, or remove it");
 }
 
 #[test]

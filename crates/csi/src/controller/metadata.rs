@@ -89,7 +89,7 @@ async fn connect(cluster: &Cluster, credential: &Path, snapshot: &Snapshot, cont
     let export = format!("{}@{}", snapshot.volume, snapshot.name);
     let mut nodes = cluster.nodes().await?;
     nodes.retain(|node| node.up && !node.nbd_address.is_empty());
-    let mut cause = "no storage node that is up serves NBD over TCP".to_owned();
+    let mut cause = "no storage host that is up serves NBD over TCP".to_owned();
     for node in nodes {
         let address = Address::Tls { host: node.nbd_address, certificates: credential.into() };
         let uri = Uri { address, export: export.clone() };
@@ -100,7 +100,7 @@ async fn connect(cluster: &Cluster, credential: &Path, snapshot: &Snapshot, cont
         }
     }
     Err(Status::unavailable(format!(
-        "cannot open snapshot {export}: {cause}; the driver's controller must reach the NBD port of a storage node"
+        "cannot open snapshot {export}: {cause}; the driver's controller must reach the NBD port of a storage host"
     )))
 }
 

@@ -127,7 +127,7 @@ impl NewVolume {
         }
         candidates.flatten().next().ok_or_else(|| {
             Status::resource_exhausted(format!(
-                "volume {} has `locality: required`, but none of the permitted hosts is a storage node with \
+                "volume {} has `locality: required`, but none of the permitted hosts is a storage host with \
                  free space; use `locality: preferred`",
                 self.name
             ))

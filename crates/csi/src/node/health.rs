@@ -28,7 +28,7 @@ pub fn of_device(volume: &str, device: &Device) -> Option<String> {
         State::Connected => return None,
         State::Fenced => "is fenced, and its I/O fails; delete the pod to get a new device",
         State::Failed => "has failed; delete the pod to get a new device",
-        _ => "is unavailable, and its I/O waits until this host reaches a storage node",
+        _ => "is unavailable, and its I/O waits until this host reaches a storage host",
     };
     Some(format!("the device of volume {volume} {problem}"))
 }

@@ -276,8 +276,8 @@ pub enum ExportError {
     NotReady,
     /// A guest on another node has the volume's session.
     #[error(
-        "it is attached on node {holder}. Disconnect its clients there, or run \
-         `blockctl volume migrate VOLUME --to NODE` to move it to this node"
+        "it is attached on host {holder}. Disconnect its clients there, or run \
+         `blockctl volume migrate VOLUME --to HOST` to move it to this host"
     )]
     AttachedElsewhere {
         /// The name of that node.
@@ -287,14 +287,14 @@ pub enum ExportError {
     },
     /// metad did not respond in time.
     #[error(
-        "metad is unreachable or has no leader. Make sure that a majority of the metad servers is running, then retry"
+        "the cluster is unreachable or has no leader. Make sure that a majority of the metadata servers is running, then retry"
     )]
     MetadUnavailable,
     /// The volume could not be served in time, for the given reason.
     #[error("it could not be opened within 6 s: {0}. Retry, or run `blockctl volume show` for details")]
     Timeout(String),
     /// The node is shutting down.
-    #[error("blockd is shutting down on that node. Retry after it has restarted, or connect to another node")]
+    #[error("blockd is shutting down on that host. Retry after it has restarted, or connect to another host")]
     ShuttingDown,
     /// The volume is encrypted, and metad cannot unwrap its key, for the given reason.
     #[error("it is encrypted, and its key is unavailable: {0}. Run `blockctl key status`, then retry")]
@@ -319,7 +319,7 @@ impl ExportError {
             }
             MetaRefusal::KeyUnavailable { reason } => ExportError::KeyUnavailable(reason.clone()),
             MetaRefusal::Held { reason } => ExportError::Held(reason.clone()),
-            other => ExportError::Timeout(format!("metad refused: {}", describe_refusal(other))),
+            other => ExportError::Timeout(format!("the cluster refused: {}", describe_refusal(other))),
         }
     }
 }

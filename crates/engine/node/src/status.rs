@@ -183,7 +183,7 @@ pub fn describe_refusal(refusal: &MetaRefusal) -> String {
         MetaRefusal::AttachedElsewhere { name, live, .. } => {
             let takeover =
                 if *live { "" } else { ", which is not responding; its session is being taken over" };
-            format!("the volume is attached on node {name}{takeover}")
+            format!("the volume is attached on host {name}{takeover}")
         }
         MetaRefusal::OldEpoch { .. } => "a newer session exists".into(),
         MetaRefusal::Shrinking { job } => {
@@ -196,18 +196,18 @@ pub fn describe_refusal(refusal: &MetaRefusal) -> String {
             "since the volume was last attached here, it was shrunk or has lost writes".into()
         }
         MetaRefusal::Superseded { .. } => {
-            "a guest on another node has used the volume since it was last attached here".into()
+            "a guest on another host has used the volume since it was last attached here".into()
         }
         MetaRefusal::Frozen => {
-            "metad was restored from a backup and is waiting for drives to report on the volume; \
-                                see `blockctl status`"
+            "the metadata was restored from a backup, and the cluster is waiting for drives to report on \
+             the volume; see `blockctl status`"
                 .into()
         }
         MetaRefusal::RolledBack => "the drive was restored from an image or copied".into(),
-        MetaRefusal::UnknownNode => "this node is not registered with metad yet".into(),
-        MetaRefusal::UnknownDrive => "the drive is not registered with metad".into(),
+        MetaRefusal::UnknownNode => "this host is not registered with the cluster yet".into(),
+        MetaRefusal::UnknownDrive => "the drive is not registered with the cluster".into(),
         MetaRefusal::Held { reason } => format!("the volume is {reason}"),
-        MetaRefusal::OtherShard { .. } => "the volume belongs to another shard of this node".into(),
+        MetaRefusal::OtherShard { .. } => "the volume belongs to another shard of this host".into(),
         MetaRefusal::KeysNeeded { .. } => "the volume's keys have not arrived yet".into(),
         MetaRefusal::KeyUnavailable { reason } => format!("the volume's key is unavailable: {reason}"),
         MetaRefusal::Removed { .. } => "the drive was removed from the cluster".into(),

@@ -47,7 +47,7 @@ enum Command {
     /// Map volumes for the CSI driver on this host
     ///
     /// This is the service blockd-mapd. It starts one process per device, so it can be restarted at any time. Where no
-    /// blockd is running, those processes connect to the storage nodes with NBD over TLS.
+    /// blockd is running, those processes connect to the storage hosts with NBD over TLS.
     Serve {
         /// Path at which to listen [default: the socket that systemd passes]
         #[arg(long, value_name = "PATH")]

@@ -42,7 +42,7 @@ pub enum StateError {
     /// The configuration names a different node or cluster than the directory.
     #[error(
         "{path} records {stored}, but the configuration has {configured}. A state_dir cannot be reused for \
-         another node or cluster"
+         another host or cluster"
     )]
     Mismatch { path: PathBuf, stored: String, configured: String },
 }

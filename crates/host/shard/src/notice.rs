@@ -26,7 +26,7 @@ pub fn log(notice: &Notice) {
         }
         Notice::DriveNotConfirmed { drive, refusal } => {
             let reason = node::describe_refusal(refusal);
-            warn!(%drive, reason, "metad refused to confirm the drive; retrying");
+            warn!(%drive, reason, "the cluster refused to confirm the drive; retrying");
         }
         Notice::Verified { request, state } => {
             let branch = state.branch;
@@ -74,37 +74,37 @@ fn log_store(drive: Option<DriveId>, notice: &StoreNotice) {
 fn log_volume(volume: &str, branch: BranchId, notice: &VolumeNotice) {
     match notice {
         VolumeNotice::Dropping { drive, chunks, cause } => {
-            warn!(volume, %branch, %drive, chunks, cause = cause_code(*cause), "marking replicas stale");
+            warn!(volume, %branch, %drive, chunks, cause = cause_code(*cause), "marking copies stale");
         }
         VolumeNotice::Waiting { reason } => warn!(volume, %branch, reason = reason.code(), "I/O is blocked"),
         VolumeNotice::WaitEnded { reason } => info!(volume, %branch, reason = reason.code(), "wait ended"),
         VolumeNotice::BadOnAllReplicas { chunk, block } => {
-            error!(volume, %branch, %chunk, block, "block is corrupt on every replica");
+            error!(volume, %branch, %chunk, block, "block is corrupt on every copy");
         }
         VolumeNotice::WritesPaused { generation, span } => {
             info!(volume, %branch, %generation, duration_us = span.0 / 1000, "writes paused for a snapshot");
         }
         VolumeNotice::Outdated { chunk, drive } => {
-            error!(volume, %branch, %chunk, %drive, "replica lacks flushed writes; resyncing it");
+            error!(volume, %branch, %chunk, %drive, "copy lacks flushed writes; resyncing it");
         }
         VolumeNotice::InvalidResponses { chunk, drive } => {
-            error!(volume, %branch, %chunk, %drive, "replica sends invalid data; check its host's memory and network");
+            error!(volume, %branch, %chunk, %drive, "copy sends invalid data; check its host's memory and network");
         }
         VolumeNotice::ResyncStarted { chunk, target } => {
             info!(volume, %branch, %chunk, drive = %target, "resync started");
         }
         VolumeNotice::PromotingEmpty { target, chunks } => {
-            info!(volume, %branch, drive = %target, chunks, "empty replicas need no resync");
+            info!(volume, %branch, drive = %target, chunks, "empty copies need no resync");
         }
         VolumeNotice::Promoted { chunk, target, bytes_moved } => {
-            info!(volume, %branch, %chunk, drive = %target, bytes_moved, "replica is in sync");
+            info!(volume, %branch, %chunk, drive = %target, bytes_moved, "copy is in sync");
         }
         VolumeNotice::Repaired { chunk, block, drive } => {
-            info!(volume, %branch, %chunk, block, %drive, "corrupt block repaired from another replica");
+            info!(volume, %branch, %chunk, block, %drive, "corrupt block repaired from another copy");
         }
-        VolumeNotice::Reconciled { extents } => info!(volume, %branch, extents, "replicas reconciled"),
+        VolumeNotice::Reconciled { extents } => info!(volume, %branch, extents, "copies reconciled"),
         VolumeNotice::GuestsSpared => {
-            info!(volume, %branch, "the replicas in doubt have lost no write; the guest continues");
+            info!(volume, %branch, "the copies in doubt have lost no write; the guest continues");
         }
     }
 }

@@ -133,7 +133,7 @@ impl Upstream {
         tokio::task::spawn_blocking(move || {
             let _storing = locked(&this.storing);
             if let Err(error) = store_voters(&this.state_dir, &this.voters()) {
-                tracing::warn!(%error, "cannot record the voters' addresses in state_dir");
+                tracing::warn!(%error, "cannot record the active metadata servers' addresses in state_dir");
             }
         });
     }
@@ -268,7 +268,7 @@ impl Upstream {
                 Err(status) => status.message().to_owned(),
             };
             if problem != logged && !problem.is_empty() {
-                tracing::error!(problem, "cannot renew this metad's certificate");
+                tracing::error!(problem, "cannot renew this metadata server's certificate");
             }
             logged = problem;
             tokio::time::sleep(platform::until_tick(RENEW_INTERVAL)).await;
@@ -284,9 +284,9 @@ impl Upstream {
             return Err("it has expired. Check the clock, or run: blockctl cluster join TOKEN".into());
         }
         if self.leadership.is_date_ahead() {
-            return Err("this host's date is far ahead of the other voters' dates. Correct its clock".into());
+            return Err("this host's date is far ahead of the other active metadata servers' dates. Correct its clock".into());
         }
-        tracing::warn!("this metad's certificate has expired; issuing a new one");
+        tracing::warn!("this metadata server's certificate has expired; issuing a new one");
         let credential = issue_own(roster, id, old.key(), &self.own.hosts, lifetime)
             .map_err(|s| s.message().to_owned())?;
         self.install(credential).await.map_err(|status| status.message().to_owned())

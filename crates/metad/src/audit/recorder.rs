@@ -58,7 +58,7 @@ impl Recorder {
     /// Queues what a node has reported. A node must not be able to invent the record of a change.
     pub fn record_for_node(&self, node: &str, record: AuditRecord) -> Result<(), Status> {
         if ![api::audit::NBD_OPEN, api::audit::METRICS].contains(&&*record.action) {
-            return Err(Status::invalid_argument("a node cannot report this action"));
+            return Err(Status::invalid_argument("a host cannot report this action"));
         }
         let entry = Record::from(record).entry;
         self.record(Entry { detail: format!("on {node}: {}", entry.detail), ..entry });

@@ -64,7 +64,7 @@ pub enum DatabaseError {
     #[error(transparent)]
     Level(LoadError),
     #[error(
-        "the metadata database {path} has format {found}, but this metad reads format {FORMAT}. {REMEDY}"
+        "the metadata database {path} has format {found}, but this metadata server reads format {FORMAT}. {REMEDY}"
     )]
     Format { path: String, found: u32 },
     #[error("the database rejects writes after an error: {0}")]

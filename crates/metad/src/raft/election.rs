@@ -248,7 +248,11 @@ impl Elections {
         let timeout = self.heartbeat_interval();
         let all_caught_up = |m: &Metrics| caught_up(m).count() + 1 == m.membership_config.voter_ids().count();
         // A voter that is down never catches up, and is left out.
-        let _ = self.raft.wait(Some(timeout)).metrics(all_caught_up, "the voters have the log").await;
+        let _ = self
+            .raft
+            .wait(Some(timeout))
+            .metrics(all_caught_up, "the active metadata servers have the log")
+            .await;
         let successor = |m: &Metrics| m.current_leader.filter(|id| *id != me);
         let payload = encode(&Probe { address: String::new(), last_log: None, resigning: Some(vote) });
         let candidates: BTreeSet<MetadId> = caught_up(&self.metrics()).collect();
@@ -267,7 +271,7 @@ impl Elections {
                 return tracing::info!(leader = successor(&metrics), "handed over leadership");
             }
         }
-        tracing::warn!("cannot hand over leadership; the other metads will elect a leader");
+        tracing::warn!("cannot hand over leadership; the other metadata servers will elect a leader");
     }
 
     /// Asks `successor` to stand before any election timer expires. This leader, whose `metrics` these are, has just
@@ -287,7 +291,7 @@ impl Elections {
         let id = self.transport.id;
         tracing::error!(
             address = self.transport.address_of(id),
-            "other metads cannot connect to this metad, so it will not lead. Check the firewall, or, if its \
+            "other metadata servers cannot connect to this metadata server, so it will not lead. Check the firewall, or, if its \
              address has changed, run: blockctl cluster set-address {id}=HOST:PORT"
         );
     }

@@ -15,7 +15,9 @@ pub const FORMAT: u8 = 1;
 /// A stored value cannot be decoded. The metad cannot continue.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum DecodeError {
-    #[error("{kind} has format {format}, but this metad supports only format {FORMAT}; upgrade metad")]
+    #[error(
+        "{kind} has format {format}, but this metadata server supports only format {FORMAT}; upgrade this host"
+    )]
     Format { kind: &'static str, format: u8 },
     #[error("cannot decode {kind}: {source}")]
     Malformed { kind: &'static str, source: postcard::Error },

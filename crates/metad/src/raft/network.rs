@@ -207,7 +207,7 @@ pub(super) fn connect(
 ) -> Option<RaftServiceClient<Channel>> {
     let channel = transport
         .channel(address, Some(id))
-        .inspect_err(|error| tracing::error!(metad = id, address, %error, "invalid metad address"))
+        .inspect_err(|error| tracing::error!(metad = id, address, %error, "invalid metadata server address"))
         .ok()?;
     let client = RaftServiceClient::new(channel);
     Some(client.max_decoding_message_size(api::MESSAGE_MAX).max_encoding_message_size(api::MESSAGE_MAX))
@@ -254,17 +254,17 @@ pub struct Peer {
 /// The reason why a call to a peer produced no response.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    #[error("metad {0} has an invalid address")]
+    #[error("metadata server {0} has an invalid address")]
     Address(MetadId),
-    #[error("metad {0} cannot be reached: {1}")]
+    #[error("metadata server {0} cannot be reached: {1}")]
     Unreachable(MetadId, Box<Status>),
-    #[error("metad {0}: {1}")]
+    #[error("metadata server {0}: {1}")]
     Refused(MetadId, Box<Status>),
-    #[error("cannot decode the response of metad {0}: {1}")]
+    #[error("cannot decode the response of metadata server {0}: {1}")]
     Malformed(MetadId, postcard::Error),
-    #[error("this leader is giving way, or the other metads may be unable to connect to it")]
+    #[error("this leader is giving way, or the other metadata servers may be unable to connect to it")]
     Muted,
-    #[error("request to metad {0} timed out")]
+    #[error("request to metadata server {0} timed out")]
     TimedOut(MetadId),
 }
 impl<E: std::error::Error> From<CallError> for RPCError<MetadId, BasicNode, E> {

@@ -58,7 +58,7 @@ impl PeerChecks {
                 tracing::warn!(
                     successor,
                     disk_delay_ms,
-                    "giving way to a metad with a better disk, network or clock"
+                    "giving way to a metadata server with a better disk, network or clock"
                 );
                 tasks.spawn(self.elections.clone().give_way(metrics, successor));
             }

@@ -39,7 +39,7 @@ impl Provenance {
         let was_copied = differs && !recorded.is_empty() && !is_empty;
         if was_copied {
             tracing::error!(
-                "{} was restored from a backup or copied, so this metad will not lead until another one has updated \
+                "{} was restored from a backup or copied, so this metadata server will not lead until another one has updated \
                  it. If there is none, follow docs/guides/metadata-recovery.md. If you have only moved the directory, \
                  delete {} and restart metad",
                 database.display(),

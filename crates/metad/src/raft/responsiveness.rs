@@ -46,7 +46,7 @@ impl Responsiveness {
         if !unanswered.logged && now.saturating_duration_since(unanswered.first) >= LOG_AFTER {
             unanswered.logged = true;
             let cause = unanswered.error.as_deref().unwrap_or("timed out");
-            tracing::warn!(metad = peer, cause, "metad member is unreachable");
+            tracing::warn!(metad = peer, cause, "a metadata server is unreachable");
         }
     }
 
@@ -58,7 +58,7 @@ impl Responsiveness {
     /// Records a response from `peer`.
     pub fn record_response(&self, peer: MetadId) {
         if locked(&self.peers).remove(&peer).is_some_and(|unanswered| unanswered.logged) {
-            tracing::info!(metad = peer, "metad member is reachable again");
+            tracing::info!(metad = peer, "a metadata server is reachable again");
         }
     }
 

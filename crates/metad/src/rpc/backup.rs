@@ -55,7 +55,7 @@ async fn back_up(metad: ClusterRpc, request: BackupRequest) -> Result<PartStream
         metad.leadership.confirm().await?;
     } else if gate::principal() != Principal::Root {
         // An outdated state may still list a deleted user, and the backup contains the authority's key.
-        let action = "take a stale backup, except on the metad's host";
+        let action = "take a stale backup, except on the metadata server's host";
         return Err(gate::forbidden(&gate::peer()?.subject, action));
     }
     let head = metad.driver.read(|state| {
@@ -135,7 +135,9 @@ impl Backups {
         raft.install_full_snapshot(vote, snapshot).await.map_err(internal)?;
         raft.trigger().elect().await.map_err(internal)?;
         let wait = raft.wait(Some(ELECTION_TIMEOUT));
-        wait.metrics(|m| m.current_leader == Some(id), "this metad is elected").await.map_err(internal)?;
+        wait.metrics(|m| m.current_leader == Some(id), "this metadata server is elected")
+            .await
+            .map_err(internal)?;
         leadership.confirm().await
     }
 }

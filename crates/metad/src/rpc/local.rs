@@ -81,18 +81,18 @@ impl LocalRpc {
     pub async fn start(&self, credential: Credential) -> anyhow::Result<()> {
         let dir = self.0.config.state_dir.display();
         let Subject::Metad(id) = credential.identity().subject else {
-            bail!("{dir} holds the credential of {}, not of a metad", credential.identity().subject)
+            bail!("{dir} holds the credential of {}, not of a metadata server", credential.identity().subject)
         };
         if let Some(configured) = self.0.config.id.filter(|configured| *configured != id) {
             bail!(
-                "{dir} belongs to metad {id}, but the configuration has id = {configured}. A state_dir cannot \
+                "{dir} belongs to metadata server {id}, but the configuration has id = {configured}. A state_dir cannot \
                  be reused for another id"
             );
         }
         let metad =
             Metad::start(&self.0.config, id, self.0.own.clone(), api::pki::Tls::new(credential)?).await?;
         self.0.running.get_or_init(|| metad.running.clone());
-        self.0.started.try_send(metad).ok().context("metad is shutting down")
+        self.0.started.try_send(metad).ok().context("the metadata server is shutting down")
     }
 
     /// Stores a new credential, and starts the `Metad` unless it is running.
@@ -105,7 +105,7 @@ impl LocalRpc {
         let _ = std::fs::remove_file(dir.join(KEY_FILE));
         tracing::info!(identity = %credential.identity(), "enrolled");
         self.start(credential).await.map_err(|error| internal(format!("{error:#}")))?;
-        Ok(self.running().expect("the metad has just started"))
+        Ok(self.running().expect("the metadata server has just started"))
     }
 
     /// Fails with `code` if this metad belongs to a cluster. A credential without a Raft state or known voters is
@@ -116,8 +116,8 @@ impl LocalRpc {
             && (!members.upstream.voters().is_empty()
                 || members.raft.is_initialized().await.map_err(internal)?)
         {
-            let cause = "the command requires a metad with an empty state_dir";
-            let text = ["this metad already belongs to a cluster", cause, "blockctl status"];
+            let cause = "the command requires a metadata server with an empty state_dir";
+            let text = ["this metadata server already belongs to a cluster", cause, "blockctl status"];
             return Err(refuse(code, text));
         }
         Ok(guard)
@@ -216,7 +216,7 @@ impl LocalService for LocalRpc {
     async fn join(&self, request: Request<v1::JoinRequest>) -> RpcResult<v1::JoinResponse> {
         let v1::JoinRequest { token, name } = request.into_inner();
         let token = token.parse::<Token>().map_err(|error| {
-            let fix = "copy the whole output of: blockctl node add";
+            let fix = "copy the whole output of: blockctl host add";
             refuse(ErrorCode::INVALID_JOIN_TOKEN, ["Invalid join token", &error.to_string(), fix])
         })?;
         let this = self.clone();

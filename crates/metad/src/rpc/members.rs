@@ -127,7 +127,7 @@ fn postponed(status: Status) -> Status {
 }
 
 fn not_a_member(id: MetadId) -> Status {
-    let text = format!("metad {id} not found");
+    let text = format!("metadata server {id} not found");
     let cause = "it is not a member of the Raft group";
     refuse(ErrorCode::NOT_A_MEMBER, [&text, cause, "blockctl status"])
 }
@@ -140,11 +140,11 @@ fn check_address(id: MetadId, address: &str) -> Result<(), Status> {
     if platform::config::is_endpoint(address) {
         return Ok(());
     }
-    let text = format!("invalid address \"{address}\" for metad {id}");
+    let text = format!("invalid address \"{address}\" for metadata server {id}");
     let fix = "use the form HOST:PORT, such as 10.0.0.1:7400";
     Err(refuse(
         ErrorCode::INVALID_MEMBER,
-        [&text, "the other metads must be able to connect to this address", fix],
+        [&text, "the other metadata servers must be able to connect to this address", fix],
     ))
 }
 
@@ -156,7 +156,7 @@ fn index_members(members: &[MetadMember]) -> Result<BTreeMap<MetadId, BasicNode>
         check_address(member.id, &member.address)?;
         let duplicate = nodes.insert(member.id, BasicNode::new(&member.address)).is_some();
         if duplicate || member.id == 0 || !addresses.insert(&member.address) {
-            let text = format!("invalid member: metad {} at {}", member.id, member.address);
+            let text = format!("invalid member: metadata server {} at {}", member.id, member.address);
             let cause = "ids must be at least 1, and ids and addresses must be unique";
             return Err(refuse(
                 ErrorCode::INVALID_MEMBER,
@@ -238,7 +238,8 @@ impl Members {
 
     /// Names a metad in a message, as in `metad 2 on pve2`.
     fn label(&self, id: MetadId) -> String {
-        self.host_of(id).map_or_else(|| format!("metad {id}"), |host| format!("metad {id} on {host}"))
+        self.host_of(id)
+            .map_or_else(|| format!("metadata server {id}"), |host| format!("metadata server {id} on {host}"))
     }
 
     /// Returns whether this metad is a voter. The state of any other metad may be arbitrarily old.
@@ -302,7 +303,7 @@ impl Members {
         info.boot_id[..].try_into().ok()
     }
 
-    /// Like [`Members::contact`] for all metads, including the standbys, which can become voters at any time.
+    /// Like [`Members::contact`] for all metads, including the spares, which can become voters at any time.
     pub async fn contact_all(&self) -> BTreeMap<MetadId, Option<MetadInfo>> {
         let roster = self.driver.roster();
         let mut addresses: BTreeMap<_, _> =
@@ -388,8 +389,8 @@ impl Members {
         let roster = self.issuer.roster().await?;
         let metad = roster.access.metads().get(&id).ok_or_else(|| not_enrolled(id))?;
         if metad.departure.is_some() {
-            let text = format!("cannot make metad {id} a voter");
-            let fix = "run blockctl node reset on its host, and join again";
+            let text = format!("cannot make metadata server {id} active");
+            let fix = "run blockctl host reset on its host, and join again";
             return Err(refuse(ErrorCode::MEMBERSHIP_BUSY, [&text, "it is being removed", fix]));
         }
         let was_voter = self.leadership.metrics().membership_config.voter_ids().any(|voter| voter == id);
@@ -496,8 +497,11 @@ impl Members {
         }
         dry_run::stop()?;
         self.check_own_membership().await?;
-        let behind =
-            || Status::deadline_exceeded("the new metad did not catch up in time and remains a learner");
+        let behind = || {
+            Status::deadline_exceeded(
+                "the new metadata server did not catch up in time and remains a learner",
+            )
+        };
         let added = tokio::time::timeout(CATCH_UP_TIMEOUT, self.raft.add_learner(id, node, false)).await;
         let added = added.map_err(|_| behind())?.map_err(|e| self.membership_error(e))?.log_id;
         // openraft's own wait accepts a small lag, so with a short log the learner may still have no entries.
@@ -558,7 +562,7 @@ impl Members {
             let text = format!("{} is not responding at {address}", self.label(id));
             refuse(
                 ErrorCode::NEW_METAD_UNREACHABLE,
-                [&text, &api::error::root_cause(&e), "start that metad and check its log"],
+                [&text, &api::error::root_cause(&e), "start that metadata server and check its log"],
             )
         };
         let mut client = ClusterServiceClient::new(channel);
@@ -567,11 +571,11 @@ impl Members {
         let info = info.map_err(unreachable)?.into_inner();
         let (text, cause) = if info.id != id {
             (
-                format!("the metad at {address} has id {}, not {id}", info.id),
-                "`blockctl node list --metads` lists the ids",
+                format!("the metadata server at {address} has id {}, not {id}", info.id),
+                "`blockctl host list --metadata` lists the ids",
             )
         } else if !info.cluster.is_empty() && info.cluster != cluster_bytes(&self.transport.cluster) {
-            (format!("metad {id} belongs to another cluster"), "its state_dir is not empty")
+            (format!("metadata server {id} belongs to another cluster"), "its state_dir is not empty")
         } else {
             return Ok(info);
         };
@@ -602,21 +606,23 @@ impl Members {
             return Ok(());
         }
         if voters.len() == 1 {
-            let text = format!("cannot remove metad {id}: it is the last voter");
+            let text = format!("cannot remove metadata server {id}: it is the last active one");
             return Err(refuse(
                 ErrorCode::LAST_METAD,
                 [
                     &text,
-                    "a cluster needs at least one metad",
-                    "add another host first; to give the cluster up, run blockctl node reset --abandon",
+                    "a cluster needs at least one metadata server",
+                    "add another host first; to give the cluster up, run blockctl host reset --abandon",
                 ],
             ));
         }
         if let Some(missing) = quorum::missing_without(id, &voters, &self.peers(&metrics)) {
             let labels: Vec<String> = missing.iter().map(|other| self.label(*other)).collect();
-            let text = format!("cannot remove metad {id}: the remaining metads would have no quorum");
+            let text = format!(
+                "cannot remove metadata server {id}: the remaining metadata servers would have no quorum"
+            );
             let cause = format!("no response from {}", labels.join(" and "));
-            let fix = "start the unresponsive metad, or remove it first if it is permanently lost";
+            let fix = "start the unresponsive metadata server, or remove it first if it is permanently lost";
             return Err(refuse(ErrorCode::WOULD_LOSE_QUORUM, [&text, &cause, fix]));
         }
         Ok(())

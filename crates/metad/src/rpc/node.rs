@@ -145,7 +145,7 @@ impl NodeRpc {
         }
     }
 
-    /// Asks the metad of the node's host for its boot id, if a new process lacks the node's address. An ordinary
+    /// Asks the metad of the node for its boot id, if a new process lacks the node's address. An ordinary
     /// restart does not wait for that.
     async fn metad_boot_id(
         &self,

@@ -38,22 +38,21 @@ impl Peer {
         match fault {
             Fault::Disk { delay_ms } => {
                 let text = format!("The system disk of {label} at {address} is slow or hangs");
-                let action =
-                    "check that disk, its load and the kernel log; metad catches up when the disk recovers";
+                let action = "check that disk, its load and the kernel log; the server catches up when the disk recovers";
                 let details = format!("a write to its state_dir has taken {delay_ms} ms");
                 v1::HealthCheck {
                     details,
-                    ..v1::HealthCheck::warning(health_codes::METAD_DISK_SLOW, text, action)
+                    ..v1::HealthCheck::warning(health_codes::METADATA_DISK_SLOW, text, action)
                 }
             }
             Fault::Links(others) => {
                 let name = |id: &MetadId| {
-                    peers.get(id).map_or_else(|| format!("metad {id}"), |peer| peer.label.clone())
+                    peers.get(id).map_or_else(|| format!("metadata server {id}"), |peer| peer.label.clone())
                 };
                 let others = Vec::from_iter(others.iter().map(name)).join(" and ");
                 let text = format!("{label} at {address} cannot exchange log entries with {others}");
                 let action = "check the MTU, the firewalls and the latency between them, in both directions";
-                v1::HealthCheck::warning(health_codes::METAD_NOT_REPLICATING, text, action)
+                v1::HealthCheck::warning(health_codes::METADATA_NOT_REPLICATING, text, action)
             }
         }
     }
@@ -71,17 +70,21 @@ impl Peer {
                 let action = format!(
                     "start it, and check that its system disk is neither full nor read-only; \
                      if its address has changed, run blockctl cluster set-address {id}=HOST:PORT; if it \
-                     is permanently lost, run blockctl cluster remove-metad {id}, and a standby or the next host to \
+                     is permanently lost, run blockctl cluster remove-server {id}, and a spare or the next host to \
                      join takes its place"
                 );
                 let text = format!("{label} at {address} is not responding");
-                let check = v1::HealthCheck::warning(health_codes::METAD_DOWN, text, action).about(subject);
+                let check =
+                    v1::HealthCheck::warning(health_codes::METADATA_SERVER_DOWN, text, action).about(subject);
                 Some(v1::HealthCheck { since_ms: Some(wall_ms.saturating_sub(ms)), ..check })
             }
             None if *lag > LAG_MAX => {
                 let text = format!("{label} at {address} is {lag} log entries behind");
                 let action = "it is catching up automatically";
-                Some(v1::HealthCheck::warning(health_codes::METAD_BEHIND, text, action).about(subject))
+                Some(
+                    v1::HealthCheck::warning(health_codes::METADATA_SERVER_BEHIND, text, action)
+                        .about(subject),
+                )
             }
             None => None,
         }
@@ -103,10 +106,10 @@ pub fn assess(
     if voters.len() < MIN_FAULT_TOLERANT {
         let n = voters.len();
         let text = format!(
-            "the cluster has only {n} of the {MIN_FAULT_TOLERANT} metads needed to survive the loss of one"
+            "the cluster has only {n} of the {MIN_FAULT_TOLERANT} metadata servers needed to survive the loss of one"
         );
-        let action = "add hosts or a witness: blockctl node add, then blockctl cluster join TOKEN on each";
-        checks.push(v1::HealthCheck::warning(health_codes::METAD_FEW, text, action));
+        let action = "add hosts or a witness: blockctl host add, then blockctl cluster join TOKEN on each";
+        checks.push(v1::HealthCheck::warning(health_codes::METADATA_FEW_SERVERS, text, action));
     }
     let survives = |config: &BTreeSet<MetadId>| {
         let good = config.iter().filter(|id| peers.get(*id).is_some_and(Peer::is_healthy)).count();
@@ -165,7 +168,7 @@ mod tests {
         let peer = |id| Peer {
             id,
             address: format!("m{id}:1"),
-            label: format!("metad {id} on h{id}"),
+            label: format!("metadata server {id} on h{id}"),
             lag: 0,
             fault: None,
             unresponsive: unresponsive.contains(&id).then_some(Duration::from_secs(4)),
@@ -191,9 +194,9 @@ mod tests {
         assert_eq!(assess(&voters, &all, 9_000), (Vec::new(), true));
         let (voters, all) = peers(3, &[2]);
         let (checks, survives) = assess(&voters, &all, 9_000);
-        assert_eq!((codes(&checks), survives), (vec!["METAD_DOWN"], false));
+        assert_eq!((codes(&checks), survives), (vec!["METADATA_SERVER_DOWN"], false));
         assert_eq!(checks[0].since_ms, Some(5_000));
-        assert_eq!(checks[0].text, "metad 2 on h2 at m2:1 is not responding");
+        assert_eq!(checks[0].text, "metadata server 2 on h2 at m2:1 is not responding");
     }
 
     #[test]
@@ -202,8 +205,11 @@ mod tests {
         all.get_mut(&1).unwrap().fault = Some(Fault::Disk { delay_ms: 9000 });
         all.get_mut(&2).unwrap().fault = Some(Fault::Links([3].into()));
         let (checks, _) = assess(&voters, &all, 0);
-        assert_eq!(checks[0].text, "The system disk of metad 1 on h1 at m1:1 is slow or hangs");
-        assert_eq!(checks[1].text, "metad 2 on h2 at m2:1 cannot exchange log entries with metad 3 on h3");
+        assert_eq!(checks[0].text, "The system disk of metadata server 1 on h1 at m1:1 is slow or hangs");
+        assert_eq!(
+            checks[1].text,
+            "metadata server 2 on h2 at m2:1 cannot exchange log entries with metadata server 3 on h3"
+        );
     }
 
     #[test]
@@ -212,7 +218,7 @@ mod tests {
         assert!(assess(&voters, &all, 0).1);
         let (voters, all) = peers(5, &[2, 4]);
         let (checks, survives) = assess(&voters, &all, 0);
-        assert_eq!((codes(&checks), survives), (vec!["METAD_DOWN", "METAD_DOWN"], false));
+        assert_eq!((codes(&checks), survives), (vec!["METADATA_SERVER_DOWN", "METADATA_SERVER_DOWN"], false));
     }
 
     #[test]
@@ -220,7 +226,7 @@ mod tests {
         for n in [1, 2] {
             let (voters, all) = peers(n, &[]);
             let (checks, survives) = assess(&voters, &all, 0);
-            assert_eq!((codes(&checks), survives), (vec!["METAD_FEW"], false), "{n}");
+            assert_eq!((codes(&checks), survives), (vec!["METADATA_FEW_SERVERS"], false), "{n}");
         }
     }
 
@@ -229,7 +235,7 @@ mod tests {
         let (voters, mut all) = peers(3, &[]);
         all.get_mut(&3).unwrap().lag = LAG_MAX + 1;
         let (checks, survives) = assess(&voters, &all, 0);
-        assert_eq!((codes(&checks), survives), (vec!["METAD_BEHIND"], false));
+        assert_eq!((codes(&checks), survives), (vec!["METADATA_SERVER_BEHIND"], false));
     }
 
     #[test]
@@ -239,7 +245,7 @@ mod tests {
             missing_without(id, &voters[0], &all)
         };
         assert_eq!(without(3, &[], 2), None);
-        assert_eq!(without(3, &[2], 2), None, "the unresponsive metad itself can be removed");
+        assert_eq!(without(3, &[2], 2), None, "the unresponsive metadata server itself can be removed");
         assert_eq!(without(3, &[2], 3), Some(vec![2]), "one of two is not a majority");
         assert_eq!(without(4, &[2], 3), None);
         assert_eq!(without(5, &[1, 2], 3), Some(vec![1, 2]));
@@ -254,8 +260,8 @@ mod tests {
         };
         assert_eq!(needed(3, &[], "m2:7401"), Vec::<u64>::new());
         assert_eq!(needed(3, &[1], "m2:7401"), vec![2]);
-        assert_eq!(needed(3, &[2], "m2:7401"), Vec::<u64>::new(), "that metad is already down");
-        assert_eq!(needed(3, &[1], "m9:7401"), Vec::<u64>::new(), "no metad runs there");
+        assert_eq!(needed(3, &[2], "m2:7401"), Vec::<u64>::new(), "that metadata server is already down");
+        assert_eq!(needed(3, &[1], "m9:7401"), Vec::<u64>::new(), "no metadata server runs there");
         let (voters, mut all) = peers(3, &[]);
         all.values_mut().for_each(|p| p.address = "127.0.0.1:1".into());
         assert_eq!(

@@ -65,14 +65,14 @@ impl RaftRpc {
             envelope.ok_or_else(|| Status::invalid_argument("the Raft message has no envelope"))?;
         let sender = &gate::peer()?.subject;
         if *sender != api::pki::Subject::Metad(envelope.from) {
-            return Err(gate::forbidden(sender, &format!("act as metad {}", envelope.from)));
+            return Err(gate::forbidden(sender, &format!("act as metadata server {}", envelope.from)));
         }
         if envelope.to != self.transport.id {
-            let text = format!("this is metad {}, not {}", self.transport.id, envelope.to);
+            let text = format!("this is metadata server {}, not {}", self.transport.id, envelope.to);
             return Err(Status::failed_precondition(text));
         }
         if !self.transport.may_be_same_cluster(&envelope.cluster) {
-            return Err(Status::failed_precondition("this metad belongs to another cluster"));
+            return Err(Status::failed_precondition("this metadata server belongs to another cluster"));
         }
         if envelope.voter && envelope.last_log_index > INITIAL_ENTRIES {
             self.check_state_not_lost().await?;
@@ -96,11 +96,11 @@ impl RaftRpc {
         let id = self.transport.id;
         if !self.loss_logged.swap(true, Ordering::Relaxed) {
             tracing::error!(
-                "metad {id} is a cluster member but its database is empty, so it will not vote or \
-                 replicate. Run `blockctl cluster remove-metad {id}`, empty its state_dir, and join again"
+                "metadata server {id} is a cluster member but its database is empty, so it will not vote or \
+                 replicate. Run `blockctl cluster remove-server {id}`, empty its state_dir, and join again"
             );
         }
-        Err(Status::failed_precondition(format!("metad {id} has lost its state_dir")))
+        Err(Status::failed_precondition(format!("metadata server {id} has lost its state_dir")))
     }
 
     fn check_disk(&self) -> Result<(), Status> {

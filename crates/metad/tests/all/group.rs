@@ -96,7 +96,7 @@ impl TestMetad {
         self.task.await.unwrap().unwrap();
     }
     fn raft(&self) -> Raft {
-        (self.raft)().expect("the metad is enrolled")
+        (self.raft)().expect("the metadata server is enrolled")
     }
     fn tls(&self) -> Tls {
         Tls::new(Credential::load(&self.state_dir.join("credential.pem")).unwrap().unwrap()).unwrap()
@@ -204,7 +204,7 @@ async fn add_node(all: &[&TestMetad], name: &str) -> Duration {
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    panic!("no metad accepted node {name}");
+    panic!("no metadata server accepted host {name}");
 }
 
 /// Waits until the leader reports exactly these `METAD_*` health checks and this value of
@@ -214,7 +214,7 @@ async fn wait_for_status(all: &[&TestMetad], codes: &[&str], survives: bool) {
     loop {
         let status = all[0].control().call(v1::StatusRequest {}, Rpc::status).await.unwrap();
         let metads: Vec<&str> =
-            status.checks.iter().map(|c| c.code.as_str()).filter(|c| c.starts_with("METAD_")).collect();
+            status.checks.iter().map(|c| c.code.as_str()).filter(|c| c.starts_with("METADATA_")).collect();
         if metads == codes && status.survives_one_node == survives {
             return;
         }
@@ -255,7 +255,7 @@ async fn group_survives_leader_loss_and_membership_changes() {
     let took = add_node(&[&all[0], &all[1]], "b").await;
     assert!(took < Duration::from_secs(5), "{took:?}");
     // The cluster status reports the stopped metad until it is back.
-    wait_for_status(&[&all[0], &all[1]], &["METAD_DOWN"], false).await;
+    wait_for_status(&[&all[0], &all[1]], &["METADATA_SERVER_DOWN"], false).await;
     // Removing a live metad must fail now, because the remaining voters could not commit the change.
     let lead = leader(&[&all[0], &all[1]]);
     for m in &all {
@@ -369,9 +369,9 @@ async fn a_message_for_another_metad_or_cluster_is_refused() {
     let mut peer = RaftServiceClient::new(m1.channel(&m1.tls()));
     let envelope = |to, cluster: Vec<u8>| v1::RaftEnvelope { to, from: 1, cluster, ..Default::default() };
     for (envelope, want) in [
-        (envelope(7, Vec::new()), "this is metad 1, not 7"),
-        (envelope(1, vec![5; 16]), "this metad belongs to another cluster"),
-        (v1::RaftEnvelope { from: 2, ..envelope(1, Vec::new()) }, "metad/1 may not act as metad 2"),
+        (envelope(7, Vec::new()), "this is metadata server 1, not 7"),
+        (envelope(1, vec![5; 16]), "this metadata server belongs to another cluster"),
+        (v1::RaftEnvelope { from: 2, ..envelope(1, Vec::new()) }, "metad/1 may not act as metadata server 2"),
     ] {
         let call = v1::RaftRequest { envelope: Some(envelope), payload: Vec::new() };
         assert_eq!(peer.vote(call.clone()).await.unwrap_err().message(), want);
@@ -404,13 +404,16 @@ async fn a_member_whose_state_is_lost_neither_votes_nor_follows() {
     let empty = start(dir.path(), lost).await;
     let others: Vec<&TestMetad> = all.iter().collect();
     add_node(&others, "later").await;
-    wait_for_status(&others, &["METAD_DOWN"], false).await;
+    wait_for_status(&others, &["METADATA_SERVER_DOWN"], false).await;
     assert_eq!(empty.raft().metrics().borrow().last_log_index, None);
     let mut peer = RaftServiceClient::new(empty.channel(&all[0].tls()));
     let envelope =
         v1::RaftEnvelope { to: lost, from: 1, voter: true, last_log_index: 100, ..Default::default() };
     let call = v1::RaftRequest { envelope: Some(envelope), payload: Vec::new() };
-    assert_eq!(peer.vote(call).await.unwrap_err().message(), format!("metad {lost} has lost its state_dir"));
+    assert_eq!(
+        peer.vote(call).await.unwrap_err().message(),
+        format!("metadata server {lost} has lost its state_dir")
+    );
     // The remedy is to remove it and to add a metad with a new id.
     let leader = leader(&others);
     leader.client().remove_metad(remove(lost)).await.unwrap();

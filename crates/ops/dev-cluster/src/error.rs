@@ -29,7 +29,7 @@ pub enum DevError {
     NoSpace { path: PathBuf, free: u64, needed: u64 },
     #[error(
         "the existing cluster has {} with drives of {}",
-        proto::text::count(nodes, "node"),
+        proto::text::count(nodes, "host"),
         format_size(*.drive_size)
     )]
     SizeMismatch { nodes: u32, drive_size: u64 },
@@ -43,7 +43,7 @@ pub enum DevError {
     NotReady { daemon: Daemon, reason: String, log: PathBuf },
     #[error("{daemon} (process {pid}) did not exit")]
     StillRunning { daemon: Daemon, pid: u32 },
-    #[error("the metads have no leader")]
+    #[error("the metadata servers have no leader")]
     NoLeader,
     #[error("cannot format {path}: {stderr}")]
     Format { path: PathBuf, stderr: String },

@@ -23,10 +23,10 @@ impl From<DevError> for Failure {
             }
             DevError::NoSpace { .. } => new(ErrorCode::DEV_NO_SPACE)
                 .cause("formatting writes each drive's journal in full")
-                .fix("free some space, or lower --nodes or --drive-size"),
+                .fix("free some space, or lower --hosts or --drive-size"),
             DevError::SizeMismatch { .. } => new(ErrorCode::DEV_SIZE_MISMATCH)
                 .cause("these values are fixed when the cluster is created")
-                .fix("omit --nodes and --drive-size, or delete the cluster with dev down --wipe"),
+                .fix("omit --hosts and --drive-size, or delete the cluster with dev down --wipe"),
             DevError::MissingProgram(_) => new(ErrorCode::DEV_MISSING_PROGRAM)
                 .cause("the program must be in the same directory as blockctl")
                 .fix("cargo build -p blockd -p metad -p blockctl -p backupd"),
@@ -41,7 +41,7 @@ impl From<DevError> for Failure {
                 .cause("it may be blocked in a system call")
                 .fix(format!("cat /proc/{pid}/stack")),
             DevError::NoLeader => new(ErrorCode::DEV_NO_LEADER)
-                .cause("an election is in progress, or a majority of the metads is down")
+                .cause("an election is in progress, or a majority of the metadata servers is down")
                 .fix("blockctl dev start all"),
             DevError::Format { .. } => {
                 new(ErrorCode::DEV_FORMAT_FAILED).fix("correct the problem and run dev up again")

@@ -244,7 +244,7 @@ pub(super) async fn wait_for_nodes(
             && drives.iter().all(|drive| {
                 drive.state() == v1::DriveState::Up || drive.state() == v1::DriveState::Draining
             });
-        Ok(if is_up { Ok(()) } else { Err("metad does not report it as up".into()) })
+        Ok(if is_up { Ok(()) } else { Err("the cluster does not report it as up".into()) })
     };
     wait_for_each(cluster, spawned, Role::Blockd, probe).await.map(drop)
 }

@@ -320,7 +320,7 @@ fn spawn_formatter(
     let program = sibling_program("blockd")?;
     let mut command = Command::new(&program);
     command.arg("format").arg(cluster.drive(node)).args(["--cluster", cluster_id]);
-    command.args(["--node", &node.to_string(), "--size", &size.to_string()]);
+    command.args(["--host", &node.to_string(), "--size", &size.to_string()]);
     command.args(slices.map(|count| format!("--slices={count}")));
     // If Ctrl-C reached the formatter, its exit would look like a failure.
     command.process_group(0);

@@ -19,7 +19,7 @@ if [ -e $state/move ]; then
     cat $state/move
 fi
 section node
-blockctl --format=json node show --local
+blockctl --format=json host show --local
 
 # Proxmox offers a storage on all nodes by default, also on those that were installed without its group or dataset.
 if [ "$offered" = yes ]; then

@@ -72,11 +72,11 @@ fn check_node(node: &Node, cluster: &Cluster) -> Vec<Result<Option<Finding>>> {
     let Some(storage) = cluster.nodes.iter().map(|member| member.ip()).find(|ip| network.has(*ip)) else {
         return Vec::new();
     };
-    let summary = format!("blockd shares corosync's link on node {}", node.name);
+    let summary = format!("blockd shares corosync's link on host {}", node.name);
     let shared = network.shares_corosync(storage).then(|| Finding {
         cause: format!("every link of corosync uses the same network card as {storage}"),
         remedy:
-            "give corosync a link on another card, so that a rebuild cannot make Proxmox VE fence the node"
+            "give corosync a link on another card, so that a rebuild cannot make Proxmox VE fence the host"
                 .into(),
         ..warning(Area::Links, health_codes::PROXMOX_COROSYNC_LINK, summary)
     });
@@ -87,7 +87,7 @@ fn check_lvm(node: &Node) -> Result<Option<Finding>> {
     let words = ["timeout", "20", LVM_FILTER, "check"];
     let output = node.output(&words, &[])?;
     let cause = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-    let summary = format!("LVM scans the disks of guests on node {}", node.name);
+    let summary = format!("LVM scans the disks of guests on host {}", node.name);
     match output.status.code() {
         Some(0) => Ok(None),
         Some(LVM_SCANS) => Ok(Some(Finding {
@@ -95,7 +95,7 @@ fn check_lvm(node: &Node) -> Result<Option<Finding>> {
             remedy: "exclude blockd's devices in global_filter".into(),
             next_command: format!("{LVM_FILTER} add"),
             next_host: Some(node.name.clone()),
-            ..warning(Area::Nodes, health_codes::PROXMOX_LVM_FILTER, summary)
+            ..warning(Area::Hosts, health_codes::PROXMOX_LVM_FILTER, summary)
         })),
         _ => Err(node.failure(&words).cause(cause)),
     }

@@ -73,7 +73,7 @@ impl Cluster {
             return Ok(None);
         }
         let status: Status = node.json(&["blockctl", "status", "--format=json"])?;
-        let Members { nodes } = node.json(&["blockctl", "node", "list", "--format=json"])?;
+        let Members { nodes } = node.json(&["blockctl", "host", "list", "--format=json"])?;
         let Volumes { volumes } = node.json(&["blockctl", "volume", "list", "--format=json"])?;
         let with_drives = nodes.iter().filter(|member| !member.drives.is_empty());
         Ok(Some(Cluster {

@@ -49,7 +49,7 @@ pub fn list() -> Result<Vec<Node>> {
 ///
 /// Panics unless `nodes` contains it, as the result of [`list`] does.
 pub fn local(nodes: &[Node]) -> &Node {
-    nodes.iter().find(|node| node.is_local).expect("the list contains this node")
+    nodes.iter().find(|node| node.is_local).expect("the list contains this host")
 }
 
 /// Calls `work` for all nodes at once, so that their timeouts do not add up.
@@ -64,7 +64,7 @@ pub(crate) fn on_each<T: Send>(nodes: &[Node], work: impl Fn(&Node) -> T + Sync)
 fn unavailable(cause: &str) -> Failure {
     Failure::new(ErrorCode::PROXMOX_UNAVAILABLE, "cannot use the Proxmox VE cluster")
         .cause(cause)
-        .fix("run the command as root on a Proxmox VE node, and check pvecm status")
+        .fix("run the command as root on a Proxmox VE host, and check pvecm status")
 }
 
 fn parse(text: &str) -> Result<Vec<Node>> {
@@ -158,7 +158,7 @@ impl Node {
         }
         let failure = self.failure(words).cause(String::from_utf8_lossy(&output.stderr).trim());
         if !self.is_local && output.status.code() == Some(SSH_FAILED) {
-            let fix = format!("{}; if SSH rejects a key, run pvecm updatecerts on both nodes", failure.fix);
+            let fix = format!("{}; if SSH rejects a key, run pvecm updatecerts on both hosts", failure.fix);
             return Err(failure.fix(fix));
         }
         Err(failure)
@@ -195,7 +195,7 @@ impl Node {
     pub(crate) fn failure(&self, words: &[&str]) -> Failure {
         // The text of a script would bury the cause.
         let shown = Vec::from_iter(words.iter().map(|word| if word.contains('\n') { "..." } else { *word }));
-        let message = format!("`{}` failed on node {}", shown.join(" "), self.name);
+        let message = format!("`{}` failed on host {}", shown.join(" "), self.name);
         Failure::new(ErrorCode::PROXMOX_COMMAND_FAILED, message)
             .fix("correct the cause, and run the command again")
     }

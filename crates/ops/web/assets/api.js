@@ -130,7 +130,7 @@ async function send(method, route, fields, { headers = {}, isDryRun = false } = 
     json = response.status === 204 ? null : await response.json();
   } catch {
     const remedy = method === 'GET' ? '' : 'check whether the request took effect before you repeat it';
-    throw { message: 'metad did not respond', remedy };
+    throw { message: 'the cluster did not respond', remedy };
   }
   if (method !== 'GET') state.changeCount++;
   /** @type {Api.Error} */
@@ -270,7 +270,7 @@ function summarize({ status, nodes, drives, volumes, metads, ...sample }) {
 /** Returns the latest sample with all nodes, drives and active volumes. It needs no leader. */
 export async function fullSample() {
   const { sample } = await get('/overview', { details: true });
-  if (!sample) throw { message: 'this metad has not reached a leader since it started' };
+  if (!sample) throw { message: 'this metadata server has not reached a leader since it started' };
   return sample;
 }
 

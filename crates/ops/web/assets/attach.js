@@ -14,21 +14,21 @@ const CLIENTS = {
   device: [
     'Linux',
     ({ name }) => [
-      'Run this as root on a node. It prints the path of the block device.',
+      'Run this as root on a host. It prints the path of the block device.',
       `blockctl volume attach ${name} --device`,
     ],
   ],
   qemu: [
     'QEMU',
     ({ name, id }) => [
-      'Add these options on a node. They name the default socket.',
+      'Add these options on a host. They name the default socket.',
       `-blockdev driver=nbd,node-name=blockd${id},server.type=unix,server.path=${SOCKET},export=${name},reconnect-delay=120,discard=unmap -device virtio-blk-pci,drive=blockd${id}`,
     ],
   ],
   libvirt: [
     'libvirt',
     ({ name }) => [
-      "Add this disk on a node with libvirt 9.2 or later. QEMU's user must be in the group blockd.",
+      "Add this disk on a host with libvirt 9.2 or later. QEMU's user must be in the group blockd.",
       `<disk type='network' device='disk'>
   <driver name='qemu' type='raw' cache='none' discard='unmap'/>
   <source protocol='nbd' name='${name}'>
@@ -43,10 +43,10 @@ const CLIENTS = {
     'Another host',
     ({ name, grants }, nodes) => {
       const address = nodes.find((node) => node.up && node.nbd_address)?.nbd_address;
-      if (!address) return ['No node serves NBD over TCP. An administrator enables it with the setting remote_nbd.'];
+      if (!address) return ['No host serves NBD over TCP. An administrator enables it with the setting remote_nbd.'];
       const users = format.names(grants.map(({ user }) => user)) || 'none';
       return [
-        `DIRECTORY holds the certificate of a user with a grant, or of an operator of the volume's project. Grants: ${users}. The node must set nbd_tcp_unsafe_reconnect.`,
+        `DIRECTORY holds the certificate of a user with a grant, or of an operator of the volume's project. Grants: ${users}. The host must set nbd_tcp_unsafe_reconnect.`,
         `nbds://${address}/${name}?tls-certificates=DIRECTORY`,
       ];
     },

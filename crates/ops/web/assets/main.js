@@ -37,7 +37,7 @@ const SECTIONS = {
   volumes: 'Volumes',
   backups: 'Backups',
   projects: ['Projects', h('span.wide', ' and pools')],
-  nodes: ['Nodes', h('span.wide', ' and drives')],
+  hosts: ['Hosts', h('span.wide', ' and drives')],
   jobs: 'Jobs',
   events: 'Events',
   trash: 'Trash',
@@ -59,8 +59,8 @@ const PAGES = new Map(
     plans,
     volumes,
     'volumes/': volume,
-    nodes,
-    'nodes/': nodes,
+    hosts: nodes,
+    'hosts/': nodes,
     'drives/': nodes,
     backups,
     projects,
@@ -94,7 +94,7 @@ function navigate() {
   const [, kind, name, search] = /^#\/([^/?]*)\/?([^?]*)\??(.*)$/.exec(location.hash) ?? [];
   const found = kind !== 'overview' && isOffered(kind) && PAGES.get(name ? `${kind}/` : kind);
   const module = found || (ownProject() ? project : overview);
-  const section = !found ? 'overview' : module === nodes ? 'nodes' : kind;
+  const section = !found ? 'overview' : module === nodes ? 'hosts' : kind;
   current?.page.close?.();
   // Only the slash after a project and the colon before a guest's owner need escaping.
   const decoded = name?.replace(/%2F|%3A/gi, decodeURIComponent);
@@ -161,7 +161,7 @@ function banner() {
     const links = others.map(({ name, dashboard }, index) => [index > 0 && ', ', h('a', { href: dashboard }, name)]);
     return notice(
       'error',
-      'The connection to metad is lost',
+      'The connection to the cluster is lost',
       ['Reconnecting. ', age],
       links.length > 0 && ['Other dashboards: ', links],
     );
@@ -169,7 +169,7 @@ function banner() {
   if (!outage) return null;
   return notice(
     'error',
-    'The cluster has no quorum, or this metad is cut off',
+    'The cluster has no quorum, or this metadata server is cut off',
     outage.details ? `${outage.text}: ${outage.details}` : outage.text,
     `What to do: ${outage.action}.`,
     age,
@@ -187,8 +187,8 @@ function sidebar() {
   const counters = cluster && {
     overview: counter(cluster.checks.length, tone(state.overview.health)),
     volumes: counter(cluster.volumes_unhealthy, 'warn'),
-    backups: counter(cluster.checks.filter(({ code }) => /^(BACKUP|DRILL|STANDBY|TIER)_/.test(code)).length, 'warn'),
-    nodes: counter(cluster.nodes - cluster.nodes_up, 'error'),
+    backups: counter(cluster.checks.filter(({ code }) => /^(BACKUP|RESTORE_TEST|STANDBY|TIER)_/.test(code)).length, 'warn'),
+    hosts: counter(cluster.nodes - cluster.nodes_up, 'error'),
     jobs: counter(cluster.jobs.filter((job) => job.state === 'running').length, 'busy'),
   };
   /** @param {[string, Content]} entry */

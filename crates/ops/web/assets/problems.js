@@ -57,12 +57,12 @@ function pageFor({ code, repair }) {
     );
   if (/^(PLAN_|POLICY_|BACKUP_UNCOVERED)/.test(code)) return pageButton('Show the plans', 'plans');
   if (code === 'GUEST_DISKS_UNPROTECTED') return pageButton('Show the guests', 'guests');
-  if (/^(BACKUP|DRILL|STANDBY|TIER)_/.test(code)) return pageButton('Show the backups', 'backups');
+  if (/^(BACKUP|RESTORE_TEST|STANDBY|TIER)_/.test(code)) return pageButton('Show the backups', 'backups');
   if (repair?.volume) return pageButton('Show the volume', path`volumes/${repair.volume}`);
   if (repair?.drive) return pageButton('Show the drive', path`drives/${repair.drive}`);
-  if (repair?.node) return pageButton('Show the node', path`nodes/${repair.node}`);
-  if (/^(VOLUME|REPLICA|REWIND|SNAPSHOT)_/.test(code)) return pageButton('Show the volumes', 'volumes?sort=state');
-  return pageButton('Show the nodes', 'nodes');
+  if (repair?.node) return pageButton('Show the host', path`hosts/${repair.node}`);
+  if (/^(VOLUME|COPY|REWIND|SNAPSHOT)_/.test(code)) return pageButton('Show the volumes', 'volumes?sort=state');
+  return pageButton('Show the hosts', 'hosts');
 }
 
 /**

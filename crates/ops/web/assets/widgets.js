@@ -12,7 +12,7 @@ const ICONS = {
   overview: 'M3 12h4l3-7 4 14 3-7h4',
   volumes: 'M5 6a7 3 0 0 0 14 0A7 3 0 0 0 5 6v12a7 3 0 0 0 14 0V6M5 12a7 3 0 0 0 14 0',
   guests: 'M3 5h18v11H3zM8 20h8M12 16v4',
-  nodes: 'M4 4h16v6.5H4zM4 13.5h16V20H4zM7.5 7.25h1M7.5 16.75h1',
+  hosts: 'M4 4h16v6.5H4zM4 13.5h16V20H4zM7.5 7.25h1M7.5 16.75h1',
   backups: 'M3 4h18v5H3zM5 9v11h14V9M10 13h4',
   projects: 'M3 5h6l2 3h10v11H3z',
   jobs: 'M21 12a9 9 0 1 1-18 0 9 9 0 0 1 18 0M12 7v5l3 2',
@@ -75,7 +75,7 @@ export const muted = (...content) => h('span.muted', content);
 /** @param {number} ms */
 export const time = (ms) => h('time', { title: format.timestamp(ms) }, format.ago(ms));
 /** @param {string} name */
-export const nodeLink = (name) => (ownProject() ? name : h('a', { href: path`#/nodes/${name}` }, name));
+export const nodeLink = (name) => (ownProject() ? name : h('a', { href: path`#/hosts/${name}` }, name));
 /** @param {string} name */
 export const guestLink = (name) => h('a.name', { href: path`#/guests/${name}`, title: name }, name);
 /**

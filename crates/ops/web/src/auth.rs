@@ -180,8 +180,8 @@ pub async fn authenticate(app: &App, credential: Credential) -> Result<Caller> {
             ErrorCode::API_TOKEN_UNCHECKED,
             "cannot check the token",
         )
-        .cause("no leader has responded, and this metad has no recent record of the token")
-        .remedy("try again, or use the dashboard of a metad that is a voter")),
+        .cause("no leader has responded, and this metadata server has no recent record of the token")
+        .remedy("try again, or use the dashboard of an active metadata server")),
     }
 }
 

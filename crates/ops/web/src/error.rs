@@ -51,7 +51,7 @@ impl Error {
 
     /// Returns the error for a request that needs the leader while there is none.
     pub fn outage(outage: HealthCheck) -> Error {
-        Error::new(StatusCode::SERVICE_UNAVAILABLE, ErrorCode::NO_LEADER, "cannot reach a metad leader")
+        Error::new(StatusCode::SERVICE_UNAVAILABLE, ErrorCode::NO_LEADER, "cannot reach a cluster leader")
             .cause(outage.full_text())
             .remedy(outage.action)
     }
@@ -87,7 +87,7 @@ impl From<ControlError> for Error {
             }
             _ => Error::outage(HealthCheck {
                 text: error.to_string(),
-                action: "start the metads that are down; blockctl doctor names them".into(),
+                action: "start the metadata servers that are down; blockctl doctor names them".into(),
                 ..HealthCheck::default()
             }),
         }

@@ -150,8 +150,10 @@ async fn respond(
         if call.method.is_server_streaming() {
             return v1::stream::relay(app.clone(), caller, messages);
         }
-        let response =
-            messages.message().await?.ok_or_else(|| tonic::Status::unknown("metad sent no response"))?;
+        let response = messages
+            .message()
+            .await?
+            .ok_or_else(|| tonic::Status::unknown("the cluster sent no response"))?;
         messages.trailers().await?;
         json::write(&response).into()
     } else {

@@ -786,7 +786,7 @@ pub enum MetaRefusal {
         /// The node of the other guest, or 0 if the cause is a shrink or a loss of unflushed writes.
         node: NodeId,
     },
-    /// The drive's mount history lacks the last mount that metad recorded. The drive was restored from an
+    /// The drive's mount history lacks the last mount that the cluster recorded. The drive was restored from an
     /// image or copied, so its replicas cannot be trusted.
     RolledBack,
     /// The node is not registered.

@@ -101,7 +101,7 @@ fn total_ios(runs: &[Stats]) -> f64 {
 }
 
 fn used_bytes_by_node(cluster: &Cluster) -> Result<BTreeMap<String, u64>> {
-    let list = cluster.json("node list")?;
+    let list = cluster.json("host list")?;
     list.list("nodes")?
         .iter()
         .map(|node| Ok((node.string("name")?.into(), node.uint("used_bytes")?)))

@@ -34,7 +34,7 @@ mod tests {
     fn a_new_host_and_the_current_format_are_accepted() -> Result<()> {
         let current = format!("{STATE_FORMAT}\n");
         run("install", &[])?.success()?;
-        // `node reset` keeps a drive that is a file.
+        // `host reset` keeps a drive that is a file.
         run("upgrade", &[("var/lib/blockd/drive", "")])?.success()?;
         run("upgrade", &[("var/lib/metad/metad.redb", ""), ("var/lib/metad/format", &current)])?.success()?;
         Ok(())

@@ -1,14 +1,14 @@
 #!/usr/bin/python
 DOCUMENTATION = """
 module: drives
-short_description: Format devices and add them to this host's node
+short_description: Format devices and add them to this host
 description:
-  - Devices that are already drives of the node are left alone, and no drive is ever removed.
+  - Devices that are already drives of the host are left alone, and no drive is ever removed.
   - If any of the devices is refused, none is formatted.
 author: The blockd authors
 options:
   node:
-    description: Name of this host's node.
+    description: Name of this host.
     type: str
     required: true
   paths:
@@ -59,7 +59,7 @@ def refusal(device, drives, overwrite_serials):
     if not device["is_only_occupied"]:
         return device["reason"]
     if device["has_blockd_drive"] and any(drive["state"] not in SERVING for drive in drives):
-        return "contains a blockd drive, which may be one that this node is missing; see `blockctl drive list`"
+        return "contains a blockd drive, which may be one that this host is missing; see `blockctl drive list`"
     if not device["serial"]:
         return "%s, and has no serial number; erase it yourself" % device["reason"]
     if device["serial"] not in overwrite_serials:

@@ -11,7 +11,7 @@ options:
     elements: str
     default: []
   ok_to_stop:
-    description: Also wait until this node can be stopped without making data unavailable.
+    description: Also wait until this host can be stopped without making data unavailable.
     type: str
   timeout:
     description: Seconds to wait.
@@ -39,7 +39,7 @@ def problems(module):
             if check["health"] != "HEALTH_WARN" or check["code"] not in module.params["accept"]
         ]
         if not found and module.params["ok_to_stop"]:
-            blockctl.try_run(module, ["node", "ok-to-stop", module.params["ok_to_stop"]])
+            blockctl.try_run(module, ["host", "ok-to-stop", module.params["ok_to_stop"]])
         return found
     except blockctl.BlockctlError as error:
         return [str(error)]

@@ -14,7 +14,7 @@ options:
     description: Name of the cluster to create.
     type: str
   name:
-    description: Name of the node.
+    description: Name of the host.
     type: str
     required: true
   address:
@@ -25,7 +25,7 @@ options:
     description: Address of this host for replication, if it differs.
     type: str
   zone:
-    description: Failure domain that contains the node.
+    description: Failure domain that contains the host.
     type: str
   witness:
     description: Join with metad only.
@@ -44,7 +44,7 @@ EXAMPLES = """
 from ansible.module_utils.basic import AnsibleModule
 from ansible_collections.blockd.cluster.plugins.module_utils import blockctl
 
-OPTIONS = {"name": "--node-name", "address": "--address", "storage_address": "--storage-address", "zone": "--zone"}
+OPTIONS = {"name": "--host-name", "address": "--address", "storage_address": "--storage-address", "zone": "--zone"}
 
 
 def main():

@@ -66,7 +66,7 @@ $SIG{__DIE__} = sub($error) {
 # Makes the plugin run on node 1, 2 or 3 from now on.
 sub on_node($number) {
     $PVE::INotify::NODENAME = "pve$number";
-    @PVE::Storage::Custom::Blockd::Blockctl::NODE_OPTIONS = ("--node=n$number");
+    @PVE::Storage::Custom::Blockd::Blockctl::NODE_OPTIONS = ("--host=n$number");
     $PVE::Storage::Custom::Blockd::Qemu::NBD_SOCKET = "$CLUSTER_DIR/n$number/nbd.sock";
     $PVE::Storage::Custom::Blockd::Device::LINK_DIR = "$WORK_DIR/dev$number";
     $PVE::Storage::Custom::Blockd::State::LOCAL_DIR = "$WORK_DIR/state$number";

@@ -13,7 +13,7 @@ wait_until('the volume is detached', sub { !holder($disk) });
 
 subtest 'only tasks wait for the quorum, and not for ever' => sub {
     ctl('dev kill m2 m3');
-    wait_until('the quorum is lost', sub { !eval { ctl('node list') } });
+    wait_until('the quorum is lost', sub { !eval { ctl('host list') } });
     like(error_of { activate($disk) }, qr/volume $disk is not usable after \d+ s: .*quorum/);
     {
         no warnings 'once';
@@ -47,6 +47,6 @@ like(scalar(<$missing>), qr/^blockd: cannot use/, 'a missing volume is no reason
 my $foreign = alloc(101);
 configure_guest(2, 101, "scsi0: $STORE:$foreign\n");
 activate($foreign);
-ok(ctl("volume show $foreign")->{untouched}, "the disk of another node's guest is not opened");
+ok(ctl("volume show $foreign")->{untouched}, "the disk of another host's guest is not opened");
 
 done_testing();

@@ -37,14 +37,14 @@ wait_until_healthy();
 is(describe(run_minutes(6, 1 .. 3)), '', 'a healthy cluster is silent');
 
 subtest 'a problem and its end are reported once' => sub {
-    ctl('node maintenance on n3');
+    ctl('host maintenance on n3');
     is(describe(run_minutes(7, 1 .. 3)), '', 'planned work is silent');
     $time += 12 * 3600;
-    is(describe(run_minutes(8, 1 .. 3)), 'pve1 warning Node n3 is in maintenance');
+    is(describe(run_minutes(8, 1 .. 3)), 'pve1 warning Host n3 is in maintenance');
     is(describe(run_minutes(8, 2, 3)), '', 'the next sender does not repeat it');
     $time += 24 * 3600;
-    is(describe(run_minutes(2, 2, 3)), 'pve2 warning Node n3 is in maintenance', 'a reminder');
-    ctl('node maintenance off n3');
+    is(describe(run_minutes(2, 2, 3)), 'pve2 warning Host n3 is in maintenance', 'a reminder');
+    ctl('host maintenance off n3');
     is(describe(run_minutes(3, 2, 3)), 'pve2 info The cluster is healthy again');
 };
 
@@ -63,7 +63,7 @@ subtest 'an adopted thin pool is reported if its guests can fill it' => sub {
     is($run->(280), 'pve2 info The cluster is healthy again');
 };
 
-subtest 'a node that is cut off from blockd leaves the sending to others' => sub {
+subtest 'a host that is cut off from blockd leaves the sending to others' => sub {
     for (1 .. 3) {
         is(describe(run_minutes(1, 2)), '');
         local @PVE::Storage::Custom::Blockd::Blockctl::COMMAND = ('false');
@@ -74,7 +74,7 @@ subtest 'a node that is cut off from blockd leaves the sending to others' => sub
 subtest 'the loss of both quorums is reported, and so is its end' => sub {
     run_minutes(1, 1 .. 3);
     ctl('dev kill m1 m2');
-    wait_until('the quorum is lost', sub { !eval { ctl('node list') } });
+    wait_until('the quorum is lost', sub { !eval { ctl('host list') } });
     {
         local *PVE::Storage::Custom::Blockd::State::save = sub(@) { die "read-only\n" };
         like(describe(run_minutes(4, 2, 3)), qr/\Apve2 error .*lost their quorum.* needed\z/);

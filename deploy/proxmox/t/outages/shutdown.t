@@ -27,7 +27,7 @@ my sub expire_after($seconds) {
 }
 
 my sub in_maintenance() {
-    return join(' ', map { $_->{maintenance} ? $_->{name} : () } ctl('node list')->{nodes}->@*);
+    return join(' ', map { $_->{maintenance} ? $_->{name} : () } ctl('host list')->{nodes}->@*);
 }
 
 on_node(3);
@@ -52,13 +52,13 @@ subtest 'the maintenance of a host that stays down expires' => sub {
 };
 
 subtest "an administrator's maintenance stays" => sub {
-    my $by_hand = sub { ctl("node maintenance $_ n1") for qw(off on) };
+    my $by_hand = sub { ctl("host maintenance $_ n1") for qw(off on) };
     for my $steps ([$by_hand, sub { shut_down(1) }], [sub { shut_down(1) }, $by_hand]) {
         $_->() for @$steps;
         expire_after(0);
         boot(1);
         is(in_maintenance(), 'n1');
-        ctl('node maintenance off n1');
+        ctl('host maintenance off n1');
     }
 };
 

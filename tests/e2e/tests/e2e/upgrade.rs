@@ -56,7 +56,7 @@ fn a_cluster_is_upgraded_under_load() -> Result<()> {
     }
     cluster.ctl("config set hold_level=off")?;
     eventually(60, || {
-        let versions = cluster.json("node list --versions")?;
+        let versions = cluster.json("host list --versions")?;
         ensure!(versions.uint("level")? == u64::from(SUPPORTED.max.0), "the level has not risen: {versions}");
         Ok(())
     })?;
@@ -110,7 +110,7 @@ fn a_single_host_is_upgraded_after_a_crash_with_its_only_copies() -> Result<()> 
     let mut cluster = host.with_binaries(previous.path()).cluster(1).drive_size("256MiB").start()?;
     let sliced = cluster.path("sliced");
     std::fs::File::create(&sliced)?.set_len(512 << 20)?;
-    eventually(60, || cluster.command("drive add --node n1 --slices 2 --yes").arg(&sliced).run())?;
+    eventually(60, || cluster.command("drive add --host n1 --slices 2 --yes").arg(&sliced).run())?;
     cluster.ctl("key generate")?;
     let busy = [("plain", ""), ("secret", "--encrypt")];
     let mut guests = Vec::new();
@@ -256,7 +256,7 @@ fn check_template(cluster: &Cluster, node: &str, export: &str) -> Result<()> {
 
 /// Restarts the daemons of one host from `bin_dir`, in the order in which the package restarts them.
 fn install(cluster: &mut Cluster, number: usize, bin_dir: &Path, guests: &mut [Load]) -> Result<()> {
-    eventually(120, || cluster.ctl(&format!("node ok-to-stop n{number}")))?;
+    eventually(120, || cluster.ctl(&format!("host ok-to-stop n{number}")))?;
     cluster.use_binaries(bin_dir);
     for daemon in ["m", "n", "b"].map(|kind| format!("{kind}{number}")) {
         cluster.signal(&daemon, "TERM")?;

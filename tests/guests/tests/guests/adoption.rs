@@ -86,7 +86,7 @@ impl Cluster<'_> {
         // Three voters would use most of the emulated CPUs.
         self.retry(1, "blockctl config set auto_voters=off")?;
         for host in 2..=count {
-            let token = self.retry(1, "blockctl node add")?;
+            let token = self.retry(1, "blockctl host add")?;
             self.retry(host, &format!("blockctl cluster join '{token}'"))?;
         }
         Ok(())

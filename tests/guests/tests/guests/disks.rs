@@ -37,7 +37,7 @@ impl Transport {
                 cluster.nbd_socket(node).display()
             ),
             Transport::VhostUser => {
-                let attach = format!("volume attach v --vhost-user --serial {SERIAL} --node {node}");
+                let attach = format!("volume attach v --vhost-user --serial {SERIAL} --host {node}");
                 cluster.json(&attach)?.string("qemu")?.to_owned()
             }
         };

@@ -82,7 +82,7 @@ fn only_unused_devices_are_offered_and_formatted() -> Result<()> {
         let path = format!("/dev/{name}");
         let device = listed.list("devices")?.iter().find(|device| device["path"] == path);
         let device = device.with_context(|| format!("{path} is not in {listed}"))?;
-        let format = format!("/opt/usr/bin/blockd format {path} --cluster {} --node 1", "1".repeat(32));
+        let format = format!("/opt/usr/bin/blockd format {path} --cluster {} --host 1", "1".repeat(32));
         let (Formats::WithForce(reason) | Formats::Never(reason)) = formats else {
             ensure!(device["available"] == true, "{device}");
             vm.sh(&format)?;

@@ -121,7 +121,7 @@ fn seven_hosts_are_deployed_and_a_node_is_removed_and_added() -> Result<()> {
         wait_for_cluster(&hosts[1], 7, 7, 5)?;
 
         // The first host created the cluster, and is a voter.
-        ensure!(hosts[0].blockctl("node show node01")?.uint("replicas")? > 0);
+        ensure!(hosts[0].blockctl("host show node01")?.uint("replicas")? > 0);
         ansible.play("remove_node", &inventory, "-e blockd_host=node01 --check")?.changed_hosts()?;
         wait_for_cluster(&hosts[0], 7, 7, 5)?;
         ansible.play("remove_node", &inventory, "-e blockd_host=node01")?.changed_hosts()?;
@@ -161,7 +161,9 @@ fn a_witness_is_deployed_and_no_second_cluster_is_created() -> Result<()> {
         wait_for_cluster(&hosts[2], 2, 2, 3)?;
         ensure!(ansible.play("deploy", &inventory, "")?.changed_hosts()?.is_empty());
         ansible.play("remove_node", &inventory, "-e blockd_host=node03")?.changed_hosts()?;
-        ensure!(hosts[0].blockctl("node list --metads")?.strings("metads", "name")? == ["node01", "node02"]);
+        ensure!(
+            hosts[0].blockctl("host list --metadata")?.strings("metads", "name")? == ["node01", "node02"]
+        );
         Ok(())
     })
 }

@@ -31,7 +31,7 @@ fn three_hosts_form_a_cluster_and_a_killed_host_rejoins() -> Result<()> {
         for host in &hosts[1..] {
             let token = printed.split_whitespace().find(|word| word.starts_with("blockd1-"));
             host.sh(&format!("blockctl cluster join {}", token.context("no token was printed")?))?;
-            printed = hosts[0].sh("blockctl node add")?;
+            printed = hosts[0].sh("blockctl host add")?;
         }
         for host in hosts.iter() {
             host.sh(&format!("blockctl drive add {} --yes", host.drives()[0]))?;

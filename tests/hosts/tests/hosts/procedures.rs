@@ -9,7 +9,7 @@ use hosts::{Host, Lab};
 /// Returns the path of the unused device of `owner` that has this serial number.
 fn unused_device(from: &Host, owner: &Host, serial: &str) -> Result<String> {
     eventually(60, || {
-        let listed = from.blockctl(&format!("drive list --available --node {}", owner.name()))?;
+        let listed = from.blockctl(&format!("drive list --available --host {}", owner.name()))?;
         let found = listed
             .list("devices")?
             .iter()
@@ -24,13 +24,13 @@ fn form_cluster(hosts: &[Host]) -> Result<()> {
     let first = &hosts[0];
     first.sh(&format!("blockctl cluster init --address {}", first.address()))?;
     for host in &hosts[1..] {
-        let printed = first.sh("blockctl node add")?;
+        let printed = first.sh("blockctl host add")?;
         let token = printed.split_whitespace().find(|word| word.starts_with("blockd1-"));
         host.sh(&format!("blockctl cluster join {}", token.context("no token was printed")?))?;
     }
     for host in hosts {
         let path = unused_device(first, host, &serial(host))?;
-        first.sh(&format!("blockctl drive add {path} --node {} --yes", host.name()))?;
+        first.sh(&format!("blockctl drive add {path} --host {} --yes", host.name()))?;
     }
     wait_for_cluster(first, 3, 3, 3)?;
     first.sh("blockctl volume create data --size 64MiB")?;
@@ -41,7 +41,7 @@ fn check_that_a_guests_disk_is_refused(host: &Host, path: &str) -> Result<()> {
     let dir = "/etc/pve/local/qemu-server";
     host.sh(&format!("mkdir -p {dir}; echo 'scsi1: {path},backup=0' > {dir}/100.conf"))?;
     host.sh("blockctl drive list --available | grep 'Proxmox VE guest'")?;
-    for options in ["", "--force=test", &format!("--node {}", host.name())] {
+    for options in ["", "--force=test", &format!("--host {}", host.name())] {
         host.sh(&format!(
             "(blockctl drive add {path} --yes {options} 2>&1 || true) | grep 'Proxmox VE guest'"
         ))?;
@@ -56,11 +56,11 @@ fn hosts_reboot_and_shut_down_and_a_failed_drive_is_named_and_replaced() -> Resu
     with_logs(boot(&lab, 3)?, |hosts| {
         form_cluster(hosts)?;
         // The first host is the metad leader, so another one must finish the job.
-        let job = hosts[1].blockctl("node reboot node01 --yes --no-wait")?;
+        let job = hosts[1].blockctl("host reboot node01 --yes --no-wait")?;
         hosts[0].wait_until_off()?;
         ensure!(hosts[0].console().contains("Reboot"), "{}", hosts[0].console());
         eventually(60, || write(&hosts[1], "data", 2))?;
-        ensure!(hosts[1].blockctl("node show node01")?["maintenance"] == true);
+        ensure!(hosts[1].blockctl("host show node01")?["maintenance"] == true);
         hosts[0].boot()?;
         hosts[1].sh(&format!("blockctl job wait {} --timeout 3m", job.string("job")?))?;
         wait_for_cluster(&hosts[0], 3, 3, 3)?;
@@ -72,7 +72,7 @@ fn hosts_reboot_and_shut_down_and_a_failed_drive_is_named_and_replaced() -> Resu
         wait_for_cluster(&hosts[0], 3, 3, 3)?;
         hosts[0].sh(&format!("blockctl job wait {} --timeout 3m", job.string("job")?))?;
 
-        let old = hosts[0].blockctl("node show node03")?.string("drives/0")?.to_owned();
+        let old = hosts[0].blockctl("host show node03")?.string("drives/0")?.to_owned();
         hosts[2].sh(&format!(
             "systemctl stop blockd.socket blockd.service
             dd if=/dev/zero of={} bs=1M count=4 oflag=direct
@@ -110,7 +110,7 @@ fn a_guest_prevents_a_shutdown_and_survives_a_fire_drill() -> Result<()> {
         };
         let expected = Vec::from_iter(restarts()?.into_iter().map(|count| count + 1));
         let report = hosts[0].sh("timeout 600 blockctl cluster drill --yes")?;
-        ensure!(report.contains("Passed: 3 nodes") && restarts()? == expected, "{report}");
+        ensure!(report.contains("Passed: 3 hosts") && restarts()? == expected, "{report}");
         eprintln!("{report}");
         guest.finish()?;
         wait_for_cluster(&hosts[0], 3, 3, 3)?;

@@ -99,7 +99,7 @@ fn check_refusals(hosts: &[Host]) -> Result<()> {
     let plan = admin.blockctl(&format!("{SETUP} --dry-run"))?;
     ensure!(plan.list("unused_disks")?.len() == 3 && plan.list("other_disks")?.len() == 3, "{plan}");
     fails_with(admin, &format!("blockctl {SETUP}"), "confirmation is required")?;
-    for (host, reason) in [(&hosts[0], "several nodes"), (&hosts[2], "belongs to a guest")] {
+    for (host, reason) in [(&hosts[0], "several hosts"), (&hosts[2], "belongs to a guest")] {
         fails_with(
             admin,
             &format!("blockctl {SETUP} --yes --drive {}:{}", host.name(), host.drives()[1]),
@@ -147,7 +147,7 @@ fn check_new_node(hosts: &[Host]) -> Result<()> {
     new.blockctl(&format!("proxmox setup --drive node04:{} --yes", new.drives()[0]))?;
     new.sh(connect)?;
     wait_for_cluster(new, 4, 4, 3)?;
-    let addresses = new.blockctl("node list")?.strings("nodes", "data_address")?;
+    let addresses = new.blockctl("host list")?.strings("nodes", "data_address")?;
     ensure!(addresses.iter().all(|address| address.starts_with("10.78.0.")), "{addresses:?}");
     for host in hosts {
         host.sh(&format!("cmp -n 1048576 /dev/zero {}", host.drives()[1]))?;

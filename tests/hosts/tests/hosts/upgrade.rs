@@ -29,7 +29,7 @@ fn with_cluster(test: impl FnOnce(&Lab, &[Host]) -> Result<()>) -> Result<()> {
     with_logs(all, |hosts| {
         hosts[0].sh(&format!("blockctl cluster init --address {}", hosts[0].address()))?;
         for (host, options) in hosts[1..].iter().zip(["", "", "--witness"]) {
-            let printed = hosts[0].sh("blockctl node add")?;
+            let printed = hosts[0].sh("blockctl host add")?;
             let token = printed.split_whitespace().find(|word| word.starts_with("blockd1-"));
             host.sh(&format!("blockctl cluster join {} {options}", token.context("no token was printed")?))?;
         }
@@ -111,7 +111,7 @@ fn the_dashboard_upgrades_under_load_but_only_to_a_signed_and_newer_version() ->
         let site = format!("https://{}:7443/", hosts[0].address());
         let invitation = hosts[0].blockctl("user invite ann --role admin")?;
         accept_invitation(&page, &format!("{site}{}", invitation.string("path")?.trim_start_matches('/')))?;
-        page.browser.visit("nodes")?;
+        page.browser.visit("hosts")?;
         page.browser.wait_for(&format!(
             "//tr[contains(., 'node04')][contains(., '{}')]",
             env!("CARGO_PKG_VERSION")
@@ -127,7 +127,7 @@ fn the_dashboard_upgrades_under_load_but_only_to_a_signed_and_newer_version() ->
         page.browser.fill("//input[@name='name']", "ann")?;
         page.browser.fill("//input[@name='password']", &format!("{PASSWORD}{ENTER}"))?;
         page.browser.wait_for("//main//section")?;
-        page.tour("upgraded", "nodes jobs")?;
+        page.tour("upgraded", "hosts jobs")?;
 
         let before = installations(hosts)?;
         publish(lab, &hosts::previous_package()?)?;
@@ -147,7 +147,7 @@ fn hosts_take_turns_after_apt_and_one_restarts_without_a_quorum() -> Result<()> 
     with_cluster(|_, hosts| {
         let guests = hosts[..NODES].iter().map(Guest::start).collect::<Result<Vec<_>>>()?;
         // This makes all hosts ready at the same instant, however long each installation takes.
-        hosts[0].sh("blockctl node maintenance on")?;
+        hosts[0].sh("blockctl host maintenance on")?;
         hosts.iter().try_for_each(|host| host.install(&hosts::package()?))?;
         eventually(120, || {
             let status = hosts[0].blockctl("status")?.to_string();
@@ -158,7 +158,7 @@ fn hosts_take_turns_after_apt_and_one_restarts_without_a_quorum() -> Result<()> 
             Ok(())
         })?;
         ensure!(hosts[..NODES].iter().all(|host| host.check_upgraded().is_err()), "apt has restarted a host");
-        hosts[0].sh("blockctl node maintenance off")?;
+        hosts[0].sh("blockctl host maintenance off")?;
         wait_until_upgraded(hosts)?;
         eventually(120, || hosts[0].sh("blockctl events | grep 'restart host node04) has ended: done'"))?;
         guests.into_iter().try_for_each(|guest| guest.finish().map(drop))?;

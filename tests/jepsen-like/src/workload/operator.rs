@@ -55,7 +55,7 @@ impl Operator<'_> {
         }
         let until = Instant::now() + UNDRAIN_TIMEOUT;
         while let Some(node) = self.drained.take() {
-            if !self.ctl(&["node", "drain", &node, "--undo"]) {
+            if !self.ctl(&["host", "drain", &node, "--undo"]) {
                 self.drained = Some(node.clone());
             }
             if self.drained.is_some() && Instant::now() > until {
@@ -112,13 +112,13 @@ impl Operator<'_> {
                 }
                 // Undo even after a cancellation, because a job that had already finished leaves the node
                 // drained.
-                if !self.ctl(&["node", "drain", &node, "--undo"]) {
+                if !self.ctl(&["host", "drain", &node, "--undo"]) {
                     self.drained = Some(node);
                 }
             }
             None => {
                 let node = format!("n{}", self.rng.within(1, self.handle.nodes.into()));
-                self.ctl(&["node", "drain", &node]);
+                self.ctl(&["host", "drain", &node]);
                 self.drained = Some(node);
             }
         }

@@ -3,19 +3,19 @@
 use crate::{ErrorCode, Explanation, exit};
 
 error_codes! {
-    /// The metad that received the request does not belong to a cluster. Create one with
+    /// The metadata server that received the request does not belong to a cluster. Create one with
     /// `blockctl cluster init`.
     NO_CLUSTER = 1001, PRECONDITION, "Cluster is not initialized"
 
-    /// `blockctl cluster init` can only run once. To add a metad to the cluster, use
+    /// `blockctl cluster init` can only run once. To add a metadata server to the cluster, use
     /// `blockctl cluster join`.
     CLUSTER_EXISTS = 1002, CONFLICT, "Cluster already exists"
 
-    /// A token enrolls one host, and expires after an hour by default. A `--node-only` token cannot enroll
-    /// a metad. Create another on a host of the cluster with `blockctl node add`.
+    /// A token enrolls one host, and expires after an hour by default. A `--storage-only` token cannot enroll
+    /// a metadata server. Create another on a host of the cluster with `blockctl host add`.
     INVALID_JOIN_TOKEN = 1003, PERMISSION, "Invalid join token"
 
-    /// `blockctl config get` lists the cluster-wide settings. The settings of a single node are
+    /// `blockctl config get` lists the cluster-wide settings. The settings of a single host are
     /// in its `blockd.toml`.
     UNKNOWN_SETTING = 1004, USAGE, "Unknown setting"
 
@@ -30,12 +30,12 @@ error_codes! {
     /// to see which objects exist.
     NOT_FOUND = 1007, NOT_FOUND, "Object not found"
 
-    /// Volume and node names must be unique in the cluster, and snapshot names must be unique in their
+    /// Volume and host names must be unique in the cluster, and snapshot names must be unique in their
     /// volume. Choose another name.
     NAME_IN_USE = 1008, CONFLICT, "Name already in use"
 
-    /// The metad leader changed while it processed the request, so the request may or may not have
-    /// taken effect. `blockctl` retries automatically, and metad recognizes a retry by its request ID.
+    /// The cluster leader changed while it processed the request, so the request may or may not have
+    /// taken effect. `blockctl` retries automatically, and the cluster recognizes a retry by its request ID.
     /// If you still see this error, check whether the change took effect, and run the command again if
     /// it did not.
     LEADER_CHANGED = 1009, UNKNOWN_OUTCOME, "Outcome unknown after a leader change"
@@ -44,72 +44,72 @@ error_codes! {
     /// `warn_percent` first. To raise both, change `full_percent` first.
     WARN_ABOVE_FULL = 1076, USAGE, "warn_percent would be above full_percent"
 
-    /// Removing it would reduce redundancy. Run `blockctl node drain` or `blockctl drive drain`, wait
-    /// for the job to finish, and then remove it. If a dead node or drive holds the last in-sync replicas
+    /// Removing it would reduce redundancy. Run `blockctl host drain` or `blockctl drive drain`, wait
+    /// for the job to finish, and then remove it. If a dead host or drive holds the last in-sync copies
     /// of a volume, the job cannot finish before `blockctl recovery accept-stale` has given them up.
-    HOLDS_REPLICAS = 1101, STATE, "Node or drive still holds replicas"
+    HOLDS_REPLICAS = 1101, STATE, "Host or drive still holds copies"
 
     /// Only a drained drive can be removed. Run `blockctl drive drain DRIVE` first.
     DRIVE_NOT_DRAINED = 1102, STATE, "Drive is not drained"
 
-    /// Guests on this node are using volumes. Stop the guests or migrate them to another node first.
-    NODE_HAS_ATTACHMENTS = 1103, STATE, "Node still has attached volumes"
+    /// Guests on this host are using volumes. Stop the guests or migrate them to another host first.
+    NODE_HAS_ATTACHMENTS = 1103, STATE, "Host still has attached volumes"
 
-    /// A running node cannot be removed. Stop its blockd, and then remove the node. The command waits up
-    /// to 4 seconds for the node to be marked down. If the setting `node_dead` is longer, run it again. If you
-    /// cannot stop it, lock it out with `blockctl node revoke`.
+    /// A running host cannot be removed. Stop its blockd, and then remove the host. The command waits up
+    /// to 4 seconds for the host to be marked down. If the setting `node_dead` is longer, run it again. If you
+    /// cannot stop it, lock it out with `blockctl host revoke`.
     ///
-    /// A new blockd process also gets this error until the node's previous one is silent. It retries by itself.
-    NODE_RUNNING = 1104, STATE, "Node is still running"
+    /// A new blockd process also gets this error until the host's previous one is silent. It retries by itself.
+    NODE_RUNNING = 1104, STATE, "Host is still running"
 
-    /// `blockctl drive add PATH --no-format` adopts the drive of another node only if that node is down or has
+    /// `blockctl drive add PATH --no-format` adopts the drive of another host only if that host is down or has
     /// restarted without the drive. It never adopts a copy that was made before the drive's latest mount.
-    DRIVE_ON_OTHER_NODE = 1105, CONFLICT, "Drive belongs to another node"
+    DRIVE_ON_OTHER_NODE = 1105, CONFLICT, "Drive belongs to another host"
 
-    /// The drive's mount history lacks the last mount that metad recorded. The drive may be missing
-    /// acknowledged writes, so its replicas are permanently stale. To replace the drive:
+    /// The drive's mount history lacks the last mount that the cluster recorded. The drive may be missing
+    /// acknowledged writes, so its copies are permanently stale. To replace the drive:
     ///
-    /// 1. Add another drive with `blockctl drive add PATH`, unless existing drives can take the replicas.
-    ///    With three nodes and three copies, only a drive on the same node can.
+    /// 1. Add another drive with `blockctl drive add PATH`, unless existing drives can take the copies.
+    ///    With three hosts and three copies, only a drive on the same host can.
     /// 2. Run `blockctl drive drain DRIVE` and wait for the job to finish.
-    /// 3. Run `blockctl drive remove DRIVE`. The node then closes the drive.
+    /// 3. Run `blockctl drive remove DRIVE`. The host then closes the drive.
     /// 4. To reuse the drive, reformat it with `blockctl drive add PATH --force=REASON`.
     DRIVE_ROLLED_BACK = 1106, STATE, "Drive was restored from an image or copied"
 
-    /// A node ID belongs to the state directory (`state_dir`) that first registered it, and a process
+    /// A host ID belongs to the state directory (`state_dir`) that first registered it, and a process
     /// with another state directory tried to use the same ID. Either `blockd.toml` was copied from
-    /// another node, or the state directory was replaced.
+    /// another host, or the state directory was replaced.
     ///
-    /// If this is a new node, remove `node_id` from `blockd.toml` and join with the token from
-    /// `blockctl node add`, under a name of its own. If the host was reinstalled, run
-    /// `blockctl node readmit NAME` and start blockd with an empty state directory. It then takes back its
+    /// If this is a new host, remove `node_id` from `blockd.toml` and join with the token from
+    /// `blockctl host add`, under a name of its own. If the host was reinstalled, run
+    /// `blockctl host readmit NAME` and start blockd with an empty state directory. It then takes back its
     /// name and its drives.
-    NODE_ID_IN_USE = 1107, CONFLICT, "Node ID is already registered"
+    NODE_ID_IN_USE = 1107, CONFLICT, "Host ID is already registered"
 
-    /// The node's `blockd.toml` or state directory names a different cluster, or none. A node ID is
-    /// only valid in its own cluster. `blockctl node add --register NAME` prints the settings that a new node needs.
-    WRONG_CLUSTER = 1108, PRECONDITION, "Node belongs to another cluster"
+    /// The host's `blockd.toml` or state directory names a different cluster, or none. A host ID is
+    /// only valid in its own cluster. `blockctl host add --register NAME` prints the settings that a new host needs.
+    WRONG_CLUSTER = 1108, PRECONDITION, "Host belongs to another cluster"
 
     /// The daemon does not support the cluster's feature level. The level never falls, so a daemon cannot be
     /// downgraded below it. A daemon that is too new needs the cluster to be upgraded to an intermediate
     /// release first. See `docs/guides/upgrade.md`.
     INCOMPATIBLE_RELEASE = 1109, PRECONDITION, "Daemon is too old or too new for the cluster"
 
-    /// `blockctl drive remove` or `blockctl node remove` removed this drive, and its data now lives on
+    /// `blockctl drive remove` or `blockctl host remove` removed this drive, and its data now lives on
     /// other drives. To use it again, reformat it with `blockctl drive add PATH --force=REASON`.
     DRIVE_REMOVED = 1110, CONFLICT, "Drive was removed from the cluster"
 
     /// Two hosts have run with copies of one state directory, so the one that came second stays out of the cluster.
-    /// Switch it off, or run `blockctl node reset` on it and add it as a new host. See
-    /// `docs/guides/nodes-and-drives.md#after-cloning-a-host`.
+    /// Switch it off, or run `blockctl host reset` on it and add it as a new host. See
+    /// `docs/guides/hosts-and-drives.md#after-cloning-a-host`.
     HOST_IS_CLONE = 1130, CONFLICT, "Host is a clone of another"
 
-    /// `blockctl node readmit` hands a node over to a reinstalled host, but another host is running as that
-    /// node. Stop its blockd first, or give the new host another name.
-    READMIT_WHILE_UP = 1168, STATE, "Node to be readmitted is still running"
+    /// `blockctl host readmit` hands a host's name and drives over to a reinstalled machine, but another machine is running as that
+    /// host. Stop its blockd first, or give the new machine another name.
+    READMIT_WHILE_UP = 1168, STATE, "Host to be readmitted is still running"
 
     /// The request uses a feature of a new release, and the cluster's feature level has not risen yet.
-    /// `blockctl node list --versions` shows which daemons or which setting hold it back.
+    /// `blockctl host list --versions` shows which daemons or which setting hold it back.
     FEATURE_LEVEL_TOO_LOW = 1169, PRECONDITION, "Feature level is too low"
 
     /// A volume's size must be a multiple of 512 bytes between 4 KiB and 16 TiB. The error message gives
@@ -120,18 +120,18 @@ error_codes! {
     /// most volumes.
     INVALID_CHUNK_SIZE = 1202, USAGE, "Invalid chunk size"
 
-    /// A guest is using the volume on the node that the message names. Stop the guest or disconnect it
+    /// A guest is using the volume on the host that the message names. Stop the guest or disconnect it
     /// there. `blockctl volume delete VOLUME --force=REASON` deletes the volume anyway and logs the
     /// reason.
     ///
     /// blockd also logs this code when it fails an export because the volume may no longer hold the
-    /// data that the guest expects. That happens if another node attached the volume while this node
+    /// data that the guest expects. That happens if another host attached the volume while this host
     /// was stopped or cut off from the network, if the volume was deleted, or if unflushed writes were
     /// given up. The guest then gets I/O errors, even if it reconnects, until it closes the volume or
     /// exits. Make sure that no other guest uses the volume, and restart this guest.
     VOLUME_ATTACHED = 1203, STATE, "Volume is attached"
 
-    /// The volume's replicas are still being created, or no node has opened a session for it yet. Wait
+    /// The volume's copies are still being created, or no host has opened a session for it yet. Wait
     /// with `blockctl volume wait VOLUME --state ready`.
     VOLUME_NOT_READY = 1204, STATE, "Volume is not ready"
 
@@ -144,21 +144,21 @@ error_codes! {
     /// `blockctl volume show VOLUME`, and run the command again.
     VOLUME_CHANGED = 1206, CONFLICT, "Volume was modified concurrently"
 
-    /// Each replica of a chunk needs its own node, and too few nodes have a usable drive. A node does
-    /// not count if it is drained or full, or has no drive. Add nodes, or ask for fewer copies.
+    /// Each copy of a chunk needs its own host, and too few hosts have a usable drive. A host does
+    /// not count if it is drained or full, or has no drive. Add hosts, or ask for fewer copies.
     ///
-    /// Nodes that are down count, and get their replicas when they return. But as many nodes must be
+    /// Hosts that are down count, and get their copies when they return. But as many hosts must be
     /// up as a write needs: by default two, or one for a volume with up to two copies.
-    TOO_FEW_NODES = 1207, PRECONDITION, "Not enough nodes"
+    TOO_FEW_NODES = 1207, PRECONDITION, "Not enough hosts"
 
-    /// A drive failed or was removed after metad had chosen it for a replica. Run the command again.
+    /// A drive failed or was removed after the cluster had chosen it for a copy. Run the command again.
     PLACEMENT_OUTDATED = 1208, FAILURE, "Placement is outdated"
 
     /// The number of copies must be between 1 and 5.
     INVALID_COPIES = 1209, USAGE, "Invalid number of copies"
 
     /// `min-in-sync` must be between 1 and the number of copies.
-    INVALID_MIN_IN_SYNC = 1210, USAGE, "Invalid minimum of in-sync replicas"
+    INVALID_MIN_IN_SYNC = 1210, USAGE, "Invalid minimum of in-sync copies"
 
     /// `blockctl volume wait --state` accepts `ready`, `healthy`, `attached`, `detached` and `deleted`.
     UNKNOWN_VOLUME_STATE = 1211, USAGE, "Unknown volume state"
@@ -168,22 +168,22 @@ error_codes! {
     /// `blockctl volume show VOLUME`.
     VOLUME_TIMEOUT = 1212, STATE, "Timed out waiting for the volume"
 
-    /// The verification, or the resync of a replica that is being repaired, is still running. Run the
+    /// The verification, or the resync of a copy that is being repaired, is still running. Run the
     /// command with a longer `--timeout` to get a result.
     VERIFY_TIMEOUT = 1213, UNKNOWN_OUTCOME, "Timed out waiting for verification"
 
-    /// A verification runs in the volume's session, and metad opens one for a detached volume. No session
-    /// took up the request within 30 seconds. `blockctl status` shows whether nodes are down, and
+    /// A verification runs in the volume's session, and the cluster opens one for a detached volume. No session
+    /// took up the request within 30 seconds. `blockctl status` shows whether hosts are down, and
     /// `blockctl volume show VOLUME` shows what the session is waiting for.
     VERIFY_NOT_STARTED = 1214, FAILURE, "Verification did not start"
 
-    /// The nodes measure a volume in the background, which takes a few seconds for each TiB that a node
+    /// The hosts measure a volume in the background, which takes a few seconds for each TiB that a host
     /// holds. At most eight volumes are measured at once, and a measurement restarts when one of the
     /// volume's snapshots is created or deleted. Run the command with a longer `--timeout`.
     MEASURE_TIMEOUT = 1217, FAILURE, "Timed out measuring space usage"
 
-    /// `blockctl recovery accept-loss` only applies when every reachable replica lost power with
-    /// unflushed writes, and the volume is waiting for a missing replica that may still have those
+    /// `blockctl recovery accept-loss` only applies when every reachable copy lost power with
+    /// unflushed writes, and the volume is waiting for a missing copy that may still have those
     /// writes. This volume is not in that state. `blockctl volume show VOLUME` shows whether it is
     /// waiting for something else.
     NO_LOSS_TO_ACCEPT = 1218, STATE, "No data loss to accept"
@@ -193,21 +193,21 @@ error_codes! {
     /// of copies first. A clone in the trash counts until it is purged.
     CLONES_NEED_COPIES = 1252, STATE, "Clones need more copies"
 
-    /// `blockctl recovery accept-stale` only applies to chunks whose in-sync replicas are all on drives
-    /// that are marked down. `blockctl volume show VOLUME` shows the state of the replicas. If a clone
+    /// `blockctl recovery accept-stale` only applies to chunks whose in-sync copies are all on drives
+    /// that are marked down. `blockctl volume show VOLUME` shows the state of the copies. If a clone
     /// waits for lost data of its parent, run the command on the parent, which the error names.
-    NO_REPLICA_LOST = 1260, STATE, "No replicas are lost"
+    NO_REPLICA_LOST = 1260, STATE, "No copies are lost"
 
-    /// A drive with an in-sync replica is marked down, but there are signs that it is running. It may
-    /// have the newest data, and may even serve a guest. Wait for it to come up, or repair its node's
-    /// network. If it is really lost, power off its node. After a change of the metad leader, run the
+    /// A drive with an in-sync copy is marked down, but there are signs that it is running. It may
+    /// have the newest data, and may even serve a guest. Wait for it to come up, or repair its host's
+    /// network. If it is really lost, power off its host. After a change of the cluster leader, run the
     /// command again a few seconds later.
-    REPLICA_MAY_BE_REACHABLE = 1261, STATE, "An in-sync replica may still be reachable"
+    REPLICA_MAY_BE_REACHABLE = 1261, STATE, "An in-sync copy may still be reachable"
 
-    /// A chunk has lost all its in-sync replicas, and no replica that was in-sync earlier is on a drive
-    /// that is up. If the error names a node, start it. Otherwise the chunk's data is gone. Copy the
+    /// A chunk has lost all its in-sync copies, and no copy that was in-sync earlier is on a drive
+    /// that is up. If the error names a host, start it. Otherwise the chunk's data is gone. Copy the
     /// other chunks with `blockctl recovery salvage`, and then delete the volume.
-    NO_STALE_REPLICA = 1262, STATE, "No stale replica to accept"
+    NO_STALE_REPLICA = 1262, STATE, "No stale copy to accept"
 
     /// `blockctl volume migrate --cancel` withdraws a permission that the target has not used yet.
     /// `blockctl volume show VOLUME` shows such a permission. Once the target has opened the volume,
@@ -219,7 +219,7 @@ error_codes! {
     SNAPSHOT_BUSY = 1401, STATE, "Another snapshot is in progress"
 
     /// The volume could not complete and flush its in-flight writes within 5 seconds (1 second for a
-    /// group). Typically a replica had just failed, or the volume was deleted. No snapshot was created
+    /// group). Typically a copy had just failed, or the volume was deleted. No snapshot was created
     /// for any volume in the request, and I/O continues. Check `blockctl volume show VOLUME`, and run
     /// the command again.
     SNAPSHOT_ABORTED = 1402, FAILURE, "Snapshot was aborted"
@@ -337,44 +337,44 @@ error_codes! {
     /// hold newer data of this volume have not reported yet. The volume cannot be attached until they
     /// do. A guest that is already running continues.
     ///
-    /// Start the nodes that are down. If a drive will never return, run `blockctl recovery lose-drive DRIVE`,
+    /// Start the hosts that are down. If a drive will never return, run `blockctl recovery lose-drive DRIVE`,
     /// which gives up any data that only this drive held.
     VOLUME_FROZEN = 1701, STATE, "Volume is frozen"
 
-    /// The volume is a clone, and metad does not know its parent either. Adopt the parent with
+    /// The volume is a clone, and the cluster does not know its parent either. Adopt the parent with
     /// `blockctl recovery adopt`, and then the clone.
     PARENT_NOT_ADOPTED = 1702, STATE, "Parent must be adopted first"
 
-    /// `recovery rebuild-metadata` compares `--cluster` with the ID of the node on the same host, because no
-    /// node could join after a typo. On a host without a node, check the ID yourself and add `--offline`.
-    CLUSTER_ID_UNCONFIRMED = 1784, PRECONDITION, "No node confirms the cluster ID"
+    /// `recovery rebuild-metadata` compares `--cluster` with the ID that this host's blockd has stored, because no
+    /// host could join after a typo. On a host without blockd, check the ID yourself and add `--offline`.
+    CLUSTER_ID_UNCONFIRMED = 1784, PRECONDITION, "No host confirms the cluster ID"
 
-    /// Either no member of a cluster responds at the given addresses, or the metads respond but have no
+    /// Either no member of a cluster responds at the given addresses, or the metadata servers respond but have no
     /// leader. The `cause` line says which, and gives the error for each address. In the first case, start
-    /// the metads and check `--endpoint`, `BLOCKD_ENDPOINT` or `--dir`. In the second, check the network
-    /// between the metads. I/O on attached volumes continues without a leader.
-    NO_LEADER = 1900, UNREACHABLE, "Cannot reach a metad leader"
+    /// the metadata servers and check `--endpoint`, `BLOCKD_ENDPOINT` or `--dir`. In the second, check the network
+    /// between the metadata servers. I/O on attached volumes continues without a leader.
+    NO_LEADER = 1900, UNREACHABLE, "Cannot reach a cluster leader"
 
     /// Only the leader serves requests. The error includes the leader's address if it is known.
     /// `blockctl` and the client library follow this redirect automatically.
-    NOT_LEADER = 1901, UNREACHABLE, "metad is not the leader"
+    NOT_LEADER = 1901, UNREACHABLE, "Metadata server is not the leader"
 
-    /// `blockctl cluster init` and `blockctl cluster join` contact each new metad before they add it.
-    /// Nothing was changed. Start the metad, and check its address.
-    NEW_METAD_UNREACHABLE = 1903, PRECONDITION, "New metad is unreachable"
+    /// `blockctl cluster init` and `blockctl cluster join` contact each new metadata server before they add it.
+    /// Nothing was changed. Start the metadata server, and check its address.
+    NEW_METAD_UNREACHABLE = 1903, PRECONDITION, "New metadata server is unreachable"
 
-    /// The metad at this address has a different ID or belongs to another cluster. Nothing was changed.
-    /// Check `id` in its `metad.toml`. A metad whose `state_dir` was used in another cluster needs an
+    /// The metadata server at this address has a different ID or belongs to another cluster. Nothing was changed.
+    /// Check `id` in its `metad.toml`. A metadata server whose `state_dir` was used in another cluster needs an
     /// empty one.
-    WRONG_METAD = 1904, PRECONDITION, "Unexpected metad at the address"
+    WRONG_METAD = 1904, PRECONDITION, "Unexpected metadata server at the address"
 
-    /// No metad in the cluster has this ID. `blockctl status` lists the members.
-    NOT_A_MEMBER = 1905, NOT_FOUND, "metad is not a member"
+    /// No metadata server in the cluster has this ID. `blockctl status` lists the members.
+    NOT_A_MEMBER = 1905, NOT_FOUND, "Metadata server is not a member"
 
-    /// A cluster needs at least one metad. Add another with `blockctl cluster join` first.
-    LAST_METAD = 1906, PRECONDITION, "Cannot remove the last metad"
+    /// A cluster needs at least one metadata server. Add another with `blockctl cluster join` first.
+    LAST_METAD = 1906, PRECONDITION, "Cannot remove the last metadata server"
 
-    /// Another change to the set of metads is in progress, or the request conflicts with the current
+    /// Another change to the set of metadata servers is in progress, or the request conflicts with the current
     /// members. Check `blockctl status`, and try again later.
     MEMBERSHIP_BUSY = 1907, STATE, "Membership change failed"
 
@@ -387,9 +387,9 @@ error_codes! {
     /// Check whether it did, and run the command again if it did not.
     TIMEOUT = 1909, UNKNOWN_OUTCOME, "Request timed out"
 
-    /// The request is malformed, or `blockctl` and metad have different versions. Use the `blockctl`
-    /// that belongs to metad's release.
-    UNSUPPORTED_REQUEST = 1910, FAILURE, "metad did not understand the request"
+    /// The request is malformed, or `blockctl` and the cluster have different versions. Use the `blockctl`
+    /// that belongs to the cluster's release.
+    UNSUPPORTED_REQUEST = 1910, FAILURE, "The cluster did not understand the request"
 
     /// The message comes from blockd. Its log has more detail.
     BLOCKD_REFUSED = 1911, FAILURE, "blockd refused the request"
@@ -399,25 +399,25 @@ error_codes! {
     /// device.
     PERMISSION_DENIED = 1912, PERMISSION, "Permission denied"
 
-    /// Each metad needs a unique ID of 1 or higher, and a `HOST:PORT` address at which the other metads
+    /// Each metadata server needs a unique ID of 1 or higher, and a `HOST:PORT` address at which the other metadata servers
     /// can reach it. Nothing was changed.
-    INVALID_MEMBER = 1913, USAGE, "Invalid metad ID or address"
+    INVALID_MEMBER = 1913, USAGE, "Invalid metadata server ID or address"
 
-    /// So many metads are down that the rest would have no majority without this one, and the removal
-    /// could not be undone. Start the metads that are down, or first remove one that is permanently
-    /// gone with `blockctl cluster remove-metad ID`.
+    /// So many metadata servers are down that the rest would have no majority without this one, and the removal
+    /// could not be undone. Start the metadata servers that are down, or first remove one that is permanently
+    /// gone with `blockctl cluster remove-server ID`.
     WOULD_LOSE_QUORUM = 1914, PRECONDITION, "Removal would lose the quorum"
 
-    /// A restore or recovery needs a metad with an empty `state_dir`. Use another metad, or, if you no
+    /// A restore or recovery needs a metadata server with an empty `state_dir`. Use another metadata server, or, if you no
     /// longer need this one's state, stop it and move its `state_dir` away.
-    METAD_HAS_CLUSTER = 1915, PRECONDITION, "metad already belongs to a cluster"
+    METAD_HAS_CLUSTER = 1915, PRECONDITION, "Metadata server already belongs to a cluster"
 
-    /// The data that metad received is not a backup, is damaged, or was written by a newer metad. Use
-    /// another backup, or run the version of metad that wrote this one.
-    METADATA_NOT_RESTORED = 1916, PRECONDITION, "metad cannot restore the backup"
+    /// The data that was sent is not a backup, is damaged, or was written by a newer metadata server. Use
+    /// another backup, or run the version that wrote this one.
+    METADATA_NOT_RESTORED = 1916, PRECONDITION, "Cannot restore the backup"
 
-    /// A drive has stored a change that the metadata lacks, so the state directories of the voters were rolled
-    /// back, for example with a ZFS snapshot or a disk image. metad refuses all requests to protect the newer
+    /// A drive has stored a change that the metadata lacks, so the state directories of the active metadata servers were rolled
+    /// back, for example with a ZFS snapshot or a disk image. The cluster refuses all requests to protect the newer
     /// data. Run `blockctl cluster backup FILE --allow-stale`, and restore that file as described in
     /// `docs/guides/metadata-recovery.md`. The restore reads the missing changes from the drives.
     METADATA_OUTDATED = 1917, PRECONDITION, "The metadata is older than the drives"
@@ -431,7 +431,7 @@ error_codes! {
     NOT_CONFIRMED = 1921, USAGE, "Confirmation required"
 
     /// `blockctl explain` accepts an error code such as `E1203`, from the first line of an error, or a
-    /// health code such as `NODE_DOWN`, from `blockctl status`.
+    /// health code such as `HOST_DOWN`, from `blockctl status`.
     UNKNOWN_CODE = 1922, NOT_FOUND, "Unknown code"
 
     /// Job IDs look like `j3`. `blockctl job list` shows them.
@@ -469,8 +469,8 @@ error_codes! {
     /// must be named first. They must be complete, and must not be deleted while the command runs.
     NOT_EXPORTABLE = 1942, CONFLICT, "Snapshots cannot be compared or exported"
 
-    /// The node's NBD socket was unreachable, the node refused the export, or a read or write failed.
-    /// Check `--nbd` and the node's log.
+    /// The host's NBD socket was unreachable, the host refused the export, or a read or write failed.
+    /// Check `--nbd` and the host's log.
     NBD_FAILED = 1943, FAILURE, "NBD request failed"
 
     /// The volume must have the snapshot that is the base of the stream. It is matched by ID, so its name
@@ -504,10 +504,10 @@ error_codes! {
 
     /// The drives are sparse files, but formatting writes each drive's journal in full. A journal takes
     /// 1/64 of the drive, at least 4 MiB and at most 128 MiB. Free some space, or lower
-    /// `--nodes` or `--drive-size`.
+    /// `--hosts` or `--drive-size`.
     DEV_NO_SPACE = 1954, FULL, "Not enough free space for the development cluster"
 
-    /// The number of nodes and the drive size are fixed when the cluster is created. Omit `--nodes` and
+    /// The number of hosts and the drive size are fixed when the cluster is created. Omit `--hosts` and
     /// `--drive-size` to restart it, or delete it with `blockctl dev down --wipe`.
     DEV_SIZE_MISMATCH = 1955, CONFLICT, "Development cluster has a different size"
 
@@ -515,7 +515,7 @@ error_codes! {
     /// Build them with `cargo build -p blockd -p metad -p blockctl`.
     DEV_MISSING_PROGRAM = 1956, PRECONDITION, "Program not found"
 
-    /// The nodes of a development cluster are named `n1`, `n2` and so on, and its metads `m1` to `m3`.
+    /// The hosts of a development cluster are named `n1`, `n2` and so on, and its metadata servers `m1` to `m3`.
     /// You can also use `metad-leader` and `all`.
     DEV_UNKNOWN_DAEMON = 1957, NOT_FOUND, "Unknown process"
 
@@ -530,8 +530,8 @@ error_codes! {
     DEV_STILL_RUNNING = 1960, FAILURE, "Process did not exit"
 
     /// `metad-leader` cannot be resolved, because an election is in progress or a majority of the
-    /// metads is down. Run `blockctl dev start all`.
-    DEV_NO_LEADER = 1961, UNREACHABLE, "Development cluster has no metad leader"
+    /// metadata servers is down. Run `blockctl dev start all`.
+    DEV_NO_LEADER = 1961, UNREACHABLE, "Development cluster has no leader"
 
     /// `blockd format` failed. The message includes its output.
     DEV_FORMAT_FAILED = 1962, FAILURE, "Cannot format a development drive"
@@ -555,7 +555,7 @@ error_codes! {
     DEMO_FAILED = 1966, FAILURE, "The demo failed"
 
     /// This blockd already has the drive open, or something else holds it, such as another blockd, a
-    /// mounted file system or LVM. Release it, or choose another device. To make this node close one of
+    /// mounted file system or LVM. Release it, or choose another device. To make this host close one of
     /// its drives, run `blockctl drive remove DRIVE`.
     DRIVE_IN_USE = 1970, CONFLICT, "Drive is in use"
 
@@ -564,7 +564,7 @@ error_codes! {
     /// option to `blockctl drive grow`.
     DRIVE_NOT_EMPTY = 1971, PRECONDITION, "Drive is not empty"
 
-    /// The device is too small, is neither a block device nor a regular file, belongs to another node
+    /// The device is too small, is neither a block device nor a regular file, belongs to another host
     /// or cluster, or has contents that cannot be trusted. The message gives the reason.
     DRIVE_UNUSABLE = 1972, PRECONDITION, "Drive cannot be used"
 
@@ -572,14 +572,14 @@ error_codes! {
     /// the drive, or repair the fault and run `blockctl drive add PATH --no-format`.
     DRIVE_IO_ERROR = 1973, FAILURE, "Drive has I/O errors"
 
-    /// The path does not exist on the node. To use a regular file as a drive, create it with
+    /// The path does not exist on the host. To use a regular file as a drive, create it with
     /// `truncate -s 10G PATH`.
     DRIVE_NOT_FOUND = 1974, NOT_FOUND, "Drive not found"
 
-    /// Electing a leader requires a majority of the metads, and fewer are reachable from this machine.
-    /// The `cause` line names both groups. Start the metads that are down, or repair the network. If they
+    /// Electing a leader requires a majority of the metadata servers, and fewer are reachable from this machine.
+    /// The `cause` line names both groups. Start the metadata servers that are down, or repair the network. If they
     /// are permanently lost, see `docs/guides/metadata-recovery.md`. I/O on attached volumes continues.
     ///
-    /// The exit code is 21 instead of 20 if a metad received the request and did not respond.
-    NO_QUORUM = 1984, UNREACHABLE, "The metads have lost their quorum"
+    /// The exit code is 21 instead of 20 if a metadata server received the request and did not respond.
+    NO_QUORUM = 1984, UNREACHABLE, "The metadata servers have lost their quorum"
 }

@@ -33,17 +33,19 @@ impl fmt::Display for AccessEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             AccessEvent::TokenCreated { ttl_ms, node_only } => {
-                let kind = if *node_only { "node-only join token" } else { "join token" };
+                let kind = if *node_only { "storage-only join token" } else { "join token" };
                 write!(f, "Created a {kind} that is valid for {}", format_ms(*ttl_ms))
             }
-            AccessEvent::NodeEnrolled { name } => write!(f, "Enrolled node {name} with a join token"),
+            AccessEvent::NodeEnrolled { name } => write!(f, "Enrolled host {name} with a join token"),
             AccessEvent::MetadEnrolled { id, name } => {
-                write!(f, "Enrolled metad {id} on {name} with a join token")
+                write!(f, "Enrolled metadata server {id} on {name} with a join token")
             }
-            AccessEvent::MetadPromoted { id } => write!(f, "Metad {id} is now a voter"),
-            AccessEvent::MetadDemoted { id } => write!(f, "Metad {id} is no longer a voter"),
-            AccessEvent::MetadMoved { id, address } => write!(f, "Metad {id} has moved to {address}"),
-            AccessEvent::MetadRemoved { id, name } => write!(f, "Removed metad {id} on {name}"),
+            AccessEvent::MetadPromoted { id } => write!(f, "Metadata server {id} is now active"),
+            AccessEvent::MetadDemoted { id } => write!(f, "Metadata server {id} is no longer active"),
+            AccessEvent::MetadMoved { id, address } => {
+                write!(f, "Metadata server {id} has moved to {address}")
+            }
+            AccessEvent::MetadRemoved { id, name } => write!(f, "Removed metadata server {id} on {name}"),
             AccessEvent::UserCreated { name, role, replaced: false } => {
                 write!(f, "Created user {name} with role {}", role.describe())
             }
@@ -63,7 +65,7 @@ impl fmt::Display for AccessEvent {
                 )
             }
             AccessEvent::Revoked { volume, user } => write!(f, "Revoked volume {volume} from user {user}"),
-            AccessEvent::NodeRevoked { name } => write!(f, "Revoked the certificate of node {name}"),
+            AccessEvent::NodeRevoked { name } => write!(f, "Revoked the certificate of host {name}"),
             AccessEvent::TokensCancelled => f.write_str("Cancelled all unused join tokens"),
             AccessEvent::Web(event) => event.fmt(f),
         }
@@ -73,33 +75,33 @@ impl fmt::Display for AccessEvent {
 errors::refusals! {
     /// The reason why a change of access was refused.
     pub enum AccessRefusal {
-        /// A metad has presented a node-only token.
+        /// A metad has presented a storage-only token.
         NodeOnly => INVALID_JOIN_TOKEN {
-            message: "The join token cannot enroll a metad",
-            cause: "it was created with --node-only",
-            fix: "create another token: blockctl node add",
+            message: "The join token cannot enroll a metadata server",
+            cause: "it was created with --storage-only",
+            fix: "create another token: blockctl host add",
         }
         /// This enrolled metad has the same ID, name or address as the applicant.
         MetadExists { id: u64, name: String, address: String } => METAD_ENROLLED {
-            message: format!("Metad {id} is already enrolled as {name} at {address}"),
-            cause: "each metad needs its own ID, host name and address",
+            message: format!("Metadata server {id} is already enrolled as {name} at {address}"),
+            cause: "each metadata server needs its own ID, host name and address",
             fix: format!(
-                "choose another --node-name or --address; or, if this host replaces {name}, first run blockctl \
-                 cluster remove-metad {id} and blockctl node readmit {name}"
+                "choose another --host-name or --address; or, if this host replaces {name}, first run blockctl \
+                 cluster remove-server {id} and blockctl host readmit {name}"
             ),
         }
         /// The applicant was enrolled before, but no longer is.
         MetadWasRemoved => CERTIFICATE_REVOKED {
-            message: "This metad no longer belongs to the cluster",
-            cause: "it was removed, or the metadata was restored on another metad",
-            fix: "if the host was removed, run blockctl node reset; otherwise empty metad's state_dir. Then \
+            message: "This metadata server no longer belongs to the cluster",
+            cause: "it was removed, or the metadata was restored on another metadata server",
+            fix: "if the host was removed, run blockctl host reset; otherwise empty the metadata server's state_dir. Then \
                   join again",
         }
         /// No metad has this ID.
         NoMetad { id: u64 } => NOT_A_MEMBER {
-            message: format!("Metad {id} not found"),
-            cause: "no metad is enrolled with this ID",
-            fix: "blockctl node list --metads",
+            message: format!("Metadata server {id} not found"),
+            cause: "no metadata server is enrolled with this ID",
+            fix: "blockctl host list --metadata",
         }
         /// A user has this name.
         UserExists { name: String } => NAME_IN_USE {

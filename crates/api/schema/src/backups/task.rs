@@ -26,7 +26,7 @@ impl Work {
             Work::Scan(_) => JobKind::Scan,
             Work::Backup(_) | Work::Metadata(_) => JobKind::Backup,
             Work::Restore(_) | Work::Guest(_) => JobKind::Restore,
-            Work::Drill(_) => JobKind::Drill,
+            Work::Drill(_) => JobKind::RestoreTest,
             Work::Verify(_) => JobKind::Verify,
             Work::Prune(_) => JobKind::Prune,
             Work::Delete(_) => JobKind::Delete,

@@ -29,38 +29,38 @@ events! {
             "The clock jumped from {} to {}{}; plans delete no snapshots for {}",
             format_date(*from_ms),
             format_date(*to_ms),
-            if to_ms > from_ms { ", or no metad ran in between" } else { "" },
+            if to_ms > from_ms { ", or no metadata server ran in between" } else { "" },
             format_ms(JUMP_HOLD_MS)
         ),
-        NodeAdded { name: String } => format!("Added node {name}"),
-        NodeRemoved { name: String } => format!("Removed node {name}"),
-        NodeReadmitted { name: String } => format!("Node {name} may rejoin with a new state directory"),
+        NodeAdded { name: String } => format!("Added host {name}"),
+        NodeRemoved { name: String } => format!("Removed host {name}"),
+        NodeReadmitted { name: String } => format!("Host {name} may rejoin with a new state directory"),
         NodeDown { name: String, cause: DownCause } => match cause {
-            DownCause::NoHeartbeat => format!("Node {name} is down: no heartbeat"),
-            DownCause::Isolated => format!("Node {name} is down: it reaches fewer than half of its peers"),
-            DownCause::Stopped => format!("Node {name} was stopped"),
+            DownCause::NoHeartbeat => format!("Host {name} is down: no heartbeat"),
+            DownCause::Isolated => format!("Host {name} is down: it reaches fewer than half of its peers"),
+            DownCause::Stopped => format!("Host {name} was stopped"),
         },
-        NodeUp { name: String, down_ms: u64 } => format!("Node {name} is up after {}", format_ms(*down_ms)),
+        NodeUp { name: String, down_ms: u64 } => format!("Host {name} is up after {}", format_ms(*down_ms)),
         NodeDrain { name: String, drain: bool } => match drain {
-            true => format!("Draining node {name}"),
-            false => format!("Node {name} accepts replicas again"),
+            true => format!("Draining host {name}"),
+            false => format!("Host {name} accepts copies again"),
         },
-        DriveAdded { drive: DriveId, node: String } => format!("Added drive {drive} on node {node}"),
+        DriveAdded { drive: DriveId, node: String } => format!("Added drive {drive} on host {node}"),
         DriveDown { drive: DriveId, node: String } => {
-            format!("Drive {drive} on node {node} is down: it is not mounted yet, or has failed")
+            format!("Drive {drive} on host {node} is down: it is not mounted yet, or has failed")
         },
         DriveUp { drive: DriveId, node: String, down_ms: u64 } => {
-            format!("Drive {drive} on node {node} is up after {}", format_ms(*down_ms))
+            format!("Drive {drive} on host {node} is up after {}", format_ms(*down_ms))
         },
         DriveRolledBack { drive: DriveId, node: String, stale: u32, last: u32 } => format!(
-            "Drive {drive} on node {node} was restored from an image or copied: {} marked stale, {} without \
-             another in-sync replica",
-            counted(stale, "replica"),
+            "Drive {drive} on host {node} was restored from an image or copied: {} marked stale, {} without \
+             another in-sync copy",
+            counted(stale, "copy"),
             counted(last, "chunk")
         ),
         DriveRetired { drive: DriveId, retire: bool } => match retire {
             true => format!("Draining drive {drive}"),
-            false => format!("Drive {drive} accepts replicas again"),
+            false => format!("Drive {drive} accepts copies again"),
         },
         DriveRemoved { drive: DriveId } => format!("Removed drive {drive}"),
         VolumeCreated { name: String, size: u64 } => format!("Creating volume {name} ({})", format_size(*size)),
@@ -83,7 +83,7 @@ events! {
                 SessionKind::Maintenance => format!("Started a maintenance session for volume {name}"),
             };
             let forced = if *forced { " (forced)" } else { "" };
-            format!("{action} on node {node}{forced}")
+            format!("{action} on host {node}{forced}")
         },
         Detached { name: String, epoch: Epoch, clean: bool } => {
             let how = if *clean { "cleanly" } else { "uncleanly" };
@@ -93,10 +93,10 @@ events! {
             format!("Volume {name}: released its session")
         },
         Stale { name: String, drive: DriveId, chunks: u32, cause: ChangeCause } => {
-            format!("Volume {name}: {} on drive {drive} became stale: {}", counted(chunks, "replica"), cause_text(*cause))
+            format!("Volume {name}: {} on drive {drive} became stale: {}", counted(chunks, "copy"), cause_text(*cause))
         },
         InSync { name: String, drive: DriveId, chunks: u32 } => {
-            format!("Volume {name}: {} on drive {drive} became in-sync", counted(chunks, "replica"))
+            format!("Volume {name}: {} on drive {drive} became in-sync", counted(chunks, "copy"))
         },
         PlacementRetried { name: String, failed: Vec<DriveId>, chunks: u32 } => format!(
             "Volume {name}: relocated {} to avoid {}",
@@ -104,7 +104,7 @@ events! {
             counted(failed.len(), "unavailable or full drive")
         ),
         Replacing { name: String, chunks: u32 } => {
-            format!("Volume {name}: placed new replicas for {}", counted(chunks, "chunk"))
+            format!("Volume {name}: placed new copies for {}", counted(chunks, "chunk"))
         },
         SnapshotSealed { names: Vec<String> } => format!("Created {}", snapshots(names)),
         SealAborted { names: Vec<String> } => {
@@ -143,23 +143,23 @@ events! {
             format!("Shrinking volume {name} from {from} to {to} bytes{condition}")
         },
         DriveUsage { drive: DriveId, node: String, fill: Option<Fill>, percent: u32 } => match fill {
-            Some(Fill::Full) => format!("Drive {drive} on node {node} is {percent}% full and refuses allocations"),
-            Some(_) => format!("Drive {drive} on node {node} is {percent}% full"),
-            None => format!("Drive {drive} on node {node} is below all usage thresholds: {percent}% used"),
+            Some(Fill::Full) => format!("Drive {drive} on host {node} is {percent}% full and refuses allocations"),
+            Some(_) => format!("Drive {drive} on host {node} is {percent}% full"),
+            None => format!("Drive {drive} on host {node} is below all usage thresholds: {percent}% used"),
         },
         Drained { of: String } => format!("Finished draining {of}"),
-        Balanced => "Finished balancing replicas across drives".into(),
+        Balanced => "Finished balancing copies across drives".into(),
         BadBlocks { name: String, drive: DriveId, found: u64, repaired: u64 } => format!(
-            "Volume {name}: {} found on drive {drive}, {repaired} repaired from other replicas",
+            "Volume {name}: {} found on drive {drive}, {repaired} repaired from other copies",
             counted(found, "bad block")
         ),
         BlocksLost { name: String, blocks: u64, first: u64 } => format!(
-            "Volume {name}: no replica has an intact copy of {}, starting at byte {first}; reads there fail \
+            "Volume {name}: no drive has an intact copy of {}, starting at byte {first}; reads there fail \
              until the data is overwritten",
             counted(blocks, "block")
         ),
         ReplicaDiffers { name: String, drive: DriveId } => {
-            format!("Volume {name}: verification found that the replica on drive {drive} differs")
+            format!("Volume {name}: verification found that the copy on drive {drive} differs")
         },
         MetadataRestored { lineage: u32 } => {
             format!("Restored metadata (lineage {lineage}); volumes are frozen until their drives report")
@@ -170,7 +170,7 @@ events! {
             format!("A recovered volume {name} is now named {instead}, because another volume had that name later")
         },
         Discarded { name: String, branch: BranchId } => {
-            format!("Discarded the found replicas of volume {name} ({branch})")
+            format!("Discarded the found copies of volume {name} ({branch})")
         },
         DriveLost { drive: DriveId } => format!("Marked drive {drive} as permanently lost"),
         LossAccepted { name: String, reason: String } => {
@@ -178,23 +178,23 @@ events! {
         },
         StaleAccepted { name: String, chunks: u64, since_ms: Option<u64>, snapshots: u64, reason: String } => {
             format!(
-                "Accepted stale replicas for {} of volume {name}, giving up writes since {} and parts of {}: {reason}",
+                "Accepted stale copies for {} of volume {name}, giving up writes since {} and parts of {}: {reason}",
                 counted(chunks, "chunk"),
                 since_ms.map_or_else(|| "an unknown time".to_owned(), format_date),
                 counted(snapshots, "snapshot")
             )
         },
         MigrationAllowed { name: String, from: String, to: String, force: Option<String> } => match force {
-            None => format!("Allowed migration of volume {name} from node {from} to node {to}"),
+            None => format!("Allowed migration of volume {name} from host {from} to host {to}"),
             Some(reason) => format!("Allowed forced takeover of volume {name} from {from} by {to}: {reason}"),
         },
         HandedOver { name: String, from: String, to: String } => {
-            format!("Handed over volume {name} from node {from} to node {to}")
+            format!("Handed over volume {name} from host {from} to host {to}")
         },
         Access(event: AccessEvent) as event.into() => event.to_string(),
         NodeMaintenance { name: String, on: bool } => match on {
-            true => format!("Node {name} is in maintenance"),
-            false => format!("Node {name} has left maintenance"),
+            true => format!("Host {name} is in maintenance"),
+            false => format!("Host {name} has left maintenance"),
         },
         LevelRaised { from: FeatureLevel, to: FeatureLevel } => {
             format!("Raised the feature level from {from} to {to}")
@@ -203,12 +203,12 @@ events! {
         Catalog(event: CatalogEvent) as event.into() => event.to_string(),
         Pools(event: PoolEvent) as event.into() => event.to_string(),
         Keys(event: KeyEvent) as event.into() => event.to_string(),
-        NodeRenamed { from: String, to: String } => format!("Renamed node {from} to {to}"),
+        NodeRenamed { from: String, to: String } => format!("Renamed host {from} to {to}"),
         DriveMoved { drive: DriveId, from: String, to: String } => {
-            format!("Drive {drive} has moved from node {from} to node {to}")
+            format!("Drive {drive} has moved from host {from} to host {to}")
         },
         DriveGrown { drive: DriveId, node: String, capacity: u64 } => {
-            format!("Drive {drive} on node {node} has grown to {}", proto::text::format_size(*capacity))
+            format!("Drive {drive} on host {node} has grown to {}", proto::text::format_size(*capacity))
         },
         HistoryShortened { names: Vec<String>, drive: DriveId } => format!(
             "Dropped the oldest rewind history of {}, because drive {drive} is short of space",
@@ -335,13 +335,13 @@ pub fn cause_text(cause: ChangeCause) -> &'static str {
     match cause {
         ChangeCause::Disconnected => "the connection was lost",
         ChangeCause::Timeout => "a request timed out",
-        ChangeCause::Reported => "its node reported a fault",
+        ChangeCause::Reported => "its host reported a fault",
         ChangeCause::InDoubt => "its drive may have lost unflushed writes",
         ChangeCause::LostFlushed => "its drive lost writes that it had reported as flushed",
         ChangeCause::Absent => "it stayed absent after a power failure, so unflushed writes may be lost",
-        ChangeCause::TooSlow => "the replica is much slower than its peers",
-        ChangeCause::Promoted(_) => "other replicas were promoted",
-        ChangeCause::Removed => "the replica is no longer needed",
+        ChangeCause::TooSlow => "the copy is much slower than its peers",
+        ChangeCause::Promoted(_) => "other copies were promoted",
+        ChangeCause::Removed => "the copy is no longer needed",
         ChangeCause::Withdrawn => "a membership change was withdrawn",
     }
 }

@@ -39,7 +39,7 @@ events! {
         },
         Moving { name: String, to: Placement } as Kind::VolumeMoving => format!("Moving volume {name} to {to}"),
         Moved { name: String, to: Placement } as Kind::VolumeMoved => format!("Moved volume {name} to {to}"),
-        Cleared as Kind::DrivesCleared => "Moved all replicas off the drives that changed pools".into(),
+        Cleared as Kind::DrivesCleared => "Moved all copies off the drives that changed pools".into(),
     }
 }
 

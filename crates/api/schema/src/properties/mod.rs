@@ -133,7 +133,7 @@ properties! {
         owners: &[Volume, Project],
         inheritance: Inheritance::LikeSource,
     }
-    /// The pool that holds the replicas.
+    /// The pool that holds the copies.
     Pool = "pool" {
         syntax: Syntax::Name,
         values: "the name of a pool",
@@ -148,22 +148,22 @@ properties! {
         inheritance: Inheritance::LikeSource,
         change: Change::Move,
     }
-    /// The number of replicas.
+    /// The number of copies.
     Copies = "copies" {
         syntax: Syntax::Number(1..=COPIES_MAX as u64),
         values: "a number from 1 to 5",
-        default: Some("3, or one per node while there are fewer"),
+        default: Some("3, or one per host while there are fewer"),
         inheritance: Inheritance::LikeSource,
     }
-    /// With `zone`, no two replicas share a zone.
+    /// With `zone`, no two copies share a zone.
     FailureDomain = "failure_domain" {
         syntax: Syntax::Word(&["node", "zone"]),
-        values: "node or zone",
+        values: "`node` or `zone`",
         default: Some("node"),
         inheritance: Inheritance::LikeSource,
         change: Change::Move,
     }
-    /// The zones that may hold replicas.
+    /// The zones that may hold copies.
     Zones = "zones" {
         syntax: Syntax::Names,
         values: "names of zones with commas between them, or none",
@@ -236,7 +236,7 @@ properties! {
         owners: &[Project],
         inheritance: Inheritance::Limit,
     }
-    /// The number of in-sync replicas that a write needs. It cannot exceed `copies`.
+    /// The number of in-sync copies that a write needs. It cannot exceed `copies`.
     MinInSync = "min_in_sync" {
         syntax: Syntax::Number(1..=COPIES_MAX as u64),
         values: "a number from 1 to 5",
@@ -251,7 +251,7 @@ properties! {
         inheritance: Inheritance::LikeSource,
         change: Change::Other("clone the volume with the other value"),
     }
-    /// Whether writes fail instead of blocking while fewer than `min_in_sync` replicas are in-sync.
+    /// Whether writes fail instead of blocking while fewer than `min_in_sync` copies are in-sync.
     FailWhenDegraded = "fail_when_degraded" {
         syntax: Syntax::Switch,
         values: "on or off",
@@ -259,7 +259,7 @@ properties! {
         inheritance: Inheritance::LikeSource,
         change: Change::Other("clone the volume with the other value"),
     }
-    /// The size of the chunks in which the volume is spread over the nodes. A clone always has that of its source.
+    /// The size of the chunks in which the volume is spread over the hosts. A clone always has that of its source.
     ChunkSize = "chunk_size" {
         syntax: Syntax::PowerOfTwo(CHUNK_SHIFT_MIN..=CHUNK_SHIFT_MAX),
         values: "a power of two from 16MiB to 4GiB",
@@ -293,12 +293,12 @@ properties! {
         values: "a duration of at most an hour, such as 10s, or none",
         owners: &[Volume],
     }
-    /// Once a guest has stayed on a node for this long, one replica of each chunk moves there, so that reads are local.
+    /// Once a guest has stayed on a host for this long, one copy of each chunk moves there, so that reads are local.
     FollowAfter = "follow_after" {
         syntax: Syntax::Duration(1000..=FOLLOW_MAX_MS),
         values: "a duration from 1s to 24h, such as 15m, or none",
     }
-    /// With `low`, the replicas avoid the drives whose flushes are much slower than those of the others in their pool.
+    /// With `low`, the copies avoid the drives whose flushes are much slower than those of the others in their pool.
     Latency = "latency" {
         syntax: Syntax::Word(&["low"]),
         values: "low or none",

@@ -47,7 +47,7 @@ impl ObjectKind {
     pub fn as_str(self) -> &'static str {
         match self {
             ObjectKind::Volume => "volume",
-            ObjectKind::Node => "node",
+            ObjectKind::Node => "host",
             ObjectKind::Drive => "drive",
             ObjectKind::Snapshot => "snapshot",
             ObjectKind::Job => "job",
@@ -67,7 +67,7 @@ errors::refusals! {
         /// The cluster has not been initialized.
         NoCluster => NO_CLUSTER {
             message: "The cluster is not initialized",
-            cause: "a cluster must exist before nodes, drives or volumes are added",
+            cause: "a cluster must exist before hosts, drives or volumes are added",
             fix: "blockctl cluster init",
         }
         /// The cluster is already initialized.
@@ -80,7 +80,7 @@ errors::refusals! {
         BadToken => INVALID_JOIN_TOKEN {
             message: "Invalid join token",
             cause: "the token has expired or has already been used",
-            fix: "create another on a host of the cluster: blockctl node add",
+            fix: "create another on a host of the cluster: blockctl host add",
         }
         /// No setting has this key. `known` lists the valid keys.
         UnknownSetting { key: String, known: Vec<String> } => UNKNOWN_SETTING {
@@ -161,8 +161,8 @@ errors::refusals! {
         // Nodes and drives.
         /// The node or drive cannot be removed because it stores replicas.
         HoldsReplicas { noun: ObjectKind, name: String, replicas: u64 } => HOLDS_REPLICAS {
-            message: format!("Cannot remove {} {name}: it holds {}", noun.as_str(), counted(replicas, "replica")),
-            cause: "removing it would reduce redundancy; a volume's last in-sync replicas can only be given up \
+            message: format!("Cannot remove {} {name}: it holds {}", noun.as_str(), counted(replicas, "copy")),
+            cause: "removing it would reduce redundancy; a volume's last in-sync copies can only be given up \
                     with blockctl recovery accept-stale VOLUME",
             fix: format!("blockctl {} drain {name}", noun.as_str()),
         }
@@ -174,47 +174,47 @@ errors::refusals! {
         }
         /// The node cannot be removed because it holds sessions.
         HoldsSessions { name: String, sessions: u64 } => NODE_HAS_ATTACHMENTS {
-            message: format!("Cannot remove node {name}: it holds {}", counted(sessions, "session")),
-            cause: "volumes are attached on the node",
+            message: format!("Cannot remove host {name}: it holds {}", counted(sessions, "session")),
+            cause: "volumes are attached on the host",
             fix: "move or stop the guests",
         }
         /// The node cannot be removed because it is up.
         NodeUp { name: String } => NODE_RUNNING {
-            message: format!("Cannot remove node {name}: it is up"),
-            cause: "a running node would keep serving after its removal",
-            fix: "stop blockd on the node, or lock it out with blockctl node revoke NODE, and remove it once it is \
+            message: format!("Cannot remove host {name}: it is up"),
+            cause: "a running host would keep serving after its removal",
+            fix: "stop blockd on the host, or lock it out with blockctl host revoke HOST, and remove it once it is \
                   down",
         }
         /// The drive is already registered on another node.
         DriveOnOtherNode { drive: DriveId, node: NodeId, name: String } => DRIVE_ON_OTHER_NODE {
-            message: format!("Drive {drive} belongs to node {name}"),
-            cause: "that node may still be using the drive",
-            fix: "stop blockd on that node, wait until the node is down, and add the drive again",
+            message: format!("Drive {drive} belongs to host {name}"),
+            cause: "that host may still be using the drive",
+            fix: "stop blockd on that host, wait until the host is down, and add the drive again",
         }
         /// The drive was removed, and must be reformatted before it is added again.
         DriveRemoved { drive: DriveId } => DRIVE_REMOVED {
             message: format!("Drive {drive} was removed from the cluster"),
-            cause: "its replicas were moved to other drives",
+            cause: "its copies were moved to other drives",
             fix: "reformat it: blockctl drive add PATH --force=REASON",
         }
         /// The drive was restored from an image or copied.
         RolledBackDrive { drive: DriveId } => DRIVE_ROLLED_BACK {
             message: format!("Drive {drive} was restored from an image or copied"),
-            cause: "its mount history lacks the last mount that metad recorded, so its replicas cannot be \
+            cause: "its mount history lacks the last mount that the cluster recorded, so its copies cannot be \
                     trusted",
             fix: format!("blockctl drive add PATH, blockctl drive drain {drive}, then blockctl drive remove {drive}"),
         }
         // Volumes.
         /// The volume cannot be deleted without force because a guest is attached.
         Attached { name: String, node: NodeId, node_name: String, epoch: Epoch } => VOLUME_ATTACHED {
-            message: format!("Volume {name} is attached on node {node_name}"),
+            message: format!("Volume {name} is attached on host {node_name}"),
             cause: "a guest is using the volume",
-            fix: format!("detach it on node {node_name}, or: blockctl volume delete {name} --force=REASON"),
+            fix: format!("detach it on host {node_name}, or: blockctl volume delete {name} --force=REASON"),
         }
         /// The volume is being created or grown, or has no session for the request yet.
         NotReady { name: String } => VOLUME_NOT_READY {
             message: format!("Volume {name} is not ready"),
-            cause: "its replicas are still being created, or it has no session yet",
+            cause: "its copies are still being created, or it has no session yet",
             fix: format!("blockctl volume wait {name} --state ready"),
         }
         /// The requested size is smaller than the current one, and shrinking was not allowed.
@@ -234,22 +234,22 @@ errors::refusals! {
         /// Too few nodes have a drive that accepts new replicas. `need` and `have` count such nodes, `nodes`
         /// counts all nodes, and `full` counts drives that are up but accept no replicas.
         TooFewDomains { need: u8, have: u32, nodes: u32, full: u32 } => TOO_FEW_NODES {
-            message: format!("The volume needs {} with a usable drive; available: {have}", counted(need, "node")),
+            message: format!("The volume needs {} with a usable drive; available: {have}", counted(need, "host")),
             cause: format!(
-                "the cluster has {}; a node does not count if it is draining or has no usable drive; drives \
-                 that are full or accept no more replicas: {full}",
-                counted(nodes, "node")
+                "the cluster has {}; a host does not count if it is draining or has no usable drive; drives \
+                 that are full or accept no more copies: {full}",
+                counted(nodes, "host")
             ),
             fix: match have {
-                0 => "add nodes and drives: blockctl drive add PATH".into(),
-                n => format!("add nodes, or ask for fewer copies: at most {n}"),
+                0 => "add hosts and drives: blockctl drive add PATH".into(),
+                n => format!("add hosts, or ask for fewer copies: at most {n}"),
             },
         }
         /// Enough nodes could hold the copies, but only `have` of them are up and a write needs `need`.
         TooFewUp { need: u8, have: u32 } => TOO_FEW_NODES {
-            message: format!("New replicas need {need} running nodes with a usable drive; available: {have}"),
-            cause: "the volume could not be written with fewer in-sync replicas",
-            fix: "start the nodes that are down; see blockctl node list",
+            message: format!("New copies need {need} running hosts with a usable drive; available: {have}"),
+            cause: "the volume could not be written with fewer in-sync copies",
+            fix: "start the hosts that are down; see blockctl host list",
         }
         /// These clones read from the volume and have more than `copies` copies.
         ClonesNeedCopies { name: String, copies: u8, clones: Vec<Relative> } => CLONES_NEED_COPIES {
@@ -266,14 +266,14 @@ errors::refusals! {
         /// The leader changed, and the request may or may not have been executed.
         OutcomeUnknown => LEADER_CHANGED {
             message: "The outcome of the request is unknown",
-            cause: "the metad leader changed while the request was in progress",
+            cause: "the cluster leader changed while the request was in progress",
             fix: "check whether the request took effect, and retry it if not",
         }
         /// The node cannot be readmitted, because a host at `address` is running as it.
         ReadmitWhileUp { name: String, address: String } => READMIT_WHILE_UP {
-            message: format!("Cannot readmit node {name}: it is up"),
-            cause: format!("the host at {address} is running as this node"),
-            fix: "stop blockd on that host, or give the new host another name",
+            message: format!("Cannot readmit host {name}: it is up"),
+            cause: format!("the machine at {address} is running as this host"),
+            fix: "stop blockd on that host, or give the new machine another name",
         }
         /// The node is registered with a different state directory, or with a newer process.
         NodeIdentityMismatch {
@@ -286,19 +286,19 @@ errors::refusals! {
             /// Whether the registered node is up.
             up: bool,
         } => NODE_ID_IN_USE {
-            message: format!("The process at {address} is not node {name}, which is registered at {known}"),
+            message: format!("The process at {address} is not host {name}, which is registered at {known}"),
             cause: match up {
-                true => "the registered node is up, and this process is older or has a different state \
+                true => "the registered host is up, and this process is older or has a different state \
                          directory",
                 false => "this process is older than the registered one or has a different state directory",
             },
             fix: match up {
-                true => "to join as a new node, start blockd with another name, no node_id and an empty \
+                true => "to join as a new host, start blockd with another name, no node_id and an empty \
                          state_dir".into(),
                 false => format!(
-                    "if this host replaces node {name}, run blockctl node readmit {name} and start blockd with \
+                    "if this machine replaces host {name}, run blockctl host readmit {name} and start blockd with \
                      an empty state_dir. Otherwise give it another name and no node_id. If its state_dir was \
-                     restored from a backup, see docs/guides/nodes-and-drives.md"
+                     restored from a backup, see docs/guides/hosts-and-drives.md"
                 ),
             },
         }
@@ -311,17 +311,17 @@ errors::refusals! {
         } => WRONG_CLUSTER {
             message: match reported {
                 Some(reported) => format!(
-                    "The node with ID {} belongs to cluster {:032x}, not to {:032x}",
+                    "The host with ID {} belongs to cluster {:032x}, not to {:032x}",
                     node.0, reported.0, cluster.0
                 ),
                 None => format!(
-                    "The node with ID {} has no cluster ID; this cluster is {:032x}",
+                    "The host with ID {} has no cluster ID; this cluster is {:032x}",
                     node.0, cluster.0
                 ),
             },
-            cause: "a node ID is valid in only one cluster",
+            cause: "a host ID is valid in only one cluster",
             fix: format!(
-                "to use the node in this cluster, set cluster = \"{:032x}\" in its blockd.toml",
+                "to use the host in this cluster, set cluster = \"{:032x}\" in its blockd.toml",
                 cluster.0
             ),
         }
@@ -442,9 +442,9 @@ errors::refusals! {
         /// No chunk of the volume is blocked by replicas in doubt, so there is no loss to accept.
         NothingInDoubt { name: String } => NO_LOSS_TO_ACCEPT {
             message: format!("Volume {name} has no data loss to accept"),
-            cause: "no chunk is blocked waiting for an offline replica after a power failure",
+            cause: "no chunk is blocked waiting for an offline copy after a power failure",
             fix: format!(
-                "blockctl volume show {name}; if all in-sync replicas are lost, see blockctl recovery accept-stale"
+                "blockctl volume show {name}; if all in-sync copies are lost, see blockctl recovery accept-stale"
             ),
         }
         /// The volume has no migration permit to withdraw.
@@ -457,11 +457,11 @@ errors::refusals! {
         /// Every chunk has an in-sync replica on a drive that is up. `parent` names a volume from which this one
         /// inherits data, and for which that is not so.
         NothingLost { name: String, parent: Option<String> } => NO_REPLICA_LOST {
-            message: format!("Volume {name} has not lost its in-sync replicas"),
+            message: format!("Volume {name} has not lost its in-sync copies"),
             cause: match parent {
-                None => "every chunk has an in-sync replica on a drive that is not marked down".into(),
+                None => "every chunk has an in-sync copy on a drive that is not marked down".into(),
                 Some(parent) => {
-                    format!("the lost replicas belong to volume {parent}, from which it inherits data")
+                    format!("the lost copies belong to volume {parent}, from which it inherits data")
                 }
             },
             fix: match parent {
@@ -471,24 +471,24 @@ errors::refusals! {
         }
         /// A drive with an in-sync replica is marked down, but may be running.
         ReplicaMayBeReachable { name: String, drive: DriveId, node: String } => REPLICA_MAY_BE_REACHABLE {
-            message: format!("An in-sync replica of volume {name} may still be reachable on node {node}"),
+            message: format!("An in-sync copy of volume {name} may still be reachable on host {node}"),
             cause: format!(
-                "drive {drive} is marked down, but its node reports it, other nodes reach that node, or the \
-                 metad leader has only just started listening"
+                "drive {drive} is marked down, but its host reports it, other hosts reach that host, or the \
+                 cluster leader has only just started listening"
             ),
             fix: format!(
-                "wait for the drive to come up; if it is lost for good, power off node {node} and retry"
+                "wait for the drive to come up; if it is lost for good, power off host {node} and retry"
             ),
         }
         /// A lost chunk has no stale replica to accept. `stale_on` names a node that has one on a drive that is down.
         NoStaleReplica { name: String, chunk: ChunkIndex, stale_on: Option<String> } => NO_STALE_REPLICA {
-            message: format!("Chunk {} of volume {name} has no stale replica to accept", chunk.0),
+            message: format!("Chunk {} of volume {name} has no stale copy to accept", chunk.0),
             cause: match stale_on {
-                Some(node) => format!("its stale replica on node {node} is down too"),
-                None => "none of its remaining replicas has ever been complete".into(),
+                Some(node) => format!("its stale copy on host {node} is down too"),
+                None => "none of its remaining copies has ever been complete".into(),
             },
             fix: match stale_on {
-                Some(node) => format!("start node {node}"),
+                Some(node) => format!("start host {node}"),
                 None => {
                     "copy the remaining data with blockctl recovery salvage VOLUME FILE --drives PATH, then \
                      delete the volume".into()
@@ -561,20 +561,20 @@ errors::refusals! {
                 if build.levels.max < *level { "old" } else { "new" }
             ),
             cause: format!("it supports feature levels {}, and the cluster is at level {level}", build.levels),
-            fix: "install the release that the other hosts run; blockctl node list --versions shows it",
+            fix: "install the release that the other hosts run; blockctl host list --versions shows it",
         }
         /// The request needs a higher feature level than the cluster has.
         LevelTooLow { needed: FeatureLevel, level: FeatureLevel } => FEATURE_LEVEL_TOO_LOW {
             message: format!("The request needs feature level {needed}"),
             cause: format!("the cluster is at level {level}"),
-            fix: "finish the upgrade; see blockctl node list --versions",
+            fix: "finish the upgrade; see blockctl host list --versions",
         }
         /// A guest is attached. Unlike `Attached`, this cannot be overridden with force.
         InUse { name: String, node: NodeId, node_name: String, epoch: Epoch } => VOLUME_ATTACHED {
-            message: format!("Volume {name} is attached on node {node_name}"),
+            message: format!("Volume {name} is attached on host {node_name}"),
             cause: "a guest is using the volume",
             fix: format!(
-                "stop the guest on node {node_name}; if that node has just failed, try again in 10 s"
+                "stop the guest on host {node_name}; if that host has just failed, try again in 10 s"
             ),
         }
         /// A clone cannot shrink, because it inherits its parent's data beyond the new size too.
@@ -593,7 +593,7 @@ errors::refusals! {
         Frozen { name: String, reason: String } => VOLUME_FROZEN {
             message: format!("Volume {name} is frozen"),
             cause: format!("metadata was restored: {reason}"),
-            fix: "start the nodes that are down; if a drive is permanently lost: blockctl recovery lose-drive DRIVE",
+            fix: "start the hosts that are down; if a drive is permanently lost: blockctl recovery lose-drive DRIVE",
         }
         /// The found branch depends on this other found branch, which must be adopted first.
         ParentNotAdopted { name: String, branch: BranchId } => PARENT_NOT_ADOPTED {

@@ -57,10 +57,10 @@ errors::refusals! {
                 counted(need, &placement.domain().to_string())
             ),
             cause: format!(
-                "each copy needs its own {}{}; drives that are full or accept no more replicas: {full}",
+                "each copy needs its own {}{}; drives that are full or accept no more copies: {full}",
                 placement.domain(),
                 if placement.domain() == FailureDomain::Zone {
-                    ", and nodes without a zone do not count"
+                    ", and hosts without a zone do not count"
                 } else {
                     ""
                 }
@@ -89,14 +89,14 @@ errors::refusals! {
         /// No node is in this zone.
         NoSuchZone { zone: String } => NOT_FOUND {
             message: format!("No such zone: {zone}"),
-            cause: "no node is configured with this zone",
-            fix: "blockctl node list",
+            cause: "no host is configured with this zone",
+            fix: "blockctl host list",
         }
         /// The word is not a failure domain.
         BadDomain { word: String } => INVALID_PLACEMENT {
             message: format!("Invalid failure domain \"{word}\""),
-            cause: "copies are separated by node or by zone",
-            fix: "use node or zone",
+            cause: "copies are separated by host or by zone",
+            fix: "use `node` or `zone`",
         }
         /// The word is not a media type.
         BadMedia { word: String } => INVALID_PLACEMENT {

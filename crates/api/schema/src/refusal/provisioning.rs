@@ -43,7 +43,7 @@ errors::refusals! {
         HostAlive { name: String, host: String } => HOST_ALIVE {
             message: format!("Host {host} keeps volume {name}, because it may still be running"),
             cause: "it has a volume open, or the leader has not yet seen it silent for 30 seconds",
-            fix: "wait, or give its node the taint node.kubernetes.io/out-of-service",
+            fix: "wait, or give its Kubernetes node the taint node.kubernetes.io/out-of-service",
         }
         /// The request names an earlier revision of the publication.
         Outdated { name: String } => RECORD_CHANGED {

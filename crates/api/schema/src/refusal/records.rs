@@ -23,16 +23,16 @@ errors::refusals! {
         }
         /// A guest on `node` has the volume open, but has no session at present.
         GuestExpected { name: String, node: String } => VOLUME_ATTACHED {
-            message: format!("Volume {name} is in use on node {node}"),
+            message: format!("Volume {name} is in use on host {node}"),
             cause: "a guest has it open, and will reconnect with its next request",
             fix: format!(
-                "stop that guest; if blockd is not running on node {node}, start it; if the guest is gone, run \
+                "stop that guest; if blockd is not running on host {node}, start it; if the guest is gone, run \
                  `blockctl volume detach {name} --lost-guests` there"
             ),
         }
         /// A client on `node` has the snapshot `name` open.
         BeingRead { name: String, node: String } => VOLUME_ATTACHED {
-            message: format!("Snapshot {name} is being read on node {node}"),
+            message: format!("Snapshot {name} is being read on host {node}"),
             cause: "a guest, a mapped device, an export or a backup has it open",
             fix: "stop the reader, or wait until it has finished; blockctl job list shows the backups",
         }

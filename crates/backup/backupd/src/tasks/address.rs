@@ -59,7 +59,7 @@ pub async fn change(job: &Job, name: &str, old: RepositoryConfig) -> Result<Outc
     proxmox_storages::resolve(daemon, &mut config, &mut secret).await?;
     let (location, key) = repository::cluster::access(&config, &secret)?;
     let found = repositories::reach(location, key).await.map_err(|error| {
-        error.cause(format!("node {} has tried the new settings, and the old ones remain", daemon.node))
+        error.cause(format!("host {} has tried the new settings, and the old ones remain", daemon.node))
     })?;
     repositories::check_identity(name, &config, &found)?;
     found.check_lock().await?;

@@ -20,7 +20,7 @@ use std::time::Instant;
 
 /// No other task has the same tag, so drills do not compete for this name.
 fn scratch_name(job: &Job) -> String {
-    format!("drill-{}", job.tag())
+    format!("restore-test-{}", job.tag())
 }
 
 pub async fn run(job: &Job, work: &DrillWork) -> Result<Outcome> {
@@ -60,7 +60,7 @@ pub async fn run(job: &Job, work: &DrillWork) -> Result<Outcome> {
         passed_ms: now,
     };
     let message = format!(
-        "Drill of {} passed: restored backup {} ({}) in {:.1} s{}",
+        "Restore test of {} passed: restored backup {} ({}) in {:.1} s{}",
         manifest.volume,
         manifest.id,
         format_size(result.bytes),
@@ -78,7 +78,7 @@ async fn create_scratch(job: &Job, manifest: &Manifest) -> Result<HeldVolume> {
     spec.labels.clear();
     spec.properties.retain(|key, _| ["pool", "copies", "failure_domain", "zones"].contains(&key.as_str()));
     let name = scratch_name(job);
-    let reason = format!("the scratch volume of the drill {}", job.id());
+    let reason = format!("the scratch volume of the restore test {}", job.id());
     let overrides = BTreeMap::new();
     let new = NewVolume {
         name: &name,
@@ -136,7 +136,7 @@ async fn erase_scratch(job: &Job) -> Result<()> {
     if let Some(volume) = volumes::created_volume(job, &name).await? {
         // The volume may be that of a successor.
         job.commit(Commit::new()).await?;
-        let force = format!("the drill {} has ended", job.id());
+        let force = format!("the restore test {} has ended", job.id());
         let expected_id = Some(volume.id);
         let request = v1::DeleteVolumeRequest { force, now: true, expected_id, ..volumes::deletion(&name) };
         job.daemon.control.call(request, Rpc::delete_volume).await?;

@@ -102,7 +102,7 @@ pub async fn clean_up(job: &Job, work: &Work, failure: Option<&Failure>) -> Resu
     let event = match work.kind() {
         JobKind::Backup => EventKind::BackupFailed,
         JobKind::Restore => EventKind::RestoreFailed,
-        JobKind::Drill => EventKind::DrillFailed,
+        JobKind::RestoreTest => EventKind::DrillFailed,
         JobKind::Prune | JobKind::Verify => EventKind::TaskFailed,
         JobKind::Sync | JobKind::Promote | JobKind::Remove => EventKind::StandbyFailed,
         JobKind::Archive | JobKind::Recall | JobKind::Lifecycle => EventKind::LifecycleFailed,

@@ -81,7 +81,7 @@ impl List {
     }
 }
 
-/// Show a backup, and the latest drill of its volume.
+/// Show a backup, and the latest restore test of its volume.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!("backup show web"))]
 pub struct Show {
@@ -89,11 +89,11 @@ pub struct Show {
     backup: String,
     #[command(flatten)]
     choice: Choice,
-    /// Print only the NBD URI at which root on a node can read the backup at once, without restoring it.
+    /// Print only the NBD URI at which root on a host can read the backup at once, without restoring it.
     #[arg(long)]
     uri: bool,
-    /// Node on which the URI will be used [default: this host, or else the first node]
-    #[arg(long, requires = "uri")]
+    /// Host on which the URI will be used [default: this host, or else the first host]
+    #[arg(long = "host", value_name = "HOST", requires = "uri")]
     node: Option<String>,
 }
 
@@ -121,7 +121,7 @@ impl Show {
             ("Read", format_size(backup.read_bytes)),
             ("Uploaded", format_size(backup.uploaded_bytes)),
             ("Notes", notes(&backup)),
-            ("Latest drill", drill.as_ref().map(describe_drill).unwrap_or_default()),
+            ("Latest restore test", drill.as_ref().map(describe_drill).unwrap_or_default()),
         ]);
         let mut json = json::of(&backup);
         json["drill"] = drill.as_ref().map(json::of).into();
@@ -159,9 +159,9 @@ impl Uri {
         let host = platform::host_name();
         let Some(found) = daemons.iter().find(|found| Some(&found.node) == host.as_ref()).or(daemons.first())
         else {
-            let message = self.node.map_or("no node runs".into(), |node| format!("node {node} does not run"));
+            let message = self.node.map_or("no host runs".into(), |node| format!("host {node} does not run"));
             return Err(Failure::new(ErrorCode::NO_BACKUP_DAEMON, message + " the backup daemon")
-                .fix("on the node: systemctl enable --now blockd-backup"));
+                .fix("on the host: systemctl enable --now blockd-backup"));
         };
         let uri = client::uri::Uri::unix(&found.socket, format!("{repository}/{}", backup.id)).to_string();
         Ok(Output::new("backup.uri/1", json!({"uri": uri, "backup": backup.id, "node": found.node}), uri))

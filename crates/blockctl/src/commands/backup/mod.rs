@@ -23,7 +23,7 @@ pub enum Command {
     List(listing::List),
     Show(listing::Show),
     Restore(Box<restore::Restore>),
-    Drill(restore::Drill),
+    Test(restore::Drill),
     Verify(maintain::Verify),
     Prune(maintain::Prune),
     #[command(visible_alias = "rm")]
@@ -37,7 +37,7 @@ impl Command {
             Command::List(args) => args.run(context).await,
             Command::Show(args) => args.run(context).await,
             Command::Restore(args) => args.run(context).await,
-            Command::Drill(args) => args.run(context).await,
+            Command::Test(args) => args.run(context).await,
             Command::Verify(args) => args.run(context).await,
             Command::Prune(args) => args.run(context).await,
             Command::Delete(args) => args.run(context).await,

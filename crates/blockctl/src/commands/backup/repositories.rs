@@ -144,7 +144,7 @@ impl Add {
 
 /// Change the address, the credentials or the bandwidth limit of a repository.
 ///
-/// The command moves no data. A new address counts only once a node has found the same repository there, with all its
+/// The command moves no data. A new address counts only once a host has found the same repository there, with all its
 /// backups. Running jobs continue with the new values.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!("repository set offsite --bwlimit 20MB/s", "repository set nas --url /mnt/new"))]

@@ -1,4 +1,4 @@
-//! `backup restore` and `backup drill`.
+//! `backup restore` and `backup test`.
 
 use super::access::{self, Choice, Source};
 use super::{Limit, with_progress};
@@ -120,10 +120,10 @@ async fn check_listed(control: &Control, repository: Option<String>, backup: &st
 
 /// Test that a backup can be restored, and measure how long that takes.
 ///
-/// The drill restores the backup into a scratch volume, checks every checksum, optionally runs a command on the
-/// volume, and erases it. The result is recorded, and a failure is a health warning until a drill passes.
+/// The restore test restores the backup into a scratch volume, checks every checksum, optionally runs a command on the
+/// volume, and erases it. The result is recorded, and a failure is a health warning until a restore test passes.
 #[derive(clap::Args, Debug)]
-#[command(after_help = examples!("backup drill web", "backup drill db --command check-ext4"))]
+#[command(after_help = examples!("backup test web", "backup test db --command check-ext4"))]
 pub struct Drill {
     /// ID of the backup, VOLUME for its newest backup, or VOLUME@SNAPSHOT.
     backup: String,

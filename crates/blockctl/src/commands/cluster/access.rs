@@ -14,7 +14,7 @@ pub struct Token {
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = values::duration)]
     ttl: Duration,
     /// Admit only blockd. The host can then store and attach volumes, but not administer the cluster.
-    #[arg(long)]
+    #[arg(long = "storage-only")]
     node_only: bool,
     /// Create no token, and cancel all that have not been used.
     #[arg(long, conflicts_with_all = ["ttl", "node_only"])]
@@ -44,15 +44,15 @@ pub async fn metads(context: &Context) -> Result<Output> {
         "ID" => metad.id,
         "HOST" => metad.name,
         "ADDRESS" => metad.address,
-        "ROLE" => if metad.leaving { "leaving" } else if metad.voter { "voter" } else { "standby" },
+        "ROLE" => if metad.leaving { "leaving" } else if metad.voter { "active" } else { "spare" },
     });
     Ok(Output::new("cluster.metads/1", json::of(&listed), text))
 }
 
 pub async fn promote(context: &Context, id: u64) -> Result<Output> {
-    let change = context.change(&format!("make metad {id} a voter"))?.with_timeout(PROMOTE_TIMEOUT);
+    let change = context.change(&format!("make metadata server {id} active"))?.with_timeout(PROMOTE_TIMEOUT);
     change.send(v1::AddMetadRequest { id, address: String::new() }, Rpc::add_metad).await?;
-    Ok(change.done("cluster.promote/1", format!("Metad {id} is a voter")))
+    Ok(change.done("cluster.promote/1", format!("Metadata server {id} is active")))
 }
 
 /// Replace the cluster's certificate authority.

@@ -55,8 +55,8 @@ struct Header {
 pub struct Backup {
     /// File to create. It must not exist.
     file: PathBuf,
-    /// Accept a metad that is not the leader, whose state may be slightly out of date. Use this on
-    /// the host of a surviving voter when a majority of the metads is lost.
+    /// Accept a metadata server that is not the leader, whose state may be slightly out of date. Use this on
+    /// the host of a surviving active metadata server when a majority of the metadata servers is lost.
     #[arg(long)]
     allow_stale: bool,
 }
@@ -104,11 +104,11 @@ async fn download(path: &Path, parts: &mut tonic::Streaming<v1::BackupPart>) -> 
             .fix("run the command again")
     };
     let mut next = async || match parts.message().await {
-        Ok(Some(message)) => message.part.ok_or_else(|| failed("metad sent an empty message")),
-        Ok(None) => Err(failed("metad ended the transfer early")),
+        Ok(Some(message)) => message.part.ok_or_else(|| failed("the cluster sent an empty message")),
+        Ok(None) => Err(failed("the cluster ended the transfer early")),
         Err(status) => Err(failed(status.message())),
     };
-    let Part::Head(head) = next().await? else { return Err(failed("metad sent no header")) };
+    let Part::Head(head) = next().await? else { return Err(failed("the cluster sent no header")) };
     let header = Header {
         blockd_backup: FORMAT_VERSION,
         cluster: hex::encode(&head.cluster),
@@ -212,12 +212,12 @@ impl BackupFile {
     }
 }
 
-/// Restore the cluster's metadata from a backup, after a majority of the metads was lost.
+/// Restore the cluster's metadata from a backup, after a majority of the metadata servers was lost.
 ///
-/// Run this on a host whose metad has an empty state directory. Writes made since the backup are not lost,
+/// Run this on a host whose metadata server has an empty state directory. Writes made since the backup are not lost,
 /// because the drives hold them. Each volume stays frozen until its drives have reported their contents.
 ///
-/// The cluster's previous metads must never be started again. Empty their state directories, and add them with
+/// The cluster's previous metadata servers must never be started again. Empty their state directories, and add them with
 /// `cluster join`.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!("recovery restore-metadata monday.bak"))]
@@ -237,25 +237,25 @@ impl Restore {
         let change = context.local_change(&action)?;
         let restored =
             change.send_local(&socket, RESTORE_TIMEOUT, backup.into_stream(), LocalRpc::restore).await?;
-        let next = "On each other host, empty metad's state_dir and run `blockctl cluster join TOKEN` with a new token.";
+        let next = "On each other host, empty the metadata server's state_dir and run `blockctl cluster join TOKEN` with a new token.";
         Ok(restored.map_or_else(|| change.preview(), |restored| report(&restored, next)))
     }
 }
 
-/// Rebuild the cluster's metadata from the drives, when the metads are lost and there is no backup.
+/// Rebuild the cluster's metadata from the drives, when the metadata servers are lost and there is no backup.
 ///
-/// Run this on a host whose metad has an empty state directory. Volumes and their snapshots are recovered.
+/// Run this on a host whose metadata server has an empty state directory. Volumes and their snapshots are recovered.
 /// Snapshot names, plans, settings and users are not. The cluster gets a new certificate authority, so every
 /// host must then run `cluster join` with a new token. Encrypted volumes need `--keys`, or a later `key import`.
 ///
-/// The cluster's previous metads must never be started again.
+/// The cluster's previous metadata servers must never be started again.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!(
     "recovery rebuild-metadata --cluster 5f0c9a7e41d2486bb3e8d07c6a91f254",
     "recovery rebuild-metadata --cluster 5f0c9a7e41d2486bb3e8d07c6a91f254 --keys keys.json",
 ))]
 pub struct RecoverFromDrives {
-    /// ID of the cluster. Find it as `cluster` in node.toml in any node's state directory, or with
+    /// ID of the cluster. Find it as `cluster` in node.toml in any host's state directory, or with
     /// `blockd inspect --force DRIVE`.
     #[arg(long, value_name = "ID", value_parser = parse_cluster_id)]
     cluster: [u8; 16],
@@ -263,12 +263,12 @@ pub struct RecoverFromDrives {
     #[arg(long, default_value = "blockd")]
     name: String,
     /// Name of this host in the cluster [default: the short host name]
-    #[arg(long)]
+    #[arg(long = "host-name", value_name = "NAME")]
     node_name: Option<String>,
-    /// Do not compare the ID with that of the node on this host. If the ID is wrong, no node will be able to join.
+    /// Do not compare the ID with that of this host's blockd. If the ID is wrong, no host will be able to join.
     #[arg(long)]
     offline: bool,
-    /// File that `key export` wrote, with the keys of the encrypted volumes. Put metad's key file in place first.
+    /// File that `key export` wrote, with the keys of the encrypted volumes. Put the key file in place first.
     #[arg(long, value_name = "FILE")]
     keys: Option<PathBuf>,
 }
@@ -304,21 +304,21 @@ impl RecoverFromDrives {
     }
 }
 
-/// Fails unless the node on this host belongs to cluster `id`. The empty state of a recovery would fit any ID.
+/// Fails unless this host's blockd belongs to cluster `id`. The empty state of a recovery would fit any ID.
 fn confirm_cluster_id(context: &Context, id: &str) -> Result<()> {
     let dir = context.dev_cluster()?.map_or("/var/lib/blockd".into(), |cluster| cluster.node_state_dir(1));
     let (cause, fix) = match api::pki::Credential::load(&dir.join(api::enroll::CREDENTIAL_FILE)) {
         Ok(Some(credential)) => match format!("{:032x}", credential.identity().cluster.0) {
             own if own == id => return Ok(()),
-            own => (format!("the node on this host belongs to {own}"), "correct --cluster"),
+            own => (format!("this host's blockd belongs to {own}"), "correct --cluster"),
         },
-        _ => (format!("{} holds no credential of a node", dir.display()), "check the ID and add --offline"),
+        _ => (format!("{} holds no credential of a host", dir.display()), "check the ID and add --offline"),
     };
-    let message = format!("no node confirms the cluster ID {id}; nothing was changed");
+    let message = format!("no host confirms the cluster ID {id}; nothing was changed");
     Err(Failure::new(ErrorCode::CLUSTER_ID_UNCONFIRMED, message).cause(cause).fix(fix))
 }
 
-const WARNING: &str = "(the previous metads must never be started again)";
+const WARNING: &str = "(the previous metadata servers must never be started again)";
 
 fn parse_cluster_id(text: &str) -> Result<[u8; 16], &'static str> {
     hex::FromHex::from_hex(text).ok().filter(|id| *id != [0; 16]).ok_or("expected 32 hexadecimal digits")
@@ -329,7 +329,7 @@ fn report(restored: &v1::RestoreResponse, next: &str) -> Output {
     let cluster = hex::encode(&restored.cluster);
     let name = &restored.name;
     let text = format!(
-        "Restored cluster {name} ({cluster}) with one metad\n{next}\n\
+        "Restored cluster {name} ({cluster}) with one metadata server\n{next}\n\
          Volumes stay frozen until their drives have reported. To follow this, run: blockctl status\n\
          Automatic deletions are paused. To see them, run: blockctl recovery review"
     );

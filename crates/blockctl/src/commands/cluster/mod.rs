@@ -20,15 +20,15 @@ const SET_ADDRESS_TIMEOUT: Duration = Duration::from_secs(30);
 pub enum Command {
     Init(enroll::Init),
     Join(enroll::Join),
-    /// Make a standby metad a voter.
+    /// Make a spare metadata server active.
     ///
-    /// The leader chooses the voters by itself, and may undo this unless the setting `auto_voters` is off.
-    #[command(after_help = examples!("cluster promote-metad 4"))]
-    PromoteMetad {
-        /// ID of the metad, as listed by `node list --metads`.
+    /// The leader chooses the active metadata servers by itself, and may undo this unless the setting `auto_voters` is off.
+    #[command(after_help = examples!("cluster promote-server 4"))]
+    PromoteServer {
+        /// ID of the metadata server, as listed by `host list --metadata`.
         id: u64,
     },
-    /// Change the addresses of metads that have moved.
+    /// Change the addresses of metadata servers that have moved.
     ///
     /// First restart each of them with the new `address` in its metad.toml. If a majority has moved, list all
     /// of them in one command. The command needs no leader, and contacts the new addresses by itself.
@@ -37,26 +37,26 @@ pub enum Command {
         "cluster set-address 1=10.1.0.1:7400 2=10.1.0.2:7400 3=10.1.0.3:7400",
     ))]
     SetAddress {
-        /// A metad's ID and its new address.
+        /// A metadata server's ID and its new address.
         #[arg(value_name = "ID=HOST:PORT", value_parser = values::metad, required = true)]
         metads: Vec<(u64, String)>,
     },
-    /// Remove a metad from the cluster, and revoke its certificate.
-    #[command(after_help = examples!("cluster remove-metad 3"))]
-    RemoveMetad {
-        /// ID of the metad, as listed by `node list --metads`.
+    /// Remove a metadata server from the cluster, and revoke its certificate.
+    #[command(after_help = examples!("cluster remove-server 3"))]
+    RemoveServer {
+        /// ID of the metadata server, as listed by `host list --metadata`.
         id: u64,
     },
-    /// Spread replicas evenly over the drives.
+    /// Spread copies evenly over the drives.
     ///
     /// A balance also starts automatically when a drive is added or fills up much faster than others, unless
     /// the setting `auto_balance` is off.
     #[command(after_help = examples!("cluster balance"))]
     Balance(job::OptionalWait),
-    /// Run a fire drill: crash blockd on one node after another, and verify that no write is lost.
+    /// Run a fire drill: crash blockd on one host after another, and verify that no write is lost.
     ///
     /// The drill needs a healthy cluster, and writes only to scratch volumes. Guests notice short pauses. It skips
-    /// nodes that the cluster cannot do without, and nodes with a client that is not known to reconnect.
+    /// hosts that the cluster cannot do without, and hosts with a client that is not known to reconnect.
     #[command(after_help = examples!("cluster drill --dry-run", "cluster drill"))]
     Drill {
         #[command(flatten)]
@@ -74,7 +74,7 @@ pub enum Command {
         #[command(flatten)]
         waiting: job::Waiting,
     },
-    /// Power off the hosts of all nodes.
+    /// Power off all storage hosts.
     ///
     /// Shut down the guests first. When the hosts are switched on again, in any order, the cluster resumes by itself.
     #[command(after_help = examples!("cluster shutdown"))]
@@ -88,16 +88,16 @@ impl Command {
         match self {
             Command::Init(args) => args.run(context).await,
             Command::Join(args) => args.run(context).await,
-            Command::PromoteMetad { id } => access::promote(context, id).await,
+            Command::PromoteServer { id } => access::promote(context, id).await,
             Command::SetAddress { metads } => set_addresses(context, metads).await,
-            Command::RemoveMetad { id } => {
-                let action = format!("remove metad {id} from the cluster");
+            Command::RemoveServer { id } => {
+                let action = format!("remove metadata server {id} from the cluster");
                 let change = context.destructive_change(&action, &id.to_string())?;
                 change.send(v1::RemoveMetadRequest { id, demote: false }, Rpc::remove_metad).await?;
-                Ok(change.done("cluster.leave/1", format!("Removed metad {id}")))
+                Ok(change.done("cluster.leave/1", format!("Removed metadata server {id}")))
             }
             Command::Balance(wait) => {
-                let change = context.change("balance replicas over the drives")?;
+                let change = context.change("balance copies over the drives")?;
                 let job = change.send(v1::BalanceRequest { request_id: request_id() }, Rpc::balance).await?;
                 let Some(job) = job else { return Ok(change.preview()) };
                 wait.finish(change.control(), job.id, job::started("cluster.balance/2", &job)).await
@@ -152,7 +152,8 @@ pub async fn review(context: &Context) -> Result<Output> {
 }
 
 async fn set_addresses(context: &Context, metads: Vec<(u64, String)>) -> Result<Output> {
-    let moves: Vec<String> = metads.iter().map(|(id, address)| format!("metad {id} to {address}")).collect();
+    let moves: Vec<String> =
+        metads.iter().map(|(id, address)| format!("metadata server {id} to {address}")).collect();
     // The usual endpoints may all be outdated.
     let control = context.control()?.with_timeout(SET_ADDRESS_TIMEOUT);
     control.prefer(metads.iter().map(|(_, address)| address.clone()));

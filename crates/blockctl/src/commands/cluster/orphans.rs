@@ -57,7 +57,7 @@ impl Discard {
             context.destructive_change(&format!("permanently erase found volume {found}"), &found)?;
         let request = v1::DiscardFoundRequest { branch, request_id: request_id() };
         change.send(request, Rpc::discard_found).await?;
-        Ok(change.done("cluster.discard/1", format!("Discarded {found}; its replicas are being erased")))
+        Ok(change.done("cluster.discard/1", format!("Discarded {found}; its copies are being erased")))
     }
 }
 
@@ -82,8 +82,8 @@ fn format_orphans(drives: &[v1::Orphans], found: &[v1::FoundVolume]) -> Output {
         [drive_id(drive.drive), drive.node_name.clone(), state, to_erase, unknown]
     });
     let mut text = match drives {
-        [] => "No orphaned replicas".to_owned(),
-        _ => table(&["DRIVE", "NODE", "STATE", "TO ERASE", "UNKNOWN"], rows),
+        [] => "No orphaned copies".to_owned(),
+        _ => table(&["DRIVE", "HOST", "STATE", "TO ERASE", "UNKNOWN"], rows),
     };
     if !found.is_empty() {
         let adoptable =
@@ -92,7 +92,7 @@ fn format_orphans(drives: &[v1::Orphans], found: &[v1::FoundVolume]) -> Output {
             "FOUND" => format!("b{}", volume.branch),
             "NAME" => volume.name,
             "SIZE" => format_size(volume.size),
-            "REPLICAS" => volume.replicas,
+            "COPIES" => volume.replicas,
             "ADOPTABLE" => adoptable(&volume.blocked_reason),
         });
         text += &format!("\n\n{volumes}");
@@ -107,7 +107,7 @@ mod tests {
 
     #[test]
     fn orphans_are_listed_with_the_state_of_their_drive() {
-        assert_eq!(format_orphans(&[], &[]).text, "No orphaned replicas");
+        assert_eq!(format_orphans(&[], &[]).text, "No orphaned copies");
         let drive = v1::Orphans {
             drive: 0xd1,
             state: v1::DriveState::Down.into(),

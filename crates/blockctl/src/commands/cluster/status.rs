@@ -69,10 +69,10 @@ fn to_text(status: &v1::ClusterStatus, capacity: Option<&v1::CapacitySummary>) -
     let survives = if status.survives_one_node { "can" } else { "cannot" };
     let details = details(&[
         ("Cluster", format!("{} ({})", status.name, hex::encode(&status.cluster))),
-        ("Redundancy", format!("{survives} survive the loss of one node")),
-        ("Voters", hosts(true)),
-        ("Standbys", hosts(false)),
-        ("Nodes", format!("{} of {} up", status.nodes_up, status.nodes)),
+        ("Redundancy", format!("{survives} survive the loss of one host")),
+        ("Metadata", hosts(true)),
+        ("Spares", hosts(false)),
+        ("Hosts", format!("{} of {} up", status.nodes_up, status.nodes)),
         ("Drives", format!("{} of {} up", status.drives_up, status.drives)),
         ("Raw", format!("{} of {} used", format_size(status.used), format_size(status.capacity))),
         ("Usable", capacity.map(usable_text).unwrap_or_default()),

@@ -1,4 +1,4 @@
-//! `blockctl node list --versions`.
+//! `blockctl host list --versions`.
 
 use crate::prelude::*;
 

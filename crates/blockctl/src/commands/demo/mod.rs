@@ -16,9 +16,9 @@ use std::process::{Child, Command, Stdio};
 use tour::{POLL_INTERVAL, Tour};
 use transfer::interrupt;
 
-/// Show a node failure, a snapshot, a clone and a rollback on a temporary cluster.
+/// Show a host failure, a snapshot, a clone and a rollback on a temporary cluster.
 ///
-/// The demo starts seven nodes on the loopback interface, and verifies the data after each step. It needs no root,
+/// The demo starts seven hosts on the loopback interface, and verifies the data after each step. It needs no root,
 /// and does not touch a real cluster on the same host. Its drives are files in `TMPDIR`, which needs 1.5 GiB of free space.
 ///
 /// On a terminal, the cluster then keeps running for you to explore. Ctrl-C stops it and removes its files. After a
@@ -123,7 +123,7 @@ Or try these commands in another terminal:
     democtl top
     democtl snapshot list demo
     democtl dev kill n2
-    democtl node list
+    democtl host list
     democtl dev start n2
     qemu-img info 'nbd+unix:///demo?socket={socket}'
 

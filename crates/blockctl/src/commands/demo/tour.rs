@@ -41,14 +41,14 @@ impl<'a> Tour<'a> {
 
     /// Creates the cluster and runs all steps. Returns the link that logs in to the dashboard.
     pub fn run(&mut self) -> Result<String> {
-        self.blockctl(&format!("dev up --nodes {NODES} --drive-size 1GiB"))?;
+        self.blockctl(&format!("dev up --hosts {NODES} --drive-size 1GiB"))?;
         let dashboard = block_on(async { Ok(Dashboard::find(self.cluster).await?) })?;
         let login_link = dashboard.login_link().ok_or_else(|| failed("the dashboard has not started"))?;
-        self.report(format!("Started {NODES} storage nodes and 3 metadata servers. Dashboard: {login_link}"));
+        self.report(format!("Started {NODES} storage hosts and 3 metadata servers. Dashboard: {login_link}"));
 
         self.blockctl(&format!("volume create demo --size {VOLUME_MIB}MiB"))?;
         self.blockctl("volume wait demo --state healthy")?;
-        self.report(format!("Created the volume demo ({VOLUME_MIB} MiB, 3 replicas)."));
+        self.report(format!("Created the volume demo ({VOLUME_MIB} MiB, 3 copies)."));
 
         let victim = self.remote_replica()?;
         self.kill_under_load(&victim)?;
@@ -62,7 +62,7 @@ impl<'a> Tour<'a> {
         let volume = self.blockctl("volume show demo")?;
         let replicas = volume["chunks"][0]["replicas"].as_array().into_iter().flatten();
         let node = replicas.filter_map(|replica| replica["node"].as_str()).find(|node| *node != "n1");
-        node.map(String::from).ok_or_else(|| failed("the volume has no replica outside n1"))
+        node.map(String::from).ok_or_else(|| failed("the volume has no copy outside n1"))
     }
 
     fn kill_under_load(&mut self, victim: &str) -> Result<()> {
@@ -84,7 +84,7 @@ impl<'a> Tour<'a> {
             let reason = load.first_error.or(load.connection_error).unwrap_or("the time was up".into());
             return Err(failed(format!("the client stopped after {writes} writes: {reason}")));
         }
-        self.report(format!("Killed {victim}, which holds a replica, while a client was writing on n1."));
+        self.report(format!("Killed {victim}, which holds a copy, while a client was writing on n1."));
         let pause_ms = load.longest_gap_us / 1000;
         self.report(format!(
             "The client saw no error in {writes} writes. Its longest pause was {pause_ms} ms."
@@ -114,7 +114,7 @@ impl<'a> Tour<'a> {
         self.blockctl("volume wait demo --state healthy")?;
         self.blockctl("volume verify demo")?;
         self.report(format!(
-            "Restarted {victim}. The degraded volume resynced, and its 3 replicas are identical."
+            "Restarted {victim}. The degraded volume resynced, and its 3 copies are identical."
         ));
         Ok(())
     }

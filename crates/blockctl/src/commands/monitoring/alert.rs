@@ -61,7 +61,7 @@ impl Command {
 /// Add a target for alerts, or replace all its settings.
 ///
 /// The URL of a mail server is `smtp://HOST` (STARTTLS, port 587), `smtps://HOST` (TLS, port 465) or
-/// `smtp+insecure://HOST` (no TLS, port 25), optionally with a port. The host of every metad must reach the server.
+/// `smtp+insecure://HOST` (no TLS, port 25), optionally with a port. The host of every metadata server must reach the server.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!(
     "alert set mail email smtp://mail.lan --from blockd@example.com --to ann@example.com",

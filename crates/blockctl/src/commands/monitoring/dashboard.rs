@@ -15,7 +15,7 @@ To avoid the certificate warning, install a certificate of your own:
 
 /// Show the addresses of the web dashboard, and how to log in.
 ///
-/// Every metad serves the dashboard. Without a quorum, only the metad that responds to this command is listed.
+/// Every metadata server serves the dashboard. Without a quorum, only the metadata server that responds to this command is listed.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!("dashboard", "dashboard --ca > blockd-ca.pem"))]
 #[command(args_conflicts_with_subcommands = true)]
@@ -23,7 +23,7 @@ pub struct Dashboard {
     #[command(subcommand)]
     command: Option<Command>,
     /// Print only the certificate of the cluster's authority, in PEM encoding. Prometheus and scripts can verify
-    /// the cluster with it. Never add it to a browser, to which any node could then impersonate any website.
+    /// the cluster with it. Never add it to a browser, to which any host could then impersonate any website.
     #[arg(long)]
     ca: bool,
 }
@@ -131,7 +131,7 @@ impl Dashboard {
         let has_leader = sample.is_some();
         let sites = sites(&own, sample.unwrap_or_default().metads);
         if sites.is_empty() {
-            return Err(unavailable(&own, "no reachable metad serves the dashboard"));
+            return Err(unavailable(&own, "no reachable metadata server serves the dashboard"));
         }
         let urls = Vec::from_iter(sites.iter().map(|site| &site.dashboard));
         let json = json!({"urls": urls, "ca_pem": own.authorities_pem});
@@ -164,16 +164,19 @@ fn sites(own: &v1::MetadInfo, mut metads: Vec<v1::MetadSample>) -> Vec<v1::Metad
 
 fn unavailable(own: &v1::MetadInfo, message: &str) -> Failure {
     let (cause, fix) = if own.cluster.is_empty() {
-        ("the metad belongs to no cluster".into(), "run `blockctl cluster init` or `cluster join` first")
+        (
+            "the metadata server belongs to no cluster".into(),
+            "run `blockctl cluster init` or `cluster join` first",
+        )
     } else if own.authorities_pem.is_empty() {
         (
-            format!("metad {} runs release {}, which has no dashboard", own.id, own.version),
-            "upgrade the metads",
+            format!("metadata server {} runs release {}, which has no dashboard", own.id, own.version),
+            "upgrade the metadata servers",
         )
     } else {
         (
-            format!("metad {} has `web_address = \"off\"`, or could not bind the port", own.id),
-            "check `web_address` in metad.toml and the metad's log, then restart the metad",
+            format!("metadata server {} has `web_address = \"off\"`, or could not bind the port", own.id),
+            "check `web_address` in metad.toml and the metadata server's log, then restart the metadata server",
         )
     };
     Failure::new(ErrorCode::NO_DASHBOARD, message).cause(cause).fix(fix)

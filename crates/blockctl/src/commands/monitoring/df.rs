@@ -10,7 +10,7 @@ const FORECAST_DAYS_MAX: f64 = 730.0;
 /// Show the raw and usable capacity, and when it will run out.
 ///
 /// Raw figures count every copy of the data. Usable figures count one copy, as a guest sees it, and allow for the
-/// rule that copies must be on different nodes.
+/// rule that copies must be on different hosts.
 ///
 /// With --project, --class, --copies or --set, it shows the space for new volumes with those settings, as Proxmox VE and
 /// Kubernetes see it.
@@ -29,7 +29,7 @@ pub struct Df {
     /// Show the space for volumes with this property, such as pool=fast. Can be repeated.
     #[arg(long, value_name = "KEY=VALUE", value_parser = values::key_value)]
     set: Vec<(String, String)>,
-    /// Show the monthly cost of each project instead: the space of one replica of each volume and its snapshots, at the
+    /// Show the monthly cost of each project instead: the space of one copy of each volume and its snapshots, at the
     /// price of its tier. A cold volume counts with its former space. Backups and the trash do not count.
     #[arg(long, conflicts_with_all = ["project", "class", "copies", "set"])]
     cost: bool,
@@ -46,7 +46,7 @@ impl Df {
         if self.project.is_some() || !properties.is_empty() {
             let request = v1::ShowCapacityRequest { project: self.project.unwrap_or_default(), properties };
             let space = context.control()?.call(request, Rpc::show_capacity).await?;
-            let note = if space.provisional { " (estimated until all nodes have reported)" } else { "" };
+            let note = if space.provisional { " (estimated until all hosts have reported)" } else { "" };
             let text = details(&[
                 ("Pool", space.pool.clone()),
                 ("Copies", space.copies.to_string()),
@@ -61,7 +61,7 @@ impl Df {
         let mut json = json::of(&capacity);
         json["nodes"] = Value::from_iter(nodes.iter().map(json::of));
         let nodes = columns!(for node in &nodes => {
-            "NODE" => node.name,
+            "HOST" => node.name,
             "ZONE" => node.zone,
             "STATE" => node_state(node),
             "DRIVES" => node.drives.len(),
@@ -79,11 +79,11 @@ fn node_loss_text(capacity: &CapacitySummary) -> String {
     match capacity.free_after_node_loss.map(|free| (free >= 0, format_size(free.unsigned_abs()))) {
         Some((true, free)) => format!("{free} free after rebuilding the copies of {node}, the worst case"),
         Some((false, missing)) => {
-            format!("{missing} too little to rebuild the copies of {node}; add drives to other nodes")
+            format!("{missing} too little to rebuild the copies of {node}; add drives to other hosts")
         }
-        None if capacity.copies <= 1 => "the data is unavailable, because only one node has drives".into(),
+        None if capacity.copies <= 1 => "the data is unavailable, because only one host has drives".into(),
         None => {
-            format!("no rebuild, because that needs more than {} in service", count(capacity.copies, "node"))
+            format!("no rebuild, because that needs more than {} in service", count(capacity.copies, "host"))
         }
     }
 }
@@ -112,7 +112,7 @@ fn to_text(capacity: &CapacitySummary) -> String {
         ("Usable", usable_text(capacity)),
         ("Trash", text_if(capacity.reclaimable > 0, trash)),
         ("Provisioned", format_size(capacity.provisioned) + &text_if(capacity.usable > 0, share)),
-        ("If a node is lost", node_loss_text(capacity)),
+        ("If a host is lost", node_loss_text(capacity)),
         ("Forecast", forecast_text(capacity)),
     ])
 }
@@ -153,7 +153,7 @@ mod tests {
         };
         assert!(loss(3, Some(2048)).starts_with("2 KiB free after rebuilding the copies of n4"));
         assert!(loss(3, Some(-2048)).starts_with("2 KiB too little"));
-        assert!(loss(3, None).contains("more than 3 nodes"));
+        assert!(loss(3, None).contains("more than 3 hosts"));
         assert!(loss(1, None).contains("unavailable"));
         assert!(to_text(&CapacitySummary::default()).contains("no drives"));
     }

@@ -35,7 +35,7 @@ impl Command {
 /// Create an API token, and print its secret.
 ///
 /// The secret is generated here and is shown only once, because the cluster stores only its digest. Nothing else is
-/// written to standard output. To let a host join the cluster, use `node add` instead.
+/// written to standard output. To let a host join the cluster, use `host add` instead.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!(
     "token create ann --role admin --ttl 90d",

@@ -4,12 +4,12 @@ use crate::prelude::*;
 use proxmox::firewall::Additions;
 use proxmox::{nodes, setup};
 
-/// Install blockd on all nodes of this Proxmox VE cluster, and add the storage.
+/// Install blockd on all hosts of this Proxmox VE cluster, and add the storage.
 ///
-/// The command reaches the nodes with SSH, shows its plan and asks for confirmation. It installs the packages, sets up
+/// The command reaches the hosts with SSH, shows its plan and asks for confirmation. It installs the packages, sets up
 /// the firewall and LVM's filter, forms the blockd cluster, and offers the unused disks. `--yes` alone erases no disk.
 ///
-/// Run it again after a failure, or after adding a node to Proxmox VE. It does only the missing steps.
+/// Run it again after a failure, or after adding a host to Proxmox VE. It does only the missing steps.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!(
     "proxmox setup --packages ./blockd*.deb",
@@ -51,7 +51,7 @@ impl Setup {
 
 /// Open blockd's ports in the firewall of Proxmox VE.
 ///
-/// The ports are opened to the Proxmox VE nodes and the hosts of the blockd cluster. `proxmox setup` includes this step.
+/// The ports are opened to the hosts of Proxmox VE and of the blockd cluster. `proxmox setup` includes this step.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!("proxmox firewall", "proxmox firewall --peer 10.0.0.9"))]
 pub struct Firewall {

@@ -87,7 +87,7 @@ pub struct Set {
     /// Least time since the volume was last attached, or since the snapshot was taken.
     #[arg(long, value_name = "DURATION", value_parser = parse_age)]
     age: Option<Duration>,
-    /// Least space that one replica of the volume occupies, or least size of the snapshot.
+    /// Least space that one copy of the volume occupies, or least size of the snapshot.
     #[arg(long, value_parser = parse_size)]
     size: Option<u64>,
     /// The volume was attached less often than this, on average over the last 30 days.

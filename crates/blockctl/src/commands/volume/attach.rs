@@ -144,7 +144,7 @@ pub struct Detach {
     /// volume. A pod that still writes to it gets I/O errors.
     #[arg(long, group = "how", conflicts_with_all = ["persistent", "force", "node", "socket"])]
     kubernetes: bool,
-    /// Forget the guests that lost their connection to this node, over TCP or from a container. They then neither keep
+    /// Forget the guests that lost their connection to this host, over TCP or from a container. They then neither keep
     /// the volume in use nor stay fenced. Stop them first: one that returns can corrupt the volume.
     #[arg(long, group = "how", conflicts_with_all = ["persistent", "force"])]
     lost_guests: bool,

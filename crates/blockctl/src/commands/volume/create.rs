@@ -37,19 +37,19 @@ impl ConfigOptions {
 /// The options that `create` and `clone` share.
 #[derive(clap::Args, Debug)]
 struct ReplicaOptions {
-    /// Minimum number of in-sync replicas that a write needs [default: 2, or 1 with up to two copies]
+    /// Minimum number of in-sync copies that a write needs [default: 2, or 1 with up to two copies]
     #[arg(long, value_name = "N")]
     min_in_sync: Option<u32>,
     /// Make every write durable before acknowledging it.
     #[arg(long)]
     write_through: bool,
-    /// Fail writes instead of blocking them while too few replicas are in sync.
+    /// Fail writes instead of blocking them while too few copies are in sync.
     #[arg(long)]
     fail_when_degraded: bool,
-    /// Prefer this node for the first replica of each chunk.
-    #[arg(long, value_name = "NODE")]
+    /// Prefer this host for the first copy of each chunk.
+    #[arg(long, value_name = "HOST")]
     near: Option<String>,
-    /// Return without waiting for the replicas to be created on the drives.
+    /// Return without waiting for the copies to be created on the drives.
     #[arg(long)]
     no_wait: bool,
     #[command(flatten)]
@@ -66,7 +66,7 @@ impl ReplicaOptions {
 
 /// Create an empty volume.
 ///
-/// The volume is thin-provisioned and reads as zeroes. Every node exports it over NBD as
+/// The volume is thin-provisioned and reads as zeroes. Every host exports it over NBD as
 /// `nbd+unix:///NAME?socket=/run/blockd/nbd.sock`.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!(
@@ -81,11 +81,11 @@ pub struct Create {
     /// Size of the volume: a multiple of 512 bytes from 4 KiB to 16 TiB.
     #[arg(long, value_parser = parse_size)]
     size: u64,
-    /// Number of replicas, from 1 to 5. Each is stored on a different node [default: 3. While fewer nodes have
-    /// drives, and without --min-in-sync, one per node, rising to 3 as nodes are added]
+    /// Number of copies, from 1 to 5. Each is stored on a different host [default: 3. While fewer hosts have
+    /// drives, and without --min-in-sync, one per host, rising to 3 as hosts are added]
     #[arg(long, value_name = "N")]
     copies: Option<u32>,
-    /// Size of the chunks in which the volume is spread over the nodes: a power of two from 16 MiB to 4 GiB
+    /// Size of the chunks in which the volume is spread over the hosts: a power of two from 16 MiB to 4 GiB
     /// [default: 256MiB]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     chunk_size: Option<u64>,
@@ -120,7 +120,7 @@ impl Create {
     pub async fn run(self, context: &Context) -> Result<Output> {
         let Create { name, size, copies, chunk_size, options } = self;
         let describe = |copies: Option<u32>| {
-            let replicas = copies.map(|copies| format!(", {}", count(copies, "replica"))).unwrap_or_default();
+            let replicas = copies.map(|copies| format!(", {}", count(copies, "copy"))).unwrap_or_default();
             format!("volume {name} ({}{replicas})", exact_size(size))
         };
         let change = context.change(&format!("create {}", describe(copies)))?;
@@ -151,7 +151,7 @@ impl Create {
             "encrypted": !volume.key.is_empty(),
         });
         let rise =
-            text_if(copies_will_rise, "\nIt gets up to 3 replicas automatically when more nodes have drives");
+            text_if(copies_will_rise, "\nIt gets up to 3 copies automatically when more hosts have drives");
         let class = class_note(context, change.control(), &volume.class).await;
         let text = format!("Created {}{class}{rise}{}", describe(Some(copies)), export_reminder(&volume));
         Ok(Output::new("volume.create/1", json, text))
@@ -176,7 +176,7 @@ pub struct CloneVolume {
     /// Size of the clone. Space beyond the end of the source reads as zeroes [default: the source's size]
     #[arg(long, value_parser = parse_size)]
     size: Option<u64>,
-    /// Number of replicas, from 1 to 5. Required for the three options that follow [default: as in the
+    /// Number of copies, from 1 to 5. Required for the three options that follow [default: as in the
     /// source]
     #[arg(long, value_name = "N")]
     copies: Option<u32>,

@@ -4,7 +4,7 @@ use crate::prelude::*;
 
 /// Allow a user to open a volume and its snapshots with NBD over TCP.
 ///
-/// The grant replaces the user's earlier one for this volume. Clients on a node's Unix socket need no grant.
+/// The grant replaces the user's earlier one for this volume. Clients on a host's Unix socket need no grant.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!(
     "volume grant web host7",

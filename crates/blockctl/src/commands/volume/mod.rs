@@ -115,9 +115,9 @@ impl Rename {
     }
 }
 
-/// Let a second node open an attached volume, for live migration of its guest.
+/// Let a second host open an attached volume, for live migration of its guest.
 ///
-/// The target node may open the volume once within the next ten minutes. The volume's session moves there
+/// The target host may open the volume once within the next ten minutes. The volume's session moves there
 /// when the guest first writes on the target. Run this command before you start the hypervisor's migration.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!(
@@ -128,8 +128,8 @@ impl Rename {
 pub struct Migrate {
     /// Name of the volume.
     volume: String,
-    /// Name or ID of the target node.
-    #[arg(long, value_name = "NODE", required_unless_present = "cancel")]
+    /// Name or ID of the target host.
+    #[arg(long, value_name = "HOST", required_unless_present = "cancel")]
     to: Option<String>,
     /// Withdraw the permission. Connections that are already open stay open.
     #[arg(long, conflicts_with = "to")]
@@ -148,8 +148,8 @@ impl Migrate {
         let forced = force.is_some();
         let action = match (cancel, forced) {
             (true, _) => format!("cancel the migration of volume {volume}"),
-            (false, true) => format!("allow node {node} to take over volume {volume} by force"),
-            (false, false) => format!("allow volume {volume} to migrate to node {node}"),
+            (false, true) => format!("allow host {node} to take over volume {volume} by force"),
+            (false, false) => format!("allow volume {volume} to migrate to host {node}"),
         };
         let change = context.change(&action)?;
         let force = force.unwrap_or_default();
@@ -165,14 +165,14 @@ impl Migrate {
         let message = match (attached_elsewhere.reached, forced) {
             _ if cancel => format!("Cancelled the migration of volume {volume}"),
             (true, true) => {
-                format!("Node {node} will take over volume {volume} if it opens it within 10 minutes")
+                format!("Host {node} will take over volume {volume} if it opens it within 10 minutes")
             }
             (true, false) => format!(
-                "Node {node} may open volume {volume} within 10 minutes; \
+                "Host {node} may open volume {volume} within 10 minutes; \
                  the session moves on the first write there"
             ),
             (false, _) => {
-                format!("Volume {volume} is not attached elsewhere, so node {node} can open it normally")
+                format!("Volume {volume} is not attached elsewhere, so host {node} can open it normally")
             }
         };
         Ok(Output::message("volume.migrate/1", message))
@@ -216,10 +216,10 @@ impl Quota {
 
 /// Give up the unflushed writes of a volume that is blocked after a power failure.
 ///
-/// If every reachable replica lost power with unflushed writes, the volume waits for its remaining replicas,
+/// If every reachable copy lost power with unflushed writes, the volume waits for its remaining copies,
 /// which may still have those writes. It goes on by itself after five minutes if a majority is left and agrees
 /// on the flushed data. Otherwise use this command, but only if the others will never return. Flushed writes
-/// are kept, unless the drives of all reachable replicas have lost them.
+/// are kept, unless the drives of all reachable copies have lost them.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!("recovery accept-loss web --reason 'n3 was destroyed'", "recovery accept-loss --all"))]
 pub struct AcceptLoss {

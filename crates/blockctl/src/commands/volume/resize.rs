@@ -88,7 +88,7 @@ impl Resize {
         if reconnect {
             reconnect_clients(control, &volume).await?;
             message +=
-                " and requested that its clients reconnect (the node logs any that it cannot disconnect)";
+                " and requested that its clients reconnect (the host logs any that it cannot disconnect)";
         }
         Ok(Output::new(
             "volume.resize/2",

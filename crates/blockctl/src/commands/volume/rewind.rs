@@ -22,7 +22,7 @@ pub fn history_text(history: &v1::RewindHistory) -> String {
     let window = if history.window_ms == 0 { "none".into() } else { format_ms(history.window_ms) };
     let mut lines = vec![match history.used {
         _ if history.ranges.is_empty() => format!("{window}, no minute recorded yet"),
-        Some(bytes) => format!("{window}, takes {} per replica", format_size(bytes)),
+        Some(bytes) => format!("{window}, takes {} per copy", format_size(bytes)),
         None => format!("{window}, for its cost see blockctl volume show --space"),
     }];
     let older = history.ranges.len().saturating_sub(RANGES_SHOWN);

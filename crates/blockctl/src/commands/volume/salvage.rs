@@ -113,7 +113,7 @@ fn format_copy(report: &Value, file: &Path) -> String {
     let mut lines = vec![format!("Salvaged volume {name} to {} ({data} of data)", file.display())];
     for (key, meaning) in [
         ("lost", "is lost and was replaced by zeroes, because no drive has an intact copy"),
-        ("stale", "may be out of date, because an in-sync replica is missing or damaged"),
+        ("stale", "may be out of date, because an in-sync copy is missing or damaged"),
         ("parentless", "would come from a parent that no drive has"),
     ] {
         let ranges = array(key);
@@ -128,6 +128,6 @@ fn format_copy(report: &Value, file: &Path) -> String {
         }
     }
     let missing = array("missing_drives").iter().filter_map(Value::as_str);
-    lines.extend(missing.map(|drive| format!("Drive {drive} holds an in-sync replica but was not read")));
+    lines.extend(missing.map(|drive| format!("Drive {drive} holds an in-sync copy but was not read")));
     lines.join("\n")
 }

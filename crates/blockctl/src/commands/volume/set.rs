@@ -63,9 +63,9 @@ impl Targets {
 ///
 /// Each change is KEY=VALUE. The keys are `iops`, `throughput`, `burst`, `class`, `grow_up_to`, `expires_after`,
 /// `follow_after`, `latency`, `copies` (from 1 to 5) and `min-in-sync` (the number of in-sync
-/// replicas that a write needs). The value `none` lifts a limit, and `inherit` returns to that of the class or project.
+/// copies that a write needs). The value `none` lifts a limit, and `inherit` returns to that of the class or project.
 ///
-/// Replicas are added or removed in the background, also for the volume's snapshots. Lowering `copies` or
+/// Copies are added or removed in the background, also for the volume's snapshots. Lowering `copies` or
 /// `min-in-sync` reduces redundancy and needs confirmation. To change the pool, use `volume move`.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!(
@@ -151,12 +151,12 @@ fn report(before: &v1::Volume, after: &v1::Volume, request: &v1::SetVolumeReques
         false => format!("Set {outcome}"),
     }];
     if copies > before.copies {
-        lines.push(format!("The new replicas are filled in the background: blockctl volume wait {name}"));
+        lines.push(format!("The new copies are filled in the background: blockctl volume wait {name}"));
     }
     if let Some(inherited) = inherited_copies.filter(|inherited| *inherited < copies)
         && let Some(parent) = &after.parent
     {
-        let replicas = count(inherited, "replica");
+        let replicas = count(inherited, "copy");
         lines.push(format!(
             "The data that it reads from {parent} has only {replicas}: blockctl volume flatten {name}"
         ));

@@ -16,7 +16,7 @@ const SNAPSHOTS_SHOWN: usize = 8;
 
 /// List the volumes.
 ///
-/// USED is the space that one replica of a volume and its snapshots occupies. It is an estimate that is a few seconds old.
+/// USED is the space that one copy of a volume and its snapshots occupies. It is an estimate that is a few seconds old.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!("volume list", "volume list --project genomics --labels", "volume list --trash"))]
 pub struct List {
@@ -55,7 +55,7 @@ impl List {
     }
 }
 
-/// Show a volume's health, attachment, replicas and snapshots.
+/// Show a volume's health, attachment, copies and snapshots.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!(
     "volume show web",
@@ -81,7 +81,7 @@ pub struct Show {
     /// With `--metrics`, keep running, and update the figures every two seconds. In JSON, each update is one line.
     #[arg(long, requires = "metrics", conflicts_with_all = ["properties", "space", "chunks", "keys", "timeout"])]
     pub watch: bool,
-    /// Measure the space that one replica of the volume and its snapshots uses instead.
+    /// Measure the space that one copy of the volume and its snapshots uses instead.
     ///
     /// For each snapshot, REFERENCED is the data that it contains, EXCLUSIVE is the part that nothing else shares, and
     /// FREES is the space that deleting it would free. If the figures are incomplete, the command exits with 1.
@@ -116,11 +116,11 @@ impl Show {
 
 /// Describes the space that a volume occupies. The result is empty if no node has reported it.
 pub fn used_text(used: Option<u64>) -> String {
-    used.map(|bytes| format!("{} per replica, including snapshots", format_size(bytes))).unwrap_or_default()
+    used.map(|bytes| format!("{} per copy, including snapshots", format_size(bytes))).unwrap_or_default()
 }
 
 fn session_text(session: &v1::Session) -> String {
-    let down = text_if(!session.node_up, ", node is down");
+    let down = text_if(!session.node_up, ", host is down");
     let is_reported = session.state() != v1::SessionState::Unspecified;
     let state = text_if(is_reported, format!(", state {}", session.state()));
     let node = &session.node_name;
@@ -148,7 +148,7 @@ fn replication_text(volume: &v1::Volume) -> String {
     let writes = if volume.wait_when_degraded { "block" } else { "fail" };
     let pending = text_if(min_in_force < min_in_sync, format!("; {min_in_sync} once the resync has ended"));
     let write_through = text_if(volume.write_through, ", write-through");
-    let rise = text_if(volume.copies_will_rise, ", rising to 3 as nodes are added");
+    let rise = text_if(volume.copies_will_rise, ", rising to 3 as hosts are added");
     let inherited = volume.inherited_copies.filter(|inherited| *inherited < copies);
     let inherited =
         inherited.map(|n| format!(", but only {n} of the data in its parent")).unwrap_or_default();
@@ -177,7 +177,7 @@ fn to_text(volume: &v1::Volume) -> String {
     let health = format!(
         "{unhealthy} of {}; the worst has {lowest} of {} in sync",
         count(chunks, "chunk"),
-        count(copies, "replica")
+        count(copies, "copy")
     );
     let session = |kind| volume.session.as_ref().filter(|session| session.kind() == kind).map(session_text);
     let placement = volume.shares.iter().map(|share| {
@@ -202,7 +202,7 @@ fn to_text(volume: &v1::Volume) -> String {
             ),
         ),
         ("Used", used_text(volume.used)),
-        ("Replicas", replication_text(volume)),
+        ("Copies", replication_text(volume)),
         ("Encrypted", encryption_text(volume)),
         ("Class", volume.class.clone()),
         ("Labels", labels_text(&volume.labels)),
@@ -272,10 +272,7 @@ mod tests {
         };
         let text = to_text(&volume);
         let json = json::of(&volume);
-        assert!(
-            text.contains("degraded\nUnhealthy:  2 of 4 chunks; the worst has 2 of 3 replicas"),
-            "{text}"
-        );
+        assert!(text.contains("degraded\nUnhealthy:  2 of 4 chunks; the worst has 2 of 3 copies"), "{text}");
         assert!(text.contains("2 chunks on n3 drive 00000000000000d1: the connection was lost; resync"));
         assert!(text.contains("10s left"));
 

@@ -59,14 +59,14 @@ fn timeout_error(space: &v1::VolumeSpace, timeout: Duration) -> Failure {
 fn missing_chunks_warning(space: &v1::VolumeSpace) -> String {
     let v1::VolumeSpace { name, chunks_missing: missing, chunks, .. } = space;
     let warning = format!(
-        "\nINCOMPLETE: all figures for {name} omit {missing} of {} (no reachable in-sync replica)",
+        "\nINCOMPLETE: all figures for {name} omit {missing} of {} (no reachable in-sync copy)",
         count(chunks, "chunk")
     );
     text_if(*missing > 0, warning)
 }
 
 fn format_space(space: &v1::VolumeSpace) -> Output {
-    let per_replica = |one, all| format!("{} per replica, {} in total", format_size(one), format_size(all));
+    let per_replica = |one, all| format!("{} per copy, {} in total", format_size(one), format_size(all));
 
     let full_name = |snapshot: &v1::SnapshotSpace| {
         // The state from which a volume was cloned directly is retained without a name.
@@ -101,10 +101,8 @@ fn format_space(space: &v1::VolumeSpace) -> Output {
     let missing = space.replicas_missing;
     let replicas = space.replicas + space.replicas_missing;
     if missing > 0 {
-        text += &format!(
-            "\nINCOMPLETE: the totals omit {missing} of {} (unreachable)",
-            count(replicas, "replica")
-        );
+        text +=
+            &format!("\nINCOMPLETE: the totals omit {missing} of {} (unreachable)", count(replicas, "copy"));
     }
 
     let complete = space.chunks_missing == 0 && missing == 0;
@@ -203,7 +201,7 @@ mod tests {
         let Output { text, json, exit } = format_space(&measured());
         for line in [
             "Referenced:   320 KiB (128 KiB exclusive, 192 KiB shared)\n",
-            "Used:         448 KiB per replica, 1.3 MiB in total\n",
+            "Used:         448 KiB per copy, 1.3 MiB in total\n",
             "v@a       192 KiB     64 KiB     128 KiB  64 KiB  -\n",
             "v@b       192 KiB     64 KiB     128 KiB  0 B     c, the volume itself\n",
             "-         192 KiB     0 B        192 KiB  0 B     d",
@@ -220,15 +218,11 @@ mod tests {
         let incomplete = v1::VolumeSpace { chunks_missing: 1, replicas_missing: 3, ..measured() };
         let output = format_space(&incomplete);
         assert!(output.text.contains("all figures for v omit 1 of 4 chunks"), "{}", output.text);
-        assert!(output.text.contains("the totals omit 3 of 15 replicas"), "{}", output.text);
+        assert!(output.text.contains("the totals omit 3 of 15 copies"), "{}", output.text);
         assert_eq!(output.exit, exit::FAILURE);
         let mut usage = SnapshotUsage::default();
         usage.add(v1::VolumeSpace { chunks_missing: 0, ..incomplete.clone() });
-        assert_eq!(
-            usage.flag_incomplete(Output::default()).exit,
-            0,
-            "snapshot figures need only one replica"
-        );
+        assert_eq!(usage.flag_incomplete(Output::default()).exit, 0, "snapshot figures need only one copy");
         usage.add(incomplete);
         assert_eq!(usage.flag_incomplete(Output::default()).exit, exit::FAILURE);
     }

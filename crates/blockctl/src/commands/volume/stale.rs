@@ -3,11 +3,11 @@
 use crate::prelude::*;
 use std::io::IsTerminal;
 
-/// Continue with outdated replicas after all in-sync replicas of a volume are lost for good.
+/// Continue with outdated copies after all in-sync copies of a volume are lost for good.
 ///
-/// This is a last resort. For each chunk without an in-sync replica, it accepts the most recent stale one and gives
-/// up the writes that this replica has missed. The command first shows what may be lost. Guests of the volume get I/O
-/// errors, and snapshots that may lack data are renamed to NAME.incomplete. The lost replicas are erased if their
+/// This is a last resort. For each chunk without an in-sync copy, it accepts the most recent stale one and gives
+/// up the writes that this copy has missed. The command first shows what may be lost. Guests of the volume get I/O
+/// errors, and snapshots that may lack data are renamed to NAME.incomplete. The lost copies are erased if their
 /// drives ever return.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!(
@@ -29,7 +29,7 @@ impl AcceptStale {
         let plan =
             control.call(v1::PlanAcceptStaleRequest { name: volume.clone() }, Rpc::plan_accept_stale).await?;
         let chunks = count(plan.ranges.iter().map(|range| u64::from(range.chunks)).sum::<u64>(), "chunk");
-        let object = format!("stale replicas for {chunks} of volume {volume}");
+        let object = format!("stale copies for {chunks} of volume {volume}");
         let report = |accepted, text| Output::new("volume.accept-stale/1", to_json(&plan, accepted), text);
         if context.dry_run {
             return Ok(report(false, format!("{}\n\nWould accept {object}", describe(&plan))));
@@ -73,9 +73,8 @@ fn describe(plan: &v1::StalePlan) -> String {
         "Writes to these ranges since the times shown may be lost. The other chunks keep theirs.".to_owned(),
     ];
     if plan.ranges.iter().any(|range| range.missed_flatten) {
-        lines.push(
-            "Where a replica has missed the flatten, data from the parent may read as zeroes.".to_owned(),
-        );
+        lines
+            .push("Where a copy has missed the flatten, data from the parent may read as zeroes.".to_owned());
     }
     for (names, meaning) in [
         (&plan.snapshots, "Snapshots that may lack data, and are renamed to NAME.incomplete"),

@@ -13,9 +13,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The time that a session is given to repair the bad blocks that a verification has found.
 const BLOCK_REPAIR_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Read all in-sync replicas of a volume from their drives and compare them.
+/// Read all in-sync copies of a volume from their drives and compare them.
 ///
-/// The volume can be in use or detached. The command names each replica that has bad blocks or differs
+/// The volume can be in use or detached. The command names each copy that has bad blocks or differs
 /// from the newest one, and then exits with 1. A difference is also a health error until it is repaired.
 /// Bad blocks are always repaired automatically.
 #[derive(clap::Args, Debug)]
@@ -23,7 +23,7 @@ const BLOCK_REPAIR_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Verify {
     /// Name of the volume.
     volume: String,
-    /// Resync the replicas that differ from the newest one, wait for that, and verify again.
+    /// Resync the copies that differ from the newest one, wait for that, and verify again.
     #[arg(long)]
     repair: bool,
     /// Maximum time to wait for the result.
@@ -76,7 +76,7 @@ impl Verify {
                 Err(error)
                     if has_started && watch::is_transient(&error) && start.elapsed() < self.timeout =>
                 {
-                    progress.report(0, 0, || "waiting for a metad leader".to_owned());
+                    progress.report(0, 0, || "waiting for a cluster leader".to_owned());
                     tokio::time::sleep(POLL_INTERVAL).await;
                     last_report = Instant::now();
                     continue;
@@ -97,7 +97,7 @@ impl Verify {
             } else if last_report.elapsed() > SESSION_TIMEOUT {
                 let message = format!("the verification of volume {volume} did not start");
                 return Err(Failure::new(ErrorCode::VERIFY_NOT_STARTED, message)
-                    .cause("no node has opened a session for the volume")
+                    .cause("no host has opened a session for the volume")
                     .fix("blockctl status"));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -114,7 +114,7 @@ impl Verify {
     ) -> Result<()> {
         let mut progress = Progress::new();
         let began = Instant::now();
-        let status = "repairing the faulty replicas";
+        let status = "repairing the faulty copies";
         loop {
             let volume = control.volume(&self.volume).await?;
             let stale = volume.faults.iter().any(|fault| faulty.iter().any(|f| f.drive == fault.drive));
@@ -157,8 +157,7 @@ fn format_result(
     let clean = state.faulty.is_empty() && state.error.is_empty();
     let mut lines: Vec<String> = repaired.iter().map(|old| format!("Repaired {}", describe(old))).collect();
     if clean {
-        lines
-            .push(format!("Volume {name} is clean: all in-sync replicas match ({checked} in {seconds:.1}s)"));
+        lines.push(format!("Volume {name} is clean: all in-sync copies match ({checked} in {seconds:.1}s)"));
     }
     if !state.faulty.is_empty() {
         lines.push(format!("Volume {name} FAILED verification"));

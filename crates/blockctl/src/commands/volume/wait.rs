@@ -10,7 +10,7 @@ use client::READY_TIMEOUT;
 pub struct Wait {
     /// Name of the volume.
     volume: String,
-    /// State to wait for: ready (can be attached), healthy (all replicas in sync), attached, detached or
+    /// State to wait for: ready (can be attached), healthy (all copies in sync), attached, detached or
     /// deleted.
     #[arg(long, default_value = "healthy")]
     state: v1::WaitFor,

@@ -133,7 +133,7 @@ impl Core {
         checks.push(HealthCheck {
             health: Health::Warn.into(),
             code: health_codes::CLOCK_SKEW.into(),
-            text: format!("The clock of the metad leader is {by} s {direction} the nodes' clocks"),
+            text: format!("The clock of the cluster leader is {by} s {direction} the hosts' clocks"),
             action: "synchronize the clocks (NTP); plans and lifecycle rules are paused until then".into(),
             ..Default::default()
         });
@@ -152,7 +152,7 @@ mod tests {
         c.record(at, 1_000_000, NodeId(1), 1_000_100);
         assert_eq!(c.median_ms(at), Some(100));
         c.record(at, 1_000_000, NodeId(2), 9_000_000);
-        assert_eq!(c.median_ms(at), Some(100), "one of two nodes agrees with the leader");
+        assert_eq!(c.median_ms(at), Some(100), "one of two hosts agrees with the leader");
         c.record(at, 1_000_000, NodeId(3), 9_000_000);
         assert_eq!(c.median_ms(at), Some(8_000_000));
         assert_eq!(c.median_ms(at + SAMPLE_MAX_AGE), None);

@@ -33,8 +33,8 @@ pub struct Command {
 pub enum DecodeError {
     /// The command has this feature level, which is too high or too low.
     #[error(
-        "command has feature level {0}, but this metad supports levels {SUPPORTED}; install the release that the \
-         other metads run"
+        "command has feature level {0}, but this metadata server supports levels {SUPPORTED}; install the release that the \
+         other metadata servers run"
     )]
     Level(FeatureLevel),
     /// The body is not a valid command.

@@ -159,7 +159,7 @@ impl<O: Apply> From<O> for Op {
     fn from(op: O) -> Op {
         assert!(
             REGISTERED.commands.contains_key(O::NAME),
-            "{} is not registered, so no metad could decode it",
+            "{} is not registered, so no metadata server could decode it",
             O::NAME
         );
         Op(Arc::new(op))

@@ -44,12 +44,12 @@ fn describe_problem(state: &MetaState, branch: BranchId, scope: Option<&Scope>, 
         JobBlocker::NoSpace => "out of space: add drives, or delete volumes or snapshots".to_owned(),
         JobBlocker::BadBlock { offset } => {
             format!(
-                "the block at byte {offset} is corrupt on every replica, \
+                "the block at byte {offset} is corrupt on every copy, \
                  and must be overwritten before the job can end"
             )
         }
         JobBlocker::KeyUnavailable => "waiting for the volume's key; see blockctl key status".to_owned(),
-        JobBlocker::ParentUnavailable => "no replica of the parent is reachable".to_owned(),
+        JobBlocker::ParentUnavailable => "no copy of the parent is reachable".to_owned(),
         JobBlocker::Snapshot { generation } if state.is_rewind_point((branch, generation)) => {
             "the rewind history still depends on the parent: wait until it has expired, or turn it off in the plan"
                 .to_owned()

@@ -60,7 +60,7 @@ fn list_versions(
     }
     // The nodes alone could raise the level beyond what a metad can apply.
     if call.inputs.metads.is_empty() {
-        return Err(invalid("the versions of the metads are missing"));
+        return Err(invalid("the versions of the metadata servers are missing"));
     }
     Ok(Reply::Now(cx.core.survey_versions(cx.state, call.inputs.metads.clone())))
 }

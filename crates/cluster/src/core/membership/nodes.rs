@@ -43,7 +43,7 @@ impl MetaState {
         }
         let kind = MoveKind::DrainNode(id);
         if drain {
-            let job = self.start_move(at, format!("node {name}"), kind);
+            let job = self.start_move(at, format!("host {name}"), kind);
             return Ok(AdminResponse::of(&JobStarted { job }));
         }
         self.end_move(at, kind, JobState::Cancelled);

@@ -265,7 +265,7 @@ fn unknown_change(
         return Some("the creation");
     }
     if stored.replicas.iter().any(|replica| replica.incarnation.0 > state.header().last_incarnation) {
-        return Some("a new replica");
+        return Some("a new copy");
     }
     let row = state.branches().get(&stored.branch).filter(|_| !state.is_frozen(stored.branch))?;
     let mut cursor = Cursor::default();
@@ -281,7 +281,7 @@ fn unknown_change(
         } else {
             // A replica is created before its first configuration is committed.
             (replica.configuration.number.0 > known.number.0.max(1))
-                .then_some("a change to the in-sync replicas")
+                .then_some("a change to the in-sync copies")
         }
     })
 }

@@ -25,7 +25,7 @@ const FIND_LEADER: Span = Span::millis(1500);
 /// A process that has not repeated its request for this long is forgotten.
 const FORGET_AFTER: Span = Span::secs(10);
 /// A crashed host with a new mainboard is refused like a clone, and a reset would give up its drives.
-const NEW_HARDWARE: &str = "if you have only replaced the host's hardware, see docs/guides/nodes-and-drives.md#after-replacing-a-mainboard";
+const NEW_HARDWARE: &str = "if you have only replaced the host's hardware, see docs/guides/hosts-and-drives.md#after-replacing-a-mainboard";
 
 /// A process that this leader has not admitted.
 #[derive(Clone, Copy, Debug)]
@@ -158,13 +158,13 @@ impl Core {
             let addresses = list(&Vec::from_iter(addresses));
             checks.push(HealthCheck {
                 health: Health::Warn.into(),
-                code: health_codes::NODE_CLONE_REFUSED.into(),
+                code: health_codes::HOST_CLONE_REFUSED.into(),
                 subject: Some(ProblemSubject::of_node(node)),
                 text: format!(
-                    "A clone of node {} runs at {addresses}, and is refused",
+                    "A clone of host {} runs at {addresses}, and is refused",
                     state.node_name(node)
                 ),
-                action: format!("{NEW_HARDWARE}. Otherwise, run this on the clone: blockctl node reset"),
+                action: format!("{NEW_HARDWARE}. Otherwise, run this on the clone: blockctl host reset"),
                 ..Default::default()
             });
         }
@@ -172,17 +172,17 @@ impl Core {
 }
 
 fn deferred(name: &str, address: &str) -> AdminRefusal {
-    Failure::new(ErrorCode::NODE_RUNNING, format!("Node {name} may still be running at {address}"))
-        .cause("a new process takes a node's place only when the previous one is silent")
+    Failure::new(ErrorCode::NODE_RUNNING, format!("Host {name} may still be running at {address}"))
+        .cause("a new process takes a host's place only when the previous one is silent")
         .fix("wait a few seconds; if this host is a clone, switch it off")
         .into()
 }
 
 fn cloned(name: &str) -> AdminRefusal {
-    Failure::new(ErrorCode::HOST_IS_CLONE, format!("This host is a clone of node {name}"))
+    Failure::new(ErrorCode::HOST_IS_CLONE, format!("This machine is a clone of host {name}"))
         .cause("another host has been running with a copy of the same state directory")
         .fix(format!(
-            "{NEW_HARDWARE}. Otherwise, run blockctl node reset on this host, and add it as a new one"
+            "{NEW_HARDWARE}. Otherwise, run blockctl host reset on this host, and add it as a new one"
         ))
         .into()
 }

@@ -58,7 +58,7 @@ impl Core {
                 Vec::from_iter(versions.clone()).join(", ")
             ),
             since_ms: Some(self.stamp_ms().saturating_sub(lasted.as_millis())),
-            action: "finish the upgrade; blockctl node list --versions lists the daemons".into(),
+            action: "finish the upgrade; blockctl host list --versions lists the daemons".into(),
             ..Default::default()
         })
     }

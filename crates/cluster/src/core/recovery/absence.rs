@@ -49,7 +49,7 @@ impl Outlook {
             Outlook::SurvivorsDiffer => {
                 (format!("another drive has lost flushed data of {volumes}"), by_hand)
             }
-            Outlook::TooFewSurvivors => (format!("too few replicas of {volumes} are left"), by_hand),
+            Outlook::TooFewSurvivors => (format!("too few copies of {volumes} are left"), by_hand),
             Outlook::SurvivorRetried => (
                 format!("guests of {volumes} may still be running, and would lose unflushed writes"),
                 by_hand,
@@ -60,7 +60,7 @@ impl Outlook {
             ),
             Outlook::Ready => (
                 format!("recovery of {volumes} is going on without them"),
-                "wait until the other replicas have been compared".to_owned(),
+                "wait until the other copies have been compared".to_owned(),
             ),
         }
     }
@@ -97,7 +97,7 @@ impl Doubt {
     pub(crate) fn describe_wait(&self, state: &MetaState, volume: &str, node: NodeId) -> Option<String> {
         self.absent.contains(&node).then(|| {
             let (reason, action) = self.outlook.describe(&state.node_name(node), volume, self.left_ms);
-            format!("the volume waits for these replicas: {reason}; {action}")
+            format!("the volume waits for these copies: {reason}; {action}")
         })
     }
 }
@@ -234,7 +234,7 @@ impl Core {
             } else {
                 "a power failure"
             };
-            let text = format!("{count} waiting for replicas on node {name} after {event}: {reason}");
+            let text = format!("{count} waiting for copies on host {name} after {event}: {reason}");
             let check = HealthCheck::warning(health_codes::AWAITING_ABSENT_HOST, text, action);
             checks.push(HealthCheck {
                 health: Health::Err.into(),

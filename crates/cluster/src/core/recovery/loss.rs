@@ -46,7 +46,7 @@ impl Core {
         let branches =
             Vec::from_iter(blocked.filter(|(_, doubt)| doubt.needs_decision()).map(|(branch, _)| branch));
         if branches.is_empty() {
-            let message = "No volume needs a decision about an absent replica";
+            let message = "No volume needs a decision about an absent copy";
             return Err(Failure::new(ErrorCode::NO_LOSS_TO_ACCEPT, message).fix("blockctl status").into());
         }
         Ok(LossAcceptAll { reason, branches }.into())

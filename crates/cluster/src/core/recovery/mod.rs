@@ -171,7 +171,7 @@ impl MetaState {
     pub(crate) fn check_not_frozen(&self, branch: BranchId) -> Result<(), AdminRefusal> {
         let Some(row) = self.branches.get(&branch) else { return Ok(()) };
         if self.is_accepting_stale(row.volume) {
-            let reason = "being switched to stale replicas; try again in a few seconds".to_owned();
+            let reason = "being switched to stale copies; try again in a few seconds".to_owned();
             return Err(RecordRefusal::Held { name: self.branch_name(branch), reason }.into());
         }
         if self.has_unnamed_snapshots(row.volume) {

@@ -44,12 +44,12 @@ pub(crate) fn frozen_faults(state: &MetaState, branch: BranchId) -> Vec<v1::Faul
     match state.blocker(branch) {
         Some(Blocker::Drives(drives)) => {
             let one = |d: DriveId| {
-                let why = "metadata was restored and the drive has not reported its replicas".to_owned();
+                let why = "metadata was restored and the drive has not reported its copies".to_owned();
                 fault(
                     d,
                     why,
                     format!(
-                        "start its node; if the drive is permanently lost, run: blockctl recovery lose-drive {d}"
+                        "start its host; if the drive is permanently lost, run: blockctl recovery lose-drive {d}"
                     ),
                 )
             };
@@ -61,7 +61,7 @@ pub(crate) fn frozen_faults(state: &MetaState, branch: BranchId) -> Vec<v1::Faul
                     "see blockctl drive list --orphans and blockctl recovery adopt ID"
                 }
                 Some(Blocker::Pending) => "wait a few seconds",
-                _ => "start any nodes that are down, and see blockctl drive list --orphans",
+                _ => "start any hosts that are down, and see blockctl drive list --orphans",
             };
             vec![fault(DriveId(0), state.frozen_reason(branch), action.to_owned())]
         }

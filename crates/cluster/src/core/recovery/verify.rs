@@ -170,10 +170,10 @@ impl Core {
             let differing = &row.differing;
             checks.extend(differing.iter().map(|&drive| HealthCheck {
                 health: Health::Err.into(),
-                code: health_codes::REPLICA_DIFFERS.into(),
+                code: health_codes::COPY_DIFFERS.into(),
                 subject: Some(ProblemSubject::of_volume(name)),
                 text: format!(
-                    "Volume {name}: the replica on drive {drive} of node {} differs from the others",
+                    "Volume {name}: the copy on drive {drive} of host {} differs from the others",
                     node_of(state, drive)
                 ),
                 action: format!("reads may return wrong data; run blockctl volume verify {name} --repair"),
@@ -185,14 +185,14 @@ impl Core {
             let branches = uncompared.iter().filter(|branch| stores(state, *drive, **branch)).count();
             checks.extend((branches > 0).then(|| HealthCheck {
                 health: Health::Warn.into(),
-                code: health_codes::REPLICA_UNCOMPARED.into(),
+                code: health_codes::COPY_UNCOMPARED.into(),
                 subject: Some(ProblemSubject::of_drive(state.whole_drive(*drive))),
                 text: format!(
-                    "Drive {drive} on node {} has replicas of {} not yet compared after {event}",
+                    "Drive {drive} on host {} has copies of {} not yet compared after {event}",
                     node_of(state, *drive),
                     counted(branches, "volume")
                 ),
-                action: "they are compared automatically; start any nodes that are down".into(),
+                action: "they are compared automatically; start any hosts that are down".into(),
                 ..Default::default()
             }));
         }

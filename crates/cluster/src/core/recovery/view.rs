@@ -20,18 +20,18 @@ impl MetaState {
             Blocker::Drives(drives) => {
                 let one = |d: &DriveId| match self.drives.get(d) {
                     Some(row) => format!("{d} on {}", self.node_name(row.node)),
-                    None => format!("{d} on an unregistered node"),
+                    None => format!("{d} on an unregistered host"),
                 };
                 let named: Vec<String> = drives.iter().take(NAMES_SHOWN_MAX).map(one).collect();
                 let more = drives.len().saturating_sub(NAMES_SHOWN_MAX);
                 let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-                format!("waiting for drive {}{more} to report its replicas", named.join(", "))
+                format!("waiting for drive {}{more} to report its copies", named.join(", "))
             }
             Blocker::Missing => {
                 "its drives no longer store it; it was deleted, or moved to drives that are offline"
                     .to_owned()
             }
-            Blocker::Pending => "metad is examining its replicas; try again in a few seconds".to_owned(),
+            Blocker::Pending => "the cluster is examining its copies; try again in a few seconds".to_owned(),
             Blocker::RolledBack => {
                 "the volume was rolled back after the backup; `drive list --orphans` lists its current branch"
                     .to_owned()
@@ -60,7 +60,7 @@ impl MetaState {
             let newest = rows.iter().max_by_key(|f| f.epoch).expect("the branch was taken from a found row");
             let known = self.branches.contains_key(&branch);
             let blocked_reason = match self.blocker(branch) {
-                _ if known => "leftover replicas; the volume has newer ones".to_owned(),
+                _ if known => "leftover copies; the volume has newer ones".to_owned(),
                 _ if self.was_replaced_by_rollback(branch) => {
                     "pre-rollback branch that holds snapshots; adopted together with the current branch"
                         .to_owned()
@@ -68,7 +68,7 @@ impl MetaState {
                 Some(wait) => self.describe_blocker(&wait),
                 None => self.unreported_ancestor(branch).map_or_else(String::new, |parent| {
                     format!(
-                        "no drive has reported its parent {parent}: start all nodes, or run `cluster \
+                        "no drive has reported its parent {parent}: start all hosts, or run `cluster \
                      adopt {branch}` if the volume was flattened"
                     )
                 }),

@@ -17,7 +17,7 @@ use schema::strict::Unreadable;
 pub enum LoadError {
     /// This build does not support the feature level of the metadata.
     #[error(
-        "the metadata has feature level {0}, but this metad supports levels {SUPPORTED}. Install a release that \
+        "the metadata has feature level {0}, but this metadata server supports levels {SUPPORTED}. Install a release that \
          supports level {0} (docs/guides/upgrade.md)"
     )]
     Level(FeatureLevel),

@@ -194,7 +194,7 @@ impl MetaState {
             if let Some(MoveJob { move_kind: Some(kind), .. }) = row.work.get() {
                 if !self.move_preconditions_hold(kind) || derived.moves.values().any(|other| *other == kind) {
                     return Err(LoadError::Inconsistent(
-                        "a move job is a duplicate, or its node or drive is not draining",
+                        "a move job is a duplicate, or its host or drive is not draining",
                     ));
                 }
                 derived.moves.insert(row.id, kind);

@@ -37,7 +37,7 @@ pub(super) fn register(registry: &mut Registry<Leader>) {
     registry.command::<AuthorityRotate>();
 }
 
-/// Makes `metad` the only metad of a new or restored state, and revokes all others and all join tokens.
+/// Makes `metad` the only a metad of a new or restored state, and revokes all others and all join tokens.
 /// `authority` is used only if the state has none. The caller must store all rows.
 pub fn found(state: &mut MetaState, id: u64, metad: EnrolledMetad, authority: StoredAuthority) {
     let access = &mut state.features.access;
@@ -119,7 +119,11 @@ impl Apply for JoinTokenCreate {
     fn audit_text(&self) -> (String, String) {
         (
             String::new(),
-            with_flag(&format!("ttl={}", proto::text::format_ms(self.ttl_ms)), "node-only", self.node_only),
+            with_flag(
+                &format!("ttl={}", proto::text::format_ms(self.ttl_ms)),
+                "storage-only",
+                self.node_only,
+            ),
         )
     }
 }
@@ -188,8 +192,10 @@ impl Apply for Enroll {
 
     fn audit_text(&self) -> (String, String) {
         match &self.applicant.daemon {
-            Some(Daemon::Node(node)) => (node.name.clone(), format!("node address={}", node.address)),
-            Some(Daemon::Metad(metad)) => (metad.name.clone(), format!("metad address={}", metad.address)),
+            Some(Daemon::Node(node)) => (node.name.clone(), format!("host address={}", node.address)),
+            Some(Daemon::Metad(metad)) => {
+                (metad.name.clone(), format!("metadata server address={}", metad.address))
+            }
             None => Default::default(),
         }
     }
@@ -218,7 +224,7 @@ fn enroll_node(
         Some(node) => NodeRegister { node, zone, address, identity, process: ProcessNumber::default() }
             .apply(state, at)?,
     };
-    Ok(output.get::<NodeAdded>().expect("these commands return the node").node)
+    Ok(output.get::<NodeAdded>().expect("these commands return the host").node)
 }
 
 impl Apply for MetadMove {

@@ -76,7 +76,7 @@ impl Apply for HostRemove {
     }
 
     fn request_text(&self, _: &MetaState) -> Option<String> {
-        Some(format!("the removal of the metad on {}", self.name))
+        Some(format!("the removal of the metadata server on {}", self.name))
     }
 
     fn audit_text(&self) -> (String, String) {

@@ -148,8 +148,8 @@ impl<'a> Plan<'a> {
     pub fn into_change(mut self) -> Result<BackupChange> {
         let BackupContext { state, tables, now_ms, .. } = *self.cx;
         if !self.works.is_empty() && tables.values::<DaemonStatus>().all(|daemon| daemon.stopped) {
-            let fix = "on each node: systemctl start blockd-backup; in a development cluster: blockctl dev up --backup";
-            return Err(Failure::new(ErrorCode::NO_BACKUP_DAEMON, "no node runs the backup daemon")
+            let fix = "on each host: systemctl start blockd-backup; in a development cluster: blockctl dev up --backup";
+            return Err(Failure::new(ErrorCode::NO_BACKUP_DAEMON, "no host runs the backup daemon")
                 .fix(fix)
                 .into());
         }

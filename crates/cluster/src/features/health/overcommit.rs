@@ -34,7 +34,7 @@ pub(super) fn capacity_check(
         return warning(
             health_codes::CLUSTER_NO_DRIVES,
             text,
-            "run blockctl drive add PATH on each storage node",
+            "run blockctl drive add PATH on each storage host",
         );
     }
     let provisioned = sizes.sum;

@@ -22,7 +22,7 @@ pub(super) fn stall_checks(core: &Core, state: &MetaState, checks: &mut Vec<Heal
                 health: Health::Err.into(),
                 code: health_codes::VOLUME_STALLED.into(),
                 subject: Some(ProblemSubject::of_volume(volume)),
-                text: format!("I/O of volume {volume} on node {} is stalled: {cause}", node.name),
+                text: format!("I/O of volume {volume} on host {} is stalled: {cause}", node.name),
                 since_ms: Some(core.stamp_ms().saturating_sub(stall.waited.as_millis())),
                 action,
                 ..Default::default()
@@ -37,7 +37,7 @@ pub(super) fn report_checks(core: &Core, state: &MetaState, checks: &mut Vec<Hea
     for (id, node) in state.nodes().iter().filter(|(_, node)| node.down.is_none()) {
         match core.current_report(state, *id) {
             Some(report) if !node.is_stopped() => {
-                let owner = format!("node {}", node.name);
+                let owner = format!("host {}", node.name);
                 let check = report.state_dir.and_then(|space| state_dir_check(&owner, space));
                 checks.extend(check.map(|check| check.about(ProblemSubject::of_node(*id))));
             }
@@ -47,8 +47,8 @@ pub(super) fn report_checks(core: &Core, state: &MetaState, checks: &mut Vec<Hea
     if !unreported.is_empty() {
         checks.push(HealthCheck {
             health: Health::Warn.into(),
-            code: health_codes::NODE_UNREPORTED.into(),
-            text: format!("The metad leader has no current report from {}", unreported.join(", ")),
+            code: health_codes::HOST_UNREPORTED.into(),
+            text: format!("The cluster leader has no current report from {}", unreported.join(", ")),
             action: "this is normal for a few seconds after a restart or an election; check again".into(),
             ..Default::default()
         });
@@ -58,7 +58,7 @@ pub(super) fn report_checks(core: &Core, state: &MetaState, checks: &mut Vec<Hea
 /// Returns the likely cause of a stall on node `own`, and the remedy.
 fn describe_stall(state: &MetaState, own: &str, stall: &Stall) -> (String, String) {
     let names: Vec<String> = stall.peers.iter().map(|peer| state.node_name(*peer)).collect();
-    let peers = if names.is_empty() { "other nodes".to_owned() } else { names.join(", ") };
+    let peers = if names.is_empty() { "other hosts".to_owned() } else { names.join(", ") };
     let volume = stall.volume.split(['@', ':']).next().unwrap_or_default();
     let show = format!("see blockctl volume show {volume}");
     match stall.cause {
@@ -83,21 +83,21 @@ fn describe_stall(state: &MetaState, own: &str, stall: &Stall) -> (String, Strin
             ),
         ),
         StallCause::TooFewReplicas => (
-            format!("too few replicas are in-sync, and those on {peers} are stale or missing"),
-            format!("start the nodes that are down, or wait for the resync; {show}"),
+            format!("too few copies are in-sync, and those on {peers} are stale or missing"),
+            format!("start the hosts that are down, or wait for the resync; {show}"),
         ),
         StallCause::NoSpace => {
             (format!("there is no space on the drives of {peers}"), "free space, or add drives".to_owned())
         }
         StallCause::InDoubt => (
-            format!("all reachable replicas may have lost writes, and those on {peers} are absent"),
-            "start the nodes that are down; blockctl status shows whether the wait ends by itself".to_owned(),
+            format!("all reachable copies may have lost writes, and those on {peers} are absent"),
+            "start the hosts that are down; blockctl status shows whether the wait ends by itself".to_owned(),
         ),
         StallCause::SnapshotUnavailable => (
-            "no replica of the snapshot that it reads from is usable".to_owned(),
-            "start the nodes that are down; if all are up, run blockctl doctor".to_owned(),
+            "no copy of the snapshot that it reads from is usable".to_owned(),
+            "start the hosts that are down; if all are up, run blockctl doctor".to_owned(),
         ),
-        StallCause::Metad => ("it is waiting for a decision of metad".to_owned(), show),
+        StallCause::Metad => ("it is waiting for a decision of the cluster".to_owned(), show),
         StallCause::Unknown => ("the cause is unknown".to_owned(), format!("see the log of blockd on {own}")),
     }
 }

@@ -186,15 +186,15 @@ fn volume_checks(totals: &Totals, checks: &mut Vec<HealthCheck>) {
         totals.unavailable,
         Health::Err,
         health_codes::VOLUME_UNAVAILABLE,
-        format!("{} with data that has no reachable in-sync replica", counted(totals.unavailable, "volume")),
-        "start the nodes that are down; if they are lost for good, see blockctl recovery accept-stale",
+        format!("{} with data that has no reachable in-sync copy", counted(totals.unavailable, "volume")),
+        "start the hosts that are down; if they are lost for good, see blockctl recovery accept-stale",
     );
     add(
         totals.waiting,
         Health::Err,
         health_codes::VOLUME_BELOW_MIN,
-        format!("{} with too few in-sync replicas; writes are blocked", counted(totals.waiting, "volume")),
-        "start the nodes that are down, or wait for resync",
+        format!("{} with too few in-sync copies; writes are blocked", counted(totals.waiting, "volume")),
+        "start the hosts that are down, or wait for resync",
     );
     add(
         u32::try_from(totals.single.len()).unwrap_or(u32::MAX),
@@ -205,12 +205,12 @@ fn volume_checks(totals: &Totals, checks: &mut Vec<HealthCheck>) {
             counted(totals.single.len(), "volume"),
             abbreviate(&totals.single)
         ),
-        "one more failure can lose data; start the nodes that are down, or wait for resync",
+        "one more failure can lose data; start the hosts that are down, or wait for resync",
     );
     let action = match (totals.left, totals.rate) {
         (0, _) => totals.room.describe(
-            "replicas will be resynced, or rebuilt after down_out".to_owned(),
-            "start the nodes that are down",
+            "copies will be resynced, or rebuilt after down_out".to_owned(),
+            "start the hosts that are down",
         ),
         (left, 0) => format!("resync: up to {} left", format_size(left)),
         (left, rate) => format!("resync: up to {} left, {} s", format_size(left), left.div_ceil(rate)),
@@ -240,9 +240,9 @@ fn node_checks(
         if let Some(left) = core.hold_down_left(state, *id) {
             checks.push(HealthCheck {
                 health: Health::Warn.into(),
-                code: health_codes::NODE_FLAPPING.into(),
+                code: health_codes::HOST_FLAPPING.into(),
                 subject: Some(ProblemSubject::of_node(*id)),
-                text: format!("Node {} has gone down {} times in a row", node.name, state.flap_count(*id)),
+                text: format!("Host {} has gone down {} times in a row", node.name, state.flap_count(*id)),
                 since_ms: Some(down.since_ms),
                 action: format!(
                     "it will be marked up in {} s if it stays reachable; check its log and network",
@@ -257,27 +257,27 @@ fn node_checks(
         let room = (!conditions.mass_failure)
             .then(|| core.capacity_to_evacuate(state, conditions, &drives, placements));
         let rebuild = match left {
-            0 => "rebuilding its replicas on other nodes".to_owned(),
-            s => format!("rebuild on other nodes starts in {s} s unless it returns"),
+            0 => "rebuilding its copies on other hosts".to_owned(),
+            s => format!("rebuild on other hosts starts in {s} s unless it returns"),
         };
         let plan = match room {
-            None => "rebuild is paused: more than a third of the nodes are down".to_owned(),
-            Some(room) if room.chunks == 0 => "no replicas need rebuilding".to_owned(),
+            None => "rebuild is paused: more than a third of the hosts are down".to_owned(),
+            Some(room) if room.chunks == 0 => "no copies need rebuilding".to_owned(),
             Some(room) => room.correct(rebuild.clone()),
         };
         let action = match room {
             None => plan.clone(),
-            Some(room) if room.chunks == 0 => format!("{plan}: start the node, or remove it"),
+            Some(room) if room.chunks == 0 => format!("{plan}: start the host, or remove it"),
             Some(room) => room.describe(rebuild, &format!("start {}", node.name)),
         };
         checks.push(HealthCheck {
             health: Health::Warn.into(),
-            code: health_codes::NODE_DOWN.into(),
+            code: health_codes::HOST_DOWN.into(),
             subject: Some(ProblemSubject::of_node(*id)),
             plan,
             text: match down.cause() {
-                DownCause::Stopped => format!("Node {} was stopped", node.name),
-                DownCause::NoHeartbeat | DownCause::Isolated => format!("Node {} is down", node.name),
+                DownCause::Stopped => format!("Host {} was stopped", node.name),
+                DownCause::NoHeartbeat | DownCause::Isolated => format!("Host {} is down", node.name),
             },
             since_ms: Some(down.since_ms),
             action,
@@ -291,7 +291,7 @@ fn error_check(core: &Core, state: &MetaState, drive: DriveId) -> Option<HealthC
     let errors = state.drive_errors(drive)?;
     let node = state.node_name(state.drives()[&drive].node);
     let mut text =
-        format!("Drive {drive} on node {node}{} has had errors: {errors}", state.hardware_note(drive));
+        format!("Drive {drive} on host {node}{} has had errors: {errors}", state.hardware_note(drive));
     if state.slices_of(drive).any(|slice| !core.bad_blocks_on(state, slice).is_empty()) {
         text += "; some blocks are still bad";
     }
@@ -341,7 +341,7 @@ fn growth_checks(core: &Core, state: &MetaState, checks: &mut Vec<HealthCheck>) 
             code: health_codes::DRIVE_GROWN.into(),
             subject: Some(ProblemSubject::of_drive(*id)),
             text: format!(
-                "Drive {id} on node {node} does not use the {unused} that were added to its device"
+                "Drive {id} on host {node} does not use the {unused} that were added to its device"
             ),
             action: format!("to use the space: blockctl drive grow {id}"),
             ..Default::default()
@@ -379,7 +379,7 @@ fn drive_checks(
         let id = &worst_slice(core, state, whole);
         let drive = &state.drives()[id];
         let name =
-            format!("Drive {whole} on node {}{}", state.node_name(drive.node), state.hardware_note(whole));
+            format!("Drive {whole} on host {}{}", state.node_name(drive.node), state.hardware_note(whole));
         let check = if drive.rolled_back {
             let text = format!("{name} was restored from an image or copied");
             let action = format!(
@@ -391,7 +391,7 @@ fn drive_checks(
         } else if drive.down.is_some() {
             let text = format!("{name} {}", outage_of(core, state, whole));
             let when = if conditions.out.contains(id) { "" } else { " after down_out" };
-            let rebuild = format!("its replicas are rebuilt on other drives{when}");
+            let rebuild = format!("its copies are rebuilt on other drives{when}");
             let room =
                 core.capacity_to_evacuate(state, conditions, &state.slices_of(whole).collect(), placements);
             let action =
@@ -409,7 +409,7 @@ fn drive_checks(
             let check = fill_check(text, fill.level(), state.settings().full_percent);
             HealthCheck { since_ms: Some(fill.since_ms), ..check }
         } else if core.may_have_repairs(state, *id) && state.drive_errors(whole).is_none() {
-            let action = "blockd rewrites each block of which another replica has an intact copy";
+            let action = "blockd rewrites each block of which another drive has an intact copy";
             HealthCheck::warning(health_codes::DRIVE_BAD_BLOCKS, format!("{name} has bad blocks"), action)
         } else {
             continue;
@@ -427,23 +427,23 @@ fn can_resync(state: &MetaState, branch: BranchId) -> bool {
         .any(|(drive, fault)| *fault == Fault::Stale && !state.drive_down(*drive))
 }
 
-/// Returns a warning for each node in maintenance. It takes the place of `NODE_DOWN`.
+/// Returns a warning for each node in maintenance. It takes the place of `HOST_DOWN`.
 fn maintenance_checks(state: &MetaState) -> impl Iterator<Item = HealthCheck> {
     state.nodes().iter().filter_map(|(id, node)| {
         let job = maintaining_job(state, node.maintenance_ms?);
         let name = &node.name;
         let down = if node.down.is_some() { "down and " } else { "" };
-        let text = format!("Node {name} is {down}in maintenance");
+        let text = format!("Host {name} is {down}in maintenance");
         let action = match job {
             Some(job) => format!("job {job} ends the maintenance by itself"),
             None => {
-                format!("its replicas are not rebuilt until you run blockctl node maintenance off {name}")
+                format!("its copies are not rebuilt until you run blockctl host maintenance off {name}")
             }
         };
         Some(HealthCheck {
             subject: Some(ProblemSubject { job: job.map(|job| job.0), ..ProblemSubject::of_node(*id) }),
             since_ms: node.maintenance_ms,
-            ..HealthCheck::warning(health_codes::NODE_MAINTENANCE, text, action)
+            ..HealthCheck::warning(health_codes::HOST_MAINTENANCE, text, action)
         })
     })
 }
@@ -453,8 +453,8 @@ fn unreplicated_check(volumes: u32) -> Option<HealthCheck> {
     (volumes > 0).then(|| HealthCheck {
         health: Health::Warn.into(),
         code: health_codes::VOLUME_NOT_REPLICATED.into(),
-        text: format!("{} stored on one node only", counted(volumes, "volume")),
-        action: "add a drive on another node, and a second copy is created automatically".into(),
+        text: format!("{} stored on one host only", counted(volumes, "volume")),
+        action: "add a drive on another host, and a second copy is created automatically".into(),
         ..Default::default()
     })
 }
@@ -493,7 +493,7 @@ fn frozen_checks(state: &MetaState, checks: &mut Vec<HealthCheck>) {
         let text = format!("{} frozen after a metadata restore", counted(state.frozen().len(), "volume"));
         let action = match unreported {
             0 => "see blockctl volume list and blockctl volume show VOLUME".to_owned(),
-            n => format!("start the nodes whose drives have not reported their replicas ({n} missing)"),
+            n => format!("start the hosts whose drives have not reported their copies ({n} missing)"),
         };
         add(Health::Err, health_codes::VOLUME_FROZEN, text, action);
     }

@@ -1,4 +1,4 @@
-//! Answers `node ok-to-stop` from the replicas that are usable right now.
+//! Answers `host ok-to-stop` from the replicas that are usable right now.
 //!
 //! A replica is usable if it is in-sync, its node has sent a recent heartbeat, its drive is serving, and it
 //! is not in doubt after a power failure. `ok-to-stop` errs on the side of "no": without a current report, a
@@ -151,14 +151,12 @@ fn availability_for_stop(
 fn describe(kind: ImpactKind) -> &'static str {
     match kind {
         ImpactKind::Unspecified => "",
-        ImpactKind::Unavailable => "no other in-sync replica is reachable: reads and writes would block",
+        ImpactKind::Unavailable => "no other in-sync copy is reachable: reads and writes would block",
         ImpactKind::InDoubt => {
-            "the other replicas may have lost unflushed writes: reads and writes would block"
+            "the other copies may have lost unflushed writes: reads and writes would block"
         }
-        ImpactKind::BelowMin => "fewer than min_in_sync replicas would remain: writes would block",
-        ImpactKind::ResyncPending => "a replica on another node is still being resynced",
-        ImpactKind::ResyncInterrupted => {
-            "writes are already blocked until a replica on this node has resynced"
-        }
+        ImpactKind::BelowMin => "fewer than min_in_sync copies would remain: writes would block",
+        ImpactKind::ResyncPending => "a copy on another host is still being resynced",
+        ImpactKind::ResyncInterrupted => "writes are already blocked until a copy on this host has resynced",
     }
 }

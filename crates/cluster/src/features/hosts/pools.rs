@@ -88,7 +88,7 @@ pub(crate) fn misplaced_check(state: &MetaState, placements: &Placements) -> Opt
         code: health_codes::VOLUME_MISPLACED.into(),
         action: format!("move them with blockctl volume move {}", names.first()?),
         text: format!(
-            "{} with replicas in the wrong pool or zone: {}",
+            "{} with copies in the wrong pool or zone: {}",
             counted(names.len(), "volume"),
             abbreviate(&names)
         ),

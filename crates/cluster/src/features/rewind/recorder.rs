@@ -254,7 +254,7 @@ fn interruption(core: &Core, state: &MetaState, volume: VolumeId) -> Option<Stri
     let reason = if let Some(hold) = state.hold(volume) {
         return Some(format!("the volume is {}", hold.reason));
     } else if !core.clock_is_trusted(state) {
-        "the metad leader's clock differs from the nodes' clocks"
+        "the cluster leader's clock differs from the hosts' clocks"
     } else if state.is_paused() || state.has_frozen(volume) {
         // New points could neither expire nor give way.
         "the metadata was restored; see blockctl recovery review"

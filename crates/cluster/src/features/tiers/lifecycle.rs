@@ -95,7 +95,7 @@ fn obstacle(cx: &BackupContext, step: &Step) -> Option<String> {
         _ if step.obstacle.is_some() => step.obstacle.clone(),
         _ if cx.state.is_paused() => Some("the metadata was restored; see blockctl recovery review".into()),
         _ if !cx.core.clock_is_trusted(cx.state) => {
-            Some("the nodes have not confirmed the leader's clock".into())
+            Some("the hosts have not confirmed the leader's clock".into())
         }
         _ if !cx.state.is_clock_steady(cx.now_ms) => Some("the clock has jumped within the last hour".into()),
         _ if step.snapshot.is_some() => {

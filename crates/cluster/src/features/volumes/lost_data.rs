@@ -50,7 +50,7 @@ pub(super) fn describe(view: &View, id: VolumeId) -> Option<LostData> {
     }
     if branches.iter().flat_map(|branch| state.drives_of(*branch)).any(|(drive, _)| state.drive_down(drive)) {
         lost.advice =
-            format!("start the nodes that are down, which may have a copy; otherwise {}", lost.advice);
+            format!("start the hosts that are down, which may have a copy; otherwise {}", lost.advice);
     }
     Some(lost)
 }
@@ -174,7 +174,7 @@ fn check(state: &MetaState, id: VolumeId, lost: LostData) -> HealthCheck {
     }
     let known: u64 = lost.ranges.iter().filter(|range| !range.partial).map(|range| range.length).sum();
     let text = format!(
-        "Volume {name} has lost data: {} cannot be read from any replica ({}){}",
+        "Volume {name} has lost data: {} cannot be read from any copy ({}){}",
         if known > 0 { format!("at least {}", format_size(known)) } else { "some blocks".to_owned() },
         abbreviate_ranges(&lost.ranges),
         text_if(!earlier.is_empty(), format!("; also damaged: {}", abbreviate(&earlier)))

@@ -165,14 +165,14 @@ fn fault_views(
             (Fault::Leaving, _) => "cancel the drain".to_owned(),
             (_, Some(d)) if d.down.is_some() => "replace the drive".to_owned(),
             (_, Some(_)) => format!("start {}", state.node_name(node)),
-            (_, None) => "start the nodes that are down".to_owned(),
+            (_, None) => "start the hosts that are down".to_owned(),
         };
         let reason = match (fault, down) {
-            (Fault::Missing, _) => "too few replicas",
-            (Fault::Leaving, _) => "the replica is being moved",
-            (Fault::Down, _) => "the drive or its node is down",
+            (Fault::Missing, _) => "too few copies",
+            (Fault::Leaving, _) => "the copy is being moved",
+            (Fault::Down, _) => "the drive or its host is down",
             (Fault::Stale, true) => "the drive is down and has missed writes",
-            (Fault::Stale, false) => "the replica has missed writes",
+            (Fault::Stale, false) => "the copy has missed writes",
         };
         let idle = view.core.planner.stalled(branch, view.core.now).map_or(0, |t| t.as_millis() / 1000);
         let action = match (fault, down, out) {
@@ -180,21 +180,19 @@ fn fault_views(
                 "{instead}; if the data is lost for good, see: blockctl recovery accept-stale {} --dry-run",
                 state.branch_name(branch)
             ),
-            (Fault::Stale, false, _) if survey.unavailable > 0 => {
-                "resync needs an in-sync replica".to_owned()
-            }
+            (Fault::Stale, false, _) if survey.unavailable > 0 => "resync needs an in-sync copy".to_owned(),
             (Fault::Stale, false, false) if idle > 0 => {
                 format!("no progress for {idle} s; retrying every minute")
             }
             (Fault::Missing | Fault::Leaving, ..) => {
-                capacity.describe("creating new replicas".to_owned(), &instead)
+                capacity.describe("creating new copies".to_owned(), &instead)
             }
             (Fault::Stale, false, false) if row.session.is_some() => "resync is in progress".to_owned(),
             (Fault::Stale, false, false) => "a maintenance session will resync it".to_owned(),
-            (_, _, true) => capacity.describe("rebuilding its replicas on other nodes".to_owned(), &instead),
-            _ if state.in_maintenance(node) => "rebuild is paused: the node is in maintenance".to_owned(),
+            (_, _, true) => capacity.describe("rebuilding its copies on other hosts".to_owned(), &instead),
+            _ if state.in_maintenance(node) => "rebuild is paused: the host is in maintenance".to_owned(),
             _ if conditions.mass_failure => {
-                "rebuild is paused: more than a third of the nodes are down".to_owned()
+                "rebuild is paused: more than a third of the hosts are down".to_owned()
             }
             _ => {
                 let since = known.and_then(|d| match d.down {
@@ -202,7 +200,7 @@ fn fault_views(
                     None => state.nodes().get(&d.node).map(|node| node.down_uptime_ms),
                 });
                 let left = since.map_or(0, |t| view.core.seconds_until_out(state, t));
-                let plan = format!("rebuild on other nodes starts in {left} s unless it returns");
+                let plan = format!("rebuild on other hosts starts in {left} s unless it returns");
                 capacity.describe(plan, &instead)
             }
         };

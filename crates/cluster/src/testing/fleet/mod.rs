@@ -243,7 +243,7 @@ impl Fleet {
     }
 
     pub fn node_mut(&mut self, n: u32) -> &mut FakeNode {
-        self.nodes.get_mut(&NodeId(n)).expect("a known node")
+        self.nodes.get_mut(&NodeId(n)).expect("a known host")
     }
 
     /// Adds node `n` with its drive, and starts it.
@@ -254,7 +254,7 @@ impl Fleet {
             address: format!("h{n}:1"),
             identity: PublicKeyId(n.into()),
         };
-        self.submit(add).expect("a node joins");
+        self.submit(add).expect("a host joins");
         let node = NodeId(n);
         let add =
             v1::AddDriveToNodeRequest { node: n, drive: drive(n).0, capacity: 1 << 40, path: "p".into() };
@@ -293,7 +293,7 @@ impl Fleet {
     /// is running.
     pub fn start(&mut self, n: u32) {
         let id = NodeId(n);
-        let node = self.nodes.get_mut(&id).expect("a known node");
+        let node = self.nodes.get_mut(&id).expect("a known host");
         if node.up {
             return;
         }
@@ -314,7 +314,7 @@ impl Fleet {
     /// Crashes node `n`, which loses its sessions. Does nothing if the node is stopped.
     pub fn kill(&mut self, n: u32) {
         let id = NodeId(n);
-        let node = self.nodes.get_mut(&id).expect("a known node");
+        let node = self.nodes.get_mut(&id).expect("a known host");
         if !node.up {
             return;
         }
@@ -689,7 +689,7 @@ impl Fleet {
 
     /// Returns the effect that stopping node `n` would have.
     pub fn check_stop(&mut self, n: u32) -> v1::StopCheck {
-        self.call(rpc::CheckStop, v1::CheckStopRequest { node: format!("n{n}") }).expect("the node exists")
+        self.call(rpc::CheckStop, v1::CheckStopRequest { node: format!("n{n}") }).expect("the host exists")
     }
 
     /// Returns the number of replicas of `branch` on node `n`, in any state.

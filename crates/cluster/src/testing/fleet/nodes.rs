@@ -17,7 +17,7 @@ impl Fleet {
         if let WatchUpdate::Measure(order) = &update {
             self.measures.push((id, order.clone()));
         }
-        let node = self.nodes.get_mut(&id).expect("pushed to a known node");
+        let node = self.nodes.get_mut(&id).expect("pushed to a known host");
         match &update {
             WatchUpdate::RebuildSchedule(schedule) => node.rebuild_share = Some(schedule.share_percent),
             WatchUpdate::Limits(update) => node.limits.push(update.clone()),
@@ -40,7 +40,7 @@ impl Fleet {
             let refused = matches!(self.responses[&token], MetaResponse::Refused(_));
             let keep = refused && !all;
             let response = if keep { continue } else { self.responses.remove(&token).expect("listed above") };
-            let node = self.nodes.get_mut(&id).expect("a known node");
+            let node = self.nodes.get_mut(&id).expect("a known host");
             match (purpose, response) {
                 (Purpose::Attach, MetaResponse::Attached(a)) => self.opened(id, &a),
                 (Purpose::Session(branch), MetaResponse::Configurations { epoch, chunks, settings, .. }) => {
@@ -89,7 +89,7 @@ impl Fleet {
             size: a.geometry.size,
             state: SessionState::Serving,
         };
-        self.nodes.get_mut(&id).expect("a known node").sessions.insert(a.branch, session);
+        self.nodes.get_mut(&id).expect("a known host").sessions.insert(a.branch, session);
         if let Some(placement) = a.placement {
             self.created(id, a.branch, a.epoch, placement);
         }

@@ -240,7 +240,7 @@ impl Attachment {
             reason: attaching
                 .refusal
                 .as_ref()
-                .map_or_else(|| "metad has not responded".into(), describe_refusal),
+                .map_or_else(|| "the cluster has not responded".into(), describe_refusal),
             exports: self.exports.len(),
             queued_requests: self.requests.queued(),
         })

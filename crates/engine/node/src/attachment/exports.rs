@@ -176,12 +176,12 @@ impl Attachment {
             Phase::Attaching(attaching) => return attaching.timeout_error(),
             Phase::Snapshot(_) => return ExportError::MetadUnavailable,
             Phase::Remote(_) => {
-                return ExportError::Timeout("it is now in use by a guest on another node".into());
+                return ExportError::Timeout("it is now in use by a guest on another host".into());
             }
             Phase::Session(local) => local,
         };
         let cause = match (self.requests.abandoned_writes(), local.wait_reason) {
-            (0, None) => "not all of its replicas have responded".to_owned(),
+            (0, None) => "not all of its copies have responded".to_owned(),
             (0, Some(_)) => "its session is blocked".to_owned(),
             (1, _) => "1 write of a disconnected client is still in flight".to_owned(),
             (count, _) => format!("{count} writes of a disconnected client are still in flight"),
@@ -267,7 +267,7 @@ impl Attachments {
 
     /// Returns the attachment that continues `session`, creating it if necessary.
     ///
-    /// An attachment in a later session is not shared, because only metad knows what happened in between. If metad
+    /// An attachment in a later session is not shared, because only a metad knows what happened in between. If metad
     /// lets the client resume, the new session displaces that one and takes over its exports.
     fn find_or_resume(&mut self, cx: &mut Context, name: String, session: (BranchId, Epoch)) -> AttachmentId {
         let ticket = name.split_once(':').map(|(_, ticket)| ticket);

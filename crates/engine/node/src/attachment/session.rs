@@ -515,7 +515,7 @@ impl Attachments {
                 self.on_session_closed(cx, id, info, reason);
             }
             volume::Effect::Notice(notice) => local.on_notice(cx, notice),
-            volume::Effect::Send { .. } => unreachable!("the node routes requests to replicas"),
+            volume::Effect::Send { .. } => unreachable!("the host routes requests to copies"),
         }
     }
 
@@ -552,7 +552,7 @@ impl Attachments {
             ReaderEffect::Meta { token, request } => {
                 cx.metad.request(cx.outbox, Purpose::Reader(id, instance, token), request);
             }
-            ReaderEffect::Send { .. } => unreachable!("the node routes requests to replicas"),
+            ReaderEffect::Send { .. } => unreachable!("the host routes requests to copies"),
         }
     }
 

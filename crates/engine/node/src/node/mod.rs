@@ -331,7 +331,7 @@ impl Node {
                 },
             }
         }
-        panic!("the sessions and stores of this node are exchanging messages in an infinite loop");
+        panic!("the sessions and stores of this host are exchanging messages in an infinite loop");
     }
 
     /// Passes an event to a session, and then lets it send the writes that the links have room for.

@@ -45,7 +45,7 @@ impl Bundle {
     }
 
     fn count(&self) -> u8 {
-        u8::try_from(self.slots.len()).expect("a node has few shards")
+        u8::try_from(self.slots.len()).expect("a host has few shards")
     }
 
     /// Returns the first shard that still has to be dialled.

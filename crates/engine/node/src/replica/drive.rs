@@ -537,7 +537,7 @@ impl Drive {
             mounts: mount.mounts.clone(),
             scan: self.inventory_scans,
             part: *next,
-            parts: u32::try_from(parts.len()).expect("there are fewer parts than replicas"),
+            parts: u32::try_from(parts.len()).expect("there are fewer parts than copies"),
             branches: std::mem::take(&mut parts[*next as usize]),
         };
         metad.notify(outbox, request);

@@ -73,7 +73,7 @@ fn survivors_that_differ_only_in_unflushed_writes_go_on_after_the_wait() {
     cluster.run(Span::secs(15));
     assert!(cluster.is_refused(2));
     assert_eq!(chunks_awaiting(&cluster, branch), 2);
-    assert!(problem(&mut cluster).unwrap().contains("node n3"));
+    assert!(problem(&mut cluster).unwrap().contains("host n3"));
 
     cluster.run(LONG);
     assert_eq!((chunks_awaiting(&cluster, branch), problem(&mut cluster)), (0, None));

@@ -354,7 +354,7 @@ fn a_restored_image_is_repaired_in_a_detached_volume() {
     restore_image(&mut cluster, 1, image);
     assert_heals(&mut cluster, branch);
     cluster.run(Span::secs(5));
-    assert_eq!((checks(&mut cluster, "REPLICA_UNCOMPARED"), cluster.metad.holder(branch)), (vec![], None));
+    assert_eq!((checks(&mut cluster, "COPY_UNCOMPARED"), cluster.metad.holder(branch)), (vec![], None));
     cluster.open(1, 2, "v");
     assert_reads(&mut cluster, 1, 2, NEW);
 }
@@ -419,7 +419,7 @@ fn the_last_replica_is_read_uncompared_with_a_health_warning() {
     cluster.open(1, 2, "v");
     assert_reads(&mut cluster, 1, 2, OLD);
     cluster.run(Span::secs(5));
-    let warnings = checks(&mut cluster, "REPLICA_UNCOMPARED");
+    let warnings = checks(&mut cluster, "COPY_UNCOMPARED");
     assert!(matches!(&warnings[..], [(Health::Warn, message)] if message.contains("n1")), "{warnings:?}");
     [2, 3].into_iter().for_each(|node| cluster.start(node));
     assert_heals(&mut cluster, branch);
@@ -543,13 +543,13 @@ fn verify_names_the_outdated_replicas_and_repairs_them() {
             )
         };
         assert_eq!(differing(verify(&mut cluster, 1, false)), drives);
-        let errors = checks(&mut cluster, "REPLICA_DIFFERS");
+        let errors = checks(&mut cluster, "COPY_DIFFERS");
         assert_eq!(errors.len(), outdated.len());
         assert!(matches!(&errors[0], (Health::Err, message) if message.contains("n1")), "{errors:?}");
         assert_eq!(differing(verify(&mut cluster, 2, true)), drives);
         wait_healthy(&mut cluster, branch);
         assert_eq!(verify(&mut cluster, 3, false).faulty, []);
-        assert_eq!(checks(&mut cluster, "REPLICA_DIFFERS"), []);
+        assert_eq!(checks(&mut cluster, "COPY_DIFFERS"), []);
         cluster.open(1, 2, "v");
         assert_reads(&mut cluster, 1, 2, [NEW[0], OLD[1], OLD[2]]);
     }

@@ -191,7 +191,7 @@ fn pending_attachment_is_listed_with_its_reason() {
     let waiting = cluster.node(2).pending_attachments();
     let [attachment] = &waiting[..] else { panic!("{waiting:?}") };
     assert_eq!((&*attachment.volume, attachment.exports, attachment.queued_requests), ("v", 1, 0));
-    assert!(attachment.reason.contains("the volume is attached on node n1 (epoch "), "{}", attachment.reason);
+    assert!(attachment.reason.contains("the volume is attached on host n1"), "{}", attachment.reason);
     assert!(cluster.now.since(attachment.since) >= Span::millis(200));
     assert!(cluster.node(1).pending_attachments().is_empty());
 }

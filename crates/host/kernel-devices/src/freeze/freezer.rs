@@ -146,6 +146,6 @@ fn hold(mut note: &File, device: Device, frozen: &mut Vec<File>) -> Result<()> {
     }
     writeln!(io::stdout())?;
     let is_released = released.recv_timeout(LIMIT.saturating_sub(start.elapsed())).is_ok();
-    ensure!(is_released, "metad did not finish within {} seconds", LIMIT.as_secs());
+    ensure!(is_released, "the cluster did not finish within {} seconds", LIMIT.as_secs());
     Ok(())
 }

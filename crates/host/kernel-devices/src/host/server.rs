@@ -100,7 +100,7 @@ impl Server {
         loop {
             let problem = block_on(self.report_host()).err();
             if !was_failing && let Some(problem) = &problem {
-                tracing::warn!(%problem, "cannot report to metad that this host is running; retrying");
+                tracing::warn!(%problem, "cannot report to the cluster that this host is running; retrying");
             }
             was_failing = problem.is_some();
             std::thread::sleep(REPORT_INTERVAL);
@@ -191,7 +191,7 @@ impl Server {
         let status = block_on(async {
             let status =
                 tokio::time::timeout(QUERY_TIMEOUT, status).await.unwrap_or_else(|_| Err(anyhow!("timeout")));
-            Ok(status.context("this host is a storage node, but its blockd does not respond")?)
+            Ok(status.context("this is a storage host, but its blockd does not respond")?)
         })?;
         Ok(Info { version, node: Some(status.name).filter(|name| !name.is_empty()) })
     }

@@ -98,7 +98,7 @@ impl Claimant {
     async fn show(&self, metad: &Metad) -> Result<v1::Volume, Problem> {
         let request = v1::ShowVolumeRequest { name: self.volume.clone(), first_chunk: 0, chunk_limit: 0 };
         let volume = metad.control.call(request, Rpc::show_volume).await?.volume;
-        volume.ok_or_else(|| Problem::Other("metad's response lacks the volume".into()))
+        volume.ok_or_else(|| Problem::Other("the cluster's response lacks the volume".into()))
     }
 
     /// Makes `ticket` the one that opens the volume.
@@ -219,7 +219,7 @@ impl Claimant {
             Vec::from_iter(taken.filter(|id| !failed.contains(id)).into_iter().chain(failed.iter().copied()));
         let nodes = metad.control.call(v1::DescribeStorageRequest {}, Rpc::describe_storage).await?.nodes;
         best_node(nodes, &shares, &failed, self.mapping).ok_or_else(|| {
-            let message = format!("cannot open volume {}: no storage node accepts NBD over TCP", self.volume);
+            let message = format!("cannot open volume {}: no storage host accepts NBD over TCP", self.volume);
             refusal(
                 ErrorCode::DEVICE_NOT_OPENED,
                 message,

@@ -93,7 +93,7 @@ impl Link {
         let node = claimant.choose_node(&metad, failed).await?;
         failed.retain(|id| *id != node.id);
         failed.push(node.id);
-        let place = format!("node {} at {}", node.name, node.nbd_address);
+        let place = format!("host {} at {}", node.name, node.nbd_address);
         let dial = Link::dial(node, &metad.tls, claimant.export_name(ticket), ticket);
         let mut link =
             within(CONNECT_TIMEOUT, dial).await.with_context(|| format!("cannot connect to {place}"))?;
@@ -116,7 +116,7 @@ impl Link {
             TlsConnector::from(tls.client()).connect(api::pki::server_name(), plain.into_stream()).await?;
         let certificate = api::pki::peer(stream.get_ref().1);
         let subject = certificate.and_then(|peer| peer.identity().map(|identity| identity.subject.clone()));
-        ensure!(matches!(subject, Some(Subject::Node(_))), "its certificate is not that of a storage node");
+        ensure!(matches!(subject, Some(Subject::Node(_))), "its certificate is not that of a storage host");
         Ok(Link { node, ticket, size: 0, socket: Duplex::new(stream), protocol })
     }
 

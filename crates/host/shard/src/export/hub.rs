@@ -82,7 +82,7 @@ pub(super) struct Refusal {
 impl Refusal {
     pub fn new(node: &str, volume: &str, error: ExportError) -> Refusal {
         Refusal {
-            message: format!("cannot open volume \"{volume}\" on node {node}: {error}"),
+            message: format!("cannot open volume \"{volume}\" on host {node}: {error}"),
             error: Some(error),
         }
     }
@@ -160,7 +160,7 @@ impl Hub {
         }
         if !self.records.has_room_for(&key) {
             return Err(Refusal::from(format!(
-                "cannot open volume \"{}\" on node {}: this client has left too many volumes unclosed. Restart \
+                "cannot open volume \"{}\" on host {}: this client has left too many volumes unclosed. Restart \
                  it, or release the volumes of its stopped guests with `blockctl volume detach --lost-guests`",
                 key.volume, self.node
             )));
@@ -441,7 +441,7 @@ impl Hub {
         let outcome = |export| {
             let Err(error) = result else { return self.ready_if_recorded(export) };
             let message = format!(
-                "cannot open volume \"{}\" on node {}: cannot record the client in {error}. Make sure that \
+                "cannot open volume \"{}\" on host {}: cannot record the client in {error}. Make sure that \
                  blockd's state directory is writable and has free space",
                 self.name(export)?,
                 self.node
@@ -483,7 +483,7 @@ impl Hub {
 
     pub(super) fn closed(&mut self, export: ExportId) -> Option<Owner> {
         let entry = self.remove(export, false)?;
-        tracing::warn!(volume = entry.key.volume, "export closed: this node no longer serves the volume");
+        tracing::warn!(volume = entry.key.volume, "export closed: this host no longer serves the volume");
         self.withdraw(entry.limited);
         entry.owner
     }

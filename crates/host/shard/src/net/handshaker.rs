@@ -236,11 +236,11 @@ impl Shared {
         let (session, certificate) = Session::accept(&self.tls, &mut socket, &self.protocols).await?;
         let peer = match self.subject(&certificate)? {
             Subject::Node(node) => node,
-            other => return Err(wrong_certificate(&other, "a node")),
+            other => return Err(wrong_certificate(&other, "a host")),
         };
         if session.protocol() == Some(probe::PROTOCOL) {
             if self.members.borrow().get(&peer) != Some(&certificate.key_id()) {
-                return Err(io::Error::other(format!("node {} is not a member of the cluster", peer.0)));
+                return Err(io::Error::other(format!("host {} is not a member of the cluster", peer.0)));
             }
             probe::serve(session, &mut socket.into_tcp()).await;
             return Ok(());

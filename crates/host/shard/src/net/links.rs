@@ -83,7 +83,7 @@ impl Links {
             list.removed.contains(peer) || list.nodes.get(peer).is_some_and(|key| Some(*key) != stream.key())
         });
         for (link, node) in removed.map(|(link, entry)| (*link, entry.peer)).collect::<Vec<_>>() {
-            tracing::info!(%node, "closing a peer connection: the node was removed or replaced");
+            tracing::info!(%node, "closing a peer connection: the host was removed or replaced");
             events.extend(self.lost(ring, link));
         }
         self.members.clone_from(&list.nodes);
@@ -100,7 +100,7 @@ impl Links {
     fn add(&mut self, ring: &mut Ring<Tag>, link: LinkId, peer: NodeId, socket: Socket) -> bool {
         if socket.key().is_none_or(|key| self.members.get(&peer) != Some(&key)) {
             self.refused += 1;
-            tracing::debug!(node = %peer, "refusing a peer connection: the node is not a member");
+            tracing::debug!(node = %peer, "refusing a peer connection: the host is not a member");
             return false;
         }
         let mut stream = Stream::new(ring, socket);

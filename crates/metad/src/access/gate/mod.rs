@@ -274,7 +274,7 @@ pub fn node() -> Result<NodeId, Status> {
     if let Subject::Node(node) = peer.subject {
         Ok(node)
     } else {
-        Err(forbidden(&peer.subject, "act as a node"))
+        Err(forbidden(&peer.subject, "act as a host"))
     }
 }
 
@@ -299,16 +299,18 @@ fn revoked(subject: &Subject, roster: &Roster) -> Status {
     let message = format!("the certificate of {subject} has been revoked");
     let text = match subject {
         Subject::Node(id) if roster.nodes.contains_key(id) => [
-            &format!("this host is not node {} any more", roster.nodes[id].0),
-            "the node was revoked or readmitted, so another host may have taken its place",
+            &format!("this machine is not host {} any more", roster.nodes[id].0),
+            "the host was revoked or readmitted, so another machine may have taken its place",
             "stop this blockd, or empty its state_dir and join again",
         ],
         Subject::Node(_) => {
-            [&message, "the node was removed from the cluster", "run blockctl node reset and join again"]
+            [&message, "the host was removed from the cluster", "run blockctl host reset and join again"]
         }
-        Subject::Metad(_) => {
-            [&message, "the metad was removed from the cluster", "run blockctl node reset and join again"]
-        }
+        Subject::Metad(_) => [
+            &message,
+            "the metadata server was removed from the cluster",
+            "run blockctl host reset and join again",
+        ],
         Subject::User(_) => [
             &message,
             "the user was deleted or has a newer certificate",

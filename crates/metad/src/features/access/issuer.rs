@@ -253,9 +253,9 @@ impl Issuer {
             .access
             .metads()
             .iter()
-            .map(|(id, m)| (Subject::Metad(*id), format!("metad {id} on {}", m.name)));
+            .map(|(id, m)| (Subject::Metad(*id), format!("metadata server {id} on {}", m.name)));
         let nodes = roster.nodes.iter().filter(|(_, (_, key))| *key != 0);
-        let daemons = metads.chain(nodes.map(|(id, (name, _))| (Subject::Node(*id), format!("node {name}"))));
+        let daemons = metads.chain(nodes.map(|(id, (name, _))| (Subject::Node(*id), format!("host {name}"))));
         let reports = locked(&self.reports);
         let behind = daemons
             .filter(|(daemon, _)| reports.get(daemon).is_none_or(|report| report.authorities != expected))
@@ -277,7 +277,7 @@ fn check_date(now: SystemTime, cluster_ms: u64, is_ahead_of_voters: bool) -> Res
     if now <= latest && !is_ahead_of_voters {
         return Ok(());
     }
-    let message = "the metad leader cannot issue a certificate";
+    let message = "the cluster leader cannot issue a certificate";
     let cause = "its date is more than an hour ahead of the other hosts' dates";
     let fix = "correct the clock that `blockctl doctor` names, and try again";
     Err(crate::access::refuse(ErrorCode::LEADER_DATE_AHEAD, [message, cause, fix]))
@@ -293,7 +293,7 @@ fn applicant(request: &v1::EnrollRequest) -> Result<Applicant, Status> {
         let metad = MetadApplicant { id, name, address, returning: !request.cluster.is_empty() };
         return Ok(Applicant { daemon: Some(Daemon::Metad(metad)) });
     }
-    let id = id.map(u32::try_from).transpose().map_err(|_| Status::invalid_argument("invalid node id"))?;
+    let id = id.map(u32::try_from).transpose().map_err(|_| Status::invalid_argument("invalid host id"))?;
     let node =
         NodeApplicant { id: id.map(NodeId), name, zone, address, process: ProcessNumber(request.process) };
     Ok(Applicant { daemon: Some(Daemon::Node(node)) })

@@ -79,7 +79,7 @@ async fn unreached_nodes(
         let may_respond =
             nodes.iter().any(|node| node.is_up || node.latest.is_some_and(|at| at.elapsed() < RECENT));
         if !may_respond || committed.elapsed() >= TIMEOUT {
-            return Ok(nodes.iter().map(|node| format!("node {}", node.name)).collect());
+            return Ok(nodes.iter().map(|node| format!("host {}", node.name)).collect());
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -111,5 +111,5 @@ async fn unreached_metads(members: &Members, deadline: Instant) -> Vec<String> {
         }
         sleep(POLL_INTERVAL).await;
     }
-    unreached.values().map(|metad| format!("metad {}", metad.name)).collect()
+    unreached.values().map(|metad| format!("metadata server {}", metad.name)).collect()
 }

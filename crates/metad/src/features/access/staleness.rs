@@ -19,9 +19,9 @@ pub(super) fn of_addresses(name: &str, user: &User, metads: &[EnrolledMetad]) ->
     let known = Vec::from_iter(metads.iter().filter(|metad| user.endpoints.contains(&metad.address)));
     let voters = metads.iter().filter(|metad| metad.voter).count();
     let text = match known.as_slice() {
-        [] => format!("The files of user {name} name no current metad"),
+        [] => format!("The files of user {name} name no current metadata server"),
         [last] if voters > 1 => {
-            format!("The files of user {name} name only one current metad, on {}", last.name)
+            format!("The files of user {name} name only one current metadata server, on {}", last.name)
         }
         _ => return None,
     };

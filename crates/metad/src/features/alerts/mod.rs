@@ -132,11 +132,18 @@ async fn test(metad: ClusterRpc, request: v1::TestAlertTargetRequest) -> Result<
     let result = alerts::send(target.clone(), message).await;
     note(members, name, &target, &result);
     result.map(|()| v1::Done {}).map_err(|cause| {
-        let message =
-            format!("The metad on {} cannot send to {}", members.host_name(), alerts::origin(&target));
+        let message = format!(
+            "The metadata server on {} cannot send to {}",
+            members.host_name(),
+            alerts::origin(&target)
+        );
         refuse(
             ErrorCode::ALERT_TEST_FAILED,
-            [&message, &cause, "check the settings, and that every metad's host can reach the server"],
+            [
+                &message,
+                &cause,
+                "check the settings, and that every metadata server's host can reach the server",
+            ],
         )
     })
 }

@@ -273,7 +273,7 @@ fn figures(sample: &ClusterSample, log: &IncidentLog) -> Option<String> {
     let status = sample.status.as_ref()?;
     let capacity = sample.capacity.as_ref()?;
     Some(format!(
-        "The week had {}. Nodes up: {} of {}. Drives up: {} of {}. Used: {} of {}.",
+        "The week had {}. Hosts up: {} of {}. Drives up: {} of {}. Used: {} of {}.",
         count(log.opened, "incident"),
         status.nodes_up,
         status.nodes,

@@ -29,7 +29,8 @@ async fn read<M: Method>(members: &Members, method: M) -> Result<M::Response, St
 /// Returns the states of all metads.
 fn metad_samples(members: &Members, status: &ClusterStatus) -> Vec<v1::MetadSample> {
     // Raft misses a voter much sooner than the issuer misses its renewals.
-    let checks = status.checks.iter().filter(|check| check.code == errors::health_codes::METAD_DOWN);
+    let checks =
+        status.checks.iter().filter(|check| check.code == errors::health_codes::METADATA_SERVER_DOWN);
     let down = Vec::from_iter(checks.filter_map(|check| check.subject.as_ref()?.metad));
     let sample = |metad: &v1::EnrolledMetad| {
         let sample = members.issuer.sample_of(metad.clone());

@@ -73,7 +73,7 @@ async fn draft(metad: &ClusterRpc, kind: JobKind, node: String) -> Result<Draft,
         (JobKind::Reboot, false) | (JobKind::Shutdown | JobKind::Upgrade | JobKind::FireDrill, true) => {}
         _ => {
             let fix =
-                "ask for a reboot with a node, or for a shutdown, an upgrade or a fire drill without one";
+                "ask for a reboot with a host, or for a shutdown, an upgrade or a fire drill without one";
             return Err(refusal(Failure::usage("there is no such procedure", fix)));
         }
     }
@@ -93,7 +93,7 @@ async fn draft(metad: &ClusterRpc, kind: JobKind, node: String) -> Result<Draft,
         (JobKind::Reboot, Some(node)) => reboot(metad, node, &facts).await,
         (JobKind::Shutdown, Some(_)) => shutdown(metad, &nodes, &facts).await,
         (_, Some(_)) => drill(metad, &nodes, &facts).await,
-        (_, None) => Err(not_now("the cluster has no nodes", "", "blockctl node add")),
+        (_, None) => Err(not_now("the cluster has no hosts", "", "blockctl host add")),
     }?;
     procedure.progress.record_hosts(&facts);
     Ok((procedure, effects))
@@ -127,27 +127,27 @@ async fn reboot(metad: &ClusterRpc, node: &v1::Node, facts: &Facts) -> Result<Dr
     let targets = vec![target_of(node)];
     if let Some(cause) = survey::obstacle(metad, JobKind::Reboot, &targets, facts).await? {
         let fix = "correct that, or stop the affected guests and run systemctl reboot on the host";
-        return Err(not_now(&format!("cannot reboot node {name} now"), &cause, fix));
+        return Err(not_now(&format!("cannot reboot host {name} now"), &cause, fix));
     }
     let check = survey::stop_check(metad, node.id).await?;
     let mut effects = vec![
-        format!("The host of node {name} reboots. It first stops all its guests, as for any other reboot"),
+        format!("Host {name} reboots. It first stops all its guests, as for any other reboot"),
         match node.maintenance {
-            true => "The node is already in maintenance, and stays so".into(),
-            false => "The node is in maintenance until it returns, for at most 20 minutes".into(),
+            true => "The host is already in maintenance, and stays so".into(),
+            false => "The host is in maintenance until it returns, for at most 20 minutes".into(),
         },
     ];
     effects.extend(listing("Unless you migrate them first, the guests of these volumes stop", check.guests));
     effects.extend(listing("These volumes run on a single copy meanwhile", check.single_copy));
-    Ok((ProcedureStart::of_nodes(JobKind::Reboot, format!("node {name}"), targets), effects))
+    Ok((ProcedureStart::of_nodes(JobKind::Reboot, format!("host {name}"), targets), effects))
 }
 
 async fn shutdown(metad: &ClusterRpc, nodes: &[v1::Node], facts: &Facts) -> Result<Draft, Status> {
     let is_running = |node: &v1::Node| node.up || facts.host(node.id).is_some();
     let targets = Vec::from_iter(nodes.iter().filter(|node| is_running(node)).map(target_of));
     let obstacle = survey::obstacle(metad, JobKind::Shutdown, &targets, facts).await?;
-    if let Some(cause) = obstacle.or_else(|| targets.is_empty().then(|| "all nodes are down".into())) {
-        let fix = "shut down all guests, unmap all volumes, and check blockctl node list";
+    if let Some(cause) = obstacle.or_else(|| targets.is_empty().then(|| "all hosts are down".into())) {
+        let fix = "shut down all guests, unmap all volumes, and check blockctl host list";
         return Err(not_now("cannot shut down the cluster now", &cause, fix));
     }
     let mut effects = vec![
@@ -173,9 +173,9 @@ async fn drill(metad: &ClusterRpc, nodes: &[v1::Node], facts: &Facts) -> Result<
         let writer = nodes[(index + 1) % nodes.len()].id;
         let target = ProcedureTarget { writer, wants_maintenance: false, ..target_of(node) };
         let obstacle = if writer == node.id {
-            Some("it is the only node".to_owned())
+            Some("it is the only host".to_owned())
         } else if node.drives.is_empty() || node.draining {
-            Some("it accepts no replicas".to_owned())
+            Some("it accepts no copies".to_owned())
         } else {
             survey::obstacle(metad, JobKind::FireDrill, std::slice::from_ref(&target), facts).await?
         };
@@ -189,16 +189,16 @@ async fn drill(metad: &ClusterRpc, nodes: &[v1::Node], facts: &Facts) -> Result<
         procedure.progress.targets.push(target);
     }
     if procedure.progress.targets.is_empty() {
-        let fix = "correct that for at least one node, and run the command again";
+        let fix = "correct that for at least one host, and run the command again";
         return Err(not_now(
-            "a fire drill can interrupt no node now",
+            "a fire drill can interrupt no host now",
             &procedure.progress.report.join("; "),
             fix,
         ));
     }
     let mut effects = vec![
         format!(
-            "blockd crashes and restarts on one node after another: {}",
+            "blockd crashes and restarts on one host after another: {}",
             list(&names(&procedure.progress.targets))
         ),
         "Guests keep running. Their disks can pause for a few seconds at each crash".into(),

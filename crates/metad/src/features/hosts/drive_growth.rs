@@ -54,7 +54,7 @@ async fn send_growth(
     }
     result.growth.ok_or_else(|| {
         let message = format!(
-            "node {} has not reported whether drive {} has grown",
+            "host {} has not reported whether drive {} has grown",
             drive.node_name,
             drive_id(drive.id)
         );

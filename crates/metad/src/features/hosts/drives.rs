@@ -75,7 +75,7 @@ pub async fn replace(metad: ClusterRpc, request: v1::ReplaceDriveRequest) -> Res
     // The command checks this too, but only after the new device has been formatted.
     let read = metad.driver.read(move |state| check_alone(state, Some(id)).map(|()| state.hardware_note(id)));
     let note = read.await?.map_err(|error| refused(&error))?;
-    let target = format!("drive {id}{note} on node {}", old.node_name);
+    let target = format!("drive {id}{note} on host {}", old.node_name);
 
     // An earlier call may have been interrupted after it had added the device.
     let drives = metad.members.call(rpc::ListDrives, v1::ListDrivesRequest {}).await?.drives;

@@ -46,7 +46,7 @@ pub async fn send(metad: &ClusterRpc, node: u32, order: HostOrder) -> Result<Hos
         Some(reply) => Ok(reply),
         None => {
             let name = metad.driver.read(move |state| state.node_name(NodeId(node))).await?;
-            let failure = Failure::new(ErrorCode::TIMEOUT, format!("node {name} has not responded"));
+            let failure = Failure::new(ErrorCode::TIMEOUT, format!("host {name} has not responded"));
             Err(refusal(failure.fix("check that its blockd runs, and run the command again")))
         }
     }

@@ -126,7 +126,7 @@ async fn gather(metad: &ClusterRpc, procedure: &Procedure, attempt: &mut Attempt
         (Stage::Stop, Some(target))
             if scratch.as_ref().is_some_and(|scratch| !scratch.replicas.contains(&NodeId(target.node))) =>
         {
-            facts.obstacle = Some("it has received no replica of the scratch volume".into());
+            facts.obstacle = Some("it has received no copy of the scratch volume".into());
         }
         (Stage::Stop, _) => {
             let obstacle = survey::obstacle(metad, procedure.kind(), targets, &facts).await;
@@ -174,7 +174,7 @@ async fn prove(
             return Err(Status::aborted(found.error));
         }
         (!found.faulty.is_empty())
-            .then(|| format!("the comparison has found {}", count(found.faulty.len(), "faulty replica")))
+            .then(|| format!("the comparison has found {}", count(found.faulty.len(), "faulty copy")))
     };
     Ok(Some(damage.map_or(Ok(()), Err)))
 }

@@ -39,7 +39,7 @@ pub async fn observe(metad: &ClusterRpc, probed: &[u32], scratch: String) -> Res
 
 fn fault_of(node: &v1::Node, drives: &[v1::Drive]) -> Option<String> {
     if !node.up || node.maintenance {
-        return Some(format!("node {} is {}", node.name, if node.up { "in maintenance" } else { "down" }));
+        return Some(format!("host {} is {}", node.name, if node.up { "in maintenance" } else { "down" }));
     }
     drives.iter().filter(|drive| drive.node == node.id).find_map(|drive| {
         let fault = match drive.state() {
@@ -47,7 +47,7 @@ fn fault_of(node: &v1::Node, drives: &[v1::Drive]) -> Option<String> {
             v1::DriveState::Up | v1::DriveState::Draining => "has bad blocks".to_owned(),
             state => format!("is {state}"),
         };
-        Some(format!("drive {} on node {} {fault}", drive_id(drive.id), node.name))
+        Some(format!("drive {} on host {} {fault}", drive_id(drive.id), node.name))
     })
 }
 
@@ -74,7 +74,7 @@ pub async fn check_stop(metad: ClusterRpc, request: v1::CheckStopRequest) -> Res
     Ok(v1::StopCheck { ok: check.ok && metads.is_empty(), metads, ..check })
 }
 
-/// Returns the result of `node ok-to-stop`.
+/// Returns the result of `host ok-to-stop`.
 pub async fn stop_check(metad: &ClusterRpc, node: u32) -> Result<v1::StopCheck, Status> {
     let request = v1::CheckStopRequest { node: name_of(metad, node).await? };
     check_stop(metad.clone(), request).await
@@ -89,12 +89,12 @@ pub async fn obstacle(
 ) -> Result<Option<String>, Status> {
     for ProcedureTarget { node, name, .. } in targets {
         let local = match facts.host(*node) {
-            None => Some(format!("node {name} does not respond")),
-            Some(host) if host.is_stopping => Some(format!("node {name} is already stopping")),
+            None => Some(format!("host {name} does not respond")),
+            Some(host) if host.is_stopping => Some(format!("host {name} is already stopping")),
             Some(host) if kind == JobKind::FireDrill => host.crash_obstacle.clone(),
             Some(host) if kind == JobKind::Reboot && host.has_power_control => host.reboot_obstacle.clone(),
             Some(host) => {
-                (!host.has_power_control).then(|| format!("blockd-power.socket is not active on node {name}"))
+                (!host.has_power_control).then(|| format!("blockd-power.socket is not active on host {name}"))
             }
         };
         if local.is_some() {
@@ -107,7 +107,7 @@ pub async fn obstacle(
         if !check.ok {
             return Ok(Some(match check.losses.first() {
                 Some(loss) => format!("volume {} needs it ({})", loss.volume, loss.impact),
-                None => "the metadata quorum needs its metad".into(),
+                None => "the metadata quorum needs its metadata server".into(),
             }));
         }
     }

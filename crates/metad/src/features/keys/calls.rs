@@ -72,7 +72,7 @@ async fn check_distributed(members: &Members) -> Result<(), Status> {
         metads.extract_if(.., |metad| metad.responded && !metad.wrapping_keys.contains(&name)),
     );
     let Some(first) = lacking.first() else { return Ok(()) };
-    let message = format!("The wrapping key {name} is not on all metad hosts");
+    let message = format!("The wrapping key {name} is not on all metadata servers");
     let hosts = Vec::from_iter(lacking.iter().map(|metad| &*metad.name)).join(", ");
     let cause = format!("on {}, {}", first.name, first.error);
     Err(refuse(

@@ -94,9 +94,12 @@ impl KeyFile {
         let failing = findings.metads.iter().filter(|metad| !metad.error.is_empty());
         let check = |metad: &MetadKeys| HealthCheck {
             health: Health::Warn.into(),
-            code: health_codes::KEYS_NOT_ON_ALL_METADS.into(),
+            code: health_codes::KEYS_NOT_ON_ALL_HOSTS.into(),
             instance: Some(metad.name.clone()),
-            text: format!("The metad on {} could not unwrap keys as the leader: {}", metad.name, metad.error),
+            text: format!(
+                "The metadata server on {} could not unwrap keys as the leader: {}",
+                metad.name, metad.error
+            ),
             action: "copy the key file, and any token that it names, to that host".into(),
             ..Default::default()
         };

@@ -42,8 +42,11 @@ async fn survey(members: &Members, needed: &[&str]) -> Vec<MetadKeys> {
         if let Some(key) = needed.iter().find(|key| is_readable && !has(key)) {
             report.error = format!("its key file lacks the wrapping key {key}");
         }
-        let name =
-            roster.access.metads().get(&id).map_or_else(|| format!("metad {id}"), |metad| metad.name.clone());
+        let name = roster
+            .access
+            .metads()
+            .get(&id)
+            .map_or_else(|| format!("metadata server {id}"), |metad| metad.name.clone());
         MetadKeys { name, ..report }
     };
     members.contact_all().await.into_iter().map(describe).collect()

@@ -121,7 +121,7 @@ async fn a_token_enrolls_one_daemon_until_it_expires() {
     let token = m1.token(0, true).await;
     let key = Key::generate().unwrap();
     let refused = m2.bootstrap().join(v1::JoinRequest { token: token.to_string(), name: "m2".into() }).await;
-    assert_eq!(refused.unwrap_err().message(), "The join token cannot enroll a metad");
+    assert_eq!(refused.unwrap_err().message(), "The join token cannot enroll a metadata server");
 
     let first = try_enroll(&token, &key, "a").await.unwrap();
     assert_eq!(try_enroll(&token, &key, "b").await.unwrap().identity(), first.identity(), "a retry succeeds");

@@ -153,9 +153,9 @@ async fn check_clone_stays_out(first_ip: &str) {
         let config = Config::parse(&text, &dir.path().join("metad.toml")).unwrap();
         Host::open(&config).await.map(drop).unwrap_err().to_string()
     };
-    assert!(refusal(first_ip).await.contains("is a clone of metad 1"));
+    assert!(refusal(first_ip).await.contains("is a clone of metadata server 1"));
     original.stop().await;
-    assert!(refusal(NEW_IP).await.contains("is a clone of metad 1"));
+    assert!(refusal(NEW_IP).await.contains("is a clone of metadata server 1"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -33,8 +33,8 @@ async fn the_next_leader_completes_a_removal_that_its_caller_has_abandoned() {
         }
         leader.client().remove_node(removal("m1")).await.is_ok()
     };
-    wait_until("the removal of the node", is_decided).await;
-    wait_until("the removal of the metad", async || enrolled(&m2).await.len() == 2).await;
+    wait_until("the removal of the host", is_decided).await;
+    wait_until("the removal of the metadata server", async || enrolled(&m2).await.len() == 2).await;
 
     let expected = v1::RemovedHost { name: "m1".into(), node: Some(1), metad: Some(1), clients: Vec::new() };
     let is_remembered = async || {

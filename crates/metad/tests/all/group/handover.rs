@@ -44,7 +44,7 @@ async fn a_host_may_not_stop_once_another_voter_has_exited() {
         let request = v1::CheckStopRequest { node: "m2".into() };
         m1.local().check_stop(request).await.map(|check| check.into_inner().metads).ok()
     };
-    wait_until("the quorum not to need metad 2", async || needed().await == Some(vec![])).await;
+    wait_until("the quorum not to need metadata server 2", async || needed().await == Some(vec![])).await;
     m3.stop().await;
     assert_eq!(needed().await, Some(vec![2]));
     m2.stop().await;

@@ -46,7 +46,7 @@ async fn commit(control: Control, name: &str) {
 async fn wait_for_faults(asked: &TestMetad, expected: &[(&str, u64)]) {
     wait_until(&format!("the faults {expected:?}"), async || {
         let Ok(status) = asked.local().status(v1::StatusRequest {}).await else { return false };
-        let checks = status.get_ref().checks.iter().filter(|check| check.code.starts_with("METAD_"));
+        let checks = status.get_ref().checks.iter().filter(|check| check.code.starts_with("METADATA_"));
         let faults = checks.filter_map(|check| Some((check.code.as_str(), check.subject.as_ref()?.metad?)));
         Vec::from_iter(faults) == expected
     })
@@ -72,7 +72,7 @@ async fn a_leader_whose_disk_hangs_gives_way_and_sends_its_clients_on() {
     tokio::time::timeout(TIMEOUT, stream_ends).await.unwrap();
     let redirect = api::error::detail(&node.watch(watch).await.unwrap_err()).unwrap();
     assert!(all[1..].iter().any(|sound| redirect.leader.as_ref() == Some(&sound.address)), "{redirect:?}");
-    wait_for_faults(faulty, &[("METAD_DISK_SLOW", faulty.id)]).await;
+    wait_for_faults(faulty, &[("METADATA_DISK_SLOW", faulty.id)]).await;
 
     drop(hang);
     wait_for_faults(faulty, &[]).await;
@@ -87,7 +87,7 @@ async fn a_follower_whose_disk_hangs_is_named_and_still_forwards_requests() {
     let all = group(dir.path()).await;
     let hang = hang_disk(&all[2]);
     commit(all[0].control(), "a").await;
-    wait_for_faults(&all[2], &[("METAD_DISK_SLOW", all[2].id)]).await;
+    wait_for_faults(&all[2], &[("METADATA_DISK_SLOW", all[2].id)]).await;
     drop(hang);
     wait_for_faults(&all[2], &[]).await;
     stop_all(all).await;
@@ -172,7 +172,7 @@ async fn a_leader_that_receives_only_small_packets_gives_way_and_is_named() {
     mtu.store(8000, Ordering::Relaxed);
     wait_until("another leader", async || all[1..].iter().any(TestMetad::is_leader)).await;
     commit(all[1].control(), "a").await;
-    wait_for_faults(&all[1], &[("METAD_NOT_REPLICATING", all[0].id)]).await;
+    wait_for_faults(&all[1], &[("METADATA_NOT_REPLICATING", all[0].id)]).await;
     mtu.store(usize::MAX, Ordering::Relaxed);
     wait_for_faults(&all[1], &[]).await;
     stop_all(all).await;

@@ -61,7 +61,7 @@ async fn a_restored_majority_follows_the_intact_voter() {
     let m3 = start(3).await;
     let m2 = start(2).await;
     let m1 = start(1).await;
-    wait_until("the intact metad to lead", async || m3.is_leader()).await;
+    wait_until("the intact metadata server to lead", async || m3.is_leader()).await;
     add_everywhere(&[&m3, &m2, &m1], "c").await;
     assert_eq!(names(&m3).await, ["a", "b", "c"]);
     for m in [m1, m2, m3] {

@@ -62,7 +62,7 @@ pub async fn create_volumes(metad: &TestMetad, first_node: &Tls, names: &[&str])
     for &name in names {
         let request =
             v1::CreateVolumeRequest { name: name.into(), size: 1 << 30, copies: 1, ..Default::default() };
-        wait_until("the node to be up and take the volume", async || {
+        wait_until("the host to be up and take the volume", async || {
             send(heartbeat()).await;
             let result = metad.local().create_volume(request.clone()).await;
             result.inspect_err(|status| println!("{name}: {}", status.message())).is_ok()

@@ -196,8 +196,7 @@ impl Planner<'_> {
         }
         let mut details = Vec::from_iter(joining.iter().map(|drive| format!("add {}", location_of(drive))));
         let replicas: u64 = joining.iter().map(|drive| drive.replicas).sum();
-        details
-            .extend((replicas > 0).then(|| format!("move {} off these drives", count(replicas, "replica"))));
+        details.extend((replicas > 0).then(|| format!("move {} off these drives", count(replicas, "copy"))));
         let drives = joining.iter().map(|drive| drive.id).collect();
         let request =
             v1::AssignDrivesRequest { pool: name.to_string(), drives, create: is_new, ..Default::default() };
@@ -252,8 +251,8 @@ fn find_drive<'a>(state: &'a State, reference: &Text) -> Result<&'a v1::Drive, P
         [drive] => Ok(drive),
         [] => {
             let error = Failure::new(ErrorCode::NOT_FOUND, format!("No such drive: {reference}"))
-                .cause("a drive is written as NODE:PATH or as its full ID, and must belong to the cluster")
-                .fix("blockctl drive list; to add the drive, run `blockctl drive add PATH` on its node");
+                .cause("a drive is written as HOST:PATH or as its full ID, and must belong to the cluster")
+                .fix("blockctl drive list; to add the drive, run `blockctl drive add PATH` on its host");
             Err(Problem::new(reference.line, error))
         }
         _ => {

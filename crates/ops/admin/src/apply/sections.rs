@@ -106,7 +106,7 @@ section!(Storage {
     io_profile => "the data path has no tuning for a mix of reads and writes; remove the key",
     read_ahead => "write cache.read_ahead",
     prefetch => "write cache.read_ahead",
-    write_buffer => "a write is acknowledged only when the replicas have it; remove the key",
+    write_buffer => "a write is acknowledged only when the copies have it; remove the key",
     write_coalescing => "no write waits for others to be merged with; remove the key",
     direct_io [true] => "direct I/O cannot be turned off; remove the key",
     async_io [true] => "asynchronous I/O cannot be turned off; remove the key",

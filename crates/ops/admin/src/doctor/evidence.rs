@@ -90,7 +90,9 @@ impl Evidence {
     /// Returns the name of a metad's host. Only the leader knows it.
     pub(super) fn metad_name(&self, id: u64) -> String {
         let mut metads = self.sample.status.iter().flat_map(|status| &status.metads);
-        metads.find(|metad| metad.id == id).map_or_else(|| format!("metad {id}"), |metad| metad.name.clone())
+        metads
+            .find(|metad| metad.id == id)
+            .map_or_else(|| format!("metadata server {id}"), |metad| metad.name.clone())
     }
 
     /// Returns the node on a metad's host. Both have the host's name, except in a development cluster.
@@ -132,7 +134,7 @@ impl Evidence {
     }
 
     pub(super) fn node_name(&self, id: u32) -> String {
-        self.node(id).map_or_else(|| format!("node {id}"), |node| node.name.clone())
+        self.node(id).map_or_else(|| format!("host {id}"), |node| node.name.clone())
     }
 
     pub(super) fn drives(&self) -> impl Iterator<Item = (&Drive, &DriveSample)> {

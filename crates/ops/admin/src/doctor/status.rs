@@ -24,8 +24,8 @@ const ROUTINE: Duration = Duration::from_secs(300);
 #[must_use]
 pub fn examination_interval(sample: ClusterSample, latest: Option<Vec<NodeExamination>>) -> Duration {
     const FAULTS: [&str; 7] = [
-        health_codes::NODE_DOWN,
-        health_codes::NODE_FLAPPING,
+        health_codes::HOST_DOWN,
+        health_codes::HOST_FLAPPING,
         health_codes::DRIVE_DOWN,
         health_codes::DRIVE_SLOW,
         health_codes::DRIVE_TEST_FAILED,

@@ -86,7 +86,7 @@ impl fmt::Display for Step {
             Step::Drain(kind) => write!(f, "drain {}", describe(*kind)),
             Step::RemoveDevice(kind) => write!(f, "remove {}", describe(*kind)),
             Step::RemovePool => write!(f, "remove the empty thin pool"),
-            Step::WithdrawStorage => write!(f, "take the node out of the local storage"),
+            Step::WithdrawStorage => write!(f, "take the host out of the local storage"),
         }
     }
 }
@@ -318,7 +318,7 @@ fn retire(name: &str, host: &Host, kind: Kind) -> Next {
              inspect, and remove it by hand",
         ),
         Some(drive) if drive.has_orphans => {
-            keep("it holds replicas of unknown volumes; see blockctl drive list --orphans")
+            keep("it holds copies of unknown volumes; see blockctl drive list --orphans")
         }
         Some(drive) if !drive.is_draining => Next::Do(name.into(), Step::Drain(kind)),
         Some(drive) if drive.has_replicas => Next::Wait(format!("drive {} on {name} is draining", drive.id)),

@@ -43,7 +43,7 @@ pub struct Adoption {
 }
 
 fn local_node(nodes: &[Node]) -> &Node {
-    nodes.iter().find(|node| node.is_local).expect("one node is local")
+    nodes.iter().find(|node| node.is_local).expect("one host is local")
 }
 
 fn halted(message: String) -> Failure {
@@ -133,7 +133,7 @@ impl Adoption {
             match decide::next(&site, &self.choices) {
                 Next::Do(name, step) => {
                     let node =
-                        nodes.iter().find(|node| node.name == name).expect("steps run on Proxmox's nodes");
+                        nodes.iter().find(|node| node.name == name).expect("steps run on Proxmox's hosts");
                     let is_last_attempt = check_repetition(node, &step, &started)?;
                     say(format!("{name}: {step}"));
                     lowest_usage = u64::MAX;

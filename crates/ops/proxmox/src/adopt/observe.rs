@@ -103,7 +103,7 @@ pub fn site(nodes: &[Node], local: &Node, storages: &Storages) -> Result<Site> {
     let orphans: Vec<OrphanRow> = query(local, &["drive", "list", "--orphans"], "drives")?;
     let volumes: Vec<VolumeRow> = query(local, &["volume", "list"], "volumes")?;
     let snapshots: Vec<Value> = query(local, &["snapshot", "list"], "snapshots")?;
-    let members: Vec<Value> = query(local, &["node", "list"], "nodes")?;
+    let members: Vec<Value> = query(local, &["host", "list"], "nodes")?;
     let settings: Value = query(local, &["config", "get", "full_percent"], "settings")?;
     let replications: Vec<Value> = local.get("/cluster/replication")?;
 
@@ -113,7 +113,7 @@ pub fn site(nodes: &[Node], local: &Node, storages: &Storages) -> Result<Site> {
     let mut reports = Vec::from_iter(nodes.iter().map(|node| node.name.clone()).zip(reports));
     for node in members.iter().map(|member| field(member, "name")) {
         if reports.iter().all(|(_, report)| report.node != node) {
-            reports.push((format!("blockd node {node}"), Report { node, ..Report::default() }));
+            reports.push((format!("blockd host {node}"), Report { node, ..Report::default() }));
         }
     }
     for (name, report) in reports {

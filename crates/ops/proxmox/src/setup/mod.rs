@@ -36,8 +36,8 @@ impl Setup {
         let nodes = nodes::list()?;
         if let Some(node) = nodes.iter().find(|node| !node.online) {
             let cause =
-                format!("node {} is offline, and may have a blockd cluster or share a disk", node.name);
-            return Err(refusal(cause, "start the node, or remove it from Proxmox VE"));
+                format!("host {} is offline, and may have a blockd cluster or share a disk", node.name);
+            return Err(refusal(cause, "start the host, or remove it from Proxmox VE"));
         }
         let lock = Lock::take(&nodes[0])?;
         Ok(Setup { site: Site::survey(&nodes, &options.packages)?, lock })

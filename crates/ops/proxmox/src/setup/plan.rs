@@ -17,16 +17,16 @@ use std::path::PathBuf;
 /// The choices of the administrator.
 #[derive(clap::Args, Debug, Default)]
 pub struct Options {
-    /// Files of the packages blockd and blockd-pve, for the nodes that lack them. Without a file, a node installs the
+    /// Files of the packages blockd and blockd-pve, for the hosts that lack them. Without a file, a host installs the
     /// package from its apt sources.
     #[arg(long, value_name = "FILE", num_args = 1..)]
     pub packages: Vec<PathBuf>,
-    /// Network for volume data, such as 10.5.0.0/24. By default that of the existing blockd nodes, or else Proxmox's
+    /// Network for volume data, such as 10.5.0.0/24. By default that of the existing blockd hosts, or else Proxmox's
     /// management network.
     #[arg(long, value_name = "CIDR")]
     pub storage_network: Option<IpNet>,
     /// Erase this disk, which the plan must list as unused, and add it as a drive. Repeat for each one.
-    #[arg(long, value_name = "NODE:PATH")]
+    #[arg(long, value_name = "HOST:PATH")]
     pub drive: Vec<String>,
     /// Erase all disks that the plan lists as unused, and add them as drives.
     #[arg(long, conflicts_with = "drive")]
@@ -34,8 +34,8 @@ pub struct Options {
     /// ID of the storage in Proxmox VE. By default that of the existing storage, or else blockd.
     #[arg(long, value_name = "ID")]
     pub storage: Option<String>,
-    /// Leave this node as it is. Repeat for each one.
-    #[arg(long, value_name = "NODE")]
+    /// Leave this host as it is. Repeat for each one.
+    #[arg(long, value_name = "HOST")]
     pub skip: Vec<String>,
 }
 
@@ -65,7 +65,7 @@ impl Plan {
         let cluster = existing.and_then(|host| host.cluster.clone()).unwrap_or_default();
         let members = members(site, options, &cluster)?;
         let Some(first) = members.first() else {
-            return Err(Failure::usage("--skip leaves no node", "skip fewer nodes"));
+            return Err(Failure::usage("--skip leaves no host", "skip fewer hosts"));
         };
         let mut plan = Plan::default();
         plan.install(site, &members)?;
@@ -116,7 +116,7 @@ impl Plan {
         let local = site.hosts.iter().find(|host| host.node.is_local);
         let version = local.and_then(|host| host.installed.get("blockd"));
         let version =
-            version.ok_or_else(|| refusal("this node lacks the package blockd", "install it with apt"))?;
+            version.ok_or_else(|| refusal("this host lacks the package blockd", "install it with apt"))?;
         for Member { host, .. } in members {
             let node = &host.node.name;
             for name in PACKAGES {
@@ -125,14 +125,14 @@ impl Plan {
                 match host.installed.get(name) {
                     Some(installed) if installed == version => {}
                     Some(installed) => {
-                        let cause = format!("node {node} has {name} {installed} instead of {version}");
+                        let cause = format!("host {node} has {name} {installed} instead of {version}");
                         return Err(refusal(cause, "finish the upgrade first; see docs/guides/upgrade.md"));
                     }
                     None if file.is_some() || host.available.contains(&package) => {
                         self.add(host, Step::Install { package, file })
                     }
                     None => {
-                        let cause = format!("node {node} needs {name} {version}, which its apt sources lack");
+                        let cause = format!("host {node} needs {name} {version}, which its apt sources lack");
                         return Err(refusal(
                             cause,
                             "give the file of that version with --packages, or run apt update there",
@@ -171,8 +171,8 @@ impl Plan {
         }
         let metads = cluster.metads.len() + new.iter().filter(|member| member.host.cluster.is_none()).count();
         self.notes.push(match api::voters_for(metads) {
-            voters @ 3.. => format!("{voters} of the {metads} metads will vote."),
-            _ => "With fewer than three hosts, the loss of one stops the cluster. Add a node or a witness."
+            voters @ 3.. => format!("{voters} of the {metads} metadata servers will be active."),
+            _ => "With fewer than three hosts, the loss of one stops the cluster. Add a host or a witness."
                 .into(),
         });
     }
@@ -182,7 +182,7 @@ impl Plan {
         let names = Vec::from_iter(sharing.map(|member| &member.host.node.name));
         if !names.is_empty() {
             self.notes.push(format!(
-                "blockd shares corosync's link on {}. Heavy I/O can then make Proxmox VE fence a node.",
+                "blockd shares corosync's link on {}. Heavy I/O can then make Proxmox VE fence a host.",
                 list(&names)
             ));
         }
@@ -207,7 +207,7 @@ impl Plan {
         cluster: &Cluster,
     ) -> Result<bool> {
         let fix =
-            "choose among the unused disks that --dry-run lists, or use blockctl drive add PATH on that node";
+            "choose among the unused disks that --dry-run lists, or use blockctl drive add PATH on that host";
         let mut unmatched = BTreeSet::from_iter(options.drive.iter().map(String::as_str));
         let mut with_drives = BTreeSet::from_iter(cluster.with_drives.iter().map(SocketAddr::ip));
         for Member { host, storage, .. } in members {
@@ -217,7 +217,7 @@ impl Plan {
                 let all = site.hosts.iter().flat_map(|host| &host.disks);
                 let is_shared = disk.identity.is_some()
                     && all.filter(|other| other.identity == disk.identity).count() > 1;
-                let shared = is_shared.then_some("is visible on several nodes or paths");
+                let shared = is_shared.then_some("is visible on several hosts or paths");
                 // An earlier run with the same options may have added the drive.
                 let is_added =
                     disk.is_blockd_drive && cluster.with_drives.iter().any(|one| one.ip() == *storage);
@@ -240,7 +240,7 @@ impl Plan {
         if let nodes @ 1..3 = with_drives.len() {
             self.notes.push(format!(
                 "With drives on only {}, disks have fewer than three copies.{}",
-                count(nodes, "node"),
+                count(nodes, "host"),
                 if nodes == 1 { " They have one, so a failed drive loses their data." } else { "" }
             ));
         }
@@ -308,7 +308,7 @@ impl fmt::Display for Plan {
 
 fn conflict(cause: String) -> Failure {
     let code = ErrorCode::PROXMOX_OTHER_CLUSTER;
-    Failure::new(code, "the nodes have traces of another blockd cluster or member")
+    Failure::new(code, "the hosts have traces of another blockd cluster or member")
         .cause(cause)
         .fix(format!("blockctl explain {code}"))
 }
@@ -337,7 +337,7 @@ fn existing_cluster(site: &Site) -> Result<Option<&Host>> {
     if traces.is_empty() {
         Ok(None)
     } else {
-        Err(conflict(format!("no node has a metad, but {}", list(&traces))))
+        Err(conflict(format!("no host has a metadata server, but {}", list(&traces))))
     }
 }
 
@@ -350,8 +350,8 @@ fn storage_network(site: &Site, options: &Options, cluster: &Cluster) -> Result<
     };
     match enrolled.find(|(_, storage)| !subnet.contains(storage)) {
         Some((host, storage)) => Err(refusal(
-            format!("node {} already has the storage address {storage}", host.node.name),
-            "omit --storage-network, or see docs/guides/nodes-and-drives.md#change-ip-addresses",
+            format!("host {} already has the storage address {storage}", host.node.name),
+            "omit --storage-network, or see docs/guides/hosts-and-drives.md#change-ip-addresses",
         )),
         None => Ok(Some(subnet)),
     }
@@ -361,7 +361,7 @@ fn members<'a>(site: &'a Site, options: &Options, cluster: &Cluster) -> Result<V
     if let Some(name) =
         options.skip.iter().find(|name| site.hosts.iter().all(|host| host.node.name != **name))
     {
-        return Err(Failure::usage(format!("--skip names the unknown node {name}"), "pvecm nodes"));
+        return Err(Failure::usage(format!("--skip names the unknown host {name}"), "pvecm nodes"));
     }
     let subnet = storage_network(site, options, cluster)?;
     let mut members: Vec<Member> = Vec::new();
@@ -371,7 +371,7 @@ fn members<'a>(site: &'a Site, options: &Options, cluster: &Cluster) -> Result<V
         // With a metad of this cluster, a difference is only an interrupted join.
         if host.cluster.is_none() && host.has_node != known.is_some() {
             return Err(conflict(match known {
-                Some(address) => format!("the cluster has a node at {address}, but {node} lacks its state"),
+                Some(address) => format!("the cluster has a host at {address}, but {node} lacks its state"),
                 None => format!("blockd on {node} is enrolled, but not in this cluster"),
             }));
         }
@@ -381,7 +381,7 @@ fn members<'a>(site: &'a Site, options: &Options, cluster: &Cluster) -> Result<V
         let storage = storage.ok_or_else(|| {
             let network = subnet.map_or("the management network".into(), |subnet| subnet.to_string());
             refusal(
-                format!("node {node} has no address of its own in {network}"),
+                format!("host {node} has no address of its own in {network}"),
                 "give it one, or use --storage-network or --skip",
             )
         })?;

@@ -94,7 +94,7 @@ impl Host {
         };
         let address = address.ok_or_else(|| {
             refusal(
-                format!("the name {} resolves to none of the node's addresses", node.name),
+                format!("the name {} resolves to none of the host's addresses", node.name),
                 "correct /etc/hosts",
             )
         })?;

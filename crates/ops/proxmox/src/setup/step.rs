@@ -73,7 +73,7 @@ impl fmt::Display for Step {
             Step::Join { storage, .. } => write!(f, "join the cluster, with storage address {storage}"),
             Step::AddDrive(disk) => write!(f, "ERASE {disk} and add it as a drive"),
             Step::AddStorage { name, nodes } => {
-                write!(f, "add the storage {name} for {}", nodes.as_deref().unwrap_or("all nodes"))
+                write!(f, "add the storage {name} for {}", nodes.as_deref().unwrap_or("all hosts"))
             }
         }
     }
@@ -91,7 +91,7 @@ impl Step {
             Step::Reach(peers) => peers.iter().try_for_each(|peer| reach(node, *peer)),
             Step::Create { address, storage } => enroll(node, &["init"], Some(*address), *storage, ""),
             Step::Join { member, address, storage } => {
-                let token = member.run(&["blockctl", "node", "add", "--ttl", "10m"])?;
+                let token = member.run(&["blockctl", "host", "add", "--ttl", "10m"])?;
                 // A firewall that rejects connections instead of dropping them passes the check of `Reach` early.
                 let code = ErrorCode::HOSTS_UNREACHABLE.to_string();
                 retry(
@@ -130,10 +130,10 @@ fn reach(node: &Node, peer: SocketAddr) -> Result<()> {
     let attempt =
         || node.run(&["sh", "-c", REACH, "sh", &peer.ip().to_string(), &peer.port().to_string()]).map(drop);
     retry(attempt, |_| true).map_err(|error| {
-        Failure::new(ErrorCode::HOSTS_UNREACHABLE, format!("node {} cannot reach {peer}", node.name))
+        Failure::new(ErrorCode::HOSTS_UNREACHABLE, format!("host {} cannot reach {peer}", node.name))
             .cause(error.cause)
             .fix(
-                "check the network and the firewall rules of both nodes, or choose another --storage-network",
+                "check the network and the firewall rules of both hosts, or choose another --storage-network",
             )
     })
 }
@@ -150,7 +150,7 @@ fn enroll(node: &Node, verb: &[&str], address: Option<IpAddr>, storage: IpAddr, 
 fn add_drive(node: &Node, disk: &Disk) -> Result<()> {
     // Since the plan was shown, a guest may have been given the disk, or a reboot may have renamed it.
     if !disks::list(node)?.contains(disk) {
-        let cause = format!("{disk} on node {} has changed since the plan was made", node.name);
+        let cause = format!("{disk} on host {} has changed since the plan was made", node.name);
         return Err(refusal(cause, "run the command again, and check the new plan"));
     }
     node.run(&["blockctl", "drive", "add", &disk.path, "--yes"]).map(drop)

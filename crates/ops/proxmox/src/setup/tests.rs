@@ -87,7 +87,7 @@ fn the_firewall_opens_before_one_node_creates_the_cluster_and_the_others_join() 
         "pve1: create the cluster, with storage address 10.5.0.1",
         "pve2: join the cluster, with storage address 10.5.0.2",
         "pve3: join the cluster, with storage address 10.5.0.3",
-        "pve1: add the storage blockd for all nodes",
+        "pve1: add the storage blockd for all hosts",
     ];
     assert_eq!(plan.lines()[1..], expected);
     assert!(!plan.to_string().contains("corosync"));
@@ -140,7 +140,7 @@ fn only_selected_disks_are_erased_and_a_shared_one_never_is() {
     );
 
     site.hosts[2].disks = site.hosts[1].disks.clone();
-    assert!(Plan::new(&site, &named).unwrap_err().cause.contains("several nodes"));
+    assert!(Plan::new(&site, &named).unwrap_err().cause.contains("several hosts"));
     let all = Options { all_drives: true, skip: vec!["pve3".into()], ..Options::default() };
     let plan = Plan::new(&site, &all).unwrap();
     assert_eq!(steps(&plan, "ERASE"), ["pve1: ERASE /dev/sdb () and add it as a drive"]);

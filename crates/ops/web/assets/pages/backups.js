@@ -100,7 +100,7 @@ const TASKS = [
     cell: (task) => [h('strong', format.sentence(task.kind)), h('small.clipped', `${task.job} · ${task.target}`)],
   },
   { title: 'Progress', class: 'fill', cell: progress },
-  { title: 'Node', class: 'wide', cell: ({ node }) => node ?? none() },
+  { title: 'Host', class: 'wide', cell: ({ node }) => node ?? none() },
   { title: 'Started', class: 'wide', cell: (task) => time(task.started_ms) },
   actionColumn((task) => !hasEnded(task) && !task.cancel_requested && action('Cancel', () => cancelJob(task), 'small')),
 ];
@@ -186,7 +186,7 @@ function upkeep(repository) {
       'span',
       { title: nodes.join('\n') },
       badge('failing'),
-      h('small', `On ${format.count(nodes.length, 'node')}`),
+      h('small', `On ${format.count(nodes.length, 'host')}`),
     );
   if (damaged.length > 0) return [badge('damaged'), h('small', format.count(damaged.length, 'backup'))];
   if (failure) return h('span', { title: failure }, badge('failed'), h('small', 'Metadata backup'));
@@ -292,7 +292,7 @@ export function open({ reload }) {
       STANDBYS,
       matching(data.standbys, (row) => row.state),
     ),
-    section('Restore drills', null, DRILLS, matching(data.drills, drillState)),
+    section('Restore tests', null, DRILLS, matching(data.drills, drillState)),
     section('Repositories', null, REPOSITORIES, data.repositories),
     section('Tiers', null, TIERS, data.tiers),
   ];

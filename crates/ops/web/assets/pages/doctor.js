@@ -111,7 +111,7 @@ export function open({ name, reload }) {
       diagnosis
         ? report(diagnosis, checkedMs)
         : isChecking &&
-          h('div.card', empty('doctor', 'Testing the nodes, drives and links', 'This takes up to half a minute.')),
+          h('div.card', empty('doctor', 'Testing the hosts, drives and links', 'This takes up to half a minute.')),
       !name && (diagnosis || error) && drillCard(),
     ],
   };

@@ -16,7 +16,7 @@ function progress(job) {
   const ratio = job.done_bytes / job.total_bytes || 0;
   const notes = [
     job.total_bytes > 0 && `${format.bytes(job.done_bytes)} of ${format.bytes(job.total_bytes)}`,
-    job.left_replicas > 0 && `${format.count(job.left_replicas, 'replica')} to move`,
+    job.left_replicas > 0 && `${format.count(job.left_replicas, 'copy')} to move`,
     job.left_seconds !== null && `about ${format.duration(job.left_seconds)} left`,
     job.message,
     job.reason,

@@ -40,14 +40,14 @@ import {
 /** @typedef {Omit<Api.LinkActivity, 'peer'> & { peer: string }} Link A link with the name of its peer. */
 /** @typedef {Omit<Api.NodeSample, 'links'> & { links: Link[], release: Api.HostVersion }} LinkedNode */
 
-const PARENT = ['#/nodes', 'Nodes and drives'];
+const PARENT = ['#/hosts', 'Hosts and drives'];
 /** A drive's latency is highlighted above this, where the default alert fires. */
 const SLOW_SECONDS = 0.02;
 
 /** @param {PageContext} context */
 export function open({ kind, name, reload }) {
-  const noun = kind === 'drives' ? 'drive' : 'node';
-  const charts = name ? new IoCharts({ [noun]: name }) : null;
+  const noun = kind === 'drives' ? 'drive' : 'host';
+  const charts = name ? new IoCharts(noun === 'drive' ? { drive: name } : { node: name }) : null;
   /** @type {LinkedNode[]} */
   let nodes;
   /** @type {Api.DriveSample[]} */
@@ -111,11 +111,11 @@ export function open({ kind, name, reload }) {
       adminAction('Shut down', shutDown, 'danger'),
     ),
     card(
-      'Nodes',
+      'Hosts',
       null,
       nodes.length
         ? table(NODE_COLUMNS, nodes, (node) => node.id)
-        : empty('nodes', 'No nodes yet', 'A host appears here when it has joined.'),
+        : empty('hosts', 'No hosts yet', 'A host appears here when it has joined.'),
     ),
     driveCard(drives),
     h(
@@ -138,7 +138,7 @@ export function open({ kind, name, reload }) {
         ? adminAction('End maintenance', () => endMaintenance(name))
         : adminAction('Maintenance', () => startMaintenance(name)),
       adminAction('Reboot', () => reboot(name)),
-      drainButton('node', name, node.draining),
+      drainButton('host', name, node.draining),
       adminAction('Remove', () => removeHost(name), 'danger'),
     ),
     h(
@@ -148,12 +148,12 @@ export function open({ kind, name, reload }) {
         ['Version', version(node.release)],
         node.zone && ['Zone', node.zone],
         ['Space', usage(node.used_bytes, node.capacity_bytes)],
-        ['Replicas', format.integer(node.replicas)],
+        ['Copies', format.integer(node.replicas)],
         node.reporting && ['CPU and memory', resources(node)],
         node.reporting && ['Clock offset', `${format.integer(node.clock_offset_ms)} ms`],
       ),
     ),
-    chartSection('I/O of the guests on this node', node.reporting ? node.io : null),
+    chartSection('I/O of the guests on this host', node.reporting ? node.io : null),
     driveCard(drives.filter((drive) => drive.node === name)),
     node.links.length > 0 &&
       card(
@@ -177,11 +177,11 @@ export function open({ kind, name, reload }) {
     h(
       'section.card.properties',
       facts(
-        ['Node', nodeLink(drive.node)],
+        ['Host', nodeLink(drive.node)],
         ['Path', drive.path],
         ['Pool', drive.pool],
         ['Space', usage(drive.used_bytes, drive.capacity_bytes)],
-        ['Replicas', format.integer(drive.replicas), muted(` from ${format.count(drive.volumes, 'volume')}`)],
+        ['Copies', format.integer(drive.replicas), muted(` from ${format.count(drive.volumes, 'volume')}`)],
         ['Errors', drive.errors ? flagged(true, format.driveErrors(drive.errors)) : 'None'],
         drive.errors && ['Latest error', format.ago(drive.errors.last_ms)],
         drive.errors && ['Repaired blocks', format.integer(drive.errors.repaired_blocks)],
@@ -205,7 +205,7 @@ export function open({ kind, name, reload }) {
 }
 
 /**
- * @param {'node' | 'drive'} kind
+ * @param {'host' | 'drive'} kind
  * @param {string} id
  * @param {boolean} isDraining
  * @param {string} [style]
@@ -273,16 +273,16 @@ function errors({ errors: counts, bad_blocks: bad, media_errors: media }) {
 /** @type {Column<LinkedNode>[]} */
 const NODE_COLUMNS = [
   {
-    title: 'Node',
+    title: 'Host',
     cell: (node) => [
-      h('a.name', { href: path`#/nodes/${node.name}` }, node.name),
+      h('a.name', { href: path`#/hosts/${node.name}` }, node.name),
       h('small.wide', node.data_address, node.zone && ` · ${node.zone}`),
     ],
   },
   { title: 'State', cell: nodeState },
   { title: 'Version', class: 'wide', cell: (node) => version(node.release) },
   { title: 'Space', cell: (node) => usage(node.used_bytes, node.capacity_bytes) },
-  { title: 'Replicas', class: 'number wide', cell: (node) => format.integer(node.replicas) },
+  { title: 'Copies', class: 'number wide', cell: (node) => format.integer(node.replicas) },
   { title: 'Guest IOPS', class: 'number wide', cell: ({ io }) => measured(format.totalIops(io), format.iops) },
   {
     title: 'Throughput',
@@ -294,7 +294,7 @@ const NODE_COLUMNS = [
     class: 'number wide',
     cell: (node) => (node.reporting ? resources(node) : muted(format.NONE)),
   },
-  { ...actionColumn((node) => drainButton('node', node.name, node.draining, 'small')), class: 'actions wide' },
+  { ...actionColumn((node) => drainButton('host', node.name, node.draining, 'small')), class: 'actions wide' },
 ];
 
 /** @type {Column<Api.DriveSample>[]} */
@@ -337,7 +337,7 @@ const LINK_COLUMNS = [
 /** @type {Column<Cluster['metads'][number]>[]} */
 const METAD_COLUMNS = [
   { title: 'Host', cell: ({ name, address }) => [h('strong', name), h('small', address)] },
-  { title: 'Role', cell: ({ leader, voter }) => (leader ? 'Leader' : voter ? 'Voter' : 'Standby') },
+  { title: 'Role', cell: ({ leader, voter }) => (leader ? 'Leader' : voter ? 'Active' : 'Spare') },
   { title: 'State', cell: ({ up }) => badge(up ? 'up' : 'down') },
 ];
 
@@ -347,7 +347,7 @@ function driveCard(drives) {
     return card(
       'Drives',
       null,
-      empty('nodes', 'No drives yet', 'A drive is an empty disk, partition or logical volume.'),
+      empty('hosts', 'No drives yet', 'A drive is an empty disk, partition or logical volume.'),
     );
   return card(
     'Drives',

@@ -131,8 +131,8 @@ function health({ health: level, cluster }) {
     );
   const { resync_left_bytes: left, resync_rate: rate } = cluster;
   const redundancy = cluster.survives_one_node
-    ? 'All data stays available if any one node fails.'
-    : 'The loss of a node could make data or metadata unavailable.';
+    ? 'All data stays available if any one host fails.'
+    : 'The loss of a host could make data or metadata unavailable.';
   const resync =
     left > 0 && ` Resync: ${format.bytes(left)} left${rate ? `, about ${format.duration(left / rate)}` : ''}.`;
   return h(
@@ -145,9 +145,9 @@ function health({ health: level, cluster }) {
       h(
         'div.tallies',
         tally('Volumes', 'volumes', cluster.volumes - cluster.volumes_unhealthy, cluster.volumes, 'healthy'),
-        tally('Nodes', 'nodes', cluster.nodes_up, cluster.nodes, 'up'),
-        tally('Drives', 'nodes', cluster.drives_up, cluster.drives, 'up'),
-        tally('Metadata voters', 'nodes', voters.filter((metad) => metad.up).length, voters.length, 'up'),
+        tally('Hosts', 'hosts', cluster.nodes_up, cluster.nodes, 'up'),
+        tally('Drives', 'hosts', cluster.drives_up, cluster.drives, 'up'),
+        tally('Metadata servers', 'hosts', voters.filter((metad) => metad.up).length, voters.length, 'up'),
       ),
     ),
     cluster.checks.length > 0 && problemList(findingsOf(cluster)),
@@ -185,7 +185,7 @@ function forecastFact({ days_until_full: days, growth_bytes_per_day: growth }) {
 
 /** @param {Api.CapacitySummary} summary */
 function nodeLossText({ free_after_node_loss_bytes: free }) {
-  if (free === null) return muted('No spare node');
+  if (free === null) return muted('No spare host');
   return free < 0 ? h('span.short', `${format.bytes(-free)} too little to rebuild`) : `${format.bytes(free)} free`;
 }
 
@@ -196,7 +196,7 @@ function nodeLossText({ free_after_node_loss_bytes: free }) {
 function capacity(space, chart) {
   if (!space.raw_bytes)
     return empty(
-      'nodes',
+      'hosts',
       'No drives yet',
       'Each host needs an empty disk.',
       adminAction('Add drives', () => addDrives()),
@@ -215,7 +215,7 @@ function capacity(space, chart) {
       facts(
         forecastFact(space),
         ...(space.reclaimable_bytes ? [['Trash that gives way', format.bytes(space.reclaimable_bytes)]] : []),
-        ['After losing a node', nodeLossText(space)],
+        ['After losing a host', nodeLossText(space)],
         ['Provisioned', format.bytes(space.provisioned_bytes)],
         ['Raw', format.bytes(space.raw_used_bytes), muted(` of ${format.bytes(space.raw_bytes)}`)],
       ),

@@ -234,7 +234,7 @@ export function open({ name, reload }) {
               ),
         ),
         card(
-          'Replicas',
+          'Copies',
           muted(`${format.count(volume.chunk_count, 'chunk')} of ${format.bytes(volume.chunk_bytes)}`),
           replicas(volume, sample.drives),
           h(
@@ -293,7 +293,7 @@ function problems(volume) {
     hold && notice('warn', 'Guests cannot open this volume', `It is ${hold.reason}`),
     Boolean(session?.waiting) &&
       notice('error', `I/O is blocked: ${session.waiting}`, doctorLink(name, 'Find the cause')),
-    faults.length > 0 && notice('warn', 'Some replicas are not in sync', ...faults.map(fault), progress),
+    faults.length > 0 && notice('warn', 'Some copies are not in sync', ...faults.map(fault), progress),
     inheritsPlaintext &&
       notice(
         'warn',
@@ -322,7 +322,7 @@ function backupFacts({ repositories, volumes, drills }) {
   return [
     repositories.length > 0 && volumes.length === 0 && ['Last backup', muted('None')],
     ...volumes.map((row) => entry('Last backup', row, row.backup?.taken_ms, backupState(row))),
-    ...drills.map((drill) => entry('Last drill', drill, drill.finished_ms, drillState(drill))),
+    ...drills.map((drill) => entry('Last restore test', drill, drill.finished_ms, drillState(drill))),
   ];
 }
 
@@ -336,7 +336,7 @@ function properties(volume, settings, backups) {
   const hosts = volume.publication?.hosts ?? [];
   const attachment =
     session?.kind === 'guest'
-      ? [nodeLink(session.node), muted(session.node_up ? ` for ${format.since(session.since_ms)}` : ' (node is down)')]
+      ? [nodeLink(session.node), muted(session.node_up ? ` for ${format.since(session.since_ms)}` : ' (host is down)')]
       : muted('Not attached');
   /** @param {[string, string]} entry */
   const setting = ([key, label]) => {
@@ -375,7 +375,7 @@ function replicas({ placement, faults }, drives) {
   };
   /** @type {Column<Api.DriveShare>[]} */
   const columns = [
-    { title: 'Node', cell: ({ node }) => nodeLink(node) },
+    { title: 'Host', cell: ({ node }) => nodeLink(node) },
     {
       title: 'Drive',
       cell: ({ drive }) =>

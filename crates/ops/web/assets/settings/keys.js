@@ -21,7 +21,7 @@ const exportKeys = task(() => ({
 
 const importKeys = task(() => ({
   title: 'Import data keys',
-  text: 'The metads must have the wrapping key that was in use at the time of the export.',
+  text: 'The metadata servers must have the wrapping key that was in use at the time of the export.',
   fields: textField('Exported file', 'file', { type: 'file' }),
   submit: 'Import',
   async run({ file }) {

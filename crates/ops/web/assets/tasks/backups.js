@@ -118,7 +118,7 @@ async function checkNodes(name, success) {
   const { repositories } = await get('/repositories');
   const failures = repositories.find((other) => other.name === name)?.node_failures ?? [];
   if (!failures.length) return success;
-  return { title: success, fields: notice('warn', 'The latest check of some nodes has failed', ...failures) };
+  return { title: success, fields: notice('warn', 'The latest check of some hosts has failed', ...failures) };
 }
 
 export const addRepository = task(async () => {
@@ -131,7 +131,7 @@ export const addRepository = task(async () => {
   ];
   return {
     title: 'Add a repository',
-    text: 'A repository keeps encrypted backups outside the cluster. It is added only if a node can open it.',
+    text: 'A repository keeps encrypted backups outside the cluster. It is added only if a host can open it.',
     fields: (values) => [
       textField('Name', 'name'),
       locationFields(values, kinds),
@@ -172,7 +172,7 @@ export const editRepository = task(async (name) => {
   const changed = (value, before) => (value === (before ?? '') ? null : (value ?? null));
   return {
     title: `Edit repository ${name}`,
-    text: 'No data is moved. A new location counts only once a node has found the same repository there, with all its backups.',
+    text: 'No data is moved. A new location counts only once a host has found the same repository there, with all its backups.',
     fields: (values) => locationFields(values, kinds, old),
     submit: 'Test and save',
     async run(values, show) {
@@ -212,7 +212,7 @@ export const takeOverRepository = task((name) => ({
 /** @type {Task<[name: string]>} */
 export const testRepository = task((name) => ({
   title: `Test repository ${name}`,
-  text: 'A node opens the repository and lists its backups.',
+  text: 'A host opens the repository and lists its backups.',
   fields: checkbox('Also read and verify all data', 'verify', {}, 'This downloads every backup.'),
   submit: 'Test',
   async run({ verify }, show) {

@@ -16,7 +16,7 @@ const COMMON = ['quota', 'class', 'copies', 'iops', 'throughput'];
  * @type {Record<string, string>}
  */
 const RISKS = {
-  copies: 'With fewer copies, replicas are deleted.',
+  copies: 'With a lower number, the surplus copies are deleted.',
   min_in_sync: 'With a lower minimum, fewer drives hold each new write.',
   expires_after: 'A volume is deleted when this time has passed.',
   class: 'The limits follow the class, and its guest may get another plan.',
@@ -184,7 +184,7 @@ export const assignDrives = task(async (name) => {
       [
         format.bytes(drive.capacity_bytes),
         drive.media,
-        `${format.count(drive.replicas, 'replica')} in pool ${drive.pool}`,
+        `${format.count(drive.replicas, 'copy')} in pool ${drive.pool}`,
       ]
         .filter(Boolean)
         .join(', '),
@@ -200,7 +200,7 @@ export const assignDrives = task(async (name) => {
       !name && textField('Name', 'name'),
       drives.map(choice),
       field(
-        'Existing replicas',
+        'Existing copies',
         select('keep', modes, ''),
         'If you keep them, the volumes that lie entirely in the pool join it.',
       ),
@@ -223,7 +223,7 @@ export const assignDrives = task(async (name) => {
 /** @type {Task<[Api.VolumeDetail]>} */
 export const moveVolume = task(async ({ name, pool: placement }) => ({
   title: `Move ${name}`,
-  text: 'A job moves the replicas that are not in the pool. The guest keeps running.',
+  text: 'A job moves the copies that are not in the pool. The guest keeps running.',
   fields: field('Pool', select('pool', byName((await get('/pools')).pools), placement?.name)),
   submit: 'Move',
   async run({ pool }) {

@@ -24,7 +24,7 @@ export const addHost = task(async () => {
       if (node) return notice('ok', `${node.name} has joined`, 'Next, add its drives.');
       const metad = metads.find(({ name }) => !known.has(name));
       if (metad)
-        return h('p', `The metad of ${metad.name} is enrolled. Unless the host is a witness, its node follows.`);
+        return h('p', `The metadata server of ${metad.name} is enrolled. Unless the host is a witness, its storage follows.`);
       return h('p', now() > expires ? 'The command has expired. Open this dialog again.' : 'Waiting for the host…');
     },
   };
@@ -142,7 +142,7 @@ export const replaceDrive = task(async (id) => {
       notes,
       effects(
         `The device that you select is formatted, and joins the pool ${drive.pool}. Any data on it is lost.`,
-        `A job moves or rebuilds ${format.count(drive.replicas, 'replica')} of ${format.count(drive.volumes, 'volume')}, and then removes the old drive.`,
+        `A job moves or rebuilds ${format.count(drive.replicas, 'copy')} of ${format.count(drive.volumes, 'volume')}, and then removes the old drive.`,
       ),
     ],
     confirm: 'format',
@@ -157,7 +157,7 @@ export const replaceDrive = task(async (id) => {
 /** @type {Task<[id: string]>} */
 export const scrubDrive = task((id) => ({
   title: `Scrub drive ${id}`,
-  text: 'A background job verifies all data on the drive. Bad blocks are repaired from other replicas.',
+  text: 'A background job verifies all data on the drive. Bad blocks are repaired from other copies.',
   submit: 'Scrub',
   run: () => request('POST', '/drives/{drive}/scrub', { drive: id }).then(jobDialog),
 }));
@@ -179,7 +179,7 @@ export const growDrive = task(async (id) => {
     fields: effects(
       drive.unused_bytes > 0
         ? `The drive takes the ${format.bytes(drive.unused_bytes)} that were added to its device, and keeps serving.`
-        : 'The node has reported no added space. First enlarge the logical volume, the partition or the virtual disk.',
+        : 'The host has reported no added space. First enlarge the logical volume, the partition or the virtual disk.',
       'A drive cannot shrink again.',
     ),
     submit: 'Grow',
@@ -188,16 +188,16 @@ export const growDrive = task(async (id) => {
 });
 
 /**
- * `kind` is `node` or `drive`, and `id` is the node's name or the drive's id.
- * @param {'node' | 'drive'} kind
+ * `kind` is `host` or `drive`, and `id` is the node's name or the drive's id.
+ * @param {'host' | 'drive'} kind
  * @param {string} id
  */
 const drainDialog = (kind, id) => ({
   title: `Drain ${kind} ${id}`,
-  text: `A background job moves all replicas off the ${kind}, which receives no new ones. The volumes stay available.`,
+  text: `A background job moves all copies off the ${kind}, which receives no new ones. The volumes stay available.`,
   submit: 'Drain',
   async run() {
-    if (kind === 'node') await request('POST', '/nodes/{node}/drain', { node: id });
+    if (kind === 'host') await request('POST', '/nodes/{node}/drain', { node: id });
     else await request('POST', '/drives/{drive}/drain', { drive: id });
     return `Draining ${kind} ${id}. The Jobs page shows the progress.`;
   },
@@ -205,20 +205,20 @@ const drainDialog = (kind, id) => ({
 
 export const drain = task(drainDialog);
 
-/** @type {Task<[kind: 'node' | 'drive', id: string]>} */
+/** @type {Task<[kind: 'host' | 'drive', id: string]>} */
 export const undrain = task((kind, id) => ({
   title: `Return ${kind} ${id} to service`,
-  text: `A running drain stops, and the ${kind} accepts replicas again.`,
+  text: `A running drain stops, and the ${kind} accepts copies again.`,
   submit: 'Return to service',
   async run() {
-    if (kind === 'node') await request('POST', '/nodes/{node}/undrain', { node: id });
+    if (kind === 'host') await request('POST', '/nodes/{node}/undrain', { node: id });
     else await request('POST', '/drives/{drive}/undrain', { drive: id });
     return `Returned ${kind} ${id} to service`;
   },
 }));
 
 /**
- * @param {'node' | 'drive'} kind
+ * @param {'host' | 'drive'} kind
  * @param {string} id
  * @param {number} replicas
  */
@@ -226,7 +226,7 @@ const drainFirst = (kind, id, replicas) => ({
   ...drainDialog(kind, id),
   fields: notice(
     'warn',
-    `The ${kind} still holds ${format.count(replicas, 'replica')}`,
+    `The ${kind} still holds ${format.count(replicas, 'copy')}`,
     'Drain it now, and remove it when the job has ended.',
   ),
 });
@@ -237,14 +237,14 @@ export const removeDrive = task(async (id) => {
   if (drive.replicas > 0) return drainFirst('drive', id, drive.replicas);
   return {
     title: `Remove drive ${id}`,
-    text: `${driveText(drive)} holds no replicas. The cluster loses ${format.bytes(drive.capacity_bytes)} of raw capacity, and the disk must be formatted to be used again.`,
+    text: `${driveText(drive)} holds no copies. The cluster loses ${format.bytes(drive.capacity_bytes)} of raw capacity, and the disk must be formatted to be used again.`,
     confirm: 'remove',
     submit: 'Remove',
     async run() {
       // Even an empty drive must first stop accepting replicas.
       await request('POST', '/drives/{drive}/drain', { drive: id });
       await request('DELETE', '/drives/{drive}', { drive: id });
-      location.hash = '#/nodes';
+      location.hash = '#/hosts';
       return `Removed drive ${id}`;
     },
   };
@@ -258,23 +258,23 @@ export const removeHost = task(async (name) => {
   const { nodes, metads } = await getAll('/nodes', '/metads');
   const node = nodes.find((one) => one.name === name);
   const metad = metads.find((one) => one.name === name);
-  if (node?.replicas > 0) return drainFirst('node', name, node.replicas);
-  if (node?.up) throw { message: `node ${name} is still running`, remedy: 'switch its host off, and then remove it' };
+  if (node?.replicas > 0) return drainFirst('host', name, node.replicas);
+  if (node?.up) throw { message: `host ${name} is still running`, remedy: 'switch it off, and then remove it' };
   await dryRun('DELETE', '/nodes/{node}', { node: name });
   return {
     title: `Remove ${name}`,
     fields: effects(
       node &&
-        `The cluster forgets the node and its ${format.count(node.drives.length, 'drive')}, which hold no replicas.`,
+        `The cluster forgets the host and its ${format.count(node.drives.length, 'drive')}, which hold no copies.`,
       metad?.voter &&
-        `Its metad is one of ${format.count(metads.filter(({ voter }) => voter).length, 'voter')}. The cluster needs three to survive the loss of one.`,
-      ['Before the host can join again, it needs ', h('code', 'blockctl node reset'), '.'],
+        `Its metadata server is one of ${format.count(metads.filter((one) => one.voter).length, 'active metadata server')}. The cluster needs three to survive the loss of one.`,
+      ['Before the host can join again, it needs ', h('code', 'blockctl host reset'), '.'],
     ),
     confirm: name,
     submit: 'Remove',
     async run() {
       const { clients } = await request('DELETE', '/nodes/{node}', { node: name });
-      location.hash = '#/nodes';
+      location.hash = '#/hosts';
       const note = clients.length ? `. These clients may still use its address: ${clients.join(', ')}` : '';
       return `Removed ${name}${note}`;
     },
@@ -286,29 +286,29 @@ export const startMaintenance = task(async (node) => {
   const check = await get('/nodes/{node}/ok-to-stop', { node });
   return {
     title: `Start the maintenance of ${node}`,
-    text: 'Nothing is stopped. Until you end the maintenance, the replicas of the node are not rebuilt elsewhere, however long it is down.',
+    text: 'Nothing is stopped. Until you end the maintenance, the copies of the host are not rebuilt elsewhere, however long it is down.',
     fields: [
       notice(
         check.ok ? 'ok' : 'error',
-        check.ok ? 'The volumes stay available without this node' : 'Do not stop this host now',
+        check.ok ? 'The volumes stay available without this host' : 'Do not stop this host now',
       ),
       effects(
         check.losses.length > 0 && format.names(check.losses.map(({ volume, reason }) => `${volume} (${reason})`)),
-        check.metads.length > 0 && 'The metads would lose their quorum.',
+        check.metads.length > 0 && 'The metadata servers would lose their quorum.',
         check.attached.length > 0 && `First move or stop the guests that use ${format.names(check.attached)}.`,
         check.single_copy.length > 0 && `These volumes would have a single copy: ${format.names(check.single_copy)}.`,
       ),
     ],
     submit: 'Start maintenance',
     run: () =>
-      request('PUT', '/nodes/{node}/maintenance', { node, on: true }).then(() => `Node ${node} is in maintenance`),
+      request('PUT', '/nodes/{node}/maintenance', { node, on: true }).then(() => `Host ${node} is in maintenance`),
   };
 });
 
 /** @type {Task<[node: string]>} */
 export const endMaintenance = task((node) => ({
   title: `End the maintenance of ${node}`,
-  text: 'If the node stays down, its replicas are rebuilt on other nodes.',
+  text: 'If the host stays down, its copies are rebuilt on other hosts.',
   submit: 'End maintenance',
   run: () =>
     request('PUT', '/nodes/{node}/maintenance', { node, on: false }).then(() => `Ended the maintenance of ${node}`),
@@ -316,7 +316,7 @@ export const endMaintenance = task((node) => ({
 
 export const balance = task(() => ({
   title: 'Balance the drives',
-  text: 'A background job spreads the replicas evenly over the drives. The volumes stay available.',
+  text: 'A background job spreads the copies evenly over the drives. The volumes stay available.',
   submit: 'Balance',
   run: () => request('POST', '/balance').then(jobDialog),
 }));

@@ -269,8 +269,8 @@ export const flattenVolume = task(({ name, parent }) => ({
 export const verifyVolume = task((name, repair) => ({
   title: `${repair ? 'Repair' : 'Verify'} ${name}`,
   text: [
-    'All replicas are read and compared while the guest keeps running.',
-    repair && ' Replicas that differ from the newest one are overwritten with its data.',
+    'All copies are read and compared while the guest keeps running.',
+    repair && ' Copies that differ from the newest one are overwritten with its data.',
   ],
   submit: repair ? 'Repair' : 'Verify',
   async run(_values, show) {
@@ -280,13 +280,13 @@ export const verifyVolume = task((name, repair) => ({
       const result = await request('POST', '/volumes/{name}/verify', { name, request_id: id, repair });
       if (result.error)
         throw { message: 'the verification has ended early', cause: result.error, remedy: 'start it again' };
-      if (result.finished && !result.faulty.length) return `All replicas of ${name} are intact and equal`;
+      if (result.finished && !result.faulty.length) return `All copies of ${name} are intact and equal`;
       if (result.finished) return faultsDialog(name, result.faulty, repair);
       if (result.started) silent = 0;
       show(h('p', `Verified ${format.bytes(result.checked_bytes)} of ${format.bytes(result.total_bytes)}`));
       await pause();
     }
-    throw { message: `no node has started to verify ${name}`, remedy: 'look for problems on the overview' };
+    throw { message: `no host has started to verify ${name}`, remedy: 'look for problems on the overview' };
   },
 }));
 

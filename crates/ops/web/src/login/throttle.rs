@@ -50,7 +50,7 @@ impl<K: Ord> Throttle<K> {
 
 pub fn busy() -> Failure {
     Failure::new(ErrorCode::TOO_MANY_LOGINS, "too many attempts")
-        .cause("metad is busy with other logins")
+        .cause("the server is busy with other logins")
         .fix("try again")
 }
 

@@ -32,7 +32,7 @@ pub(crate) fn add_to(page: &mut Page, sample: &v1::ClusterSample, volumes: &[v1:
     let overdue = state.overdue_backups(sample.time_ms);
     add_overdue(page, "blockd_backup_overdue", "Volumes whose backup is overdue", &state, &overdue);
     let overdue = state.overdue_drills(sample.time_ms);
-    add_overdue(page, "blockd_drill_overdue", "Volumes whose drill is overdue", &state, &overdue);
+    add_overdue(page, "blockd_drill_overdue", "Volumes whose restore test is overdue", &state, &overdue);
     add_repositories(page, &state);
     add_standbys(page, &state, sample.time_ms);
     add_tiers(page, &tier_usage(&state, volumes));
@@ -84,15 +84,15 @@ fn add_backups(page: &mut Page, state: &BackupState) {
 
 fn add_drills(page: &mut Page, state: &BackupState) {
     let mut each = page.group(state.values::<DrillResult>().map(|d| (labels(&d.repository, &d.volume), d)));
-    each.gauge("blockd_drill_failed", "1 if the latest drill failed", |drill| {
+    each.gauge("blockd_drill_failed", "1 if the latest restore test failed", |drill| {
         u64::from(drill.failure.is_some())
     });
-    each.add("blockd_drill_passed_timestamp_seconds", "When a drill last passed", |drill| {
+    each.add("blockd_drill_passed_timestamp_seconds", "When a restore test last passed", |drill| {
         timestamp(drill.passed_ms)
     });
     each.add(
         "blockd_drill_restore_duration_seconds",
-        "How long the restore of the latest drill took",
+        "How long the restore of the latest restore test took",
         |drill| drill.failure.is_none().then(|| seconds(drill.restore_ms)),
     );
 }

@@ -53,7 +53,7 @@ pub trait LocalMetad: Send + Sync {
 pub struct View {
     /// The latest sample. It is out of date during an `outage`, and `None` until the first one has arrived.
     pub sample: Option<Arc<ClusterSample>>,
-    /// Set while this metad cannot reach a leader. Its code is `METAD_NO_QUORUM`.
+    /// Set while this metad cannot reach a leader. Its code is `METADATA_NO_QUORUM`.
     pub outage: Option<HealthCheck>,
 }
 
@@ -171,16 +171,16 @@ impl Monitor {
         let host = self.local.host_name();
         let (text, action) = match error {
             ControlError::Refused(detail) => {
-                (format!("The leader refuses the requests of the metad on {host}"), detail.fix.clone())
+                (format!("The leader refuses the requests of the metadata server on {host}"), detail.fix.clone())
             }
             _ => (
-                format!("The metad on {host} cannot reach a leader"),
-                "start the metads that are down, or repair the network between them; blockctl doctor names them. \
+                format!("The metadata server on {host} cannot reach a leader"),
+                "start the metadata servers that are down, or repair the network between them; blockctl doctor names them. \
                  Attached volumes keep working unless another failure follows"
                     .to_owned(),
             ),
         };
-        let check = HealthCheck::warning(health_codes::METAD_NO_QUORUM, text, action);
+        let check = HealthCheck::warning(health_codes::METADATA_NO_QUORUM, text, action);
         HealthCheck { health: Health::Err.into(), since_ms, details: error.to_string(), ..check }
     }
 }

@@ -82,21 +82,21 @@ impl Cluster {
 
     fn add_members(&self, page: &mut Page) {
         let mut each = page.group(self.nodes().map(|node| (label("node", &node.name), node)));
-        each.gauge("blockd_node_up", "1 if the node is up", |node| u64::from(node.up));
-        each.gauge("blockd_node_maintenance", "1 if the node is in maintenance", |node| {
+        each.gauge("blockd_node_up", "1 if the host is up", |node| u64::from(node.up));
+        each.gauge("blockd_node_maintenance", "1 if the host is in maintenance", |node| {
             u64::from(node.maintenance_since_ms.is_some())
         });
         let reporting = self.sample.nodes.iter().filter(|sample| sample.reporting);
         let mut each = page.group(reporting.filter_map(|s| Some((label("node", &s.node.as_ref()?.name), s))));
         each.add(
             "blockd_node_clock_offset_seconds",
-            "Lead of the node's clock over the leader's",
+            "Lead of the host's clock over the leader's",
             |sample| FloatGauge(sample.clock_offset_ms as f64 / 1000.0),
         );
         let metads = self.sample.metads.iter().filter_map(|sample| {
             Some((label("node", &sample.metad.as_ref()?.name), Gauge(sample.up.into())))
         });
-        page.add_family("blockd_metad_up", "1 if the metad is in contact with the leader", metads);
+        page.add_family("blockd_metad_up", "1 if the metadata server is in contact with the leader", metads);
     }
 
     fn add_drives(&self, page: &mut Page) {
@@ -105,7 +105,7 @@ impl Cluster {
             (vec![("node", drive.node_name.clone()), ("drive", id), ("path", drive.path.clone())], drive)
         });
         let mut each = page.group(drives);
-        each.gauge("blockd_drive_up", "1 if the drive and its node are up", |drive| {
+        each.gauge("blockd_drive_up", "1 if the drive and its host are up", |drive| {
             u64::from(matches!(drive.state(), v1::DriveState::Up | v1::DriveState::Draining))
         });
         each.gauge("blockd_drive_read_errors", "Failed reads since the last clear", |drive| {
@@ -146,7 +146,7 @@ impl Cluster {
             let node = (*names.get(&volume.attached_node)?).clone();
             Some((vec![("volume", volume.name.clone()), ("node", node)], Gauge(1)))
         });
-        page.add_family("blockd_volume_attached", "1 for the node on which a guest is attached", attached);
+        page.add_family("blockd_volume_attached", "1 for the host on which a guest is attached", attached);
     }
 
     fn add_work(&self, page: &mut Page) {
@@ -196,7 +196,7 @@ fn add_status(page: &mut Page, status: &v1::ClusterStatus) {
     };
     for (name, help, value) in [
         ("blockd_cluster_health", "0 if the cluster is healthy, 1 with a warning, 2 with an error", level),
-        ("blockd_cluster_survives_node_loss", "1 if any one node may fail", status.survives_one_node.into()),
+        ("blockd_cluster_survives_node_loss", "1 if any one host may fail", status.survives_one_node.into()),
         ("blockd_cluster_volumes", "Volumes", status.volumes.into()),
         (
             "blockd_cluster_volumes_degraded",
@@ -229,7 +229,7 @@ fn add_capacity(page: &mut Page, capacity: &v1::CapacitySummary) {
         page.add(name, help, Gauge(bytes));
     }
     if let Some(bytes) = capacity.free_after_node_loss {
-        let help = "Usable free space after losing a node and rebuilding its replicas";
+        let help = "Usable free space after losing a host and rebuilding its copies";
         page.add("blockd_cluster_free_after_node_loss_bytes", help, FloatGauge(bytes as f64));
     }
     if let Some(days) = capacity.days_until_full {

@@ -176,7 +176,7 @@ impl Telemetry {
             for drive in &report.drives {
                 checks.extend(retry_check(name, drive));
                 let Some(health) = &drive.health else { continue };
-                let subject = format!("Drive {} on node {name}", DriveId(drive.drive));
+                let subject = format!("Drive {} on host {name}", DriveId(drive.drive));
                 let check = device_check(&subject, DriveId(drive.drive), health, report.wall_ms);
                 checks.extend(check.map(|check| check.about(ProblemSubject::of_drive(DriveId(drive.drive)))));
             }
@@ -189,7 +189,7 @@ impl Telemetry {
 
 /// Returns the error about a fenced guest that is still connected.
 fn fence_check(node: &str, volume: &str) -> HealthCheck {
-    let text = format!("A guest of volume {volume} on node {node} is fenced, and gets only I/O errors");
+    let text = format!("A guest of volume {volume} on host {node} is fenced, and gets only I/O errors");
     let action = "restart the guest (stop it, then start it), or only stop it if it already runs elsewhere";
     HealthCheck {
         health: Health::Err.into(),
@@ -207,7 +207,7 @@ fn retry_check(node: &str, activity: &DriveActivity) -> Option<HealthCheck> {
         1 => "once".to_owned(),
         count => format!("{count} times"),
     };
-    let text = format!("Drive {drive} on node {node} has failed {times}, and is in use again");
+    let text = format!("Drive {drive} on host {node} has failed {times}, and is in use again");
     let action = format!("check the kernel log of {node}, and then run blockctl drive clear {drive}");
     Some(
         HealthCheck::warning(health_codes::DRIVE_RETRIED, text, action)
@@ -242,7 +242,7 @@ fn certificate_check(node: &str, expires_ms: u64, lifetime: Duration, wall_ms: u
     let lead = CERTIFICATE_WARNING.min(lifetime / 3);
     let remaining = Duration::from_millis(expires_ms.saturating_sub(wall_ms));
     (lead >= CERTIFICATE_WARNING_MIN && remaining < lead).then(|| {
-        let text = format!("The certificate of node {node} expires at {}", format_date(expires_ms));
+        let text = format!("The certificate of host {node} expires at {}", format_date(expires_ms));
         let action = "blockd has not been able to renew it; its log gives the reason".to_owned();
         HealthCheck::warning(health_codes::CERTIFICATE_EXPIRING, text, action)
     })
@@ -346,7 +346,7 @@ mod tests {
         };
         let check = checks(vec!["db".into()]).remove(0);
         assert_eq!((check.code.as_str(), check.health()), ("GUEST_FENCED", Health::Err));
-        assert!(check.text.contains("volume db on node n1") && check.action.starts_with("restart the guest"));
+        assert!(check.text.contains("volume db on host n1") && check.action.starts_with("restart the guest"));
         assert_eq!(check.subject, Some(ProblemSubject::of_volume("db")));
         assert!(checks(Vec::new()).is_empty());
     }

@@ -39,7 +39,7 @@ pub async fn io(app: &App, query: v1::IoHistoryRequest) -> Result<v1::IoHistory>
         (Some(name), None, None) => Subject::Volume(name),
         (None, Some(name), None) => Subject::Node(name),
         (None, None, Some(id)) => Subject::Drive(id),
-        _ => return Err(Error::malformed("only one of volume, node and drive may be given")),
+        _ => return Err(Error::malformed("only one of `volume`, `node` and `drive` may be given")),
     };
     // The history is kept by name, and an earlier volume may have had the same one.
     let mut created_secs = 0;

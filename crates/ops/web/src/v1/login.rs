@@ -135,7 +135,7 @@ fn record_denial(app: &App, request: &Parts, object: &str, error: &Error) {
 }
 
 fn session_of(response: LoginStamp, proof: Proof) -> Result<Session> {
-    let stamp = response.stamp.try_into().map_err(|_| tonic::Status::unknown("metad sent no stamp"))?;
+    let stamp = response.stamp.try_into().map_err(|_| tonic::Status::unknown("the cluster sent no stamp"))?;
     Ok(Session::new(Fingerprint(stamp), proof, Instant::now()))
 }
 

@@ -79,10 +79,10 @@ where
         Error::new(
             StatusCode::TOO_MANY_REQUESTS,
             ErrorCode::TOO_MANY_STREAMS,
-            "this metad cannot serve another event stream",
+            "this metadata server cannot serve another event stream",
         )
         .cause(format!("{limit} streams are open"))
-        .remedy("close some of them, or use another metad")
+        .remedy("close some of them, or use another metadata server")
     })?;
 
     let (sender, messages) = mpsc::channel(4);

@@ -78,7 +78,7 @@ fn create_targets(vm: &mut Vm) -> Result<BTreeMap<&'static str, String>> {
     let mut retry = |script: String| eventually(RETRY_SECS, || vm.sh(&script));
     let blockctl = format!("/root/blockctl --format json --yes --endpoint {ROOT}/run/metad/admin.sock");
     let socket = format!("--socket {ROOT}/run/blockd/admin.sock");
-    retry(format!("/root/blockctl cluster init --address 127.0.0.1 --node-name n1 --root {ROOT}"))?;
+    retry(format!("/root/blockctl cluster init --address 127.0.0.1 --host-name n1 --root {ROOT}"))?;
     retry(format!("{blockctl} drive add /dev/shm/drive {socket}"))?;
     let mut targets = BTreeMap::new();
     for method in [None, Some("nbd"), Some("ublk")] {

@@ -27,14 +27,14 @@ exec $as_user "$bin/postgres" -D mnt/data -k "$PWD" -c listen_addresses= -c log_
 pub fn on_volume(cluster: &Cluster, volume: &str, job: &Job) -> Result<Sample> {
     prerequisites::require(&["mke2fs"])?;
     // After a failure, stopping the cluster removes the device.
-    let mut map = cluster.command(&format!("--format json volume attach --device {volume} --node n1"));
+    let mut map = cluster.command(&format!("--format json volume attach --device {volume} --host n1"));
     let mapping = map.env("BLOCKD_LINK_DIR", cluster.path("dev")).outcome()?.success()?.json()?;
     let device = mapping.string("device")?;
     eprintln!("The volume is mapped as {device}");
     let options = "-q -F -t ext4 -E lazy_itable_init=0,lazy_journal_init=0";
     cluster.program("mke2fs").words(options).arg(device).run()?;
     let figures = measure(cluster, Some(device), job)?;
-    eventually(60, || cluster.ctl(&format!("volume detach --device {volume} --node n1")))?;
+    eventually(60, || cluster.ctl(&format!("volume detach --device {volume} --host n1")))?;
     Ok(figures)
 }
 

@@ -239,7 +239,7 @@ fn add_second_drives(cluster: &Cluster) -> Result<()> {
     for node in cluster.nodes() {
         let path = cluster.drive_path(&node).with_file_name("drive1");
         File::create(&path)?.set_len(cluster.drive_path(&node).metadata()?.len())?;
-        cluster.ctl(&format!("drive add {} --node {node} --yes", path.display()))?;
+        cluster.ctl(&format!("drive add {} --host {node} --yes", path.display()))?;
     }
     wait_until("all drives to be up", 60, || {
         Ok(cluster.json("drive list")?.strings("drives", "state")? == vec!["up"; 2 * cluster.nodes().len()])

@@ -22,7 +22,7 @@ argument_specs:
         type: str
         default: ""
       blockd_monitoring_extra_ca:
-        description: Further authorities in PEM encoding, for metads that have a `web_certificate`.
+        description: Further authorities in PEM encoding, for metadata servers that have a `web_certificate`.
         type: str
         default: ""
       blockd_monitoring_prometheus_config:

@@ -28,7 +28,7 @@
   no_log: true
 
 # In check mode, the CA may not be installed yet.
-- name: Check that a metad has responded
+- name: Check that a metadata server has responded
   ansible.builtin.fail:
     msg: >-
       {{ inventory_hostname }} cannot get the targets from any of {{ blockd_monitoring_discovery_urls | join(', ') }}.

@@ -1,7 +1,7 @@
 ---
 argument_specs:
   main:
-    short_description: Make a host a node of the cluster, and add its drives
+    short_description: Make a host a member of the cluster, and add its drives
     description: The inventory group `blockd` must contain all hosts of the cluster, and no others.
     options:
       blockd_node_cluster_name:
@@ -9,7 +9,7 @@ argument_specs:
         type: str
         default: blockd
       blockd_node_name:
-        description: Name of the node, by default its inventory name. It cannot change after the node has joined.
+        description: Name of the host, by default its inventory name. It cannot change after the host has joined.
         type: str
       blockd_node_address:
         description: IP address or host name at which other hosts reach this one, by default ansible_host.
@@ -19,7 +19,7 @@ argument_specs:
         type: str
         default: ""
       blockd_node_zone:
-        description: Failure domain that contains the node, such as a rack.
+        description: Failure domain that contains the host, such as a rack.
         type: str
         default: ""
       blockd_node_shards:
@@ -27,7 +27,7 @@ argument_specs:
         type: raw
         default: ""
       blockd_node_witness:
-        description: Run only metad, as the third vote of a cluster with two data nodes.
+        description: Run only a metadata server, as the third vote of a cluster with two data hosts.
         type: bool
         default: false
       blockd_node_drives:

@@ -21,7 +21,7 @@
   when: blockd_node_key_file | length > 0 or blockd_node_vault_token | length > 0
 
 # Any node may run a backup or a drill as soon as it has joined.
-- name: Install the hooks for backups and drills
+- name: Install the hooks for backups and restore tests
   ansible.builtin.import_tasks: hooks.yml
   when: blockd_node_hooks | length > 0 and not blockd_node_witness
 
@@ -55,7 +55,7 @@
     - blockd_node_members | length > 0 or inventory_hostname != blockd_node_sponsor
   block:
     - name: Create a token
-      ansible.builtin.command: blockctl node add --ttl 30m --format json
+      ansible.builtin.command: blockctl host add --ttl 30m --format json
       delegate_to: "{{ blockd_node_sponsor }}"
       register: blockd_node_token
       changed_when: false

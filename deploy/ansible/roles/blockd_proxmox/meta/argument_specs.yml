@@ -2,7 +2,7 @@
 argument_specs:
   main:
     short_description: Install the Proxmox VE plugin and add the storage
-    description: The hosts must be nodes of the blockd cluster. Hosts without Proxmox VE are skipped.
+    description: The hosts must be members of the blockd cluster. Hosts without Proxmox VE are skipped.
     options:
       blockd_proxmox_package_file:
         description: Path of the package blockd-pve_VERSION_all.deb on the controller.

@@ -1,7 +1,7 @@
 ---
 argument_specs:
   main:
-    short_description: Move all data off a node, remove it from the cluster and reset its host
+    short_description: Move all data off a host, remove it from the cluster and reset it
     description: Apply the role to one member that stays in the cluster.
     options:
       blockd_remove_host:

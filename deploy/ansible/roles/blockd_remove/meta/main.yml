@@ -1,7 +1,7 @@
 ---
 galaxy_info:
   author: The blockd authors
-  description: Remove one node
+  description: Remove one host
   license: Apache-2.0
   min_ansible_version: "2.19"
   platforms:

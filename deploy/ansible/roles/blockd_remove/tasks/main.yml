@@ -12,31 +12,31 @@
   register: blockd_remove_info
   when: not blockd_remove_unreachable | bool
 
-- name: List the nodes
-  ansible.builtin.command: blockctl node list --format json
+- name: List the hosts
+  ansible.builtin.command: blockctl host list --format json
   register: blockd_remove_nodes
   changed_when: false
   check_mode: false
 
-- name: List the metads
-  ansible.builtin.command: blockctl node list --metads --format json
+- name: List the metadata servers
+  ansible.builtin.command: blockctl host list --metadata --format json
   register: blockd_remove_metads
   changed_when: false
   check_mode: false
 
-- name: Empty and stop the node
+- name: Empty and stop the host
   when: blockd_remove_row | length > 0
   block:
-    - name: Check that the node can be stopped
+    - name: Check that the host can be stopped
       ansible.builtin.command:
-        argv: [blockctl, --format, json, node, ok-to-stop, "{{ blockd_remove_node }}"]
+        argv: [blockctl, --format, json, host, ok-to-stop, "{{ blockd_remove_node }}"]
       register: blockd_remove_check
       changed_when: false
       check_mode: false
       # The drain will make a node dispensable that is not yet.
       failed_when: blockd_remove_check.stdout | length == 0
 
-    - name: Check that no guest uses the node
+    - name: Check that no guest uses the host
       ansible.builtin.assert:
         that: (blockd_remove_check.stdout | from_json).attached | length == 0
         fail_msg: >-
@@ -44,9 +44,9 @@
           Migrate or stop their guests first.
         quiet: true
 
-    - name: Move all replicas to other nodes
+    - name: Move all copies to other hosts
       ansible.builtin.command:
-        argv: [blockctl, node, drain, "{{ blockd_remove_node }}", "--wait={{ blockd_remove_timeout }}"]
+        argv: [blockctl, host, drain, "{{ blockd_remove_node }}", "--wait={{ blockd_remove_timeout }}"]
       changed_when: true
 
     - name: Stop blockd
@@ -57,9 +57,9 @@
       delegate_to: "{{ blockd_remove_host }}"
       when: not blockd_remove_unreachable | bool
 
-    - name: Wait until the node is down
+    - name: Wait until the host is down
       ansible.builtin.command:
-        argv: [blockctl, --format, json, node, show, "{{ blockd_remove_node }}"]
+        argv: [blockctl, --format, json, host, show, "{{ blockd_remove_node }}"]
       register: blockd_remove_state
       until: blockd_remove_state.rc == 0 and not (blockd_remove_state.stdout | from_json).up
       retries: 60
@@ -67,16 +67,16 @@
       changed_when: false
       when: not ansible_check_mode
 
-- name: Remove the node and its metad
+- name: Remove the host and its metadata server
   ansible.builtin.command:
-    argv: "{{ ['blockctl', 'node', 'remove', blockd_remove_node, '--yes'] }}"
+    argv: "{{ ['blockctl', 'host', 'remove', blockd_remove_node, '--yes'] }}"
   changed_when: true
   when: >-
     blockd_remove_row | length > 0
     or blockd_remove_node in (blockd_remove_metads.stdout | from_json).metads | map(attribute='name')
 
 - name: Reset the host
-  ansible.builtin.command: blockctl node reset --yes
+  ansible.builtin.command: blockctl host reset --yes
   delegate_to: "{{ blockd_remove_host }}"
   changed_when: true
   when: not blockd_remove_unreachable | bool and blockd_remove_info.member

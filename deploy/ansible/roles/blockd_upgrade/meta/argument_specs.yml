@@ -1,7 +1,7 @@
 ---
 argument_specs:
   main:
-    short_description: Upgrade one node to blockd_package_file while the cluster keeps running
+    short_description: Upgrade one host to blockd_package_file while the cluster keeps running
     description: "The play must have `serial: 1`."
     options:
       blockd_package_file:
@@ -9,11 +9,11 @@ argument_specs:
         type: path
         required: true
       blockd_upgrade_allow_interruption:
-        description: Do not ask `node ok-to-stop`, which never agrees in a cluster with fewer than three hosts.
+        description: Do not ask `host ok-to-stop`, which never agrees in a cluster with fewer than three hosts.
         type: bool
         default: false
       blockd_upgrade_timeout:
-        description: Seconds to wait for the cluster to be healthy, before and after each node.
+        description: Seconds to wait for the cluster to be healthy, before and after each host.
         type: int
         default: 600
       blockd_upgrade_accepted_warnings:

@@ -46,21 +46,21 @@
       changed_when: false
       when: blockd_upgrade_probe.path is defined
 
-- name: Upgrade the node
+- name: Upgrade the host
   when: blockd_package_host.version != blockd_package_version
   block:
-    - name: Wait until the cluster is healthy and the node can be stopped
+    - name: Wait until the cluster is healthy and the host can be stopped
       blockd.cluster.health:
         accept: "{{ blockd_upgrade_accept }}"
         ok_to_stop: >-
           {{ blockd_upgrade_node if blockd_package_host.has_node and not blockd_upgrade_allow_interruption | bool else '' }}
         timeout: "{{ blockd_upgrade_timeout }}"
 
-    - name: Restart the node with the new version
+    - name: Restart the host with the new version
       block:
         - name: Turn maintenance on
           ansible.builtin.command:
-            argv: [blockctl, node, maintenance, "on", "{{ blockd_upgrade_node }}"]
+            argv: [blockctl, host, maintenance, "on", "{{ blockd_upgrade_node }}"]
           changed_when: true
           when: blockd_package_host.has_node
 
@@ -103,9 +103,9 @@
           when: blockd_package_host.has_node and not ansible_check_mode
 
         # Mounting a large drive may take longer than `down_out`, after which its replicas would be rebuilt elsewhere.
-        - name: Wait until the node's drives serve again
+        - name: Wait until the host's drives serve again
           blockd.cluster.health:
-            accept: "{{ blockd_upgrade_accept + ['NODE_MAINTENANCE'] }}"
+            accept: "{{ blockd_upgrade_accept + ['HOST_MAINTENANCE'] }}"
             timeout: "{{ blockd_upgrade_timeout }}"
           when: blockd_package_host.has_node
 
@@ -113,7 +113,7 @@
       always:
         - name: Turn maintenance off
           ansible.builtin.command:
-            argv: [blockctl, node, maintenance, "off", "{{ blockd_upgrade_node }}"]
+            argv: [blockctl, host, maintenance, "off", "{{ blockd_upgrade_node }}"]
           changed_when: true
           when: blockd_package_host.has_node
 

@@ -13,13 +13,13 @@ blockd_upgrade_unrelated_warnings:
   - CLUSTER_FILLING_UP
   - CLUSTER_NO_REBUILD_SPACE
   - DELETIONS_PAUSED
-  - DRILL_FAILED
-  - DRILL_OVERDUE
+  - RESTORE_TEST_FAILED
+  - RESTORE_TEST_OVERDUE
   - JOB_STALLED
   - KIT_NOT_SAVED
   - KIT_OUTDATED
-  - NODE_CHECK_FAILED
-  - NODE_MEMORY_LOW
+  - HOST_CHECK_FAILED
+  - HOST_MEMORY_LOW
   - SNAPSHOT_DAMAGED
   - STANDBY_LAGGING
   - TIER_CONFLICT
@@ -30,4 +30,4 @@ blockd_upgrade_unrelated_warnings:
 blockd_upgrade_accept: >-
   {{ blockd_upgrade_accepted_warnings + blockd_upgrade_unrelated_warnings + ['CLUSTER_VERSIONS_MIXED']
      + ['RESTART_PENDING']
-     + (['METAD_FEW', 'VOLUME_NOT_REPLICATED'] if blockd_upgrade_allow_interruption | bool else []) }}
+     + (['METADATA_FEW_SERVERS', 'VOLUME_NOT_REPLICATED'] if blockd_upgrade_allow_interruption | bool else []) }}

@@ -182,22 +182,25 @@ fn a_plan_runs_its_hooks_and_drills(cluster: &Cluster) -> Result<()> {
     let options = "--hook freeze=log --hook thaw=log --hook test=log";
     set_plan_that_runs_soon(cluster, &format!("db --for guest:shop --keep-backups last=5 {options}"))?;
     cluster.refused("repository remove r --yes", "E2836")?;
-    wait_until("the scheduled backups and drills have ended", 200, || {
+    wait_until("the scheduled backups and restore tests have ended", 200, || {
         let listed = cluster.json("backup list")?;
         let backups = listed.list("backups")?.iter().filter(|backup| backup["policy"] == "db.r").count();
         let calls = std::fs::read_to_string(&log).unwrap_or_default();
-        let drills = calls.lines().filter(|line| line.starts_with("drill-")).count();
+        let drills = calls.lines().filter(|line| line.starts_with("restore-test-")).count();
         let jobs = cluster.json("job list")?.strings("jobs", "state")?;
         Ok(backups >= 2 && drills >= 2 && !jobs.iter().any(|state| state == "running" || state == "queued"))
     })?;
     let log = std::fs::read_to_string(log)?;
-    let (drills, hooks): (Vec<_>, Vec<_>) = log.lines().partition(|line| line.starts_with("drill-"));
+    let (drills, hooks): (Vec<_>, Vec<_>) = log.lines().partition(|line| line.starts_with("restore-test-"));
     assert_eq!(hooks, ["freeze copy db", "thaw copy db"], "the group is backed up once");
     assert_eq!(
         BTreeSet::from_iter(drills.iter().filter_map(|line| line.split(' ').nth(1))),
         ["copy", "db"].into()
     );
-    ensure!(!cluster.volumes()?.iter().any(|name| name.starts_with("drill-")), "a scratch volume remains");
+    ensure!(
+        !cluster.volumes()?.iter().any(|name| name.starts_with("restore-test-")),
+        "a scratch volume remains"
+    );
     ensure!(cluster.json("backup show db")?["drill"]["failure"].is_null());
     cluster.ctl("plan delete db --yes").map(drop)
 }
@@ -206,7 +209,7 @@ fn a_drill_spares_a_volume_that_has_taken_its_name(cluster: &Cluster) -> Result<
     let file = cluster.path("scratch-name");
     let script = format!("echo \"$1\" > {0}; while [ -e {0} ]; do sleep 0.1; done", file.display());
     install_hook(cluster, "pause", &script)?;
-    let job = cluster.json("backup drill db --command pause --no-wait")?;
+    let job = cluster.json("backup test db --command pause --no-wait")?;
     let name = eventually(120, || {
         let line = std::fs::read_to_string(&file)?;
         Ok(line.strip_suffix('\n').context("the hook is still writing")?.to_owned())
@@ -216,7 +219,7 @@ fn a_drill_spares_a_volume_that_has_taken_its_name(cluster: &Cluster) -> Result<
     cluster.create_volume(&name, "4MiB")?;
     std::fs::remove_file(&file)?;
     cluster.ctl(&format!("job wait {}", job.string("jobs/0")?))?;
-    ensure!(cluster.volumes()?.contains(&name), "the drill has erased another volume");
+    ensure!(cluster.volumes()?.contains(&name), "the restore test has erased another volume");
     cluster.ctl(&erase).map(drop)
 }
 
@@ -247,7 +250,7 @@ fn damage_is_found_and_repaired(cluster: &Cluster, guest: &mut Guest) -> Result<
             packs.iter().try_for_each(std::fs::remove_file)?;
         }
         let named = Vec::from_iter(affected.iter().map(String::as_str).chain([problem]));
-        cluster.refused("backup drill web", "E2825")?.mentions(&named)?;
+        cluster.refused("backup test web", "E2825")?.mentions(&named)?;
         ensure!(
             cluster.json("backup show web")?["drill"]["failure"].is_string(),
             "the failure was not recorded"

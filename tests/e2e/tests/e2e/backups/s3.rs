@@ -105,7 +105,7 @@ fn backups_on_s3_survive_the_death_of_nodes_and_of_the_server() -> Result<()> {
         cluster.ctl("backup verify")?;
     }
     guest.client.disconnect();
-    cluster.ctl("backup drill web")?;
+    cluster.ctl("backup test web")?;
     cluster.ctl("backup prune")?;
     cluster.ctl("dev down")?;
     images.iter().try_for_each(|(id, image)| check_file(&cluster, &garage.access, id, image))?;

@@ -72,7 +72,7 @@ fn a_volume_goes_hot_warm_cold_and_back_by_rule() -> Result<()> {
     let drive = cluster.dir().join("bulk");
     std::fs::File::create(&drive)?.set_len(512 << 20)?;
     cluster.ctl("pool create bulk")?;
-    cluster.ctl(&format!("drive add {} --node n1 --pool bulk --yes", drive.display()))?;
+    cluster.ctl(&format!("drive add {} --host n1 --pool bulk --yes", drive.display()))?;
     let [old, current] = grown_volume(&cluster, "data")?;
     let attached = Guest::start(&cluster, "n1", "tmp-attached", 1, "")?;
     ["tmp-kept", "tmp-old"].iter().try_for_each(|name| cluster.create_volume(name, "1MiB"))?;

@@ -39,7 +39,7 @@ impl Target {
     fn of(cluster: &Cluster) -> Result<Target> {
         let shown = cluster.show("v")?;
         let replica =
-            shown.list("placement")?.iter().find(|share| share["node"] == "n1").context("no replica")?;
+            shown.list("placement")?.iter().find(|share| share["node"] == "n1").context("no copy")?;
         let drive = DriveId(u64::from_str_radix(replica["drive"].as_str().context("no drive")?, 16)?);
         Ok(Target {
             address: cluster.address("n1", "data")?,
@@ -117,7 +117,7 @@ fn credential(cluster: &Cluster, daemon: &str) -> Result<Credential> {
 
 fn node_id(cluster: &Cluster, node: &str) -> Result<NodeId> {
     let api::pki::Subject::Node(id) = credential(cluster, node)?.identity().subject else {
-        bail!("{node} is no node")
+        bail!("{node} is no host")
     };
     Ok(id)
 }
@@ -139,7 +139,7 @@ fn imitate(real: &Credential) -> Result<Credential> {
 fn only_a_current_member_can_use_the_data_port_and_only_as_itself() -> Result<()> {
     let cluster = Host::shared()?.cluster(3).start()?;
     // n3 has no replicas, so that it can be removed later.
-    cluster.ctl("node drain n3 --wait")?;
+    cluster.ctl("host drain n3 --wait")?;
     cluster.create_volume("v", "16MiB --copies 2")?;
     write(&cluster.uri("n2", "v"), &DATA)?;
     cluster.ctl("snapshot create v@s")?;
@@ -160,8 +160,8 @@ fn only_a_current_member_can_use_the_data_port_and_only_as_itself() -> Result<()
         ("no certificate", Some(Arc::new(anonymous_trusting)), "CertificateRequired"),
         ("another cluster", config(imitate(&n2)?)?, "UnknownCA"),
         ("a user", config(Credential::from_pem(&user)?)?, ""),
-        ("a metad", config(credential(&cluster, "m1")?)?, ""),
-        ("another node", config(n3.clone())?, "WrongIdentity"),
+        ("a metadata server", config(credential(&cluster, "m1")?)?, ""),
+        ("another host", config(n3.clone())?, "WrongIdentity"),
     ] {
         let error = target.connect(tls, victim).err().with_context(|| format!("{attacker} was accepted"))?;
         ensure!(format!("{error:#}").contains(symptom), "{attacker}: {error:#}");
@@ -177,13 +177,13 @@ fn only_a_current_member_can_use_the_data_port_and_only_as_itself() -> Result<()
     let thief = node_id(&cluster, "n3")?;
     cluster.kill("n3")?;
     wait_until("n3 to be down", 60, || {
-        Ok(cluster.json("node list")?.strings("nodes", "state")?.contains(&"down".into()))
+        Ok(cluster.json("host list")?.strings("nodes", "state")?.contains(&"down".into()))
     })?;
     let mut link = target.connect(config(n3.clone())?, thief)?;
     assert_eq!(target.read_snapshot(&mut link)?, DATA);
     std::thread::scope(|scope| {
         // The reads keep the link from timing out.
-        let removal = scope.spawn(|| cluster.ctl("node remove n3 --yes"));
+        let removal = scope.spawn(|| cluster.ctl("host remove n3 --yes"));
         wait_until("the link to close", 60, || Ok(target.read_snapshot(&mut link).is_err()))?;
         removal.join().expect("the command does not panic").map(drop)
     })?;

@@ -143,11 +143,11 @@ fn revocation_fails_and_names_the_node_that_it_cannot_reach() -> Result<()> {
     // The node's connections stay open, and it is not marked down yet.
     cluster.signal("n1", "STOP")?;
     let error = admin.send("DELETE", "/api/v1/volumes/other/grants/u", &[], None)?.expect(409)?.json()?;
-    ensure!(error["code"] == "E2108" && error.string("message")?.contains("node n1"), "{error}");
+    ensure!(error["code"] == "E2108" && error.string("message")?.contains("host n1"), "{error}");
     assert_eq!(cluster.show("other")?["grants"], json!([]));
 
     cluster.kill("n1")?;
-    wait_until("the node to be down", 60, || Ok(cluster.json("node list")?["nodes"][0]["up"] == false))?;
+    wait_until("the host to be down", 60, || Ok(cluster.json("host list")?["nodes"][0]["up"] == false))?;
     // These commands only add access.
     cluster.ctl("volume grant other u --read-only")?;
     cluster.ctl("user invite ann --role viewer")?;
@@ -157,9 +157,9 @@ fn revocation_fails_and_names_the_node_that_it_cannot_reach() -> Result<()> {
     for command in
         ["user create u --output u --replace", "token create t --replace", "user invite ann --reset"]
     {
-        assert_eq!(cluster.json(command)?["not_in_force"], json!(["node n1"]), "{command}");
+        assert_eq!(cluster.json(command)?["not_in_force"], json!(["host n1"]), "{command}");
     }
-    cluster.command("token create t --replace").outcome()?.mentions(&["not yet in force on node n1"])?;
+    cluster.command("token create t --replace").outcome()?.mentions(&["not yet in force on host n1"])?;
     // The second grant changes nothing, like the retry of a request whose response was lost.
     for command in [
         "volume grant v u --read-only",
@@ -170,7 +170,7 @@ fn revocation_fails_and_names_the_node_that_it_cannot_reach() -> Result<()> {
         "user delete u --yes",
         "token revoke t",
     ] {
-        cluster.command(command).outcome()?.exit_code(1)?.mentions(&["E2108", "node n1"])?;
+        cluster.command(command).outcome()?.exit_code(1)?.mentions(&["E2108", "host n1"])?;
     }
     assert_eq!(cluster.show("v")?["grants"], json!([]));
     cluster.destroy()
@@ -184,7 +184,7 @@ fn revoking_a_node_names_only_the_other_nodes_that_it_cannot_reach() -> Result<(
     eventually(60, || admin.get("/api/v1/volumes")?.expect(200))?;
     let error = admin.send("POST", "/api/v1/nodes/n3/revoke", &[], None)?.expect(409)?.json()?;
     let message = error.string("message")?;
-    ensure!(error["code"] == "E2108" && message.contains("node n2") && !message.contains("n3"), "{error}");
+    ensure!(error["code"] == "E2108" && message.contains("host n2") && !message.contains("n3"), "{error}");
     cluster.kill("n2")?;
     cluster.destroy()
 }
@@ -240,7 +240,7 @@ fn guest_with_a_broken_connection_keeps_its_volume_and_its_fence() -> Result<()>
     inspect()?;
     // The cause differs while the session lasts.
     eventually(60, || cluster.refused("volume delete v --yes", "E1203")?.mentions(&["will reconnect"]))?;
-    assert!(open(&elsewhere).is_err(), "a client on another node would fence the guest");
+    assert!(open(&elsewhere).is_err(), "a client on another host would fence the guest");
 
     cluster.ctl("volume migrate v --to n2 --force test --yes")?;
     eventually(60, || write(&elsewhere, &[2; 4096]))?;
@@ -249,7 +249,7 @@ fn guest_with_a_broken_connection_keeps_its_volume_and_its_fence() -> Result<()>
     assert!(matches!(open(&uri)?.write(0, &[3; 4096]), Err(Error::Request(_))));
     wait_for_close()?;
 
-    cluster.ctl("volume detach v --lost-guests --node n1 --yes")?;
+    cluster.ctl("volume detach v --lost-guests --host n1 --yes")?;
     assert_eq!(open(&uri)?.read(0, 4096)?, [2; 4096]);
     wait_for_close()?;
     // That reader was lost too, but a writer's close releases the volume without a command.

@@ -64,7 +64,7 @@ impl Secrets {
         }
         ensure!(found.remove(&(key_file(cluster), "a wrapping key")), "the key file was missed: {found:?}");
         let is_wrapped = |(path, name): &(PathBuf, &str)| path.ends_with("metad.redb") && *name == "wrapped";
-        ensure!(found.iter().any(is_wrapped), "no metad holds the wrapped key: {found:?}");
+        ensure!(found.iter().any(is_wrapped), "no metadata server holds the wrapped key: {found:?}");
         found.retain(|(_, name)| *name != "wrapped");
         ensure!(found.is_empty(), "secrets were found: {found:?}");
         Ok(())

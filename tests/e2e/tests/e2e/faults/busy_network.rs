@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 const GUESTS: u32 = 20;
 const NODES: u32 = 7;
 /// The log messages of a node that stops using a replica or loses a link.
-const DROPPED: &str = "marking replicas stale";
+const DROPPED: &str = "marking copies stale";
 const LINK_DOWN: &str = "link down";
 
 #[test]
@@ -100,7 +100,7 @@ fn check_busy_link(cluster: &Cluster, mbit: u64, secs: u64) -> Result<()> {
     let dropped = logged(cluster, DROPPED)?;
     let closed = logged(cluster, LINK_DOWN)?.len() - closed_before;
     println!(
-        "{GUESTS} guests at {mbit} Mbit/s for {elapsed:.0} s: {} replicas dropped, {closed} links closed, \
+        "{GUESTS} guests at {mbit} Mbit/s for {elapsed:.0} s: {} copies dropped, {closed} links closed, \
          {used_percent:.0} % of the link used, longest request {longest:.1?}",
         dropped.len()
     );
@@ -131,7 +131,7 @@ fn check_slow_drive(cluster: &Cluster, mbit: u64, disk: &mut Disk) -> Result<()>
     run_guests(cluster, mbit, 10)?;
     let dropped = logged(cluster, DROPPED)?.split_off(dropped_before);
     let first = dropped.first().context("the slow drive was not dropped")?;
-    println!("{} replicas on the slow drive of {node} were dropped. The first: {first}", dropped.len());
+    println!("{} copies on the slow drive of {node} were dropped. The first: {first}", dropped.len());
     let id = drive.string("id")?;
     ensure!(dropped.iter().all(|line| line.contains(id)), "only drive {id} is slow: {dropped:#?}");
     cluster.kill(&node)

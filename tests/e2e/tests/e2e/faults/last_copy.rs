@@ -25,14 +25,14 @@ fn stale_replica_is_accepted_on_confirmation_and_the_dead_nodes_are_removed() ->
     plan.uint("ranges/0/stale_since_ms")?;
     eventually(60, || cluster.refused("recovery accept-stale v", "E1921"))?
         .mentions(&["STALE SINCE", "v@after"])?;
-    cluster.refused("node remove n1 --yes", "E1101")?.mentions(&["accept-stale"])?;
+    cluster.refused("host remove n1 --yes", "E1101")?.mentions(&["accept-stale"])?;
     eventually(60, || cluster.ctl("recovery accept-stale v --yes --reason fire"))?;
 
     for export in ["v", "v@before", "v@after.incomplete"] {
         eventually(60, || qemu::io_read_only(&cluster.uri("n3", export), &["read -P 1 0 8k"]))?;
     }
-    assert!(cluster.ctl("events")?.contains("Accepted stale replicas for 1 chunk of volume v"));
-    cluster.ctl("node remove n1 --yes")?;
-    cluster.ctl("node remove n2 --yes")?;
+    assert!(cluster.ctl("events")?.contains("Accepted stale copies for 1 chunk of volume v"));
+    cluster.ctl("host remove n1 --yes")?;
+    cluster.ctl("host remove n2 --yes")?;
     cluster.destroy()
 }

@@ -60,7 +60,7 @@ fn flushed_data_survives_a_lying_drive_in_a_power_loss_of_all_nodes() -> Result<
     cluster.command("dev start all").env("BLOCKD_TEST_BOOT_ID", "ab".repeat(16)).run()?;
     qemu::io(&cluster.uri("n1", "v"), &["read -P 2 0 4k"])?;
     eventually(60, || {
-        ensure!(!has_check(&cluster, "REPLICA_UNCOMPARED")?, "the replicas have not been compared");
+        ensure!(!has_check(&cluster, "COPY_UNCOMPARED")?, "the copies have not been compared");
         Ok(())
     })?;
     cluster.wait("v", "healthy")?;
@@ -81,9 +81,9 @@ fn verify_names_and_repairs_a_replica_that_no_unclean_mount_reveals() -> Result<
     let result = cluster.command("--format json volume verify v").outcome()?.exit_code(1)?.json()?;
     assert_eq!(result.strings("faulty", "node")?, ["n1"]);
     assert!(cluster.ctl("volume verify v --repair --dry-run")?.contains("Would repair drive"));
-    assert!(has_check(&cluster, "REPLICA_DIFFERS")?);
+    assert!(has_check(&cluster, "COPY_DIFFERS")?);
     assert_eq!(cluster.json("volume verify v --repair")?.strings("repaired", "node")?, ["n1"]);
-    assert!(!has_check(&cluster, "REPLICA_DIFFERS")?);
+    assert!(!has_check(&cluster, "COPY_DIFFERS")?);
     qemu::io(&cluster.uri("n1", "v"), &["read -P 2 0 4k"])?;
     cluster.destroy()
 }

@@ -61,11 +61,11 @@ pub fn replace_all_metads(cluster: &Cluster, daemons: &str, recovery: &str) -> R
 
 /// Enrolls an empty metad and makes it a voter.
 pub fn join_metad(cluster: &Cluster, id: u32) -> Result<()> {
-    let token = cluster.ctl("node add")?;
+    let token = cluster.ctl("host add")?;
     let socket = cluster.dir().join(format!("m{id}/admin.sock"));
     let mut join = cluster.host().command("blockctl");
-    join.arg("--endpoint").arg(socket).words(&format!("cluster join {token} --node-name m{id}")).run()?;
-    cluster.ctl(&format!("cluster promote-metad {id}")).map(drop)
+    join.arg("--endpoint").arg(socket).words(&format!("cluster join {token} --host-name m{id}")).run()?;
+    cluster.ctl(&format!("cluster promote-server {id}")).map(drop)
 }
 
 /// Lets the nodes obtain certificates from a new authority.
@@ -162,7 +162,7 @@ fn age_backup(cluster: &Cluster, commands: u64) -> Result<Vec<String>> {
 fn replace_one_metad(cluster: &Cluster) -> Result<()> {
     cluster.kill("m3")?;
     wipe(cluster, "m3")?;
-    cluster.ctl("cluster remove-metad 3 --yes")?;
+    cluster.ctl("cluster remove-server 3 --yes")?;
     cluster.start("m3")?;
     join_metad(cluster, 3)?;
     let status = cluster.json("status")?;
@@ -201,7 +201,7 @@ fn recover_from_drives(host: &Host) -> Result<()> {
     enroll_nodes(&cluster)?;
     cluster.start("all")?;
     wait_for_recovered_volumes(&cluster)?;
-    check_recovered_volumes(&cluster).context("after the restart of all nodes")?;
+    check_recovered_volumes(&cluster).context("after the restart of all hosts")?;
     cluster.destroy()
 }
 

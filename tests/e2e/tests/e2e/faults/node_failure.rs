@@ -210,7 +210,7 @@ fn replicas_of_a_lost_node_are_rebuilt_elsewhere() -> Result<()> {
     let of_attached = cluster.replicas("attached")?;
     let mut candidates = cluster.replicas("detached")?;
     candidates.sort_by_key(|node| !of_attached.contains(node));
-    let victim = candidates.into_iter().find(|node| node != "n1").context("no replica outside n1")?;
+    let victim = candidates.into_iter().find(|node| node != "n1").context("no copy outside n1")?;
 
     let mut guest = cluster.start_load("n1", "attached", "attached.log", "--depth 4")?;
     guest.wait_for_writes(10_000)?;

@@ -7,7 +7,7 @@ use e2e::{Cluster, Host, Run, eventually};
 fn wait_for_warning(cluster: &Cluster, node: &str) -> Result<()> {
     eventually(60, || {
         let problems = cluster.json("status")?["problems"].to_string();
-        ensure!(problems.contains(&format!("on node {node} has failed once")), "{problems}");
+        ensure!(problems.contains(&format!("on host {node} has failed once")), "{problems}");
         Ok(())
     })
 }
@@ -43,12 +43,12 @@ fn guest_continues_after_a_write_error_on_each_of_two_hosts() -> Result<()> {
     cluster.signal("n2", "TERM")?;
     cluster.start("n2")?;
     wait_for_warning(&cluster, "n2")?;
-    cluster.command("drive add --no-format --node n2").arg(cluster.drive_path("n2")).run()?;
+    cluster.command("drive add --no-format --host n2").arg(cluster.drive_path("n2")).run()?;
     cluster.command("drive clear").arg(cluster.drive_path("n3")).run()?;
     eventually(60, || {
         let problems = cluster.json("status")?["problems"].to_string();
         ensure!(
-            !problems.contains("DRIVE_RETRIED") && !problems.contains("on node n3 has had errors"),
+            !problems.contains("DRIVE_RETRIED") && !problems.contains("on host n3 has had errors"),
             "{problems}"
         );
         Ok(())

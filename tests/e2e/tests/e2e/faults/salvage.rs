@@ -64,7 +64,7 @@ fn volumes_are_salvaged_from_damaged_drives() -> Result<()> {
     let mut replicas = cluster.replicas("v")?;
     // The stale replica must not be on n1, where the guest attaches.
     replicas.sort_by_key(|node| node != "n1");
-    let [intact, corrupted, stale] = &replicas[..] else { bail!("expected three replicas: {replicas:?}") };
+    let [intact, corrupted, stale] = &replicas[..] else { bail!("expected three copies: {replicas:?}") };
     cluster.kill(stale)?;
     // Without a write, the clone's replica would stay in sync, and salvage would miss it once its table is erased.
     let clone = write_and_snapshot(&cluster, "clone@late", "4MiB")?;

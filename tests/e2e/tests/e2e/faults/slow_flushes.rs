@@ -45,7 +45,7 @@ fn a_low_latency_volume_commits_at_the_speed_of_the_fast_drives() -> Result<()> 
     guest.wait_for_writes(100)?;
     cluster.ctl("class set high-performance latency=low media=none")?;
     cluster.ctl("volume set v class=high-performance")?;
-    wait_until("the replica to leave the slow drive", 120, || Ok(!cluster.replicas("v")?.contains(&node)))?;
+    wait_until("the copy to leave the slow drive", 120, || Ok(!cluster.replicas("v")?.contains(&node)))?;
     guest.stop()?;
     cluster.check("n1", "v", "v.log")?;
     cluster.verify("v")?;

@@ -112,13 +112,13 @@ fn a_problem_and_its_end_are_mailed_once_across_leaders_and_a_lost_quorum() -> R
     ))?;
     cluster.ctl("alert set dead ntfy http://127.0.0.1:9/topic")?;
     cluster.kill("n4")?;
-    wait_for(&cluster, "NODE_DOWN", "n4")?;
+    wait_for(&cluster, "HOST_DOWN", "n4")?;
     // The leader stores a delivery before it starts the next one.
     wait_for(&cluster, "ALERT_UNDELIVERED", "dead")?;
     cluster.ctl("alert remove dead")?;
 
     cluster.kill("m1 m2")?;
-    wait_for(&cluster, "METAD_NO_QUORUM", "m3")?;
+    wait_for(&cluster, "METADATA_NO_QUORUM", "m3")?;
     // No process remains that remembers any of the messages.
     wait_until("m3 to store its message", TIMEOUT_SECS, || {
         let mut grep = cluster.program("grep");
@@ -128,12 +128,12 @@ fn a_problem_and_its_end_are_mailed_once_across_leaders_and_a_lost_quorum() -> R
     cluster.kill("m3")?;
     cluster.start("m1 m2 m3")?;
     wait_for(&cluster, "Resolved", "m3 cannot reach a leader")?;
-    assert_eq!(count(&cluster, "Resolved: Node", "n4")?, 0);
+    assert_eq!(count(&cluster, "Resolved: Host", "n4")?, 0);
 
     cluster.start("n4")?;
-    wait_for(&cluster, "Resolved: Node", "n4")?;
-    assert_eq!(count(&cluster, "NODE_DOWN", "n4")?, 1);
-    assert_eq!(count(&cluster, "METAD_NO_QUORUM", "m3")?, 1);
+    wait_for(&cluster, "Resolved: Host", "n4")?;
+    assert_eq!(count(&cluster, "HOST_DOWN", "n4")?, 1);
+    assert_eq!(count(&cluster, "METADATA_NO_QUORUM", "m3")?, 1);
     cluster.destroy()
 }
 
@@ -147,23 +147,23 @@ fn a_node_in_maintenance_raises_no_alert_but_another_node_does() -> Result<()> {
     cluster.ctl(&format!("alert set chat webhook {origin}{SECRET_PATH}"))?;
     let replicas = cluster.replicas("v")?;
     let planned = &replicas[0];
-    let spare = cluster.nodes().into_iter().find(|node| !replicas.contains(node)).context("no spare node")?;
+    let spare = cluster.nodes().into_iter().find(|node| !replicas.contains(node)).context("no spare host")?;
     let expect_only = |node: &str| -> Result<()> {
         let message = messages.recv_timeout(Duration::from_secs(TIMEOUT_SECS))?;
         let news = message.list("incidents")?.iter().filter(|incident| incident["state"] != "open");
         ensure!(
-            news.count() == 1 && message["incidents"][0]["key"] == format!("NODE_DOWN/{node}"),
+            news.count() == 1 && message["incidents"][0]["key"] == format!("HOST_DOWN/{node}"),
             "{message}"
         );
         ensure!(message.string("text")?.contains("\nDashboard: https://"), "{message}");
         Ok(())
     };
-    cluster.ctl(&format!("node maintenance on {planned}"))?;
+    cluster.ctl(&format!("host maintenance on {planned}"))?;
     cluster.kill(planned)?;
     // An alert about the planned work would arrive before the one about this later failure, or together with it.
     cluster.kill(&spare)?;
     expect_only(&spare)?;
-    cluster.ctl(&format!("node maintenance off {planned}"))?;
+    cluster.ctl(&format!("host maintenance off {planned}"))?;
     expect_only(planned)?;
     cluster.destroy()
 }

@@ -319,7 +319,7 @@ fn check_outage(cluster: &Cluster, admin: &Https, unused: &Https) -> Result<()> 
     let others: Vec<_> = ["m1", "m2", "m3"].into_iter().filter(|name| *name != own).collect();
     let mut stream = Stream::open(admin, &[])?;
     cluster.kill(&others.join(" "))?;
-    while stream.next("overview")?["outage"]["code"] != "METAD_NO_QUORUM" {}
+    while stream.next("overview")?["outage"]["code"] != "METADATA_NO_QUORUM" {}
 
     let overview = read(unused, "/overview")?;
     ensure!(overview["health"] == "HEALTH_ERR" && overview.uint("sample/status/nodes")? == 4, "{overview}");
@@ -343,8 +343,8 @@ fn check_same_json(cluster: &Cluster, api: &Https) -> Result<()> {
         ("volume show --properties web", "/volumes/web/properties"),
         ("volume list --trash", "/trash"),
         ("snapshot list", "/snapshots"),
-        ("node list", "/nodes"),
-        ("node ok-to-stop n1", "/nodes/n1/ok-to-stop"),
+        ("host list", "/nodes"),
+        ("host ok-to-stop n1", "/nodes/n1/ok-to-stop"),
         ("drive list", "/drives"),
         ("pool list", "/pools"),
         ("project list", "/projects"),
@@ -362,8 +362,8 @@ fn check_same_json(cluster: &Cluster, api: &Https) -> Result<()> {
         ("user list", "/users"),
         ("events", "/events"),
         ("config get", "/settings"),
-        ("node list --metads", "/metads"),
-        ("node list --versions", "/versions"),
+        ("host list --metadata", "/metads"),
+        ("host list --versions", "/versions"),
         ("drive list --orphans", "/orphans"),
     ] {
         // The state may change between the two requests.

@@ -70,7 +70,7 @@ fn clients_start_backups_and_the_cluster_warns_without_any_backup_daemon() -> Re
 /// Returns the health codes that concern this test.
 fn warnings(cluster: &Cluster) -> Result<Vec<String>> {
     let is_ours = |code: &String| {
-        ["BACKUP_", "DRILL_", "STANDBY_", "TIER_"].iter().any(|start| code.starts_with(start))
+        ["BACKUP_", "RESTORE_TEST_", "STANDBY_", "TIER_"].iter().any(|start| code.starts_with(start))
     };
     Ok(cluster.json("status")?.strings("checks", "code")?.into_iter().filter(is_ours).collect())
 }

@@ -18,7 +18,7 @@ use std::path::Path;
 
 const MARKUP: &str = "<img src=x onerror=window.injected=1><b>bold</b>";
 const SECTIONS: [&str; 12] = [
-    "overview", "guests", "plans", "volumes", "backups", "projects", "nodes", "jobs", "events", "trash",
+    "overview", "guests", "plans", "volumes", "backups", "projects", "hosts", "jobs", "events", "trash",
     "doctor", "settings",
 ];
 const GUEST_DISKS: [&str; 3] = ["vm-100-disk-0", "vm-100-disk-1", "vm-100-disk-2"];
@@ -89,13 +89,13 @@ fn a_browser_backs_up_and_restores_a_volume() -> Result<()> {
     browser.click("//dialog//button[.='Back up']")?;
     browser.wait_for("//div[dt='Last backup']//span[.='Current']")?;
 
-    cluster.ctl("backup drill web")?;
+    cluster.ctl("backup test web")?;
     cluster
         .ctl("plan set vms --for guest:web --backups yearly --keep-backups daily=30 --hook freeze=missing")?;
     cluster.refused("backup create --plan vms", "E2830")?;
     browser.visit("backups")?;
     browser.wait_for("//section[header/h2='Latest backups']//td[contains(., 'the hook missing')]")?;
-    browser.wait_for("//section[header/h2='Restore drills']//span[.='Passed']")?;
+    browser.wait_for("//section[header/h2='Restore tests']//span[.='Passed']")?;
     browser.click("//button[.='Restore']")?;
     press_restore(&browser, "Backup in nas")?;
     finish_restore(&browser, "name", "copy", "Restored web as copy")?;
@@ -401,23 +401,23 @@ fn follow_a_failure(cluster: &Cluster, browser: &Browser) -> Result<()> {
     browser.wait_for("//tbody[count(tr)=1]/tr[td[1]='staging']")?;
     let victim = cluster.remote_replica("web")?;
     cluster.kill(&victim)?;
-    browser.wait_for("//nav/a[contains(., 'Nodes')]/span[.='1']")?;
+    browser.wait_for("//nav/a[contains(., 'Hosts')]/span[.='1']")?;
     let typed = browser.evaluate("document.activeElement.value")?;
     ensure!(typed == "stag", "a live update has changed the focus or the input: {typed}");
 
     let drive = format!("drives/{}", cluster.json("drive list")?.string("drives/0/id")?);
-    tour(browser, "busy", &["volumes/web", "volumes", "nodes", "nodes/n1", &drive, "events", "overview"])?;
-    browser.wait_for(&format!("//li[.//code='NODE_DOWN'][contains(., '{victim}')]"))?;
+    tour(browser, "busy", &["volumes/web", "volumes", "hosts", "hosts/n1", &drive, "events", "overview"])?;
+    browser.wait_for(&format!("//li[.//code='HOST_DOWN'][contains(., '{victim}')]"))?;
     guest.stop()?;
     cluster.start(&victim)?;
     browser.wait_for("//h2[.='The cluster is healthy']")?;
 
-    browser.visit(&format!("nodes/{victim}"))?;
+    browser.visit(&format!("hosts/{victim}"))?;
     browser.click("//main//header//button[.='Drain']")?;
     browser.click("//dialog//button[.='Drain']")?;
     browser.wait_for("//main//header//button[.='Undrain']")?;
     tour(browser, "busy", &["jobs"])?;
-    browser.wait_for(&format!("//td[contains(., 'node {victim}')]"))
+    browser.wait_for(&format!("//td[contains(., 'host {victim}')]"))
 }
 
 fn use_a_project(cluster: &Cluster, browser: &Browser) -> Result<()> {
@@ -482,7 +482,7 @@ fn attack_from_another_port(cluster: &Cluster, api: &Https, browser: &Browser) -
         "document.body.appendChild(Object.assign(document.createElement('form'), {form})).submit()"
     ))?;
     browser.wait_for("//body[contains(., 'E2612')]")?;
-    ensure!(cluster.json("node show n1")?["draining"] == false);
+    ensure!(cluster.json("host show n1")?["draining"] == false);
     Ok(())
 }
 
@@ -497,6 +497,6 @@ fn lose_the_metads(cluster: &Cluster, api: &Https, browser: &Browser) -> Result<
     cluster.start(&others)?;
     browser.wait_for("//main[not(.//*[@role='alert'])]//h2[starts-with(., 'The cluster')]")?;
     cluster.kill(&own)?;
-    browser.wait_for("//*[@role='alert'][contains(., 'connection to metad is lost')]")?;
+    browser.wait_for("//*[@role='alert'][contains(., 'connection to the cluster is lost')]")?;
     screenshot(browser, "no-connection")
 }

@@ -59,11 +59,11 @@ fn doctor_names_a_dead_node_a_lost_quorum_and_an_expiring_certificate() -> Resul
     follow_advice(&cluster, &report, "")?;
 
     cluster.kill("n2")?;
-    let report = expect(&cluster, "", "NODE_DOWN", &["Node n2", "blockd is not running"])?;
+    let report = expect(&cluster, "", "HOST_DOWN", &["Host n2", "blockd is not running"])?;
     ensure!(report.strings("findings", "area")?.iter().all(|area| area != "links"), "{report:#}");
     eventually(TIMEOUT_SECS, || {
         let unaffected = cluster.json("doctor single")?;
-        ensure!(unaffected.strings("elsewhere", "code")?.contains(&"NODE_DOWN".into()), "{unaffected:#}");
+        ensure!(unaffected.strings("elsewhere", "code")?.contains(&"HOST_DOWN".into()), "{unaffected:#}");
         Ok(())
     })?;
     follow_advice(&cluster, &report, "")?;
@@ -72,8 +72,8 @@ fn doctor_names_a_dead_node_a_lost_quorum_and_an_expiring_certificate() -> Resul
     let report = expect(
         &cluster,
         "",
-        "METAD_NO_QUORUM",
-        &["1 of 3 reachable", "metad 1 on m1 at", "metad 3 on m3 at"],
+        "METADATA_NO_QUORUM",
+        &["1 of 3 reachable", "metadata server 1 on m1 at", "metadata server 3 on m3 at"],
     )?;
     eventually(TIMEOUT_SECS, || check_bundle_without_quorum(&cluster))?;
     follow_advice(&cluster, &report, "")?;
@@ -83,7 +83,7 @@ fn doctor_names_a_dead_node_a_lost_quorum_and_an_expiring_certificate() -> Resul
         let mut remote = cluster.host().command("blockctl");
         let text = remote.arg("--config").arg(cluster.path("ann/blockctl.toml")).arg("doctor").run()?;
         ensure!(
-            text.contains("3 of 3 voters") && text.ends_with("Verdict: No problem was found.\n"),
+            text.contains("3 of 3 metadata servers") && text.ends_with("Verdict: No problem was found.\n"),
             "{text}"
         );
         Ok(())
@@ -114,7 +114,7 @@ fn unpack(cluster: &Cluster, bundle: &str, name: &str) -> Result<String> {
 
 fn check_bundle(cluster: &Cluster) -> Result<()> {
     let api_token = cluster.json("token create prometheus")?.string("token")?.to_owned();
-    let join_token = cluster.json("node add")?.string("token")?.to_owned();
+    let join_token = cluster.json("host add")?.string("token")?.to_owned();
     cluster.ctl("alert set webhook webhook http://127.0.0.1:9/hooks/T0P-SECRET")?;
     // These reach the bundle, and only the redaction removes them.
     cluster.edit_config("n1", "", &format!("# joined with {join_token}\n"))?;
@@ -147,7 +147,7 @@ fn check_bundle_without_quorum(cluster: &Cluster) -> Result<()> {
     std::fs::remove_file(cluster.path("b.tar.gz"))?;
     cluster.command("doctor --bundle b.tar.gz").outcome()?.exit_code(1)?;
     let file = |name| unpack(cluster, "b.tar.gz", name);
-    ensure!(file("missing.txt")?.contains("state/ and nodes/: the metads have lost their quorum"));
+    ensure!(file("missing.txt")?.contains("state/ and nodes/: the metadata servers have lost their quorum"));
     ensure!(file("metads/2.log")?.contains("level=info"));
     ensure!(file("host/blockd-1.metrics")?.contains("# TYPE blockd_"));
     Ok(())
@@ -196,13 +196,13 @@ fn doctor_names_a_slow_drive() -> Result<()> {
         &cluster,
         "v",
         "DRIVE_SLOW",
-        &["on node n2 is slow", "recent writes take", "blockctl drive drain"],
+        &["on host n2 is slow", "recent writes take", "blockctl drive drain"],
     )?;
-    let advice = status::expect(&cluster, "on node n2 is slow", &["add a replacement"])?;
+    let advice = status::expect(&cluster, "on host n2 is slow", &["add a replacement"])?;
     guest.stop()?;
     disk.slow_down_reads()?;
-    expect(&cluster, "", "DRIVE_SLOW", &["on node n2 is slow", "test reads take"])?;
-    cluster.command("drive add --node n2 --yes").arg(status::spare_device(&cluster, "spare")?).run()?;
+    expect(&cluster, "", "DRIVE_SLOW", &["on host n2 is slow", "test reads take"])?;
+    cluster.command("drive add --host n2 --yes").arg(status::spare_device(&cluster, "spare")?).run()?;
     status::follow_advice(&cluster, &advice, "--wait 120")?;
     // An idle drive would not count as slow either, so the guest must be writing.
     let guest = cluster.start_load("n1", "v", "v.log", "--depth 4")?;
@@ -242,7 +242,7 @@ fn doctor_names_the_host_with_the_wrong_clock() -> Result<()> {
 }
 
 #[test]
-#[ignore = "restarts the metads twice"]
+#[ignore = "restarts the metadata servers twice"]
 fn doctor_names_a_node_that_cannot_renew_its_certificate() -> Result<()> {
     const ONE_DAY: &str = "certificate_lifetime_secs = 86400\n";
     let cluster = Host::shared()?.cluster(3).start()?;
@@ -261,8 +261,8 @@ fn doctor_names_a_node_that_cannot_renew_its_certificate() -> Result<()> {
     std::fs::remove_file(&credential)?;
     std::fs::create_dir(&credential)?;
     reconfigure(ONE_DAY, "")?;
-    expect(&cluster, "", "CERTIFICATE_EXPIRING", &["node n2", "unable to renew"])?;
-    status::expect(&cluster, "The certificate of node n2", &["unable to renew"])?;
+    expect(&cluster, "", "CERTIFICATE_EXPIRING", &["host n2", "unable to renew"])?;
+    status::expect(&cluster, "The certificate of host n2", &["unable to renew"])?;
     std::fs::remove_dir(&credential)?;
     expect_healthy(&cluster)?;
     cluster.destroy()

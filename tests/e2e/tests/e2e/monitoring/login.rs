@@ -311,13 +311,13 @@ fn a_browser_shows_where_the_old_sessions_may_outlive_a_password() -> Result<()>
     browser.click("//button[.='Reset login']")?;
     browser.fill("//input[@name='confirm']", &format!("bob{ENTER}"))?;
     browser
-        .wait_for("//dialog[contains(., 'invitation=') and contains(., 'not yet in force on node n3')]")?;
+        .wait_for("//dialog[contains(., 'invitation=') and contains(., 'not yet in force on host n3')]")?;
     browser.evaluate("document.querySelector('dialog[open]').close()")?;
 
     browser.click("//button[@aria-label='Change your password']")?;
     choose("another long password")?;
     browser.wait_for("//h1[.='Log in to blockd']")?;
-    browser.wait_for("//dialog[@open and contains(., 'saved, but not yet in force on node n3')]")?;
+    browser.wait_for("//dialog[@open and contains(., 'saved, but not yet in force on host n3')]")?;
     Page::new(&https).log_in("ann", "another long password", "")?.expect(200)?;
     drop(browser);
     cluster.destroy()

@@ -76,14 +76,14 @@ fn a_browser_logs_in_and_sees_a_dead_host_and_lost_data() -> Result<()> {
     let victim = if follower == 3 { "m2 n2" } else { "m3 n3" };
     browser.visit("overview")?;
     cluster.kill(victim)?;
-    browser.wait_for("//li[.//code='NODE_DOWN']")?;
-    tour(&browser, "nginx-host-down", &["nodes", "volumes", "volumes/lab%2Fdb", "events", "overview"])?;
+    browser.wait_for("//li[.//code='HOST_DOWN']")?;
+    tour(&browser, "nginx-host-down", &["hosts", "volumes", "volumes/lab%2Fdb", "events", "overview"])?;
     cluster.start(victim)?;
     cluster.wait("lab/db", "healthy")?;
 
     lose_data(&cluster)?;
     browser.wait_for("//li[contains(., 'payroll')][contains(., 'lost')]")?;
-    tour(&browser, "nginx-lost-data", &["overview", "volumes", "volumes/payroll", "nodes", "events"])?;
+    tour(&browser, "nginx-lost-data", &["overview", "volumes", "volumes/payroll", "hosts", "events"])?;
     drop(browser);
 
     // A metad reads `web_url` when it starts.
@@ -161,7 +161,7 @@ fn log_in(cluster: &Cluster, browser: &Browser, root: &str, token: &str) -> Resu
 fn lose_data(cluster: &Cluster) -> Result<()> {
     cluster.ctl("volume create payroll --size 16MiB --copies 1")?;
     cluster.wait("payroll", "healthy")?;
-    let node = cluster.replicas("payroll")?.pop().context("no replica")?;
+    let node = cluster.replicas("payroll")?.pop().context("no copy")?;
     let uri = cluster.uri(&node, "payroll");
     qemu::io(&uri, &[&format!("write -P {} 0 64k", b'Z'), "flush"])?;
     corrupt_pattern_on(cluster, &node, &uri)

@@ -121,7 +121,7 @@ fn prometheus_agrees_with_fio_and_feeds_the_dashboard_and_the_alerts() -> Result
     cluster.ctl("plan set nightly --for guest:db --snapshots daily --keep-snapshots last=2")?;
     let urls: Vec<String> = eventually(TIMEOUT_SECS, || {
         let urls: Vec<String> = serde_json::from_value(cluster.json("dashboard")?["urls"].take())?;
-        ensure!(urls.len() == 3, "not all metads have reported their address: {urls:?}");
+        ensure!(urls.len() == 3, "not all metadata servers have reported their address: {urls:?}");
         Ok(urls.iter().map(|url| url.trim_end_matches('/').to_owned()).collect())
     })?;
     // The first URL stands for a metad that is down. Both others list all targets.
@@ -211,7 +211,7 @@ fn check_dashboard_and_node_alert(cluster: &Cluster, prometheus: &Prometheus) ->
     })?;
 
     // The volume has a copy on every node, so the drain cannot proceed.
-    cluster.ctl("node drain n3")?;
+    cluster.ctl("host drain n3")?;
     prometheus.wait_for("blockd_job_progress_ratio")?;
     check_pages(cluster, prometheus)?;
     cluster.kill("n4")?;

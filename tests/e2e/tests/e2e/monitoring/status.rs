@@ -31,7 +31,7 @@ pub fn expect_healthy(cluster: &Cluster) -> Result<()> {
 pub fn follow_advice(cluster: &Cluster, status: &str, options: &str) -> Result<()> {
     let line = status.lines().find_map(|line| line.trim().strip_prefix("Next:")).context("no command")?;
     let args = line.trim().strip_prefix("blockctl ").with_context(|| format!("not blockctl: {line}"))?;
-    cluster.command(&args.replace("# on", "--node")).words(options).run().map(drop)
+    cluster.command(&args.replace("# on", "--host")).words(options).run().map(drop)
 }
 
 /// Creates an empty file for a drive, and returns its path.
@@ -62,15 +62,20 @@ fn status_names_a_lost_host_and_announces_no_resync() -> Result<()> {
     let mut guest = cluster.start_load("n1", "v", "v.log", "--depth 1 --span 1MiB")?;
     cluster.kill("n3 m3")?;
     guest.wait_for_writes(200)?;
-    let phrases =
-        ["(METAD_DOWN)", "(VOLUME_DEGRADED)", "is down (for ", "not rebuilt", "blockd is not running"];
-    let status = expect(&cluster, "Node n3 is down", &phrases)?;
-    ensure!(!status.contains("Resync:") && !status.contains("remove-metad"), "{status}");
-    wait_for_log(&cluster, &["level=warn", "problem=NODE_DOWN/n3"])?;
+    let phrases = [
+        "(METADATA_SERVER_DOWN)",
+        "(VOLUME_DEGRADED)",
+        "is down (for ",
+        "not rebuilt",
+        "blockd is not running",
+    ];
+    let status = expect(&cluster, "Host n3 is down", &phrases)?;
+    ensure!(!status.contains("Resync:") && !status.contains("remove-server"), "{status}");
+    wait_for_log(&cluster, &["level=warn", "problem=HOST_DOWN/n3"])?;
     follow_advice(&cluster, &status, "")?;
     guest.stop()?;
     expect_healthy(&cluster)?;
-    wait_for_log(&cluster, &["Resolved", "problem=NODE_DOWN/n3"])?;
+    wait_for_log(&cluster, &["Resolved", "problem=HOST_DOWN/n3"])?;
     cluster.destroy()
 }
 
@@ -79,7 +84,8 @@ fn status_names_a_lost_host_and_announces_no_resync() -> Result<()> {
 fn status_names_a_lost_quorum() -> Result<()> {
     let cluster = Host::shared()?.cluster(3).start()?;
     cluster.kill("m1 m3")?;
-    let status = expect(&cluster, "lost their quorum", &["metad 1 on m1 at", "metad 3 on m3 at"])?;
+    let status =
+        expect(&cluster, "lost their quorum", &["metadata server 1 on m1 at", "metadata server 3 on m3 at"])?;
     ensure!(cluster.ctl("status").is_err(), "scripts must see a failure");
     follow_advice(&cluster, &status, "")?;
     expect_healthy(&cluster)?;
@@ -94,7 +100,7 @@ fn status_names_a_failed_drive() -> Result<()> {
     std::fs::remove_file(cluster.drive_path("n2"))?;
     // `dev start` returns only once all drives of the node are serving.
     let _starting = cluster.command("dev start n2").start()?;
-    let status = expect(&cluster, "has failed", &["on node n2", "(VOLUME_DEGRADED)"])?;
+    let status = expect(&cluster, "has failed", &["on host n2", "(VOLUME_DEGRADED)"])?;
     let repair = &cluster.json("status")?["problems"][0]["repair"];
     ensure!(repair["kind"] == "replace-drive" && repair["node"] == "n2", "{repair}");
     follow_advice(&cluster, &status.replace("DEVICE", &spare_device(&cluster, "spare")?), "--yes")?;

@@ -237,7 +237,7 @@ fn the_commands_and_the_webhook_follow_a_cluster_through_failures() -> Result<()
     let status = watch("status.out", "status")?;
     let events = watch("events.out", "events")?;
     let mut top = start_top(&cluster)?;
-    top.wait_for(&["4 of 4 nodes up", "VOLUME", "busy"])?;
+    top.wait_for(&["4 of 4 hosts up", "VOLUME", "busy"])?;
     status.wait_for(&["\"nodes_up\":4"])?;
 
     // The webhook waits for ten seconds before it posts a problem. The other checks run meanwhile.
@@ -247,8 +247,8 @@ fn the_commands_and_the_webhook_follow_a_cluster_through_failures() -> Result<()
     guest.stop()?;
     check_closed_pipe(&cluster)?;
     top.press("d")?;
-    top.wait_for(&["DRIVE", "3 of 4 nodes up"])?;
-    let is_about_n4 = |problem: &Value| problem["code"] == "NODE_DOWN" && problem.to_string().contains("n4");
+    top.wait_for(&["DRIVE", "3 of 4 hosts up"])?;
+    let is_about_n4 = |problem: &Value| problem["code"] == "HOST_DOWN" && problem.to_string().contains("n4");
     while !messages.recv_timeout(Duration::from_secs(TIMEOUT_SECS))?.list("new")?.iter().any(is_about_n4) {}
 
     cluster.kill("m1 m2")?;
@@ -257,7 +257,7 @@ fn the_commands_and_the_webhook_follow_a_cluster_through_failures() -> Result<()
     assert!(!cluster.ctl("dashboard")?.contains("--ca "), "a browser must not trust the authority");
     assert!(cluster.ctl("dashboard --ca")?.starts_with("-----BEGIN CERTIFICATE-----"));
     top.wait_for(&["NO UPDATES"])?;
-    status.wait_for(&["NODE_DOWN", "E1984"])?;
+    status.wait_for(&["HOST_DOWN", "E1984"])?;
     events.wait_for(&["NodeDown", "E1984"])?;
     cluster.start("m1")?;
     cluster.ctl("alert remove webhook")?;

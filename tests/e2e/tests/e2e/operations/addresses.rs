@@ -65,7 +65,7 @@ fn whole_cluster_moves_to_another_subnet() -> Result<()> {
 
     qemu::io(&cluster.uri("n2", "v"), &["read -P 1 0 1M", "write -P 2 1M 1M", "flush"])?;
     wait_until_healthy(&cluster)?;
-    let listed = cluster.json("node list")?.strings("nodes", "data_address")?;
+    let listed = cluster.json("host list")?.strings("nodes", "data_address")?;
     ensure!(listed.iter().all(|address| address.starts_with("127.0.1.1:")), "{listed:?}");
     cluster.destroy()
 }

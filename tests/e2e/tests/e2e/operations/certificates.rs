@@ -19,7 +19,7 @@ pub fn as_user(cluster: &Cluster, dir: &str, args: &str) -> Command {
 pub fn give_token(cluster: &Cluster, node: &str) -> Result<()> {
     let state = cluster.dir().join(node).join("state");
     std::fs::create_dir_all(&state)?;
-    Ok(std::fs::write(state.join("join-token"), cluster.ctl("node add --node-only")?)?)
+    Ok(std::fs::write(state.join("join-token"), cluster.ctl("host add --storage-only")?)?)
 }
 
 fn credential(cluster: &Cluster, daemon: &str) -> Result<String> {
@@ -69,7 +69,7 @@ fn users_survive_a_rotation_only_if_they_were_prepared() -> Result<()> {
     anonymous
         .env("HOME", cluster.dir())
         .args(["--endpoint", &metad])
-        .words("node add")
+        .words("host add")
         .outcome()?
         .error_code("E2100")?;
 
@@ -115,7 +115,7 @@ fn users_survive_a_rotation_only_if_they_were_prepared() -> Result<()> {
 
     // A node that is down holds a rotation up. Restarted, it needs only new certificates for its connections.
     cluster.kill("n3")?;
-    cluster.refused("cluster rotate-ca --yes --timeout 1", "E2106")?.mentions(&["node n3"])?;
+    cluster.refused("cluster rotate-ca --yes --timeout 1", "E2106")?.mentions(&["host n3"])?;
     cluster.start("n3")?;
     cluster.check("n3", "v", "v.log")?;
     cluster.ctl("user delete ann --yes")?;
@@ -147,7 +147,7 @@ fn certificates_renew_themselves_and_an_expired_cluster_comes_back() -> Result<(
     DAEMONS[..3].iter().try_for_each(|metad| cluster.edit_config(metad, &short, ""))?;
     std::thread::sleep(expiry.duration_since(SystemTime::now()).unwrap_or_default());
     cluster.start("m1 m2 m3")?;
-    eventually(60, || cluster.ctl("node list"))?;
+    eventually(60, || cluster.ctl("host list"))?;
     let log = std::fs::read_to_string(cluster.dir().join("m1/log"))?;
     ensure!(log.contains("certificate has expired"), "{log}");
     cluster.nodes().iter().try_for_each(|node| give_token(&cluster, node))?;

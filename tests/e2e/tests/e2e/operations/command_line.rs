@@ -28,7 +28,7 @@ fn join(cluster: &Cluster, name: &str) -> Result<Process> {
 /// Fails if `text` contains the ID of one of the nodes that have another name.
 fn ensure_no_ids(text: &str) -> Result<()> {
     let mut words = text.split(|c: char| !c.is_ascii_alphanumeric());
-    ensure!(!words.any(|word| ["n2", "n3"].contains(&word)), "a node is shown by its ID:\n{text}");
+    ensure!(!words.any(|word| ["n2", "n3"].contains(&word)), "a host is shown by its ID:\n{text}");
     Ok(())
 }
 
@@ -46,7 +46,7 @@ fn a_node_is_shown_only_under_its_name() -> Result<()> {
     assert_eq!(cluster.show("v")?.string("migration/node")?, "pve2");
     assert!(cluster.ctl("volume show v")?.contains("to pve2, permitted until"));
     assert_eq!(cluster.json("volume list")?.string("volumes/0/attached")?, "pve1");
-    cluster.ctl("node drain pve2")?;
+    cluster.ctl("host drain pve2")?;
     drop(second);
     cluster.wait_until_degraded("v", "pve2")?;
     for command in [
@@ -54,10 +54,10 @@ fn a_node_is_shown_only_under_its_name() -> Result<()> {
         "drive list --orphans",
         "events",
         "job list",
-        "node list",
-        "node show pve1",
-        "node ok-to-stop pve1",
-        "node remove pve2 --yes",
+        "host list",
+        "host show pve1",
+        "host ok-to-stop pve1",
+        "host remove pve2 --yes",
         "drive list",
         "volume list",
         "volume show v",
@@ -93,22 +93,22 @@ fn dry_runs_fail_like_the_real_commands_and_change_nothing() -> Result<()> {
     let drive = cluster.drive_path("n1");
     let spare = cluster.path("spare");
     std::fs::File::create(&spare)?.set_len(256 << 20)?;
-    let add = |path: &std::path::Path| format!("drive add {} --node n1", path.display());
+    let add = |path: &std::path::Path| format!("drive add {} --host n1", path.display());
     let refused = [
         "cluster init",
         "cluster join wrong",
-        "cluster promote-metad 9",
+        "cluster promote-server 9",
         "user create a/b --output user",
         "user delete nope",
-        "cluster remove-metad 9",
+        "cluster remove-server 9",
         "config set down_out=1s",
         "cluster backup stream",
         "recovery adopt b9",
         "recovery discard b9",
         "recovery rebuild-metadata --cluster 11111111111111111111111111111111",
-        "node add --register n1",
-        "node drain nope",
-        "node remove n1",
+        "host add --register n1",
+        "host drain nope",
+        "host remove n1",
         "recovery lose-drive 1",
         "job cancel j99",
         &add(&drive),
@@ -139,7 +139,7 @@ fn dry_runs_fail_like_the_real_commands_and_change_nothing() -> Result<()> {
         "plan set p --rewind 49h",
         "restore v @nope",
         "plan delete nope",
-        "dev up --nodes 4",
+        "dev up --hosts 4",
     ];
     for command in refused {
         let dry = cluster.command("--format json --dry-run").words(command).outcome()?;
@@ -149,22 +149,22 @@ fn dry_runs_fail_like_the_real_commands_and_change_nothing() -> Result<()> {
         assert_eq!(error["exit_code"].as_i64(), dry.status.code().map(i64::from));
     }
     let state = || -> Result<Vec<String>> {
-        let lists = ["volume list", "snapshot list", "node list", "drive list", "plan list", "job list"];
+        let lists = ["volume list", "snapshot list", "host list", "drive list", "plan list", "job list"];
         let counts = lists.iter().map(|list| Ok(cluster.ctl(list)?.lines().count().to_string()));
         let members = cluster.json("status")?.list("metad/members")?.len().to_string();
         counts.chain([Ok(members), cluster.ctl("config get"), cluster.ctl("snapshot export v@s -")]).collect()
     };
     let before = state()?;
     for command in [
-        "cluster remove-metad 3",
+        "cluster remove-server 3",
         "config set down_out=20s",
         "cluster balance",
-        "node add",
+        "host add",
         "cluster rotate-ca",
         "user create ann --output new",
         "cluster backup new",
-        "node add --register extra",
-        "node drain n1",
+        "host add --register extra",
+        "host drain n1",
         &add(&spare),
         "volume create w --size 1M",
         "volume clone v w",
@@ -189,8 +189,10 @@ fn dry_runs_fail_like_the_real_commands_and_change_nothing() -> Result<()> {
 
     cluster.kill("m1 m3")?;
     let error = cluster.refused("volume list", "E1984")?;
-    let reachable =
-        format!("cause: reachable: metad 2 on m2 at {}; unreachable: metad 1", address(&cluster, "m2")?);
+    let reachable = format!(
+        "cause: reachable: metadata server 2 on m2 at {}; unreachable: metadata server 1",
+        address(&cluster, "m2")?
+    );
     error.mentions(&["1 of 3 reachable", &reachable, "refused"])?;
     cluster.destroy()
 }

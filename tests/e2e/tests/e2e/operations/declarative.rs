@@ -54,7 +54,7 @@ fn a_file_and_the_rust_client_manage_a_cluster() -> Result<()> {
     let cluster = Host::shared()?.cluster(3).start()?;
     let drive = cluster.dir().join("n1-fast").display().to_string();
     std::fs::File::create(&drive)?.set_len(256 << 20)?;
-    cluster.ctl(&format!("drive add {drive} --node n1 --yes"))?;
+    cluster.ctl(&format!("drive add {drive} --host n1 --yes"))?;
     eventually(30, || {
         ensure!(cluster.json("drive list")?.strings("drives", "state")? == ["up"; 4]);
         Ok(())
@@ -175,7 +175,7 @@ async fn use_the_client(cluster: &Cluster) -> Result<()> {
     assert_eq!(Vec::from_iter(selected.iter().map(|volume| &*volume.name)), ["tmp"]);
 
     let job = client.move_volume("tmp", Destination::new().with_pool("fast")).await?;
-    client.wait_for_job(job.expect("the replica is in another pool")).await?;
+    client.wait_for_job(job.expect("the copy is in another pool")).await?;
     assert_eq!(cluster.show("tmp")?.string("pool/name")?, "fast");
 
     cluster.wait("restored", "detached")?;

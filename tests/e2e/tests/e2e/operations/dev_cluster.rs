@@ -15,7 +15,7 @@ fn interrupted_dev_up_leaves_nothing_behind() -> Result<()> {
     for (index, (file, signal)) in phases.into_iter().enumerate() {
         let dir = parent.path().join(index.to_string());
         let blockctl = |args| host.command("blockctl").arg("--dir").arg(&dir).words(args).start();
-        let mut up = blockctl("dev up --nodes 3 --drive-size 512MiB")?;
+        let mut up = blockctl("dev up --hosts 3 --drive-size 512MiB")?;
         wait_until("the phase to begin", 60, || {
             Ok(dir.join(file).metadata().is_ok_and(|file| file.len() > 0))
         })?;
@@ -69,7 +69,7 @@ fn failed_dev_up_keeps_the_log_that_it_names_and_can_be_repeated() -> Result<()>
     let parent = tempfile::tempdir()?;
     let dir = parent.path().join("c");
     let blockctl = |host: &Host, args| host.command("blockctl").arg("--dir").arg(&dir).words(args).outcome();
-    let up = "dev up --nodes 1 --drive-size 256MiB";
+    let up = "dev up --hosts 1 --drive-size 256MiB";
 
     let log = dir.join("n1/log");
     blockctl(&host.with_binaries(broken.path()), up)?.mentions(&[&format!("fix: less {}", log.display())])?;

@@ -38,7 +38,7 @@ fn refusals_have_an_error_code_and_an_exit_code() -> Result<()> {
     cluster.refused("recovery accept-loss v --yes", "E1218")?.exit_code(5)?;
     cluster.refused("recovery accept-loss --all --yes", "E1218")?.exit_code(5)?;
 
-    let add_drive = |path: &Path| cluster.command("drive add --node n1 --yes").arg(path).outcome();
+    let add_drive = |path: &Path| cluster.command("drive add --host n1 --yes").arg(path).outcome();
     add_drive(Path::new("/nowhere/drive"))?
         .error_code("E1974")?
         .exit_code(3)?
@@ -54,13 +54,13 @@ fn dead_or_hung_metad_follower_is_reported() -> Result<()> {
     // On a loaded machine, slow drives or an election would change the status too.
     let cluster = cluster_with_volume(&Host::exclusive()?)?;
     for signal in ["KILL", "STOP"] {
-        let status = wait_for_status(&cluster, "all metads up", |status| {
-            health_check(status, "METAD_DOWN").is_none() && status["survives_one_node"] == true
+        let status = wait_for_status(&cluster, "all metadata servers up", |status| {
+            health_check(status, "METADATA_SERVER_DOWN").is_none() && status["survives_one_node"] == true
         })?;
         let follower = format!("m{}", status.uint("metad/leader")? % 3 + 1);
         cluster.signal(&follower, signal)?;
-        wait_for_status(&cluster, "METAD_DOWN", |status| {
-            health_check(status, "METAD_DOWN").is_some() && status["survives_one_node"] == false
+        wait_for_status(&cluster, "METADATA_SERVER_DOWN", |status| {
+            health_check(status, "METADATA_SERVER_DOWN").is_some() && status["survives_one_node"] == false
         })?;
         cluster.start(&follower)?;
     }
@@ -88,11 +88,11 @@ fn verify_works_from_any_machine_with_or_without_a_session() -> Result<()> {
 #[test]
 fn node_failure_without_a_spare_node_asks_for_action() -> Result<()> {
     let cluster = cluster_with_volume(&Host::shared()?)?;
-    let victim = cluster.replicas("v")?.pop().context("the volume has no replicas")?;
+    let victim = cluster.replicas("v")?.pop().context("the volume has no copies")?;
     cluster.kill(&victim)?;
-    let action = format!("no other node has capacity: add a node, or start {victim}");
+    let action = format!("no other host has capacity: add a host, or start {victim}");
     wait_for_status(&cluster, &action, |status| {
-        health_check(status, "NODE_DOWN").is_some_and(|check| check["action"] == action)
+        health_check(status, "HOST_DOWN").is_some_and(|check| check["action"] == action)
     })?;
     assert_eq!(cluster.show("v")?.string("faults/0/action")?, action);
     cluster.start(&victim)?;
@@ -104,12 +104,12 @@ fn node_failure_without_a_spare_node_asks_for_action() -> Result<()> {
 #[test]
 fn second_blockd_with_the_same_node_id_is_rejected() -> Result<()> {
     let cluster = cluster_with_volume(&Host::exclusive()?)?;
-    let address = cluster.json("node show n2")?.string("data_address")?.to_owned();
+    let address = cluster.json("host show n2")?.string("data_address")?.to_owned();
 
     // The configuration has relative paths, so the copy must be in a sibling of the original's directory.
     let dir = cluster.dir().join("duplicate");
     fs::create_dir_all(dir.join("state"))?;
-    fs::write(dir.join("state/join-token"), cluster.ctl("node add --node-only")?)?;
+    fs::write(dir.join("state/join-token"), cluster.ctl("host add --storage-only")?)?;
     let config = dir.join("blockd.toml");
     let log = cluster.path("duplicate.log");
     let original = fs::read_to_string(cluster.dir().join("n2/blockd.toml"))?;
@@ -117,14 +117,14 @@ fn second_blockd_with_the_same_node_id_is_rejected() -> Result<()> {
     let mut blockd = cluster.host().command("blockd");
     let mut duplicate = blockd.arg("--config").arg(&config).stderr(fs::File::create(&log)?).spawn()?;
     let rejected = wait_until("metad to reject the duplicate", 30, || {
-        Ok(fs::read_to_string(&log)?.contains("is not node n2"))
+        Ok(fs::read_to_string(&log)?.contains("is not host n2"))
     });
     duplicate.kill()?;
     duplicate.wait()?;
     fs::remove_dir_all(dir)?;
     rejected.with_context(|| fs::read_to_string(&log).unwrap_or_default())?;
 
-    let node = cluster.json("node show n2")?;
+    let node = cluster.json("host show n2")?;
     assert!(node["data_address"] == address && node["up"] == true, "the real n2 was disturbed: {node}");
     cluster.destroy()
 }

@@ -15,17 +15,17 @@ fn node_is_drained_refilled_and_removed_without_data_loss() -> Result<()> {
     let node = cluster.remote_replica("v")?;
     ensure_ok_to_stop(&cluster, &node, true)?;
 
-    let job = cluster.json(&format!("node drain {node} --wait 120"))?;
+    let job = cluster.json(&format!("host drain {node} --wait 120"))?;
     assert_eq!((job.string("kind")?, job.string("state")?), ("drain", "done"), "{job}");
     assert_eq!(replica_count(&cluster, &node)?, 0);
     cancel_blocked_drain(&cluster)?;
 
-    cluster.ctl(&format!("node drain {node} --undo"))?;
+    cluster.ctl(&format!("host drain {node} --undo"))?;
     let balance = cluster.json("cluster balance")?;
     let job = cluster.json(&format!("job wait {} --timeout 120", balance.string("job")?))?;
     assert_eq!(job.string("state")?, "done", "{job}");
     let replicas = replica_count(&cluster, &node)?;
-    assert!((3..=9).contains(&replicas), "{node} holds {replicas} of 24 replicas after balancing");
+    assert!((3..=9).contains(&replicas), "{node} holds {replicas} of 24 copies after balancing");
     guest.stop()?;
     cluster.check("n1", "v", "v.log")?;
     cluster.wait("v", "healthy")?;
@@ -41,11 +41,11 @@ fn node_is_drained_refilled_and_removed_without_data_loss() -> Result<()> {
 
 /// With only three nodes in use a drain cannot make progress, so it is still running when it is cancelled.
 fn cancel_blocked_drain(cluster: &Cluster) -> Result<()> {
-    let drain = cluster.json("node drain n1")?;
+    let drain = cluster.json("host drain n1")?;
     let job = drain.string("job")?;
     cluster.ctl(&format!("job cancel {job}"))?;
     assert_eq!(cluster.json(&format!("job show {job}"))?["state"], "cancelled");
-    assert_eq!(cluster.json("node show n1")?["draining"], false);
+    assert_eq!(cluster.json("host show n1")?["draining"], false);
     Ok(())
 }
 
@@ -60,7 +60,7 @@ fn second_node_is_not_ok_to_stop(cluster: &Cluster, down: &str) -> Result<()> {
 
 /// A removed drive stays removed when its node restarts, and can be added again as a new drive.
 fn replace_drive(cluster: &Cluster, node: &str) -> Result<()> {
-    let old = drive_of(cluster, node)?.context("the node has no drive")?;
+    let old = drive_of(cluster, node)?.context("the host has no drive")?;
     let id = old.string("id")?;
     let path = old.string("path")?;
     cluster.ctl(&format!("drive drain {id} --wait 120"))?;
@@ -71,25 +71,25 @@ fn replace_drive(cluster: &Cluster, node: &str) -> Result<()> {
     let starting = cluster.command("dev start").arg(node).start()?;
     // blockd keeps the old drive open until it learns of the removal from metad.
     wait_until("`drive add` to succeed", 30, || {
-        let mut add = cluster.command(&format!("drive add --node {node} --force=test --yes"));
+        let mut add = cluster.command(&format!("drive add --host {node} --force=test --yes"));
         let outcome = add.arg(path).outcome()?;
         let added = outcome.status.success();
         ensure!(added || drive_of(cluster, node)?.is_none(), "the removed drive {id} is back: {outcome}");
         Ok(added)
     })?;
     starting.wait()?.success()?;
-    assert_ne!(drive_of(cluster, node)?.context("the node has no new drive")?.string("id")?, id);
+    assert_ne!(drive_of(cluster, node)?.context("the host has no new drive")?.string("id")?, id);
     Ok(())
 }
 
 fn remove_node(cluster: &Cluster, node: &str) -> Result<()> {
-    cluster.ctl(&format!("node drain {node} --wait 120"))?;
+    cluster.ctl(&format!("host drain {node} --wait 120"))?;
     // The node may run the maintenance session that moved the replicas, and cannot be removed while it does.
     cluster.wait("v", "detached")?;
     cluster.kill(node)?;
     // Removal is refused until metad considers the node down.
-    eventually(30, || cluster.ctl(&format!("node remove {node} --yes")))?;
-    assert_eq!(cluster.json("node list")?.list("nodes")?.len(), 3);
+    eventually(30, || cluster.ctl(&format!("host remove {node} --yes")))?;
+    assert_eq!(cluster.json("host list")?.list("nodes")?.len(), 3);
     assert_eq!(drive_of(cluster, node)?, None);
     Ok(())
 }
@@ -99,12 +99,12 @@ fn drive_of(cluster: &Cluster, node: &str) -> Result<Option<Value>> {
 }
 
 fn replica_count(cluster: &Cluster, node: &str) -> Result<u64> {
-    cluster.json(&format!("node show {node}"))?.uint("replicas")
+    cluster.json(&format!("host show {node}"))?.uint("replicas")
 }
 
-/// Checks the verdict of `node ok-to-stop`, its list of affected volumes and its exit code.
+/// Checks the verdict of `host ok-to-stop`, its list of affected volumes and its exit code.
 fn ensure_ok_to_stop(cluster: &Cluster, node: &str, expected: bool) -> Result<()> {
-    let outcome = cluster.command("--format json node ok-to-stop").arg(node).outcome()?;
+    let outcome = cluster.command("--format json host ok-to-stop").arg(node).outcome()?;
     let verdict = outcome.exit_code(i32::from(!expected))?.json()?;
     let lists_volume = verdict.list("losses")?.iter().any(|loss| loss["volume"] == "v");
     ensure!(verdict["ok"] == expected && lists_volume != expected, "expected ok = {expected}: {verdict}");

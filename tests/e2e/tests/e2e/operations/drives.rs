@@ -46,7 +46,7 @@ fn resize(path: &Path, size: u64) -> Result<()> {
 
 /// Adds `new` to the node, with further `options` of `drive add`, and drains and removes the drive `old`.
 fn replace(cluster: &Cluster, node: &str, old: &str, new: &Path, options: &str) -> Result<()> {
-    cluster.command(&format!("drive add --node {node} --yes {options}")).arg(new).run()?;
+    cluster.command(&format!("drive add --host {node} --yes {options}")).arg(new).run()?;
     cluster.ctl(&format!("drive drain {old} --wait 120"))?;
     cluster.ctl(&format!("drive remove {old} --yes")).map(drop)
 }
@@ -173,7 +173,7 @@ fn grown_drive_is_reported_and_used_after_it_is_reformatted() -> Result<()> {
 
     cluster.kill("n2")?;
     let info: Value = serde_json::from_slice(&std::fs::read(cluster.dir().join("cluster.json"))?)?;
-    let options = format!("--force --node 2 --cluster {}", info.string("cluster")?);
+    let options = format!("--force --host 2 --cluster {}", info.string("cluster")?);
     cluster.host().command("blockd").arg("format").arg(&path).words(&options).run()?;
     let starting = cluster.command("dev start n2").start()?;
     cluster.ctl(&format!("drive drain {} --wait 120", old.string("id")?))?;
@@ -192,7 +192,7 @@ fn reinstalled_host_takes_back_its_name_and_its_drive() -> Result<()> {
     }
     let cluster = cluster_with_data()?;
     let drive = drive_of(&cluster, "n3")?;
-    cluster.refused("node readmit n3 --yes", "E1168")?;
+    cluster.refused("host readmit n3 --yes", "E1168")?;
     cluster.kill("n3")?;
     let (state, old_state) = (cluster.dir().join("n3/state"), cluster.path("old-state"));
     cluster.program("mv").arg(&state).arg(&old_state).run()?;
@@ -203,8 +203,8 @@ fn reinstalled_host_takes_back_its_name_and_its_drive() -> Result<()> {
     cluster.edit_config("n3", "drives =", "# drives =")?;
     qemu::io(&cluster.uri("n1", "v"), &["write -P 2 8M 1M", "flush"])?;
 
-    ensure!(cluster.start("n3").is_err(), "a new state directory became the node without permission");
-    eventually(30, || cluster.ctl("node readmit n3 --yes"))?;
+    ensure!(cluster.start("n3").is_err(), "a new state directory became the host without permission");
+    eventually(30, || cluster.ctl("host readmit n3 --yes"))?;
     cluster.start("n3")?;
     check_data(&cluster, "n3")?;
     assert_eq!(drive_of(&cluster, "n3")?["id"], drive["id"]);
@@ -217,15 +217,15 @@ fn reinstalled_host_takes_back_its_name_and_its_drive() -> Result<()> {
     let sockets = "nbd_socket = 'old-nbd.sock'\nadmin_socket = 'old-admin.sock'";
     std::fs::write(&config, format!("state_dir = 'old-state'\nmetad_file = {metads:?}\n{sockets}"))?;
     std::fs::remove_file(old_state.join("drives"))?;
-    let address = cluster.json("node show n3")?["data_address"].clone();
+    let address = cluster.json("host show n3")?["data_address"].clone();
     let mut old_host = cluster.host().command("blockd").arg("--config").arg(&config).start()?;
     eventually(60, || {
         old_host.ensure_running()?;
         let mut socket = std::os::unix::net::UnixStream::connect(cluster.path("old-admin.sock"))?;
         std::io::Write::write_all(&mut socket, b"GET /healthz HTTP/1.0\r\n\r\n")?;
-        std::io::read_to_string(socket)?.find("is not node n3").context("the old host was not refused")
+        std::io::read_to_string(socket)?.find("is not host n3").context("the old host was not refused")
     })?;
-    assert_eq!(cluster.json("node show n3")?["data_address"], address);
+    assert_eq!(cluster.json("host show n3")?["data_address"], address);
     drop(old_host);
     cluster.destroy()
 }

@@ -106,7 +106,7 @@ fn sliced_drive_doubles_under_load_although_blockd_is_killed_half_way() -> Resul
     let (cluster, old) = one_node()?;
     let file = File::create(cluster.path("sliced"))?;
     file.set_len(1024 * MIB)?;
-    let id = cluster.json("drive add --node n1 --yes --slices 4 sliced")?.string("id")?.to_owned();
+    let id = cluster.json("drive add --host n1 --yes --slices 4 sliced")?.string("id")?.to_owned();
     cluster.ctl(&format!("drive drain {old} --wait 120"))?;
     cluster.ctl(&format!("drive remove {old} --yes"))?;
     cluster.ctl("config set block_map=1MiB")?;

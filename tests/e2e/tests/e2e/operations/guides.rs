@@ -37,7 +37,7 @@ fn the_quick_start_works_as_written() -> Result<()> {
     cluster.ctl("dev down --wipe --yes")?;
     follow(&cluster, "docs/guides/quick-start.md")?;
     assert!(!cluster.dir().exists(), "the guide leaves its cluster behind");
-    cluster.ctl("dev up --nodes 1 --drive-size 512MiB")?;
+    cluster.ctl("dev up --hosts 1 --drive-size 512MiB")?;
     cluster.destroy()
 }
 

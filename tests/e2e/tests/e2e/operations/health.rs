@@ -19,14 +19,14 @@ fn stopping_the_leader_or_a_node_reports_no_missed_heartbeats() -> Result<()> {
     cluster.signal(&format!("m{leader}"), "TERM")?;
     eventually(60, || {
         let status = cluster.json("status")?;
-        ensure!(status.uint("metad/leader")? != leader, "metad {leader} still leads");
-        ensure!(status.strings("checks", "code")? == ["METAD_DOWN"], "{status}");
+        ensure!(status.uint("metad/leader")? != leader, "metadata server {leader} still leads");
+        ensure!(status.strings("checks", "code")? == ["METADATA_SERVER_DOWN"], "{status}");
         Ok(())
     })?;
     cluster.signal("n2", "TERM")?;
     eventually(60, || {
         let events = down_events(&cluster)?;
-        ensure!(events == ["Node n2 was stopped"], "{events:?}");
+        ensure!(events == ["Host n2 was stopped"], "{events:?}");
         Ok(())
     })?;
     cluster.destroy()
@@ -49,11 +49,11 @@ const FULL_FILE_SYSTEM: &str = r#"
     ctl() { "$0" --dir "$dir/c" "$@"; }
     dir=$1
     trap 'ctl dev down --wipe --yes' EXIT
-    ctl dev up --nodes 1 --drive-size 256MiB
+    ctl dev up --hosts 1 --drive-size 256MiB
     if ctl status | grep STATE_DIR; then exit 1; fi
     fallocate -l "$(($(df --output=avail -k "$dir" | tail -1) - 10240))KiB" "$dir/ballast"
     for attempt in $(seq 300); do
-        # The node and the first metad share a host, so four daemons have three root causes.
+        # blockd and the first metad share a host, so four daemons have three root causes.
         if [ "$(ctl status | grep -c '^ *STATE_DIR_FULL:')" = 3 ] &&
             [ "$(ctl status --format json | grep -o 'STATE_DIR_FULL/[a-z0-9 ]*' | sort -u | wc -l)" = 4 ]; then
             ctl status
@@ -80,7 +80,7 @@ fn full_system_disk_is_reported_for_every_daemon() -> Result<()> {
         .arg(host.bin_dir().join("blockctl"))
         .arg(dir.path());
     let status = shell.run()?;
-    for expected in ["HEALTH_ERR", "node n1", "metad 1", "metad 2", "metad 3"] {
+    for expected in ["HEALTH_ERR", "host n1", "metadata server 1", "metadata server 2", "metadata server 3"] {
         assert!(status.contains(expected), "{status}");
     }
     Ok(())

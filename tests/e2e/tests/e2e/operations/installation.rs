@@ -1,4 +1,4 @@
-//! `cluster init`, `cluster join`, `node remove` and `node reset`, as the installation guide describes them.
+//! `cluster init`, `cluster join`, `host remove` and `host reset`, as the installation guide describes them.
 //!
 //! Each host is a directory with its own loopback address. A script stands in for systemctl.
 
@@ -92,11 +92,11 @@ impl Hosts {
     }
 
     fn init(&self, options: &str) -> Result<Value> {
-        self.install(1, &format!("cluster init --node-name h1 {options}"))?.success()?.json()
+        self.install(1, &format!("cluster init --host-name h1 {options}"))?.success()?.json()
     }
 
     fn token(&self, through: u32, options: &str) -> Result<String> {
-        Ok(self.ctl(through, &format!("node add {options}"))?.string("token")?.into())
+        Ok(self.ctl(through, &format!("host add {options}"))?.string("token")?.into())
     }
 
     fn join_with(&self, host: u32, token: &str, options: &str) -> Result<Outcome> {
@@ -105,7 +105,7 @@ impl Hosts {
         } else {
             format!("--address {}", self.ip(host))
         };
-        self.install(host, &format!("cluster join {token} --node-name h{host} {address} {options}"))
+        self.install(host, &format!("cluster join {token} --host-name h{host} {address} {options}"))
     }
 
     fn join(&self, host: u32, options: &str) -> Result<Value> {
@@ -173,18 +173,18 @@ fn one_host_works_with_a_warning_and_grows_to_three_copies() -> Result<()> {
     hosts.add_drive(1)?;
     assert_eq!(hosts.ctl(1, "volume create v --size 8MiB")?.uint("copies")?, 1);
     hosts.write(1)?;
-    hosts.wait_for(1, &["METAD_FEW", "VOLUME_NOT_REPLICATED"], "h1")?;
+    hosts.wait_for(1, &["METADATA_FEW_SERVERS", "VOLUME_NOT_REPLICATED"], "h1")?;
 
     hosts.join_with(2, created.string("token")?, "")?.success()?;
     hosts.check(2)?;
     hosts.add_drive(2)?;
     hosts.wait_for_copies(2)?;
-    assert_eq!(hosts.join(3, "")?.string("role")?, "voter");
+    assert_eq!(hosts.join(3, "")?.string("role")?, "active");
     hosts.add_drive(3)?;
     hosts.wait_for_copies(3)?;
     hosts.wait_for(3, &[], "h1 h2 h3")?;
 
-    hosts.join_with(4, &hosts.token(2, "--node-only")?, "")?.success()?;
+    hosts.join_with(4, &hosts.token(2, "--storage-only")?, "")?.success()?;
     ensure!(!hosts.path(4, "etc/blockd/metad.toml").exists());
     hosts.systemctl(1, "kill blockd.service metad.service")?;
     hosts.check(4)
@@ -203,7 +203,7 @@ fn mistakes_are_refused_before_any_change_and_commands_can_be_repeated() -> Resu
 
     std::fs::create_dir(hosts.path(1, ""))?;
     std::fs::write(hosts.path(1, "refuse-blockd"), "")?;
-    hosts.install(1, &format!("cluster init --node-name h1 {address}"))?.error_code("E2305")?;
+    hosts.install(1, &format!("cluster init --host-name h1 {address}"))?.error_code("E2305")?;
     std::fs::remove_file(hosts.path(1, "refuse-blockd"))?;
     assert_eq!(hosts.init(&address)?["changed"], true);
     assert_eq!(hosts.init(&address)?["changed"], false);
@@ -216,7 +216,7 @@ fn mistakes_are_refused_before_any_change_and_commands_can_be_repeated() -> Resu
     hosts.join_with(2, &token, "")?.error_code("E2302")?.mentions(&["Connection refused"])?;
     ensure!(!hosts.path(2, "").exists());
     hosts.systemctl(1, "start metad.service")?;
-    hosts.wait_for(1, &["CLUSTER_NO_DRIVES", "METAD_FEW"], "h1")?;
+    hosts.wait_for(1, &["CLUSTER_NO_DRIVES", "METADATA_FEW_SERVERS"], "h1")?;
     for changed in [true, false] {
         assert_eq!(hosts.join_with(2, &token, "")?.success()?.json()?["changed"], changed);
     }
@@ -238,8 +238,8 @@ fn mistakes_are_refused_before_any_change_and_commands_can_be_repeated() -> Resu
     hosts.join_with(2, &hosts.token(3, "")?, "")?.error_code("E2300")?;
 
     // Host 1 needs host 2 for its quorum until that has left.
-    hosts.install(2, "node reset --abandon")?.success()?;
-    assert_eq!(hosts.ctl(1, "node list --metads")?.strings("metads", "name")?, ["h1"]);
+    hosts.install(2, "host reset --abandon")?.success()?;
+    assert_eq!(hosts.ctl(1, "host list --metadata")?.strings("metads", "name")?, ["h1"]);
     Ok(())
 }
 
@@ -256,11 +256,11 @@ fn two_hosts_and_a_witness_survive_the_loss_of_any_one() -> Result<()> {
 
     for (lost, survivor) in [(1, 2), (2, 1), (3, 1)] {
         hosts.wait_for(survivor, &[], "h1 h2 h3")?;
-        eventually(60, || hosts.ctl(survivor, "node ok-to-stop h3"))?;
+        eventually(60, || hosts.ctl(survivor, "host ok-to-stop h3"))?;
         hosts.systemctl(lost, "kill blockd.service metad.service")?;
         eventually(60, || hosts.write(survivor))?;
         ensure!(
-            hosts.ctl(survivor, "node ok-to-stop h3").is_ok() == (lost == 3),
+            hosts.ctl(survivor, "host ok-to-stop h3").is_ok() == (lost == 3),
             "wrong answer for the witness"
         );
         hosts.systemctl(
@@ -287,9 +287,9 @@ fn voters_follow_the_hosts_and_a_removed_host_can_join_again() -> Result<()> {
 
     // Host 1 is the leader.
     hosts.add_drive(1)?;
-    hosts.install(1, "node reset")?.error_code("E2303")?;
+    hosts.install(1, "host reset")?.error_code("E2303")?;
     hosts.systemctl(1, "stop blockd.service")?;
-    eventually(60, || hosts.ctl(3, "node remove h1"))?;
+    eventually(60, || hosts.ctl(3, "host remove h1"))?;
     eventually(60, || {
         let status = hosts.ctl(3, "status")?;
         ensure!(metads(&status, true)?.len() == 3 && metads(&status, false)?.len() == 1, "{status}");
@@ -298,7 +298,7 @@ fn voters_follow_the_hosts_and_a_removed_host_can_join_again() -> Result<()> {
 
     let drive = || hosts.command(1, "cksum h1/var/lib/blockd/drive").run();
     let before = drive()?;
-    hosts.install(1, "node reset")?.success()?;
+    hosts.install(1, "host reset")?.success()?;
     ensure!(drive()? == before && !hosts.path(1, "etc/blockd/metad.toml").exists());
     hosts.join_with(1, &hosts.token(2, "")?, "")?.success()?;
     hosts.wait_for(1, &no_drives, "h2 h3 h4 h5 h1")
@@ -314,15 +314,15 @@ fn a_running_host_is_locked_out_and_returns_only_after_it_is_readmitted() -> Res
     hosts.write(3)?;
     let hoarded = hosts.token(3, "")?;
 
-    hosts.ctl(1, "node revoke h3")?;
-    ensure!(hosts.ctl(3, "node add").is_err(), "the revoked host can still administer");
+    hosts.ctl(1, "host revoke h3")?;
+    ensure!(hosts.ctl(3, "host add").is_err(), "the revoked host can still administer");
     hosts.join_with(4, &hoarded, "")?.error_code("E1003")?;
-    e2e::wait_until("h3 to be down", 60, || Ok(hosts.ctl(1, "node show h3")?["up"] == false))?;
+    e2e::wait_until("h3 to be down", 60, || Ok(hosts.ctl(1, "host show h3")?["up"] == false))?;
     eventually(60, || hosts.write(1))?;
     ensure!(hosts.check(3).is_err(), "the revoked host can still read");
 
-    hosts.install(3, "node reset")?.success()?;
-    hosts.ctl(1, "node readmit h3")?;
+    hosts.install(3, "host reset")?.success()?;
+    hosts.ctl(1, "host readmit h3")?;
     hosts.join(3, "")?;
     hosts.check(3)
 }
@@ -358,18 +358,18 @@ fn a_clone_of_a_host_never_takes_its_place_and_joins_after_a_reset() -> Result<(
             .all(|daemon| hosts.path(4, &format!("var/lib/{daemon}/clone")).exists()))
     })?;
     hosts.systemctl(4, &format!("restart {both}"))?;
-    hosts.wait_for(1, &["NODE_CLONE_REFUSED"], "h1 h2 h3")?;
+    hosts.wait_for(1, &["HOST_CLONE_REFUSED"], "h1 h2 h3")?;
 
     // Neither an election nor an outage of the original lets the clone in.
     hosts.systemctl(1, "restart metad.service")?;
     hosts.systemctl(3, "kill blockd.service")?;
-    e2e::wait_until("h3 to be down", 60, || Ok(hosts.ctl(2, "node show h3")?["up"] == false))?;
+    e2e::wait_until("h3 to be down", 60, || Ok(hosts.ctl(2, "host show h3")?["up"] == false))?;
     hosts.systemctl(3, "start blockd.service")?;
-    hosts.wait_for(2, &["NODE_CLONE_REFUSED"], "h1 h2 h3")?;
-    assert_eq!(hosts.ctl(2, "node show h3")?.string("data_address")?, format!("{}:7420", hosts.ip(3)));
+    hosts.wait_for(2, &["HOST_CLONE_REFUSED"], "h1 h2 h3")?;
+    assert_eq!(hosts.ctl(2, "host show h3")?.string("data_address")?, format!("{}:7420", hosts.ip(3)));
     hosts.check(3)?;
 
-    hosts.install(4, "node reset")?.success()?;
+    hosts.install(4, "host reset")?.success()?;
     hosts.join(4, "")?;
     hosts.wait_for(4, &[], "h1 h2 h3")
 }
@@ -396,7 +396,7 @@ fn a_clone_is_refused_without_a_usable_address_or_while_only_the_originals_metad
         start.env("BLOCKD_TEST_BOOT_ID", "ab".repeat(16)).run()?;
         let is_marked = |daemon: &str| hosts.path(clone, &format!("var/lib/{daemon}/clone")).exists();
         e2e::wait_until("the refusal of both daemons", 60, || Ok(is_marked("metad") && is_marked("blockd")))?;
-        hosts.install(clone, "node reset")?.success()?;
+        hosts.install(clone, "host reset")?.success()?;
     }
     hosts.systemctl(3, "start blockd.service")?;
     hosts.wait_for(1, &[], "h1 h2 h3")
@@ -424,9 +424,9 @@ fn clients_follow_the_replacement_of_all_hosts_or_are_named_in_time() -> Result<
         list_as("ann", "")?.success()?;
         let status = hosts.ctl(4, "status")?;
         ensure!(status.to_string().contains("CLIENT_ADDRESSES_STALE") == (old == 3), "{status}");
-        hosts.ctl(4, &format!("node drain h{old} --wait"))?;
+        hosts.ctl(4, &format!("host drain h{old} --wait"))?;
         hosts.systemctl(old, "stop blockd.service")?;
-        let removed = hosts.ctl(4, &format!("node remove h{old}"))?;
+        let removed = hosts.ctl(4, &format!("host remove h{old}"))?;
         ensure!(removed.string("message")?.contains("user idle"), "{removed}");
         hosts.systemctl(old, "stop metad.service")?;
     }
@@ -461,7 +461,7 @@ fn hosts_follow_a_name_to_its_new_address() -> Result<()> {
     (2..=3).try_for_each(|host| hosts.join(host, &format!("--address h{host}.localhost")).map(drop))?;
     (1..=3).try_for_each(|host| hosts.add_drive(host))?;
     hosts.ctl(1, "volume create v --size 8MiB")?;
-    assert_eq!(hosts.ctl(2, "node show h1")?.string("data_address")?, "h1.localhost:7420");
+    assert_eq!(hosts.ctl(2, "host show h1")?.string("data_address")?, "h1.localhost:7420");
 
     hosts.systemctl(1, "stop blockd.service metad.service")?;
     publish(9)?;

@@ -9,7 +9,7 @@ fn commands_wait_for_a_guest_a_drive_and_a_node_that_have_just_stopped() -> Resu
         return Ok(());
     }
     let cluster = Host::shared()?.cluster(4).start()?;
-    cluster.ctl("node drain n4 --wait")?;
+    cluster.ctl("host drain n4 --wait")?;
     cluster.create_volume("v", "16MiB")?;
     cluster.ctl("snapshot create v@s")?;
     let write = |node| qemu::io(&cluster.uri(node, "v"), &["write 0 4k"]);
@@ -25,8 +25,8 @@ fn commands_wait_for_a_guest_a_drive_and_a_node_that_have_just_stopped() -> Resu
     let drive = cluster.drive_path("n4");
     cluster.command("drive drain").arg(&drive).arg("--wait").run()?;
     cluster.command("drive remove --yes").arg(&drive).run()?;
-    cluster.command("drive add --node n4 --force reuse --yes").arg(&drive).run()?;
+    cluster.command("drive add --host n4 --force reuse --yes").arg(&drive).run()?;
     cluster.signal("n4", "TERM")?;
-    cluster.ctl("node remove n4 --yes")?;
+    cluster.ctl("host remove n4 --yes")?;
     cluster.destroy()
 }

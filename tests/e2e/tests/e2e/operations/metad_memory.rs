@@ -40,7 +40,7 @@ fn replace_leader(cluster: &Cluster) -> Result<()> {
     let old = eventually(60, leader)?;
     cluster.signal(&format!("m{old}"), "STOP")?;
     eventually(60, || {
-        ensure!(leader()? != old, "metad {old} still leads");
+        ensure!(leader()? != old, "metadata server {old} still leads");
         Ok(())
     })?;
     cluster.start(&format!("m{old}"))
@@ -49,7 +49,7 @@ fn replace_leader(cluster: &Cluster) -> Result<()> {
 /// Returns the mean private memory of the metads in bytes, which does not depend on which of them leads.
 fn mean_memory(cluster: &Cluster) -> Result<u64> {
     let pids = cluster.pids(Some("metad"))?;
-    ensure!(pids.len() == 3, "a metad has exited");
+    ensure!(pids.len() == 3, "a metadata server has exited");
     Ok(pids.iter().map(|pid| process_memory(*pid, "RssAnon")).sum::<Result<u64>>()? / 3)
 }
 
@@ -76,7 +76,7 @@ fn changes_and_elections_take_no_more_memory_once_the_logs_are_full() -> Result<
     }
     eventually(60, || {
         let now = mean_memory(&cluster)?;
-        ensure!(now <= full + GROWTH_MAX, "the metads have grown from {full} to {now} bytes");
+        ensure!(now <= full + GROWTH_MAX, "the metadata servers have grown from {full} to {now} bytes");
         Ok(())
     })?;
     cluster.destroy()

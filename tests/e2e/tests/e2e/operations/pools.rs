@@ -11,7 +11,7 @@ fn add_pool(cluster: &Cluster) -> Result<()> {
     for node in cluster.nodes() {
         let path = cluster.dir().join(format!("{node}-fast"));
         std::fs::File::create(&path)?.set_len(512 << 20)?;
-        cluster.ctl(&format!("drive add {} --node {node} --pool fast --yes", path.display()))?;
+        cluster.ctl(&format!("drive add {} --host {node} --pool fast --yes", path.display()))?;
     }
     eventually(30, || {
         ensure!(cluster.json("drive list")?.strings("drives", "state")?.iter().all(|state| state == "up"));
@@ -98,7 +98,7 @@ fn losing_a_zone_and_then_all_metadata_loses_neither_data_nor_pools() -> Result<
     cluster.kill("n5 n6")?;
     eventually(60, || {
         let status = cluster.ctl("volume show v")?;
-        ensure!(status.contains("no other node has capacity"), "{status}");
+        ensure!(status.contains("no other host has capacity"), "{status}");
         Ok(())
     })?;
     guest.wait_for_writes(2000)?;

@@ -1,4 +1,4 @@
-//! `drive list --available` and `node preflight`, on loop devices and in network namespaces.
+//! `drive list --available` and `host preflight`, on loop devices and in network namespaces.
 
 use anyhow::{Context, Result, ensure};
 use e2e::{Host, Json, Run, prerequisites};
@@ -54,7 +54,7 @@ fn an_empty_device_is_offered_and_measured_and_a_file_system_is_only_read() -> R
         "{listed}"
     );
 
-    let preflight = format!("node preflight {} {} --peer 127.0.0.1 --strict", empty.0, used.0);
+    let preflight = format!("host preflight {} {} --peer 127.0.0.1 --strict", empty.0, used.0);
     let report = blockctl(&preflight)?.exit_code(1)?.json()?;
     assert_eq!(report.strings("drives", "test")?, ["write", "read"]);
     ensure!(report.string("skipped/0")?.contains("ext4"), "{report}");
@@ -71,7 +71,7 @@ fn preflight_towards_mtu(host: &Host, far_mtu: u32) -> Result<Value> {
         ip address add 10.0.0.1/24 dev v0 && ip address add fd00::1/64 dev v0 nodad && ip link set v0 up
         ip -n far address add 10.0.0.2/24 dev v1 && ip -n far address add fd00::2/64 dev v1 nodad && ip -n far link set v1 up
         truncate -s 3M /run/small
-        exec "$0" node preflight /run/small --peer 10.0.0.2 --peer fd00::2 --format json"#
+        exec "$0" host preflight /run/small --peer 10.0.0.2 --peer fd00::2 --format json"#
     );
     let mut unshare = Command::new("unshare");
     unshare.words("--net --mount sh -ec").arg(script).arg(host.bin_dir().join("blockctl"));

@@ -45,7 +45,7 @@ fn wait_for_plan(cluster: &Cluster, nodes: &[&str]) -> Result<Value> {
 }
 
 fn processes(cluster: &Cluster) -> Result<Vec<u64>> {
-    let of = |node: &String| cluster.json(&format!("node show --local --node {node}"))?.uint("process");
+    let of = |node: &String| cluster.json(&format!("host show --local --host {node}"))?.uint("process");
     cluster.nodes().iter().map(of).collect()
 }
 
@@ -81,7 +81,7 @@ fn a_device_is_added_over_http_only_if_it_is_unused_and_the_intended_one() -> Re
 #[ignore = "rebuilds a drive"]
 fn a_missing_drive_is_replaced_although_the_leader_dies() -> Result<()> {
     let cluster = cluster_with_data()?;
-    let old = cluster.json("node show n2")?.string("drives/0")?.to_owned();
+    let old = cluster.json("host show n2")?.string("drives/0")?.to_owned();
     cluster.kill("n2")?;
     std::fs::remove_file(cluster.drive_path("n2"))?;
     // `dev start` returns only once all drives of the node are serving.
@@ -90,7 +90,7 @@ fn a_missing_drive_is_replaced_although_the_leader_dies() -> Result<()> {
     File::create(&new)?.set_len(512 * MIB)?;
     let replace = format!("drive replace {old} {}", new.display());
     eventually(30, || cluster.ctl(&format!("{replace} --dry-run")))?;
-    for command in [&replace, &format!("drive add {} --node n2", new.display())] {
+    for command in [&replace, &format!("drive add {} --host n2", new.display())] {
         cluster.refused(&format!("{command} --serial OTHER --yes"), "E3154")?;
     }
     let job = cluster.json(&format!("{replace} --yes --no-wait"))?;
@@ -103,37 +103,37 @@ fn a_missing_drive_is_replaced_although_the_leader_dies() -> Result<()> {
 }
 
 #[test]
-#[ignore = "restarts a node twice"]
+#[ignore = "restarts a host twice"]
 fn a_reboot_needs_the_other_nodes_and_ends_only_its_own_maintenance() -> Result<()> {
     let cluster = cluster_with_data()?;
     let refused = |cause: &str| {
-        eventually(30, || cluster.refused("node reboot n2 --dry-run", "E3150")?.mentions(&[cause]))
+        eventually(30, || cluster.refused("host reboot n2 --dry-run", "E3150")?.mentions(&[cause]))
     };
     refused("blockd-power.socket")?;
     let power = UnixListener::bind(cluster.admin_socket("n2").with_file_name("power.sock"))?;
     power.set_nonblocking(true)?;
-    cluster.ctl("node maintenance on n3")?;
+    cluster.ctl("host maintenance on n3")?;
     refused("volume v needs it")?;
-    cluster.ctl("node maintenance off n3")?;
+    cluster.ctl("host maintenance off n3")?;
 
     for was_in_maintenance in [false, true] {
-        let job = eventually(60, || cluster.json("node reboot n2 --yes --no-wait"))?;
+        let job = eventually(60, || cluster.json("host reboot n2 --yes --no-wait"))?;
         let (socket, _) = eventually(60, || Ok(power.accept()?))?;
         assert_eq!(BufReader::new(socket).lines().next().context("no request")??, "reboot");
-        assert_eq!(cluster.json("node show n2")?["maintenance"], true);
+        assert_eq!(cluster.json("host show n2")?["maintenance"], true);
         cluster.refused("cluster drill --yes", "E3151")?;
         cluster.refused("cluster upgrade --yes", "E3151")?;
         cluster.kill("n2")?;
         cluster.start("n2")?;
         wait_for(&cluster, &job, "state", "done")?;
-        assert_eq!(cluster.json("node show n2")?["maintenance"], was_in_maintenance);
-        cluster.ctl("node maintenance on n2")?;
+        assert_eq!(cluster.json("host show n2")?["maintenance"], was_in_maintenance);
+        cluster.ctl("host maintenance on n2")?;
     }
     check_data(&cluster)
 }
 
 #[test]
-#[ignore = "crashes every node"]
+#[ignore = "crashes every host"]
 fn a_drill_from_http_crashes_each_node_once_although_its_leader_dies() -> Result<()> {
     let cluster = cluster_with_data()?;
     wait_for_plan(&cluster, &["n1", "n2", "n3"])?;
@@ -154,7 +154,7 @@ fn a_drill_from_http_crashes_each_node_once_although_its_leader_dies() -> Result
 }
 
 #[test]
-#[ignore = "crashes a node"]
+#[ignore = "crashes a host"]
 fn a_drill_skips_an_only_copy_and_a_client_that_cannot_reconnect() -> Result<()> {
     let cluster = cluster_with_data()?;
     cluster.create_volume("single", "16MiB --copies 1")?;
@@ -163,7 +163,7 @@ fn a_drill_skips_an_only_copy_and_a_client_that_cannot_reconnect() -> Result<()>
     let load = cluster.start_load(&others[0], "v", "log", "--depth 1")?;
     wait_for_plan(&cluster, &[others[1].as_str()])?;
     let report = cluster.ctl("cluster drill --yes")?;
-    for phrase in ["volume single needs it", "not known to reconnect", "longest pause", "Passed: 1 node"] {
+    for phrase in ["volume single needs it", "not known to reconnect", "longest pause", "Passed: 1 host"] {
         ensure!(report.contains(phrase), "{report}");
     }
     assert_eq!(load.stop()?.connections, 1);
@@ -180,7 +180,7 @@ fn a_drill_cleans_up_after_a_cancellation_and_after_a_surprise() -> Result<()> {
         wait_for(&cluster, &job, "result/stage", "load")?;
         cluster.ctl(&match state {
             "cancelled" => format!("job cancel {}", job.string("job")?),
-            _ => format!("node maintenance on {}", plan.string("plan/nodes/2")?),
+            _ => format!("host maintenance on {}", plan.string("plan/nodes/2")?),
         })?;
         wait_for(&cluster, &job, "state", state)?;
         assert_eq!(cluster.volumes()?, ["v"]);

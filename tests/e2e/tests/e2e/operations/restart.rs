@@ -12,7 +12,7 @@ fn qemu_continues_after_a_restart_behind_a_held_socket() -> Result<()> {
 }
 
 #[test]
-#[ignore = "restarts a node of a real cluster"]
+#[ignore = "restarts a host of a real cluster"]
 fn guests_are_served_before_the_local_drive_is_mounted() -> Result<()> {
     let host = Host::shared()?;
     let cluster = host.cluster(3).start()?;
@@ -29,10 +29,10 @@ fn guests_are_served_before_the_local_drive_is_mounted() -> Result<()> {
 
     let mut guest = cluster.start_load("n1", "v", "v.log", "")?;
     guest.wait_for_writes(100)?;
-    ensure!(cluster.ctl("node ok-to-stop n2").is_err(), "n2 may stop although n1 has no drive yet");
+    ensure!(cluster.ctl("host ok-to-stop n2").is_err(), "n2 may stop although n1 has no drive yet");
     ensure!(
         cluster.ctl("volume wait v --timeout 1s").is_err(),
-        "the volume is healthy without its replica on n1"
+        "the volume is healthy without its copy on n1"
     );
 
     drive.unlock()?;

@@ -28,10 +28,10 @@ fn check(cluster: &Cluster, node: &str, export: &str, round: u8) -> Result<()> {
     Ok(())
 }
 
-/// Waits until `node show` reports `count` shards with `drives` drives and `volumes` open volumes in total.
+/// Waits until `host show` reports `count` shards with `drives` drives and `volumes` open volumes in total.
 fn shards(cluster: &Cluster, node: &str, count: usize, drives: usize, volumes: usize) -> Result<Vec<Value>> {
     eventually(60, || {
-        let shown = cluster.json(&format!("node show {node}"))?;
+        let shown = cluster.json(&format!("host show {node}"))?;
         let shards = shown.list("shards")?;
         let total = |key| shards.iter().map(|shard| Ok(shard.list(key)?.len())).sum::<Result<usize>>();
         ensure!((shards.len(), total("drives")?, total("volumes")?) == (count, drives, volumes), "{shown}");
@@ -47,7 +47,7 @@ fn volumes_are_served_by_their_shards_whatever_their_number() -> Result<()> {
     let cluster = Host::shared()?.cluster(3).drive_size("256MiB").shards(3).start()?;
     for node in cluster.nodes() {
         std::fs::File::create(cluster.path(&node))?.set_len(256 << 20)?;
-        cluster.ctl(&format!("drive add --node {node} --yes {node}"))?;
+        cluster.ctl(&format!("drive add --host {node} --yes {node}"))?;
     }
     let mut guests = Vec::new();
     for volume in VOLUMES {

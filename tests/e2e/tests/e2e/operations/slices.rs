@@ -30,7 +30,7 @@ fn only_drive(cluster: &Cluster) -> Result<Value> {
 
 /// Adds the drive at `path` in the work directory, and drains and removes the drive `old`. Returns the new drive's ID.
 fn replace(cluster: &Cluster, old: &str, path: &str, slices: u8) -> Result<String> {
-    let added = cluster.json(&format!("drive add --node n1 --yes --force=test --slices {slices} {path}"))?;
+    let added = cluster.json(&format!("drive add --host n1 --yes --force=test --slices {slices} {path}"))?;
     cluster.ctl(&format!("drive drain {old} --wait 120"))?;
     cluster.ctl(&format!("drive remove {old} --yes"))?;
     Ok(added.string("id")?.into())
@@ -57,7 +57,7 @@ fn sliced_drive_is_one_drive_from_its_addition_to_its_removal() -> Result<()> {
     let cluster = Host::shared()?.cluster(1).drive_size("256MiB").shards(2).start()?;
     let file = std::fs::File::create(cluster.path("sliced"))?;
     file.set_len(512 * MIB)?;
-    cluster.refused("drive add --node n1 --yes --slices 3 sliced", "E2911")?;
+    cluster.refused("drive add --host n1 --yes --slices 3 sliced", "E2911")?;
     let id = replace(&cluster, only_drive(&cluster)?.string("id")?, "sliced", 2)?;
     eventually(30, || {
         ensure!(only_drive(&cluster)?["state"] == "up", "a slice is not confirmed yet");
@@ -95,6 +95,6 @@ fn sliced_drive_is_one_drive_from_its_addition_to_its_removal() -> Result<()> {
     check_data(&cluster)?;
     only_drive(&cluster)?;
     // The last slice to close releases the device.
-    eventually(30, || cluster.command("drive add --node n1 --yes --force=test renamed").run())?;
+    eventually(30, || cluster.command("drive add --host n1 --yes --force=test renamed").run())?;
     cluster.destroy()
 }

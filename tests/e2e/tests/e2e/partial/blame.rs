@@ -27,7 +27,7 @@ pub fn code(line: &str) -> &str {
 pub fn named_hosts(line: &str, metads: &Metads) -> Vec<u32> {
     let words = Vec::from_iter(line.split(|c: char| !c.is_ascii_alphanumeric()));
     let host = |pair: &[&str]| match (pair[0], pair[1].parse::<u64>()) {
-        ("metad", Ok(id)) => metads.get(&id).copied(),
+        ("server", Ok(id)) => metads.get(&id).copied(),
         _ => host_number(pair[1]),
     };
     words.windows(2).filter_map(host).collect()
@@ -38,10 +38,10 @@ pub fn blamed_parts(line: &str) -> &'static [Part] {
     match code(line) {
         // Each start of a blockd shows this until it has mounted its drive.
         "DRIVE_NOT_SERVING" => &[],
-        "METAD_DISK_SLOW" | "STATE_DIR_FULL" | "STATE_DIR_NEARLY_FULL" => &[Part::SystemDisk],
-        "NODE_PROBLEM" if line.contains("system disk") => &[Part::SystemDisk],
-        "METAD_NOT_REPLICATING" => &[Part::ControlPort, Part::OnlyPort],
-        "LINK_LOSSY" if line.contains("metads' network") => &[Part::ControlPort, Part::OnlyPort],
+        "METADATA_DISK_SLOW" | "STATE_DIR_FULL" | "STATE_DIR_NEARLY_FULL" => &[Part::SystemDisk],
+        "HOST_PROBLEM" if line.contains("system disk") => &[Part::SystemDisk],
+        "METADATA_NOT_REPLICATING" => &[Part::ControlPort, Part::OnlyPort],
+        "LINK_LOSSY" if line.contains("metadata servers' network") => &[Part::ControlPort, Part::OnlyPort],
         "CLOCK_SKEW" => &[Part::Clock],
         code if code.starts_with("DRIVE_") => &[Part::Drive],
         code if code.starts_with("LINK_") => &[Part::StoragePort, Part::OnlyPort],
@@ -62,7 +62,7 @@ pub fn is_wrong(line: &str, fault: Fault, metads: &Metads) -> bool {
         "LINK_MTU_MISMATCH" if !matches!(fault.effect, Effect::LosesLargePackets) => true,
         "LINK_CORRUPTING" if !matches!(fault.effect, Effect::CorruptsPackets) => true,
         // These name the host that suffers, and make no claim about the cause.
-        "VOLUME_STALLED" | "NODE_PROBLEM" | "NODE_UNREPORTED" if parts.is_empty() => false,
+        "VOLUME_STALLED" | "HOST_PROBLEM" | "HOST_UNREPORTED" if parts.is_empty() => false,
         // Other programs on this machine can make it true.
         "HOST_OVERLOADED" => false,
         _ if parts.contains(&Part::OnlyPort) => {
@@ -81,13 +81,16 @@ fn blaming_a_sound_host_part_or_link_is_wrong() {
         ("LINK_LOSSY/n1: Packet loss between n1 and n2", false),
         ("LINK_LOSSY/n1: Packet loss between n1 and n2, n3", true),
         ("LINK_MTU_MISMATCH/n2: MTU mismatch between n2 and n1", true),
-        ("DRIVE_SLOW/3fa8: Drive 3fa8 on node n2 is slow", true),
-        ("NODE_DOWN/n2: Node n2 is down", false),
-        ("NODE_DOWN/n3: Node n3 is down", true),
-        ("METAD_DOWN/metad 8: metad 8 on n2 is not responding", false),
-        ("METAD_DOWN/metad 7: metad 7 on n1 is not responding", true),
-        ("METAD_NOT_REPLICATING/metad 8: metad 8 on n2 cannot reach metad 7 on n1", false),
-        ("NODE_PROBLEM/n2: Node n2 reports: a write to its system disk has hung", true),
+        ("DRIVE_SLOW/3fa8: Drive 3fa8 on host n2 is slow", true),
+        ("HOST_DOWN/n2: Host n2 is down", false),
+        ("HOST_DOWN/n3: Host n3 is down", true),
+        ("METADATA_SERVER_DOWN/metadata server 8: metadata server 8 on n2 is not responding", false),
+        ("METADATA_SERVER_DOWN/metadata server 7: metadata server 7 on n1 is not responding", true),
+        (
+            "METADATA_NOT_REPLICATING/metad 8: metadata server 8 on n2 cannot reach metadata server 7 on n1",
+            false,
+        ),
+        ("HOST_PROBLEM/n2: Host n2 reports: a write to its system disk has hung", true),
         ("VOLUME_DEGRADED: 2 volumes degraded", false),
     ] {
         assert_eq!(is_wrong(line, fault, &metads), expected, "{line}");

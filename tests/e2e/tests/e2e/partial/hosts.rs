@@ -117,9 +117,9 @@ impl Hosts {
         if host == HOSTS[0] {
             command.words("cluster init");
         } else {
-            command.words("cluster join").arg(self.json(HOSTS[0], "node add")?.string("token")?);
+            command.words("cluster join").arg(self.json(HOSTS[0], "host add")?.string("token")?);
         }
-        command.words(&format!("--no-systemd --node-name n{host} --root")).arg(path(host, ""));
+        command.words(&format!("--no-systemd --host-name n{host} --root")).arg(path(host, ""));
         command
             .args(["--address", &CONTROL.address(host), "--storage-address", &storage.address(host)])
             .run()?;

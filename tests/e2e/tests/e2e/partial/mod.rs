@@ -42,12 +42,12 @@ matrix! {
     drive_flaps: Standby, Drive, Flapping(&Io("write,flush fail")), "DRIVE_DOWN DRIVE_ERRORS";
     drive_corrupts_reads: Leader, Drive, Io("read corrupt"), "DRIVE_ERRORS DRIVE_DOWN";
 
-    system_disk_of_the_leader_hangs: Leader, SystemDisk, Io("write,flush hang"), "METAD_DISK_SLOW";
-    system_disk_of_a_follower_hangs: Follower, SystemDisk, Io("write,flush hang"), "METAD_DISK_SLOW";
-    system_disk_of_a_standby_hangs: Standby, SystemDisk, Io("write,flush hang"), "NODE_PROBLEM";
-    system_disk_is_slow: Leader, SystemDisk, Io("flush 800ms"), "METAD_DISK_SLOW";
-    system_disk_fails_writes: Leader, SystemDisk, Io("write,flush fail"), "METAD_DOWN";
-    system_disk_of_a_standby_fails_writes: Standby, SystemDisk, Io("write,flush fail"), "NODE_PROBLEM";
+    system_disk_of_the_leader_hangs: Leader, SystemDisk, Io("write,flush hang"), "METADATA_DISK_SLOW";
+    system_disk_of_a_follower_hangs: Follower, SystemDisk, Io("write,flush hang"), "METADATA_DISK_SLOW";
+    system_disk_of_a_standby_hangs: Standby, SystemDisk, Io("write,flush hang"), "HOST_PROBLEM";
+    system_disk_is_slow: Leader, SystemDisk, Io("flush 800ms"), "METADATA_DISK_SLOW";
+    system_disk_fails_writes: Leader, SystemDisk, Io("write,flush fail"), "METADATA_SERVER_DOWN";
+    system_disk_of_a_standby_fails_writes: Standby, SystemDisk, Io("write,flush fail"), "HOST_PROBLEM";
     system_disk_is_full: Follower, SystemDisk, Full, "STATE_DIR_FULL";
 
     storage_port_loses_packets: Standby, StoragePort, Loss(5), "LINK_LOSSY";
@@ -57,16 +57,16 @@ matrix! {
     storage_port_sends_nothing: Follower, StoragePort, SendsNothing, "LINK_ONE_WAY";
     storage_port_loses_large_packets: Follower, StoragePort, LosesLargePackets, "LINK_MTU_MISMATCH";
     storage_port_misses_one_host: Follower, StoragePort, CutFromLeader, "LINK_DOWN";
-    storage_port_flaps: Follower, StoragePort, Flapping(&Loss(100)), "LINK_DOWN LINK_LOSSY NODE_FLAPPING";
+    storage_port_flaps: Follower, StoragePort, Flapping(&Loss(100)), "LINK_DOWN LINK_LOSSY HOST_FLAPPING";
     storage_port_corrupts_packets: Leader, StoragePort, CorruptsPackets, "LINK_CORRUPTING";
 
     control_port_loses_packets: Leader, ControlPort, Loss(5), "LINK_LOSSY";
-    control_port_receives_nothing: Leader, ControlPort, ReceivesNothing, "NODE_DOWN METAD_DOWN";
-    control_port_loses_large_packets: Leader, ControlPort, LosesLargePackets, "METAD_NOT_REPLICATING NODE_DOWN";
-    control_port_misses_the_leader: Follower, ControlPort, CutFromLeader, "METAD_NOT_REPLICATING";
+    control_port_receives_nothing: Leader, ControlPort, ReceivesNothing, "HOST_DOWN METADATA_SERVER_DOWN";
+    control_port_loses_large_packets: Leader, ControlPort, LosesLargePackets, "METADATA_NOT_REPLICATING HOST_DOWN";
+    control_port_misses_the_leader: Follower, ControlPort, CutFromLeader, "METADATA_NOT_REPLICATING";
 
     only_port_loses_packets: Leader, OnlyPort, Loss(5), "LINK_LOSSY";
-    only_port_flaps: Leader, OnlyPort, Flapping(&Loss(100)), "NODE_DOWN NODE_FLAPPING";
+    only_port_flaps: Leader, OnlyPort, Flapping(&Loss(100)), "HOST_DOWN HOST_FLAPPING";
 
     clock_of_the_leader_is_ahead: Leader, Clock, Ahead(10), "CLOCK_SKEW";
     clock_of_a_follower_is_behind: Follower, Clock, Ahead(-10), "CLOCK_SKEW";

@@ -72,7 +72,7 @@ fn add_drives(cluster: &Cluster, drives: &[(&str, &str, u64)]) -> Result<()> {
     for (node, pool, mib) in drives {
         let path = cluster.dir().join(format!("{node}-{pool}"));
         std::fs::File::create(&path)?.set_len(mib * MIB)?;
-        cluster.ctl(&format!("drive add {} --node {node} --pool {pool} --yes", path.display()))?;
+        cluster.ctl(&format!("drive add {} --host {node} --pool {pool} --yes", path.display()))?;
     }
     wait_until("all drives to report", 60, || {
         let states = cluster.json("drive list")?.strings("drives", "state")?;
@@ -136,7 +136,7 @@ fn guests_can_write_what_is_shown_with_unequal_hosts_two_pools_and_a_quota() -> 
 
 /// Nearly every chunk needs both large hosts, and few copysets contain both.
 #[test]
-#[ignore = "fills seven nodes"]
+#[ignore = "fills seven hosts"]
 fn guests_can_write_what_is_shown_with_two_large_hosts_among_seven() -> Result<()> {
     let host = Host::optimized()?;
     prerequisites::require(&["fio", "prove"])?;

@@ -7,16 +7,16 @@ use std::process::Command;
 
 /// Adopts the drive `moved` in the work directory on `n1`, as soon as its old node is down.
 fn adopt(cluster: &Cluster) -> Result<()> {
-    eventually(60, || cluster.ctl("drive add moved --node n1 --no-format --dry-run"))?;
-    cluster.ctl("drive add moved --node n1 --no-format").map(drop)
+    eventually(60, || cluster.ctl("drive add moved --host n1 --no-format --dry-run"))?;
+    cluster.ctl("drive add moved --host n1 --no-format").map(drop)
 }
 
 #[test]
-#[ignore = "waits for nodes to be marked down"]
+#[ignore = "waits for hosts to be marked down"]
 fn sliced_drive_of_a_dead_host_is_adopted_with_the_only_copy() -> Result<()> {
     let cluster = Host::shared()?.cluster(2).drive_size("256MiB").set("auto_balance=off").start()?;
     std::fs::File::create(cluster.path("sliced"))?.set_len(512 * MIB)?;
-    cluster.ctl("drive add sliced --node n2 --slices 2 --yes")?;
+    cluster.ctl("drive add sliced --host n2 --slices 2 --yes")?;
     eventually(60, || {
         let states = cluster.json("drive list")?.strings("drives", "state")?;
         ensure!(states == ["up"; 3], "{states:?}");
@@ -33,7 +33,7 @@ fn sliced_drive_of_a_dead_host_is_adopted_with_the_only_copy() -> Result<()> {
         cluster.wait(volume, "detached")?;
     }
     cluster.program("cp").words("--sparse=always sliced copy").run()?;
-    cluster.refused("drive add copy --node n1 --no-format", "E1105")?;
+    cluster.refused("drive add copy --host n1 --no-format", "E1105")?;
     std::fs::remove_file(cluster.path("copy"))?;
 
     cluster.kill("n2")?;
@@ -50,7 +50,7 @@ fn sliced_drive_of_a_dead_host_is_adopted_with_the_only_copy() -> Result<()> {
 }
 
 #[test]
-#[ignore = "waits for nodes to be marked down"]
+#[ignore = "waits for hosts to be marked down"]
 fn guest_survives_an_adoption_that_puts_two_replicas_on_one_node() -> Result<()> {
     let cluster = Host::shared()?.cluster(3).drive_size("256MiB").start()?;
     cluster.create_volume("v", "16MiB --copies 2 --near n1")?;
@@ -74,7 +74,7 @@ fn renamed_node_keeps_its_guest_and_knows_its_name_after_a_restart() -> Result<(
     let cluster = Host::shared()?.cluster(1).drive_size("256MiB").start()?;
     cluster.create_volume("v", "16MiB")?;
     let mut guest = qemu::StorageDaemon::start(&cluster, "n1", "v")?;
-    cluster.ctl("node rename n1 storage")?;
+    cluster.ctl("host rename n1 storage")?;
     guest.io(&["write -P 7 0 4k", "flush"])?;
     drop(guest);
     eventually(30, || {
@@ -84,7 +84,7 @@ fn renamed_node_keeps_its_guest_and_knows_its_name_after_a_restart() -> Result<(
     })?;
     cluster.kill("all")?;
     cluster.start("m1 m2 m3 n1")?;
-    assert_eq!(cluster.json("node list")?.strings("nodes", "name")?, ["storage"]);
+    assert_eq!(cluster.json("host list")?.strings("nodes", "name")?, ["storage"]);
     eventually(60, || qemu::io(&cluster.uri("n1", "v"), &["read -P 7 0 4k"]))?;
     cluster.destroy()
 }
@@ -100,7 +100,7 @@ fn volume_is_not_healthy_after_its_node_returns_with_an_empty_drive() -> Result<
     let starting = cluster.command("dev start n2").start()?;
     cluster.wait_until_degraded("v", "n2")?;
     assert!(cluster.ctl("volume wait v --timeout 1").is_err());
-    cluster.command("node ok-to-stop n3").outcome()?.exit_code(1)?;
+    cluster.command("host ok-to-stop n3").outcome()?.exit_code(1)?;
     drop(starting);
     cluster.destroy()
 }
@@ -116,7 +116,7 @@ await() { for attempt in $(seq 300); do if eval "$1"; then return; fi; sleep 0.2
 mkdir "$dir/disk"
 mount -t tmpfs -o size=256m none "$dir/disk"
 trap 'ctl dev down --wipe --yes' EXIT
-ctl dev up --nodes 1 --drive-size 256MiB
+ctl dev up --hosts 1 --drive-size 256MiB
 ctl dev kill all
 for daemon in m1 m2 m3 n1; do
     rm -rf "$dir/c/$daemon/state/reserve" "$dir/c/$daemon/state/metad.created"

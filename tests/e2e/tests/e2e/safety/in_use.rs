@@ -15,7 +15,7 @@ fn start(nodes: u32) -> Result<Cluster> {
 }
 
 #[test]
-#[ignore = "restarts a node twice"]
+#[ignore = "restarts a host twice"]
 fn an_idle_guest_keeps_its_volume_across_restarts_of_blockd() -> Result<()> {
     if !prerequisites::available(&["qemu-storage-daemon", "qemu-io"])? {
         return Ok(());

@@ -195,7 +195,7 @@ fn a_node_that_lacks_the_repository_or_a_hook_is_named() -> Result<()> {
         let blockctl = cluster.host().bin_dir().join("blockctl");
         cluster.program("unshare").words("-m sh -c").arg(script).arg(blockctl).arg(cluster.dir()).run()?;
         wait_for_output(&cluster, "status --format json", cause)?;
-        wait_for_output(&cluster, "doctor --format json", "Node n2 cannot use repository r")?;
+        wait_for_output(&cluster, "doctor --format json", "Host n2 cannot use repository r")?;
     }
     cluster.destroy()
 }

@@ -29,7 +29,7 @@ fn a_drill_or_restore_that_does_not_fit_is_refused_and_leaves_nothing() -> Resul
     fill(&cluster, "big", 270)?;
     cluster.ctl("backup create big")?;
     wait_until("the usage to be reported", 60, || Ok(cluster.used_bytes()? >= 270 * MIB))?;
-    cluster.refused("backup drill big", "E2747")?;
+    cluster.refused("backup test big", "E2747")?;
     cluster.refused("backup restore big --as back", "E2747")?;
     assert_eq!(cluster.volumes()?, ["big"]);
     ensure!(trash(&cluster)?.is_empty());

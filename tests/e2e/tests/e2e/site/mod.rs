@@ -88,7 +88,7 @@ fn scaled_disks(percent: u64) -> Vec<Disk> {
 }
 
 #[test]
-#[ignore = "ages a cluster of seven nodes by a month"]
+#[ignore = "ages a cluster of seven hosts by a month"]
 fn the_aged_site_serves_its_guests_through_every_operation_and_failure() -> Result<()> {
     let percent = chosen_percent()?;
     let mut host = Host::optimized()?;
@@ -148,12 +148,12 @@ fn run_steps(site: &mut Site, calendar: &mut Calendar, disks: &[Disk]) -> Result
         observer.step(&format!("restart {node}"), Some(&node), RETURN, restart)?;
     }
     observer.step("crash n2", Some("n2"), RETURN, || operations::interrupt(site, calendar, "n2", "KILL"))?;
-    observer.step("crash the metad leader", None, OPERATION, || operations::crash_leader(site))?;
+    observer.step("crash the cluster leader", None, OPERATION, || operations::crash_leader(site))?;
     observer.step("rebuild n7", Some("n7"), EVACUATION, || operations::rebuild(site, "n7"))?;
     observer.step("drain n6", None, EVACUATION, || operations::drain(site, "n6"))?;
 
     observer.step("sample the history", None, OPERATION.times(ageing::SAMPLES), || calendar.sample(site))?;
-    observer.step("compare the replicas", None, OPERATION, || operations::compare(site))?;
+    observer.step("compare the copies", None, OPERATION, || operations::compare(site))?;
     observer.step("rewind", None, OPERATION, || operations::rewind(site, calendar))?;
     observer.step("delete", None, OPERATION, || operations::delete(site))
 }

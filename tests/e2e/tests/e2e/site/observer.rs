@@ -86,7 +86,7 @@ impl<'a> Observer<'a> {
 
     /// Reports the faults among the new events. A long step must call this before the event log wraps around.
     pub fn examine_events(&self, step: &str, victim: Option<&str>) -> Result<()> {
-        let mut excuses = Vec::from_iter(victim.map(|node| format!("Node {node} ")));
+        let mut excuses = Vec::from_iter(victim.map(|node| format!("Host {node} ")));
         for drive in self.cluster.json("drive list")?.list("drives")? {
             if Some(drive.string("node")?) == victim {
                 excuses.push(drive.string("id")?.into());

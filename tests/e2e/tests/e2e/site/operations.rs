@@ -106,7 +106,7 @@ pub fn interrupt(site: &mut Site, calendar: &Calendar, node: &str, signal: &str)
     }
     // A node prefers its own replicas, which have this minute only from the resync.
     let layout =
-        site.layouts().find(|layout| layout.disk.node != node).context("all guests are on one node")?;
+        site.layouts().find(|layout| layout.disk.node != node).context("all guests are on one host")?;
     minute_ms.map_or(Ok(()), |minute_ms| site.sample_minute(layout, minute_ms, capture, node))
 }
 
@@ -133,16 +133,16 @@ pub fn rebuild(site: &mut Site, node: &str) -> Result<()> {
     for volume in cluster.volumes()? {
         cluster.ctl(&format!("volume wait {volume} --timeout {TIMEOUT_SECS}"))?;
     }
-    println!("    healthy {:.1?} after the loss of {node} with {replicas} replicas", lost.elapsed());
+    println!("    healthy {:.1?} after the loss of {node} with {replicas} copies", lost.elapsed());
     cluster.ctl("config set down_out=10m")?;
     cluster.start(node)
 }
 
 pub fn drain(site: &mut Site, node: &str) -> Result<()> {
-    let drain = site.cluster.json(&format!("node drain {node} --no-wait"))?;
+    let drain = site.cluster.json(&format!("host drain {node} --no-wait"))?;
     site.commit(None)?;
     site.cluster.ctl(&format!("job wait {} --timeout {TIMEOUT_SECS}", drain.string("job")?))?;
-    ensure!(replica_count(site, node)? == 0, "{node} still has replicas");
+    ensure!(replica_count(site, node)? == 0, "{node} still has copies");
     Ok(())
 }
 
@@ -176,5 +176,5 @@ pub fn delete(site: &mut Site) -> Result<()> {
 }
 
 fn replica_count(site: &Site, node: &str) -> Result<u64> {
-    site.cluster.json(&format!("node show {node}"))?.uint("replicas")
+    site.cluster.json(&format!("host show {node}"))?.uint("replicas")
 }

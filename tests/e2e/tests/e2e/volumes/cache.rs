@@ -94,7 +94,7 @@ impl Site {
         })?;
         let received =
             Vec::from_iter(received(self)?.into_iter().zip(before).map(|(now, before)| now - before));
-        println!("nodes {readers:?} received {received:?} bytes for {range:?}");
+        println!("hosts {readers:?} received {received:?} bytes for {range:?}");
         Ok(received)
     }
 

@@ -55,7 +55,7 @@ fn two_nodes_continue_on_one_copy_and_the_stale_copy_does_not_serve() -> Result<
     cluster.wait("v", "healthy")?;
     // This attach finds the other node down, and reads what the resync has copied.
     cluster.kill("n1")?;
-    wait_until("n1 to be down", 30, || Ok(cluster.json("node show n1")?["up"] == false))?;
+    wait_until("n1 to be down", 30, || Ok(cluster.json("host show n1")?["up"] == false))?;
     cluster.check("n2", "v", "v.log")?;
     cluster.destroy()
 }
@@ -70,7 +70,7 @@ fn the_number_of_copies_changes_under_a_guest() -> Result<()> {
     assert_eq!(cluster.show("v")?.uint("min_in_force")?, 2);
     cluster.refused("volume set v copies=2", "E1921")?;
     cluster.ctl("volume set v copies=2 min-in-sync=1 --yes")?;
-    wait_until("the surplus replica to be removed", 60, || Ok(cluster.replicas("v")?.len() == 2))?;
+    wait_until("the surplus copy to be removed", 60, || Ok(cluster.replicas("v")?.len() == 2))?;
     guest.stop()?;
     cluster.check("n1", "v", "v.log")?;
     cluster.destroy()

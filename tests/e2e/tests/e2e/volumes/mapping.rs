@@ -20,7 +20,7 @@ pub(super) fn can_map() -> Result<bool> {
 /// Returns the command that maps a volume on `node`, with its link in the work directory `dev-NODE`.
 fn map_command(cluster: &Cluster, node: &str, args: &str) -> Command {
     let mut command =
-        cluster.command(&format!("--format json volume attach --device --method fuse --node {node} {args}"));
+        cluster.command(&format!("--format json volume attach --device --method fuse --host {node} {args}"));
     command.env("BLOCKD_LINK_DIR", cluster.path(&format!("dev-{node}")));
     command
 }
@@ -185,7 +185,7 @@ fn device_is_fenced_after_another_node_has_used_its_volume() -> Result<()> {
     let mut same_link = map_command(&cluster, "n2", "v");
     same_link.env("BLOCKD_LINK_DIR", cluster.path("dev-n1")).outcome()?.error_code("E2402")?;
     eventually(60, || Device::map(&cluster, "n2", "v"))?.write(2)?;
-    cluster.ctl("volume detach --device v --node n2")?;
+    cluster.ctl("volume detach --device v --host n2")?;
 
     cluster.start("n1")?;
     wait_until("the device to be fenced", 60, || Ok(states(&cluster)? == ["fenced"]))?;

@@ -188,7 +188,7 @@ fn fail_over(worker: &Worker, device: &Device, signal: &str) -> Result<()> {
         let node = worker.serving_node()?;
         let start = std::time::Instant::now();
         worker.cluster.signal(&node, signal)?;
-        wait_until("a connection to another node", 90, || Ok(worker.serving_node()? != node))?;
+        wait_until("a connection to another host", 90, || Ok(worker.serving_node()? != node))?;
         eprintln!("failed over from {node} in {:.1?} after SIG{signal}", start.elapsed());
         wait_for_writes(device)?;
         worker.cluster.start(&node)
@@ -258,7 +258,7 @@ fn published_volume_fails_over_grows_and_moves_between_hosts() -> Result<()> {
     unpublish(&cluster)?;
     b.publish(false)?;
     let third = b.map(None)?;
-    ensure!(write(&second, MARK, 9).is_err(), "a node's device has written after it was unpublished");
+    ensure!(write(&second, MARK, 9).is_err(), "a host's device has written after it was unpublished");
     n1.wait_for(State::Fenced)?;
     assert_eq!(read(&cluster, &third, MARK)?, 2);
     write(&third, MARK, 3)?;
@@ -297,7 +297,7 @@ fn published_volume_fails_over_grows_and_moves_between_hosts() -> Result<()> {
 }
 
 #[test]
-#[ignore = "waits out the silence of a node; needs root and /dev/fuse"]
+#[ignore = "waits out the silence of a host; needs root and /dev/fuse"]
 fn remote_device_leaves_a_hung_node_and_outlasts_a_blocked_volume() -> Result<()> {
     if !can_map()? {
         return Ok(());

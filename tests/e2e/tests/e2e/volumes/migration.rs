@@ -74,7 +74,7 @@ fn reads_become_local_after_a_migration() -> Result<()> {
     cluster.create_volume("v", "32MiB --chunk-size 16MiB --near n1")?;
     let holders = cluster.replicas("v")?;
     let target =
-        cluster.nodes().into_iter().find(|node| !holders.contains(node)).context("no node is empty")?;
+        cluster.nodes().into_iter().find(|node| !holders.contains(node)).context("no host is empty")?;
     let mut data = random_bytes(LENGTH.try_into()?);
     let mut source = open("n1")?;
     source.write(START, &data)?;
@@ -96,7 +96,7 @@ fn reads_become_local_after_a_migration() -> Result<()> {
     assert!(traffic_of_reading(&mut guest, &data)? >= LENGTH, "some reads were local from the start");
 
     cluster.ctl("volume set v follow_after=1s")?;
-    wait_until("a replica has followed the writing guest", 60, || {
+    wait_until("a copy has followed the writing guest", 60, || {
         data.rotate_left(1);
         guest.write(START, &data)?;
         Ok(cluster.show("v")?.uint("locality/local_chunks")? == 2 && cluster.replicas("v")?.len() == 3)

@@ -21,7 +21,7 @@ pub fn nbd(cluster: &Cluster, node: &str) -> Result<nbd_client::Client> {
 }
 
 pub fn listed(cluster: &Cluster, node: &str) -> Result<Value> {
-    Ok(cluster.json(&format!("volume attach --list --node {node}"))?["exports"][0].take())
+    Ok(cluster.json(&format!("volume attach --list --host {node}"))?["exports"][0].take())
 }
 
 pub fn wait_for_state(cluster: &Cluster, state: &str) -> Result<()> {
@@ -68,15 +68,15 @@ fn driver_reads_writes_and_sees_growth_until_it_is_fenced() -> Result<()> {
 
     cluster.ctl("project create v")?;
     cluster.ctl("volume clone v@s v/w")?;
-    let clone = cluster.json("volume attach v/w --vhost-user --node n2")?;
+    let clone = cluster.json("volume attach v/w --vhost-user --host n2")?;
     assert!(clone["serial"] == "v+w" && clone.string("qemu")?.contains(",id=blockd-v.vol.w,"), "{clone}");
     assert!(clone.string("socket")?.ends_with("/vhost-user/v+w.sock"), "{clone}");
     assert_eq!(Client::connect(clone.string("socket")?)?.read(32 * MIB - 512, 512)?, [1; 512]);
-    cluster.ctl("volume detach v/w --disconnect --node n2")?;
+    cluster.ctl("volume detach v/w --disconnect --host n2")?;
 
     assert!(Client::connect(&socket).is_err(), "a second hypervisor");
-    assert!(Client::connect(&cluster.attach("n3", "v")?).is_err(), "another node");
-    assert!(listed(&cluster, "n3")?.string("last_error")?.contains("attached on node n1"));
+    assert!(Client::connect(&cluster.attach("n3", "v")?).is_err(), "another host");
+    assert!(listed(&cluster, "n3")?.string("last_error")?.contains("attached on host n1"));
     cluster.refused("volume detach v", "E2412")?;
 
     // The socket and the guest's identity survive a restart.

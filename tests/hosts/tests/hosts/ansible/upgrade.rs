@@ -27,8 +27,8 @@ fn a_cluster_is_upgraded_while_guests_write() -> Result<()> {
 
         ensure!(ansible.play("upgrade", &inventory, "--check")?.changed_hosts()? == names(hosts));
         hosts[2].sh("systemctl stop blockd.socket blockd")?;
-        eventually(30, || hosts[0].sh("blockctl status | grep NODE_DOWN"))?;
-        ansible.play("upgrade", &inventory, "-e blockd_upgrade_timeout=2")?.failed_with("NODE_DOWN")?;
+        eventually(30, || hosts[0].sh("blockctl status | grep HOST_DOWN"))?;
+        ansible.play("upgrade", &inventory, "-e blockd_upgrade_timeout=2")?.failed_with("HOST_DOWN")?;
         ensure!(installed_packages(hosts)? == old, "an unhealthy cluster was upgraded");
         hosts[2].sh("systemctl start blockd")?;
         wait_for_cluster(&hosts[0], 3, 3, 3)?;
@@ -42,7 +42,7 @@ fn a_cluster_is_upgraded_while_guests_write() -> Result<()> {
         ensure!(ansible.play("upgrade", &inventory, "")?.changed_hosts()? == names(hosts));
         hosts.iter().try_for_each(Host::check_upgraded)?;
         eventually(120, || {
-            let versions = hosts[0].blockctl("node list --versions")?;
+            let versions = hosts[0].blockctl("host list --versions")?;
             let is_upgraded = |daemon: &serde_json::Value| {
                 daemon["version"] == env!("CARGO_PKG_VERSION") && daemon["level_max"] == versions["level"]
             };

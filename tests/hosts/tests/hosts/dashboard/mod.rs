@@ -18,7 +18,7 @@ const MAIL_HOST: &str = "10.77.0.254";
 const MAIL_SERVER: &str = include_str!("../../../../e2e/tests/e2e/monitoring/smtp_server.py");
 /// The time for a job, in seconds.
 const JOB_SECS: u64 = 600;
-const PAGES: &str = "overview guests guests/web plans volumes volumes/web backups projects nodes nodes/node03 jobs \
+const PAGES: &str = "overview guests guests/web plans volumes volumes/web backups projects hosts hosts/node03 jobs \
     events trash doctor doctor/web settings settings/alerts settings/users settings/login settings/keys settings/audit";
 
 #[test]
@@ -57,7 +57,7 @@ fn operate(lab: &Lab, hosts: &[Host], page: &Page) -> Result<()> {
     let _mail_server = set_up_alerts(lab, page)?;
     change_settings(first, page)?;
 
-    let drive = first.blockctl("node show node03")?.string("drives/0")?.to_owned();
+    let drive = first.blockctl("host show node03")?.string("drives/0")?.to_owned();
     let pages = format!("{PAGES} drives/{drive}");
     wait_for_cluster(first, 3, 3, 3)?;
     page.tour("healthy", &pages)?;
@@ -120,7 +120,7 @@ fn form_the_cluster(hosts: &[Host], page: &Page) -> Result<()> {
     }
     // A node can list its devices only once it has connected to the leader for orders.
     for host in hosts {
-        eventually(60, || hosts[0].blockctl(&format!("drive list --available --node {}", host.name())))?;
+        eventually(60, || hosts[0].blockctl(&format!("drive list --available --host {}", host.name())))?;
     }
     page.press("Add drives")?;
     for host in hosts {
@@ -336,9 +336,9 @@ fn restore_a_deleted_volume(host: &Host, page: &Page) -> Result<()> {
 }
 
 fn maintain_and_drill(host: &Host, page: &Page) -> Result<()> {
-    log_in_at(page, "nodes/node02")?;
+    log_in_at(page, "hosts/node02")?;
     page.press("Maintenance")?;
-    page.submit("Node node02 is in maintenance")?;
+    page.submit("Host node02 is in maintenance")?;
     page.browser.visit("overview")?;
     page.press("End the maintenance")?;
     page.submit("Ended the maintenance")?;
@@ -349,7 +349,7 @@ fn maintain_and_drill(host: &Host, page: &Page) -> Result<()> {
     page.fill(&[("confirm", "drill")])?;
     page.submit("Fire drill: ")?;
     eventually(JOB_SECS, || page.browser.wait_for("//dialog//span[.='Done' or .='Failed']"))?;
-    page.wait_for_text("Passed: 3 nodes")?;
+    page.wait_for_text("Passed: 3 hosts")?;
     page.inspect("dialog-drill")?;
     page.close()?;
     wait_for_cluster(host, 3, 3, 3)

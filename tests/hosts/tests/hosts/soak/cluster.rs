@@ -57,7 +57,7 @@ pub fn form(hosts: &[Host]) -> Result<()> {
     ctl(admin, "key generate")?;
     admin.sh("cp /etc/blockd/keys.toml /nas/")?;
     for host in &hosts[1..] {
-        let token = ctl(admin, "node add")?;
+        let token = ctl(admin, "host add")?;
         ctl(host, &format!("cluster join {}", token.string("token")?))?;
         host.sh("install -m 600 /nas/keys.toml /etc/blockd/")?;
     }
@@ -100,19 +100,19 @@ pub fn set_plans(admin: &Host) -> Result<()> {
 pub fn upgrade(admin: &Host, host: &Host) -> Result<()> {
     let name = host.name();
     note(&format!("Upgrading {name}"))?;
-    ctl(admin, &format!("node maintenance on {name}"))?;
-    patiently(|| ctl(admin, &format!("node ok-to-stop {name}")))?;
+    ctl(admin, &format!("host maintenance on {name}"))?;
+    patiently(|| ctl(admin, &format!("host ok-to-stop {name}")))?;
     host.install(&hosts::package()?)?;
     host.sh("systemctl try-restart metad blockd")?;
     patiently(|| host.check_upgraded())?;
-    patiently(|| ctl(admin, &format!("node maintenance off {name}")))?;
+    patiently(|| ctl(admin, &format!("host maintenance off {name}")))?;
     wait_for_recovery(admin)
 }
 
 /// Waits for the highest feature level, and switches on the remaining features.
 pub fn finish_upgrade(admin: &Host) -> Result<()> {
     patiently(|| {
-        let versions = ctl(admin, "node list --versions")?;
+        let versions = ctl(admin, "host list --versions")?;
         let level = versions.uint("level")?;
         let has_risen = versions.list("daemons")?.iter().all(|daemon| daemon["level_max"] == level);
         ensure!(has_risen, "the feature level has not risen: {versions}");
@@ -131,10 +131,10 @@ pub fn finish_upgrade(admin: &Host) -> Result<()> {
 /// Waits until the cluster has its full redundancy, so that the next fault is within its guarantees.
 pub fn wait_for_recovery(admin: &Host) -> Result<()> {
     let reduces_redundancy = |code: &String| {
-        let areas = ["NODE_", "METAD_", "DRIVE_", "REPLICA_", "VOLUME_"];
+        let areas = ["HOST_", "METADATA_", "DRIVE_", "COPY_", "VOLUME_"];
         areas.iter().any(|area| code.starts_with(area))
             && !code.contains("_SLOW")
-            && code != "NODE_CHECK_FAILED"
+            && code != "HOST_CHECK_FAILED"
     };
     // The leader learns of a fault from heartbeats, so a single good answer may be older than the fault.
     let mut good_answers = 0;

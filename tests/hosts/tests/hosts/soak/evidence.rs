@@ -14,12 +14,12 @@ const DISK_BYTES_MAX: u64 = 19_000_000_000;
 
 const HOST_REPORT: &str = "exec 2>&1; set +e -x
     timeout 10 blockctl status
-    timeout 10 blockctl node show --local
+    timeout 10 blockctl host show --local
     timeout 10 systemctl --no-pager status blockd metad blockd-backup guest load
     grep . /proc/loadavg /proc/pressure/*
     ss -tnp";
 const CLUSTER_REPORT: &str = "exec 2>&1; set +e -x
-    for command in doctor 'node list --versions' 'node list' 'drive list' 'volume list' 'job list' 'events --limit 10000'; do
+    for command in doctor 'host list --versions' 'host list' 'drive list' 'volume list' 'job list' 'events --limit 10000'; do
         timeout 20 blockctl $command
     done
     for volume in plain clone secret pair db archive copy; do

@@ -124,7 +124,7 @@ impl Fault {
             Kind::Corrupt => {
                 let nodes = ctl(&hosts[0], "volume show archive")?.strings("chunks/0/replicas", "node")?;
                 let index = hosts.iter().position(|host| host.name() == nodes[self.host % nodes.len()]);
-                index.with_context(|| format!("the volume archive is on unknown nodes: {nodes:?}"))
+                index.with_context(|| format!("the volume archive is on unknown hosts: {nodes:?}"))
             }
             _ => Ok(self.host),
         }
@@ -142,7 +142,7 @@ impl Fault {
             let status = ctl(admin, "status")?;
             let is_rebuilt =
                 status.uint("nodes_up")? < HOSTS as u64 && status.uint("volumes_unhealthy")? == 0;
-            ensure!(is_rebuilt, "the lost host's replicas were not rebuilt: {status}");
+            ensure!(is_rebuilt, "the lost host's copies were not rebuilt: {status}");
             Ok(())
         })?;
         ctl(admin, "config set down_out=10m")?;

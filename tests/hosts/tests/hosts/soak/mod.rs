@@ -155,7 +155,7 @@ impl Soak<'_> {
         let admin = &self.hosts[0];
         for volume in cluster::BUSY_VOLUMES.into_iter().chain(["template", "archive"]) {
             let report = ctl(admin, &format!("volume verify {volume}"))?;
-            ensure!(report["clean"] == true, "the replicas of {volume} differ: {report}");
+            ensure!(report["clean"] == true, "the copies of {volume} differ: {report}");
         }
         crate::read(admin, "archive", cluster::ARCHIVE_BYTE)?;
         let backups = ctl(admin, "backup verify")?;

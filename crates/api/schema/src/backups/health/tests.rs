@@ -125,7 +125,7 @@ fn a_backup_is_overdue_after_one_interval_but_at_most_six_hours() {
 fn a_policy_that_no_daemon_runs_is_overdue() {
     let mut cluster = Cluster::with_policy("0 * * * *", Some("0 0 * * *"));
     assert_eq!([cluster.codes(HOUR - 1), cluster.codes(HOUR)], ["", "BACKUP_OVERDUE"]);
-    assert_eq!(cluster.codes(DAY), "BACKUP_OVERDUE DRILL_OVERDUE");
+    assert_eq!(cluster.codes(DAY), "BACKUP_OVERDUE RESTORE_TEST_OVERDUE");
     assert_eq!(cluster.warnings(DAY)[0].since_ms, Some(START));
 }
 
@@ -162,12 +162,12 @@ fn drills_damage_and_the_metadata_have_warnings() {
     cluster.run(0, &["a"]);
     let passed = DrillResult { finished_ms: START + HOUR, ..DrillResult::default() };
     cluster.put("r/a", &passed);
-    assert_eq!([cluster.codes(2 * DAY - 1), cluster.codes(2 * DAY)], ["", "DRILL_OVERDUE"]);
+    assert_eq!([cluster.codes(2 * DAY - 1), cluster.codes(2 * DAY)], ["", "RESTORE_TEST_OVERDUE"]);
     cluster.put("r/a", &DrillResult { finished_ms: START + 2 * DAY, failure: Some("fsck".into()), ..passed });
     let metadata_failure = Some(Incident::default());
     cluster
         .put("r", &RepositoryStatus { damaged: vec!["id".into()], metadata_failure, ..Default::default() });
-    assert_eq!(cluster.codes(2 * DAY), "BACKUP_FAILED BACKUP_DAMAGED DRILL_FAILED");
+    assert_eq!(cluster.codes(2 * DAY), "BACKUP_FAILED BACKUP_DAMAGED RESTORE_TEST_FAILED");
 }
 
 #[test]
@@ -228,6 +228,6 @@ fn a_node_that_lacks_a_repository_is_named_while_the_cluster_has_that_repository
     cluster.put("n2", &DaemonStatus { checks, ..Default::default() });
     assert_eq!(cluster.codes(0), "");
     cluster.put("r", &RepositoryConfig { connected: true, ..Default::default() });
-    assert_eq!(cluster.warnings(0)[0].text, "Node n2 cannot use repository r: not mounted");
+    assert_eq!(cluster.warnings(0)[0].text, "Host n2 cannot use repository r: not mounted");
     assert_eq!(cluster.warnings(0)[0].subject, Some(ProblemSubject::of_repository("r")));
 }

@@ -65,7 +65,7 @@ impl BackupState {
             overdue(health_codes::BACKUP_OVERDUE, "backup", self.overdue_backups(now_ms)),
             self.damage(),
             self.drill_failures(),
-            overdue(health_codes::DRILL_OVERDUE, "drill", self.overdue_drills(now_ms)),
+            overdue(health_codes::RESTORE_TEST_OVERDUE, "restore test", self.overdue_drills(now_ms)),
             self.lag(now_ms),
             self.cold_conflicts(),
         ];
@@ -78,14 +78,14 @@ impl BackupState {
     pub fn lack_of(&self, need: &Need) -> Option<HealthCheck> {
         let lacking = self.lacking(need);
         let (_, failure) = lacking.first()?;
-        let noun = if lacking.len() == 1 { "Node" } else { "Nodes" };
+        let noun = if lacking.len() == 1 { "Host" } else { "Hosts" };
         let nodes = Vec::from_iter(lacking.iter().map(|(node, _)| *node)).join(", ");
         let text = format!("{noun} {nodes} cannot use {need}: {}", failure.summary());
         Some(HealthCheck {
             subject: (need.kind() == NeedKind::Repository).then(|| ProblemSubject::of_repository(&need.name)),
             instance: Some(need.to_string()),
             error: Some(ErrorDetail::clone(failure)),
-            ..HealthCheck::warning(health_codes::NODE_CHECK_FAILED, text, failure.fix.clone())
+            ..HealthCheck::warning(health_codes::HOST_CHECK_FAILED, text, failure.fix.clone())
         })
     }
 
@@ -103,7 +103,7 @@ impl BackupState {
         let stalled = self.pending_tasks().filter(|task| now_ms.saturating_sub(since(task)) > limit);
         summarize(stalled.map(|task| {
             let text = format!("No backup daemon is working on job {} ({})", task.id, task.work.describe());
-            let action = "on each node: systemctl start blockd-backup";
+            let action = "on each host: systemctl start blockd-backup";
             HealthCheck::warning(health_codes::BACKUP_TASKS_STALLED, text, action).since(since(task))
         }))
     }
@@ -167,12 +167,12 @@ impl BackupState {
         summarize(failed.map(|(drill, failure)| {
             let volume = &drill.volume;
             let repository = &drill.repository;
-            let text = format!("The restore drill of volume {volume} from {repository} failed: {failure}");
+            let text = format!("The restore test of volume {volume} from {repository} failed: {failure}");
             let command = drill.command.as_ref().map(|name| format!(" --command {name}")).unwrap_or_default();
             let action = format!(
-                "remove the cause, and run blockctl backup drill {volume} --repository {repository}{command}"
+                "remove the cause, and run blockctl backup test {volume} --repository {repository}{command}"
             );
-            HealthCheck::warning(health_codes::DRILL_FAILED, text, action).since(drill.finished_ms)
+            HealthCheck::warning(health_codes::RESTORE_TEST_FAILED, text, action).since(drill.finished_ms)
         }))
     }
 

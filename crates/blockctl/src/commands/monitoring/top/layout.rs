@@ -68,7 +68,7 @@ fn summary(sample: &ClusterSample) -> [Line; SUMMARY_LINES] {
         status.name,
         time_of_day(sample.time_ms),
         status.nodes_up,
-        count(status.nodes, "node"),
+        count(status.nodes, "host"),
         status.drives_up,
         count(status.drives, "drive"),
         count(status.volumes, "volume"),
@@ -191,7 +191,7 @@ pub fn frame(state: &mut State, width: usize, height: usize) -> Vec<Line> {
         lines[1] = line(Style::Error, format!("NO UPDATES: {}", error.message));
     }
     lines.resize(height.saturating_sub(1), line(Style::Plain, ""));
-    let keys = format!("q quit  v volumes  n nodes  d drives  s sort: {}{position}", name_of(&state.sort));
+    let keys = format!("q quit  v volumes  h hosts  d drives  s sort: {}{position}", name_of(&state.sort));
     lines.push(line(Style::Bar, keys));
     for Line { text, style } in &mut lines {
         *text = clip(text, width);

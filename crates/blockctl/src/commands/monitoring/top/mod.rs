@@ -15,7 +15,7 @@ use state::{Sort, State, View};
 use std::io::IsTerminal;
 use tokio::sync::mpsc;
 
-/// Show the live load of the volumes, nodes and drives.
+/// Show the live load of the volumes, hosts and drives.
 ///
 /// On a terminal, the view fills the screen and is updated every two seconds. Press `v`, `n`, `d` or Tab to change the
 /// view, `s` to change the order, the arrow keys to scroll, and `q` to quit. Otherwise, and in JSON or YAML, the
@@ -67,7 +67,7 @@ fn press(state: &mut State, key: KeyEvent, page: usize) -> bool {
         KeyCode::Char('c') if key.modifiers.contains(KeyModifiers::CONTROL) => return false,
         KeyCode::Char('q' | 'Q') | KeyCode::Esc => return false,
         KeyCode::Char('v') => state.view = View::Volumes,
-        KeyCode::Char('n') => state.view = View::Nodes,
+        KeyCode::Char('h') => state.view = View::Hosts,
         KeyCode::Char('d') => state.view = View::Drives,
         KeyCode::Tab => state.view = next(state.view),
         KeyCode::Char('s') => state.sort = next(state.sort),

@@ -101,11 +101,11 @@ impl View {
     pub(super) fn columns(self) -> Vec<Column> {
         let (before, after): (&[Column], &[Column]) = match self {
             View::Volumes => (
-                &[text("VOLUME", 0), text("NODE", 4), text("STATE", 6)],
+                &[text("VOLUME", 0), text("HOST", 4), text("STATE", 6)],
                 &[figure("QUEUE", 5, 8), figure("OLDEST", 7, 7), figure("USED", 9, 7), figure("SIZE", 7, 9)],
             ),
-            View::Nodes => (
-                &[text("NODE", 0), text("STATE", 1)],
+            View::Hosts => (
+                &[text("HOST", 0), text("STATE", 1)],
                 &[
                     figure("NET-IN", 11, 8),
                     figure("NET-OUT", 11, 8),
@@ -115,7 +115,7 @@ impl View {
                 ],
             ),
             View::Drives => (
-                &[text("DRIVE", 0), text("NODE", 1), text("STATE", 4)],
+                &[text("DRIVE", 0), text("HOST", 1), text("STATE", 4)],
                 &[figure("USE%", 4, 4), figure("WEAR", 4, 7), text("PATH", 8)],
             ),
         };
@@ -198,7 +198,7 @@ impl Overview {
     pub(super) fn rows(&self, view: View, sort: Sort) -> Vec<Row> {
         let rows = match view {
             View::Volumes => sorted(&self.volumes(), sort, volume_row, |_| ()),
-            View::Nodes => sorted(&self.sample.nodes, sort, node_row, |_| ()),
+            View::Hosts => sorted(&self.sample.nodes, sort, node_row, |_| ()),
             View::Drives => sorted(&self.sample.drives, sort, drive_row, |_| ()),
         };
         rows.into_iter().map(|(row, ())| row).collect()

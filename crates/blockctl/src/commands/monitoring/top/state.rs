@@ -9,7 +9,7 @@ use errors::Failure;
 pub enum View {
     #[default]
     Volumes,
-    Nodes,
+    Hosts,
     Drives,
 }
 

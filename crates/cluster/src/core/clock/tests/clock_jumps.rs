@@ -70,8 +70,7 @@ fn a_jump_neither_hastens_nor_delays_a_rebuild() {
         let mut fleet = fleet(4);
         fleet.set("down_out", "3m");
         let branch = fleet.state.volume_named("v").expect("created").1.branch;
-        let holder =
-            (1..=4).find(|n| fleet.replicas_on_node(branch, *n) > 0).expect("some node has a replica");
+        let holder = (1..=4).find(|n| fleet.replicas_on_node(branch, *n) > 0).expect("some host has a copy");
         fleet.kill_until_down(holder, 5);
         boot_with_clock(&mut fleet, jumped, 2);
         assert_eq!(fleet.placements(), 0);

@@ -54,7 +54,7 @@ pub(crate) fn slow_drive_check(state: &MetaState) -> Option<HealthCheck> {
     (!names.is_empty()).then(|| HealthCheck {
         health: Health::Warn.into(),
         code: health_codes::VOLUME_ON_SLOW_DRIVE.into(),
-        action: "run blockctl cluster balance; if the replicas stay, add fast drives to their pool".into(),
+        action: "run blockctl cluster balance; if the copies stay, add fast drives to their pool".into(),
         text: format!(
             "{} with latency=low on slow drives: {}",
             count(names.len(), "volume"),

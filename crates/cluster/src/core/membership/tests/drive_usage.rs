@@ -25,7 +25,7 @@ fn used(fleet: &mut Fleet, percent: u64) -> Option<(Health, String)> {
     let mut all = checks(fleet);
     assert!(all.len() <= 1, "{all:?}");
     let (health, code, text, since) = all.pop()?;
-    assert_eq!((text, since), (format!("Drive {} on node node-2 is {percent}% full", drive(2)), true));
+    assert_eq!((text, since), (format!("Drive {} on host node-2 is {percent}% full", drive(2)), true));
     Some((health, code))
 }
 /// Returns the messages of all drive usage events.
@@ -49,7 +49,7 @@ fn each_usage_threshold_is_reported_once() {
     );
     assert_eq!(used(&mut fleet, 96), check(Health::Err, "DRIVE_FULL"));
     assert_eq!(used(&mut fleet, 10), None);
-    let event_text = |suffix: &str| format!("Drive {} on node node-2 {suffix}", drive(2));
+    let event_text = |suffix: &str| format!("Drive {} on host node-2 {suffix}", drive(2));
     let wanted = [
         event_text("is 80% full"),
         event_text("is 90% full"),
@@ -79,7 +79,7 @@ fn nodes_receive_the_full_threshold() {
     assert_eq!((inbox(&mut fleet, 1), inbox(&mut fleet, 3)), (vec![85], vec![85]));
     fleet.kill(3);
     fleet.start(3);
-    assert_eq!(inbox(&mut fleet, 3), vec![85], "a restarted node receives the threshold at once");
+    assert_eq!(inbox(&mut fleet, 3), vec![85], "a restarted host receives the threshold at once");
     fleet.used.insert(NodeId(2), 86 * PERCENT);
     fleet.run(Span::secs(1));
     assert_eq!(checks(&mut fleet)[0].1, "DRIVE_FULL");

@@ -17,7 +17,7 @@ fn a_flapping_node_stays_marked_down_longer_each_time() {
     let mut fleet = Fleet::new(5);
     let took: Vec<u64> = (0..8).map(|_| flap(&mut fleet, 2)).collect();
     assert_eq!(took, [0, 0, 5, 10, 20, 40, 60, 60]);
-    assert_eq!(flap(&mut fleet, 3), 0, "other nodes are not affected");
+    assert_eq!(flap(&mut fleet, 3), 0, "other hosts are not affected");
     // A new leader knows the flap count, and restarts the damping period.
     fleet.kill_until_down(2, 5);
     fleet.start(2);
@@ -40,8 +40,8 @@ fn damping_is_reported_and_restarts_if_the_node_fails_again() {
     fleet.start(2);
     fleet.run(Span::secs(4));
     let c = fleet.status();
-    assert_eq!((c.checks.len(), c.checks[0].code.as_str()), (1, "NODE_FLAPPING"));
-    assert_eq!(c.checks[0].text, "Node node-2 has gone down 4 times in a row");
+    assert_eq!((c.checks.len(), c.checks[0].code.as_str()), (1, "HOST_FLAPPING"));
+    assert_eq!(c.checks[0].text, "Host node-2 has gone down 4 times in a row");
     assert!(
         c.checks[0].action.starts_with("it will be marked up in 7 s if it stays"),
         "{}",
@@ -68,7 +68,7 @@ fn after_a_mass_failure_nodes_may_come_back_one_by_one() {
         fleet.kill(n);
     }
     fleet.run(Span::secs(60));
-    assert_eq!(fleet.placements(), 0, "four of nine nodes down is a mass failure");
+    assert_eq!(fleet.placements(), 0, "four of nine hosts down is a mass failure");
     // From here on, at most a third of the nodes are down, but they have been down for much longer than
     // `down_out`.
     fleet.start(5);

@@ -30,7 +30,7 @@ fn a_node_is_known_by_its_identity() {
     };
     let b = AdminResponse::of(&NodeAdded { node: NodeId(2), cluster: ClusterId(77) });
     assert_eq!(world.admin(join("b", 2)), Ok(b.clone()));
-    assert_eq!(world.admin(join("b", 2)), Ok(b), "the same node may join again");
+    assert_eq!(world.admin(join("b", 2)), Ok(b), "the same host may join again");
     assert_eq!(
         world.refusal_code(join("b", 3)),
         ErrorCode::NODE_ID_IN_USE,
@@ -38,7 +38,7 @@ fn a_node_is_known_by_its_identity() {
     );
     assert_eq!(world.admin(join("node-1", 1)).map(|_| ()), Ok(()));
     assert_eq!(world.state.nodes()[&NodeId(1)].address, "10.9.9.9:1", "rejoining updates the address");
-    assert!(world.state.node_down(NodeId(2)), "a node is down until its first heartbeat");
+    assert!(world.state.node_down(NodeId(2)), "a host is down until its first heartbeat");
 }
 
 #[test]
@@ -60,7 +60,7 @@ fn a_node_belongs_to_the_state_directory_that_registered_first() {
     assert_eq!(
         world.admin(register(5, "a:1", 1)),
         Ok(known.clone()),
-        "the first registration claims the node"
+        "the first registration claims the host"
     );
     world.up(2, 1);
     assert_eq!(world.admin(register(5, "a:2", 2)), Ok(known.clone()), "the owner may change its address");
@@ -87,7 +87,7 @@ fn a_node_belongs_to_the_state_directory_that_registered_first() {
     assert_eq!(
         world.refusal_code(register(7, "a:2", 2)),
         ErrorCode::NODE_ID_IN_USE,
-        "restarts do not earn a node's identity"
+        "restarts do not earn a host's identity"
     );
     world.up(2, 2);
     assert_eq!(
@@ -113,13 +113,13 @@ fn a_readmitted_node_passes_to_one_new_state_directory_and_shuts_out_the_old_one
     assert_eq!(
         world.refusal_code(NodeReadmit { node }),
         ErrorCode::READMIT_WHILE_UP,
-        "a live host keeps its node"
+        "a live host keeps its host"
     );
     world.down(1);
     assert_eq!(
         world.refusal_code(join(8)),
         ErrorCode::NODE_ID_IN_USE,
-        "being down does not release the node"
+        "being down does not release the host"
     );
     assert_eq!(world.admin(NodeReadmit { node }), Ok(AdminResponse::Done));
     assert_eq!(world.refusal_code(old_host()), ErrorCode::NODE_ID_IN_USE);
@@ -128,7 +128,7 @@ fn a_readmitted_node_passes_to_one_new_state_directory_and_shuts_out_the_old_one
     }
     assert_eq!([world.refusal_code(join(9)), world.refusal_code(old_host())], [ErrorCode::NODE_ID_IN_USE; 2]);
     assert_eq!(world.state.nodes()[&node].address, "new:1");
-    assert_eq!(world.state.drives()[&drive_of(1)].node, node, "the node keeps its drives");
+    assert_eq!(world.state.drives()[&drive_of(1)].node, node, "the host keeps its drives");
 }
 
 #[test]
@@ -141,7 +141,7 @@ fn a_node_is_removed_when_it_is_down_and_empty() {
     world.down(4);
     assert_eq!(world.admin(remove(4)), Ok(AdminResponse::Done));
     assert_eq!(world.admin(remove(4)), err_not_found(ObjectKind::Node, "n4"));
-    assert!(!world.state.drives().contains_key(&drive_of(4)), "the node's drives are removed too");
+    assert!(!world.state.drives().contains_key(&drive_of(4)), "the host's drives are removed too");
     assert_eq!(
         world.admin(VolumeDelete { volume, force: None, with_snapshots: false }),
         Ok(AdminResponse::Done)
@@ -248,7 +248,7 @@ fn replicas_of_a_rolled_back_drive_become_stale_unless_last_in_sync() {
     assert_eq!(
         world.config(branch, 1),
         before[1],
-        "the last in-sync replica is left for an operator to decide on"
+        "the last in-sync copy is left for an operator to decide on"
     );
     assert!(world.state.drive_down(drive_of(1)));
     let expected =
@@ -279,7 +279,7 @@ fn a_retired_drive_is_removed_when_empty() {
     assert_eq!(
         world.admin(create),
         Err(AdminRefusal::PlacementOutdated),
-        "a retired drive gets no new replicas"
+        "a retired drive gets no new copies"
     );
 }
 
@@ -319,7 +319,7 @@ fn a_drive_moves_only_if_it_is_down_and_current_and_keeps_its_replicas() {
     assert_eq!(world.states(branch, 0), [InSync; 3]);
     assert_eq!(world.states(branch, 1), [InSync, InSync, Stale]);
     assert_eq!(world.state.garbage_count(drive_of(3)), 0);
-    assert!(world.state.drive_down(drive_of(3)), "the new node has not mounted it yet");
+    assert!(world.state.drive_down(drive_of(3)), "the new host has not mounted it yet");
     assert_eq!(world.mount(3, &[3, 4]), MetaResponse::Refused(MetaRefusal::UnknownDrive));
 
     assert!(world.epoch(branch) > epoch && world.state.branches()[&branch].guest().is_some());

@@ -67,7 +67,7 @@ fn an_unknown_incarnation_is_evidence() {
     let mut world = World::with_nodes(4);
     let (_, branch) = world.volume("v", 16 * MIB, &[2, 3, 4]);
     world.guest(branch, 2);
-    assert_evidence(world, "a new replica", |world| assert!(world.place(branch, 0, 1, Some(drive_of(4)))));
+    assert_evidence(world, "a new copy", |world| assert!(world.place(branch, 0, 1, Some(drive_of(4)))));
 }
 
 #[test]
@@ -86,9 +86,7 @@ fn a_newer_retention_list_is_evidence() {
 fn a_higher_configuration_number_is_evidence() {
     let (mut world, _, branch) = World::with_volume(3, 16 * MIB);
     world.guest(branch, 1);
-    assert_evidence(world, "the in-sync replicas", |world| {
-        world.set_member(branch, 0, 3, MemberState::Stale)
-    });
+    assert_evidence(world, "the in-sync copies", |world| world.set_member(branch, 0, 3, MemberState::Stale));
 }
 
 #[test]

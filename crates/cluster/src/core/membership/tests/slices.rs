@@ -52,7 +52,7 @@ fn slices_are_listed_drained_and_removed_as_one_drive() {
     let placements = fleet.placements();
     retire(&mut fleet, SLICED.slice(1), true);
     finish_jobs(&mut fleet);
-    assert_eq!((replicas(&fleet), fleet.placements() - placements), ([0, 0], 4), "each replica moves once");
+    assert_eq!((replicas(&fleet), fleet.placements() - placements), ([0, 0], 4), "each copy moves once");
     assert_eq!(fleet.admin(remove()), done());
     assert!(fleet.state.was_removed(SLICED) && fleet.state.was_removed(SLICED.slice(1)));
     assert_eq!(drives(&mut fleet).len(), 3);

@@ -28,7 +28,7 @@ fn admit(fleet: &mut Fleet, request: RegisterRequest) -> Result<(), ErrorCode> {
 }
 
 fn warns(fleet: &mut Fleet) -> bool {
-    fleet.health_codes().iter().any(|code| code == "NODE_CLONE_REFUSED")
+    fleet.health_codes().iter().any(|code| code == "HOST_CLONE_REFUSED")
 }
 
 #[test]
@@ -68,7 +68,7 @@ fn a_restart_is_admitted_at_once_unless_the_old_process_may_be_looking_for_a_new
     fleet.change_leader();
     assert_eq!(admit(&mut fleet, request(OLD, Attempt::First)), WAIT);
     fleet.run(Span::secs(4));
-    assert!(!fleet.state.node_down(NodeId(3)), "the wait is not held against the node");
+    assert!(!fleet.state.node_down(NodeId(3)), "the wait is not held against the host");
     assert_eq!(admit(&mut fleet, request(OLD, Attempt::Deferred)), Ok(()));
 }
 

@@ -46,9 +46,9 @@ fn upgrading(upgraded: u32) -> Fleet {
 #[test]
 fn the_level_rises_when_the_last_daemon_is_upgraded() {
     let mut fleet = upgrading(2);
-    assert_eq!(survey(&mut fleet, [2; 3]), 1, "node 3 is old");
+    assert_eq!(survey(&mut fleet, [2; 3]), 1, "host 3 is old");
     register(&mut fleet, 3, release(2)).expect("it supports the first level");
-    assert_eq!(survey(&mut fleet, [2, 2, 1]), 1, "metad 3 is old");
+    assert_eq!(survey(&mut fleet, [2, 2, 1]), 1, "metadata server 3 is old");
     assert_eq!(survey(&mut fleet, [2; 3]), 2);
     assert_eq!(
         fleet.event_messages("LevelRaised"),
@@ -87,7 +87,7 @@ fn a_held_level_allows_a_downgrade() {
 #[test]
 fn a_raise_that_a_downgrade_has_overtaken_has_no_effect() {
     let mut world = World::with_nodes(1);
-    world.admin(NodeBuild { node: NodeId(1), build: release(1) }).expect("the node exists");
+    world.admin(NodeBuild { node: NodeId(1), build: release(1) }).expect("the host exists");
     assert!(world.internal(LevelRaise { to: level(1) }));
     assert!(!world.internal(LevelRaise { to: level(2) }));
     assert_eq!(world.state.level(), level(1));

@@ -338,7 +338,7 @@ impl Core {
         let conditions = self.conditions(state);
         if kind == MoveKind::Balance(()) {
             let reason = match (conditions.down.is_subset(&conditions.out), state.index().moves.len()) {
-                (false, _) => "paused until all nodes and drives are up",
+                (false, _) => "paused until all hosts and drives are up",
                 (true, 2..) => "paused until running drains and moves have finished",
                 _ if self.progress.stalled(self.now, id).is_some() => "paused while volumes are degraded",
                 _ => "",
@@ -352,7 +352,7 @@ impl Core {
         let capacity = self.capacity_to_evacuate(state, &conditions, &drives, &Placements::of(state));
         if capacity.unplaceable > 0 {
             return format!(
-                "no other node has capacity for {}: add nodes or drives, or cancel the job",
+                "no other host has capacity for {}: add hosts or drives, or cancel the job",
                 proto::text::count(capacity.unplaceable, "chunk")
             );
         }

@@ -28,10 +28,10 @@ impl Capacity {
         match self {
             Capacity { unplaceable: 0, .. } => plan,
             Capacity { chunks, unplaceable } if unplaceable == chunks => {
-                "its replicas are not rebuilt, because no other node has capacity".to_owned()
+                "its copies are not rebuilt, because no other host has capacity".to_owned()
             }
             Capacity { chunks, unplaceable } => format!(
-                "{plan}, but no other node has capacity for {unplaceable} of {}",
+                "{plan}, but no other host has capacity for {unplaceable} of {}",
                 proto::text::count(chunks, "chunk")
             ),
         }
@@ -43,9 +43,9 @@ impl Capacity {
         match self {
             Capacity { unplaceable: 0, .. } => plan,
             Capacity { chunks, unplaceable } if unplaceable == chunks => {
-                format!("no other node has capacity: add a node, or {instead}")
+                format!("no other host has capacity: add a host, or {instead}")
             }
-            _ => format!("{}: add a node, or {instead}", self.correct(plan)),
+            _ => format!("{}: add a host, or {instead}", self.correct(plan)),
         }
     }
 }

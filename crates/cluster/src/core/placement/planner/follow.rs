@@ -52,7 +52,7 @@ struct Stay {
 
 const OTHER_WORK: &str = "waiting until all drives are up and other moves and resyncs have finished";
 const FULL_DRIVE: &str = "paused while a drive of the cluster is almost full";
-const NO_TARGET: &str = "the node has no drive for this volume; each lacks free space, or is draining, slow or outside its pool and zones";
+const NO_TARGET: &str = "the host has no drive for this volume; each lacks free space, or is draining, slow or outside its pool and zones";
 
 /// Returns the volume's own branches that its guest reads. After a rollback, older branches hold most of the data.
 fn branches_read(state: &MetaState, volume: VolumeId) -> Vec<BranchId> {

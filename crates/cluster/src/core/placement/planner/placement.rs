@@ -464,7 +464,7 @@ mod tests {
         let roomy = count[&NodeId(6)];
         let other = count[&NodeId(1)];
         assert!(roomy > other * 5 / 4, "the drive with twice the space holds more: {count:?}");
-        assert!(count.values().all(|c| *c > 150), "every node holds some: {count:?}");
+        assert!(count.values().all(|c| *c > 150), "every host holds some: {count:?}");
     }
 
     #[test]
@@ -492,7 +492,7 @@ mod tests {
         assert!(plan.groups.iter().all(|g| node_of(&all, g[0]) == NodeId(4)));
         assert!(plan.groups.len() >= 2, "more than one copyset is used");
         let without = Placer::new(all).plan(3, 100, GIB, Some(NodeId(77))).unwrap();
-        assert_eq!(without.chunks.len(), 100, "an unusable preferred node is ignored");
+        assert_eq!(without.chunks.len(), 100, "an unusable preferred host is ignored");
     }
 
     #[test]

@@ -222,7 +222,7 @@ impl Core {
                 && state.index().layouts.examples(branch).any(is_waiting)
             {
                 problem = Some(format!(
-                    "{} has no usable drive for the remaining replicas: start its nodes, add drives, or cancel the job",
+                    "{} has no usable drive for the remaining copies: start its hosts, add drives, or cancel the job",
                     relocation.placement
                 ));
             }

@@ -64,7 +64,7 @@ fn a_filling_drive_is_relieved_by_the_other_drive_of_its_node() {
     fill(&mut fleet, &together, 12);
     fleet.assert_idle(20);
     fill(&mut fleet, &together, 16);
-    assert_eq!(converge(&mut fleet), 3, "one move per node");
+    assert_eq!(converge(&mut fleet), 3, "one move per host");
     assert_eq!(fullest(&fleet), 32);
     assert!(fleet.event_messages("DriveUsage").is_empty(), "no drive has reached a threshold");
 }

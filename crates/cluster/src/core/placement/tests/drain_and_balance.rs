@@ -47,7 +47,7 @@ fn run_until_job_ends(fleet: &mut Fleet, id: u64, branch: BranchId, secs: u64) {
 #[test]
 fn a_drain_job_ends_when_the_node_is_empty() {
     let (mut fleet, branch) = Fleet::with_volume(5, 500);
-    let n = (1..=5).rev().find(|n| fleet.replicas_on_node(branch, *n) > 0).expect("some node has a replica");
+    let n = (1..=5).rev().find(|n| fleet.replicas_on_node(branch, *n) > 0).expect("some host has a copy");
     fleet.guest(n % 5 + 1, branch);
     fleet.fill = 1;
     let initial = fleet.replicas_on_node(branch, n) as u64;
@@ -56,10 +56,10 @@ fn a_drain_job_ends_when_the_node_is_empty() {
     let at_start = job(&mut fleet, 1);
     assert_eq!(
         (&*at_start.kind().to_string(), at_start.target.clone(), &*at_start.state().to_string()),
-        ("drain", format!("node node-{n}"), "running")
+        ("drain", format!("host node-{n}"), "running")
     );
     assert_eq!((at_start.replicas_left, at_start.done, at_start.total), (initial, 0, 1 << 30));
-    fleet.until("half of the replicas moved", 60, |fleet| {
+    fleet.until("half of the copies moved", 60, |fleet| {
         fleet.replicas_on_node(branch, n) as u64 <= initial / 2
     });
     fleet.run(Span::secs(2));
@@ -77,7 +77,7 @@ fn a_drain_job_ends_when_the_node_is_empty() {
         (fleet.replicas_on_node(branch, n), fleet.state.jobs()[&JobId(2)].state()),
         (0, JobState::Done)
     );
-    assert!(fleet.state.nodes()[&NodeId(n)].drain, "the node stays marked as drained");
+    assert!(fleet.state.nodes()[&NodeId(n)].drain, "the host stays marked as drained");
     fleet.admin(drain_node_request(n, false)).expect("the drain is revoked");
     assert_eq!(fleet.state.jobs()[&JobId(2)].state(), JobState::Done);
 }
@@ -88,7 +88,7 @@ fn a_drain_reports_missing_capacity_and_resumes_when_a_node_is_added() {
     fleet.admin(drain_node_request(2, true)).expect("the drain starts");
     fleet.run(Span::secs(90));
     let blocked = job(&mut fleet, 1);
-    assert!(blocked.problem.starts_with("no other node has capacity for 4 chunks"), "{blocked:?}");
+    assert!(blocked.problem.starts_with("no other host has capacity for 4 chunks"), "{blocked:?}");
     fleet.add(4);
     run_until_job_ends(&mut fleet, 1, branch, 60);
     assert_eq!((fleet.replicas_on_node(branch, 2), fleet.replicas_on_node(branch, 4)), (0, 4));
@@ -107,7 +107,7 @@ fn replicas_are_balanced_after_a_node_joins_and_then_stay_put() {
     let after = loads(&fleet);
     assert!(after[4] >= 25 && after.iter().all(|l| (25..=50).contains(l)), "36 would be even: {after:?}");
     assert_eq!(fleet.state.jobs()[&JobId(1)].state(), JobState::Done);
-    fleet.until("surplus replicas pruned", 60, |fleet| {
+    fleet.until("surplus copies pruned", 60, |fleet| {
         let no_surplus =
             |b| fleet.state.chunks(b).expect("the object exists").iter().all(|(_, c)| c.members.len() == 3);
         no_surplus(held) && no_surplus(idle)
@@ -131,7 +131,7 @@ fn a_balance_job_pauses_while_a_node_is_down_and_can_be_cancelled() {
     fleet.add(5);
     fleet.run(Span::secs(20));
     assert_eq!(fleet.replicas_on_node(branch, 5), 0);
-    assert_eq!(job(&mut fleet, 1).problem, "paused until all nodes and drives are up");
+    assert_eq!(job(&mut fleet, 1).problem, "paused until all hosts and drives are up");
     fleet.admin(cancel_request(JobId(1))).expect("the job is running");
     fleet.start(3);
     fleet.until_healthy("v", 60);
@@ -172,7 +172,7 @@ fn a_drain_job_finishes_only_when_empty_or_when_its_node_is_removed() {
         started(2),
         "retiring the drive is a separate job"
     );
-    assert!(!world.internal(MoveFinished { job: JobId(1) }), "one replica remains");
+    assert!(!world.internal(MoveFinished { job: JobId(1) }), "one copy remains");
     assert_eq!(world.state.jobs()[&JobId(1)].work.get::<MoveJob>().unwrap().replicas, 1);
     assert_eq!(world.admin(NodeDrain { node: NodeId(4), drain: true }), started(3));
     assert!(world.internal(MoveFinished { job: JobId(3) }));
@@ -181,7 +181,7 @@ fn a_drain_job_finishes_only_when_empty_or_when_its_node_is_removed() {
     assert!(!world.state.drives()[&drive_of(1)].retired && world.state.nodes()[&NodeId(1)].drain);
     assert_eq!(world.admin(NodeDrain { node: NodeId(4), drain: true }), started(4));
     world.down(4);
-    world.admin(NodeRemove { node: NodeId(4) }).expect("the node is empty and down");
+    world.admin(NodeRemove { node: NodeId(4) }).expect("the host is empty and down");
     assert_eq!(world.state.jobs()[&JobId(4)].state(), JobState::Done);
     assert_eq!(world.admin(Balance {}), started(5));
     assert_eq!(world.admin(Balance {}), started(5));

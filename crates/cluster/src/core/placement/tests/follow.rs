@@ -58,7 +58,7 @@ fn replicas_follow_only_a_guest_that_stays() {
     assert!(waiting(&mut fleet).contains("start to move in"));
 
     fleet.until("the first round starts", 10, |fleet| fleet.placements() > 0);
-    assert_eq!(fleet.replicas_on_node(branch, empty[1]), 2 * NODES as usize, "large replicas form no batch");
+    assert_eq!(fleet.replicas_on_node(branch, empty[1]), 2 * NODES as usize, "large copies form no batch");
     fleet.change_leader();
     until_local(&mut fleet, branch, empty[1]);
     assert_eq!(fleet.show("v").locality.unwrap().local_chunks as usize, CHUNKS);

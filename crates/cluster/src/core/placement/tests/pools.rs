@@ -68,7 +68,7 @@ pub fn set_zones(fleet: &mut Fleet, zones: &str) {
         let address = format!("h{n}:1");
         let process = ProcessNumber(fleet.nodes[&node].process);
         let register = NodeRegister { node, zone, address, identity: PublicKeyId(n.into()), process };
-        fleet.submit(register).expect("the node registers");
+        fleet.submit(register).expect("the host registers");
     }
 }
 
@@ -185,7 +185,7 @@ fn growth_clones_rebuilds_drains_and_balancing_stay_in_the_pool() {
     fleet.admin(drain_drive_request(second(3), true)).expect("the drain starts");
     fleet.run(Span::secs(20));
     let (_, reason) = fleet.job_states().pop().expect("the drain is listed");
-    assert!(reason.starts_with("no other node has capacity"), "{reason}");
+    assert!(reason.starts_with("no other host has capacity"), "{reason}");
     assert_eq!(pools_of(&fleet, v), "fast");
 }
 
@@ -193,7 +193,7 @@ fn growth_clones_rebuilds_drains_and_balancing_stay_in_the_pool() {
 fn a_move_does_not_wait_for_a_source_node_that_is_down() {
     let mut fleet = two_pools(4);
     let branch = fleet.ready("v", 64);
-    let holder = (1..=4).find(|n| fleet.state.replicas_on(drive(*n)) > 0).expect("some node has a replica");
+    let holder = (1..=4).find(|n| fleet.state.replicas_on(drive(*n)) > 0).expect("some host has a copy");
     fleet.kill_until_down(holder, 10);
     let id = job(move_to(&mut fleet, "v", Placement::in_pool("fast")));
     finish(&mut fleet, id, 2);
@@ -236,7 +236,7 @@ fn moves_that_would_not_fit_are_refused() {
     fleet.run(Span::secs(3));
     assert_eq!(code(move_to(&mut fleet, "ballast", Placement::default())), ErrorCode::POOL_FULL);
     assert_eq!(code(move_to(&mut fleet, "v", Placement::in_pool("absent"))), ErrorCode::NOT_FOUND);
-    assert_eq!(code(move_to(&mut fleet, "v", by_zone())), ErrorCode::TOO_FEW_DOMAINS, "no node has a zone");
+    assert_eq!(code(move_to(&mut fleet, "v", by_zone())), ErrorCode::TOO_FEW_DOMAINS, "no host has a zone");
     job(move_to(&mut fleet, "v", Placement::in_pool("fast")));
     assert_eq!(
         code(move_to(&mut fleet, "w", Placement::in_pool("fast"))),
@@ -302,7 +302,7 @@ fn copies_never_share_a_zone_even_after_a_zone_is_lost() {
     let mut nodes = Vec::from_iter(1..=6);
     nodes.sort_by_key(|n| std::cmp::Reverse(fleet.replicas_on_node(branch, *n)));
     let zone_of =
-        |n| ["a", "a", "b", "b", "c", "c"][nodes.iter().position(|other| *other == n).expect("a node")];
+        |n| ["a", "a", "b", "b", "c", "c"][nodes.iter().position(|other| *other == n).expect("a host")];
     set_zones(&mut fleet, &String::from_iter((1..=6).map(zone_of)));
     assert_eq!(fewest_zones(&fleet), 2);
     let id = job(move_to(&mut fleet, "v", by_zone()));
@@ -319,7 +319,7 @@ fn copies_never_share_a_zone_even_after_a_zone_is_lost() {
     fleet.kill(nodes[1]);
     fleet.run(Span::secs(60));
     assert_eq!(fleet.placements(), placements);
-    assert!(fleet.show("v").faults[0].action.starts_with("no other node has capacity"));
+    assert!(fleet.show("v").faults[0].action.starts_with("no other host has capacity"));
     complete(&mut fleet, 3, grow_request("v", 16 << 20));
     fleet.start(nodes[0]);
     fleet.until("rebuilt", 120, |fleet| fleet.state.replicas_on(drive(nodes[1])) == 0);
@@ -346,7 +346,7 @@ fn a_returning_replica_and_its_replacement_do_not_displace_another_zone() {
     fleet.resync_stalled = false;
     fleet.run(Span::secs(3));
     fleet.start(1);
-    fleet.until("three replicas", 60, |fleet| configurations(fleet).all(|c| c.members.len() == 3));
+    fleet.until("three copies", 60, |fleet| configurations(fleet).all(|c| c.members.len() == 3));
     fleet.until_healthy("v", 60);
     assert_eq!(fewest_zones(&fleet), 3);
 }

@@ -25,8 +25,8 @@ fn chunks_with_one_copy_get_their_replacements_first() {
         losses.next() == Some(1) && losses.any(|count| count == 2)
     };
     let mut pairs = (1..=7).flat_map(|a| (1..a).map(move |b| [a, b]));
-    let lost = pairs.find(is_suitable).expect("the chunks are on different sets of nodes");
-    fleet.guest((1..=7).find(|n| !lost.contains(n)).expect("five nodes remain"), branch);
+    let lost = pairs.find(is_suitable).expect("the chunks are on different sets of hosts");
+    fleet.guest((1..=7).find(|n| !lost.contains(n)).expect("five hosts remain"), branch);
     fleet.resync_stalled = true;
     lost.into_iter().for_each(|n| fleet.kill(n));
     fleet.until("rebuild started", 40, |fleet| fleet.placements() > 0);
@@ -104,7 +104,7 @@ fn waiting_for_a_node_does_not_cost_the_size_of_its_volumes() {
     let work = [96u32, 768, 6144].map(|chunks| {
         let (mut fleet, branch) = Fleet::with_guest(3, 16 * u64::from(chunks));
         fleet.kill_until_down(3, 10);
-        fleet.until("all replicas dropped", 60, |fleet| {
+        fleet.until("all copies dropped", 60, |fleet| {
             fleet.state.chunks(branch).is_some_and(|all| all.unhealthy() == chunks)
         });
         fleet.run(Span::secs(1));

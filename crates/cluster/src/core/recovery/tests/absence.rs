@@ -87,10 +87,7 @@ fn a_single_survivor_needs_an_administrator() {
     let (mut fleet, branch) = Fleet::with_volume(3, 32);
     cut_power(&mut fleet, &[1], &[branch]);
     let check = check_after(&mut fleet, 400);
-    assert!(
-        check.text.contains("too few replicas of v") && check.action.contains("accept-loss"),
-        "{check:?}"
-    );
+    assert!(check.text.contains("too few copies of v") && check.action.contains("accept-loss"), "{check:?}");
 }
 
 #[test]
@@ -140,7 +137,7 @@ fn a_waiting_volume_is_shown_as_unavailable_and_not_as_running() {
     fleet.run(Span::secs(60));
     let absent = (1..=3).find(|&node| fleet.replicas_on_node(branch, node) > 0).unwrap();
     cut_power(&mut fleet, &Vec::from_iter((1..=3).filter(|&node| node != absent)), &[branch]);
-    assert!(check_after(&mut fleet, 30).text.contains("too few replicas of v"));
+    assert!(check_after(&mut fleet, 30).text.contains("too few copies of v"));
     assert!(fleet.health_codes().iter().all(|code| code != health_codes::VOLUME_SINGLE_COPY));
     assert_eq!(fleet.read(rpc::ListVolumes).volumes[0].state(), v1::VolumeState::Unavailable);
     let shown = fleet.show("v");

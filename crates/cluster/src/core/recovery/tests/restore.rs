@@ -126,7 +126,7 @@ pub(super) fn rejoin(world: &mut World, n: u32) {
     assert_eq!(world.admin(back), Ok(AdminResponse::of(&NodeAdded { node, cluster: ClusterId(77) })));
     let add =
         DriveAdd { node, drive: drive_of(n), capacity: 1 << 40, path: "p".into(), ..Default::default() };
-    world.admin(add).expect("the node's drive is added");
+    world.admin(add).expect("the host's drive is added");
 }
 
 /// Creates a ready clone `c`, on the given nodes, of the first snapshot of the 48 MiB branch `b`.
@@ -191,7 +191,7 @@ fn an_unfinished_creation_or_growth_stays_pending() {
     }
     assert!(!world.state.is_frozen(b) && !world.state.is_frozen(creating));
     assert_eq!(world.states(b, 1), [InSync; 3]);
-    assert_eq!(world.states(b, 2), [InSync, Stale, Stale], "the existing replica is the resync source");
+    assert_eq!(world.states(b, 2), [InSync, Stale, Stale], "the existing copy is the resync source");
     assert_eq!(world.state.branches()[&b].geometry.size, 64 * MIB, "the acknowledged size is kept");
     assert!(!world.state.is_healthy(creating));
     for branch in [b, creating] {
@@ -244,7 +244,7 @@ fn a_multipart_inventory_starts_over_after_a_new_mount() {
     let truth = restore_current(&mut world);
     report_from(&mut world, &truth, &[1, 2]);
     let all = super::split_into_parts(inventory_of(&truth, drive_of(3)), 1);
-    assert_eq!(all.len(), 5, "four replicas and a final part");
+    assert_eq!(all.len(), 5, "four copies and a final part");
     let part = |world: &mut World, mount: u64, i: usize| {
         let node = NodeId(3);
         let drive = drive_of(3);
@@ -317,9 +317,9 @@ fn a_newer_configuration_on_the_drives_overrides_the_backup() {
     let drives: Vec<DriveId> = config.members.iter().map(|m| m.location.drive).collect();
     assert_eq!(drives, [drive_of(1), drive_of(2), drive_of(4)]);
     assert!(config.number > truth.configuration(b, chunk).unwrap().number, "numbers only rise");
-    assert_eq!(world.state.garbage(drive_of(3), 9), [], "a leftover replica is not garbage collected");
+    assert_eq!(world.state.garbage(drive_of(3), 9), [], "a leftover copy is not garbage collected");
     let list = world.state.retention_list(b, drive_of(3)).unwrap();
-    assert_eq!(list.incomplete, [(chunk, left)], "a leftover replica is hidden from readers");
+    assert_eq!(list.incomplete, [(chunk, left)], "a leftover copy is hidden from readers");
 }
 
 #[test]
@@ -407,7 +407,7 @@ fn a_volume_stays_frozen_if_an_in_sync_replica_was_erased() {
     report_inventory(&mut world, 4, vec![]);
     assert!(
         world.state.is_frozen(branch),
-        "the erased replica implies a newer configuration that no drive reported"
+        "the erased copy implies a newer configuration that no drive reported"
     );
     let unknown_drive = world.state.check_drive_is_named(DriveId(5));
     assert!(matches!(unknown_drive, Err(AdminRefusal::NotFound { .. })), "{unknown_drive:?}");
@@ -455,7 +455,7 @@ fn a_backup_of_a_frozen_volume_is_no_newer_than_the_original_backup() {
     }
     report_inventory(&mut world, 4, vec![]);
     assert!(!world.state.is_frozen(branch));
-    assert_eq!(world.states(branch, 0), [InSync, InSync, Stale], "replica 3 missed writes since the backup");
+    assert_eq!(world.states(branch, 0), [InSync, InSync, Stale], "copy 3 missed writes since the backup");
 }
 
 #[test]
@@ -534,7 +534,7 @@ fn a_restore_with_a_wrong_clock_skips_the_ids_issued_since_the_backup() {
         let lost = world.state.header();
         assert!(new.last_volume > lost.last_volume && new.last_branch > lost.last_branch);
         assert!(new.last_incarnation > lost.last_incarnation && new.applied > lost.applied);
-        assert!(restored.is_withheld(world.lookup("c").1), "the volume's replicas must not be collected");
+        assert!(restored.is_withheld(world.lookup("c").1), "the volume's copies must not be collected");
     }
 }
 

@@ -89,7 +89,7 @@ fn members_that_are_not_pruned_yet_are_no_leftovers() {
     }
     assert!(world.state.found_views().is_empty());
     assert!(world.state.retention_list(branch, drive_of(1)).unwrap().incomplete.is_empty());
-    world.admin(Discard { branch }).expect("some replicas are still listed as found");
+    world.admin(Discard { branch }).expect("some copies are still listed as found");
     assert!(world.state.garbage_drives().is_empty());
     finish(&mut world, branch, &[InSync, InSync, Stale]);
 }

@@ -96,7 +96,7 @@ fn most_recent_stale_replica_of_each_lost_chunk_is_accepted() {
     assert_eq!(members(&world, branch, 0), [(2, Stale), (3, InSync)]);
     assert_eq!(members(&world, branch, 1), [(2, InSync), (3, Stale)]);
     assert_eq!(members(&world, branch, 2), [(1, InSync), (2, InSync), (3, Stale)], "this chunk is not lost");
-    assert_eq!(world.state.garbage_count(drive_of(1)), 2, "the lost replicas are erased if they return");
+    assert_eq!(world.state.garbage_count(drive_of(1)), 2, "the lost copies are erased if they return");
     let name = "v".into();
     let reason = "fire".into();
     world.assert_last_event(EventKind::StaleAccepted { name, chunks: 2, since_ms, snapshots: 0, reason });
@@ -144,7 +144,7 @@ fn confirmation_does_not_cover_a_different_choice() {
     assert_eq!(world.state.stale_command(volume, confirmed, String::new()), Err(changed));
     assert_eq!(world.admin(proposed), err_changed("v"));
     accept(&mut world, volume);
-    assert_eq!(members(&world, branch, 0), [(3, InSync)], "the newer stale replica is given up too");
+    assert_eq!(members(&world, branch, 0), [(3, InSync)], "the newer stale copy is given up too");
 }
 
 #[test]
@@ -228,7 +228,7 @@ fn leader_refuses_while_an_in_sync_replica_may_be_reachable() {
     let code = |fleet: &mut Fleet| ask(fleet).err().map(|refusal| refusal.code());
     fleet.kill(1);
     fleet.kill(2);
-    assert_eq!(code(&mut fleet), Some(ErrorCode::NO_REPLICA_LOST), "the nodes are not marked down yet");
+    assert_eq!(code(&mut fleet), Some(ErrorCode::NO_REPLICA_LOST), "the hosts are not marked down yet");
     fleet.run(Span::secs(4));
     let health = fleet.status().checks.into_iter().find(|check| check.code == "VOLUME_UNAVAILABLE");
     assert!(health.is_some_and(|check| check.action.contains("accept-stale")));
@@ -252,7 +252,7 @@ fn leader_refuses_while_an_in_sync_replica_may_be_reachable() {
     assert_eq!(
         code(&mut fleet),
         Some(ErrorCode::REPLICA_MAY_BE_REACHABLE),
-        "node 3 reaches node 2 over the data network"
+        "host 3 reaches host 2 over the data network"
     );
     fleet.run(Span::secs(1));
     fleet.change_leader();

@@ -37,7 +37,7 @@ fn is_held(response: &MetaResponse) -> bool {
 fn a_permit_admits_one_node_once_and_leaves_the_holder_attached() {
     let (mut world, volume, branch) = attached_on_1();
     assert_eq!(permit(&mut world, volume, Some(2)), permit_issued(true));
-    assert!(is_held(&world.attach(branch, 3, GUEST)), "the permit names another node");
+    assert!(is_held(&world.attach(branch, 3, GUEST)), "the permit names another host");
     let geometry = world.state.branches()[&branch].geometry;
     let elsewhere = RemoteSession {
         volume,
@@ -114,7 +114,7 @@ fn a_handover_does_not_hide_writes_of_a_third_node() {
     assert_eq!(
         world.resume(branch, 2, 2),
         MetaResponse::Refused(superseded),
-        "an export from before node 3 attached is refused"
+        "an export from before host 3 attached is refused"
     );
     assert!(is_attached(&world.resume(branch, 2, 4)), "the migrating guest resumes");
 }
@@ -163,7 +163,7 @@ fn during_a_handover_the_volume_is_reserved_for_the_target() {
     world.at_ms += 1_000_000;
     world.stopped_ms = 1_000_000;
     assert_eq!(hand_over(&mut world, branch, 2, 2), MetaResponse::Ok);
-    assert!(is_held(&world.attach(branch, 3, GUEST)), "the volume is reserved for node 2");
+    assert!(is_held(&world.attach(branch, 3, GUEST)), "the volume is reserved for host 2");
     let delete = VolumeDelete { volume, force: None, with_snapshots: false };
     assert!(matches!(world.admin(delete), Err(AdminRefusal::Attached { node: NodeId(2), .. })));
     let rename = VolumeRename { volume, from: "v".into(), to: "w".into() };

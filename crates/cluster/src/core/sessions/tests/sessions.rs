@@ -30,7 +30,7 @@ fn a_guest_holds_its_volume_until_it_is_dead() {
     };
     assert_eq!(world.attach(branch, 2, guest), held(2, true));
     let again = world.attached(branch, 1, guest);
-    assert_eq!((again.epoch, again.clean), (Epoch(3), false), "the same node attaches over itself");
+    assert_eq!((again.epoch, again.clean), (Epoch(3), false), "the same host attaches over itself");
     world.down(1);
     assert_eq!(world.attach(branch, 2, guest), held(3, false), "a peer still reaches the holder");
     let take_over = |how| attach_with(branch, 2, guest, how, None);
@@ -46,7 +46,7 @@ fn a_guest_holds_its_volume_until_it_is_dead() {
     assert_eq!(
         world.attached(branch, 1, guest).epoch,
         Epoch(6),
-        "a newer process on the holder's node proves that the holder is dead"
+        "a newer process on the holder's host proves that the holder is dead"
     );
     let late = old_epoch(Epoch(6));
     assert_eq!(world.attach(branch, 2, guest), late, "an attach from a superseded process is refused");
@@ -68,12 +68,12 @@ fn a_guest_resumes_only_if_no_other_guest_attached_in_between() {
     assert!(is_attached(&world.resume(branch, 1, 3)), "a maintenance session does not change the data");
     detach_cleanly(&mut world, 6);
     assert_eq!(world.attached(branch, 2, guest).epoch, Epoch(7));
-    assert_eq!(world.resume(branch, 1, 6), superseded(7, 2), "while node 2 holds the volume");
+    assert_eq!(world.resume(branch, 1, 6), superseded(7, 2), "while host 2 holds the volume");
     detach_cleanly(&mut world, 7);
-    assert_eq!(world.resume(branch, 1, 6), superseded(7, 2), "after node 2 has detached");
+    assert_eq!(world.resume(branch, 1, 6), superseded(7, 2), "after host 2 has detached");
     assert_eq!(world.epoch(branch), Epoch(7), "a refusal does not raise the epoch");
     assert_eq!(world.attached(branch, 1, guest).epoch, Epoch(8), "a new guest may attach");
-    assert_eq!(world.resume(branch, 1, 6), superseded(7, 2), "the old guest on that node stays superseded");
+    assert_eq!(world.resume(branch, 1, 6), superseded(7, 2), "the old guest on that host stays superseded");
     assert!(is_attached(&world.resume(branch, 1, 8)));
     detach_cleanly(&mut world, 9);
     assert_eq!(world.resume(branch, 2, 7), superseded(9, 1));
@@ -263,11 +263,7 @@ fn a_session_cannot_empty_the_in_sync_set_or_add_members() {
     assert_eq!(world.propose(branch, epoch, vec![all_stale]), config);
     let mut rejected = change(&config, 0, ChangeCause::Promoted(1), |_, s| Some(s));
     rejected.members[2].location.incarnation = Incarnation(999);
-    assert_eq!(
-        world.propose(branch, epoch, vec![rejected]),
-        config,
-        "another incarnation is another replica"
-    );
+    assert_eq!(world.propose(branch, epoch, vec![rejected]), config, "another incarnation is another copy");
     let mut twice = change(&config, 0, ChangeCause::Withdrawn, |_, s| Some(s));
     twice.members.push(twice.members[0]);
     assert_eq!(world.propose(branch, epoch, vec![twice]), config);
@@ -311,7 +307,7 @@ fn a_replacement_is_placed_filled_and_the_old_one_removed() {
     let mut old = item(&config, 4, None);
     old.from = ConfigNumber(0);
     assert!(!place(&mut world, attachment.epoch, old), "an old number");
-    assert!(!place(&mut world, attachment.epoch, item(&config, 3, None)), "the drive already has a replica");
+    assert!(!place(&mut world, attachment.epoch, item(&config, 3, None)), "the drive already has a copy");
     assert!(place(&mut world, attachment.epoch, item(&config, 4, Some(drive_of(3)))));
     let config = world.config(branch, 0);
     assert_eq!(states(&config), vec![InSync, InSync, Leaving, Stale]);
@@ -325,7 +321,7 @@ fn a_replacement_is_placed_filled_and_the_old_one_removed() {
     assert!(world.state.is_healthy(branch));
     let garbage = world.state.garbage(drive_of(3), 10);
     assert_eq!(garbage, vec![replica(branch, 0, removed.incarnation.0)]);
-    assert!(!world.prune(branch, 0, 1), "a required replica is not pruned");
+    assert!(!world.prune(branch, 0, 1), "a required copy is not pruned");
     assert!(world.internal(ReplicasDeleted { drive: drive_of(3), replicas: garbage.clone() }));
     assert!(!world.internal(ReplicasDeleted { drive: drive_of(3), replicas: garbage }), "duplicate");
     assert!(world.state.garbage(drive_of(3), 10).is_empty());

@@ -129,7 +129,7 @@ fn a_node_that_is_removed_after_a_restore_cannot_rejoin() {
 fn every_change_is_logged_with_its_caller() {
     let World { mut state, index, at_ms, .. } = World::with_nodes(1);
     let changes: [(Op, &str); 2] = [
-        (NodeDrain { node: NodeId(1), drain: true }.into(), "Draining node node-1"),
+        (NodeDrain { node: NodeId(1), drain: true }.into(), "Draining host node-1"),
         (Balance {}.into(), "Requested a balance job"),
     ];
     for (index, (op, text)) in (index + 1..).zip(changes) {

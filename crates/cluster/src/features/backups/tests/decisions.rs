@@ -126,14 +126,14 @@ fn a_drill_that_is_dated_in_the_future_suppresses_no_later_one() {
     let run = PolicyStatus { volumes: vec!["v".into()], ..Default::default() };
     fleet.admin(row_request("p.r", &run)).unwrap();
     let drill = |fleet: &Fleet| {
-        fleet.state.pending_jobs().find(|job| job.kind() == v1::JobKind::Drill).map(|job| job.id)
+        fleet.state.pending_jobs().find(|job| job.kind() == v1::JobKind::RestoreTest).map(|job| job.id)
     };
-    fleet.until("the first drill", 130, |fleet| drill(fleet).is_some());
+    fleet.until("the first restore test", 130, |fleet| drill(fleet).is_some());
 
     let first = drill(&fleet).unwrap();
     fleet.state.jobs.get_mut(&first).unwrap().created_ms += 365 * DAY;
     fleet.admin(cancel_request(first)).unwrap();
-    fleet.until("the next drill", 130, |fleet| drill(fleet).is_some_and(|job| job != first));
+    fleet.until("the next restore test", 130, |fleet| drill(fleet).is_some_and(|job| job != first));
 }
 
 /// Returns the volumes of each pending backup.

@@ -201,7 +201,7 @@ fn drills_wait_for_the_first_backups_of_the_same_minute() {
     assert_eq!(pending(&fleet), ["metadata", "volume v"]);
 
     note_backup(&mut fleet);
-    fleet.until("the drill", 5, |fleet| jobs(fleet, JobKind::Drill) == 1);
+    fleet.until("the restore test", 5, |fleet| jobs(fleet, JobKind::RestoreTest) == 1);
     assert_eq!(claims(&fleet).len(), 2);
 }
 

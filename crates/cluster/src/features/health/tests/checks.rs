@@ -17,7 +17,7 @@ fn a_stall_is_an_error_that_names_the_volume_the_peer_and_the_cause() {
     let (mut fleet, _) = Fleet::with_guest(3, 16);
     let causes = [
         (StallCause::LargeFramesLost, "time out for an unknown reason"),
-        (StallCause::TooFewReplicas, "too few replicas"),
+        (StallCause::TooFewReplicas, "too few copies"),
         (StallCause::NoSpace, "no space"),
     ];
     for (cause, text) in causes {
@@ -28,7 +28,7 @@ fn a_stall_is_an_error_that_names_the_volume_the_peer_and_the_cause() {
         assert_eq!((status.health(), status.checks[0].code.as_str()), (Health::Err, "VOLUME_STALLED"));
         let message = &status.checks[0].text;
         assert!(
-            ["volume v on node node-1", "node-3", text].iter().all(|part| message.contains(part)),
+            ["volume v on host node-1", "node-3", text].iter().all(|part| message.contains(part)),
             "{message}"
         );
     }
@@ -57,7 +57,7 @@ fn a_filling_state_directory_is_a_warning_and_then_an_error() {
         fleet.node_mut(2).state_dir = Some(FileSystemSpace { free: free_mib << 20, total: total_gib << 30 });
         fleet.run(Span::secs(1));
         let check = fleet.status().checks.pop()?;
-        assert!(check.text.contains("node node-2"), "{}", check.text);
+        assert!(check.text.contains("host node-2"), "{}", check.text);
         assert_eq!(check.subject.as_ref().unwrap().node, Some(2));
         Some((check.health(), check.code))
     };
@@ -76,7 +76,7 @@ fn a_cluster_without_drives_is_not_healthy() {
 fn a_restart_with_a_wiped_drive_is_never_healthy() {
     let (mut fleet, _) = Fleet::with_volume(3, 16);
     fleet.kill(2);
-    assert_eq!(fleet.health_codes(), ["NODE_UNREPORTED"]);
+    assert_eq!(fleet.health_codes(), ["HOST_UNREPORTED"]);
     fleet.node_mut(2).drives_missing = true;
     fleet.start(2);
     let mut seen = Vec::new();
@@ -85,7 +85,7 @@ fn a_restart_with_a_wiped_drive_is_never_healthy() {
         fleet.run(Span::millis(100));
     }
     seen.dedup();
-    assert_eq!(seen, ["NODE_UNREPORTED", "DRIVE_NOT_SERVING", "DRIVE_DOWN"]);
+    assert_eq!(seen, ["HOST_UNREPORTED", "DRIVE_NOT_SERVING", "DRIVE_DOWN"]);
     let drive = fleet.status().checks.pop().unwrap().subject.unwrap().drive();
     assert_eq!(fleet.state.drives()[&proto::DriveId(drive)].node, NodeId(2));
 }
@@ -97,7 +97,7 @@ fn a_new_leader_waits_for_the_nodes_to_find_it() {
     for _ in 0..50 {
         fleet.now = fleet.now + Span::millis(100);
         fleet.event(ServiceEvent::Wake);
-        assert_eq!(fleet.health_codes(), ["NODE_UNREPORTED"]);
+        assert_eq!(fleet.health_codes(), ["HOST_UNREPORTED"]);
     }
     fleet.run(Span::secs(1));
     assert_eq!((fleet.health_codes().len(), fleet.event_messages("NodeDown").len()), (0, 0));
@@ -114,13 +114,13 @@ fn a_clean_stop_is_not_reported_as_missing_heartbeats() {
     fleet.send(node, Purpose::Other, MetaRequest::Stopped { node, process: ProcessNumber(1) });
     fleet.change_leader();
     fleet.kill_until_down(2, 5);
-    assert_eq!(fleet.status().checks[0].text, "Node node-2 was stopped");
+    assert_eq!(fleet.status().checks[0].text, "Host node-2 was stopped");
     fleet.start(2);
     fleet.run(Span::secs(2));
     assert_eq!(fleet.health_codes(), NONE);
     fleet.kill_until_down(2, 5);
     let events = fleet.event_messages("NodeDown");
-    assert!(events[0] == "Node node-2 was stopped" && events[1].ends_with("no heartbeat"), "{events:?}");
+    assert!(events[0] == "Host node-2 was stopped" && events[1].ends_with("no heartbeat"), "{events:?}");
 }
 
 #[test]

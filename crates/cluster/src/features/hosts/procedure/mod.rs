@@ -133,7 +133,7 @@ impl Procedure {
         }
         match self.stage() {
             Stage::Prepare => "preparing".into(),
-            Stage::Drain => "moving the replicas off the old drive".into(),
+            Stage::Drain => "moving the copies off the old drive".into(),
             Stage::Load => "starting the load".into(),
             Stage::Fetch => "downloading the packages".into(),
             Stage::Install => format!("installing version {} on {names}", self.progress.version()),

@@ -225,7 +225,7 @@ impl Procedure {
         let limit = if self.round() == 0 { REQUEST_LIFETIME } else { ROUND_MAX };
         self.current().iter().find_map(|target| {
             if facts.has_restarted(target) {
-                return Some(format!("node {} has restarted since the request", target.name));
+                return Some(format!("host {} has restarted since the request", target.name));
             }
             let age = Duration::from_millis(facts.host(target.node)?.clock_ms.abs_diff(target.clock_ms));
             (age > limit).then(|| format!("the request has expired after {}", format_duration(limit)))
@@ -260,7 +260,7 @@ impl Procedure {
             facts.host(target.node).is_some_and(|host| host.process == target.process && !host.is_stopping)
         };
         if let Some(target) = self.current().iter().find(stays).filter(|_| facts.age > ORDER_EXPIRY) {
-            let failure = surprise(format!("node {} has not carried out the order to stop", target.name));
+            let failure = surprise(format!("host {} has not carried out the order to stop", target.name));
             return self.fail(failure.cause(&facts.error).fix("read its log: journalctl -u 'blockd*'"));
         }
         if self.current().iter().all(|target| facts.is_back(target)) {
@@ -296,7 +296,7 @@ impl Procedure {
         });
         if let Some(problem) = problem {
             return self.fail(
-                surprise(format!("the fire drill has stopped at node {}", target.name)).cause(problem),
+                surprise(format!("the fire drill has stopped at host {}", target.name)).cause(problem),
             );
         }
         match self.stage() {
@@ -331,7 +331,7 @@ impl Procedure {
     fn judge(&mut self, target: &ProcedureTarget, proof: &Result<(), String>) -> Option<Action> {
         let ProcedureTarget { name, pause_ms, writes, .. } = target;
         if let Err(damage) = proof {
-            let message = format!("the fire drill has found wrong data after the crash of node {name}");
+            let message = format!("the fire drill has found wrong data after the crash of host {name}");
             let fix = format!("run blockctl doctor, and keep volume {} as evidence", self.scratch());
             return self
                 .fail(Failure::new(ErrorCode::FIRE_DRILL_FOUND_DAMAGE, message).cause(damage).fix(fix));
@@ -342,7 +342,7 @@ impl Procedure {
         let round = self.round();
         self.progress.targets[round].verified = true;
         self.conclude(format!(
-            "{name}: longest pause {pause_ms} ms; all {writes} acknowledged writes were read back, and all replicas are equal"
+            "{name}: longest pause {pause_ms} ms; all {writes} acknowledged writes were read back, and all copies are equal"
         ))
     }
 
@@ -400,12 +400,12 @@ impl Procedure {
             self.progress.targets.iter().filter(|target| target.verified).map(|target| target.writes),
         );
         if writes.is_empty() {
-            self.job.failure = Some(surprise("the fire drill had to skip every node".into()).into());
+            self.job.failure = Some(surprise("the fire drill had to skip every host".into()).into());
         } else {
             let total: u64 = writes.iter().sum();
             self.progress.report.push(format!(
                 "Passed: {} crashed, and none of {total} writes was lost",
-                count(writes.len(), "node")
+                count(writes.len(), "host")
             ));
         }
         self.enter(Stage::Ended)

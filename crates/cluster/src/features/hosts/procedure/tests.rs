@@ -179,7 +179,7 @@ fn a_cancelled_reboot_keeps_the_maintenance_while_the_host_stops_its_guests() {
 #[test]
 fn a_drill_stops_at_the_first_surprise() {
     let surprises: [fn(&mut World); 4] = [
-        |world| world.node(3).fault = Some("node n3 is down".into()),
+        |world| world.node(3).fault = Some("host n3 is down".into()),
         |world| world.host(2).load = None,
         |world| world.host(2).load.as_mut().unwrap().error = Some("EIO".into()),
         |world| world.facts.illness = Some("a volume is degraded".into()),
@@ -249,7 +249,7 @@ fn a_stop_that_was_decided_before_a_cancellation_cannot_be_stored() {
     let mut state = MetaState::new();
     let mut world = World::new(JobKind::Reboot);
     let targets = world.procedure.progress.targets.clone();
-    apply(&mut state, &ProcedureStart::of_nodes(JobKind::Reboot, "node n1".into(), targets)).unwrap();
+    apply(&mut state, &ProcedureStart::of_nodes(JobKind::Reboot, "host n1".into(), targets)).unwrap();
     world.procedure = running(&state).next().unwrap();
     world.run_to(Stage::Away);
 
@@ -263,9 +263,9 @@ fn a_stop_that_was_decided_before_a_cancellation_cannot_be_stored() {
     assert_eq!(
         Vec::from_iter(state.events().values().map(|event| event.text.as_str())),
         [
-            "Job j1 (reboot node n1) has started",
-            "Job j1 (reboot node n1) is being cancelled",
-            "Job j1 (reboot node n1) has ended: cancelled",
+            "Job j1 (reboot host n1) has started",
+            "Job j1 (reboot host n1) is being cancelled",
+            "Job j1 (reboot host n1) has ended: cancelled",
         ]
     );
 }

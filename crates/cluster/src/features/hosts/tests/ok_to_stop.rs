@@ -1,4 +1,4 @@
-//! `node ok-to-stop`, which reports how stopping a node would affect each volume, and `volume accept-impact`.
+//! `host ok-to-stop`, which reports how stopping a node would affect each volume, and `volume accept-impact`.
 
 use crate::core::membership::tests::maintenance::set_maintenance;
 use crate::testing::done;
@@ -35,7 +35,7 @@ fn set_in_doubt(fleet: &mut Fleet, nodes: &[u32], branch: BranchId) {
 fn only_one_of_three_replica_nodes_can_be_stopped() {
     let (mut fleet, branch) = Fleet::with_volume(4, 32);
     let idle =
-        (1..=4).find(|n| fleet.replicas_on_node(branch, *n) == 0).expect("three of four nodes have replicas");
+        (1..=4).find(|n| fleet.replicas_on_node(branch, *n) == 0).expect("three of four hosts have copies");
     let [a, b, c] = [1, 2, 3].map(|i| (idle + i - 1) % 4 + 1);
     fleet.guest(a, branch);
     for n in 1..=4 {
@@ -47,8 +47,8 @@ fn only_one_of_three_replica_nodes_can_be_stopped() {
     fleet.run(Span::millis(2000));
     fleet.run(Span::secs(1));
     assert_eq!(impacts(&mut fleet, c), impact(ImpactKind::BelowMin));
-    assert_eq!((impacts(&mut fleet, b), fleet.check_stop(b).up), (vec![], false), "the node is already down");
-    assert_eq!(impacts(&mut fleet, idle), vec![], "the node has no replicas");
+    assert_eq!((impacts(&mut fleet, b), fleet.check_stop(b).up), (vec![], false), "the host is already down");
+    assert_eq!(impacts(&mut fleet, idle), vec![], "the host has no copies");
     fleet.kill(c);
     fleet.run(Span::secs(3));
     assert_eq!(impacts(&mut fleet, a), impact(ImpactKind::Unavailable));
@@ -72,7 +72,7 @@ fn missing_or_outdated_reports_never_permit_a_stop() {
     fleet.run(Span::secs(1));
     assert_eq!(impacts(&mut fleet, 1), vec![]);
     fleet.kill(2);
-    assert_eq!(impacts(&mut fleet, 1), impact(ImpactKind::BelowMin), "node 2 has only just exited");
+    assert_eq!(impacts(&mut fleet, 1), impact(ImpactKind::BelowMin), "host 2 has only just exited");
 }
 
 #[test]
@@ -101,8 +101,8 @@ fn the_resync_of_the_previous_node_must_finish_even_if_one_copy_is_enough() {
 fn replicas_in_doubt_do_not_count_as_redundancy() {
     let (mut fleet, branch) = Fleet::with_volume(3, 32);
     set_in_doubt(&mut fleet, &[2], branch);
-    assert_eq!(impacts(&mut fleet, 1), impact(ImpactKind::BelowMin), "only one trusted replica would remain");
-    assert_eq!(impacts(&mut fleet, 2), vec![], "two trusted replicas remain");
+    assert_eq!(impacts(&mut fleet, 1), impact(ImpactKind::BelowMin), "only one trusted copy would remain");
+    assert_eq!(impacts(&mut fleet, 2), vec![], "two trusted copies remain");
     set_in_doubt(&mut fleet, &[2, 3], branch);
     assert_eq!(impacts(&mut fleet, 1), impact(ImpactKind::InDoubt));
     assert_eq!(impacts(&mut fleet, 2), impact(ImpactKind::ResyncInterrupted));
@@ -110,7 +110,7 @@ fn replicas_in_doubt_do_not_count_as_redundancy() {
     assert_eq!(
         impacts(&mut fleet, 1),
         impact(ImpactKind::InDoubt),
-        "after all replicas lost power, all are needed"
+        "after all copies lost power, all are needed"
     );
     set_in_doubt(&mut fleet, &[], branch);
     assert_eq!(impacts(&mut fleet, 1), vec![]);
@@ -146,7 +146,7 @@ fn accepting_a_loss_needs_a_blocked_recovery_and_applies_once() {
     assert_eq!(
         accept(&mut fleet).unwrap_err().code(),
         ErrorCode::NO_LOSS_TO_ACCEPT,
-        "all replicas are reachable"
+        "all copies are reachable"
     );
     fleet.kill(3);
     fleet.run(Span::secs(3));

@@ -90,7 +90,7 @@ fn host_without_reports_keeps_its_volume_while_it_has_a_session() {
     open(&mut fleet, 1, 1);
     assert!(!is_fenced_after(&mut fleet, 60));
     fleet.kill(1);
-    assert!(!is_fenced_after(&mut fleet, 20), "the host may be moving to another node");
+    assert!(!is_fenced_after(&mut fleet, 20), "the host may be moving to another host");
     assert!(is_fenced_after(&mut fleet, 15));
 }
 

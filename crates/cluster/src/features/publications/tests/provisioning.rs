@@ -111,7 +111,7 @@ fn only_the_current_ticket_opens_the_volume_and_it_displaces_the_previous_connec
     assert_eq!(open(&mut world, "v:2", 1), Err(MetaRefusal::NoSuchVolume));
     let first = open(&mut world, "v:1", 1).expect("the ticket is current");
     let resumed = world.resume(branch, 1, first.0);
-    assert!(is_attached(&resumed), "the node continues after losing its session: {resumed:?}");
+    assert!(is_attached(&resumed), "the host continues after losing its session: {resumed:?}");
 
     for (ticket, node) in [(2, 2), (3, 2)] {
         let before = world.epoch(branch);

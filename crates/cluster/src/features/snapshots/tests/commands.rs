@@ -350,7 +350,7 @@ fn retention_lists_name_stale_replicas_and_follow_membership_changes() {
     assert_eq!(world.state.retention_list(b, drive_of(1)).unwrap().incomplete, []);
     world.ack_lists();
     world.set_member(b, 1, 2, InSync);
-    assert_eq!(world.pending_lists(), [(drive_of(2), b)], "the promoted replica's drive gets a new list");
+    assert_eq!(world.pending_lists(), [(drive_of(2), b)], "the promoted copy's drive gets a new list");
     assert_eq!(world.state.retention_list(b, drive_of(2)).unwrap().incomplete, []);
     world.ack_lists();
     world.set_member(b, 1, 3, Stale);

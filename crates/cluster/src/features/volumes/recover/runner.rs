@@ -228,7 +228,7 @@ impl Run {
             self.reported = cx.core.now;
             self.problem.clear();
         } else if cx.core.now.since(self.reported) >= SESSION_PATIENCE {
-            self.problem = "no node has opened a session for the verification; see blockctl status".into();
+            self.problem = "no host has opened a session for the verification; see blockctl status".into();
         }
         if !finished {
             return Ok(Next::Pause(POLL_INTERVAL));

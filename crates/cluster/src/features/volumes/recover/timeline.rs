@@ -282,9 +282,9 @@ fn diagnose(view: &View, id: VolumeId) -> Vec<String> {
     findings.extend(volume.faults.iter().map(|fault| format!("Fault: {}", fault.describe(""))));
     if !is_readable {
         let advice =
-            "If you can, start their nodes, which loses nothing. Otherwise see docs/guides/lost-replicas.md";
+            "If you can, start their hosts, which loses nothing. Otherwise see docs/guides/lost-copies.md";
         findings.push(format!(
-            "Some chunks have no reachable in-sync replica, so its snapshots are unusable too. {advice}"
+            "Some chunks have no reachable in-sync copy, so its snapshots are unusable too. {advice}"
         ));
     } else if let Some(lost) = volume.lost_data.as_ref().filter(|_| is_damaged) {
         findings.push(format!("It has lost data: {}", abbreviate_ranges(&lost.ranges)));

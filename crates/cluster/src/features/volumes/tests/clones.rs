@@ -334,7 +334,7 @@ fn a_clone_of_an_attached_volume_is_placed_on_the_same_drives() {
     assert!(matches!(fleet.admin(clone_request(Some("no"), "d")), Err(AdminRefusal::NotFound { .. })));
     // A retired drive of the parent gets no replicas of a new clone.
     let parent_drives = drives(&fleet, branch);
-    let retired = *parent_drives[0].first().expect("the chunk has replicas");
+    let retired = *parent_drives[0].first().expect("the chunk has copies");
     fleet.admin(drain_drive_request(retired, true)).expect("the id is known");
     let token = fleet.begin(901, clone_request(None, "d"));
     fleet.run(Span::secs(1));
@@ -398,7 +398,7 @@ fn a_rollback_takes_a_safety_snapshot_and_new_snapshots_read_through_the_old_bra
     fleet.run(Span::secs(20));
     fleet.start(1);
     // The new branch needs all three nodes.
-    fleet.until("node 1 is back", 5, |fleet| fleet.state.drives_down().is_empty());
+    fleet.until("host 1 is back", 5, |fleet| fleet.state.drives_down().is_empty());
     fleet.settle(60);
     let epoch = fleet.state.branches()[&branch].epoch;
     if fleet.state.branches()[&branch].guest().is_some() {
@@ -605,7 +605,7 @@ fn accepting_a_loss_covers_all_branches_of_the_volume() {
         node.in_doubt = vec![old];
     }
     let last =
-        (1..=4).find(|n| fleet.replicas_on_node(old, *n) > 0).expect("three of four nodes have replicas");
+        (1..=4).find(|n| fleet.replicas_on_node(old, *n) > 0).expect("three of four hosts have copies");
     fleet.kill(last);
     fleet.run(Span::secs(3));
     assert_eq!(

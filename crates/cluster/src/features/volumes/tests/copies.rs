@@ -118,7 +118,7 @@ fn creation_does_not_wait_for_the_resyncs_of_other_volumes() {
     }
     fleet.resync_stalled = true;
     fleet.start(3);
-    fleet.until("all nodes are busy", 20, |fleet| {
+    fleet.until("all hosts are busy", 20, |fleet| {
         (1..=3).all(|n| fleet.state.assigned_to(NodeId(n)).len() == 16)
     });
     fleet.create("new", 1);
@@ -243,10 +243,10 @@ fn a_parent_keeps_as_many_copies_as_its_clones_have() {
 #[test]
 fn raising_the_copies_explains_a_degraded_volume_only_while_it_keeps_its_old_ones() {
     let (mut fleet, branch) = volume_with_copies(3, 2);
-    let idle = (1..=3).find(|n| fleet.replicas_on_node(branch, *n) == 0).expect("one node has no replica");
+    let idle = (1..=3).find(|n| fleet.replicas_on_node(branch, *n) == 0).expect("one host has no copy");
     let holder = idle % 3 + 1;
     fleet.kill_until_down(idle, 10);
-    set(&mut fleet, "v", 3).expect("the third node exists");
+    set(&mut fleet, "v", 3).expect("the third host exists");
     assert!(fleet.state.raising_copies_since().is_some());
     fleet.kill_until_down(holder, 10);
     assert_eq!(fleet.state.raising_copies_since(), None);
@@ -259,10 +259,10 @@ fn raising_the_copies_explains_a_degraded_volume_only_while_it_keeps_its_old_one
 #[test]
 fn raising_the_copies_needs_enough_nodes_but_not_that_all_are_up() {
     let (mut fleet, branch) = volume_with_copies(3, 2);
-    let idle = (1..=3).find(|n| fleet.replicas_on_node(branch, *n) == 0).expect("one node has no replica");
+    let idle = (1..=3).find(|n| fleet.replicas_on_node(branch, *n) == 0).expect("one host has no copy");
     fleet.kill_until_down(idle, 10);
     assert_eq!(set(&mut fleet, "v", 4).map_err(|refusal| refusal.code()), Err(ErrorCode::TOO_FEW_NODES));
-    set(&mut fleet, "v", 3).expect("the third node exists");
+    set(&mut fleet, "v", 3).expect("the third host exists");
     fleet.start(idle);
     until_all_have(&mut fleet, 3);
 }

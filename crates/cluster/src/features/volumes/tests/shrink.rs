@@ -48,7 +48,7 @@ fn a_refused_shrink_names_the_obstacle() {
     let refused = world.admin(shrink(volume, b, SMALLER, true)).expect_err("a guest is attached");
     assert!(
         refused.code() == ErrorCode::VOLUME_ATTACHED
-            && refused.failure().fix.starts_with("stop the guest on node node-2")
+            && refused.failure().fix.starts_with("stop the guest on host node-2")
     );
     world.node(Detach { branch: b, epoch, clean: false });
     // A seal in progress blocks the shrink.
@@ -144,7 +144,7 @@ fn setting_the_size_needs_the_current_epoch_and_job() {
     // Growth reuses those chunks and places only the additional ones.
     let grow = |from, to, n| VolumeResize { volume, from, to, plan: plan_on([1, 2, 3], n) };
     assert_eq!(world.admin(grow(SMALLER, SIZE, 0)), Ok(AdminResponse::Done));
-    assert!(world.state.branches()[&branch].pending_placement().is_none(), "no replicas need to be created");
+    assert!(world.state.branches()[&branch].pending_placement().is_none(), "no copies need to be created");
     assert_eq!(world.admin(grow(SIZE, 80 * MIB, 2)), Ok(AdminResponse::Done));
     assert_eq!(world.state.chunks(branch).expect("the branch exists").count(), 5);
     let response = world.node(Created {

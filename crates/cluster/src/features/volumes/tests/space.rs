@@ -163,7 +163,7 @@ fn each_replica_is_counted_once_and_each_chunk_by_one_in_sync_replica() {
         for r in &order.replicas {
             assert_eq!(r.drive, drive(node.0));
             assert!(all.insert((r.drive, r.chunk)), "second attempt");
-            assert!(!r.count_views || views.insert(r.chunk), "one replica per chunk measures the views");
+            assert!(!r.count_views || views.insert(r.chunk), "one copy per chunk measures the views");
         }
     }
     assert_eq!((all.len(), views.len()), (15, 5));

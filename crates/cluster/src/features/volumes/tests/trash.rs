@@ -167,7 +167,7 @@ fn a_volume_with_clones_stays_in_the_trash_until_they_are_purged() {
             && world.state.trash().is_empty()
             && world.state.snapshots().is_empty()
     );
-    assert!(!world.state.garbage(drive_of(1), 99).is_empty(), "the replicas are queued for deletion");
+    assert!(!world.state.garbage(drive_of(1), 99).is_empty(), "the copies are queued for deletion");
 }
 
 #[test]
@@ -228,7 +228,7 @@ fn orphans_are_listed_by_drive() {
     assert!(!is_trashed(fleet.admin(delete_request("v", true, false))));
     fleet.run(Span::secs(30));
     let all = orphans(&mut fleet);
-    assert_eq!(all.len(), 1, "drives that are up have erased their replicas: {all:?}");
+    assert_eq!(all.len(), 1, "drives that are up have erased their copies: {all:?}");
     assert_eq!((&*all[0].state().to_string(), all[0].unknown), ("down", 0));
     assert!(all[0].to_erase > 0 && all[0].down_since_ms.is_some());
     fleet.start(2);

@@ -105,7 +105,7 @@ impl Session {
     }
 
     fn problem(&self, what: impl std::fmt::Display) -> Problem {
-        Problem::Other(format!("node {}: {what:#}", self.link.node.name))
+        Problem::Other(format!("host {}: {what:#}", self.link.node.name))
     }
 
     /// Waits for progress. The future may be dropped.
@@ -201,7 +201,7 @@ impl Session {
         }
         // The delay keeps the device working if it can reach no other node.
         if standing.wanted_node == Some(self.link.node.id) && now >= self.connected_at + CHECK_INTERVAL {
-            return Err(End::Lost(self.problem("the target of a live migration needs this node")));
+            return Err(End::Lost(self.problem("the target of a live migration needs this host")));
         }
         if self.silence_deadline().is_some_and(|deadline| deadline <= now) {
             let silence = format!("no reply for {} seconds", (now - self.received_at).as_secs());

@@ -114,7 +114,7 @@ impl Nbd {
             return Ok(());
         }
         let message = format!(
-            "cannot open volume \"{export}\" on node {}: over TCP, an outdated guest could reconnect unrecognized \
+            "cannot open volume \"{export}\" on host {}: over TCP, an outdated guest could reconnect unrecognized \
              and corrupt it. Open a snapshot, or accept that risk with nbd_tcp_unsafe_reconnect in blockd.toml",
             cx.hub.node
         );
@@ -179,7 +179,7 @@ fn refusal(node: &str, client: &ClientId, export: &str) -> Refused {
     let user = if let ClientId::User { name, .. } = client { name } else { "" };
     let volume = volume_of(export);
     let message = format!(
-        "cannot open volume \"{export}\" on node {node}: it does not exist or is not granted to user {user}. Run \
+        "cannot open volume \"{export}\" on host {node}: it does not exist or is not granted to user {user}. Run \
          `blockctl volume grant {volume} {user}`"
     );
     refuse(RefusalKind::Policy, message)

@@ -67,7 +67,7 @@ fn volumes(response: MetaResponse) -> Result<Vec<VolumeSummary>, ExportError> {
 
 /// Builds the reply to `NBD_OPT_LIST`, which omits volumes that are not ready.
 pub(super) fn list(node: &str, response: MetaResponse) -> Result<Vec<ExportListing>, Refused> {
-    let failed = |e| refuse(RefusalKind::Policy, format!("node {node} cannot list the volumes: {e}"));
+    let failed = |e| refuse(RefusalKind::Policy, format!("host {node} cannot list the volumes: {e}"));
     let ready = volumes(response).map_err(failed)?.into_iter().filter(|v| v.ready);
     Ok(ready.map(|v| ExportListing { name: v.name, description: String::new() }).collect())
 }

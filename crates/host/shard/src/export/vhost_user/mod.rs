@@ -180,7 +180,7 @@ impl FrontEnd for VhostUser {
 
     fn closed(&mut self, cx: &mut Context, client: u64) {
         if let Some(device) = self.activate(client) {
-            device.opened(cx, Err(String::from("this node stopped serving the volume").into()));
+            device.opened(cx, Err(String::from("this host stopped serving the volume").into()));
         }
     }
 }

@@ -86,7 +86,7 @@ fn check_daemons(evidence: &Evidence, report: &mut Report, latest_ms: u64) {
         let name = evidence.metad_name(*id);
         let subject = match evidence.metads.get(id) {
             Some(metad) if !evidence.has_leader() => format!("The certificate of {}", metad.info.label()),
-            _ => format!("The certificate of metad {id} on {name} at {address}"),
+            _ => format!("The certificate of metadata server {id} on {name} at {address}"),
         };
         let severity = if expires_ms <= evidence.now_ms { Grade::Error } else { Grade::Warning };
         report.findings.extend(expiring(evidence, &subject, expires_ms, lead_ms).map(|finding| {

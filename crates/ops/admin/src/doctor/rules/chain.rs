@@ -40,7 +40,7 @@ pub fn arrange(evidence: &Evidence, findings: &mut [Finding]) {
         let root = std::iter::successors(cause_of(finding), |cause| cause_of(cause)).last();
         finding.message.caused_by = root.map(|root| root.key.clone());
         if root.is_some_and(|root| root.code != health_codes::STATE_DIR_FULL)
-            && finding.code == health_codes::METAD_DOWN
+            && finding.code == health_codes::METADATA_SERVER_DOWN
         {
             // The usual advice includes removing the metad, which is wrong for a host that is merely off.
             finding.message.remedy = "it returns with its host".into();
@@ -81,7 +81,7 @@ pub(super) fn key(evidence: &Evidence, finding: &Finding) -> String {
     let object = finding.object.clone().unwrap_or_else(|| match &finding.scope {
         Scope::AllVolumes | Scope::Cluster => String::new(),
         Scope::Node(node) | Scope::Links(node, _) => evidence.node_name(*node),
-        Scope::Metad(id) => format!("metad {id}"),
+        Scope::Metad(id) => format!("metadata server {id}"),
         Scope::Drive(id) => drive_id(*id),
         Scope::Volume(name) | Scope::Repository(name) => name.clone(),
     });
@@ -125,18 +125,22 @@ fn explains(evidence: &Evidence, cause: &Finding, effect: &Finding) -> bool {
         (health_codes::STATE_DIR_FULL | health_codes::STATE_DIR_NEARLY_FULL, Scope::Metad(id)) => {
             cause.code == effect.code && is_beside(evidence, cause, *id)
         }
-        (health_codes::METAD_DOWN, Scope::Metad(id)) if cause.code == health_codes::STATE_DIR_FULL => {
+        (health_codes::METADATA_SERVER_DOWN, Scope::Metad(id))
+            if cause.code == health_codes::STATE_DIR_FULL =>
+        {
             cause.scope == effect.scope || is_beside(evidence, cause, *id)
         }
         // A link that passes only some messages can pass the node's examination.
-        (health_codes::METAD_NOT_REPLICATING, Scope::Metad(id)) if cause.rank == Rank::Node => {
+        (health_codes::METADATA_NOT_REPLICATING, Scope::Metad(id)) if cause.rank == Rank::Node => {
             is_outage && is_beside(evidence, cause, *id)
         }
         (
-            health_codes::METAD_DOWN | health_codes::METAD_BEHIND | health_codes::METAD_NOT_REPLICATING,
+            health_codes::METADATA_SERVER_DOWN
+            | health_codes::METADATA_SERVER_BEHIND
+            | health_codes::METADATA_NOT_REPLICATING,
             Scope::Metad(id),
         ) => is_outage && (cause.scope == effect.scope || cuts_off_metad(evidence, cause, *id)),
-        (health_codes::NODE_DOWN | health_codes::NODE_FLAPPING, Scope::Node(node)) => match &cause.scope {
+        (health_codes::HOST_DOWN | health_codes::HOST_FLAPPING, Scope::Node(node)) => match &cause.scope {
             Scope::Links(hub, others) => is_outage && (hub == node || others.contains(node)),
             // Both daemons of a host use its system disk.
             Scope::Metad(id) => {
@@ -150,7 +154,7 @@ fn explains(evidence: &Evidence, cause: &Finding, effect: &Finding) -> bool {
                 if is_outage && others.len() > peers.len() && (hub == node || *peers == [*hub]))
         }
         // A retry makes the comparison necessary, and an absent replica holds it up.
-        (health_codes::REPLICA_UNCOMPARED, _) => {
+        (health_codes::COPY_UNCOMPARED, _) => {
             (is_outage && (cause.rank == Rank::Node || cause.code == health_codes::DRIVE_DOWN))
                 || (cause.code == health_codes::DRIVE_RETRIED && cause.scope == effect.scope)
         }
@@ -158,7 +162,7 @@ fn explains(evidence: &Evidence, cause: &Finding, effect: &Finding) -> bool {
             let place = |finding: &Finding| DRIVE_FAULTS.iter().position(|code| finding.code == *code);
             place(cause).is_some() && place(cause) < place(effect)
         }
-        (health_codes::NODE_PROBLEM | health_codes::NODE_UNREPORTED, _) => is_outage,
+        (health_codes::HOST_PROBLEM | health_codes::HOST_UNREPORTED, _) => is_outage,
         // The capacity counts only the drives that are up.
         (health_codes::CLUSTER_FILLING_UP | health_codes::CLUSTER_NO_REBUILD_SPACE, _) => {
             is_outage && (cause.rank == Rank::Node || cause.code == health_codes::DRIVE_DOWN)
@@ -175,9 +179,9 @@ fn explains(evidence: &Evidence, cause: &Finding, effect: &Finding) -> bool {
             _,
         ) => is_outage,
         (health_codes::BACKUP_FAILED | health_codes::BACKUP_JOB_WAITING, Scope::Repository(_)) => {
-            cause.code == health_codes::NODE_CHECK_FAILED && cause.scope == effect.scope
+            cause.code == health_codes::HOST_CHECK_FAILED && cause.scope == effect.scope
         }
-        (health_codes::BACKUP_OVERDUE | health_codes::DRILL_OVERDUE, _) => {
+        (health_codes::BACKUP_OVERDUE | health_codes::RESTORE_TEST_OVERDUE, _) => {
             matches!(
                 cause.code.as_str(),
                 health_codes::BACKUP_TASKS_STALLED | health_codes::BACKUP_JOB_WAITING

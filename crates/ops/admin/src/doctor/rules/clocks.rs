@@ -94,7 +94,7 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
     let leader = evidence.leader().map(|leader| evidence.metad_name(leader.id));
     for (name, clock) in clocks.iter().filter(|(_, clock)| !clock.agrees_with(reference)) {
         let offset = describe(clock.offset_ms.saturating_sub(reference.offset_ms));
-        let role = text_if(leader.as_ref() == Some(name), " (the metad leader)");
+        let role = text_if(leader.as_ref() == Some(name), " (the cluster leader)");
         let finding = finding(format!("The clock of {name}{role} is {offset} the other hosts' clocks"))
             .cause(format!(
                 "{} of {} hosts agree, so {name} is not synchronized",

@@ -66,7 +66,7 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
 }
 
 fn name(drive: &Drive) -> String {
-    format!("Drive {} on node {}", drive_id(drive.id), drive.node_name)
+    format!("Drive {} on host {}", drive_id(drive.id), drive.node_name)
 }
 
 fn with_remedy(finding: Finding, drive: &Drive) -> Finding {
@@ -215,10 +215,10 @@ fn forecasts(capacity: &CapacitySummary) -> impl Iterator<Item = Finding> {
         .remedy("add drives, or free space")
     });
     let no_rebuild = capacity.free_after_node_loss.filter(|free| *free < 0).map(|free| {
-        let summary = format!("If node {} fails, its replicas cannot all be rebuilt", capacity.critical_node);
+        let summary = format!("If host {} fails, its copies cannot all be rebuilt", capacity.critical_node);
         Finding::new(Area::Capacity, health_codes::CLUSTER_NO_REBUILD_SPACE, summary)
-            .cause(format!("the other nodes lack space for {} of data", format_size(free.unsigned_abs())))
-            .remedy("add drives to the other nodes, or free space")
+            .cause(format!("the other hosts lack space for {} of data", format_size(free.unsigned_abs())))
+            .remedy("add drives to the other hosts, or free space")
     });
     filling.into_iter().chain(no_rebuild)
 }
@@ -252,11 +252,11 @@ fn explain_usage(evidence: &Evidence, mut finding: Finding, drive: &Drive) -> Fi
                 other.node_name,
                 percent(other)
             ))
-            .remedy(format!("spread the replicas evenly; {consequence}"))
+            .remedy(format!("spread the copies evenly; {consequence}"))
             .operation(v1::RepairKind::Balance)
             .next("blockctl cluster balance"),
         None => finding
-            .cause(format!("{usage}, and no drive that could take its replicas is much emptier"))
+            .cause(format!("{usage}, and no drive that could take its copies is much emptier"))
             .remedy(format!(
                 "add a drive, or free space with fstrim in guests or by deleting snapshots; {consequence}"
             ))

@@ -13,10 +13,10 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
     // The same rules derive the other checks again, from newer evidence.
     let checks = evidence.checks().iter().filter(|check| !check.derived);
     report.findings.extend(checks.map(convert));
-    report.refine(&[health_codes::KEYS_UNAVAILABLE, health_codes::KEYS_NOT_ON_ALL_METADS], |finding| {
+    report.refine(&[health_codes::KEYS_UNAVAILABLE, health_codes::KEYS_NOT_ON_ALL_HOSTS], |finding| {
         finding.next("blockctl key status")
     });
-    report.refine(&[health_codes::NODE_CHECK_FAILED], |finding| match finding.scope.clone() {
+    report.refine(&[health_codes::HOST_CHECK_FAILED], |finding| match finding.scope.clone() {
         Scope::Repository(name) if is_repository_missing(&finding) => finding
             .remedy("mount its file system; if the repository has moved, set its new location")
             .next(format!("blockctl repository set {name} --url URL")),
@@ -38,7 +38,7 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
         let healthy = status.volumes.saturating_sub(status.volumes_unhealthy);
         let survives = if status.survives_one_node { "can" } else { "cannot" };
         let summary = format!(
-            "{healthy} of {} healthy; the cluster {survives} survive the loss of a node",
+            "{healthy} of {} healthy; the cluster {survives} survive the loss of a host",
             status.volumes
         );
         report.areas.insert(Area::Volumes, summary);
@@ -80,10 +80,10 @@ pub fn inherit(evidence: &Evidence, report: &mut Report) {
 /// Returns the area and rank of a health code. A code of a newer release is sorted by its first word.
 fn classify(code: &str) -> (Area, Rank) {
     match code {
-        health_codes::NODE_DOWN | health_codes::NODE_FLAPPING | health_codes::STATE_DIR_FULL => {
-            (Area::Nodes, Rank::Node)
+        health_codes::HOST_DOWN | health_codes::HOST_FLAPPING | health_codes::STATE_DIR_FULL => {
+            (Area::Hosts, Rank::Node)
         }
-        health_codes::NODE_UNREPORTED => (Area::Nodes, Rank::Symptom),
+        health_codes::HOST_UNREPORTED => (Area::Hosts, Rank::Symptom),
         health_codes::CLUSTER_VERSIONS_MIXED | health_codes::RESTART_PENDING => {
             (Area::Versions, Rank::Independent)
         }
@@ -92,13 +92,13 @@ fn classify(code: &str) -> (Area, Rank) {
             (Area::Drives, Rank::Drive)
         }
         health_codes::DRIVE_RETRIED => (Area::Drives, Rank::Impairment),
-        health_codes::METAD_DISK_SLOW => (Area::Quorum, Rank::Impairment),
+        health_codes::METADATA_DISK_SLOW => (Area::Quorum, Rank::Impairment),
         health_codes::DRIVE_FULL => (Area::Capacity, Rank::Drive),
         health_codes::DRIVE_NEARLY_FULL
         | health_codes::DRIVE_USAGE_HIGH
         | health_codes::CLUSTER_NO_DRIVES => (Area::Capacity, Rank::Independent),
         health_codes::CLUSTER_OVERCOMMITTED => (Area::Capacity, Rank::Advice),
-        health_codes::METAD_FEW | health_codes::ALERT_UNDELIVERED => (Area::Quorum, Rank::Advice),
+        health_codes::METADATA_FEW_SERVERS | health_codes::ALERT_UNDELIVERED => (Area::Quorum, Rank::Advice),
         health_codes::DRIVE_GROWN => (Area::Drives, Rank::Advice),
         health_codes::VOLUME_NOT_REPLICATED
         | health_codes::VOLUME_ON_SLOW_DRIVE
@@ -112,11 +112,11 @@ fn classify(code: &str) -> (Area, Rank) {
         | health_codes::VOLUME_DEGRADED
         | health_codes::VOLUME_FROZEN
         | health_codes::AWAITING_ABSENT_HOST
-        | health_codes::REPLICA_UNCOMPARED => (Area::Volumes, Rank::Symptom),
+        | health_codes::COPY_UNCOMPARED => (Area::Volumes, Rank::Symptom),
         _ => {
             let area = match code.split('_').next().unwrap_or_default() {
-                "METAD" => Area::Quorum,
-                "NODE" | "STATE" => Area::Nodes,
+                "METADATA" => Area::Quorum,
+                "HOST" | "STATE" => Area::Hosts,
                 "CERTIFICATE" | "CLIENT" => Area::Certificates,
                 "DRIVE" => Area::Drives,
                 _ => Area::Volumes,
@@ -222,11 +222,11 @@ fn add_problem(evidence: &Evidence, report: &mut Report, node: u32, name: &str, 
             (Area::Attachments, selected.map_or(subject, |volume| Scope::Volume(volume.name.clone())))
         }
         NodeProblemKind::NoMetad if !evidence.has_leader() => return,
-        _ => (Area::Nodes, Scope::Node(node)),
+        _ => (Area::Hosts, Scope::Node(node)),
     };
-    let summary = format!("Node {name} reports: {}", problem.text);
-    let finding = Finding::new(area, health_codes::NODE_PROBLEM, summary).about(Rank::Symptom, scope);
+    let summary = format!("Host {name} reports: {}", problem.text);
+    let finding = Finding::new(area, health_codes::HOST_PROBLEM, summary).about(Rank::Symptom, scope);
     report
         .findings
-        .push(super::nodes::show_log(evidence, finding, name).remedy("the node's log has the details"));
+        .push(super::nodes::show_log(evidence, finding, name).remedy("the host's log has the details"));
 }

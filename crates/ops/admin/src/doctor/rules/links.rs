@@ -105,7 +105,7 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
         }
     }
     if evidence.nodes().count() == 1 {
-        report.areas.insert(Area::Links, "none, because there is only one node".into());
+        report.areas.insert(Area::Links, "none, because there is only one host".into());
     } else if !tested.is_empty() {
         let probes = evidence.examinations.iter().flatten().flat_map(|examination| &examination.links);
         let slowest = probes.filter_map(|probe| probe.round_trip_seconds).max_by(f64::total_cmp);
@@ -140,10 +140,10 @@ pub fn check_leader_links(evidence: &Evidence, report: &mut Report) {
     let Some(&first) = lossy.first() else { return };
 
     let mut add = |scope: Scope, hub: &str, rest: &str, ports: &str, sender: u32| {
-        let summary = format!("Packet loss on the metads' network between {hub} and {rest}");
+        let summary = format!("Packet loss on the metadata servers' network between {hub} and {rest}");
         let finding = Finding::new(Area::Quorum, health_codes::LINK_LOSSY, summary)
             .about(Rank::Impairment, scope)
-            .cause("TCP keeps retransmitting packets to the metad leader")
+            .cause("TCP keeps retransmitting packets to the cluster leader")
             .remedy(format!("check the cable, optic and switch port of {ports} for errors or congestion"))
             .next_on(evidence.node_name(sender), format!("ping -c 100 -i 0.2 {}", host_of(&leader.address)));
         // One port may carry both networks.

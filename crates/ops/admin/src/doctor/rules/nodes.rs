@@ -13,15 +13,15 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
     let up = evidence.nodes().filter(|node| node.up).count();
     let mut summary = format!("{up} of {} up{}", evidence.nodes().count(), pending_shards(evidence));
     summary.extend(check_memory(evidence, report));
-    report.areas.insert(Area::Nodes, summary);
+    report.areas.insert(Area::Hosts, summary);
     report.refine(
-        &[health_codes::NODE_DOWN, health_codes::NODE_FLAPPING, health_codes::NODE_MAINTENANCE],
+        &[health_codes::HOST_DOWN, health_codes::HOST_FLAPPING, health_codes::HOST_MAINTENANCE],
         |finding| {
             let Scope::Node(id) = finding.scope else { return finding };
             let Some(node) = evidence.node(id) else { return finding };
             match &*finding.code {
-                health_codes::NODE_DOWN => explain_down(evidence, finding, node),
-                health_codes::NODE_FLAPPING => show_log(evidence, finding, &node.name),
+                health_codes::HOST_DOWN => explain_down(evidence, finding, node),
+                health_codes::HOST_FLAPPING => show_log(evidence, finding, &node.name),
                 _ => explain_maintenance(evidence, finding, node),
             }
         },
@@ -32,11 +32,11 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
     }
     for node in evidence.nodes().filter(|node| node.up && evidence.examination(node.id).is_none()) {
         let name = &node.name;
-        let summary = format!("Node {name} counts as up, but has not responded to the examination");
-        let finding = Finding::new(Area::Nodes, health_codes::NODE_UNRESPONSIVE, summary)
+        let summary = format!("Host {name} counts as up, but has not responded to the examination");
+        let finding = Finding::new(Area::Hosts, health_codes::HOST_UNRESPONSIVE, summary)
             .about(Rank::Symptom, Scope::Node(node.id))
             .cause("blockd has just started or lost its leader, or its host is overloaded")
-            .remedy("run the command again; if the warning stays, check the node's log and load");
+            .remedy("run the command again; if the warning stays, check the host's log and load");
         report.findings.push(show_log(evidence, finding, name));
     }
 }
@@ -48,8 +48,8 @@ fn check_memory(evidence: &Evidence, report: &mut Report) -> Option<String> {
         if node.memory_needed_bytes > node.host_memory_bytes / 4 * 3 {
             let [needed, total] = [node.memory_needed_bytes, node.host_memory_bytes].map(format_size);
             let summary =
-                format!("Node {} has too little memory for its drives", evidence.node_name(node.node));
-            let finding = Finding::new(Area::Nodes, health_codes::NODE_MEMORY_LOW, summary)
+                format!("Host {} has too little memory for its drives", evidence.node_name(node.node));
+            let finding = Finding::new(Area::Hosts, health_codes::HOST_MEMORY_LOW, summary)
                 .about(Rank::Independent, Scope::Node(node.node))
                 .cause(format!("full drives need about {needed}, and the host has {total}"))
                 .remedy("add memory, lower the setting block_map, or move a drive to another host");
@@ -57,7 +57,7 @@ fn check_memory(evidence: &Evidence, report: &mut Report) -> Option<String> {
         }
     }
     let most = nodes.iter().map(|node| node.memory_needed_bytes).max().filter(|bytes| *bytes > 0)?;
-    Some(format!("; full drives need up to {} of memory on a node", format_size(most)))
+    Some(format!("; full drives need up to {} of memory on a host", format_size(most)))
 }
 
 /// Returns a clause that names the nodes that would run more shards after a restart, or an empty string.
@@ -94,7 +94,7 @@ fn explain_maintenance(evidence: &Evidence, finding: Finding, node: &Node) -> Fi
     if finding.subject().is_some_and(|subject| subject.job.is_some()) {
         finding.operation(RepairKind::ShowJobs).next("blockctl job list")
     } else {
-        finding.next(format!("blockctl node maintenance off {}", node.name))
+        finding.next(format!("blockctl host maintenance off {}", node.name))
     }
 }
 
@@ -111,14 +111,16 @@ fn explain_down(evidence: &Evidence, finding: Finding, node: &Node) -> Finding {
             );
         }
         let finding = finding
-            .cause("its blockd is running and reaches metad, but has reached too few of the other nodes")
-            .remedy("repair its links; metad then marks it up by itself");
+            .cause(
+                "its blockd is running and reaches the cluster, but has reached too few of the other hosts",
+            )
+            .remedy("repair its links; the cluster then marks it up by itself");
         return show_log(evidence, finding, name);
     }
     if evidence.is_running(node) {
         let finding = finding
-            .cause("its blockd responds to other nodes, but its heartbeats do not reach metad")
-            .remedy("repair the network from the node to the metads; its log shows whether metad refuses it");
+            .cause("its blockd responds to other hosts, but its heartbeats do not reach the cluster")
+            .remedy("repair the network from the host to the metadata servers; its log shows whether the cluster refuses it");
         return show_log(evidence, finding, name);
     }
     let errors: Vec<&str> = evidence.probes_to(node.id).map(|probe| &*probe.small_error).collect();
@@ -138,10 +140,12 @@ fn explain_down(evidence: &Evidence, finding: Finding, node: &Node) -> Finding {
             format!("nothing responds at {data_address} ({error}), so the host is off, hung or disconnected"),
             "check the host's power and network, and that blockd runs",
         ),
-        None => ("unknown; metad receives no heartbeat from it".into(), "start the host and its blockd"),
+        None => {
+            ("unknown; the cluster receives no heartbeat from it".into(), "start the host and its blockd")
+        }
     };
     let finding = finding.cause(cause).remedy(remedy);
-    let silent = evidence.checks().iter().filter(|check| check.code == health_codes::METAD_DOWN);
+    let silent = evidence.checks().iter().filter(|check| check.code == health_codes::METADATA_SERVER_DOWN);
     let metad = silent
         .filter_map(|check| check.subject.as_ref()?.metad)
         .find(|id| evidence.node_beside(*id).is_some_and(|beside| beside.id == node.id));

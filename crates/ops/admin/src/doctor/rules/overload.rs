@@ -20,7 +20,7 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
             let name = &node.name;
             let wait = milliseconds(evidence.cpu_wait_seconds(node.id));
             let finding = Finding::new(
-                Area::Nodes,
+                Area::Hosts,
                 health_codes::HOST_OVERLOADED,
                 format!("Host {name} is short of CPU time"),
             )

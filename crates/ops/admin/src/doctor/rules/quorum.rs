@@ -16,8 +16,8 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
     let voters = evidence.leader().or(newest).into_iter().flat_map(|info| &info.members).filter(|m| m.voter);
     let (up, down): (Vec<_>, Vec<_>) = voters.partition(|voter| evidence.metads.contains_key(&voter.id));
     let mut summary = match up.len() + down.len() {
-        0 => "no metad responds".into(),
-        all => format!("{} of {} reachable", up.len(), count(all, "voter")),
+        0 => "no metadata server responds".into(),
+        all => format!("{} of {} reachable", up.len(), count(all, "metadata server")),
     };
     if let Some(leader) = evidence.leader() {
         summary += &format!("; {} is the leader", evidence.metad_name(leader.id));
@@ -29,11 +29,12 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
         let is_served =
             |local: &&BlockdStatus| !local.metad.is_empty() && local.metad_ago_ms < SERVED_WITHIN_MS;
         if let Some(BlockdStatus { name, metad, .. }) = evidence.local_nodes.iter().find(is_served) {
-            finding.cause +=
-                &format!("; node {name} still reaches the metad at {metad}, so run this command there too");
+            finding.cause += &format!(
+                "; host {name} still reaches the metadata server at {metad}, so run this command there too"
+            );
         }
         let finding =
-            finding.plan("nothing can be attached or changed, and a volume that loses a replica waits");
+            finding.plan("nothing can be attached or changed, and a volume that loses a copy waits");
         report.findings.push(finding.error().about(Rank::Quorum, Scope::AllVolumes));
         report
             .gaps
@@ -42,8 +43,8 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
         for voter in down {
             let name = evidence.metad_name(voter.id);
             let reason = reason(evidence, voter);
-            report.gaps.push(format!("The clock and certificate of the metad on {name}: {reason}"));
-            report.refine(&[health_codes::METAD_DOWN], |finding| {
+            report.gaps.push(format!("The clock and certificate of the metadata server on {name}: {reason}"));
+            report.refine(&[health_codes::METADATA_SERVER_DOWN], |finding| {
                 if finding.scope == Scope::Metad(voter.id) {
                     start(evidence, finding.cause(reason), &[voter])
                 } else {
@@ -56,7 +57,10 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
 }
 
 fn reason<'a>(evidence: &'a Evidence, metad: &MetadMember) -> &'a str {
-    evidence.silent_metads.get(&metad.address).map_or("another metad responds there", String::as_str)
+    evidence
+        .silent_metads
+        .get(&metad.address)
+        .map_or("another metadata server responds there", String::as_str)
 }
 
 /// Sets the command that brings back metads which do not respond.
@@ -80,34 +84,39 @@ fn without_leader(evidence: &Evidence, error: &Failure, up: usize, down: &[&Meta
     if all == 0 {
         let finding = Finding::new(
             Area::Quorum,
-            health_codes::METAD_UNREACHABLE,
-            "No metad of a cluster responds".into(),
+            health_codes::METADATA_UNREACHABLE,
+            "No metadata server of a cluster responds".into(),
         );
         let finding = finding.cause(format!("{}: {}", error.message, error.cause)).remedy(&error.fix);
         return finding.next(if evidence.is_dev { "blockctl dev up" } else { "systemctl status metad" });
     }
     if up > down.len() {
-        let summary =
-            format!("The metads have no leader that responds, although {up} of {all} are reachable");
+        let summary = format!(
+            "The metadata servers have no leader that responds, although {up} of {all} are reachable"
+        );
         let states = evidence.metads.values().map(|metad| match metad.info.disk_delay_ms {
             0 => format!("{} is {}", metad.info.label(), metad.info.role()),
             _ => format!("the system disk of {} is slow or hangs", metad.info.label()),
         });
-        return Finding::new(Area::Quorum, health_codes::METAD_NO_QUORUM, summary)
+        return Finding::new(Area::Quorum, health_codes::METADATA_NO_QUORUM, summary)
             .cause(list(&Vec::from_iter(states)))
-            .remedy("check the network and firewalls between the metads, and their state directories")
+            .remedy(
+                "check the network and firewalls between the metadata servers, and their state directories",
+            )
             .next("journalctl --unit metad --lines 50");
     }
-    let summary =
-        format!("The metads have lost their quorum: {up} of {all} reachable, {} needed", all / 2 + 1);
+    let summary = format!(
+        "The metadata servers have lost their quorum: {up} of {all} reachable, {} needed",
+        all / 2 + 1
+    );
     let state = |metad: &&MetadMember| match reason(evidence, metad) {
         reason if is_refused(reason) => format!("{} is not running", metad.label()),
         reason => format!("{} is unreachable ({reason})", metad.label()),
     };
-    let finding = Finding::new(Area::Quorum, health_codes::METAD_NO_QUORUM, summary)
+    let finding = Finding::new(Area::Quorum, health_codes::METADATA_NO_QUORUM, summary)
         .cause(down.iter().map(state).collect::<Vec<_>>().join("; "))
         .remedy(
-            "start these metads, or repair the network to them; if they are lost for good, see \
+            "start these metadata servers, or repair the network to them; if they are lost for good, see \
              docs/guides/metadata-recovery.md",
         );
     start(evidence, finding, down)
@@ -129,6 +138,6 @@ fn check_versions(evidence: &Evidence, report: &mut Report) {
         report.areas.insert(Area::Versions, list(&parts) + &level.unwrap_or_default());
     }
     report.refine(&[health_codes::CLUSTER_VERSIONS_MIXED], |finding| {
-        finding.next("blockctl node list --versions")
+        finding.next("blockctl host list --versions")
     });
 }

@@ -56,17 +56,19 @@ fn kind(finding: &Finding) -> RepairKind {
             | codes::DRIVE_WEARING_OUT,
             Scope::Drive(_),
         ) => RepairKind::ReplaceDrive,
-        (codes::METAD_FEW, _) => RepairKind::AddHost,
-        (codes::NODE_MAINTENANCE, Scope::Node(_)) => RepairKind::EndMaintenance,
-        (codes::NODE_CHECK_FAILED, Scope::Repository(_)) => RepairKind::EditRepository,
+        (codes::METADATA_FEW_SERVERS, _) => RepairKind::AddHost,
+        (codes::HOST_MAINTENANCE, Scope::Node(_)) => RepairKind::EndMaintenance,
+        (codes::HOST_CHECK_FAILED, Scope::Repository(_)) => RepairKind::EditRepository,
         (codes::BACKUP_FAILED, Scope::Repository(_)) => RepairKind::BackUp,
-        (codes::REPLICA_DIFFERS, Scope::Volume(_)) => RepairKind::RepairVolume,
+        (codes::COPY_DIFFERS, Scope::Volume(_)) => RepairKind::RepairVolume,
         (codes::DELETIONS_PAUSED, _) => RepairKind::ReviewDeletions,
         (codes::KIT_NOT_SAVED | codes::KIT_OUTDATED, _) => RepairKind::SaveKit,
-        (codes::KEYS_UNAVAILABLE | codes::KEYS_NOT_ON_ALL_METADS | codes::KEY_MISSING, _) => {
+        (codes::KEYS_UNAVAILABLE | codes::KEYS_NOT_ON_ALL_HOSTS | codes::KEY_MISSING, _) => {
             RepairKind::ShowKeys
         }
-        (codes::BACKUP_JOB_WAITING | codes::BACKUP_OVERDUE | codes::DRILL_OVERDUE, _) => RepairKind::ShowJobs,
+        (codes::BACKUP_JOB_WAITING | codes::BACKUP_OVERDUE | codes::RESTORE_TEST_OVERDUE, _) => {
+            RepairKind::ShowJobs
+        }
         _ => RepairKind::Manual,
     }
 }

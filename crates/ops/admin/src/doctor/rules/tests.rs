@@ -81,7 +81,11 @@ impl Evidence {
 
     /// Adds a check whose text does not name its subject, because the rules must not depend on the wording.
     fn add_about(&mut self, health: Health, code: &str, subject: ProblemSubject) -> &mut HealthCheck {
-        self.add_check(health, code, "Node h4 mentions volume other, metad 1 and drive 0000000000000004");
+        self.add_check(
+            health,
+            code,
+            "Host h4 mentions volume other, metadata server 1 and drive 0000000000000004",
+        );
         let check = self.sample.status.as_mut().unwrap().checks.last_mut().unwrap();
         check.subject = Some(subject);
         check
@@ -98,7 +102,7 @@ impl Evidence {
     fn mark_down(&mut self, node: u32) {
         self.sample.nodes[node as usize - 1].node.as_mut().unwrap().up = false;
         self.add_check(Health::Warn, "VOLUME_DEGRADED", "1 volume degraded");
-        self.add_about(Health::Warn, "NODE_DOWN", ProblemSubject::of_node(NodeId(node)));
+        self.add_about(Health::Warn, "HOST_DOWN", ProblemSubject::of_node(NodeId(node)));
     }
 
     fn kill(&mut self, node: u32, error: &str) {
@@ -201,7 +205,7 @@ fn a_dead_node_is_blamed_instead_of_its_links_or_its_volumes() {
     let mut evidence = healthy();
     evidence.add_about(Health::Err, "VOLUME_STALLED", ProblemSubject::of_volume("web"));
     evidence.kill(2, REFUSED);
-    assert_eq!(evidence.codes(), ["NODE_DOWN", "VOLUME_STALLED", "VOLUME_DEGRADED"]);
+    assert_eq!(evidence.codes(), ["HOST_DOWN", "VOLUME_STALLED", "VOLUME_DEGRADED"]);
     assert_eq!(next(&evidence.verdict()), (Some("h2"), "systemctl start blockd"));
     assert!(!diagnose(&evidence).ok);
 
@@ -209,7 +213,9 @@ fn a_dead_node_is_blamed_instead_of_its_links_or_its_volumes() {
     evidence.kill(2, "timed out");
     assert_eq!(next(&evidence.verdict()), (None, "ping -c 3 10.0.0.2"));
     evidence.link(1, 2).small_error.clear();
-    assert!(diagnose(&evidence).findings.iter().any(|finding| finding.cause.contains("do not reach metad")));
+    assert!(
+        diagnose(&evidence).findings.iter().any(|finding| finding.cause.contains("do not reach the cluster"))
+    );
 }
 
 #[test]
@@ -234,7 +240,7 @@ fn a_lost_quorum_names_the_missing_metads_unless_the_own_certificate_has_expired
     let verdict = evidence.verdict();
     assert_eq!(
         verdict.cause,
-        "metad 2 on h2 at 10.0.0.2:7400 is unreachable (no response); metad 3 on h3 at 10.0.0.3:7400 is not running"
+        "metadata server 2 on h2 at 10.0.0.2:7400 is unreachable (no response); metadata server 3 on h3 at 10.0.0.3:7400 is not running"
     );
     assert_eq!(next(&verdict), (Some("10.0.0.3"), "systemctl start metad"));
     assert!(
@@ -243,7 +249,7 @@ fn a_lost_quorum_names_the_missing_metads_unless_the_own_certificate_has_expired
 
     evidence.metads.clear();
     evidence.own_certificate = Some(("ann".into(), NOW_MS - 1));
-    assert_eq!(evidence.codes(), ["CERTIFICATE_EXPIRING", "METAD_UNREACHABLE"]);
+    assert_eq!(evidence.codes(), ["CERTIFICATE_EXPIRING", "METADATA_UNREACHABLE"]);
 }
 
 #[test]
@@ -267,7 +273,7 @@ fn a_one_way_partition_has_a_direction_and_explains_a_node_that_is_down() {
     let mut evidence = healthy();
     [1, 2, 4].into_iter().for_each(|peer| evidence.drop_packets(peer, 3));
     evidence.mark_down(3);
-    assert_eq!(evidence.codes(), ["LINK_ONE_WAY", "NODE_DOWN", "VOLUME_DEGRADED"]);
+    assert_eq!(evidence.codes(), ["LINK_ONE_WAY", "HOST_DOWN", "VOLUME_DEGRADED"]);
     assert!(evidence.verdict().summary.contains("packets from h1, h2, h4 do not reach h3"));
 
     let mut evidence = healthy();
@@ -289,7 +295,7 @@ fn a_firewall_that_drops_only_datagrams_is_harmless() {
 fn a_node_that_is_up_but_has_not_examined_itself_is_reported() {
     let mut evidence = healthy();
     evidence.examinations.as_mut().unwrap().pop();
-    assert_eq!(evidence.codes(), ["NODE_UNRESPONSIVE"]);
+    assert_eq!(evidence.codes(), ["HOST_UNRESPONSIVE"]);
 }
 
 #[test]
@@ -335,7 +341,7 @@ fn an_overloaded_host_is_named_instead_of_its_hardware() {
     evidence.sample.nodes.iter_mut().for_each(|node| node.cpu_wait_seconds = 0.05);
     assert!(evidence.codes().is_empty(), "all hosts are busy, and everything works");
     evidence.mark_down(2);
-    assert_eq!(evidence.codes(), ["HOST_OVERLOADED", "NODE_DOWN", "VOLUME_DEGRADED"]);
+    assert_eq!(evidence.codes(), ["HOST_OVERLOADED", "HOST_DOWN", "VOLUME_DEGRADED"]);
 }
 
 #[test]
@@ -363,7 +369,7 @@ fn lasting_packet_loss_names_the_common_host_from_the_start_and_hides_no_outage(
     evidence.link(2, 4).small_error = "timed out".into();
     assert_eq!(evidence.verdict().summary, "Packet loss between h4 and h1, h2, h3");
     evidence.kill(2, REFUSED);
-    assert_eq!(evidence.codes(), ["NODE_DOWN", "VOLUME_DEGRADED", "LINK_LOSSY"]);
+    assert_eq!(evidence.codes(), ["HOST_DOWN", "VOLUME_DEGRADED", "LINK_LOSSY"]);
 }
 
 #[test]
@@ -426,11 +432,11 @@ fn the_odd_clock_is_named_even_if_it_is_the_leaders() {
     assert_eq!(evidence.verdict().summary, "The clock of h4 is 10m behind the other hosts' clocks");
 
     evidence.metads.get_mut(&1).unwrap().clock_offset_ms = 600_000;
-    evidence.add_check(Health::Warn, "CLOCK_SKEW", "The clock of the metad leader is 600 s ahead");
+    evidence.add_check(Health::Warn, "CLOCK_SKEW", "The clock of the cluster leader is 600 s ahead");
     assert_eq!(evidence.codes(), ["CLOCK_SKEW"]);
     assert_eq!(
         evidence.verdict().summary,
-        "The clock of h1 (the metad leader) is 10m ahead of the other hosts' clocks"
+        "The clock of h1 (the cluster leader) is 10m ahead of the other hosts' clocks"
     );
 
     evidence.metads.get_mut(&2).unwrap().clock_offset_ms = 600_000;
@@ -458,7 +464,10 @@ fn short_lifetimes_of_daemons_and_tokens_are_not_expiries() {
     evidence.tokens[0].role = "admin:lab".into();
     assert!(evidence.verdict().next_command.contains(" --role admin --project lab "));
     evidence.metads.get_mut(&2).unwrap().info.certificate_expires_ms = NOW_MS + DAY_MS;
-    assert_eq!(evidence.verdict().summary, "The certificate of metad 2 on h2 at 10.0.0.2:7400 expires in 1d");
+    assert_eq!(
+        evidence.verdict().summary,
+        "The certificate of metadata server 2 on h2 at 10.0.0.2:7400 expires in 1d"
+    );
 }
 
 #[test]
@@ -492,7 +501,7 @@ fn a_nodes_own_problems_explain_known_findings_or_become_new_ones() {
         NodeProblem::new(NodeProblemKind::Drive, lines[0]).about(ProblemSubject::of_drive(DriveId(2))),
         NodeProblem::new(NodeProblemKind::Volume, lines[1]).about(ProblemSubject::of_volume("db")),
     ];
-    assert_eq!(evidence.codes(), ["DRIVE_DOWN", "NODE_PROBLEM", "SOMETHING_NEW"]);
+    assert_eq!(evidence.codes(), ["DRIVE_DOWN", "HOST_PROBLEM", "SOMETHING_NEW"]);
     assert_eq!(evidence.verdict().cause, lines[0]);
 }
 
@@ -513,7 +522,7 @@ fn problems_off_a_volumes_path_are_not_its_verdict() {
         shares: vec![DriveShare { node: 4, drive: 4, chunks: 1, ..Default::default() }],
         ..Default::default()
     }];
-    assert!(evidence.codes().contains(&"NODE_DOWN".into()));
+    assert!(evidence.codes().contains(&"HOST_DOWN".into()));
 }
 
 #[test]
@@ -544,7 +553,7 @@ fn drives_that_will_outgrow_the_memory_of_their_host_are_reported() {
     evidence.result_of(2).host_memory_bytes = 16 << 30;
     assert!(evidence.codes().is_empty());
     evidence.result_of(2).host_memory_bytes = 8 << 30;
-    assert_eq!(evidence.codes(), ["NODE_MEMORY_LOW"]);
+    assert_eq!(evidence.codes(), ["HOST_MEMORY_LOW"]);
 }
 
 #[test]
@@ -561,18 +570,23 @@ fn a_drive_on_an_enlarged_device_is_to_be_grown() {
 #[test]
 fn a_lost_host_explains_its_metad_but_not_that_of_another_host() {
     let mut evidence = healthy();
-    evidence.add_about(Health::Warn, "METAD_DOWN", ProblemSubject::of_metad(2));
-    evidence.add_about(Health::Warn, "METAD_DOWN", ProblemSubject::of_metad(3));
+    evidence.add_about(Health::Warn, "METADATA_SERVER_DOWN", ProblemSubject::of_metad(2));
+    evidence.add_about(Health::Warn, "METADATA_SERVER_DOWN", ProblemSubject::of_metad(3));
     evidence.kill(3, REFUSED);
     evidence.sample.status.as_mut().unwrap().checks[3].plan =
-        "its replicas are not rebuilt, because no other node has capacity".into();
+        "its copies are not rebuilt, because no other host has capacity".into();
     assert_eq!(
         evidence.chain(),
-        ["NODE_DOWN/h3", "+VOLUME_DEGRADED", "+METAD_DOWN/metad 3", "METAD_DOWN/metad 2"]
+        [
+            "HOST_DOWN/h3",
+            "+VOLUME_DEGRADED",
+            "+METADATA_SERVER_DOWN/metadata server 3",
+            "METADATA_SERVER_DOWN/metadata server 2"
+        ]
     );
     let status = evidence.status();
     assert_eq!(status.problems[0], evidence.verdict());
-    assert_eq!(status.problems[0].plan, "its replicas are not rebuilt, because no other node has capacity");
+    assert_eq!(status.problems[0].plan, "its copies are not rebuilt, because no other host has capacity");
     assert_eq!(next(&status.problems[0]), (Some("h3"), "systemctl start metad blockd"));
     assert_eq!(status.checks[2].action, "it returns with its host");
     assert_eq!(status.health(), Health::Warn);
@@ -584,9 +598,9 @@ fn the_status_names_a_partition_and_doctor_does_not_repeat_it() {
     [1, 2, 4].into_iter().for_each(|peer| evidence.drop_packets(peer, 3));
     assert!(evidence.chain().is_empty(), "nothing confirms the tests");
     evidence.mark_down(3);
-    assert_eq!(evidence.chain(), ["LINK_ONE_WAY/h3", "+NODE_DOWN/h3", "+VOLUME_DEGRADED"]);
+    assert_eq!(evidence.chain(), ["LINK_ONE_WAY/h3", "+HOST_DOWN/h3", "+VOLUME_DEGRADED"]);
     evidence.sample.status = Some(evidence.status());
-    assert_eq!(evidence.codes(), ["LINK_ONE_WAY", "NODE_DOWN", "VOLUME_DEGRADED"]);
+    assert_eq!(evidence.codes(), ["LINK_ONE_WAY", "HOST_DOWN", "VOLUME_DEGRADED"]);
 }
 
 #[test]
@@ -602,14 +616,18 @@ fn a_node_that_has_returned_since_the_tests_is_no_broken_link() {
 fn a_repository_explains_its_own_backups_and_keeps_its_key() {
     for (repository, failed) in [("nas", "+BACKUP_FAILED"), ("s3", "BACKUP_FAILED")] {
         let mut evidence = healthy();
-        evidence.add_check(Health::Warn, "METAD_FEW", "the cluster has only 2 of the 3 metads");
+        evidence.add_check(
+            Health::Warn,
+            "METADATA_FEW_SERVERS",
+            "the cluster has only 2 of the 3 metadata servers",
+        );
         let lack =
-            evidence.add_about(Health::Warn, "NODE_CHECK_FAILED", ProblemSubject::of_repository("nas"));
+            evidence.add_about(Health::Warn, "HOST_CHECK_FAILED", ProblemSubject::of_repository("nas"));
         lack.instance = Some("repository nas".into());
         let subject =
             ProblemSubject { volume: Some("web".into()), ..ProblemSubject::of_repository(repository) };
         evidence.add_about(Health::Warn, "BACKUP_FAILED", subject);
-        assert_eq!(evidence.chain(), ["NODE_CHECK_FAILED/repository nas", failed, "METAD_FEW"]);
+        assert_eq!(evidence.chain(), ["HOST_CHECK_FAILED/repository nas", failed, "METADATA_FEW_SERVERS"]);
         let repair = evidence.status().problems[1].repair.clone().unwrap();
         assert_eq!(
             (repair.kind(), &*repair.volume, &*repair.repository),
@@ -622,11 +640,11 @@ fn a_repository_explains_its_own_backups_and_keeps_its_key() {
 fn only_a_missing_repository_may_have_moved() {
     for (exit, command) in [
         (errors::exit::NOT_FOUND, "blockctl repository set nas --url URL"),
-        (errors::exit::PRECONDITION, "blockctl explain NODE_CHECK_FAILED"),
+        (errors::exit::PRECONDITION, "blockctl explain HOST_CHECK_FAILED"),
     ] {
         let mut evidence = healthy();
         let lack =
-            evidence.add_about(Health::Warn, "NODE_CHECK_FAILED", ProblemSubject::of_repository("nas"));
+            evidence.add_about(Health::Warn, "HOST_CHECK_FAILED", ProblemSubject::of_repository("nas"));
         lack.error = Some(Failure::new(ErrorCode::UNUSABLE_REPOSITORY, "unusable").with_exit(exit).into());
         assert_eq!(evidence.verdict().next_command, command);
     }
@@ -637,11 +655,11 @@ fn a_host_in_maintenance_must_be_started_if_volumes_wait_for_it() {
     let mut evidence = healthy();
     evidence.kill(2, "timed out");
     let without_maintenance = evidence.verdict();
-    evidence.sample.status.as_mut().unwrap().checks.retain(|check| check.code != "NODE_DOWN");
-    evidence.add_about(Health::Warn, "NODE_MAINTENANCE", ProblemSubject::of_node(NodeId(2)));
+    evidence.sample.status.as_mut().unwrap().checks.retain(|check| check.code != "HOST_DOWN");
+    evidence.add_about(Health::Warn, "HOST_MAINTENANCE", ProblemSubject::of_node(NodeId(2)));
     evidence.add_about(Health::Err, "AWAITING_ABSENT_HOST", ProblemSubject::of_node(NodeId(2)));
     let verdict = evidence.verdict();
-    assert_eq!((&*verdict.code, next(&verdict)), ("NODE_MAINTENANCE", next(&without_maintenance)));
+    assert_eq!((&*verdict.code, next(&verdict)), ("HOST_MAINTENANCE", next(&without_maintenance)));
     assert_eq!(verdict.repair.unwrap().kind(), RepairKind::Manual);
 }
 
@@ -650,7 +668,7 @@ fn the_maintenance_of_a_job_is_left_to_that_job() {
     for (job, kind) in [(Some(7), RepairKind::ShowJobs), (None, RepairKind::EndMaintenance)] {
         let mut evidence = healthy();
         let subject = ProblemSubject { job, ..ProblemSubject::of_node(NodeId(2)) };
-        evidence.add_about(Health::Warn, "NODE_MAINTENANCE", subject);
+        evidence.add_about(Health::Warn, "HOST_MAINTENANCE", subject);
         let repair = evidence.verdict().repair.unwrap();
         assert_eq!((repair.kind(), &*repair.node), (kind, "h2"));
     }
@@ -708,7 +726,7 @@ fn a_failed_test_is_soon_repeated_and_enters_the_status_if_it_fails_again() {
     check("LINK_ONE_WAY", |e| e.link(4, 2).small_error = "timed out".into());
     check("DRIVE_TEST_FAILED", |e| e.result_of(3).drives[0].error = "timed out".into());
     check("DRIVE_SLOW", |e| e.result_of(3).drives[0].read_seconds = Some(0.1));
-    check("NODE_PROBLEM", |e| {
+    check("HOST_PROBLEM", |e| {
         e.sample.nodes[0].has_problems = true;
         e.result_of(1).problems = vec![NodeProblem::new(NodeProblemKind::Volume, "db waits to attach")];
     });
@@ -722,12 +740,12 @@ fn the_signs_of_one_fault_have_one_root() {
     for checks in [
         [drive("DRIVE_DOWN"), drive("DRIVE_ERRORS"), drive("DRIVE_RETRIED")],
         [drive("DRIVE_ERRORS"), drive("DRIVE_RETRIED"), node("VOLUME_DEGRADED")],
-        [metad("METAD_DISK_SLOW"), metad("METAD_BEHIND"), node("NODE_FLAPPING")],
-        [node("STATE_DIR_FULL"), metad("STATE_DIR_FULL"), metad("METAD_DOWN")],
-        [node("NODE_FLAPPING"), metad("METAD_NOT_REPLICATING"), node("VOLUME_DEGRADED")],
-        [node("NODE_DOWN"), node("AWAITING_ABSENT_HOST"), node("VOLUME_DEGRADED")],
-        [node("NODE_DOWN"), node("AWAITING_ABSENT_HOST"), drive("REPLICA_UNCOMPARED")],
-        [drive("DRIVE_ERRORS"), drive("DRIVE_RETRIED"), drive("REPLICA_UNCOMPARED")],
+        [metad("METADATA_DISK_SLOW"), metad("METADATA_SERVER_BEHIND"), node("HOST_FLAPPING")],
+        [node("STATE_DIR_FULL"), metad("STATE_DIR_FULL"), metad("METADATA_SERVER_DOWN")],
+        [node("HOST_FLAPPING"), metad("METADATA_NOT_REPLICATING"), node("VOLUME_DEGRADED")],
+        [node("HOST_DOWN"), node("AWAITING_ABSENT_HOST"), node("VOLUME_DEGRADED")],
+        [node("HOST_DOWN"), node("AWAITING_ABSENT_HOST"), drive("COPY_UNCOMPARED")],
+        [drive("DRIVE_ERRORS"), drive("DRIVE_RETRIED"), drive("COPY_UNCOMPARED")],
     ] {
         let mut evidence = healthy();
         for (code, subject) in checks.iter().rev() {
@@ -785,13 +803,13 @@ fn the_status_names_lost_large_packets_only_after_two_tests() {
 
 #[test]
 fn a_hanging_system_disk_is_one_problem_with_or_without_a_voter() {
-    for (node, root) in [(4_u32, "NODE_PROBLEM/h4"), (2, "METAD_DISK_SLOW/metad 2")] {
+    for (node, root) in [(4_u32, "HOST_PROBLEM/h4"), (2, "METADATA_DISK_SLOW/metadata server 2")] {
         let mut evidence = healthy();
         evidence.sample.nodes[node as usize - 1].has_problems = true;
         evidence.result_of(node).problems =
             vec![NodeProblem::new(NodeProblemKind::StateDir, "a write hangs")];
         if node == 2 {
-            evidence.add_about(Health::Warn, "METAD_DISK_SLOW", ProblemSubject::of_metad(2));
+            evidence.add_about(Health::Warn, "METADATA_DISK_SLOW", ProblemSubject::of_metad(2));
         }
         assert_eq!(evidence.confirmed_roots(), [root]);
     }
@@ -840,7 +858,10 @@ fn loss_on_the_metads_network_names_the_leader_only_if_most_nodes_see_it() {
     assert_eq!(with_loss([0, 5, 2, 0]).chain(), ["LINK_LOSSY/h1"]);
 
     let mut evidence = with_loss([0, 5, 5, 5]);
-    assert_eq!(evidence.verdict().summary, "Packet loss on the metads' network between h1 and h2, h3, h4");
+    assert_eq!(
+        evidence.verdict().summary,
+        "Packet loss on the metadata servers' network between h1 and h2, h3, h4"
+    );
     (2..=4).for_each(|node| evidence.lose_packets(node, 1, 0.05, 5));
     assert_eq!(evidence.chain(), ["LINK_LOSSY/h1"], "one port carries both networks");
 }
@@ -851,7 +872,7 @@ fn a_date_past_the_certificates_explains_why_its_host_is_down() {
         let mut evidence = healthy();
         evidence.kill(2, "certificate expired");
         evidence.sample.nodes[1].reporting = false;
-        evidence.add_about(Health::Warn, "METAD_NOT_REPLICATING", ProblemSubject::of_metad(2));
+        evidence.add_about(Health::Warn, "METADATA_NOT_REPLICATING", ProblemSubject::of_metad(2));
         evidence.sample.metads = vec![MetadSample {
             metad: Some(EnrolledMetad { id: 2, name: "h2".into(), ..Default::default() }),
             clock_offset_ms: Some((days * DAY_MS).cast_signed()),
@@ -860,5 +881,5 @@ fn a_date_past_the_certificates_explains_why_its_host_is_down() {
         evidence.confirmed_roots()
     };
     assert_eq!(roots(700), ["CLOCK_SKEW/h2"]);
-    assert_eq!(roots(7), ["NODE_DOWN/h2", "CLOCK_SKEW/h2"]);
+    assert_eq!(roots(7), ["HOST_DOWN/h2", "CLOCK_SKEW/h2"]);
 }

@@ -92,15 +92,13 @@ fn redundancy(volume: &Volume) -> Option<Finding> {
     }
     let finding = |code, problem: &str| Finding::new(Area::Volumes, code, format!("Volume {name} {problem}"));
     let finding = match lowest_in_sync {
-        0 => {
-            finding(health_codes::VOLUME_UNAVAILABLE, "has data without a reachable in-sync replica").error()
-        }
+        0 => finding(health_codes::VOLUME_UNAVAILABLE, "has data without a reachable in-sync copy").error(),
         _ if *lowest_in_sync < volume.min_in_force => {
-            finding(health_codes::VOLUME_BELOW_MIN, "has too few in-sync replicas to accept writes").error()
+            finding(health_codes::VOLUME_BELOW_MIN, "has too few in-sync copies to accept writes").error()
         }
         _ => finding(
             health_codes::VOLUME_DEGRADED,
-            &format!("has only {lowest_in_sync} of {copies} replicas in-sync"),
+            &format!("has only {lowest_in_sync} of {copies} copies in-sync"),
         ),
     };
     let causes = volume.faults.iter().map(|fault| format!("{}: {}", fault.node_name, fault.reason));
@@ -194,7 +192,7 @@ fn slow(evidence: &Evidence, path: &VolumePath, latency: &PathLatency) -> Option
         .cause(format!("{} ({}) takes {}", stage.stage(), stage.place, milliseconds(stage.seconds)));
     Some(match stage.stage() {
         Stage::EventLoop => show_log(evidence, finding, &stage.place)
-            .remedy("blockd lacks CPU time on that node; move guests or other work away from it"),
+            .remedy("blockd lacks CPU time on that host; move guests or other work away from it"),
         Stage::Network => {
             finding.remedy("check the load and the error counters of that link").next("blockctl top")
         }

@@ -27,9 +27,9 @@ const PROBLEMS_KEPT: usize = 64;
 fn is_symptom(problem: &Problem) -> bool {
     const SYMPTOMS: [&str; 9] = [
         codes::AWAITING_ABSENT_HOST,
-        codes::NODE_PROBLEM,
-        codes::NODE_UNREPORTED,
-        codes::REPLICA_UNCOMPARED,
+        codes::HOST_PROBLEM,
+        codes::HOST_UNREPORTED,
+        codes::COPY_UNCOMPARED,
         codes::VOLUME_BELOW_MIN,
         codes::VOLUME_DEGRADED,
         codes::VOLUME_SINGLE_COPY,
@@ -41,7 +41,7 @@ fn is_symptom(problem: &Problem) -> bool {
 
 /// Returns whether the problem takes replicas out of service.
 fn is_outage(problem: &Problem) -> bool {
-    [codes::DRIVE_DOWN, codes::DRIVE_SLOW, codes::LINK_DOWN, codes::NODE_DOWN]
+    [codes::DRIVE_DOWN, codes::DRIVE_SLOW, codes::LINK_DOWN, codes::HOST_DOWN]
         .contains(&problem.code.as_str())
 }
 
@@ -292,7 +292,7 @@ pub fn confirm(log: &mut IncidentLog, message: &Message, now_ms: u64) {
 /// A longer outage is never explained, because the other voters may have failed since.
 #[must_use]
 pub fn explains_outage(cluster: &IncidentLog, host: &str, lasted: Duration) -> bool {
-    let own_keys = [codes::NODE_DOWN, codes::NODE_FLAPPING].map(|code| format!("{code}/{host}"));
+    let own_keys = [codes::HOST_DOWN, codes::HOST_FLAPPING].map(|code| format!("{code}/{host}"));
     let mut problems = cluster.incidents.iter().flat_map(|incident| &incident.problems);
     lasted < EXPLAINED_OUTAGE_MAX && problems.any(|old| !old.is_over && own_keys.contains(&old.key))
 }
@@ -300,11 +300,11 @@ pub fn explains_outage(cluster: &IncidentLog, host: &str, lasted: Duration) -> b
 /// Leaves the outages that `metad` could not deliver to the leader, once there is one again. After a failure of the whole
 /// network, each voter would otherwise report the same outage.
 pub fn hand_over(outages: &mut IncidentLog, cluster: &mut IncidentLog, metad: u64, is_leader: bool) {
-    let own_keys = [codes::METAD_DOWN, codes::METAD_NOT_REPLICATING, codes::METAD_DISK_SLOW]
-        .map(|code| format!("{code}/metad {metad}"));
+    let own_keys = [codes::METADATA_SERVER_DOWN, codes::METADATA_NOT_REPLICATING, codes::METADATA_DISK_SLOW]
+        .map(|code| format!("{code}/metadata server {metad}"));
     let mut problems = cluster.incidents.iter().flat_map(|incident| &incident.problems);
     let is_reported = problems
-        .any(|old| !old.is_over && (own_keys.contains(&old.key) || old.code == codes::METAD_NO_QUORUM));
+        .any(|old| !old.is_over && (own_keys.contains(&old.key) || old.code == codes::METADATA_NO_QUORUM));
     if !is_reported && !is_leader {
         return;
     }

@@ -27,8 +27,8 @@ const IMPACTS: &[(&[&str], &str)] = &[
     ),
     (&[codes::VOLUME_BELOW_MIN], "Guests cannot write to some volumes"),
     (&[codes::DRIVE_FULL], "Guests' writes can fail for lack of space"),
-    (&[codes::REPLICA_DIFFERS, codes::FIRE_DRILL_FAILED], "Guests may read wrong data"),
-    (&[codes::METAD_NO_QUORUM, codes::KEYS_UNAVAILABLE], "Guests may be unable to start"),
+    (&[codes::COPY_DIFFERS, codes::FIRE_DRILL_FAILED], "Guests may read wrong data"),
+    (&[codes::METADATA_NO_QUORUM, codes::KEYS_UNAVAILABLE], "Guests may be unable to start"),
     (
         &[
             codes::DRIVE_SLOW,
@@ -40,7 +40,7 @@ const IMPACTS: &[(&[&str], &str)] = &[
         ],
         "Guests may notice slow I/O",
     ),
-    (&[codes::NODE_DOWN, codes::NODE_FLAPPING], "Only guests on a failed node are affected"),
+    (&[codes::HOST_DOWN, codes::HOST_FLAPPING], "Only guests on a failed host are affected"),
 ];
 
 /// The occasion of a message.

@@ -14,7 +14,7 @@ pub(super) const RESYNC_TIME: Duration = Duration::from_mins(30);
 const MOUNT_TIME: Duration = Duration::from_mins(5);
 /// The time for which a shutdown's job waits for the hosts.
 const SHUTDOWN_TIME: Duration = Duration::from_mins(20);
-/// The time between stopping a drained node and `node remove`.
+/// The time between stopping a drained node and `host remove`.
 const REMOVAL_TIME: Duration = Duration::from_mins(30);
 /// The time for all hosts to take their turns after an installation.
 const RESTARTS_TIME: Duration = Duration::from_mins(30);
@@ -64,7 +64,7 @@ impl PlannedWork {
         let may_stop = self.nodes.contains(&problem.node);
         let is_working = !self.nodes.is_empty();
         match problem.code.as_str() {
-            codes::METAD_NO_QUORUM if self.is_shutdown => Expected::For(SHUTDOWN_TIME),
+            codes::METADATA_NO_QUORUM if self.is_shutdown => Expected::For(SHUTDOWN_TIME),
             codes::VOLUME_UNAVAILABLE | codes::VOLUME_BELOW_MIN | codes::AWAITING_ABSENT_HOST
                 if self.is_shutdown =>
             {
@@ -72,20 +72,20 @@ impl PlannedWork {
             }
             _ if problem.is_error => Expected::No,
             codes::RESTART_PENDING => Expected::For(RESTARTS_TIME),
-            codes::NODE_MAINTENANCE
-            | codes::NODE_DOWN
-            | codes::NODE_FLAPPING
-            | codes::METAD_DOWN
-            | codes::METAD_BEHIND
-            | codes::METAD_NOT_REPLICATING
+            codes::HOST_MAINTENANCE
+            | codes::HOST_DOWN
+            | codes::HOST_FLAPPING
+            | codes::METADATA_SERVER_DOWN
+            | codes::METADATA_SERVER_BEHIND
+            | codes::METADATA_NOT_REPLICATING
                 if may_stop =>
             {
                 Expected::DuringWork
             }
-            codes::NODE_DOWN if self.stopped.contains(&problem.node) => Expected::For(REMOVAL_TIME),
+            codes::HOST_DOWN if self.stopped.contains(&problem.node) => Expected::For(REMOVAL_TIME),
             codes::DRIVE_DOWN | codes::DRIVE_NOT_SERVING if may_stop => Expected::For(MOUNT_TIME),
-            codes::NODE_UNREPORTED | codes::NODE_PROBLEM if is_working => Expected::For(MOUNT_TIME),
-            codes::VOLUME_DEGRADED | codes::VOLUME_SINGLE_COPY | codes::REPLICA_UNCOMPARED if is_working => {
+            codes::HOST_UNREPORTED | codes::HOST_PROBLEM if is_working => Expected::For(MOUNT_TIME),
+            codes::VOLUME_DEGRADED | codes::VOLUME_SINGLE_COPY | codes::COPY_UNCOMPARED if is_working => {
                 Expected::UntilResynced
             }
             codes::VOLUME_DEGRADED | codes::VOLUME_SINGLE_COPY if self.raising_since_ms.is_some() => {

@@ -6,8 +6,8 @@ use schema::rows::{IncidentLog, Problem};
 use serde_json::Value;
 use std::time::{Duration, Instant};
 
-const HOST_DOWN: &str = "NODE_DOWN/n2 >METAD_DOWN/n2 >VOLUME_DEGRADED";
-const REBOOTING: &str = "NODE_MAINTENANCE/n2 >METAD_DOWN/n2 >VOLUME_DEGRADED";
+const HOST_DOWN: &str = "HOST_DOWN/n2 >METADATA_SERVER_DOWN/n2 >VOLUME_DEGRADED";
+const REBOOTING: &str = "HOST_MAINTENANCE/n2 >METADATA_SERVER_DOWN/n2 >VOLUME_DEGRADED";
 
 /// Parses a key. One that ends in `!` is an error, and one that starts with `>` is a consequence.
 fn problem(word: &str) -> Problem {
@@ -111,17 +111,17 @@ impl Scene {
 #[test]
 fn a_dead_host_and_its_resync_take_two_messages_across_leaders() {
     let mut scene = Scene::new();
-    assert_eq!(scene.run(10, "NODE_DOWN/n2 brief"), "");
-    assert_eq!(scene.run(5, "NODE_DOWN/n2"), "opened NODE_DOWN/n2");
+    assert_eq!(scene.run(10, "HOST_DOWN/n2 brief"), "");
+    assert_eq!(scene.run(5, "HOST_DOWN/n2"), "opened HOST_DOWN/n2");
     assert_eq!(scene.run(100, HOST_DOWN), "");
     let changes = scene.stored.changes;
     scene.change_leader();
     assert_eq!(scene.run(50, ""), "");
     assert_eq!(scene.run(100, HOST_DOWN), "");
     assert_eq!(scene.stored.changes, changes, "a steady problem needs no Raft command");
-    assert_eq!(scene.run(5, "METAD_DOWN/n2 VOLUME_DEGRADED"), "");
-    assert_eq!(scene.run(300, "VOLUME_DEGRADED REPLICA_UNCOMPARED"), "");
-    assert_eq!(scene.run(100, ""), "resolved NODE_DOWN/n2");
+    assert_eq!(scene.run(5, "METADATA_SERVER_DOWN/n2 VOLUME_DEGRADED"), "");
+    assert_eq!(scene.run(300, "VOLUME_DEGRADED COPY_UNCOMPARED"), "");
+    assert_eq!(scene.run(100, ""), "resolved HOST_DOWN/n2");
     assert!(scene.has_one_incident() && scene.stored.incidents.is_empty());
 }
 
@@ -153,9 +153,13 @@ fn a_fault_whose_signs_change_is_one_incident() {
     for steps in [
         ["DRIVE_DOWN/d >DRIVE_ERRORS/d", "DRIVE_ERRORS/d >DRIVE_RETRIED/d", "DRIVE_ERRORS/d"],
         ["VOLUME_DEGRADED", "DRIVE_DOWN/d", "DRIVE_ERRORS/d"],
-        ["LINK_DOWN/n2!", "NODE_FLAPPING/n2", "LINK_LOSSY/n2"],
-        ["METAD_DOWN/m2", "METAD_NOT_REPLICATING/m2", "LINK_DOWN/n2! >METAD_NOT_REPLICATING/m2"],
-        [HOST_DOWN, "VOLUME_DEGRADED AWAITING_ABSENT_HOST/n2!", "VOLUME_DEGRADED NODE_PROBLEM/n1"],
+        ["LINK_DOWN/n2!", "HOST_FLAPPING/n2", "LINK_LOSSY/n2"],
+        [
+            "METADATA_SERVER_DOWN/m2",
+            "METADATA_NOT_REPLICATING/m2",
+            "LINK_DOWN/n2! >METADATA_NOT_REPLICATING/m2",
+        ],
+        [HOST_DOWN, "VOLUME_DEGRADED AWAITING_ABSENT_HOST/n2!", "VOLUME_DEGRADED HOST_PROBLEM/n1"],
     ] {
         let mut scene = Scene::new();
         for keys in steps {
@@ -197,11 +201,11 @@ fn one_loss_is_one_message_and_a_later_loss_is_another() {
 #[test]
 fn each_of_two_dead_hosts_has_its_own_incident() {
     let mut scene = Scene::new();
-    assert_eq!(scene.run(20, HOST_DOWN), "opened NODE_DOWN/n2");
-    assert_eq!(scene.run(20, &format!("{HOST_DOWN} NODE_DOWN/n3")), "opened NODE_DOWN/n3");
-    assert_eq!(scene.run(100, "NODE_DOWN/n3 >VOLUME_DEGRADED"), "resolved NODE_DOWN/n2");
+    assert_eq!(scene.run(20, HOST_DOWN), "opened HOST_DOWN/n2");
+    assert_eq!(scene.run(20, &format!("{HOST_DOWN} HOST_DOWN/n3")), "opened HOST_DOWN/n3");
+    assert_eq!(scene.run(100, "HOST_DOWN/n3 >VOLUME_DEGRADED"), "resolved HOST_DOWN/n2");
     assert_eq!(scene.run(100, "VOLUME_DEGRADED"), "");
-    assert_eq!(scene.run(20, "NODE_DOWN/n3 >VOLUME_DEGRADED"), "updated NODE_DOWN/n3");
+    assert_eq!(scene.run(20, "HOST_DOWN/n3 >VOLUME_DEGRADED"), "updated HOST_DOWN/n3");
 }
 
 #[test]
@@ -238,15 +242,15 @@ fn news_that_arrives_during_a_delivery_gets_the_next_message() {
 #[test]
 fn an_outage_that_no_voter_could_deliver_is_reported_once() {
     let mut voter = Scene { is_reachable: false, ..Scene::new() };
-    voter.run(20, "METAD_NO_QUORUM!");
+    voter.run(20, "METADATA_NO_QUORUM!");
     let mut leader = Scene::new();
     let mut own = voter.log.clone();
     incidents::hand_over(&mut voter.log, &mut leader.log, 2, false);
-    assert_eq!(voter.log, own, "a voter keeps an outage of which the leader knows nothing");
+    assert_eq!(voter.log, own, "an active metadata server keeps an outage of which the leader knows nothing");
     incidents::hand_over(&mut own, &mut leader.log, 1, true);
     incidents::hand_over(&mut voter.log, &mut leader.log, 2, false);
     assert!(own.incidents.is_empty() && voter.log.incidents.is_empty());
-    assert_eq!(leader.run(100, ""), "missed METAD_NO_QUORUM");
+    assert_eq!(leader.run(100, ""), "missed METADATA_NO_QUORUM");
 }
 
 #[test]
@@ -254,7 +258,7 @@ fn the_incident_of_a_host_explains_only_its_own_brief_outages() {
     let explains =
         |scene: &Scene, host, secs| incidents::explains_outage(&scene.log, host, Duration::from_secs(secs));
     let mut leader = Scene::new();
-    leader.run(20, "NODE_FLAPPING/n2");
+    leader.run(20, "HOST_FLAPPING/n2");
     assert!(explains(&leader, "n2", 8));
     assert!(!explains(&leader, "n2", 60));
     assert!(!explains(&leader, "n1", 8));
@@ -280,9 +284,12 @@ fn open_incidents_are_repeated_daily_and_each_week_has_a_summary() {
 #[test]
 fn a_planned_reboot_is_silent_and_does_not_end_the_problems_of_its_node() {
     let mut scene = Scene::with_maintenance();
-    assert_eq!(scene.run(100, "NODE_MAINTENANCE/n2 DRIVE_FAILING/n2"), "opened DRIVE_FAILING/n2");
+    assert_eq!(scene.run(100, "HOST_MAINTENANCE/n2 DRIVE_FAILING/n2"), "opened DRIVE_FAILING/n2");
     assert_eq!(scene.run(3000, REBOOTING), "");
-    assert_eq!(scene.run(50, "DRIVE_DOWN/n2 >VOLUME_DEGRADED METAD_BEHIND/n2 NODE_MAINTENANCE/n2"), "");
+    assert_eq!(
+        scene.run(50, "DRIVE_DOWN/n2 >VOLUME_DEGRADED METADATA_SERVER_BEHIND/n2 HOST_MAINTENANCE/n2"),
+        ""
+    );
     scene.work = PlannedWork::default();
     assert_eq!(scene.run(1700, "VOLUME_DEGRADED DRIVE_FAILING/n2"), "");
     assert_eq!(scene.run(100, "DRIVE_FAILING/n2"), "");
@@ -291,10 +298,10 @@ fn a_planned_reboot_is_silent_and_does_not_end_the_problems_of_its_node() {
 #[test]
 fn planned_work_that_goes_wrong_is_announced() {
     for (has_ended, secs, keys, root) in [
-        (false, 30, "NODE_MAINTENANCE/n2 >VOLUME_STALLED/db!", "NODE_MAINTENANCE/n2"),
-        (false, 20, "NODE_MAINTENANCE/n2 NODE_DOWN/n3", "NODE_DOWN/n3"),
-        (false, 400, "NODE_MAINTENANCE/n2 DRIVE_DOWN/n2", "DRIVE_DOWN/n2"),
-        (true, 20, HOST_DOWN, "NODE_DOWN/n2"),
+        (false, 30, "HOST_MAINTENANCE/n2 >VOLUME_STALLED/db!", "HOST_MAINTENANCE/n2"),
+        (false, 20, "HOST_MAINTENANCE/n2 HOST_DOWN/n3", "HOST_DOWN/n3"),
+        (false, 400, "HOST_MAINTENANCE/n2 DRIVE_DOWN/n2", "DRIVE_DOWN/n2"),
+        (true, 20, HOST_DOWN, "HOST_DOWN/n2"),
         (true, 1900, "VOLUME_DEGRADED", "VOLUME_DEGRADED"),
     ] {
         let mut scene = Scene::with_maintenance();
@@ -309,7 +316,7 @@ fn planned_work_that_goes_wrong_is_announced() {
 #[test]
 fn a_forgotten_maintenance_is_announced() {
     let mut scene = Scene::new();
-    for (hours, news) in [(11, ""), (13, "opened NODE_MAINTENANCE/n2")] {
+    for (hours, news) in [(11, ""), (13, "opened HOST_MAINTENANCE/n2")] {
         let node = Node { name: "n2".into(), maintenance_since_ms: Some(0), ..Node::default() };
         let nodes = vec![NodeSample { node: Some(node), ..NodeSample::default() }];
         let sample = ClusterSample { time_ms: hours * 3_600_000, nodes, ..ClusterSample::default() };
@@ -329,9 +336,9 @@ fn a_drained_node_may_be_stopped_until_its_removal_is_overdue() {
         let work = PlannedWork { stopped: [stopped.into()].into(), ..PlannedWork::default() };
         let mut scene = Scene { work: work.with_maintenance(&sample), ..Scene::new() };
         if is_planned {
-            assert_eq!(scene.run(1800, "NODE_DOWN/n2"), "");
+            assert_eq!(scene.run(1800, "HOST_DOWN/n2"), "");
         }
-        assert_eq!(scene.run(20, "NODE_DOWN/n2"), "opened NODE_DOWN/n2");
+        assert_eq!(scene.run(20, "HOST_DOWN/n2"), "opened HOST_DOWN/n2");
     }
 }
 
@@ -350,9 +357,9 @@ fn raising_the_copies_is_silent_until_it_takes_too_long() {
 fn a_shutdown_is_silent_until_the_hosts_are_overdue() {
     let mut scene = Scene::with_maintenance();
     scene.work.is_shutdown = true;
-    assert_eq!(scene.run(100, "NODE_MAINTENANCE/n2 >VOLUME_UNAVAILABLE!"), "");
-    assert_eq!(scene.run(1100, "METAD_NO_QUORUM!"), "");
-    assert_eq!(scene.run(200, "METAD_NO_QUORUM!"), "opened METAD_NO_QUORUM");
+    assert_eq!(scene.run(100, "HOST_MAINTENANCE/n2 >VOLUME_UNAVAILABLE!"), "");
+    assert_eq!(scene.run(1100, "METADATA_NO_QUORUM!"), "");
+    assert_eq!(scene.run(200, "METADATA_NO_QUORUM!"), "opened METADATA_NO_QUORUM");
 }
 
 #[test]

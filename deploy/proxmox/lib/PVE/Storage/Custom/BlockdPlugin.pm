@@ -185,7 +185,7 @@ sub properties(@) {
         'blockd-copies' => {
             title => 'Copies',
             description => 'Number of copies of new volumes. By default that of the class or'
-                . ' project, or else three, or one per node while fewer nodes have drives.',
+                . ' project, or else three, or one per host while fewer hosts have drives.',
             type => 'integer',
             minimum => 1,
             maximum => 5,
@@ -294,7 +294,7 @@ sub on_update_hook_full($class, $storeid, $scfg, $changes, $deleted = undef, @) 
 
 sub activate_storage($class, $storeid, @) {
     # This precedes every status(), so it must not wait for the cluster.
-    die "blockd: storage '$storeid' needs blockd on this node;"
+    die "blockd: storage '$storeid' needs blockd on this host;"
         . " fix: run 'blockctl cluster join TOKEN', or 'systemctl start blockd'\n"
         if !-S $PVE::Storage::Custom::Blockd::Qemu::NBD_SOCKET;
     return 1;

@@ -423,7 +423,7 @@ fn a_verification_is_awaited_and_repeated_but_its_faults_prevent_the_swap() {
     let job = start(&mut fleet, "v", "b", "");
     complete_restore(&mut fleet, job);
     fleet.run(Span::secs(15));
-    assert!(shown(&mut fleet, job).problem.contains("no node has opened a session"));
+    assert!(shown(&mut fleet, job).problem.contains("no host has opened a session"));
 
     let first =
         answer_verification(&mut fleet, VerifyStatus { error: Some("fenced".into()), ..Default::default() });

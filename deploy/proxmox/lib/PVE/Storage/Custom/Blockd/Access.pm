@@ -83,13 +83,13 @@ my sub take_over($volid, $volume, $holder, $permit, $node) {
     my ($foreign) = grep { !$_->{is_local} } @users;
     if ($foreign || $is_running || !@users) {
         my $user = $foreign ? "guest $foreign->{id} on $foreign->{node}" : "its user on $there";
-        die "blockd: cannot activate volume $volume: it is attached on node $there; fix: stop"
+        die "blockd: cannot activate volume $volume: it is attached on host $there; fix: stop"
             . " $user, or fence it with"
             . " 'blockctl volume migrate $volume --to $here --force REASON'\n";
     }
 
     my $reason = "Proxmox VE has moved guest $users[0]->{id} to $users[0]->{node}";
-    warn "blockd: volume $volume is still attached on node $there, which will be fenced\n";
+    warn "blockd: volume $volume is still attached on host $there, which will be fenced\n";
     blockctl(
         "take over volume $volume",
         [qw(volume migrate), $volume, "--to=$here", "--force=$reason"],

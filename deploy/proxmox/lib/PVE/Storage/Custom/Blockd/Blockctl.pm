@@ -112,7 +112,7 @@ sub blockctl($action, $args, %options) {
 # Returns this host's node name, which need not be its name in Proxmox VE, and the set of volumes
 # that its clients have open.
 sub local_node() {
-    my $status = blockctl('query the local node', [qw(node show --local)], local => 1);
+    my $status = blockctl('query the local host', [qw(host show --local)], local => 1);
     my @open = grep { $_->{clients} } $status->{exports}->@*;
     return { name => $status->{name}, open => { map { $_->{volume} => 1 } @open } };
 }

@@ -41,14 +41,14 @@ my sub is_claimed($node, $file) {
 }
 
 my sub set($node, $state) {
-    my @set = (qw(node maintenance), $state, $node->{name});
-    my $changed = blockctl("turn the maintenance of node $node->{name} $state", \@set);
-    say STDERR "turned the maintenance of node $node->{name} $state";
+    my @set = (qw(host maintenance), $state, $node->{name});
+    my $changed = blockctl("turn the maintenance of host $node->{name} $state", \@set);
+    say STDERR "turned the maintenance of host $node->{name} $state";
     return $changed;
 }
 
 my sub own_node() {
-    return blockctl('look up this node', [qw(node show), local_node()->{name}]);
+    return blockctl('look up this host', [qw(host show), local_node()->{name}]);
 }
 
 # Puts this host into maintenance, unless it is in maintenance already.
@@ -74,7 +74,7 @@ sub leave() {
 # Ends the maintenance that enter() started on any host, if it has lasted too long.
 sub expire() {
     my @claims = glob(shared_file('*')) or return;
-    for my $node (blockctl('list the nodes', [qw(node list)])->{nodes}->@*) {
+    for my $node (blockctl('list the hosts', [qw(host list)])->{nodes}->@*) {
         next if !is_claimed($node, shared_file($node->{id}));
         next if abs(time() - $node->{maintenance_since_ms} / 1000) < $MAX_DURATION;
         set($node, 'off');

@@ -34,7 +34,7 @@ use constant {
 my %SETTLE_TIME = (error => 60, warning => 300, resolved => 60);
 # The same for the warnings of planned work and of the resync after it, as in blockd's own alerts.
 my %PLANNED_TIME = (
-    NODE_MAINTENANCE => 12 * 3600,
+    HOST_MAINTENANCE => 12 * 3600,
     RESTART_PENDING => 1800,
     VOLUME_DEGRADED => 1800,
     VOLUME_SINGLE_COPY => 1800,
@@ -80,9 +80,9 @@ my sub pool_problems() {
 my sub outage($error) {
     my ($cause, $remedy) = split(/; fix: /, $error =~ s/^blockd: cannot [^:]*: |\s+\z//gr, 2);
     return {
-        code => 'METAD_NO_QUORUM',
+        code => 'METADATA_NO_QUORUM',
         severity => 'error',
-        text => 'Node ' . PVE::INotify::nodename() . " cannot reach the cluster: $cause",
+        text => 'Host ' . PVE::INotify::nodename() . " cannot reach the cluster: $cause",
         action => $remedy // 'run blockctl doctor',
         place => -1,
     };
@@ -170,7 +170,7 @@ sub poll($self, $time) {
     my $reported = load_reported($self);
     my $is_sender = is_sender($time, $current ? 0 : 1);
     # An outage says nothing about the earlier problems, so they stay.
-    $current //= { %$reported, METAD_NO_QUORUM => outage($error) };
+    $current //= { %$reported, METADATA_NO_QUORUM => outage($error) };
     $current = { %$current, pool_problems() };
     my @keys = settled_changes($self, $time, $reported, $current);
     return if !$is_sender || !@keys;

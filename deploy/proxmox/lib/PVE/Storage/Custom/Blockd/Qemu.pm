@@ -150,7 +150,7 @@ sub reconnect_all() {
     my @vms = running_vms(PVE::Storage::Custom::Blockd::Guests::list_local()) or return;
 
     # A VM is blocked while its monitor reads, so wait until volumes can be attached.
-    until (eval { local_node() && blockctl('reach the cluster', [qw(node list)]) }) {
+    until (eval { local_node() && blockctl('reach the cluster', [qw(host list)]) }) {
         warn $@;
         sleep(2);
     }

@@ -3,7 +3,7 @@ package PVE::Storage::Custom::Blockd::Shutdown;
 # Keeps blockd and metad running on a host that shuts down, while other hosts' guests need them.
 #
 # When a UPS shuts all hosts down, those with few guests finish first. Each enters maintenance
-# before it asks "node ok-to-stop", which counts nodes in maintenance as stopped. Two hosts
+# before it asks "host ok-to-stop", which counts nodes in maintenance as stopped. Two hosts
 # therefore never both leave in reliance on each other.
 
 use v5.36;
@@ -30,8 +30,8 @@ sub is_host_stopping() {
 # volume counts, because a linked clone also needs the replicas of its template.
 sub dependent_nodes() {
     my $here = local_node()->{name};
-    return () if blockctl('check this node', [qw(node ok-to-stop), $here], is_check => 1)->{ok};
-    my $nodes = blockctl('list the nodes', [qw(node list)])->{nodes};
+    return () if blockctl('check this host', [qw(host ok-to-stop), $here], is_check => 1)->{ok};
+    my $nodes = blockctl('list the hosts', [qw(host list)])->{nodes};
     my %is_up = map { $_->{name} => $_->{up} } @$nodes;
     my $volumes = blockctl('list the volumes', [qw(volume list)])->{volumes};
     return uniq(sort grep { $_ ne $here && $is_up{$_} } map { $_->{attached} // () } @$volumes);

@@ -104,7 +104,7 @@ sub until_usable($volid, $volume, $acquire) {
         return $obstacle if $obstacle || $is_last;
         my ($in_sync, $needed) = show($volume)->@{qw(lowest_in_sync min_in_force)};
         return if $in_sync >= $needed;
-        return "writes need $needed replicas in sync, and it has $in_sync";
+        return "writes need $needed copies in sync, and it has $in_sync";
     };
     return retry($volume, $attempt);
 }
