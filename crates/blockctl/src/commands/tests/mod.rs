@@ -3,6 +3,7 @@
 mod advice;
 mod conventions;
 mod reference;
+mod words;
 
 use super::Cli;
 use clap::{CommandFactory, Parser};
