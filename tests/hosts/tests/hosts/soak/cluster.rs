@@ -135,6 +135,7 @@ pub fn wait_for_recovery(admin: &Host) -> Result<()> {
         areas.iter().any(|area| code.starts_with(area))
             && !code.contains("_SLOW")
             && code != "HOST_CHECK_FAILED"
+            && code != "HOST_OVERLOADED"
     };
     // The leader learns of a fault from heartbeats, so a single good answer may be older than the fault.
     let mut good_answers = 0;
