@@ -77,7 +77,7 @@ impl ProblemSubject {
 }
 
 impl crate::v1::MetadMember {
-    /// Names this metad in a message, as in `metad 2 on pve2 at 10.0.0.2:7400`.
+    /// Names this metad in a message, as in `metadata server 2 on pve2 at 10.0.0.2:7400`.
     #[must_use]
     pub fn label(&self) -> String {
         let Self { id, name, address, .. } = self;

@@ -236,7 +236,7 @@ impl Members {
         self.driver.roster().access.metads().get(&id).map(|metad| metad.name.clone())
     }
 
-    /// Names a metad in a message, as in `metad 2 on pve2`.
+    /// Names a metad in a message, as in `metadata server 2 on pve2`.
     fn label(&self, id: MetadId) -> String {
         self.host_of(id)
             .map_or_else(|| format!("metadata server {id}"), |host| format!("metadata server {id} on {host}"))

@@ -17,7 +17,7 @@ const LAG_MAX: u64 = 1_000;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Peer {
     pub id: MetadId,
-    /// Its name in messages, such as `metad 2 on pve2`.
+    /// Its name in messages, such as `metadata server 2 on pve2`.
     pub label: String,
     pub address: String,
     /// Number of log entries that it is known to lack.

@@ -102,7 +102,7 @@ fn describe_stall(state: &MetaState, own: &str, stall: &Stall) -> (String, Strin
     }
 }
 
-/// Checks the file system of a state directory. `owner` names the daemon, such as `node pve1` or `metad 2`.
+/// Checks the file system of a state directory. `owner` names the daemon, such as `host pve1` or `metadata server 2`.
 pub fn state_dir_check(owner: &str, space: FileSystemSpace) -> Option<HealthCheck> {
     let FileSystemSpace { free, total } = space;
     // A large file system is not about to fill up just because its free share is small.

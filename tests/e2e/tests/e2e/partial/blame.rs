@@ -87,7 +87,7 @@ fn blaming_a_sound_host_part_or_link_is_wrong() {
         ("METADATA_SERVER_DOWN/metadata server 8: metadata server 8 on n2 is not responding", false),
         ("METADATA_SERVER_DOWN/metadata server 7: metadata server 7 on n1 is not responding", true),
         (
-            "METADATA_NOT_REPLICATING/metad 8: metadata server 8 on n2 cannot reach metadata server 7 on n1",
+            "METADATA_NOT_REPLICATING/metadata server 8: metadata server 8 on n2 cannot reach metadata server 7 on n1",
             false,
         ),
         ("HOST_PROBLEM/n2: Host n2 reports: a write to its system disk has hung", true),
