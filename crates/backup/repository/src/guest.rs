@@ -1,4 +1,4 @@
-//! What a manifest says about the guest of its volume.
+//! The description of a volume's guest in a manifest.
 //!
 //! Every later release must read this JSON, so its fields and words are never renamed. It is untrusted, because another
 //! cluster may have written it.

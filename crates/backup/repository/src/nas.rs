@@ -79,7 +79,7 @@ pub(crate) async fn connect(location: &Location, share: Share) -> Result<Directo
 }
 
 /// Returns an earlier mount if it still shows a repository. It never will again if the server has a new address, or has
-/// exported the share anew.
+/// exported the share again.
 async fn working_mount(location: &Location) -> Option<Arc<Mount>> {
     lock(&MOUNTS).retain(|(_, mount)| mount.strong_count() > 0);
     let mount = lock(&MOUNTS).iter().rfind(|(other, _)| other == location)?.1.upgrade()?;

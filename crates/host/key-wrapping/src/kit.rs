@@ -10,7 +10,7 @@ use schema::{json, reflect};
 use zeroize::Zeroizing;
 
 const SCHEMA: &str = "kit/1";
-/// The fewest characters in a passphrase. Whoever finds the file can guess without any limit.
+/// The fewest characters in a passphrase. An attacker with the file can guess without any limit.
 const PASSPHRASE_MIN: usize = 12;
 /// The binary logarithm of scrypt's cost, as in the `age` program. The library would choose it by timing this host, so
 /// that a busy host would write a weak kit, and a slow one would refuse a good kit.

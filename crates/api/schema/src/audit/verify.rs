@@ -9,7 +9,7 @@ pub const TRIM: &str = "TrimAuditLog";
 /// The digest of a sequence of records.
 ///
 /// A project's old records are dropped from the middle of the log, which breaks the chain. The cluster then appends this
-/// digest of the remaining records, so that the head still covers them, and nobody else can remove one.
+/// digest of the remaining records, so that the head still covers them, and any other removal is detected.
 #[derive(Debug, Default)]
 pub struct Retained {
     hasher: Sha256,

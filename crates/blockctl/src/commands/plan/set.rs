@@ -29,7 +29,7 @@ const NONE: &str = "none";
 pub struct Set {
     /// Name of the plan.
     name: String,
-    /// What the plan applies to: `cluster`, `project:NAME`, `class:NAME` or `guest:NAME`. Repeat for each one. The list
+    /// The targets of the plan: `cluster`, `project:NAME`, `class:NAME` or `guest:NAME`. Repeat for each one. The list
     /// replaces the previous one.
     #[arg(long = "for", value_name = "TARGET")]
     targets: Vec<String>,

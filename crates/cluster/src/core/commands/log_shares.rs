@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The number of projects that can use their whole share at once. Beyond that, the largest gives way.
 pub(super) const FULL_SHARES: usize = 5;
 /// Takes the place of the project for callers that are anonymous or no longer exist. No project can have this name.
-const STRANGERS: &str = "(unknown)";
+const UNKNOWN_CALLERS: &str = "(unknown)";
 
 /// The numbers of a log's entries, by project. No set is empty.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -71,7 +71,7 @@ impl MetaState {
         match caller.split('/').next() {
             Some("user" | "token" | schema::audit::ANONYMOUS) => find(caller)
                 .or_else(|| find(caller.rsplit_once('@')?.0))
-                .unwrap_or_else(|| Some(STRANGERS.into())),
+                .unwrap_or_else(|| Some(UNKNOWN_CALLERS.into())),
             _ => None,
         }
     }
@@ -111,6 +111,6 @@ mod tests {
             assert_eq!(state.project_behind(&command).as_deref(), project);
         }
         assert_eq!(state.project_of_caller("root@n1"), None);
-        assert_eq!(state.project_of_caller("token/revoked@n1").as_deref(), Some(STRANGERS));
+        assert_eq!(state.project_of_caller("token/revoked@n1").as_deref(), Some(UNKNOWN_CALLERS));
     }
 }

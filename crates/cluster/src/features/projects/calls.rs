@@ -87,7 +87,7 @@ fn define(
     {
         call.require(SET_LIMITS)?;
     }
-    // Without encryption, whoever has a drive can read the future volumes. A lower quota can erase the trash.
+    // Without encryption, anyone with a drive can read the future volumes. A lower quota can erase the trash.
     let is_sensitive = edits.contains_key(&Property::Encryption) || edits.contains_key(&Property::Quota);
     if mode == WriteMode::Update && is_sensitive {
         call.require_fresh_login()?;

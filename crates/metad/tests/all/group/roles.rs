@@ -522,7 +522,7 @@ async fn a_project_uses_up_only_its_own_streams() {
     let m1 = start_with_projects(dir.path(), "").await;
     let ann = m1.channel(&create_user(&m1, "ann", "viewer:lab").await);
     let colleague = m1.channel(&create_user(&m1, "bob", "operator:lab").await);
-    let stranger = m1.channel(&create_user(&m1, "eve", "viewer:lab2").await);
+    let other_project = m1.channel(&create_user(&m1, "eve", "viewer:lab2").await);
     let watch = async |channel: &tonic::transport::Channel| {
         ClusterServiceClient::new(channel.clone()).watch_jobs(v1::ListJobsRequest::default()).await
     };
@@ -531,7 +531,7 @@ async fn a_project_uses_up_only_its_own_streams() {
         streams.push(watch(&ann).await.unwrap());
     }
     assert_eq!(code(watch(&colleague).await), 2615);
-    watch(&stranger).await.unwrap();
+    watch(&other_project).await.unwrap();
     watch(&m1.socket()).await.unwrap();
     drop(streams);
     wait_until("a free stream", async || watch(&colleague).await.is_ok()).await;

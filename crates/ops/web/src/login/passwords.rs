@@ -23,7 +23,7 @@ const TURN_TIMEOUT: Duration = Duration::from_secs(3);
 
 struct State {
     guesses: Throttle<[u8; 32]>,
-    /// The guesses from the addresses in [`Account::familiar`]. Strangers cannot fill this table with invented names.
+    /// The guesses from the addresses in [`Account::familiar`]. Other addresses cannot fill this table with invented names.
     familiar_guesses: Throttle<[u8; 32]>,
     /// The time step of each user's latest code. Without a leader, the metadata cannot record it.
     last_steps: BTreeMap<Stamp, u64>,
@@ -34,7 +34,7 @@ struct State {
 pub struct Verifier {
     state: Arc<Mutex<State>>,
     /// Attempts from unfamiliar addresses queue here first, so that a flood of them does not delay the others.
-    strangers: Arc<Mutex<()>>,
+    unfamiliar: Arc<Mutex<()>>,
 }
 
 impl Default for Verifier {
@@ -44,7 +44,7 @@ impl Default for Verifier {
             familiar_guesses: Throttle::new(GUESSES, GUESS_INTERVAL),
             last_steps: BTreeMap::new(),
         };
-        Verifier { state: Arc::new(Mutex::new(state)), strangers: Arc::default() }
+        Verifier { state: Arc::new(Mutex::new(state)), unfamiliar: Arc::default() }
     }
 }
 
@@ -75,7 +75,7 @@ impl Verifier {
         let _place = if is_familiar(account.as_ref(), &request) {
             None
         } else {
-            Some(tokio::time::timeout(TURN_TIMEOUT, self.strangers.lock()).await.map_err(|_| busy())?)
+            Some(tokio::time::timeout(TURN_TIMEOUT, self.unfamiliar.lock()).await.map_err(|_| busy())?)
         };
         self.in_turn(move |state| {
             state.verify(account.as_ref(), &request, Instant::now(), platform::wall_ms())
@@ -176,7 +176,7 @@ mod tests {
             assert_eq!(attempt("a guess", host).await, Some(ErrorCode::LOGIN_FAILED));
         }
         assert_eq!(attempt("the right password", 99).await, Some(ErrorCode::TOO_MANY_LOGINS));
-        let _flood = verifier.strangers.lock().await;
+        let _flood = verifier.unfamiliar.lock().await;
         assert_eq!(attempt("the right password", 100).await, None);
     }
 }

@@ -28,7 +28,7 @@ const RESTART_DELAY: Span = Span::secs(3);
 /// The job fails after this many early ends, because each new attempt reads the whole volume.
 const INTERRUPTIONS_MAX: u8 = 10;
 /// How long the job waits for a host of Proxmox VE to claim the first step, or to unlock the guest after a failure.
-const HOST_PATIENCE: Span = Span::secs(60);
+const HOST_TIMEOUT: Span = Span::secs(60);
 
 /// The pending recoveries.
 #[derive(Debug, Default)]
@@ -160,7 +160,7 @@ impl Run {
     fn await_host(&mut self, cx: &Context) -> Next {
         let Some(task) = pending(cx.state, self.progress.task) else { return Next::Step };
         self.problem.clear();
-        if cx.core.now.since(self.reported) < HOST_PATIENCE {
+        if cx.core.now.since(self.reported) < HOST_TIMEOUT {
             return Next::Pause(POLL_INTERVAL);
         }
         let is_claimed = task.attempts.claims > 0;

@@ -234,7 +234,7 @@ fn the_trash_of_the_writing_project_goes_before_older_trash_of_another() {
 }
 
 #[test]
-fn trash_beyond_a_quota_goes_first_whoever_writes() {
+fn trash_beyond_a_quota_goes_first_whichever_project_writes() {
     let mut site = Site::with_projects("prod/web", 0);
     for name in ["prod/db", "ci/a", "ci/b", "ci/c"] {
         site.add_trash(name, GIB);

@@ -166,7 +166,7 @@ impl Facts {
         if let Some(job) = halted.get(&release.version) {
             return Some(format!("job {job} for this version has failed or was cancelled"));
         }
-        // Whoever has put the host into maintenance also decides when it restarts.
+        // The administrator or job that has put the host into maintenance also decides when it restarts.
         self.misfit(release).or_else(|| self.unrest(None)).or_else(|| self.restart_obstacle(host, false))
     }
 }
