@@ -10,10 +10,10 @@ use crate::state::MetaState;
 use prost::Message;
 use schema::rows::{MetadataKey, RepositoryConfig, SavedKit};
 use schema::v1::{self, EventKind};
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A digest of each part of a kit, by the part's description.
-type Parts = HashMap<String, String>;
+type Parts = BTreeMap<String, String>;
 
 fn digest(bytes: &[u8]) -> String {
     format!("{:016x}", proto::checksum::xxh3(0, bytes))
@@ -62,11 +62,11 @@ pub fn lacking(state: &MetaState, parts: &Parts) -> Vec<String> {
 /// Returns the state of the kit that was saved last.
 pub(super) fn status(state: &MetaState) -> v1::KitStatus {
     let saved: SavedKit = state.backups().value("").unwrap_or_default();
-    v1::KitStatus { saved_ms: saved.saved_ms, lacking: lacking(state, &Parts::from_iter(saved.parts)) }
+    v1::KitStatus { saved_ms: saved.saved_ms, lacking: lacking(state, &saved.parts) }
 }
 
 pub(super) fn compare_kit(cx: &BackupContext, request: v1::CompareKitRequest) -> Result<v1::KitStatus> {
-    Ok(v1::KitStatus { lacking: lacking(cx.state, &request.parts), ..status(cx.state) })
+    Ok(v1::KitStatus { lacking: lacking(cx.state, &Parts::from_iter(request.parts)), ..status(cx.state) })
 }
 
 /// Records the parts that the file has, because a repository may have changed since the file was made.

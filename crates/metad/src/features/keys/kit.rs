@@ -37,7 +37,7 @@ pub(super) async fn save(metad: ClusterRpc, request: v1::SaveKitRequest) -> Resu
         metad.members.keys.names_and_secrets().await.map_err(|cause| incomplete(&cause))?;
     let read = metad.driver.read_with_time(move |state, saved_ms| {
         let gathered = v1::KitContents { saved_ms, wrapping_secrets, ..contents(state, names) };
-        (lacking(state, &gathered.parts), gathered)
+        (lacking(state, &gathered.parts.clone().into_iter().collect()), gathered)
     });
     let (missing, gathered) = read.await?;
     if !missing.is_empty() {
