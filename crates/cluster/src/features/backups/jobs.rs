@@ -2,14 +2,14 @@
 
 use super::context::{BackupContext, check_name, invalid};
 use super::plan::Plan;
+use super::quota::check_share;
 use crate::core::calls::call::Result;
 use crate::core::calls::lookup::{find_snapshot, find_volume};
 use crate::core::calls::scope::changes_readers;
-use crate::core::commands::total;
 use crate::features::projects;
 use errors::{ErrorCode, Failure, exit};
+use proto::JobId;
 use proto::names::project_of;
-use proto::{JobId, VolumeId};
 use schedule::calendar::HOUR;
 use schema::backups::Retention;
 use schema::properties::Property;
@@ -31,36 +31,6 @@ const DIRECT_BACKUPS: Privilege = Privilege {
 
 /// The most backups and restores that the operators of one project can have queued or running.
 const PENDING_MAX: usize = 256;
-
-/// The number of manual backups that use up a project's share of a repository, however small they are. A catalog lists
-/// more than these, so small ones cannot hide the large ones.
-const MANUAL_BACKUPS_MAX: u64 = 256;
-
-/// Refuses a member's backup once the project's manual ones take twice its quota. They never expire, and a full
-/// repository stops the backups of all projects.
-fn check_share(cx: &BackupContext, repository: &str, project: &str) -> Result<()> {
-    let Some(quota) = projects::quota_of(cx.state, project) else { return Ok(()) };
-    let share = quota.saturating_mul(2);
-    let mut sizes = Vec::new();
-    for catalog in cx.catalogs(repository).filter(|catalog| cx.contains(&catalog.volume)) {
-        let manual = catalog.backups.iter().filter(|backup| backup.policy.is_empty() && !backup.pinned);
-        sizes.extend(manual.map(|backup| backup.uploaded_bytes));
-    }
-    for task in cx.backups().pending_tasks().filter(|task| task.work.repository() == Some(repository)) {
-        if matches!(task.work, Work::Backup(BackupWork { policy: None, .. })) {
-            let own = task.volume_ids.iter().filter(|(name, _)| cx.contains(name));
-            sizes.extend(own.map(|(_, id)| cx.state.size_of(VolumeId(*id))));
-        }
-    }
-    if total(sizes.into_iter().map(|bytes| bytes.max(share.div_ceil(MANUAL_BACKUPS_MAX)))) < share {
-        return Ok(());
-    }
-    let message = format!("Project {project} has too many manual backups in repository {repository}");
-    Err(Failure::new(ErrorCode::PROJECT_QUOTA, message)
-        .cause(format!("it may have up to {MANUAL_BACKUPS_MAX}, which may take twice its quota"))
-        .fix("wait for its unfinished backups, or ask an administrator of the cluster to delete some")
-        .into())
-}
 
 /// Starts the backups or the restore of a caller, unless an operator would fill the queue with them.
 pub fn start<'a>(cx: &'a BackupContext, works: Vec<Work>) -> Result<Plan<'a>> {

@@ -28,6 +28,7 @@ pub mod kit;
 pub(super) mod order;
 pub(super) mod plan;
 pub(super) mod policies;
+pub(super) mod quota;
 pub(super) mod recovery;
 mod repositories;
 mod results;
