@@ -265,7 +265,7 @@ error_codes! {
 
     /// The sizes of a project's volumes must not add up to more than its `quota`, however little of them is in use.
     /// `blockctl project show` gives both figures. Its snapshots, and the deleted volumes that cannot be erased early, may
-    /// hold as much again. The quota also bounds the number of its volumes, and the backups that its members start.
+    /// hold as much again. The quota also bounds the number of its volumes, and its backups that never expire.
     PROJECT_QUOTA = 2705, FULL, "Project's quota is exceeded"
 
     /// The project sets `overcommit`. The sizes of all volumes in the pool, including those of other projects,

@@ -89,7 +89,7 @@ impl<'a> BackupContext<'a> {
     }
 
     /// Returns whether this cluster has made the backup.
-    fn is_own(&self, backup: &CatalogEntry) -> bool {
+    pub fn is_own(&self, backup: &CatalogEntry) -> bool {
         let cluster = self.state.header().cluster.as_ref();
         cluster.is_some_and(|cluster| u128::from_str_radix(&backup.cluster_id, 16) == Ok(cluster.id.0))
     }

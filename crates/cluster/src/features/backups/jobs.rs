@@ -2,7 +2,7 @@
 
 use super::context::{BackupContext, check_name, invalid};
 use super::plan::Plan;
-use super::quota::check_share;
+use super::quota::{check_leftovers, check_share};
 use crate::core::calls::call::Result;
 use crate::core::calls::lookup::{find_snapshot, find_volume};
 use crate::core::calls::scope::changes_readers;
@@ -188,6 +188,9 @@ pub fn plan_restore(
             .into());
     }
     projects::check_new_name(cx.state, &volume)?;
+    if cx.is_confined() {
+        check_leftovers(cx, &volume)?;
+    }
     // Creating the volume checks the quotas too, but a dry run never gets there.
     if let Some(size) = size.or_else(|| Some(find_backup(cx, &repository, &backup).ok()?.size)) {
         projects::check_new_size(cx.state, &volume, size)?;

@@ -12,6 +12,8 @@ use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::validate::{check_chunk_shift, check_copies, check_size, check_volume_name};
 use crate::core::placement::plan::Plan;
 use crate::core::sessions::in_use::Part;
+use crate::features::backups::context::BackupContext;
+use crate::features::backups::quota::check_leftovers;
 use crate::features::projects;
 use crate::registry::{Context, Registry, View};
 use crate::stored::{Class, Flatten, Migrate, VolumeRename, VolumeResize, VolumeShrink};
@@ -66,6 +68,7 @@ fn create(
     let plan = if state.header().cluster.is_none() || state.volume_named(&name).is_some() {
         Plan::default()
     } else {
+        check_leftovers(&BackupContext::new(cx.core, state, Some(call)), &name)?;
         let prefer = (near != 0).then_some(NodeId(near));
         let destination = state.new_destination(&name, &resolved.placement, &resolved.entry.local);
         cx.core.plan(state, resolved.class, geometry.chunks(), chunk_shift, prefer, &destination)?
@@ -126,6 +129,9 @@ fn resize(
             return Ok(Reply::Wait(until));
         }
         return Ok(Reply::propose(VolumeShrink { volume, branch, from, to, discard: request.discard }));
+    }
+    if to > from {
+        check_leftovers(&BackupContext::new(cx.core, state, Some(call)), &request.name)?;
     }
     // Chunks that remain from before a shrink are reused.
     let existing = state.chunks(branch).map_or(0, Chunks::count);

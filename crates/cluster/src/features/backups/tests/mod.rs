@@ -2,5 +2,6 @@
 
 mod decisions;
 mod kit;
+mod quota;
 mod rows;
 mod schedules;

@@ -7,6 +7,8 @@ use crate::core::calls::lookup::find_volume;
 use crate::core::calls::scope::changes_readers;
 use crate::core::commands::answer::AdminResponse;
 use crate::core::sessions::in_use::Part;
+use crate::features::backups::context::BackupContext;
+use crate::features::backups::quota::check_leftovers;
 use crate::features::projects;
 use crate::features::volumes::Leader;
 use crate::features::volumes::settings::{class_of_new, config_of_new};
@@ -49,6 +51,10 @@ fn clone(
     }
     if changes_readers(&request.source, &name) {
         call.require(COPY_OUT)?;
+    }
+    // A caller that repeats its request must learn that the clone exists.
+    if state.volume_named(&name).is_none() {
+        check_leftovers(&BackupContext::new(cx.core, state, Some(call)), &name)?;
     }
     let clone = NewClone {
         source: request.source,

@@ -13,6 +13,7 @@ use crate::core::sessions::in_use::Part;
 use crate::features::backups::context::BackupContext;
 use crate::features::backups::jobs::{self, plan_restore};
 use crate::features::backups::plan::Plan;
+use crate::features::backups::quota::check_leftovers;
 use crate::features::plans;
 use crate::features::volumes::Leader;
 use crate::registry::Context;
@@ -85,6 +86,9 @@ pub(super) fn restore(
     draft.involve_proxmox(&backups, request, is_configured)?;
     let Draft { mut work, notes, .. } = draft;
     check_alone(state, &work)?;
+    if copy && backups.is_confined() {
+        check_leftovers(&backups, &work.name)?;
+    }
     if !is_configured {
         work.check_names(state)?;
         authorize_backups(&backups, &mut work)?;
