@@ -14,7 +14,7 @@
 //!
 //! # Invariants
 //!
-//! - No step deletes anything.
+//! - No step deletes anything, and a source in the trash neither expires nor gives way before the job ends.
 //! - One command gives all disks their names, and one rolls all of them back.
 //! - A volume is replaced only if no guest has opened it, or another disk of its guest, since the start.
 //! - A restored backup stays on hold until the switch or the job's failure, and no longer.
@@ -115,6 +115,11 @@ fn pending_restores(state: &MetaState) -> impl Iterator<Item = (JobId, RecoverJo
 /// Returns the numbers of the stored configurations that pending restores need.
 pub(crate) fn records_in_use(state: &MetaState) -> BTreeSet<u64> {
     pending_restores(state).filter_map(|(_, work)| work.guest?.record).collect()
+}
+
+/// Returns the volumes that pending restores read. The cluster must not erase them from the trash by itself.
+pub(super) fn sources_in_use(state: &MetaState) -> BTreeSet<VolumeId> {
+    pending_restores(state).flat_map(|(_, work)| work.disks).filter_map(|disk| disk.volume).collect()
 }
 
 /// Returns the row of a task that has not ended.

@@ -12,6 +12,7 @@ use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::check_volume_name;
 use crate::features::volumes::commands::check_delete;
+use crate::features::volumes::recover::sources_in_use;
 use crate::features::{keys, projects, snapshots};
 use crate::state::MetaState;
 use crate::stored::{TrashEvict, Trashed, Volume, VolumePurge, VolumeRestore, VolumeTrash, VolumeTrashed};
@@ -19,6 +20,7 @@ use proto::{BranchId, DriveId, LogIndex, VolumeId};
 use schema::event::EventKind;
 use schema::refusal::AdminRefusal;
 use schema::v1::{self, JobState};
+use std::cell::LazyCell;
 use std::collections::BTreeSet;
 
 impl Apply for VolumeTrash {
@@ -92,7 +94,8 @@ impl Apply for VolumePurge {
         let VolumePurge { volume: id, early } = *self;
         let row = state.trash.get(&id).ok_or_else(|| not_trashed(id.to_string()))?;
         let name = row.volume.name.clone();
-        if !early && (row.until_uptime_ms > state.uptime_ms() || state.has_frozen(id)) {
+        let is_retained = row.until_uptime_ms > state.uptime_ms() || state.has_frozen(id);
+        if !early && (is_retained || sources_in_use(state).contains(&id)) {
             return Err(AdminRefusal::Changed { name });
         }
         state.check_inventory_complete(id)?;
@@ -138,8 +141,11 @@ impl Apply for TrashEvict {
 /// Each has the log index of its deletion, and the oldest comes first.
 pub fn evictable_trash(state: &MetaState, at: u64, drive: DriveId) -> BTreeSet<(LogIndex, VolumeId)> {
     let Some(stored) = state.branches_on(drive) else { return BTreeSet::new() };
+    let sources = LazyCell::new(|| sources_in_use(state));
     let may_go = |id: VolumeId| {
-        state.branches_of(id).any(|branch| stored.contains_key(&branch)) && gives_way(state, at, id)
+        state.branches_of(id).any(|branch| stored.contains_key(&branch))
+            && gives_way(state, at, id)
+            && !sources.contains(&id)
     };
     state.trash.iter().filter(|(id, _)| may_go(**id)).map(|(id, row)| (row.trashed_index, *id)).collect()
 }

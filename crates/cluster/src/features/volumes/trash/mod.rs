@@ -6,9 +6,11 @@ pub(super) mod calls;
 pub(super) mod commands;
 
 use crate::core::calls::ids::ProposalKey;
+use crate::features::volumes::recover::sources_in_use;
 use crate::registry::Context;
 use crate::stored::{Sweep, Trashed, VolumePurge};
 use proto::{LogIndex, Span, Time, VolumeId};
+use std::cell::LazyCell;
 
 /// The delay before a purge that had no effect is proposed again.
 const PURGE_RETRY: Span = Span::secs(5);
@@ -43,7 +45,8 @@ impl TrashTimer {
         };
         let expired = state.trash().iter().filter(|(id, t)| !is_retained(**id, t)).map(|(id, _)| *id);
         let expired: Vec<VolumeId> = expired.filter(|id| state.clones_of_volume(*id).is_empty()).collect();
-        for volume in expired {
+        let sources = LazyCell::new(|| sources_in_use(state));
+        for volume in expired.into_iter().filter(|id| !sources.contains(id)) {
             cx.core.propose_internal(ProposalKey::Purge(volume), VolumePurge { volume, early: false }.into());
             self.next = self.next.min(cx.core.now + PURGE_RETRY);
         }

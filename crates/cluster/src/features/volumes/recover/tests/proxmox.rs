@@ -4,8 +4,8 @@ use super::guests::{add_disk, id_of, snapshot_all};
 use super::jobs::{branch_of, complete_restore, ended, finish, pass_verifications, progress, request, start};
 use super::{backup, listed, site, store};
 use crate::Request;
-use crate::stored::VolumeSet;
-use crate::testing::fleet::{Fleet, user};
+use crate::stored::{VolumePurge, VolumeSet};
+use crate::testing::fleet::{Fleet, drive, user};
 use crate::testing::message_of;
 use crate::testing::requests::{cancel_request, commit_request, delete_request, snapshot_request};
 use errors::{ErrorCode, Failure};
@@ -262,4 +262,25 @@ fn neither_one_disk_nor_a_deleted_temporary_volume_is_shown_as_a_guest() {
     fleet.code(delete_request("vm-100-cloudinit", false, false)).unwrap();
     let guests = fleet.read(rpc::ListGuests).guests;
     assert_eq!(Vec::from_iter(guests.into_iter().map(|guest| guest.name)), ["other", "vm-100"]);
+}
+
+#[test]
+fn the_trash_keeps_the_disks_that_a_restore_is_about_to_copy() {
+    let mut fleet = vm();
+    fleet.set("trash", "1m");
+    let old = DISKS.map(|disk| id_of(&fleet, disk));
+    for disk in DISKS {
+        fleet.code(delete_request(disk, false, true)).unwrap();
+    }
+    fleet.run(Span::secs(40));
+    let evictable = |fleet: &Fleet| fleet.state.evictable_trash(fleet.wall_ms(), drive(1)).len();
+    assert_eq!(evictable(&fleet), 2);
+    let job = start(&mut fleet, "vm-100", "trash", "vm-101");
+    assert_eq!(evictable(&fleet), 0);
+    fleet.run(Span::secs(40));
+    assert!(fleet.submit(VolumePurge { volume: old[0], early: false }).is_err());
+    take_step(&mut fleet, job, GuestStep::Prepare, done(101));
+    take_step(&mut fleet, job, GuestStep::Finish, done(101));
+    finish(&mut fleet, job);
+    assert!(old.iter().all(|id| fleet.state.clones_of_volume(*id).len() == 1));
 }
