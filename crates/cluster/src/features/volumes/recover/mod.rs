@@ -203,7 +203,9 @@ impl RecoverJob {
             };
             let Some(view) = disk.view else { continue };
             let Some(snapshot) = state.snapshots().get(&view.key()) else {
-                return Err(self.outdated(format!("point {} was deleted meanwhile", self.point)));
+                // The seal of a fork point can time out, which leaves the point itself intact.
+                let alternative = if self.copy { ", or its hosts did not respond in time" } else { "" };
+                return Err(self.outdated(format!("point {} was deleted meanwhile{alternative}", self.point)));
             };
             if disk.route() == DiskRoute::Stay {
                 projects::check_growth(state, volume, snapshot.size)?;

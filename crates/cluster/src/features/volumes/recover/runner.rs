@@ -185,6 +185,10 @@ impl Run {
         if self.work.has_views() && self.work.guarded.iter().any(|guarded| is_sealing(guarded.branch)) {
             return Ok(Next::Wait);
         }
+        let unforked = self.work.disks.iter().filter(|disk| disk.lacks_fork_point());
+        if unforked.filter_map(|disk| state.any_volume(disk.volume?)).any(|row| is_sealing(row.branch)) {
+            return Ok(Next::Wait);
+        }
         let mut views = self.work.disks.iter().filter_map(|disk| disk.view);
         if views.any(|view| {
             state.snapshots().get(&view.key()).is_some_and(|row| row.state() == SnapshotState::Sealing)
