@@ -53,9 +53,10 @@ impl World {
 
     /// Returns the key that metad's I/O layer would generate, if `request` creates an encrypted volume.
     pub fn new_key_for(&self, request: &Request) -> Option<WrappedKey> {
-        let name = match request.get(rpc::CreateVolume) {
-            Some(creation) => creation.name,
-            None => request.get(rpc::CloneVolume)?.name,
+        let name = match (request.get(rpc::CreateVolume), request.get(rpc::RestoreGuest)) {
+            (Some(creation), _) => creation.name,
+            (_, Some(restore)) => restore.new_name,
+            _ => request.get(rpc::CloneVolume)?.name,
         };
         Some(WrappedKey { id: self.key_named(&name)?, wrapping_key: "sim".into(), ciphertext: String::new() })
     }

@@ -570,7 +570,8 @@ impl World {
     }
 
     fn deliver_call(&mut self, token: Token, request: Request) {
-        let inputs = Inputs { new_key: self.new_key_for(&request), ..inputs_for(token) };
+        let new_key = self.new_key_for(&request);
+        let inputs = Inputs { new_keys: Vec::from_iter(new_key.clone()), new_key, ..inputs_for(token) };
         self.serve(ServiceEvent::Call { token, request: Box::new(request), dry_run: None, inputs });
     }
 

@@ -359,7 +359,7 @@ impl World {
         self.begin_offline_op(v, request);
     }
 
-    /// Restores or purges a random volume in the trash.
+    /// Restores, copies or purges a random volume in the trash.
     fn restore_or_purge(&mut self) {
         let trashed = |v: &&crate::workload::guest::Volume| v.trashed && v.ended_at.is_none();
         let names: Vec<String> = self.volumes.iter().filter(trashed).map(|v| v.name.clone()).collect();
@@ -367,11 +367,29 @@ impl World {
             return;
         }
         let name = names[self.rng.index(names.len())].clone();
-        if self.rng.permille(700) {
+        let choice = self.rng.below(1000);
+        if choice < 250 && self.live_volumes().len() < VOLUMES_MAX && self.has_room_for_branch() {
+            self.copy_from_trash(name);
+        } else if choice < 700 {
             self.call(rpc::RestoreVolume, v1::RestoreVolumeRequest { name, ..Default::default() });
         } else {
             self.call(rpc::PurgeVolume, v1::PurgeVolumeRequest { name, ..Default::default() });
         }
+    }
+
+    fn copy_from_trash(&mut self, name: String) {
+        let Ok(volume) = self.metad.state.find_trashed(&name) else { return };
+        let id = self.rng.request_id();
+        // The job names the fork point after the request ID and the volume.
+        self.record_snapshot_request(format!("~{:032x}", id.0 ^ u128::from(volume.0)), 1);
+        self.snapshots.next_clone += 1;
+        let new_name = format!("clone{}", self.snapshots.next_clone);
+        // A restore takes no properties, so only the copy of an encrypted volume gets a key.
+        if self.key_named(&name).is_some() {
+            self.config_for(&new_name, Some(&name));
+        }
+        let message = v1::RestoreGuestRequest { name, point: "trash".into(), new_name, ..Default::default() };
+        self.submit_admin(Request::new(rpc::RestoreGuest, message).with_id(Some(id)));
     }
 
     fn delete_volume(&mut self) {
