@@ -100,13 +100,16 @@ impl Record {
     }
 }
 
-/// The extent of a log and the hash of its last record. It is written as `FIRST-LENGTH:HASH`.
+/// The extent of a log and the hash of its last record. It is written as `FIRST-LENGTH:HASH`, followed by `/MISSING`
+/// if the log has gaps.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Head {
     /// The number of records before the oldest that is retained.
     pub dropped: u64,
     /// The number of records that were ever appended, which is also the number of the last one.
     pub length: u64,
+    /// The number of records in gaps. The hash cannot tell a complete copy from one that was trimmed afterwards.
+    pub missing: u64,
     /// The hash of the last record, or zeros if there is none.
     pub hash: Hash,
 }
@@ -125,7 +128,11 @@ impl Head {
 
 impl fmt::Display for Head {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}:{}", self.dropped + 1, self.length, hex::encode(self.hash))
+        write!(f, "{}-{}:{}", self.dropped + 1, self.length, hex::encode(self.hash))?;
+        if self.missing > 0 {
+            write!(f, "/{}", self.missing)?;
+        }
+        Ok(())
     }
 }
 
@@ -138,7 +145,10 @@ impl FromStr for Head {
             let (first, length) = range.split_once('-')?;
             let dropped = first.parse::<u64>().ok()?.checked_sub(1)?;
             let length = length.parse().ok()?;
-            Some(Head { dropped, length, hash: json::parse_hash(hash).ok()? }).filter(|_| dropped <= length)
+            let (hash, missing) = hash.split_once('/').unwrap_or((hash, "0"));
+            let missing = missing.parse().ok()?;
+            Some(Head { dropped, length, missing, hash: json::parse_hash(hash).ok()? })
+                .filter(|_| dropped <= length)
         };
         parse().ok_or("expected FIRST-LAST:HASH, as `audit export` and `audit verify` print it")
     }

@@ -50,6 +50,8 @@ pub enum Defect {
     TooLong { last: u64, expected: u64 },
     #[error("record {0} does not match the head: the log was rewritten, or is that of another cluster")]
     Rewritten(u64),
+    #[error("the log has {found} records instead of {expected}: some were removed")]
+    Incomplete { found: u64, expected: u64 },
 }
 
 /// Checks records one by one, so that a file of any size can be verified.
@@ -73,7 +75,7 @@ impl Verifier {
             return Err(Defect::Edited(number));
         };
         let hash = if before == 0 { Hash::default() } else { record.previous };
-        let seen = self.seen.unwrap_or(Head { dropped: before, length: before, hash });
+        let seen = self.seen.unwrap_or(Head { dropped: before, length: before, missing: 0, hash });
         if seen.length != before {
             let gap = *self.gap.get_or_insert(Defect::OutOfSequence { after: seen.length, found: number });
             if before < seen.length {
@@ -86,7 +88,8 @@ impl Verifier {
             self.gap = None;
         }
         self.retained.push(&record.hash);
-        self.seen = Some(Head { length: number, hash: record.hash, ..seen });
+        let missing = seen.missing + (before - seen.length);
+        self.seen = Some(Head { length: number, missing, hash: record.hash, ..seen });
         Ok(())
     }
 
@@ -116,7 +119,8 @@ impl Verifier {
     /// Returns the defect.
     pub fn finish(&self, head: &Head) -> Result<(), Defect> {
         self.check_gaps()?;
-        let Head { dropped, length: last, hash } = self.head();
+        let Head { dropped, length: last, hash, .. } = self.head();
+        let expected = head.length.saturating_sub(head.dropped).saturating_sub(head.missing);
         if last < head.length {
             Err(Defect::Truncated { last, expected: head.length })
         } else if last > head.length {
@@ -125,6 +129,8 @@ impl Verifier {
             Err(Defect::Rewritten(last))
         } else if dropped > head.dropped {
             Err(Defect::StartMissing { first: dropped + 1, expected: head.dropped + 1 })
+        } else if self.records() < expected {
+            Err(Defect::Incomplete { found: self.records(), expected })
         } else {
             Ok(())
         }
@@ -209,6 +215,9 @@ mod tests {
         kept.iter().for_each(|record| retained.push(&record.hash));
         all.push(head.append(retained.entry(7)));
         kept.push(all[5].clone());
+        assert_eq!(verify(&kept, &head), Err(Defect::Incomplete { found: 4, expected: 6 }));
+        head.missing = 2;
+        assert_eq!(head.to_string().parse(), Ok(head));
         assert_eq!(verify(&kept, &head), Ok(()));
         assert_eq!(verify(&all, &head), Ok(()), "a continuous copy has no gaps");
 

@@ -43,7 +43,8 @@ impl MetaState {
     /// Returns the extent of the audit log and the hash of its last record.
     pub fn audit_head(&self) -> Head {
         let AuditHead { dropped, length, ref hash } = *self.audit_head;
-        Head { dropped, length, hash: hash.as_slice().try_into().unwrap_or_default() }
+        let missing = length.saturating_sub(dropped + self.audit_records.len() as u64);
+        Head { dropped, length, missing, hash: hash.as_slice().try_into().unwrap_or_default() }
     }
 
     /// Returns the retained records by number. Loading does not verify them, so a damaged log cannot stop the cluster.
