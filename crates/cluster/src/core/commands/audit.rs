@@ -107,7 +107,23 @@ impl MetaState {
         *self.audit_head = AuditHead { dropped: head.dropped, length: head.length, hash: head.hash.into() };
     }
 
-    /// Drops the records beyond each share. If that leaves gaps, a new record vouches for those that remain.
+    /// Returns whether no record was removed or replaced since the last trim. It does not hash the contents, which
+    /// would take too long for a command. An edit that keeps the old hash fails a verification in any case.
+    fn is_audit_linked(&self) -> bool {
+        let mut retained = Retained::default();
+        let mut last: Option<&AuditRecord> = None;
+        let mut is_linked = true;
+        for record in self.audit_records.values() {
+            is_linked &= last.is_none_or(|last| last.hash == record.previous);
+            is_linked |= record.action == TRIM && record.detail == retained.entry(0).detail;
+            retained.push(&record.hash);
+            last = Some(record);
+        }
+        is_linked
+    }
+
+    /// Drops the records beyond each share. If that leaves gaps, a new record vouches for those that remain, unless it
+    /// would hide that the log was tampered with.
     fn trim_audit(&mut self, time_ms: u64, max: usize) {
         let mut shares = LogShares::default();
         let mut superseded = None;
@@ -122,12 +138,18 @@ impl MetaState {
         if surplus.is_empty() {
             return;
         }
+        let is_linked = self.is_audit_linked();
+        let has_start = self.audit_records.contains_key(&(self.audit_head.dropped + 1));
+        let oldest = self.audit_records.keys().next().copied();
         for number in surplus.into_iter().chain(superseded) {
             self.audit_records.remove(&number);
         }
         let dropped = self.audit_records.keys().next().map_or(0, |first| first.saturating_sub(1));
-        self.audit_head.dropped = dropped;
-        if dropped + self.audit_records.len() as u64 != self.audit_head.length {
+        // A removed start stays detectable until the record after it is dropped.
+        if has_start || oldest != Some(dropped + 1) {
+            self.audit_head.dropped = dropped;
+        }
+        if is_linked && dropped + self.audit_records.len() as u64 != self.audit_head.length {
             let mut retained = Retained::default();
             self.audit_records.values().for_each(|record| retained.push(&record.hash));
             self.push_audit(retained.entry(time_ms), "");
@@ -139,10 +161,29 @@ impl MetaState {
 mod tests {
     use super::*;
 
-    fn verify(state: &MetaState) {
+    fn check(state: &MetaState) -> Result<(), schema::audit::Defect> {
         let mut verifier = schema::audit::Verifier::default();
-        state.audit_records().values().try_for_each(|record| verifier.push(&record.clone().into())).unwrap();
-        assert_eq!(verifier.finish(&state.audit_head()), Ok(()));
+        state.audit_records().values().try_for_each(|record| verifier.push(&record.clone().into()))?;
+        verifier.finish(&state.audit_head())
+    }
+
+    fn verify(state: &MetaState) {
+        assert_eq!(check(state), Ok(()));
+    }
+
+    #[test]
+    fn a_trim_does_not_hide_the_removal_of_a_record() {
+        for removed in [1_u64, 3, 5] {
+            let mut state = MetaState::new();
+            (0..5).for_each(|_| state.append_audit(Entry::default(), ""));
+            state.audit_records.remove(&removed);
+            for time_ms in 0..3 {
+                (0..100).for_each(|_| state.append_audit(Entry::default(), "ci"));
+                state.trim_audit(time_ms, 50);
+                assert!(state.audit_records().len() <= 4 + 10 + 1);
+                assert!(check(&state).is_err(), "without {removed}");
+            }
+        }
     }
 
     #[test]
