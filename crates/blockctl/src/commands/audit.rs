@@ -208,7 +208,6 @@ impl Verify {
         let subject =
             self.file.as_ref().map_or("the cluster's audit log".into(), |path| path.display().to_string());
         let fail = |defect: Defect| damaged(&subject, defect);
-        let mut note = String::new();
         let verifier = match (&self.file, self.head) {
             (None, noted) => {
                 let log = fetch(&context.control()?, ListAuditRequest::default()).await?;
@@ -218,7 +217,7 @@ impl Verify {
                 if let Some(noted) = noted.filter(|noted| noted.length > 0) {
                     let defect = Defect::Truncated { last: log.head.length, expected: noted.length };
                     check_contains(&log, &noted, defect, &subject)?;
-                    note = coverage_note(&log, &noted);
+                    check_covered(&log.records, &noted, &subject)?;
                 }
                 verifier
             }
@@ -251,29 +250,26 @@ impl Verify {
         };
         let head = verifier.head();
         let records = verifier.records();
-        let json = json!({"records": records, "head": head.to_string(), "head_covers_all": note.is_empty()});
+        let json = json!({"records": records, "head": head.to_string()});
         Ok(Output::new(
             "audit.verify/1",
             json,
-            format!("Verified {} in {subject}{note}\nHead: {head}", count(records, "record")),
+            format!("Verified {} in {subject}\nHead: {head}", count(records, "record")),
         ))
     }
 }
 
-/// Warns if the chain from an earlier head ends at a gap that the cluster has made since.
-fn coverage_note(log: &Log, noted: &Head) -> String {
-    let records = &log.records[..log.records.partition_point(|record| record.number <= noted.length)];
+/// Fails if the chain from an earlier head ends at a later gap. A forger can append the record that vouches for such a
+/// gap, and could then change every record before it.
+fn check_covered(records: &[Record], noted: &Head, subject: &str) -> Result<()> {
     let mut verifier = Verifier::default();
-    let chain =
-        records.iter().try_for_each(|record| verifier.push(record)).and_then(|()| verifier.check_gaps());
-    match records.windows(2).rfind(|pair| pair[0].number + 1 != pair[1].number) {
-        Some(pair) if chain.is_err() => format!(
-            "\nThe given head proves nothing before record {}, because records were dropped there. For the older \
-             ones, verify the export that belongs to this head",
-            pair[1].number
-        ),
-        _ => String::new(),
+    let mut covered = records.iter().take_while(|record| record.number <= noted.length);
+    if covered.all(|record| verifier.push(record).is_ok()) && verifier.check_gaps().is_ok() {
+        return Ok(());
     }
+    Err(Failure::new(ErrorCode::AUDIT_RECORD_EXPIRED, format!("Cannot verify {subject}"))
+        .cause("records were dropped after this head was printed, so it does not prove the older ones")
+        .fix("verify the export that belongs to it: blockctl audit verify FILE --head HEAD"))
 }
 
 /// Checks that the cluster's log has the last record of `head`. `beyond` is the defect if the log ends before it.
@@ -303,4 +299,24 @@ fn read(path: &Path, subject: &str) -> Result<Verifier> {
     }
     verifier.check_gaps().map_err(|defect| damaged(subject, defect))?;
     Ok(verifier)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use schema::audit::{Entry, Retained};
+
+    #[test]
+    fn a_later_trim_cannot_vouch_for_an_earlier_head() {
+        let mut head = Head::default();
+        let mut records = Vec::from_iter((0..3).map(|_| head.append(Entry::default())));
+        let noted = head;
+        assert!(check_covered(&records, &noted, "log").is_ok());
+        records.remove(1);
+        let mut retained = Retained::default();
+        records.iter().for_each(|record| retained.push(&record.hash));
+        records.push(head.append(retained.entry(0)));
+        assert!(check_covered(&records, &noted, "log").is_err());
+        assert!(check_covered(&records, &head, "log").is_ok());
+    }
 }
