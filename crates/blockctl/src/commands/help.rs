@@ -7,16 +7,17 @@ pub type Group = (&'static str, &'static str);
 
 /// The commands that `blockctl --help` lists.
 pub const COMMON: &[Group] = &[
-    ("Watch the cluster", "status doctor df top events job alert dashboard"),
+    ("Watch the cluster", "status doctor df job alert dashboard"),
     ("Protect guests", "plan timeline restore repository kit"),
     ("Manage volumes", "volume snapshot backup"),
-    ("Set up and maintain", "cluster host drive proxmox user config"),
+    ("Set up and maintain", "cluster host drive proxmox user"),
     ("Try it out", "demo"),
 ];
 
 /// The commands that `blockctl --help-all` adds.
 pub const FURTHER: &[Group] = &[
-    ("Organize storage", "pool class project tier lifecycle cache apply"),
+    ("Watch in detail", "top events"),
+    ("Organize storage", "pool class project tier lifecycle cache config apply"),
     ("Control access", "token key audit"),
     ("Survive a disaster", "standby recovery"),
     ("Test and develop", "bench load dev"),
