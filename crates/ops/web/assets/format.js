@@ -17,7 +17,8 @@ export const integer = (value) => Math.round(value).toLocaleString('en');
  * @param {number} value
  * @param {string} noun
  */
-export const count = (value, noun) => `${integer(value)} ${value === 1 ? noun : `${noun.replace(/([^aeou])y$/, '$1ie')}s`}`;
+export const count = (value, noun) =>
+  `${integer(value)} ${value === 1 ? noun : `${noun.replace(/([^aeou])y$/, '$1ie')}s`}`;
 /** @param {number} ratio */
 export const percent = (ratio) => (ratio > 0 && ratio < 0.01 ? '<1%' : `${Math.round(ratio * 100)}%`);
 

@@ -187,7 +187,10 @@ function sidebar() {
   const counters = cluster && {
     overview: counter(cluster.checks.length, tone(state.overview.health)),
     volumes: counter(cluster.volumes_unhealthy, 'warn'),
-    backups: counter(cluster.checks.filter(({ code }) => /^(BACKUP|RESTORE_TEST|STANDBY|TIER)_/.test(code)).length, 'warn'),
+    backups: counter(
+      cluster.checks.filter(({ code }) => /^(BACKUP|RESTORE_TEST|STANDBY|TIER)_/.test(code)).length,
+      'warn',
+    ),
     hosts: counter(cluster.nodes - cluster.nodes_up, 'error'),
     jobs: counter(cluster.jobs.filter((job) => job.state === 'running').length, 'busy'),
   };

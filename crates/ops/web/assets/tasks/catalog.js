@@ -181,11 +181,7 @@ export const assignDrives = task(async (name) => {
       `${drive.path} on ${drive.node}`,
       `drive:${drive.id}`,
       {},
-      [
-        format.bytes(drive.capacity_bytes),
-        drive.media,
-        `${format.count(drive.replicas, 'copy')} in pool ${drive.pool}`,
-      ]
+      [format.bytes(drive.capacity_bytes), drive.media, `${format.count(drive.replicas, 'copy')} in pool ${drive.pool}`]
         .filter(Boolean)
         .join(', '),
     );

@@ -24,7 +24,10 @@ export const addHost = task(async () => {
       if (node) return notice('ok', `${node.name} has joined`, 'Next, add its drives.');
       const metad = metads.find(({ name }) => !known.has(name));
       if (metad)
-        return h('p', `The metadata server of ${metad.name} is enrolled. Unless the host is a witness, its storage follows.`);
+        return h(
+          'p',
+          `The metadata server of ${metad.name} is enrolled. Unless the host is a witness, its storage follows.`,
+        );
       return h('p', now() > expires ? 'The command has expired. Open this dialog again.' : 'Waiting for the host…');
     },
   };
