@@ -387,7 +387,7 @@ health_codes! {
     /// that time. `blockctl volume show` gives the reason for each volume.
     REWIND_INTERRUPTED "Rewind history is not being recorded"
 
-    /// The volume itself is readable, but these earlier states contain blocks of which no in-sync copy has an
+    /// The volume itself is readable, but these earlier states contain blocks of which no drive has a current,
     /// intact copy. A clone, rollback or backup of them cannot read those blocks. A snapshot cannot be repaired, so
     /// copy what you need and delete it. This is only a warning if blockd took the snapshots for its own purposes.
     SNAPSHOT_DAMAGED "Snapshots have lost data"

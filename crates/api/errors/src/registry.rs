@@ -203,7 +203,7 @@ error_codes! {
     CLAIM_LOST = 2502, STATE, "Device has lost its claim on the volume"
 
     /// A Kubernetes node is not ready, but its host is still in contact with blockd, or the cluster leader is
-    /// too new to know. Its pods may be working, so they keep their volumes. To move them anyway, give the host the
+    /// too new to know. Its pods may be working, so they keep their volumes. To move them anyway, give the Kubernetes node the
     /// taint `node.kubernetes.io/out-of-service`.
     HOST_ALIVE = 2509, STATE, "Host may still be running"
 
@@ -539,7 +539,7 @@ error_codes! {
     PROXMOX_SETUP_REFUSED = 3012, PRECONDITION, "Proxmox VE cluster cannot be set up"
 
     /// `blockctl proxmox setup` never creates a cluster beside another, because hosts would then see different disks
-    /// under one name. If the metadata servers are on other hosts, add one of these with `blockctl cluster join` first. If they are
+    /// under one name. If the metadata servers are on other hosts, add one Proxmox VE host with `blockctl cluster join` first. If they are
     /// lost, restore the metadata. If a host was reinstalled, remove its old entry with `blockctl host remove`. To
     /// give up an old cluster and its data, run `blockctl host reset` on its hosts, erase its drives, and remove its
     /// storage with `pvesm remove`.

@@ -37,7 +37,7 @@ pub(super) fn register(registry: &mut Registry<Leader>) {
     registry.command::<AuthorityRotate>();
 }
 
-/// Makes `metad` the only a metad of a new or restored state, and revokes all others and all join tokens.
+/// Makes `metad` the only metad of a new or restored state, and revokes all others and all join tokens.
 /// `authority` is used only if the state has none. The caller must store all rows.
 pub fn found(state: &mut MetaState, id: u64, metad: EnrolledMetad, authority: StoredAuthority) {
     let access = &mut state.features.access;
