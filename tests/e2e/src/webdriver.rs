@@ -139,6 +139,11 @@ impl Browser {
         self.with_element(xpath, |id| self.command(&format!("/element/{id}/value"), json!({"text": text})))
     }
 
+    /// Chooses a file in an input of the type `file`.
+    pub fn upload(&self, xpath: &str, file: &Path) -> Result<()> {
+        self.with_element(xpath, |id| self.command(&format!("/element/{id}/value"), json!({"text": file})))
+    }
+
     /// Sets the size of the viewport in CSS pixels, and the system's colour scheme, which is `light` or `dark`.
     pub fn set_screen(&self, width: u32, height: u32, scheme: &str) -> Result<()> {
         let metrics = json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": false});

@@ -4,6 +4,7 @@
 //! narrow, light and dark.
 
 use super::http::Https;
+use crate::backups::kit::{PASSPHRASE, with_passphrase};
 use crate::safety::site;
 use anyhow::{Context, Result, ensure};
 use client::backup_rows::Commit;
@@ -111,6 +112,50 @@ fn a_browser_backs_up_and_restores_a_volume() -> Result<()> {
     ensure!(errors.is_empty(), "the console shows {errors:#?}");
     drop(browser);
     cluster.destroy()
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn a_browser_recovers_a_lost_site_from_its_kit() -> Result<()> {
+    prerequisites::require(&["chromium", "chromedriver"])?;
+    let old = Host::exclusive()?.cluster(1).start()?;
+    old.ctl("dev up --backup")?;
+    old.ctl(&format!("repository add nas {}", old.path("nas").display()))?;
+    with_passphrase(&old, &format!("kit save {}", old.path("kit").display()))?.success()?;
+    old.create_volume("web", "1MiB")?;
+    let data = vec![7; 1 << 20];
+    site::fill(&old, "web", &data)?;
+    old.ctl("backup create web")?;
+    old.ctl("dev down")?;
+
+    let new = old.host().cluster(1).start()?;
+    new.ctl("dev up --backup")?;
+    let api = Https::new(&new)?;
+    let browser = Browser::start(&new)?;
+    browser.set_screen(1440, 900, "light")?;
+    browser.open(&format!("{}/#token={}", api.url, api.token.as_deref().context("no token")?))?;
+    browser.click("//nav/a[contains(., 'Backups')]")?;
+    browser.click("//main//button[.='Recover from a kit']")?;
+    browser.upload("//dialog//input[@type='file']", &old.path("kit"))?;
+    browser.fill("//dialog//input[@name='passphrase']", &format!("{PASSPHRASE}{ENTER}"))?;
+    browser.wait_for("//dialog[contains(., 'Repository nas is ready')]")?;
+    screenshot(&browser, "kit-imported")?;
+    browser.click("//dialog//button[.='Close']")?;
+
+    tour(&browser, "recovered", &["backups", "guests"])?;
+    browser.click("//td/a[.='web']")?;
+    press_restore(&browser, "Backup in nas")?;
+    browser.click("//dialog//button[.='Restore']")?;
+    browser.click("//dialog[.//h2='Restored web']//button[.='Close']")?;
+    site::check(&new, "web", &data)?;
+
+    browser.visit("backups")?;
+    browser.click("//main//button[.='Take over']")?;
+    submit(&browser, "confirm", "nas", "Took over repository nas")?;
+    new.ctl("backup create web")?;
+    drop(browser);
+    new.destroy()?;
+    old.destroy()
 }
 
 #[test]
