@@ -162,6 +162,24 @@ subtest 'a restore in place loses no disk' => sub {
     like(get('priv/blockd-100-before-j7.conf'), qr/\[s1\]/);
 };
 
+subtest 'the snapshots of Proxmox VE return with their volumes' => sub {
+    my $work = work_for($CONFIG);
+    my $swap = sub($from, $to) {
+        my @current = map { +{ %$_, volume_id => $_->{volume_id} + $from } } $work->{disks}->@*;
+        my %volumes = map { $_->{volume} => $_->{volume_id} + $to } $work->{disks}->@*;
+        restore($work, swapped => 1, current => \@current, volumes => \%volumes);
+        return get($VM);
+    };
+    my $original = ($CONFIG =~ s/^scsi0/parent: s1\nscsi0/mr) . "\n[s1]\nname: old\n";
+    put($VM, $original);
+    is($swap->(0, 10), $CONFIG);
+    is($swap->(10, 20), $CONFIG, 'other volumes lack them');
+    is($swap->(20, 0), $original);
+    put($VM, $CONFIG);
+    $swap->(0, 10);
+    is($swap->(10, 0), $CONFIG, 'a deleted snapshot stays deleted');
+};
+
 subtest 'a job removes only its own lock or stub' => sub {
     my $work = work_for($CONFIG);
     put($VM, $CONFIG);

@@ -8,7 +8,9 @@ package PVE::Storage::Custom::Blockd::Restore;
 
 use v5.36;
 
+use Digest::SHA qw(sha1_hex);
 use File::Basename qw(dirname);
+use JSON::PP qw(decode_json encode_json);
 use List::Util qw(any first);
 
 use PVE::Cluster;
@@ -192,6 +194,13 @@ my sub abort($work, $class, $vmid, $guest) {
     return;
 }
 
+# A snapshot of Proxmox VE needs the volumes on which it was taken. Returns the file that keeps the
+# snapshots of these volumes, given as names with IDs, while other volumes have their names.
+my sub snapshots_file($vmid, %ids) {
+    my $hash = sha1_hex(map { "$_=" . ($ids{$_} // 0) . "\n" } sort keys %ids);
+    return "$PVE::Storage::Custom::Blockd::Owner::PVE_DIR/priv/blockd-$vmid-snapshots-$hash.json";
+}
+
 # Carries the snapshots of Proxmox VE over to $config. If the restore drops anything that no record
 # has, this keeps the old file, and returns a note.
 my sub keep_sections($work, $class, $guest, $config) {
@@ -201,6 +210,9 @@ my sub keep_sections($work, $class, $guest, $config) {
         $config->{$_} = $old->{$_} for grep { $old->{$_} } qw(snapshots parent);
     } elsif (($old->{snapshots} // {})->%*) {
         push @dropped, 'snapshots of Proxmox VE';
+        my %replaced = map { $_->{volume} => $_->{volume_id} } $work->{current}->@*;
+        my %sections = $old->%{ grep { $old->{$_} } qw(snapshots parent) };
+        write_file(snapshots_file($guest->{id}, %replaced), encode_json(\%sections));
     }
     push @dropped, 'pending changes' if ($old->{pending} // {})->%*;
     push @dropped, 'previous settings'
@@ -226,7 +238,10 @@ my sub finish($work, $class, $vmid, $guest) {
         # The rules must be in place before the guest can start. Present ones are never just removed.
         my $rules = $work->{record}->{firewall};
         write_file(PVE::Storage::Custom::Blockd::Records::firewall_file($vmid), $rules) if length($rules);
-        write_config($class, $vmid, $built->{config});
+        my $file = snapshots_file($vmid, $work->{volumes}->%{ $work->{names}->@* });
+        my $returned = $work->{swapped} && PVE::Storage::Custom::Blockd::Owner::read_file($file);
+        write_config($class, $vmid, { $built->{config}->%*, decode_json($returned || '{}')->%* });
+        unlink($file);
     } else {
         # An earlier attempt may have finished.
         my @values = $guest ? values $guest->{config}->%* : ();
