@@ -78,6 +78,10 @@ pub(super) fn restore(
         ..RecoverJob::default()
     };
     let mut draft = Draft { state, subject: &subject, point: &point, work, notes: Vec::new() };
+    let expects_configuration = subject.key.owner.is_some() && !subject.is_disk && !request.disks_only;
+    if expects_configuration && !is_configured {
+        draft.notes.push("Only the disks were restored, because the point has no configuration".into());
+    }
     if copy {
         draft.aim_at_copy(&request.new_name, is_configured)?;
     } else {

@@ -118,6 +118,19 @@ fn a_copy_gets_the_names_that_its_host_has_chosen() {
 }
 
 #[test]
+fn a_restore_says_that_its_point_has_no_configuration() {
+    let mut fleet = site("other");
+    for disk in DISKS {
+        add_disk(&mut fleet, disk, "pve.owner=a pve.guest=100");
+    }
+    snapshot_all(&mut fleet, DISKS, "s");
+    let job = start(&mut fleet, "vm-100", "@s", "all");
+    assert!(finish(&mut fleet, job).notes.concat().contains("no configuration"));
+    let job = start(&mut fleet, DISKS[0], "@s", "one");
+    assert!(finish(&mut fleet, job).notes.is_empty());
+}
+
+#[test]
 fn undecided_settings_change_nothing_and_only_an_administrator_reads_them() {
     let mut fleet = vm();
     let branch = branch_of(&fleet, DISKS[0]);
