@@ -241,7 +241,7 @@ impl RecoverJob {
                 self.refusal(format!("volume {name} is {}", hold.reason), "restore a copy with --copy")
             );
         }
-        let fix = "keep the guest stopped and repeat the restore, or restore a copy with --copy";
+        let fix = "stop the guest and repeat the restore, or restore a copy with --copy";
         if let Err(in_use) = state.check_unused(guarded.volume, Part::Contents) {
             return Err(self.refusal(in_use.failure().message, fix));
         }

@@ -263,7 +263,7 @@ impl<'a> Finder<'a> {
                 let has_root = point.disks.iter().any(|disk| disk.slot == "rootfs");
                 let tool = if has_root || kind == Some(GuestKind::Container) { "pct" } else { "qm" };
                 format!(
-                    "if Proxmox VE took it, run `{tool} rollback {vmid} {name}`, which discards the present state, or \
+                    "if Proxmox VE lists it, run `{tool} rollback {vmid} {name}`, which discards the present state, or \
                      `{tool} clone {vmid} NEWID --snapname {name} --full` for a copy. Otherwise {each}"
                 )
             }

@@ -218,7 +218,7 @@ impl Draft<'_> {
             let own = self.work.disks.iter().find(|disk| disk.occupant == Some(member.volume));
             if own.is_none_or(|disk| disk.route() == DiskRoute::Stay && disk.view.is_none()) {
                 self.notes.push(format!(
-                    "Disk {} keeps its contents, because the point has no others",
+                    "Disk {} keeps its contents, because the point has no earlier state of it",
                     member.name
                 ));
             }
