@@ -67,6 +67,9 @@ fn points_text(name: &str, timeline: &v1::GuestTimeline) -> String {
     let guest = timeline.guest.clone().unwrap_or_default();
     let plan = text_if(!guest.plan.is_empty(), format!(", plan {}", guest.plan));
     let mut lines = vec![format!("{name}: {}{plan}", guest.state())];
+    if guest.state() == v1::GuestState::Waiting {
+        lines.push("- Its plan has yet to take the first snapshot or backup".into());
+    }
     if !guest.unprotected_disks.is_empty() {
         lines.push(format!("- These disks are not protected: {}", list(&guest.unprotected_disks)));
     }
@@ -82,4 +85,18 @@ fn points_text(name: &str, timeline: &v1::GuestTimeline) -> String {
     lines.extend(refused.map(|point| format!("{}: {}", point.id, point.problem)));
     lines.push(format!("To restore one, run: blockctl restore {name} POINT"));
     lines.join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_waiting_guest_says_what_it_waits_for() {
+        for (state, is_explained) in [(v1::GuestState::Waiting, true), (v1::GuestState::Protected, false)] {
+            let guest = Some(v1::GuestSummary { state: state.into(), ..Default::default() });
+            let text = points_text("web", &v1::GuestTimeline { guest, ..Default::default() });
+            assert_eq!(text.contains("has yet to take"), is_explained, "{text}");
+        }
+    }
 }
