@@ -263,6 +263,10 @@ fn format_preview(spec: &v1::PlanSpec, preview: &v1::PlanPreview) -> String {
         );
         lines.push(("Likely cost", text));
     }
+    if spec.backups.is_empty() && (spec.rewind_ms > 0 || spec.snapshots.is_some()) {
+        let note = "Only backups survive the loss of the cluster. Add them with --backups and --keep-backups";
+        lines.push(("Note", note.into()));
+    }
     lines.extend(preview.notes.iter().map(|note| ("Note", note.clone())));
     let losses = columns!(for loss in &preview.losses => {
         "GUEST" => loss.guest,

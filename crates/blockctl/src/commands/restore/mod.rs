@@ -64,7 +64,7 @@ impl Restore {
         let action = if copy {
             format!("restore {point} of {guest} as {}", self.new_name.as_deref().unwrap_or("a new guest"))
         } else {
-            format!("restore {guest} to {point}, and keep its present state")
+            format!("restore {guest} to {point}, and keep any state that this replaces")
         };
         let change = context.risky_change(&action, guest, !copy)?;
         let control = change.control();
