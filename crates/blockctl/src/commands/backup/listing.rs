@@ -2,6 +2,7 @@
 
 use super::access::{Choice, Source};
 use crate::prelude::*;
+use schema::backups::plan_of_policy;
 
 /// Returns the repository's name, and its newest backup with this name.
 async fn find(control: &Control, choice: &Choice, name: &str) -> Result<(String, v1::VolumeBackup)> {
@@ -68,7 +69,7 @@ impl List {
             "TAKEN" => format_date(backup.taken_ms),
             "SIZE" => format_size(backup.size),
             "UPLOADED" => format_size(backup.uploaded_bytes),
-            "PLAN" => backup.policy,
+            "PLAN" => plan_of_policy(&backup.policy),
             "NOTES" => notes(backup),
         });
         let text = text
@@ -116,7 +117,7 @@ impl Show {
             ("Snapshot", backup.snapshot.clone()),
             ("Taken", format!("{} ({})", format_date(backup.taken_ms), ago(backup.taken_ms))),
             ("Cluster", backup.cluster.clone()),
-            ("Plan", backup.policy.clone()),
+            ("Plan", plan_of_policy(&backup.policy).to_owned()),
             ("Size", exact_size(backup.size)),
             ("Read", format_size(backup.read_bytes)),
             ("Uploaded", format_size(backup.uploaded_bytes)),

@@ -109,7 +109,7 @@ const BACKUPS = [
   { title: 'Volume', cell: subject },
   stateColumn(backupState),
   { title: 'Data from', cell: ({ backup }) => (backup ? time(backup.taken_ms) : none()) },
-  { title: 'Plan', class: 'wide', cell: ({ backup }) => backup?.policy ?? none() },
+  { title: 'Plan', class: 'wide', cell: ({ backup }) => backup?.policy?.split('.')[0] ?? none() },
   {
     title: 'Uploaded',
     class: 'number wide',
