@@ -61,13 +61,14 @@ function describePoint(name, point) {
 }
 
 /** @param {Api.GuestSummary} guest */
-function properties({ title, plan, plan_source: source, last_backup_ms: backedUp, in_use: isInUse }) {
+function properties({ title, state, plan, plan_source: source, last_backup_ms: backedUp, in_use: isInUse }) {
   return facts(
     title && ['Name', title],
     ['Plan', h('a', { href: '#/plans' }, plan ?? 'None')],
     source && ['Plan applies to', targetText(source)],
     ['Last backup', backedUp ? time(backedUp) : muted('None')],
     ['In use', isInUse ? 'Yes' : 'No'],
+    state === 'waiting' && ['Waiting for', 'The first snapshot or backup of its plan'],
   );
 }
 
