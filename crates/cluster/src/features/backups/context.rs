@@ -104,7 +104,7 @@ impl<'a> BackupContext<'a> {
 
     /// Returns the ID and the current name of the volume whose project may use the backup. That is its
     /// [origin](Self::origin), or once that is erased, the volume that has replaced it, as in a recovery.
-    pub fn origin_or_heir(&self, backup: &CatalogEntry) -> Option<(VolumeId, &str)> {
+    pub fn origin_or_successor(&self, backup: &CatalogEntry) -> Option<(VolumeId, &str)> {
         if let Some(name) = self.origin(backup) {
             return Some((VolumeId(backup.volume_id), name));
         }
@@ -155,7 +155,7 @@ impl<'a> BackupContext<'a> {
             return true;
         }
         self.contains(&backup.volume)
-            && self.origin_or_heir(backup).is_some_and(|(_, name)| self.contains(name))
+            && self.origin_or_successor(backup).is_some_and(|(_, name)| self.contains(name))
     }
 
     /// Returns the name of a repository that exists. Without a `name`, the cluster must have only one.

@@ -156,7 +156,7 @@ pub fn plan_restore(
             found => found?,
         };
         // A volume that this cluster does not have is in none of its projects, whatever its name was.
-        let origin = cx.origin_or_heir(found);
+        let origin = cx.origin_or_successor(found);
         let origin_name = origin.map_or("", |(_, name)| name);
         if changes_readers(origin_name, &volume) || changes_readers(&found.volume, &volume) {
             return Err(denial);

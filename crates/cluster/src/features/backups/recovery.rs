@@ -26,7 +26,7 @@ pub(crate) fn visible_backups<'a>(cx: &BackupContext<'a>) -> Vec<Found<'a>> {
 /// Returns the volume to which a backup belongs, which may be in the trash.
 pub(crate) fn holder(cx: &BackupContext, backup: &CatalogEntry) -> Option<VolumeId> {
     let live = cx.owner(backup).and_then(|name| cx.state.volume_named(name)).map(|(id, _)| id);
-    live.or_else(|| Some(cx.origin_or_heir(backup)?.0))
+    live.or_else(|| Some(cx.origin_or_successor(backup)?.0))
 }
 
 /// Returns the lineage that the volume's next backup would have.

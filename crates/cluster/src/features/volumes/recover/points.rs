@@ -119,7 +119,7 @@ pub(super) fn collect<'a>(cx: &BackupContext<'a>, subject: &'a Subject<'a>) -> V
     // Snapshots and backups keep their own order, whatever their dates say.
     let mut ordered = merge(finder.snapshots(), finder.backups(cx), |snapshot, backup| {
         let first = backup.first_backup().backup;
-        let position = first.position.filter(|_| cx.origin_or_heir(first).is_some());
+        let position = first.position.filter(|_| cx.origin_or_successor(first).is_some());
         let same_disk = snapshot.disks.iter().find(|disk| disk.name == backup.disks[0].name);
         match same_disk.and_then(Disk::view).zip(position) {
             Some((view, position)) => Position { branch: view.0.0, generation: view.1.0 } >= position,
