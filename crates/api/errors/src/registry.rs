@@ -319,7 +319,7 @@ error_codes! {
     /// the volumes that are already moving there. Nothing was changed. Free space there, or add drives.
     POOL_FULL = 2736, FULL, "Not enough space in the pool"
 
-    /// The failure domain is `node` or `zone`. The media type is `nvme`, `ssd` or `hdd`.
+    /// The failure domain is `host` or `zone`. The media type is `nvme`, `ssd` or `hdd`.
     INVALID_PLACEMENT = 2737, USAGE, "Invalid failure domain or media type"
 
     /// The volume, its class or its project asks for NVMe drives or SSDs, but its pool would have hard disks. Give

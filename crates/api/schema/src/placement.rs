@@ -8,16 +8,24 @@ use std::fmt;
 /// The pool of all drives and volumes that are not assigned to another one.
 pub const DEFAULT_POOL: &str = "default";
 
-/// Parses `node` or `zone`.
+/// Parses `host` or `zone`.
 ///
 /// # Errors
 ///
 /// Refuses any other word.
 pub fn parse_domain(word: &str) -> Result<FailureDomain, PoolRefusal> {
     match word {
-        "node" => Ok(FailureDomain::Node),
+        "host" => Ok(FailureDomain::Node),
         "zone" => Ok(FailureDomain::Zone),
         _ => Err(PoolRefusal::BadDomain { word: word.into() }),
+    }
+}
+
+impl FailureDomain {
+    /// Returns the word that users read and write: `host` or `zone`.
+    #[must_use]
+    pub fn noun(self) -> &'static str {
+        if self == FailureDomain::Zone { "zone" } else { "host" }
     }
 }
 

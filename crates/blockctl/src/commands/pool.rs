@@ -242,7 +242,7 @@ pub struct Move {
     #[arg(long)]
     pool: Option<String>,
     /// Keep the copies of each chunk on different hosts, or in different zones.
-    #[arg(long, value_name = "DOMAIN", value_parser = ["node", "zone"])]
+    #[arg(long, value_name = "DOMAIN", value_parser = ["host", "zone"])]
     failure_domain: Option<String>,
     /// Use only hosts in these zones, separated by commas.
     #[arg(long, value_delimiter = ',')]

@@ -65,6 +65,11 @@ mod tests {
     }
 
     #[test]
+    fn the_failure_domain_of_an_old_backup_is_accepted() {
+        assert_eq!(canonical(Owner::Volume, "failure_domain=node").as_deref(), Some("failure_domain=host"));
+    }
+
+    #[test]
     fn values_are_formatted_as_they_are_parsed() {
         let pairs = "class=fast pool=p media=hdd copies=2 failure_domain=zone zones=a,b encryption=on \
                      expires_after=7d12h iops=3000 throughput=125MB/s burst=500ms grow_up_to=1TiB \

@@ -157,9 +157,9 @@ properties! {
     }
     /// With `zone`, no two copies share a zone.
     FailureDomain = "failure_domain" {
-        syntax: Syntax::Word(&["node", "zone"]),
+        syntax: Syntax::Word(&["host", "zone"]),
         values: "`node` or `zone`",
-        default: Some("node"),
+        default: Some("host"),
         inheritance: Inheritance::LikeSource,
         change: Change::Move,
     }

@@ -75,6 +75,8 @@ impl Syntax {
                     text.split(',').map(|one| name(one.trim())).collect::<Option<_>>()?;
                 (names.len() <= NAMES_MAX).then_some(Value::Names(names))
             }
+            // Backups of 0.2.0 have `failure_domain=node`.
+            Syntax::Word(["host", ..]) if text == "node" => Some(Value::Name("host".into())),
             Syntax::Word(words) => words.contains(&text).then(|| Value::Name(text.into())),
             Syntax::Switch => match text {
                 "on" | "true" => Some(Value::switch(true)),

@@ -54,11 +54,11 @@ errors::refusals! {
         TooFewDomains { placement: Placement, need: u8, have: u32, full: u32 } => TOO_FEW_DOMAINS {
             message: format!(
                 "The volume needs {} with a usable drive in {placement}; available: {have}",
-                counted(need, &placement.domain().to_string())
+                counted(need, placement.domain().noun())
             ),
             cause: format!(
                 "each copy needs its own {}{}; drives that are full or accept no more copies: {full}",
-                placement.domain(),
+                placement.domain().noun(),
                 if placement.domain() == FailureDomain::Zone {
                     ", and hosts without a zone do not count"
                 } else {
@@ -72,7 +72,7 @@ errors::refusals! {
             message: format!("Volume {name} cannot do without these drives"),
             cause: format!(
                 "{placement} would be left with fewer than {}",
-                counted(need, &placement.domain().to_string())
+                counted(need, placement.domain().noun())
             ),
             fix: "move the volume first, or use --keep-data if it should change pools with its drives",
         }
@@ -96,7 +96,7 @@ errors::refusals! {
         BadDomain { word: String } => INVALID_PLACEMENT {
             message: format!("Invalid failure domain \"{word}\""),
             cause: "copies are separated by host or by zone",
-            fix: "use `node` or `zone`",
+            fix: "use `host` or `zone`",
         }
         /// The word is not a media type.
         BadMedia { word: String } => INVALID_PLACEMENT {

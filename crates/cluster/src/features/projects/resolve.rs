@@ -376,5 +376,5 @@ pub(super) fn volumes_of_class<'a>(
 }
 
 pub(super) fn domain_value(domain: FailureDomain) -> Value {
-    Value::Name(if domain == FailureDomain::Zone { "zone" } else { "node" }.into())
+    Value::Name(domain.noun().into())
 }

@@ -78,7 +78,7 @@ fn properties(state: &State, old: &VolumeState, now_ms: u64) -> Properties {
     let info = &old.info;
     let mut properties = Properties::default();
     let inherited = |key| inherited(state, info, key);
-    for (key, default) in [("pool", DEFAULT_POOL), ("failure_domain", "node"), ("zones", "none")] {
+    for (key, default) in [("pool", DEFAULT_POOL), ("failure_domain", "host"), ("zones", "none")] {
         // The pool that a media type selects depends on the drives.
         let is_open = key == "pool" && inherited("media").is_some() && state.pools.len() != 1;
         if inherited(key).map_or(is_open || old.value(key) != default, |value| old.value(key) != value) {

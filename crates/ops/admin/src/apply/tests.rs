@@ -16,7 +16,7 @@ fn pairs<T: FromIterator<(String, String)>>(words: &str) -> T {
 fn volume(name: &str, class: &str, own: &str) -> (String, VolumeState) {
     let class_name = if class.is_empty() { "none" } else { class };
     let defaults =
-        format!("class={class_name} pool=default copies=3 failure_domain=node zones=none expires=none");
+        format!("class={class_name} pool=default copies=3 failure_domain=host zones=none expires=none");
     // The first entry for a key counts.
     let properties = [(own, "local"), (&defaults, "default")].into_iter().flat_map(|(words, source)| {
         let property = move |(key, value)| v1::PropertyValue { key, value, source: source.into() };
