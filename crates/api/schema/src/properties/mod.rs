@@ -158,7 +158,7 @@ properties! {
     /// With `zone`, no two copies share a zone.
     FailureDomain = "failure_domain" {
         syntax: Syntax::Word(&["host", "zone"]),
-        values: "`node` or `zone`",
+        values: "`host` or `zone`",
         default: Some("host"),
         inheritance: Inheritance::LikeSource,
         change: Change::Move,
