@@ -13,6 +13,9 @@ use IO::Handle;
 use JSON::PP qw(decode_json);
 use POSIX qw(WNOHANG);
 
+# The HA manager removes every other kind of lock when it recovers a VM from a dead host.
+use constant LOCK => 'create';
+
 # $backend is blockd, lvm or zfs, and $place is the storage's prefix, volume group or dataset.
 my ($state, $tool, $guest, $key, $storage, $digest, $backend, $place) = @ARGV;
 
@@ -63,7 +66,7 @@ sub switch_to_copy($job, $complete) {
     monitor('block-job-change', id => $job, type => 'mirror', 'copy-mode' => 'write-blocking');
     my $is_synced = sub($shown) { $shown->{'actively-synced'} };
     $is_synced->(await_mirror($job, $is_synced)) or die "the mirror $job has failed\n";
-    PVE::QemuConfig->set_lock($guest, 'clone');
+    PVE::QemuConfig->set_lock($guest, LOCK);
     flush_configuration();
 
     # Until the switch, the guest's flushes reach only the source. Pausing flushes both volumes.
@@ -85,7 +88,7 @@ sub switch_to_copy($job, $complete) {
     }
     monitor('cont') if $must_resume;
     return $result if !$error;
-    PVE::QemuConfig->remove_lock($guest, 'clone');
+    PVE::QemuConfig->remove_lock($guest, LOCK);
     die "guest $guest still uses its source: $error\n";
 }
 
