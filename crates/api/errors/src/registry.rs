@@ -546,18 +546,25 @@ error_codes! {
     PROXMOX_OTHER_CLUSTER = 3013, CONFLICT, "Hosts have traces of another cluster"
 
     /// `blockctl proxmox adopt` needs an LVM-thin or ZFS storage, a blockd storage that uses the default pool without a
-    /// class or a project, and blockd on every host. See `docs/guides/proxmox-adoption.md`.
+    /// class or a project, and blockd on every host that has that storage. See `docs/guides/proxmox-adoption.md`.
     ADOPTION_UNSUPPORTED = 3020, PRECONDITION, "Storage is not suitable for an adoption"
 
-    /// At some step of the plan, no further disk fits with all its copies. Nothing was changed. If the thin pools have
-    /// free space but have promised it to their disks, `--headroom` releases it. See `docs/guides/proxmox-adoption.md`.
+    /// At some step of the plan, no further disk fits with all its copies. Nothing was changed. The error lists
+    /// the changes with which the plan would fit. See `docs/guides/proxmox-adoption.md`.
     ADOPTION_NO_SPACE = 3021, FULL, "Guests do not fit"
 
     /// A move ended between QEMU's switch to the copy and the update of the VM's configuration. The VM is locked, so that
     /// it cannot start from outdated data, and both volumes are kept. If it runs, `info block` in `qm monitor` shows the
     /// volume that it uses. Otherwise choose the copy, and check its file systems. Put the chosen volume into
-    /// `/etc/pve/qemu-server/ID.conf`, and run `qm unlock`. See `docs/guides/proxmox-adoption.md`.
+    /// `/etc/pve/qemu-server/ID.conf`, run `qm unlock`, and delete the other volume. See
+    /// `docs/guides/proxmox-adoption.md`.
     ADOPTION_SWITCH_INTERRUPTED = 3022, STATE, "Move was interrupted while QEMU switched disks"
+
+    /// A moved disk does not have the data of its source. Both volumes are kept, and no further disk moves until you have
+    /// deleted one of them. Check the host's memory and drives first. If the guest does not use the copy, delete that with
+    /// `pvesm free`. Otherwise only the copy has the guest's writes since the move. Check the guest's data, and then either
+    /// remove the source, which is an unused disk, or attach it instead of the copy. See `docs/guides/proxmox-adoption.md`.
+    ADOPTION_COPY_DIFFERS = 3023, STATE, "Copy of a disk differs from its source"
 
     /// The name, the password or the code of the authenticator app is wrong. Each code works once, and needs clocks that
     /// agree within 30 seconds. `blockctl user invite NAME --reset` replaces a lost password or app.

@@ -1,4 +1,5 @@
-# Runs `qm disk move` or `pct move-volume`, and records its progress in the host's note.
+# Runs the `qm disk move` or `pct move-volume` that the host's note describes, compares the copy with
+# its source, and appends its progress to the note.
 #
 # Proxmox updates a VM's configuration about a second after QEMU has switched to the copy. After a
 # crash in between, the VM would start from the outdated source. This program therefore locks the VM
@@ -11,13 +12,16 @@ use v5.36;
 
 use IO::Handle;
 use JSON::PP qw(decode_json);
+use List::Util qw(min);
 use POSIX qw(WNOHANG);
+use Time::HiRes qw(CLOCK_MONOTONIC clock_gettime sleep);
 
 # The HA manager removes every other kind of lock when it recovers a VM from a dead host.
 use constant LOCK => 'create';
+use constant { SNAPSHOT => 'blockd_adopt', BLOCK_BYTES => 1 << 20, COMPARISONS_MAX => 3 };
 
-# $backend is blockd, lvm or zfs, and $place is the storage's prefix, volume group or dataset.
-my ($state, $tool, $guest, $key, $storage, $digest, $backend, $place) = @ARGV;
+# $action is `move`, or `compare` to resume after the switch.
+my ($state, $action) = @ARGV;
 
 # Perl closes the descriptors that it knows on exec, so no daemon inherits the host's lock.
 open(my $host_lock, '>>&=', 9) or die "the host is not locked: $!\n";
@@ -27,6 +31,176 @@ sub note($line) {
     print {$file} "$line\n" and $file->flush() and $file->sync()
         or die "cannot write $state/move: $!\n";
     return;
+}
+
+# Proxmox moves the disk in a process of its own, so only the file has the current state.
+sub noted() {
+    open(my $file, '<', "$state/move") or die "cannot open $state/move: $!\n";
+    return { map { /\A(\w+)=(.*)/ } <$file> };
+}
+
+# $bwlimit is in KiB/s, and 0 leaves the limit to Proxmox.
+my ($tool, $guest, $key, $source, $storage, $digest, $bwlimit) =
+    noted()->@{qw(tool guest key source storage digest bwlimit)};
+# A backend is blockd, lvm or zfs, and a place is the storage's prefix, volume group or dataset.
+my ($source_backend, $source_place) = split(/:/, noted()->{from}, 2);
+my ($backend, $place) = split(/:/, noted()->{to}, 2);
+my ($target, $is_switching, $sees_monitor) = ('', 0, 0);
+
+sub output_of(@command) {
+    open(my $pipe, '-|', @command) or die "cannot run $command[0]: $!\n";
+    my $output = do { local $/; <$pipe> };
+    close($pipe) or die "`@command` failed\n";
+    return $output;
+}
+
+sub name_of($volume_id) {
+    return $volume_id =~ s/.*[:\/]//r;
+}
+
+# Returns the ID of a volume or local snapshot in the target storage, or undef if it does not exist.
+# The ID tells the copy from a later volume with the same name.
+sub id_of($name) {
+    if ($backend eq 'blockd') {
+        my $list = decode_json(output_of(qw(blockctl --format=json volume list)));
+        my ($volume) = grep { $_->{name} eq "$place$name" } $list->{volumes}->@*;
+        return $volume->{id};
+    }
+    my @command =
+        $backend eq 'lvm'
+        ? (qw(lvs --noheadings --separator | -o), 'lv_name,lv_uuid')
+        : (qw(zfs list -Hp -d 2 -t all -o), 'name,guid');
+    my ($id) = output_of(@command, $place) =~ m{^ *(?:\Q$place\E/)?\Q$name\E[|\t](\S+)}m;
+    return $id;
+}
+
+sub has_copy() {
+    return (id_of(name_of($target)) // '') eq noted()->{target_id};
+}
+
+# Proxmox deletes a logical volume with such a name together with its origin.
+sub snapshot_name() {
+    my $name = name_of($target);
+    return ($backend eq 'lvm' ? "snap_${name}_" : "$name\@") . SNAPSHOT;
+}
+
+sub create_snapshot() {
+    my ($copy, $snapshot) = (name_of($target), snapshot_name());
+    note('snapshot=yes');
+    return output_of(qw(blockctl snapshot create), "$place$snapshot") if $backend eq 'blockd';
+    return output_of(qw(lvcreate --snapshot -n), $snapshot, "$place/$copy") if $backend eq 'lvm';
+    return output_of(qw(zfs snapshot), "$place/$snapshot");
+}
+
+sub delete_snapshot() {
+    return if (noted()->{snapshot} // '') ne 'yes';
+    my ($copy, $snapshot) = (name_of($target), snapshot_name());
+    if (!has_copy()) {
+        warn "$target no longer exists\n";
+    } elsif ($backend eq 'blockd') {
+        my $list = decode_json(output_of(qw(blockctl --format=json snapshot list), "$place$copy"));
+        output_of(qw(blockctl --yes snapshot delete), "$place$snapshot")
+            if grep { $_->{snapshot} eq SNAPSHOT } $list->{snapshots}->@*;
+    } elsif (defined(id_of($snapshot))) {
+        output_of(qw(zfs inherit snapdev), "$place/$copy") if $backend eq 'zfs';
+        output_of($backend eq 'lvm' ? qw(lvremove --yes) : qw(zfs destroy), "$place/$snapshot");
+    }
+    note('snapshot=no');
+    return;
+}
+
+# Returns a command that prints a volume or snapshot without using the host's page cache.
+sub dump_command($backend, $place, $name) {
+    if ($backend eq 'blockd') {
+        $name .= '@__base__' if $name =~ /\Abase-/;
+        return (qw(blockctl volume export), "$place$name", '-');
+    }
+    my $path = $backend eq 'lvm' ? "/dev/$place/$name" : "/dev/zvol/$place/$name";
+    output_of(qw(lvchange -ay -K), "$place/$name") if $backend eq 'lvm' && !-e $path;
+    if (my ($zvol) = $name =~ /\A(.*)\@/) {
+        output_of(qw(zfs set snapdev=visible), "$place/$zvol");
+    }
+    # ZFS creates its devices in the background.
+    -e $path or sleep(1) for 1 .. 60;
+    return ('dd', "if=$path", qw(bs=4M iflag=direct status=none));
+}
+
+# Returns a function that returns the next block. It dies on an error, so a short block is the last.
+sub reader(@volume) {
+    my @command = dump_command(@volume);
+    open(my $pipe, '-|:raw', @command) or die "cannot run $command[0]: $!\n";
+    return sub() {
+        my $block = '';
+        while ($pipe->opened() && length($block) < BLOCK_BYTES) {
+            my $count = sysread($pipe, $block, BLOCK_BYTES - length($block), length($block));
+            next if $count || (!defined($count) && $!{EINTR});
+            defined($count) && close($pipe) or die "`@command` failed\n";
+        }
+        return $block;
+    };
+}
+
+# Describes the first difference between the source and $name in the target storage, if there is one.
+sub block_difference($name) {
+    my $read_source = reader($source_backend, $source_place, name_of($source));
+    my $read_copy = reader($backend, $place, $name);
+    my $zeros = "\0" x BLOCK_BYTES;
+    for (my $offset = 0;; $offset += BLOCK_BYTES) {
+        die "the comparison was cancelled\n" if -e "$state/cancel";
+        my $start = clock_gettime(CLOCK_MONOTONIC);
+        my ($old, $new) = ($read_source->(), $read_copy->());
+        return '' if !length($old) && !length($new);
+        # Storages round sizes up, and Proxmox copies only the part of an EFI disk that OVMF uses.
+        my $length = $key eq 'efidisk0' ? min(length($old), length($new)) : length($old);
+        return "the MiB at byte $offset" if substr($old, 0, $length) ne substr($new, 0, $length);
+        next if !$bwlimit || $old eq $zeros;
+        my $early = $start + $length / 1024 / $bwlimit - clock_gettime(CLOCK_MONOTONIC);
+        sleep($early) if $early > 0;
+    }
+}
+
+# Proxmox copies a container's files into a new file system. New mounts read them from the devices.
+sub file_difference() {
+    my @directories = map { "/run/blockd-adopt-$_" } qw(source copy);
+    my @volumes = ($source, $target);
+    return PVE::LXC::run_unshared(sub(@) {
+        for my $index (0, 1) {
+            my $mount = { volume => $volumes[$index], type => 'volume', mp => '/', ro => 1 };
+            mkdir($directories[$index]);
+            PVE::LXC::mountpoint_mount($mount, $directories[$index], PVE::Storage::config());
+        }
+        my @options = qw(--dry-run --checksum --itemize-changes -aHAX --numeric-ids --one-file-system);
+        my $changes = output_of('rsync', @options, map { "$_/" } @directories);
+        # The mounts end with this process in any case, but Proxmox deactivates the volumes at once.
+        system('umount', @directories);
+        return $changes =~ s/\n.*//sr;
+    });
+}
+
+sub record_comparison($difference) {
+    note('comparison=' . ($difference ? 'different' : 'equal'));
+    die "$target differs from $source: $difference\n" if $difference;
+    return;
+}
+
+# Compares the snapshot from the switch with the idle source, and deletes it unless they differ.
+sub finish_snapshot() {
+    my $noted = noted();
+    return if ($noted->{snapshot} // '') ne 'yes';
+    $target = $noted->{target};
+    if ($noted->{complete} && !$noted->{comparison} && has_copy()) {
+        my $difference = eval { block_difference(snapshot_name()) };
+        if (defined($difference)) {
+            record_comparison($difference);
+        } else {
+            warn $@;
+            # A restart of blockd ends a comparison, so the next step tries again.
+            my $failures = 1 + ($noted->{failures} // 0);
+            note("failures=$failures");
+            return if $failures < COMPARISONS_MAX && !-e "$state/cancel";
+        }
+    }
+    return delete_snapshot();
 }
 
 sub flush_configuration() {
@@ -45,8 +219,6 @@ sub around($name, $hook) {
     return;
 }
 
-my ($target, $is_switching, $sees_monitor) = ('', 0, 0);
-
 sub monitor(@command) {
     return PVE::QemuServer::Monitor::mon_cmd($guest, @command, timeout => 600);
 }
@@ -56,7 +228,7 @@ sub await_mirror($job, $condition = sub($) { 0 }) {
     while (1) {
         my ($shown) = grep { $_->{device} eq $job } monitor('query-block-jobs')->@*;
         return $shown // {} if !$shown || $shown->{status} eq 'concluded' || $condition->($shown);
-        select(undef, undef, undef, 0.02);
+        sleep(0.02);
     }
 }
 
@@ -75,6 +247,7 @@ sub switch_to_copy($job, $complete) {
     eval {
         monitor('stop');
         die "the mirror $job has failed\n" if await_mirror($job, $is_synced)->{status} ne 'ready';
+        create_snapshot();
         note('switching=yes');
     };
     my $error = $@;
@@ -122,29 +295,6 @@ sub on_monitor_command($original, @arguments) {
     return $original->(@arguments);
 }
 
-sub output_of(@command) {
-    open(my $pipe, '-|', @command) or die "cannot run $command[0]: $!\n";
-    my $output = do { local $/; <$pipe> };
-    close($pipe) or die "`@command` failed\n";
-    return $output;
-}
-
-# Returns the ID that tells the copy from a later volume with the same name.
-sub target_id() {
-    my $name = $target =~ s/^[^:]*://r;
-    if ($backend eq 'blockd') {
-        my $list = decode_json(output_of(qw(blockctl --format=json volume list)));
-        my ($volume) = grep { $_->{name} eq "$place$name" } $list->{volumes}->@*;
-        return $volume->{id};
-    }
-    my @command =
-        $backend eq 'lvm'
-        ? (qw(lvs --noheadings --separator | -o), 'lv_name,lv_uuid')
-        : (qw(zfs list -Hp -d 1 -o), 'name,guid');
-    my ($id) = output_of(@command, $place) =~ m{^ *(?:\Q$place\E/)?\Q$name\E[|\t](\S+)}m;
-    return $id;
-}
-
 sub on_allocation($original, @arguments) {
     # This runs under Proxmox's lock of the guest, so the VM cannot start after the check.
     if ($tool eq 'qm' && PVE::QemuServer::check_running($guest)) {
@@ -152,7 +302,13 @@ sub on_allocation($original, @arguments) {
         die "cannot guard the move in this version of Proxmox VE; upgrade blockd\n" if !$sees_monitor;
     }
     $target = $original->(@arguments);
-    my $id = eval { target_id() };
+    my $name = name_of($target);
+    my $id = eval {
+        # The label follows the disk to other hosts, and tells the way back where it came from.
+        output_of(qw(blockctl volume label), "$place$name", 'pve.origin=' . $source =~ s/:.*//r)
+            if $backend eq 'blockd';
+        id_of($name);
+    };
     if (!defined($id)) {
         my $cause = $@ || "it is not listed\n";
         PVE::Storage::vdisk_free($arguments[0], $target);
@@ -166,8 +322,17 @@ sub on_allocation($original, @arguments) {
 # Proxmox deletes the copy after any error, even if the VM already writes to it.
 sub on_deletion($original, @arguments) {
     return $original->(@arguments) if $arguments[1] ne $target;
-    die "keeping $target, which may have the newest data\n" if $is_switching;
-    $original->(@arguments);
+    die "keeping $target, which may have the newest data\n" if $is_switching || noted()->{complete};
+    die "keeping $target for examination\n" if (noted()->{comparison} // '') eq 'different';
+    delete_snapshot();
+    if ($backend eq 'blockd') {
+        # In the trash, the partial copy would keep the space that the next disk needs.
+        my $volume = $place . name_of($target);
+        output_of(qw(blockctl volume detach --device), $volume) if -l "/dev/blockd/$volume";
+        output_of(qw(blockctl --yes volume delete --now --with-snapshots), $volume);
+    } else {
+        $original->(@arguments);
+    }
     note('target=');
     return;
 }
@@ -181,16 +346,27 @@ sub flush_local_copy() {
     return;
 }
 
+# An offline copy is compared while Proxmox still keeps the guest from starting on it.
+sub check_offline_copy() {
+    return if $is_switching || noted()->{comparison};
+    flush_local_copy();
+    # Proxmox does not copy a cloud-init drive, but generates it at each start.
+    return if $source =~ /-cloudinit\z/;
+    return record_comparison($tool eq 'pct' ? file_difference() : block_difference(name_of($target)));
+}
+
 # Proxmox renames and deactivates the copy of a template's disk before it writes the configuration.
 sub on_conversion($original, @arguments) {
     return $original->(@arguments) if $arguments[1] ne $target;
-    flush_local_copy();
-    return $target = $original->(@arguments);
+    check_offline_copy();
+    $target = $original->(@arguments);
+    note("target=$target");
+    return $target;
 }
 
 sub on_configuration($original, @arguments) {
     my $names_copy = $target && ($arguments[2]->{$key} // '') =~ /\Q$target\E(?:,|\z)/;
-    flush_local_copy() if $names_copy && !$is_switching;
+    check_offline_copy() if $names_copy;
     # From now on the guest may write to the copy, so it must never count as a partial one again.
     note('complete=yes') if $names_copy;
     $original->(@arguments);
@@ -200,8 +376,7 @@ sub on_configuration($original, @arguments) {
     return;
 }
 
-my $child = fork() // die "cannot fork: $!\n";
-if (!$child) {
+sub run_proxmox() {
     require "PVE/CLI/$tool.pm";
     around('PVE::Storage::vdisk_alloc', \&on_allocation);
     around('PVE::Storage::vdisk_free', \&on_deletion);
@@ -210,12 +385,18 @@ if (!$child) {
     around('PVE::AbstractConfig::write_config', \&on_configuration);
     my @command = $tool eq 'qm' ? qw(disk move) : 'move-volume';
     @ARGV = (@command, $guest, $key, $storage, '--digest', $digest);
+    push @ARGV, '--bwlimit', $bwlimit if $bwlimit;
     "PVE::CLI::$tool"->run_cli_handler();
     exit(0);
 }
 
-my $is_cancelled = 0;
-until (waitpid($child, WNOHANG)) {
-    $is_cancelled ||= -e "$state/cancel" && kill('TERM', $child);
-    sleep(1);
+if ($action eq 'move') {
+    my $child = fork() // die "cannot fork: $!\n";
+    run_proxmox() if !$child;
+    my $is_cancelled = 0;
+    until (waitpid($child, WNOHANG)) {
+        $is_cancelled ||= -e "$state/cancel" && kill('TERM', $child);
+        sleep(1);
+    }
 }
+finish_snapshot();

@@ -1,6 +1,6 @@
 # Prints a host's state for src/adopt/observe.rs, in sections that start with a NUL byte and a title.
+# Each local storage has three arguments: its name, its volume group or dataset, and its thin pool, which ZFS lacks.
 set -eu
-group=$1 pool=$2 offered=$3
 state=/var/lib/blockd-adopt
 export LVM_SUPPRESS_FD_WARNINGS=1
 
@@ -18,31 +18,56 @@ if [ -e $state/move ]; then
     section note
     cat $state/move
 fi
-section node
-blockctl --format=json host show --local
-
-# Proxmox offers a storage on all nodes by default, also on those that were installed without its group or dataset.
-if [ "$offered" = yes ]; then
-    if [ -n "$pool" ]; then groups=$(vgs --noheadings -o vg_name); else groups=$(zfs list -H -o name); fi
-    printf '%s\n' $groups | grep -Fqx "$group" || offered=no
+for receipt in "$state"/kept-*; do
+    [ ! -e "$receipt" ] || section kept "${receipt#"$state"/kept-}"
+done
+if command -v blockctl > /dev/null; then
+    section node
+    blockctl --format=json host show --local
 fi
-if [ "$offered" = yes ] && [ -n "$pool" ]; then
+
+describe_lvm() {
     report='--noheadings --nosuffix --units b'
     space=$(vgs $report -o vg_size,vg_free "$group")
-    section group $space
+    section group "$storage" $space
     lvs $report --separator '|' -o lv_name,lv_uuid,lv_size,pool_lv,data_percent,metadata_percent "$group"
-elif [ "$offered" = yes ]; then
-    section zfs
+}
+
+describe_zfs() {
+    zpool=${group%%/*}
+    layout=$(zpool list -vH "$zpool")
+    for vdev in $(printf '%s\n' "$layout" | cut -f2 | grep -E '^(raidz|draid)[123][-:]'); do
+        # The name of a dRAID includes its width.
+        case $vdev in
+        raidz*) shape=$(zpool get -Hp -o value ashift,numchildren "$zpool" "$vdev") ;;
+        *) shape="$(zpool get -Hp -o value ashift "$zpool") -" ;;
+        esac
+        section vdev "$vdev" $shape
+    done
+    section zfs "$storage"
     zfs list -Hp -d 2 -t filesystem,volume,snapshot \
-        -o name,guid,used,available,logicalreferenced,volsize,refquota "$group"
-fi
-for device in "/dev/$group"/blockd-adopt* "/dev/zvol/$group"/blockd-adopt*; do
-    [ -b "$device" ] || continue
-    # A name or path proves nothing about the contents. Byte 72 of the superblock has the drive's ID.
-    id=$(dd if="$device" bs=4096 count=1 iflag=direct status=none | od -An -tx8 --endian=little -j72 -N8) || continue
-    id=${id# }
-    if [ -e "$state/removed-$id" ]; then section removed "${device##*/}"; fi
-    section drive "${device##*/}" "$id"
+        -o name,guid,used,available,logicalreferenced,volsize,refquota,volblocksize,usedbyrefreservation "$group"
+}
+
+while [ $# -gt 0 ]; do
+    storage=$1 group=$2 pool=$3
+    shift 3
+    # Proxmox offers a storage on all hosts by default, also on those without its group, its dataset or ZFS.
+    if [ -n "$pool" ]; then
+        groups=$(vgs --noheadings -o vg_name) devices=/dev/$group
+    else
+        groups=$(zfs list -H -o name || [ ! -e /dev/zfs ]) devices=/dev/zvol/$group
+    fi
+    printf '%s\n' $groups | grep -Fqx "$group" || continue
+    if [ -n "$pool" ]; then describe_lvm; else describe_zfs; fi
+    for device in "$devices"/blockd-adopt*; do
+        [ -b "$device" ] || continue
+        # A name or path proves nothing about the contents. Byte 72 of the superblock has the drive's ID.
+        id=$(dd if="$device" bs=4096 count=1 iflag=direct status=none | od -An -tx8 --endian=little -j72 -N8) || continue
+        id=${id# }
+        if [ -e "$state/removed-$id" ]; then section removed "$storage" "${device##*/}"; fi
+        section drive "$storage" "${device##*/}" "$id"
+    done
 done
 
 # Without the cluster file system, every volume would look unreferenced.

@@ -46,8 +46,12 @@ END
 
 create() {
     activate_at_boot
+    store "$is_new" < /dev/null
     if [ -z "$pool" ]; then
-        zfs create -V "$size" -o volblocksize=16k -o volmode=dev -o primarycache=metadata "$group/$name"
+        # An inherited sync=disabled would lose flushed writes. Further copies or snapshots would exceed the plan.
+        zfs create -V "$size" -o volblocksize=16k -o volmode=dev -o primarycache=metadata -o sync=standard \
+            -o copies=1 -o com.sun:auto-snapshot=false "$group/$name"
+        for _ in $(seq 60); do [ -b "$devices/$name" ] || sleep 1; done
         udevadm settle
     elif [ "$place" = plain ]; then
         lvcreate --yes --addtag blockd-adopt --addtag blockd-blank -n "$name" -L "${size}b" "$group"
@@ -58,14 +62,16 @@ create() {
 
 provide() {
     name=$1 place=$2 old=$3 size=$4 drive=$5
+    is_new=$state/new-$(printf %s "$group/$name" | tr / :)
     if [ "$old" = 0 ]; then
         create
     elif [ "$old" != "$size" ] && [ -z "$pool" ]; then
-        zfs set "volsize=$size" "$group/$name"
+        zfs set "volsize=$size" refreservation=auto "$group/$name"
     elif [ "$old" != "$size" ]; then
         lvextend -L "${size}b" "$group/$name"
     fi
     if [ -n "$drive" ]; then
+        rm -f "$is_new"
         blockctl --yes drive grow "$drive" --force='the space was free before blockctl proxmox adopt'
         return
     fi
@@ -79,12 +85,21 @@ provide() {
         fi
         lvchange --deltag blockd-blank "$group/$name"
     fi
-    blockctl --yes drive add "$devices/$name" || blockctl --yes drive add --no-format "$devices/$name"
+    if ! blockctl --yes drive add "$devices/$name"; then
+        # --no-format overrides blockd's refusal of a device that may be an outdated copy of a drive. That is safe only
+        # for a drive that an interrupted attempt has just formatted.
+        [ -e "$is_new" ] || exit 1
+        blockctl --yes drive add --no-format "$devices/$name"
+    fi
+    rm -f "$is_new"
+    sync $state
 }
 
 # Takes Proxmox's lock of a guest until descriptor 8 is closed, and checks that its configuration is unchanged.
 hold_guest() {
     tool=$1 guest=$2 digest=$3
+    # The guest has left this host, and only its partial copy remains to be deleted.
+    [ -n "$digest" ] || return 0
     config=/etc/pve/qemu-server/$guest.conf lock=/run/lock/qemu-server/lock-$guest.conf
     [ "$tool" = qm ] || config=/etc/pve/lxc/$guest.conf lock=/run/lock/lxc/pve-config-$guest.lock
     mkdir -p "${lock%/*}"
@@ -95,15 +110,27 @@ hold_guest() {
     sync --file-system /var/lib/pve-cluster
 }
 
-# The move inherits the host's lock, and outlives blockctl and its SSH connection.
+# The program $1 inherits the host's lock, and outlives blockctl and its SSH connection.
+start_mover() {
+    rm -f $state/cancel
+    printf %s "$1" > $state/move.pl
+    setsid --fork perl $state/move.pl $state "$2" < /dev/null >> $state/move.log 2>&1
+}
+
+# $5 is the note. $6 is empty, or a zvol whose reservation the copy needs.
 move() {
     hold_guest "$@"
     exec 8>&-
-    rm -f $state/cancel
-    printf 'guest=%s\nkey=%s\nsource=%s\nsource_id=%s\n' "$guest" "$4" "$5" "$6" | store $state/move
-    printf %s "$8" > $state/move.pl
-    setsid --fork perl $state/move.pl $state "$tool" "$guest" "$4" "$7" "$digest" "$9" "${10}" \
-        < /dev/null > $state/move.log 2>&1
+    [ -z "$6" ] || zfs set refreservation=none "$6"
+    printf 'tool=%s\nguest=%s\ndigest=%s\n%s' "$tool" "$guest" "$digest" "$5" | store $state/move
+    : > $state/move.log
+    start_mover "$4" move
+}
+
+# Without this receipt, the source with the ID $1 would look like an unused disk that has yet to move.
+keep() {
+    store "$state/kept-$1" < /dev/null
+    forget
 }
 
 forget() {
@@ -122,7 +149,12 @@ delete_local_source() {
     remove_unused "$4"
 }
 
-# Proxmox would move the volume to the trash, where it keeps the space that the next disk needs.
+# Proxmox would move the volume $1 to the trash, where it keeps the space that the next disk needs.
+erase() {
+    [ ! -L "/dev/blockd/$1" ] || blockctl volume detach --device "$1"
+    blockctl --yes volume delete --now "$@"
+}
+
 delete_blockd_source() {
     hold_guest "$@"
     # Proxmox does not flush an offline copy.
@@ -131,7 +163,7 @@ delete_blockd_source() {
     # A template has a snapshot, and may have clones. The trash keeps it for them.
     case $5 in
     *base-"$guest"-*) ;;
-    *) blockctl --yes volume delete --now "$5" ;;
+    *) erase "$5" ;;
     esac
     remove_unused "$4"
 }
@@ -144,7 +176,7 @@ delete_local_copy() {
 
 delete_blockd_copy() {
     hold_guest "$@"
-    blockctl --yes volume delete --now "$4"
+    erase "$4" --with-snapshots
     forget
 }
 

@@ -1,32 +1,40 @@
 //! `blockctl proxmox adopt`.
 
+use crate::commands::backup::access;
 use crate::prelude::*;
 use proxmox::adopt::{Adoption, Choices, Goal};
 
 /// Move the guests' disks from local LVM-thin or ZFS to blockd, without a spare drive.
 ///
-/// The command prints its plan first. If it is interrupted, run it again. The exit code is 1 if disks or pools remain.
+/// The command first prints one plan for all storages, with its risks. It compares each copy with its source before it
+/// deletes the source. If it is interrupted, run it again. The exit code is 1 if disks or pools remain.
 #[derive(clap::Args, Debug)]
-#[command(after_help = examples!("proxmox adopt --dry-run", "proxmox adopt --headroom 10 --guest 100"))]
+#[command(after_help = examples!("proxmox adopt --dry-run", "proxmox adopt --guest 100 --keep-source --bwlimit 50MB/s"))]
 pub struct Adopt {
-    /// The LVM-thin or ZFS storage [default: the only one]
-    #[arg(long, value_name = "NAME")]
-    local: Option<String>,
+    /// Use only these LVM-thin or ZFS storages [default: all]
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    local: Vec<String>,
     /// The blockd storage [default: the only one]
     #[arg(long, value_name = "NAME")]
     storage: Option<String>,
-    /// Move only the disks of these guests.
+    /// Move only the disks of these guests, and take only the space that they need.
     #[arg(long, value_name = "ID", value_delimiter = ',')]
     guest: Vec<u32>,
     /// Keep only this part of each pool free for the growth of its disks, instead of room for their full sizes. Pools
     /// that are already overcommitted need this option.
     #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(1..=90))]
     headroom: Option<u8>,
-    /// Move the disks back to the local storage, and remove the drives of the adoption once they are empty.
+    /// Keep each source as an unused disk of its guest. It keeps its space, and no later run uses or deletes it.
+    #[arg(long)]
+    keep_source: bool,
+    /// Limit on the rate at which a disk is copied, such as 50MB/s [default: the limit for moves in Proxmox VE]
+    #[arg(long, value_name = "RATE", value_parser = access::rate)]
+    bwlimit: Option<u64>,
+    /// Move each disk back to the storage that it came from, and remove the adoption's drives once they are empty.
     #[arg(long)]
     back: bool,
     /// Replace the emptied thin pools with ordinary logical volumes. Afterwards, --back is impossible.
-    #[arg(long, conflicts_with_all = ["back", "guest", "headroom"])]
+    #[arg(long, conflicts_with_all = ["back", "guest", "headroom", "keep_source", "bwlimit"])]
     remove_pools: bool,
 }
 
@@ -43,8 +51,15 @@ impl Adopt {
             (_, true) => Goal::RemovePools,
             _ => Goal::Adopt,
         };
-        let choices = Choices { goal, headroom: self.headroom, guests: self.guest };
-        let adoption = Adoption { local: self.local, storage: self.storage, choices };
+        let choices = Choices {
+            goal,
+            headroom: self.headroom,
+            guests: self.guest,
+            locals: self.local,
+            keeps_source: self.keep_source,
+            bwlimit: self.bwlimit,
+        };
+        let adoption = Adoption { storage: self.storage, choices };
         let plan = adoption.plan()?;
         if context.dry_run && plan.shortage.is_none() {
             return Ok(Output::new("proxmox.adopt-plan/1", json!(plan), plan.to_string()));

@@ -1,8 +1,8 @@
 //! Carries out one step with the script `adopt-step.sh`.
 
-use super::decide::Step;
-use super::site::{Kind, Side, Site};
-use super::storages::Storages;
+use super::decide::{Choices, Step};
+use super::site::{Host, Kind, Side, Site};
+use super::storages::{Local, Storages};
 use crate::Result;
 use crate::nodes::Node;
 
@@ -11,43 +11,93 @@ const MOVER: &str = include_str!("../../scripts/adopt-move.pl");
 /// The output of a host's latest move.
 pub const MOVE_LOG: &str = "/var/lib/blockd-adopt/move.log";
 
-/// Returns false, without a change, if the host's state is no longer that in `site`. A move only starts.
-pub fn run(nodes: &[Node], node: &Node, storages: &Storages, site: &Site, step: &Step) -> Result<bool> {
+/// Returns the local storage whose volume group or dataset the step changes.
+fn storage_of<'a>(host: &'a Host, step: &'a Step) -> Option<&'a String> {
+    match step {
+        Step::Provide { kind, .. } | Step::RemoveDevice(kind) => match kind {
+            Kind::Pooled(storage) => Some(storage),
+            Kind::Plain(group) => {
+                host.groups.iter().find(|(_, its)| *its == group).map(|(storage, _)| storage)
+            }
+        },
+        Step::RemovePool(storage) | Step::WithdrawStorage(storage) => Some(storage),
+        // The local copy is flushed first.
+        Step::DeleteSource { .. } => match &host.note.as_ref()?.target.as_ref()?.side {
+            Side::Local(storage) => Some(storage),
+            Side::Blockd => None,
+        },
+        _ => None,
+    }
+}
+
+/// Tells `adopt-move.pl` where a storage has its volumes.
+fn place(storages: &Storages, side: &Side) -> String {
+    match storages.local(storages.name_of(side)) {
+        Some(local) => format!("{}:{}", if local.is_zfs() { "zfs" } else { "lvm" }, local.group),
+        None => format!("blockd:{}", storages.prefix),
+    }
+}
+
+/// Returns the zvol of the drive whose reservation competes with the volumes of `side`.
+fn zvol_beside(storages: &Storages, host: &Host, side: &Side) -> Option<String> {
+    let (kind, _) = host.pool_of(storages.name_of(side))?;
+    let Kind::Pooled(owner) = &kind else { return None };
+    let local = storages.local(owner)?;
+    (local.is_zfs() && host.devices.contains_key(&kind))
+        .then(|| format!("{}/{}", local.group, local.device_name(&kind)))
+}
+
+/// Returns false, without a change, if the host's state is no longer that in `site`. A move or comparison only starts.
+pub fn run(
+    nodes: &[Node],
+    node: &Node,
+    storages: &Storages,
+    site: &Site,
+    choices: &Choices,
+    step: &Step,
+) -> Result<bool> {
     let host = &site.hosts[&node.name];
+    let local: Option<&Local> = storage_of(host, step).and_then(|name| storages.local(name));
     let call = |arguments: &[&str]| -> Result<bool> {
         let generation = host.generation.to_string();
-        let script = ["sh", "-c", SCRIPT, "step", &generation, &storages.group, &storages.thin_pool];
+        let (group, thin_pool) = local.map_or(("", ""), |it| (it.group.as_str(), it.thin_pool.as_str()));
+        let script = ["sh", "-c", SCRIPT, "step", &generation, group, thin_pool];
         Ok(node.run(&[&script[..], arguments].concat())?.trim() != "outdated")
     };
     let for_guest = |action: &str, id: &u32, arguments: &[&str]| {
-        let guest = &host.guests[id];
-        let tool = if guest.is_container { "pct" } else { "qm" };
+        let guest = host.guests.get(id);
+        let tool = if guest.is_some_and(|guest| guest.is_container) { "pct" } else { "qm" };
+        let digest = guest.map_or("", |guest| guest.digest.as_str());
         let id = id.to_string();
-        call(&[&[action, tool, id.as_str(), guest.digest.as_str()][..], arguments].concat())
+        call(&[&[action, tool, id.as_str(), digest][..], arguments].concat())
     };
-    let drive = |kind: Kind| host.drive(kind).map_or("", |drive| drive.id.as_str());
+    let drive = |kind: &Kind| host.drive(kind).map(|drive| drive.id.clone()).unwrap_or_default();
+    let device = |kind: &Kind| local.expect("a device lies in an observed storage").device_name(kind);
     let in_blockd = |name: &str| format!("{}{name}", storages.prefix);
     match step {
         Step::Provide { kind, size } => {
-            let old = host.device(*kind).size.to_string();
-            let place = if *kind == Kind::Plain { "plain" } else { "pooled" };
-            call(&["provide", &storages.device_name(*kind), place, &old, &size.to_string(), drive(*kind)])
+            let old = host.device(kind).size.to_string();
+            let place = if matches!(kind, Kind::Plain(_)) { "plain" } else { "pooled" };
+            call(&["provide", &device(kind), place, &old, &size.to_string(), &drive(kind)])
         }
-        Step::Move { guest, key, disk } => {
-            let (target, backend, place) = match disk.side {
-                Side::Local => (&storages.blockd, "blockd", &storages.prefix),
-                Side::Blockd if storages.is_zfs() => (&storages.local, "zfs", &storages.group),
-                Side::Blockd => (&storages.local, "lvm", &storages.group),
-            };
-            let source = site.volume(&node.name, disk).expect("only existing volumes move");
-            for_guest(
-                "move",
-                guest,
-                &[key, &storages.volume_id(disk), &source.id, target, MOVER, backend, place],
-            )
+        Step::Move { guest, key, disk, to } => {
+            let note = format!(
+                "key={key}\nsource={}\nsource_id={}\nstorage={}\nfrom={}\nto={}\nkeep={}\nbwlimit={}\n",
+                storages.volume_id(disk),
+                site.volume(&node.name, disk).expect("only existing volumes move").id,
+                storages.name_of(to),
+                place(storages, &disk.side),
+                place(storages, to),
+                choices.keeps_source,
+                choices.bwlimit.unwrap_or(0).div_ceil(1024),
+            );
+            // Only with a headroom does the way back use space that the drive was promised.
+            let zvol = choices.headroom.and(zvol_beside(storages, host, to)).unwrap_or_default();
+            for_guest("move", guest, &[MOVER, &note, &zvol])
         }
         Step::CancelMove => call(&["cancel"]),
-        Step::DeleteSource { guest, key, disk } if disk.side == Side::Local => {
+        Step::FinishComparison => call(&["start_mover", MOVER, "compare"]),
+        Step::DeleteSource { guest, key, disk } if disk.side != Side::Blockd => {
             for_guest("delete_local_source", guest, &[key])
         }
         Step::DeleteSource { guest, key, disk } => {
@@ -56,18 +106,22 @@ pub fn run(nodes: &[Node], node: &Node, storages: &Storages, site: &Site, step: 
             for_guest("delete_blockd_source", guest, &[key, &in_blockd(&disk.name), copy])
         }
         Step::DeletePartialCopy { guest, disk } => match disk.side {
-            Side::Local => for_guest("delete_local_copy", guest, &[&storages.volume_id(disk)]),
+            Side::Local(_) => for_guest("delete_local_copy", guest, &[&storages.volume_id(disk)]),
             Side::Blockd => for_guest("delete_blockd_copy", guest, &[&in_blockd(&disk.name)]),
         },
-        Step::ForgetMove => call(&["forget"]),
-        Step::Drain(kind) => call(&["drain", drive(*kind)]),
-        Step::RemoveDevice(kind) => call(&["remove_device", &storages.device_name(*kind), drive(*kind)]),
-        Step::RemovePool => call(&["remove_pool"]),
-        Step::WithdrawStorage => {
+        Step::KeepSource { .. } | Step::ForgetMove => match &host.note {
+            Some(note) if note.may_have_switched() => call(&["keep", &note.source_id]),
+            _ => call(&["forget"]),
+        },
+        Step::Drain(kind) => call(&["drain", &drive(kind)]),
+        Step::RemoveDevice(kind) => call(&["remove_device", &device(kind), &drive(kind)]),
+        Step::RemovePool(_) => call(&["remove_pool"]),
+        Step::WithdrawStorage(storage) => {
             // A node whose volume group is missing at the moment keeps the storage, because its disks may return.
+            let hosts = &local.expect("only an observed storage is withdrawn").hosts;
             let names = nodes.iter().map(|other| other.name.as_str());
-            let others = names.filter(|name| *name != node.name && storages.is_offered_on(name));
-            call(&["withdraw", &storages.local, &Vec::from_iter(others).join(",")])
+            let others = names.filter(|name| *name != node.name && hosts.contains(name));
+            call(&["withdraw", storage, &Vec::from_iter(others).join(",")])
         }
     }
 }

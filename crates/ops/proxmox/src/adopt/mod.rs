@@ -1,16 +1,18 @@
 //! Moves a cluster from local LVM-thin or ZFS to blockd without a spare drive, and back.
 //!
 //! A run observes the cluster, decides one step with the pure function in `decide`, carries it out, and repeats. The
-//! printed plan comes from the same function. `docs/decisions/0076-adoption-in-place.md` gives the reasons and risks.
+//! printed plan comes from the same function. Decisions 0076 and 0123 give the reasons and risks.
 
 mod decide;
 mod execute;
 mod observe;
 mod plan;
 mod site;
+mod space;
 mod storages;
 #[cfg(test)]
 mod tests;
+mod zfs;
 
 pub use decide::{Choices, Goal};
 pub use plan::{Plan, PlannedStep};
@@ -20,7 +22,8 @@ use crate::nodes::{self, Node};
 use decide::{Next, Step};
 use errors::{ErrorCode, Failure};
 use serde_json::Value;
-use site::Site;
+use site::{Disk, Site};
+use std::collections::BTreeMap;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 use storages::{Storages, field, unsuitable};
@@ -31,25 +34,53 @@ const SETTLE_TIME: Duration = Duration::from_secs(45);
 /// How often a step or an observation is tried. An election can fail one, and metad's figures lag by a heartbeat.
 const ATTEMPTS: usize = 4;
 
-/// A request to move the disks between a local storage and a blockd storage.
+/// A request to move the disks between the local storages and a blockd storage.
 #[derive(Debug)]
 pub struct Adoption {
-    /// The name of the local storage. It may be omitted if there is only one.
-    pub local: Option<String>,
     /// The name of the blockd storage. It may be omitted if there is only one.
     pub storage: Option<String>,
     /// The goal and its limits.
     pub choices: Choices,
 }
 
-fn local_node(nodes: &[Node]) -> &Node {
-    nodes.iter().find(|node| node.is_local).expect("one host is local")
-}
-
 fn halted(message: String) -> Failure {
     Failure::new(ErrorCode::ADOPTION_SWITCH_INTERRUPTED, message)
         .cause("the copy may have newer data than the disk in the guest's configuration")
-        .fix("do not unlock the guest yet; blockctl explain E3022 gives the steps")
+        .fix("do not unlock or start the guest yet; blockctl explain E3022 gives the steps")
+}
+
+fn mismatched(message: String) -> Failure {
+    Failure::new(ErrorCode::ADOPTION_COPY_DIFFERS, message)
+        .cause(format!("{} on that host names the first difference", execute::MOVE_LOG))
+        .fix("both volumes are kept; blockctl explain E3023 gives the steps")
+}
+
+/// Tells a lasting shortage from one that ends when deleted data has been freed, or the drives have been balanced.
+struct Settling {
+    most_free: u64,
+    least_stored: u64,
+    least_fill: u64,
+    improved_at: Instant,
+}
+
+impl Settling {
+    fn new() -> Settling {
+        Settling { most_free: 0, least_stored: u64::MAX, least_fill: u64::MAX, improved_at: Instant::now() }
+    }
+
+    fn is_over(&mut self, site: &Site) -> bool {
+        let free: u64 =
+            site.hosts.values().flat_map(|host| host.pools.values()).map(|pool| pool.free()).sum();
+        let fill =
+            site.drives().map(|drive| drive.used / (drive.capacity / 10_000).max(1)).max().unwrap_or(0);
+        if free > self.most_free || site.stored() < self.least_stored || fill < self.least_fill {
+            self.improved_at = Instant::now();
+        }
+        self.most_free = self.most_free.max(free);
+        self.least_stored = self.least_stored.min(site.stored());
+        self.least_fill = self.least_fill.min(fill);
+        self.improved_at.elapsed() > SETTLE_TIME
+    }
 }
 
 impl Plan {
@@ -60,8 +91,13 @@ impl Plan {
     /// Fails if the plan has a [`Plan::shortage`].
     pub fn check(&self) -> Result<()> {
         let Some(shortage) = &self.shortage else { return Ok(()) };
-        let fix = "see --headroom and --guest in the help, run fstrim in the guests, or add a drive; \
-                   with fewer hosts than copies, run pvesm set STORAGE --blockd-copies N";
+        let general = "choose fewer guests with --guest, run fstrim in the guests, or purge the trash";
+        let fix = match self.remedies.is_empty() {
+            true => format!("{general}; each copy also needs a host of its own"),
+            false => {
+                format!("each of these makes them fit: {}. Otherwise {general}", self.remedies.join("; "))
+            }
+        };
         Err(Failure::new(ErrorCode::ADOPTION_NO_SPACE, "the guests' disks will not fit")
             .cause(shortage)
             .fix(fix))
@@ -70,16 +106,27 @@ impl Plan {
 
 impl Adoption {
     fn observe(&self, nodes: &[Node]) -> Result<(Storages, Site)> {
-        let all: Vec<Value> = local_node(nodes).get("/storage")?;
-        let storages = Storages::choose(&all, self.local.as_deref(), self.storage.as_deref())?;
-        if storages.is_zfs() && self.choices.goal == Goal::RemovePools {
-            return Err(unsuitable(format!("{} is not a thin pool", storages.local), "omit --remove-pools"));
+        let all: Vec<Value> = nodes::local(nodes).get("/storage")?;
+        let storages = Storages::choose(&all, self.storage.as_deref())?;
+        if let Some(name) = self.choices.locals.iter().find(|name| storages.local(name).is_none()) {
+            let message = format!("{name} is not an LVM-thin or ZFS storage");
+            return Err(unsuitable(message, "compare --local with pvesm status"));
         }
-        let mut site = observe::site(nodes, local_node(nodes), &storages);
+        if storages.locals.is_empty() {
+            return Err(unsuitable(
+                "there is no LVM-thin or ZFS storage",
+                "move the disks with qm disk move",
+            ));
+        }
+        let mut chosen = storages.locals.iter().filter(|local| self.choices.includes(&local.name));
+        if self.choices.goal == Goal::RemovePools && chosen.all(|local| local.is_zfs()) {
+            return Err(unsuitable("a ZFS storage has no thin pool to remove", "omit --remove-pools"));
+        }
+        let mut site = observe::site(nodes, nodes::local(nodes), &storages);
         for _ in 1..ATTEMPTS {
             if site.is_err() {
                 sleep(POLL_INTERVAL);
-                site = observe::site(nodes, local_node(nodes), &storages);
+                site = observe::site(nodes, nodes::local(nodes), &storages);
             }
         }
         Ok((storages, site?))
@@ -93,17 +140,23 @@ impl Adoption {
     pub fn plan(&self) -> Result<Plan> {
         let nodes = nodes::list()?;
         let (_, site) = self.observe(&nodes)?;
-        if let Next::Halt(message) = decide::next(&site, &self.choices) {
-            return Err(halted(message));
+        match decide::next(&site, &self.choices) {
+            Next::Halt(message) => return Err(halted(message)),
+            Next::Mismatch(message) => return Err(mismatched(message)),
+            _ => {}
         }
-        let guest = |id: u32| site.hosts.values().find_map(|host| host.guests.get(&id));
-        if let Some(id) = self.choices.guests.iter().find(|id| guest(**id).is_none()) {
-            return Err(Failure::usage(format!("guest {id} does not exist"), "check the IDs after --guest"));
+        if let Some(id) = self.choices.guests.iter().find(|id| site.guest(**id).is_none()) {
+            let message = format!("no host with blockd has a guest {id}");
+            return Err(Failure::usage(message, "check the IDs after --guest"));
         }
         let mut plan = plan::predict(&site, &self.choices);
-        let unprotected: Vec<Value> = local_node(&nodes).get("/cluster/backup-info/not-backed-up")?;
+        for node in nodes.iter().filter(|node| !site.hosts.contains_key(&node.name)) {
+            plan.warnings
+                .push(format!("{} has no blockd, so its guests and pools stay as they are", node.name));
+        }
+        let unprotected: Vec<Value> = nodes::local(&nodes).get("/cluster/backup-info/not-backed-up")?;
         for id in unprotected.iter().filter_map(|row| field(row, "vmid").parse::<u32>().ok()) {
-            if guest(id).is_some_and(|guest| !guest.disks.is_empty()) {
+            if site.guest(id).is_some_and(|guest| !guest.disks.is_empty()) {
                 plan.warnings.push(format!("guest {id} is in no backup job"));
             }
         }
@@ -115,7 +168,7 @@ impl Adoption {
     ///
     /// # Errors
     ///
-    /// Fails as [`Adoption::plan`] does, or if a step fails.
+    /// Fails as [`Adoption::plan`] does, or if a step fails. A move that fails only leaves its disk where it was.
     pub fn run(&self, progress: impl Fn(&str)) -> Result<Vec<String>> {
         let nodes = nodes::list()?;
         let mut started: Vec<(String, Step)> = Vec::new();
@@ -126,36 +179,53 @@ impl Adoption {
             }
             last_line = line;
         };
-        let mut lowest_usage = u64::MAX;
-        let mut freed_at = Instant::now();
+        let mut settling = Settling::new();
+        let mut attempted = BTreeMap::new();
+        let mut moving: Option<(&Node, Disk)> = None;
+        let mut remaining = Vec::new();
         loop {
-            let (storages, site) = self.observe(&nodes)?;
+            let (storages, mut site) = self.observe(&nodes)?;
+            // No disk is tried twice, because the administrator may have stopped its task on purpose.
+            if site.hosts.values().all(|host| !host.is_busy)
+                && let Some((node, disk)) = moving.take()
+            {
+                let note = site.hosts.get(&node.name).and_then(|host| host.note.as_ref());
+                let mut reason = "it has changed since its move".to_owned();
+                if !note.is_some_and(|note| note.is_complete) {
+                    reason = format!("the move has failed: {}", end_of_log(node)?);
+                    say(format!("{}: {reason}", node.name));
+                }
+                attempted.insert((node.name.clone(), disk), reason);
+            }
+            site.attempted = attempted.clone();
             match decide::next(&site, &self.choices) {
                 Next::Do(name, step) => {
                     let node =
                         nodes.iter().find(|node| node.name == name).expect("steps run on Proxmox's hosts");
                     let is_last_attempt = check_repetition(node, &step, &started)?;
                     say(format!("{name}: {step}"));
-                    lowest_usage = u64::MAX;
-                    match execute::run(&nodes, node, &storages, &site, &step) {
-                        Ok(false) => continue,
-                        Ok(true) => {}
-                        Err(error) if is_last_attempt => return Err(error),
-                        Err(error) => say(format!("Trying again, because this failed: {}", error.cause)),
+                    settling = Settling::new();
+                    match (execute::run(&nodes, node, &storages, &site, &self.choices, &step), &step) {
+                        (Ok(false), _) => continue,
+                        (Ok(true), Step::Move { disk, .. }) => moving = Some((node, disk.clone())),
+                        (Ok(true), Step::KeepSource { disk, is_compared: false }) => remaining.push(format!(
+                            "the source {disk} on {name}: its copy could not be compared ({}); check the guest, and \
+                             remove its unused disk",
+                            end_of_log(node)?
+                        )),
+                        (Ok(true), _) => {}
+                        (Err(error), _) if is_last_attempt => return Err(error),
+                        (Err(error), _) => say(format!("Trying again, because this failed: {}", error.cause)),
                     }
                     started.push((name, step));
                 }
                 Next::Wait(reason) => say(format!("Waiting: {reason}")),
                 Next::Halt(message) => return Err(halted(message)),
+                Next::Mismatch(message) => return Err(mismatched(message)),
                 Next::End(remainders) => {
-                    let pools = site.hosts.values().filter_map(|host| host.pool.as_ref());
-                    let usage = site.stored() + pools.map(|pool| pool.used).sum::<u64>();
-                    if usage < lowest_usage {
-                        lowest_usage = usage;
-                        freed_at = Instant::now();
-                    }
-                    if freed_at.elapsed() > SETTLE_TIME || remainders.iter().all(|it| !it.lacks_space) {
-                        return Ok(remainders.into_iter().map(|remainder| remainder.text).collect());
+                    if remainders.iter().all(|it| !it.lacks_space) || settling.is_over(&site) {
+                        remaining.extend(remainders.into_iter().map(|remainder| remainder.text));
+                        return Ok(remaining);
                     }
                     say("Waiting for space to be freed".into());
                 }
@@ -165,22 +235,24 @@ impl Adoption {
     }
 }
 
+fn end_of_log(node: &Node) -> Result<String> {
+    let text = node.run(&["sh", "-c", &format!("tail -n 3 {}", execute::MOVE_LOG)])?;
+    Ok(text.trim().replace('\n', "; "))
+}
+
 /// Fails if `step` must not be tried again, and otherwise returns whether this is its last attempt.
 fn check_repetition(node: &Node, step: &Step, started: &[(String, Step)]) -> Result<bool> {
-    let is_same = |earlier: &(String, Step)| earlier.0 == node.name && earlier.1 == *step;
-    let failure = || {
-        Failure::new(ErrorCode::PROXMOX_COMMAND_FAILED, format!("could not {step} on {}", node.name))
-            .fix("correct the cause, and run the command again")
-    };
-    match step {
-        // The administrator may have stopped the task on purpose.
-        Step::Move { .. } if started.iter().any(is_same) => {
-            Err(failure().cause(node.run(&["tail", "-n", "5", execute::MOVE_LOG])?.trim()))
-        }
-        Step::Move { .. } | Step::CancelMove => Ok(true),
-        _ => match started.iter().rev().take_while(|earlier| is_same(earlier)).count() {
-            ATTEMPTS.. => Err(failure().cause("the step has no effect")),
-            count => Ok(count + 1 == ATTEMPTS),
-        },
+    if matches!(step, Step::Move { .. } | Step::CancelMove) {
+        return Ok(true);
     }
+    let count =
+        started.iter().rev().take_while(|(name, earlier)| *name == node.name && earlier == step).count();
+    if count < ATTEMPTS {
+        return Ok(count + 1 == ATTEMPTS);
+    }
+    let cause =
+        if *step == Step::FinishComparison { end_of_log(node)? } else { "the step has no effect".into() };
+    Err(Failure::new(ErrorCode::PROXMOX_COMMAND_FAILED, format!("could not {step} on {}", node.name))
+        .cause(cause)
+        .fix("correct the cause, and run the command again"))
 }

@@ -1,9 +1,12 @@
 //! Reads the state of the hosts and of blockd. Output that cannot be parsed is an error, never an absent object.
 
-use super::site::{Device, Drive, GIB, Guest, Host, Kind, MoveNote, Pool, Site, Volume};
-use super::storages::{Storages, field, unsuitable};
+use super::site::{
+    Allocation, Comparison, Device, Drive, GIB, Guest, Host, Kind, MoveNote, Pool, Site, Volume,
+};
+use super::storages::{Local, Storages, field, unsuitable};
+use super::zfs::{self, Dataset, Vdev};
 use crate::Result;
-use crate::nodes::Node;
+use crate::nodes::{Node, on_each};
 use errors::{ErrorCode, Failure};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -22,16 +25,29 @@ pub struct Report {
     node: String,
     /// The devices, by the drive IDs in their superblocks.
     kinds: BTreeMap<String, Kind>,
-    /// The IDs of the drives that the node serves and finds empty.
-    empty: Vec<String>,
+    /// The IDs of the drives that the node serves, and whether it finds them empty.
+    serving: BTreeMap<String, bool>,
+    /// The parity groups of the next dataset's pool.
+    vdevs: Vec<Vdev>,
+    datasets: Vec<Dataset>,
 }
 
 impl Report {
+    /// Describes a device whose drive the cluster knows, but this host does not serve. blockd refuses a device that may
+    /// be a copy of its drive, and no step may extend such a device or add it again.
+    pub fn unserved(&self, drives: &[DriveRow]) -> Option<String> {
+        drives.iter().filter(|drive| !self.serving.contains_key(&drive.id)).find_map(|drive| {
+            let kind = self.kinds.get(&drive.id)?;
+            Some(format!("{} does not serve {kind} ({}); see blockctl status", self.node, drive.id))
+        })
+    }
+
     /// Completes the host with the cluster's view of its drives.
     pub fn into_host(self, drives: &[DriveRow], orphans: &[OrphanRow], is_draining: bool) -> Host {
         let mut host = self.host;
+        zfs::add_pools(&mut host, self.datasets);
         for drive in drives.iter().filter(|drive| drive.node == self.node) {
-            let kind = self.kinds.get(&drive.id).copied();
+            let kind = self.kinds.get(&drive.id).cloned();
             if drive.pool != "default" {
                 host.named_pools.extend(kind.map(|kind| (kind, drive.pool.clone())));
                 continue;
@@ -45,7 +61,7 @@ impl Report {
                 is_draining: is_draining || drive.state == "draining",
                 has_replicas: drive.replicas > 0,
                 has_orphans: orphans.iter().any(|row| row.drive == drive.id && row.unknown > 0),
-                is_empty: drive.used_bytes == 0 && self.empty.contains(&drive.id),
+                is_empty: drive.used_bytes == 0 && self.serving.get(&drive.id) == Some(&true),
             });
         }
         host
@@ -78,6 +94,8 @@ struct VolumeRow {
     size_bytes: u64,
     used_bytes: Option<u64>,
     copies: u64,
+    #[serde(default)]
+    labels: BTreeMap<String, String>,
 }
 
 fn unexpected(object: &str, cause: &str) -> Failure {
@@ -93,17 +111,18 @@ fn query<T: DeserializeOwned>(local: &Node, command: &[&str], key: &str) -> Resu
 }
 
 pub fn site(nodes: &[Node], local: &Node, storages: &Storages) -> Result<Site> {
-    let reports = std::thread::scope(|scope| {
-        let threads = Vec::from_iter(nodes.iter().map(|node| scope.spawn(move || report(node, storages))));
-        let reports = threads.into_iter().map(|thread| thread.join().expect("parsing does not panic"));
-        reports.collect::<Result<Vec<_>>>()
-    })?;
+    let members: Vec<Value> = query(local, &["host", "list"], "nodes")?;
+    // A host that the setup has skipped has neither blockd nor its storage, and may be offline.
+    let mut nodes = nodes.to_vec();
+    nodes.retain(|node| {
+        storages.hosts.contains(&node.name) || members.iter().any(|it| it["name"] == node.name)
+    });
+    let reports = on_each(&nodes, |node| report(node, storages)).into_iter().collect::<Result<Vec<_>>>()?;
     // blockd is read after the hosts, so that the state of a copy is newer than the end of its move.
     let drives: Vec<DriveRow> = query(local, &["drive", "list"], "drives")?;
     let orphans: Vec<OrphanRow> = query(local, &["drive", "list", "--orphans"], "drives")?;
     let volumes: Vec<VolumeRow> = query(local, &["volume", "list"], "volumes")?;
     let snapshots: Vec<Value> = query(local, &["snapshot", "list"], "snapshots")?;
-    let members: Vec<Value> = query(local, &["host", "list"], "nodes")?;
     let settings: Value = query(local, &["config", "get", "full_percent"], "settings")?;
     let replications: Vec<Value> = local.get("/cluster/replication")?;
 
@@ -119,10 +138,11 @@ pub fn site(nodes: &[Node], local: &Node, storages: &Storages) -> Result<Site> {
     for (name, report) in reports {
         let Some(member) = members.iter().find(|member| member["name"] == report.node) else {
             return Err(unsuitable(
-                format!("{name} is not in this blockd cluster"),
-                "blockctl proxmox setup",
+                format!("{name} has the storage {}, but is not in this blockd cluster", storages.blockd),
+                "run blockctl proxmox setup, or leave the host out with pvesm set STORAGE --nodes LIST",
             ));
         };
+        site.fault = site.fault.take().or_else(|| report.unserved(&drives));
         let mut host = report.into_host(&drives, &orphans, member["draining"] == true);
         host.zone = field(member, "zone");
         for (id, guest) in &mut host.guests {
@@ -132,8 +152,10 @@ pub fn site(nodes: &[Node], local: &Node, storages: &Storages) -> Result<Site> {
         }
         site.hosts.insert(name, host);
     }
-    let down = drives.iter().find(|drive| drive.state != "up" && drive.state != "draining");
-    site.fault = down.map(|drive| format!("drive {} on {} is {}", drive.id, drive.node, drive.state));
+    if let Some(drive) = drives.iter().find(|drive| drive.state != "up" && drive.state != "draining") {
+        site.fault =
+            Some(format!("drive {} on {} is {}; see blockctl status", drive.id, drive.node, drive.state));
+    }
     for row in volumes {
         if row.state != "healthy" {
             site.fault.get_or_insert_with(|| format!("volume {} is {}", row.name, row.state));
@@ -142,23 +164,33 @@ pub fn site(nodes: &[Node], local: &Node, storages: &Storages) -> Result<Site> {
         let used = row.used_bytes.unwrap_or(size);
         let has_snapshots =
             snapshots.iter().any(|it| it["volume"] == row.name && it["snapshot"] != "__base__");
-        let volume = Volume { id: row.id.to_string(), size, used, data: used, has_snapshots, copies };
+        let id = row.id.to_string();
+        let origin = row.labels.get("pve.origin").cloned();
+        let volume =
+            Volume { id, size, used, data: used, has_snapshots, origin, copies, ..Volume::default() };
         site.volumes.extend(row.name.strip_prefix(&storages.prefix).map(|name| (name.to_owned(), volume)));
     }
     Ok(site)
 }
 
 fn report(node: &Node, storages: &Storages) -> Result<Report> {
-    let offered = if storages.is_offered_on(&node.name) { "yes" } else { "no" };
-    let text = node.run(&["sh", "-c", SCRIPT, "observe", &storages.group, &storages.thin_pool, offered])?;
     let mut report = Report::default();
+    report.host.lacks_blockd = !storages.hosts.contains(&node.name);
+    let mut command = vec!["sh", "-c", SCRIPT, "observe"];
+    for local in storages.on(&node.name)? {
+        command.extend([local.name.as_str(), local.group.as_str(), local.thin_pool.as_str()]);
+        if local.hosts.contains(&node.name) {
+            report.host.offered.insert(local.name.clone());
+        }
+    }
+    let text = node.run(&command)?;
     for section in text.split('\0').skip(1) {
         let (title, body) = section.split_once('\n').unwrap_or((section, ""));
         let parsed = parse_section(&mut report, storages, title, body);
         parsed.ok_or_else(|| match title {
             "note" => unsuitable(
                 format!("{} has an unfinished move between other storages", node.name),
-                "run the command with the earlier --local and --storage first",
+                "run the command with the earlier --storage first",
             ),
             _ => unexpected(&node.name, &format!("{title}: {body}")),
         })?;
@@ -175,20 +207,32 @@ pub fn parse_section(report: &mut Report, storages: &Storages, title: &str, body
             let status: Value = serde_json::from_str(body).ok()?;
             report.node = field(&status, "name");
             let drives = status["drives"].as_array()?.iter();
-            let empty = drives.filter(|drive| drive["state"] == "serving" && drive["used_bytes"] == 0);
-            report.empty = empty.map(|drive| field(drive, "id")).collect();
+            let serving = drives.filter(|drive| drive["state"] == "serving");
+            report.serving = serving.map(|drive| (field(drive, "id"), drive["used_bytes"] == 0)).collect();
         }
         ["note"] => host.note = Some(parse_note(storages, body)?),
-        ["group", size, free] => {
+        ["kept", id] => {
+            host.kept.insert(id.into());
+        }
+        ["group", storage, size, free] => {
+            let local = storages.local(storage)?;
             // As in a default installation, some space stays free for repairing or extending the pool's metadata.
             let reserve = (size.parse::<u64>().ok()? / 8).min(16 * GIB);
-            host.spare = free.parse::<u64>().ok()?.saturating_sub(reserve);
-            parse_lvm(host, storages, body)?;
+            host.spare.insert(local.group.clone(), free.parse::<u64>().ok()?.saturating_sub(reserve));
+            host.groups.insert(local.name.clone(), local.group.clone());
+            parse_lvm(host, local, body)?;
         }
-        ["zfs"] => parse_zfs(host, storages, body)?,
-        ["drive", name, id] => report.kinds.extend(kind_of(storages, name).map(|kind| (id.to_owned(), kind))),
-        ["removed", name] => {
-            if let Some(device) = kind_of(storages, name).and_then(|kind| host.devices.get_mut(&kind)) {
+        ["vdev", name, ashift, children] => report.vdevs.push(Vdev::parse(name, ashift, children)?),
+        ["zfs", storage] => {
+            let vdevs = std::mem::take(&mut report.vdevs);
+            report.datasets.push(Dataset::parse(host, storages.local(storage)?, &vdevs, body)?);
+        }
+        ["drive", storage, name, id] => {
+            report.kinds.extend(storages.local(storage)?.kind_of(name).map(|kind| (id.to_owned(), kind)));
+        }
+        ["removed", storage, name] => {
+            let kind = storages.local(storage)?.kind_of(name);
+            if let Some(device) = kind.and_then(|kind| host.devices.get_mut(&kind)) {
                 device.is_released = true;
             }
         }
@@ -204,10 +248,6 @@ pub fn parse_section(report: &mut Report, storages: &Storages, title: &str, body
         _ => return None,
     }
     Some(())
-}
-
-fn kind_of(storages: &Storages, name: &str) -> Option<Kind> {
-    [Kind::Pooled, Kind::Plain].into_iter().find(|kind| storages.device_name(*kind) == name)
 }
 
 fn parse_note(storages: &Storages, text: &str) -> Option<MoveNote> {
@@ -226,10 +266,17 @@ fn parse_note(storages: &Storages, text: &str) -> Option<MoveNote> {
         target_id: values.get("target_id").map(|id| (*id).into()),
         is_switching: values.get("switching").is_some_and(|value| *value != "no"),
         is_complete: values.contains_key("complete"),
+        has_snapshot: values.get("snapshot") == Some(&"yes"),
+        comparison: match values.get("comparison").copied() {
+            None => Comparison::Missing,
+            Some("equal") => Comparison::Equal,
+            Some(_) => Comparison::Different,
+        },
+        keeps_source: values.get("keep") == Some(&"true"),
     })
 }
 
-fn parse_lvm(host: &mut Host, storages: &Storages, text: &str) -> Option<()> {
+fn parse_lvm(host: &mut Host, local: &Local, text: &str) -> Option<()> {
     // LVM prints two decimals, and nothing for an inactive volume, which must then count as full.
     let hundredths =
         |text: &str| if text.is_empty() { Some(10_000) } else { text.replace('.', "").parse::<u64>().ok() };
@@ -240,53 +287,22 @@ fn parse_lvm(host: &mut Host, storages: &Storages, text: &str) -> Option<()> {
         };
         let size: u64 = size.parse().ok()?;
         let used = size.checked_mul(hundredths(data)?)? / 10_000;
-        if name == storages.thin_pool {
-            host.pool =
-                Some(Pool { size, used, metadata_percent: hundredths(metadata)? / 100, ..Pool::default() });
-        } else if let Some(kind) = kind_of(storages, name) {
+        if name == local.thin_pool {
+            let metadata_percent = hundredths(metadata)? / 100;
+            host.pools.insert(local.name.clone(), Pool { size, used, metadata_percent, ..Pool::default() });
+        } else if let Some(kind) = local.kind_of(name) {
             let allocated = if data.is_empty() { 0 } else { used };
             host.devices.insert(kind, Device { size, allocated, is_released: false });
-        } else if pool == storages.thin_pool {
+        } else if pool == local.thin_pool {
             let has_snapshots = text.contains(&format!("snap_{name}_"));
-            volumes.insert(
-                name.to_owned(),
-                Volume { id: id.into(), size, used, data: used, has_snapshots, copies: 0 },
-            );
+            let volume = Volume { id: id.into(), size, used, data: used, has_snapshots, ..Volume::default() };
+            volumes.insert(local.disk(name), volume);
         }
     }
-    if let Some(pool) = &mut host.pool {
+    if let Some(pool) = host.pools.get_mut(&local.name) {
+        pool.storages.insert(local.name.clone(), Allocation::default());
         pool.volumes = volumes;
     }
-    host.has_storage = true;
-    Some(())
-}
-
-fn parse_zfs(host: &mut Host, storages: &Storages, text: &str) -> Option<()> {
-    let mut pool = Pool::default();
-    for line in text.lines().filter(|line| !line.contains('@')) {
-        let [path, id, used, available, data, size, quota] = Vec::from_iter(line.split('\t'))[..] else {
-            return None;
-        };
-        let used: u64 = used.parse().ok()?;
-        let size = size.parse::<u64>().or_else(|_| quota.parse::<u64>()).ok()?;
-        let name = path.strip_prefix(&storages.group)?.trim_start_matches('/');
-        if name.is_empty() {
-            // ZFS slows down when it is nearly full, and the root file system may share the space.
-            pool.size = (used + available.parse::<u64>().ok()?) / 100 * 85;
-            pool.used = used;
-        } else if kind_of(storages, name) == Some(Kind::Pooled) {
-            host.devices.insert(Kind::Pooled, Device { size, allocated: used, is_released: false });
-        } else if !name.contains('/') {
-            let snapshot = format!("{path}@");
-            let mut snapshots = text.lines().filter_map(|line| line.strip_prefix(&snapshot));
-            let has_snapshots = snapshots.any(|rest| !rest.starts_with("__base__\t"));
-            let data = data.parse().ok()?;
-            let volume = Volume { id: id.into(), size: size.max(used), used, data, has_snapshots, copies: 0 };
-            pool.volumes.insert(name.into(), volume);
-        }
-    }
-    host.pool = Some(pool);
-    host.has_storage = true;
     Some(())
 }
 
