@@ -1,24 +1,35 @@
 //! Finds the clients that a crash of blockd might harm.
 //!
 //! Neither NBD nor vhost-user says whether a client reconnects. A client therefore counts as safe only with evidence:
-//! it is a kernel device, or its command line has QEMU's option for this very volume.
+//! it is a kernel device, or its command line has QEMU's option for this very volume. A disk that was added through
+//! QEMU's monitor is not in the command line, so root can declare its options in a file.
 
 use shard::clients::{ClientId, Key};
 use shard::export::statistics::volume_name;
+use std::path::Path;
 
 /// The shortest `reconnect-delay` that safely outlasts a restart, in seconds.
 const DELAY_MIN: u64 = 30;
 /// The socket on which the backup daemon serves backups. That daemon restarts together with blockd.
 const BACKUP_SOCKET: &str = "/run/blockd-backup/nbd.sock";
+/// Has further arguments of a process in the file `PID-START`, each followed by a NUL byte. An adoption writes them.
+const ADDED_DISKS: &str = "/run/blockd-added-disks";
+
+/// Returns the command line of a process, followed by the arguments that `added_disks` has for it.
+fn arguments_of(added_disks: &Path, pid: u32, start: u64) -> String {
+    let mut line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    line.extend(std::fs::read(added_disks.join(format!("{pid}-{start}"))).unwrap_or_default());
+    String::from_utf8_lossy(&line).into_owned()
+}
 
 /// Describes the first of the `connected` clients that is not known to reconnect. This blocks.
 pub fn fragile_client(connected: &[Key]) -> Option<String> {
     connected.iter().find_map(|Key { client, volume, .. }| {
         let client = match client {
             ClientId::Mapping { .. } => return None,
-            ClientId::Process { pid, .. } => {
-                let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-                if *pid == std::process::id() || reconnects(&String::from_utf8_lossy(&line), volume) {
+            ClientId::Process { pid, start, .. } => {
+                let line = arguments_of(Path::new(ADDED_DISKS), *pid, *start);
+                if *pid == std::process::id() || reconnects(&line, volume) {
                     return None;
                 }
                 format!("process {pid}")
@@ -69,6 +80,16 @@ mod tests {
             fragile_client(&[key]).unwrap(),
             "user u at 10.0.0.1 uses v and is not known to reconnect"
         );
+    }
+
+    #[test]
+    fn an_added_disk_is_evidence_only_for_its_own_process() {
+        let dir = tempfile::tempdir().unwrap();
+        let pid = std::process::id();
+        let disk = r#"zeroinit:json:{"driver":"raw","file":{"export":"web","reconnect-delay":3600}}"#;
+        std::fs::write(dir.path().join(format!("{pid}-7")), format!("{disk}\0")).unwrap();
+        assert!(reconnects(&arguments_of(dir.path(), pid, 7), "web"));
+        assert!(!reconnects(&arguments_of(dir.path(), pid, 8), "web"));
     }
 
     #[test]

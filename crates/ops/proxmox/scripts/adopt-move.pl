@@ -11,7 +11,7 @@
 use v5.36;
 
 use IO::Handle;
-use JSON::PP qw(decode_json);
+use JSON::PP qw(decode_json encode_json);
 use List::Util qw(min);
 use POSIX qw(WNOHANG);
 use Time::HiRes qw(CLOCK_MONOTONIC clock_gettime sleep);
@@ -283,10 +283,29 @@ sub keep_copy_sparse($command, $arguments) {
     return;
 }
 
+# A fire drill and an upgrade look for reconnect-delay in QEMU's command line, which still names the
+# source. blockd reads this file as further arguments of the process.
+sub declare_copy($command, $arguments) {
+    return if $backend ne 'blockd' || $command !~ /\A(?:blockdev-add|drive-mirror)\z/;
+    my $options = $arguments->{target} // encode_json($arguments);
+    die "QEMU would not reconnect to the copy after a restart of blockd; upgrade blockd\n"
+        if $options =~ /nbd\+unix:/;
+    my $pid = PVE::QemuServer::check_running($guest);
+    my $start = (split(' ', output_of('cat', "/proc/$pid/stat") =~ s/.*\)//sr))[19];
+    my $directory = '/run/blockd-added-disks';
+    mkdir($directory, 0755);
+    open(my $file, '>>', "$directory/$pid-$start") or die "cannot write to $directory: $!\n";
+    print {$file} "$options\0" and close($file) or die "cannot write to $directory: $!\n";
+    return;
+}
+
 sub on_monitor_command($original, @arguments) {
     my $command = $arguments[2]->{execute};
     $sees_monitor = 1 if $command eq 'query-version';
-    keep_copy_sparse($command, $arguments[2]->{arguments}) if $arguments[2]->{arguments};
+    if (my $options = $arguments[2]->{arguments}) {
+        keep_copy_sparse($command, $options);
+        declare_copy($command, $options);
+    }
     if ($command =~ /job-complete\z/ && !$is_switching) {
         die "the copy was not recorded; upgrade blockd\n" if !$target;
         my $job = $arguments[2]->{arguments};
