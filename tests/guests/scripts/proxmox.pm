@@ -1,17 +1,23 @@
-# Stands in for Proxmox VE and SSH on a host with one VM, which has one disk. The VM is a
+# Stands in for Proxmox VE and SSH on a host with one running VM, which has one disk. The VM is a
 # qemu-storage-daemon and a writer. As in Proxmox, a move writes the configuration that it loaded
-# before the copy, and does so only after QEMU's switch.
+# before the copy, and does so only after QEMU's switch. The move of a stopped VM fails halfway.
 package StandIn;
 
 use v5.36;
 
+use Fcntl qw(:flock);
 use IO::Socket::INET;
 use IO::Socket::UNIX;
+use JSON::PP qw(decode_json encode_json);
 
 # The writer appends sectors to the part of the disk that follows its constant data.
 use constant { MIB => 1 << 20, CONSTANT_MIB => 144, DISK_MIB => 160, SSH_PORT => 2222 };
 # Has one byte for each acknowledged write.
 my $ACKNOWLEDGED = '/root/acknowledged';
+# The writer locks this file during each write, so that a paused VM has none in flight.
+my $WRITING = '/run/vm.writing';
+# The volume group or dataset of each local storage. No host has all of them.
+my %PLACES = ('local-lvm' => 'pve', second => 'second', zfs => 'tank/data');
 
 sub sh($command) { system($command) == 0 or die "`$command` failed\n" }
 
@@ -41,12 +47,16 @@ sub PVE::QemuConfig::set_lock($, $id, $lock) {
     PVE::AbstractConfig->write_config($id, { unlocked_config($id)->%*, lock => $lock });
 }
 
-sub PVE::QemuServer::check_running($id) { -e "/run/qemu-server/$id.pid" }
+sub PVE::QemuServer::check_running($id) {
+    my $path = "/run/qemu-server/$id.pid";
+    return -e $path && int(slurp($path));
+}
 
 sub PVE::QMPClient::cmd($, $, $command) {
     my $socket = IO::Socket::UNIX->new('/run/vm.qmp') or die "no monitor: $!\n";
+    my $arguments = encode_json($command->{arguments});
     my $reply;
-    for my $request ('"qmp_capabilities"', qq("$command->{execute}", "arguments": {$command->{json}})) {
+    for my $request ('"qmp_capabilities"', qq("$command->{execute}", "arguments": $arguments)) {
         print {$socket} qq({"execute": $request}\n);
         do { $reply = <$socket> // die "QEMU has exited\n" } until $reply =~ /^\{"(return|error)"/;
         die "$request: $reply" if $reply =~ /^\{"error"/;
@@ -54,29 +64,50 @@ sub PVE::QMPClient::cmd($, $, $command) {
     return $reply;
 }
 
-# Supports only strings as arguments, and returns the members of the reply as a list of one object.
+# Returns the members of the reply as a list of one object.
 sub PVE::QemuServer::Monitor::mon_cmd($id, $execute, %arguments) {
     return { status => 'running' } if $execute eq 'query-status';
-    return sh("systemctl kill --signal \U$execute\E writer") if $execute =~ /^(stop|cont)$/;
+    return sh("flock $WRITING systemctl kill --signal STOP writer") if $execute eq 'stop';
+    return sh('systemctl kill --signal CONT writer') if $execute eq 'cont';
     delete $arguments{timeout};
-    my $json = join(', ', map { qq("$_": "$arguments{$_}") } keys %arguments);
-    my $reply = PVE::QMPClient->cmd($id, { execute => $execute, arguments => \%arguments, json => $json });
+    my $reply = PVE::QMPClient->cmd($id, { execute => $execute, arguments => \%arguments });
     return [{ $reply =~ /"([\w-]+)": (?|"([^"]*)"|(true))/g }];
 }
 
+sub device($volume) {
+    my ($storage, $name) = split(/:/, $volume);
+    return ($storage eq 'zfs' ? '/dev/zvol' : '/dev') . "/$PLACES{$storage}/$name";
+}
+
+sub copies() { int(slurp('/etc/pve/copies')) }
+
 sub PVE::Storage::vdisk_alloc($, $storage, $id) {
     my ($name, $size) = ("vm-$id-disk-0", DISK_MIB);
-    sh($storage eq 'fast'
-        ? "blockctl volume create $name --size ${size}MiB --copies 2 --chunk-size 16MiB"
-        : "lvcreate -n $name -V ${size}m --thinpool pve/data");
+    if ($storage eq 'fast') {
+        sh("blockctl volume create $name --size ${size}MiB --chunk-size 16MiB --copies " . copies());
+        return "$storage:$name";
+    }
+    $name = "vm-$id-disk-1" if -e device("$storage:$name");
+    sh($storage eq 'zfs'
+        ? "zfs create -s -V ${size}m $PLACES{zfs}/$name >&2"
+        : "lvcreate -n $name -V ${size}m --thinpool $PLACES{$storage}/data >&2");
+    sleep(1) until -b device("$storage:$name");
     return "$storage:$name";
+}
+
+# Prints the path of the new VM's disk.
+sub vm_create($storage, $id) {
+    my $volume = PVE::Storage::vdisk_alloc(undef, $storage, $id);
+    PVE::AbstractConfig->write_config($id, { scsi0 => $volume });
+    say device($volume);
 }
 
 sub PVE::Storage::vdisk_create_base($, $) { die "the VM is not a template\n" }
 
 sub PVE::Storage::vdisk_free($, $volume) {
     my ($storage, $name) = split(/:/, $volume);
-    sh($storage eq 'fast' ? "blockctl --yes volume delete $name || [ \$? = 3 ]" : "lvremove -f pve/$name");
+    return sh("blockctl --yes volume delete $name || [ \$? = 3 ]") if $storage eq 'fast';
+    sh(($storage eq 'zfs' ? 'zfs destroy' : 'lvremove -f') . " $PLACES{$storage}/$name");
 }
 
 sub blockdev($node, $volume) {
@@ -84,7 +115,7 @@ sub blockdev($node, $volume) {
     return qq("node-name": "$node", ) . ($storage eq 'fast'
         ? qq("driver": "nbd", "export": "$name", "reconnect-delay": 3600, "open-timeout": 300, )
             . '"server": {"type": "unix", "path": "/run/blockd/nbd.sock"}'
-        : qq("driver": "host_device", "filename": "/dev/pve/$name", "cache": {"direct": true}));
+        : sprintf('"driver": "host_device", "filename": "%s", "cache": {"direct": true}', device($volume)));
 }
 
 # Lets the test kill a process at a known point.
@@ -97,7 +128,9 @@ sub hold($point) {
 sub PVE::CLI::qm::run_cli_handler($) {
     my (undef, undef, $id, $key, $storage, undef, $digest) = @ARGV;
     my $config = unlocked_config($id, $digest);
-    my $monitor = sub($execute, $json = '') { PVE::QMPClient->cmd($id, { execute => $execute, json => $json }) };
+    my $monitor = sub($execute, $json = '') {
+        PVE::QMPClient->cmd($id, { execute => $execute, arguments => decode_json("{$json}") });
+    };
     my $await = sub($status) {
         while (1) {
             my $jobs = $monitor->('query-jobs');
@@ -108,6 +141,11 @@ sub PVE::CLI::qm::run_cli_handler($) {
         }
     };
     my $target = PVE::Storage::vdisk_alloc(undef, $storage, $id);
+    if (!PVE::QemuServer::check_running($id)) {
+        sh("qemu-io -f raw -c 'write 0 8M' 'nbd+unix:///vm-$id-disk-0?socket=/run/blockd/nbd.sock'");
+        eval { PVE::Storage::vdisk_free(undef, $target); 1 } or warn $@;
+        die "the source is unreadable\n";
+    }
     $monitor->('blockdev-add', blockdev('copy', $target));
     # A small buffer keeps the latency of emulated drives below blockd's timeouts.
     $monitor->('blockdev-mirror', '"job-id": "move", "device": "disk", "target": "copy", '
@@ -119,7 +157,8 @@ sub PVE::CLI::qm::run_cli_handler($) {
     $monitor->('job-dismiss', '"id": "move"');
     $monitor->('blockdev-del', '"node-name": "disk"');
     hold('switched');
-    PVE::AbstractConfig->write_config($id, { %$config, $key => $target, unused0 => $config->{$key} });
+    my $unused = $config->{unused0} ? 'unused1' : 'unused0';
+    PVE::AbstractConfig->write_config($id, { %$config, $key => $target, $unused => $config->{$key} });
 }
 
 sub qm($command, $id, %options) {
@@ -139,8 +178,12 @@ sub qm($command, $id, %options) {
 sub pvesh($, $path, @) {
     my $nodes = slurp('/etc/pve/storage-nodes') =~ s/\n//r;
     my %replies = (
-        '/storage' => '[{"storage": "fast", "type": "blockd", "blockd-copies": 2}, {"storage": "local-lvm",'
-            . qq( "type": "lvmthin", "vgname": "pve", "thinpool": "data", "nodes": "$nodes"}]),
+        '/storage' => encode_json([
+            { storage => 'fast', type => 'blockd', 'blockd-copies' => copies(), nodes => 'pve1,pve2,pve3' },
+            { storage => 'local-lvm', type => 'lvmthin', vgname => 'pve', thinpool => 'data', nodes => $nodes },
+            { storage => 'second', type => 'lvmthin', vgname => 'second', thinpool => 'data' },
+            { storage => 'zfs', type => 'zfspool', pool => $PLACES{zfs}, sparse => 1 },
+        ]),
         '/cluster/replication' => '[]',
         '/cluster/backup-info/not-backed-up' => '[{"vmid": 102}]',
     );
@@ -208,7 +251,10 @@ sub vm_write() {
     my $disk = open_disk();
     open(my $log, '>>', $ACKNOWLEDGED) or die "$!\n";
     for (my $number = -s $log || 0;; $number++) {
+        open(my $lock, '>>', $WRITING) or die "$!\n";
+        flock($lock, LOCK_EX) or die "$!\n";
         $disk->(CONSTANT_MIB * MIB + 512 * $number, 512, sector($number));
+        close($lock);
         syswrite($log, '.') and $log->sync() or die "$!\n";
         select(undef, undef, undef, 0.5);
     }

@@ -9,6 +9,8 @@ use std::path::Path;
 use std::time::Instant;
 
 const DISK_BYTES: u64 = 704 << 20;
+/// The layout of a default installation, for `scripts/proxmox-host.sh`.
+const DEFAULT_HOST: &str = "thin_pool pve; vm local-lvm";
 /// The limit for one run of the command, in seconds.
 const RUN_SECS: u64 = 1800;
 /// The limit for retrying a command that can time out under emulation, in seconds.
@@ -65,17 +67,19 @@ impl Cluster<'_> {
         Ok(())
     }
 
-    fn install(&mut self) -> Result<()> {
+    fn install(&mut self, layouts: &[&str]) -> Result<()> {
         let scripts = e2e::binaries::workspace_root().join("tests/guests/scripts");
         let count = self.machines.len();
-        for host in 1..=count {
+        for (host, layout) in (1..=count).zip(layouts) {
             self.boot(host)?;
             let vm = &mut self.hosts[host - 1];
             vm.upload(&scripts.join("proxmox.pm"))?;
             let script = vm.upload(&scripts.join("proxmox-host.sh"))?;
             let package = vm.upload(&hosts::package()?)?;
-            let disk = vm.disk("boot")?;
-            vm.sh(&format!("bash {script} {host} {disk}; dpkg -i {package}"))?;
+            vm.sh(&format!("bash {script} {host} '{layout}'; dpkg -i {package}"))?;
+        }
+        if count == 1 {
+            self.sh(1, "sed -i '1s/,$/}}/; 2d' /etc/pve/.members; echo pve1 > /etc/pve/storage-nodes")?;
         }
         self.say("forming the cluster");
         self.retry(1, "blockctl cluster init --address 10.0.0.1")?;
@@ -128,9 +132,9 @@ impl Cluster<'_> {
     }
 
     /// Starts the command, and waits until the move on `host` has stopped at `point`.
-    fn run_until(&mut self, host: usize, point: &str) -> Result<()> {
+    fn run_until(&mut self, options: &str, host: usize, point: &str) -> Result<()> {
         self.sh(host, &format!("touch /run/hold-{point}"))?;
-        self.start_command("")?;
+        self.start_command(options)?;
         wait_until("the move to be held", RUN_SECS, || {
             ensure!(self.poll()?.is_none(), "the command ended before the move on pve{host}");
             Ok(self.hosts[host - 1].run("[ -s /run/held ]")?.status == 0)
@@ -151,20 +155,37 @@ impl Cluster<'_> {
 
     /// Restarts the VM from its configuration, which must name only `storage`, and checks all its data.
     fn verify(&mut self, host: usize, storage: &str) -> Result<()> {
-        self.say(&format!("verifying the disk of pve{host} on {storage}"));
+        self.verify_config(host, &format!("scsi0: {storage}:vm-10{host}-disk-0"))
+    }
+
+    fn verify_config(&mut self, host: usize, expected: &str) -> Result<()> {
+        self.say(&format!("verifying the disk of pve{host}"));
         self.check_writer(host)?;
         let config = self.sh(host, "cat $config")?;
-        ensure!(config == format!("scsi0: {storage}:vm-10{host}-disk-0"), "{config}");
+        ensure!(config == expected, "{config}");
         let stop = "systemctl stop writer; pid=$(cat /run/qemu-server/$id.pid); kill $pid; \
             while [ -e /proc/$pid ]; do sleep 1; done";
         self.sh(host, &format!("{stop}; {START_VM}; vm_read | cksum | cmp - disk.sum"))?;
-        self.sh(host, "cksum < /dev/pve/root | cmp - root.sum").map(drop)
+        self.sh(host, "md5sum --check bystanders.sum").map(drop)
     }
 
     fn expect_volumes(&mut self, host: usize, expected: &str) -> Result<()> {
-        let found = self.sh(host, "echo $(lvs --noheadings -o lv_name pve)")?;
+        let found = self.sh(host, "echo $(lvs --noheadings -o lv_name)")?;
         ensure!(found == expected, "pve{host} has the logical volumes {found} instead of {expected}");
         Ok(())
+    }
+
+    /// The command line of the VM on pve2 still names its source, so only the record of its move is evidence.
+    fn check_fire_drill(&mut self) -> Result<()> {
+        let drill = "(blockctl --dry-run cluster drill 2>&1 || true) | tee /dev/stderr | grep";
+        self.sh(2, "mv /run/blockd-added-disks /run/hidden")?;
+        self.retry(1, &format!("{drill} 'vm-102-disk-0 and is not known to reconnect'"))?;
+        self.sh(2, "mv /run/hidden /run/blockd-added-disks")?;
+        // The drill checks the clients first. With only two copies, it may skip the host for another reason.
+        let verdict = self.retry(1, &format!("{drill} -E 'one host after another: .*pve2|pve2: skipped'"))?;
+        ensure!(!verdict.contains("not known to reconnect"), "{verdict}");
+        self.sh(2, "systemctl kill --signal KILL blockd")?;
+        self.check_writer(2)
     }
 
     fn adopt(&mut self) -> Result<()> {
@@ -176,12 +197,12 @@ impl Cluster<'_> {
         );
         self.expect_volumes(1, "data root vm-101-disk-0")?;
 
-        self.run_until(1, "copying")?;
+        self.run_until("", 1, "copying")?;
         self.say("killing the command");
         self.kill_command()?;
         self.sh(1, "rm /run/hold-copying")?;
 
-        self.run_until(2, "copying")?;
+        self.run_until("", 2, "copying")?;
         self.check_writer(2)?;
         self.say("killing pve2");
         drop(self.hosts.remove(1));
@@ -191,7 +212,7 @@ impl Cluster<'_> {
         self.sh(2, &format!("lvchange -ay pve/root pve/data pve/vm-$id-disk-0; {START_VM}"))?;
         self.retry(1, "blockctl --dry-run proxmox adopt")?;
 
-        self.run_until(3, "switched")?;
+        self.run_until("", 3, "switched")?;
         self.check_writer(3)?;
         self.say("killing the move on pve3 after QEMU's switch");
         self.sh(3, "kill -9 $(cat /run/held)")?;
@@ -202,6 +223,7 @@ impl Cluster<'_> {
         self.sh(3, "sed -i 's/local-lvm:/fast:/; /^lock:/d' $config; lvremove -f pve/vm-$id-disk-0")?;
 
         self.run_command("", 0)?;
+        self.check_fire_drill()?;
         for host in 1..=3 {
             self.verify(host, "fast")?;
             self.expect_volumes(host, "blockd-adopt-data data root")?;
@@ -226,15 +248,51 @@ impl Cluster<'_> {
 #[test]
 #[ignore = "boots three Linux guests"]
 fn thin_pools_are_adopted_although_the_command_and_a_host_are_killed() -> Result<()> {
-    with_cluster(3, |cluster| cluster.adopt().and_then(|()| cluster.go_back_and_remove_pools()))
+    with_cluster(lvm_machine, &[DEFAULT_HOST; 3], |cluster| {
+        cluster.adopt().and_then(|()| cluster.go_back_and_remove_pools())
+    })
+}
+
+/// pve3 has no local storage, and the setup has skipped pve4, which is offline. The move of VM 202 always fails.
+#[test]
+#[ignore = "boots three Linux guests"]
+fn two_storages_are_adopted_although_a_move_fails_and_the_command_is_killed() -> Result<()> {
+    let layouts = [
+        "thin_pool pve; thin_pool second; vm local-lvm",
+        "thin_pool second; vm second; $fill of=$(vm_create second 202) count=16; \
+         md5sum /dev/second/vm-202-disk-0 >> /root/bystanders.sum",
+        "true",
+    ];
+    with_cluster(lvm_machine, &layouts, |cluster| {
+        cluster.sh(1, r#"sed -i '2s/^/"pve4": {"online": 0},/' /etc/pve/.members"#)?;
+        (1..=2).try_for_each(|host| cluster.sh(host, START_VM).map(drop))?;
+        let plan = cluster.sh(1, "blockctl --dry-run proxmox adopt --headroom 1")?;
+        for part in ["vm-101-disk-0 in local-lvm", "vm-102-disk-0 in second", "pve4 has no blockd"] {
+            ensure!(plan.contains(part), "{plan}");
+        }
+
+        cluster.run_until("--headroom 1", 2, "copying")?;
+        cluster.kill_command()?;
+        cluster.sh(2, "rm /run/hold-copying")?;
+        cluster.run_command("--headroom 1", 1)?;
+        cluster.sh(1, "sed '1,/the move has failed/d' adopt.log | grep 'pve1: move scsi0 of guest 101'")?;
+        cluster.sh(1, "grep 'scsi0 of guest 202 on pve2: .*the source is unreadable' adopt.log")?;
+        let left =
+            cluster.sh(1, "blockctl volume list; blockctl volume list --trash; blockctl snapshot list")?;
+        ensure!(!left.contains("vm-202") && !left.contains("blockd_adopt"), "{left}");
+        cluster.expect_volumes(2, "blockd-adopt-data data root vm-202-disk-0")?;
+        (1..=2).try_for_each(|host| cluster.verify(host, "fast"))?;
+
+        cluster.run_command("--back --guest 101 --headroom 1", 0)?;
+        cluster.verify(1, "local-lvm")
+    })
 }
 
 /// The guest's Linux 6.12 releases the files of an io_uring later than newer kernels do.
 #[test]
 #[ignore = "boots a Linux guest"]
 fn a_removed_drive_is_released_so_that_its_pool_can_be_replaced() -> Result<()> {
-    with_cluster(1, |cluster| {
-        cluster.sh(1, "sed -i '1s/,$/}}/; 2d' /etc/pve/.members; echo pve1 > /etc/pve/storage-nodes")?;
+    with_cluster(lvm_machine, &[DEFAULT_HOST], |cluster| {
         cluster.sh(1, "rm $config; lvremove -f pve/vm-$id-disk-0")?;
         cluster.run_command("", 0)?;
         cluster.expect_volumes(1, "blockd-adopt-data data root")?;
@@ -249,14 +307,21 @@ fn a_removed_drive_is_released_so_that_its_pool_can_be_replaced() -> Result<()> 
 
         cluster.run_command("--remove-pools", 0)?;
         cluster.expect_volumes(1, "blockd-adopt root")?;
-        cluster.sh(1, "cksum < /dev/pve/root | cmp - root.sum").map(drop)
+        cluster.sh(1, "md5sum --check bystanders.sum").map(drop)
     })
 }
 
-/// Runs `test` on a new cluster of `count` hosts, and prints their state if it fails.
-fn with_cluster(count: usize, test: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
-    let machines = (0..count)
-        .map(|_| Machine::new(Init::Systemd)?.cpus(1).memory_mib(1536).scratch_disk("boot", DISK_BYTES));
+fn lvm_machine() -> Result<Machine> {
+    Machine::new(Init::Systemd)?.scratch_disk("disk0", DISK_BYTES)?.scratch_disk("disk1", DISK_BYTES)
+}
+
+/// Runs `test` on a new cluster with one host for each layout, and prints their state if it fails.
+fn with_cluster(
+    machine: impl Fn() -> Result<Machine>,
+    layouts: &[&str],
+    test: impl FnOnce(&mut Cluster) -> Result<()>,
+) -> Result<()> {
+    let machines = layouts.iter().map(|_| machine().map(|it| it.cpus(1).memory_mib(1536)));
     let machines = machines.collect::<Result<Vec<_>>>()?;
     let sockets = tempfile::tempdir()?;
     let mut cluster = Cluster {
@@ -266,7 +331,7 @@ fn with_cluster(count: usize, test: impl FnOnce(&mut Cluster) -> Result<()>) -> 
         start: Instant::now(),
         printed: 0,
     };
-    let result = cluster.install().and_then(|()| test(&mut cluster));
+    let result = cluster.install(layouts).and_then(|()| test(&mut cluster));
     if let Err(error) = &result {
         eprintln!("{error:#}");
         for vm in &mut cluster.hosts {
