@@ -12,6 +12,10 @@ const PACKAGES: &str = "systemd,systemd-sysv,dbus,udev,kmod,fio,e2fsprogs,iprout
     lvm2,mdadm,perl,thin-provisioning-tools,nfs-kernel-server,ksmbd-tools,cifs-utils,\
     qemu-utils/bookworm-backports";
 const ADD_KERNEL: &str = include_str!("../scripts/add-kernel.sh");
+/// Debian 12's own ZFS is too old for Linux 6.12, and apt would still choose its versions of two libraries.
+const ZFS_PACKAGES: &str = "linux-headers-6.12-cloud-amd64,zfs-dkms/bookworm-backports,\
+    zfsutils-linux/bookworm-backports,libnvpair3linux/bookworm-backports,libuutil3linux/bookworm-backports";
+const ADD_ZFS: &str = include_str!("../scripts/add-zfs.sh");
 /// The files that are added to the initial RAM disk for each machine.
 const PROGRAMS: [(&str, &str); 2] =
     [("init", include_str!("../scripts/init.sh")), ("agent", include_str!("../scripts/agent.sh"))];
@@ -22,7 +26,18 @@ pub(crate) struct Image(PathBuf);
 impl Image {
     /// Returns the image, and first builds it if it is not in the cache.
     pub(crate) fn cached() -> Result<Image> {
-        hosts::cached("guest", &format!("{PACKAGES}\n{ADD_KERNEL}"), build).map(Image)
+        Image::named("guest", "main", PACKAGES, ADD_KERNEL)
+    }
+
+    /// Returns a second image that also has ZFS. Compiling its modules takes longer than most tests do.
+    pub(crate) fn cached_with_zfs() -> Result<Image> {
+        let packages = format!("{PACKAGES},{ZFS_PACKAGES}");
+        Image::named("guest-zfs", "main contrib", &packages, &format!("{ADD_KERNEL}{ADD_ZFS}"))
+    }
+
+    fn named(name: &str, components: &str, packages: &str, script: &str) -> Result<Image> {
+        hosts::cached(name, &format!("{packages}\n{script}"), |dir| build(dir, components, packages, script))
+            .map(Image)
     }
 
     pub(crate) fn kernel(&self) -> PathBuf {
@@ -47,15 +62,15 @@ impl Image {
     }
 }
 
-fn build(dir: &Path) -> Result<()> {
+fn build(dir: &Path, components: &str, packages: &str, script: &str) -> Result<()> {
     ensure!(rustix::process::geteuid().is_root(), "building the guests' image needs root");
     prerequisites::require(&["mmdebstrap", "mke2fs", "xz"])?;
     fs::create_dir(dir)?;
     let tree = dir.join("root");
     let hook = dir.join("add-kernel.sh");
-    fs::write(&hook, ADD_KERNEL)?;
+    fs::write(&hook, script)?;
     let mut mmdebstrap = Command::new("mmdebstrap");
-    mmdebstrap.words(&format!("--variant=essential --architectures=amd64 --include={PACKAGES}"));
+    mmdebstrap.words(&format!("--variant=essential --architectures=amd64 --include={packages}"));
     mmdebstrap.args(["--dpkgopt=force-unsafe-io", "--dpkgopt=path-exclude=/usr/share/locale/*"]);
     mmdebstrap.arg(format!("--customize-hook=sh '{}' \"$1\"", hook.display())).arg("bookworm").arg(&tree);
     // Debian 12 has Linux 6.12 only in its security archive, and a recent QEMU only in its backports.
@@ -63,7 +78,7 @@ fn build(dir: &Path) -> Result<()> {
         [("Debian", "bookworm"), ("Debian", "bookworm-backports"), ("Debian-Security", "bookworm-security")];
     for (label, suite) in suites {
         let mirror = hosts::mirror(label)?.with_context(|| format!("apt has no source labelled {label}"))?;
-        mmdebstrap.arg(format!("deb {mirror} {suite} main"));
+        mmdebstrap.arg(format!("deb {mirror} {suite} {components}"));
     }
     mmdebstrap.run()?;
     Command::new("mke2fs").current_dir(dir).words("-q -t ext4 -d root root.raw 3G").run()?;

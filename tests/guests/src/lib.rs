@@ -1,6 +1,6 @@
 //! Runs Linux guests under QEMU, for tests that need a real kernel.
 //!
-//! Every guest boots the same cached Debian 12 image with Linux 6.12, through an overlay of its own. QEMU emulates
+//! Every guest boots a cached Debian 12 image with Linux 6.12, through an overlay of its own. QEMU emulates
 //! the CPU, so the tests need no KVM. A guest has no network: the test runs shell commands in it over a serial port.
 //!
 //! ```no_run

@@ -47,7 +47,16 @@ impl Machine {
     /// Creates a machine with two CPUs, 256 MiB of memory (1 GiB with systemd) and a new root disk.
     pub fn new(init: Init) -> Result<Machine> {
         require_qemu()?;
-        let image = Image::cached()?;
+        Machine::from_image(Image::cached()?, init)
+    }
+
+    /// Like [`Machine::new`] with systemd, but from an image that also has OpenZFS.
+    pub fn with_zfs() -> Result<Machine> {
+        require_qemu()?;
+        Machine::from_image(Image::cached_with_zfs()?, Init::Systemd)
+    }
+
+    fn from_image(image: Image, init: Init) -> Result<Machine> {
         let dir = tempfile::Builder::new().prefix("blockd-guest-").tempdir()?;
         image.write_initrd(dir.path())?;
         let mut overlay = Command::new("qemu-img");

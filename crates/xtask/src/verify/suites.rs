@@ -259,6 +259,14 @@ pub const SUITES: &[Suite] = &[
         work: Work::Tests(&["guests::adoption::"]),
     },
     Suite {
+        name: "zfs",
+        description: "A Linux guest moves a disk from a ZFS mirror and a RAIDZ to blockd, and back",
+        needs_root: true,
+        needs: &[Need::Programs, Need::Package],
+        queue: Queue::Exclusive,
+        work: Work::Tests(&["guests::adoption::zfs::"]),
+    },
+    Suite {
         name: "partial",
         description: "Drives, system disks, links and clocks that are half broken, and overloaded hosts",
         needs_root: true,

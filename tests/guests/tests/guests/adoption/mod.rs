@@ -2,6 +2,8 @@
 //!
 //! The disks get two copies. Drives this small spend so much on metadata that three would not fit.
 
+mod zfs;
+
 use anyhow::{Result, ensure};
 use e2e::{eventually, wait_until};
 use guests::{Init, Machine, Vm};
@@ -16,8 +18,10 @@ const RUN_SECS: u64 = 1800;
 /// The limit for retrying a command that can time out under emulation, in seconds.
 const RETRY_SECS: u64 = 400;
 const START_VM: &str = "qm start $id; systemd-run --unit writer vm_write";
+const STOP_VM: &str = "systemctl stop writer; pid=$(cat /run/qemu-server/$id.pid); kill $pid; \
+    while [ -e /proc/$pid ]; do sleep 1; done";
 const DIAGNOSIS: &str = "set +e; exec 2>&1; tail -n 25 /root/adopt.log /var/lib/blockd-adopt/move{,.log} \
-    /etc/pve/qemu-server/*; timeout 60 lvs -a; ip -brief address; free -m; \
+    /etc/pve/qemu-server/*; timeout 60 lvs -a; zfs list -t all -o space; ip -brief address; free -m; \
     for c in 'status' 'drive list' 'volume list' 'job list'; do timeout 30 blockctl $c; done; \
     for u in blockd metad writer proxmox blockd-adopt-pve; do journalctl -q -n 30 -u $u; done";
 
@@ -163,9 +167,7 @@ impl Cluster<'_> {
         self.check_writer(host)?;
         let config = self.sh(host, "cat $config")?;
         ensure!(config == expected, "{config}");
-        let stop = "systemctl stop writer; pid=$(cat /run/qemu-server/$id.pid); kill $pid; \
-            while [ -e /proc/$pid ]; do sleep 1; done";
-        self.sh(host, &format!("{stop}; {START_VM}; vm_read | cksum | cmp - disk.sum"))?;
+        self.sh(host, &format!("{STOP_VM}; {START_VM}; vm_read | cksum | cmp - disk.sum"))?;
         self.sh(host, "md5sum --check bystanders.sum").map(drop)
     }
 
