@@ -362,6 +362,10 @@ fn check_reusable(record: &Record, wanted: &Options) -> Result<()> {
         (wanted.read_only && !record.read_only, "writable"),
         (!wanted.read_only && record.options.read_only, "read-only"),
         (wanted.no_scan && !record.options.no_scan, "without --no-scan"),
+        (
+            wanted.owner_file.is_some() && wanted.owner_file != record.options.owner_file,
+            "without that --owner-file",
+        ),
         (wanted.method.zip(method).is_some_and(|(wanted, used)| wanted != used), "with another method"),
     ];
     differences.iter().find(|(differs, _)| *differs).map_or(Ok(()), |(_, how)| Err(Error::OtherOptions(how)))

@@ -11,7 +11,7 @@
 //! | `keeper` | the mapper | the socket from which the next mapper gets the connection of a FUSE device |
 //! | `keeper.pid` | the mapper | like `alive`, for the process behind that socket |
 //! | `frozen` | `blockd-map --freeze` | names the partitions that must be thawed |
-//! | `overlay`, `overlay.states` | the mapper | the writes to a snapshot's device |
+//! | `overlay`, `overlay.states` | the mapper | the writes that stay on this host |
 //! | `log` | the mapper | its log, unless systemd runs it |
 //!
 //! Commands for one name are serialized by a lock on the directory itself.

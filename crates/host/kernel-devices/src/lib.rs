@@ -16,7 +16,7 @@
 //! | `supervisor`, `driver` | the mapper | the life of the device, and the three kernel interfaces |
 //! | `blockd`, `links` | the mapper | connections to blockd; `/dev/blockd` and udev |
 //! | `freeze` | the mapper, and `blockd-map --freeze` | freezes mounted file systems for snapshots |
-//! | `overlay` | the mapper | holds the writes that replay the journal of a snapshot |
+//! | `overlay` | the mapper | holds the writes to a snapshot, and those of a host that does not own the guest |
 //! | `keeper` | `blockd-map --keep` | holds a FUSE connection open while its mapper restarts |
 //! | [`host`] | `blockd-map serve`, and its clients | the mapping service for container orchestrators |
 //! | `published` | the mapper | the mappings of that service: claims, and NBD over TLS with failover |

@@ -1,4 +1,5 @@
-//! Keeps the writes to a snapshot's device on this host, so that a read-only mount can replay a journal.
+//! Keeps the writes to a snapshot's device on this host, so that a read-only mount can replay a journal. The FUSE
+//! driver's gate also holds writes here, until they may reach their volume.
 //!
 //! Two sparse files in the mapping's directory hold the written sectors, and one byte of state for each sector. They
 //! outlive a mapper and vanish with the device, so they need no flush.
@@ -18,6 +19,8 @@ use std::path::Path;
 /// The names of the files with the data and with the states.
 pub const FILES: [&str; 2] = ["overlay", "overlay.states"];
 const SECTOR: usize = 512;
+/// The most sectors in one element of [`Overlay::changes`].
+const RUN_MAX: usize = 2048;
 /// The bytes that must stay free, because the host's own services need `/run` too.
 const RESERVE: u64 = 64 << 20;
 
@@ -58,6 +61,30 @@ impl Overlay {
         Ok(outcome)
     }
 
+    /// Returns the offset and the data of each run of changed sectors.
+    pub fn changes(&self) -> Result<Vec<(u64, Vec<u8>)>, Errno> {
+        let count = self.states.metadata().map_err(report)?.len();
+        let mut states = vec![UNCHANGED; usize::try_from(count).map_err(|_| Errno::Io)?];
+        self.states.read_exact_at(&mut states, 0).map_err(report)?;
+        let mut changes = Vec::new();
+        let mut offset = 0;
+        for run in states.chunk_by(|a, b| a == b).flat_map(|run| run.chunks(RUN_MAX)) {
+            let len = run.len() * SECTOR;
+            if run[0] != UNCHANGED {
+                let mut data = vec![0; len];
+                self.read(offset, &mut data).map_err(report)?;
+                changes.push((offset, data));
+            }
+            offset += len as u64;
+        }
+        Ok(changes)
+    }
+
+    /// Forgets all changes.
+    pub fn clear(&self) -> Result<(), Errno> {
+        self.states.set_len(0).and_then(|()| self.data.set_len(0)).map_err(report)
+    }
+
     fn write(&self, offset: u64, len: u64, data: &[u8], state: u8) -> io::Result<()> {
         let first = sectors(offset)?;
         let count = usize::try_from(sectors(len)?).map_err(io::Error::other)?;
@@ -94,7 +121,7 @@ fn sectors(bytes: u64) -> io::Result<u64> {
 }
 
 fn report(error: io::Error) -> Errno {
-    tracing::error!(%error, "cannot use the overlay that holds the replayed journal");
+    tracing::error!(%error, "cannot use the overlay that keeps the device's writes on this host");
     Errno::Io
 }
 

@@ -50,6 +50,9 @@ pub struct Options {
     /// The local sockets of metads, from which a mapping that is not published learns when to freeze for a snapshot.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub metads: Vec<String>,
+    /// The absolute path of a file without which writes stay on this host. It requires [`Method::Fuse`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner_file: Option<PathBuf>,
 }
 
 impl Options {

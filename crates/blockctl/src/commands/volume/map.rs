@@ -40,6 +40,10 @@ pub struct Map {
     /// Keep udev from probing the contents, so that this host does not activate a guest's LVM or RAID.
     #[arg(long)]
     no_scan: bool,
+    /// Write to the volume only while this file exists. Other writes stay in this host's memory, and are lost with the
+    /// device. The Proxmox VE plugin uses this to migrate TPM state.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["list", "method", "read_only", "persistent"])]
+    owner_file: Option<PathBuf>,
     /// Also create the block device at every boot, for /etc/fstab.
     #[arg(long)]
     persistent: bool,
@@ -76,8 +80,11 @@ impl Map {
     fn options(&self, context: &Context, target: Option<String>) -> Result<Options> {
         let endpoints = context.control().map(|control| control.endpoints()).unwrap_or_default();
         let link_dir = std::env::var_os(LINK_DIR_VARIABLE).unwrap_or(kernel_devices::DEFAULT_LINK_DIR.into());
+        let owner_file = self.owner_file.as_ref().map(std::path::absolute).transpose();
         Ok(Options {
             method: match self.method {
+                // Only FUSE passes the writes through the mapper.
+                MethodChoice::Auto if self.owner_file.is_some() => Some(Method::Fuse),
                 MethodChoice::Auto => None,
                 MethodChoice::Ublk => Some(Method::Ublk),
                 MethodChoice::Nbd => Some(Method::Nbd),
@@ -85,6 +92,7 @@ impl Map {
             },
             read_only: self.read_only,
             no_scan: self.no_scan,
+            owner_file: owner_file.map_err(|error| Failure::io("--owner-file", &error))?,
             published: None,
             target,
             metads: endpoints.into_iter().filter(|at| client::control::is_socket(at)).collect(),
@@ -126,6 +134,7 @@ fn to_json(status: &Status) -> Value {
         "name": name, "device": device(status).map(|path| path.display().to_string()),
         "link": link(status).display().to_string(), "method": method(status), "size_bytes": record.size,
         "read_only": record.read_only, "persistent": persistent, "state": record.phase.to_string(),
+        "owner_file": record.options.owner_file.as_ref().map(|path| path.display().to_string()),
         "error": record.problem.as_ref().map(Problem::to_string),
     })
 }

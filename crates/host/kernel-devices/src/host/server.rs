@@ -246,6 +246,7 @@ impl Server {
                     published,
                     target: None,
                     metads: Vec::new(),
+                    owner_file: None,
                 }
             }
         };

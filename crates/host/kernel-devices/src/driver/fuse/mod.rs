@@ -7,14 +7,17 @@
 //! Once there is a keeper, only child processes may access the file. A thread that waits for a FUSE reply cannot be
 //! killed, so it would hold the mapper's lock against the successor that must send the reply.
 
+mod gate;
 mod server;
 
 use super::{Driver, with_module};
 use crate::context::Context;
 use crate::keeper::{Descriptors, Keeper};
+use crate::overlay::Overlay;
 use crate::record::{Device, Method};
 use crate::{links, program};
 use anyhow::{Context as _, Result, bail};
+use gate::Gate;
 use rustix::process::{getgid, getuid};
 use server::Disk;
 use std::ffi::CString;
@@ -68,7 +71,20 @@ impl FuseLoop {
     fn disk(&self, context: &Context) -> Result<Disk> {
         // The relay of a remote mapping applies the overlay itself.
         let overlay = if context.record.options.is_remote() { None } else { context.overlay()? };
-        Ok(Disk { size: self.size.clone(), connector: context.connector.clone(), client: None, overlay })
+        let gate = match &context.record.options.owner_file {
+            Some(file) => {
+                let held = Overlay::open(&context.directory.path).context("cannot open the overlay")?;
+                Some(Gate::new(file.clone(), held))
+            }
+            None => None,
+        };
+        Ok(Disk {
+            size: self.size.clone(),
+            connector: context.connector.clone(),
+            client: None,
+            overlay,
+            gate,
+        })
     }
 
     /// Starts a keeper, unless one is running.
