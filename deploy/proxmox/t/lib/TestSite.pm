@@ -36,7 +36,7 @@ $PVE::INotify::NODENAME = 'pve1';
 $PVE::Storage::Custom::Blockd::Owner::PVE_DIR = $DIR;
 $PVE::Storage::Custom::Blockd::Guests::NODES_DIR = "$DIR/nodes";
 $PVE::Storage::Custom::Blockd::Freeze::NOTE_DIR = "$DIR/frozen";
-$PVE::Storage::Custom::Blockd::Freeze::LOCK_DIR = "$DIR/locks";
+$PVE::Storage::Custom::Blockd::Guests::LOCK_DIR = "$DIR/locks";
 $PVE::Storage::Custom::Blockd::Freeze::LIMIT = $ENV{BLOCKD_TEST_FREEZE_LIMIT} // 600;
 
 sub get($name) {

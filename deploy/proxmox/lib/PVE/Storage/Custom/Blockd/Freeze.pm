@@ -20,7 +20,6 @@ use PVE::Storage::Custom::Blockd::Blockctl qw(now);
 use PVE::Storage::Custom::Blockd::Guests;
 
 our $NOTE_DIR = '/run/blockd-pve-frozen';
-our $LOCK_DIR = '/var/lock/qemu-server';
 
 # The seconds from the request to freeze until the request to thaw.
 our $LIMIT = 10;
@@ -57,8 +56,8 @@ sub hold($vmid, $input, $on_frozen) {
     local $SIG{PIPE} = 'IGNORE';
     # With this lock of Proxmox VE, no migration takes the frozen VM away, and no vzdump starts and
     # relies on a freeze that is about to end.
-    my $lock = open_file($LOCK_DIR, "lock-$vmid.conf");
-    flock($lock, LOCK_EX | LOCK_NB) or die "Proxmox VE is changing VM $vmid\n";
+    my $lock = PVE::Storage::Custom::Blockd::Guests::try_lock_vm($vmid)
+        or die "Proxmox VE is changing VM $vmid\n";
     my $guest = first { $_->{id} == $vmid } PVE::Storage::Custom::Blockd::Guests::list_local();
     my $pid = $guest && PVE::QemuServer::Helpers::vm_running_locally($vmid)
         or die "VM $vmid does not run on this host\n";

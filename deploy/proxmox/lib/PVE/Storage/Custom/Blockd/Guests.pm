@@ -8,9 +8,12 @@ package PVE::Storage::Custom::Blockd::Guests;
 
 use v5.36;
 
+use Fcntl qw(:flock);
+
 use PVE::INotify;
 
 our $NODES_DIR = '/etc/pve/nodes';
+our $LOCK_DIR = '/var/lock/qemu-server';
 
 our $DRIVE_KEY = qr/^(?:(?:ide|sata|scsi|virtio|efidisk|tpmstate|mp)\d+|rootfs)\z/;
 
@@ -88,6 +91,15 @@ sub is_running_vm($guest) {
     return 0 if !$guest->{is_vm};
     require PVE::QemuServer::Helpers;
     return !!PVE::QemuServer::Helpers::vm_running_locally($guest->{id});
+}
+
+# Takes the lock under which Proxmox VE starts and changes a VM on this node. Returns the handle that
+# holds it, or undef if another process does.
+sub try_lock_vm($vmid) {
+    mkdir($LOCK_DIR);
+    my $file = "$LOCK_DIR/lock-$vmid.conf";
+    open(my $handle, '>>', $file) or die "cannot open $file: $!\n";
+    return flock($handle, LOCK_EX | LOCK_NB) ? $handle : undef;
 }
 
 1;
