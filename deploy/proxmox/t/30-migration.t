@@ -110,17 +110,16 @@ subtest 'a restart by the HA manager fences the old VM for good' => sub {
     ok(io(path($disk), 'read -P 2 0 4k'));
 };
 
-subtest 'TPM state migrates only if the administrator has accepted the risk' => sub {
+subtest 'TPM state does not migrate through qemu-storage-daemon' => sub {
     on_node(1);
     my $vm = TestVm->start(306, my $state = alloc(306));
     configure_guest(1, 306, "lock: migrate\ntpmstate0: $STORE:$state,size=4M,version=v2.0\n");
     on_node(2);
     local $ENV{PVE_MIGRATED_FROM} = 'pve1';
-    like(error_of { activate($state) }, qr/pvesm set $STORE --blockd-migrate-tpm 1/);
+    like(error_of { TestVm->start(306, $state) }, qr/opens it with qemu-storage-daemon/);
+    deactivate($state);
     ok(!has_permit($state));
-    local $SCFG->{'blockd-migrate-tpm'} = 1;
-    activate($state);
-    ok(has_permit($state));
+    ok($vm->io('write 0 4k'), 'the source is not disturbed');
 };
 
 done_testing();

@@ -9,18 +9,7 @@ use TestVm;
 
 plan(skip_all => 'mapping needs root') if $> != 0;
 
-END {
-    for my $node (1, 2) {
-        on_node($node);
-        ctl("volume detach --device $_->{name} --disconnect", local => 1)
-            for $> == 0 ? ctl('volume attach --device --list', local => 1)->{mappings}->@* : ();
-    }
-}
-
-my sub map_volume($volname, $snapname = undef) {
-    activate($volname, $snapname);
-    return $PLUGIN->map_volume($STORE, $SCFG, $volname, $snapname);
-}
+END { unmap_all() if $> == 0 }
 
 subtest "a container's volume is mapped, grown, backed up and freed" => sub {
     my $disk = alloc(500);
@@ -78,6 +67,69 @@ subtest 'a VM with kernel devices grows and migrates' => sub {
     deactivate($disk);
     ok(!-l path($disk), 'the source unmaps it');
     ok($target->io('write -P 3 7M 4k'), 'the target continues');
+};
+
+# Maps TPM state on node 2, for a VM that is migrating there from node 1.
+my sub receive_tpm($state) {
+    on_node(2);
+    local $ENV{PVE_MIGRATED_FROM} = 'pve1';
+    return map_volume($state);
+}
+
+for my $kernel (0, 1) {
+    subtest "only the host of a VM writes its TPM state, with blockd-kernel $kernel" => sub {
+        local $SCFG->{'blockd-kernel'} = $kernel;
+        on_node(1);
+        my $state = alloc(my $vmid = 503 + $kernel);
+        configure_guest(1, $vmid, my $config = "lock: migrate\ntpmstate0: $STORE:$state,size=4M\n");
+        my $source = map_volume($state);
+        ok(io(receive_tpm($state), 'write -P 1 0 8k'), 'a target loads the state');
+        is(holder($state), 'n1');
+        ok(io($source, 'read -P 0 0 8k', 'write -P 2 0 8k'), 'the source resumes');
+
+        my $target = receive_tpm($state);
+        ok(io($target, 'read -P 2 0 8k', 'write -P 3 0 4k'), 'the next target starts afresh');
+        configure_guest(2, $vmid, $config);
+        ok(io($target, 'write -P 3 4k 4k'), 'the VM continues there');
+        ok(io($source, 'write -P 4 0 8k'), 'the source saves its state as it exits');
+        is(holder($state), 'n2');
+        ok(io(PVE::Storage::Custom::Blockd::Qemu::path($state), 'read -P 3 0 8k'), 'without effect');
+    };
+}
+
+subtest 'TPM state that a migration has copied is stored when its VM arrives' => sub {
+    my $state = alloc(505);
+    configure_guest(1, 505, "lock: migrate\ntpmstate0: local:vm-505-disk-0\n");
+    ok(io(receive_tpm($state), 'write -P 1 0 4k'));
+    ok(io(path($state), 'read -P 0 0 4k'), 'not before');
+    configure_guest(2, 505, "tpmstate0: $STORE:$state\n");
+    wait_until('the volume has the state', sub { io(path($state), 'read -P 1 0 4k') });
+
+    my $other = alloc(507);
+    ok(io(receive_tpm($other), 'write -P 1 0 4k'), 'a hook script maps the volume of another guest');
+    ok(io(path($other), 'read -P 1 0 4k'), 'its writes are not held');
+};
+
+subtest 'the TPM device of a failed target is removed, but not while the VM may arrive' => sub {
+    on_node(1);
+    my $state = alloc(506);
+    configure_guest(1, 506, "lock: migrate\ntpmstate0: $STORE:$state\n");
+    my $source = map_volume($state);
+    my $survives = sub($device) {
+        PVE::Storage::Custom::Blockd::Tpm::remove_leftovers();
+        return !!-b $device;
+    };
+    ok($survives->($source), 'the VM belongs to this host');
+    my $target = receive_tpm($state);
+    my $lock = PVE::Storage::Custom::Blockd::Guests::try_lock_vm(506);
+    ok($survives->($target), 'the target is starting');
+    undef $lock;
+    my $vm = TestVm->start(506, alloc(506));
+    # Another task must not remove the device either, whether or not it gets the volume.
+    error_of { activate($state) };
+    ok($survives->($target), 'the target waits for the state');
+    undef $vm;
+    ok(!$survives->($target), 'the target has died');
 };
 
 done_testing();

@@ -20,7 +20,7 @@ use PVE::Storage::Custom::BlockdPlugin;
 our @EXPORT = qw(
     $PLUGIN $SCFG $STORE $WORK_DIR MIB
     activate alloc configure_guest ctl deactivate error_of free holder io on_node path run
-    in_pve_cluster start_task task_succeeds volume_names wait_until
+    in_pve_cluster map_volume start_task task_succeeds unmap_all volume_names wait_until
 );
 
 use constant MIB => 1 << 20;
@@ -44,6 +44,8 @@ our $WORK_DIR = tempdir('pve-XXXX', DIR => $CLUSTER_DIR, CLEANUP => 1);
     (setting('BLOCKD_TEST_BLOCKCTL'), '--dir', $CLUSTER_DIR);
 $PVE::Storage::Custom::Blockd::LastStatus::DIR = $WORK_DIR;
 $PVE::Storage::Custom::Blockd::Guests::NODES_DIR = "$WORK_DIR/nodes";
+$PVE::Storage::Custom::Blockd::Guests::LOCK_DIR = "$WORK_DIR/locks";
+make_path(map { "$WORK_DIR/nodes/pve$_/qemu-server" } 1 .. 3);
 $PVE::Storage::Custom::Blockd::Access::SOURCE_TIMEOUT = 60;
 $PVE::Storage::Custom::Blockd::State::SHARED_DIR = "$WORK_DIR/shared";
 $PVE::Storage::Custom::Blockd::Wait::BOOT_TIMEOUT = 0;
@@ -176,6 +178,22 @@ sub activate($volname, $snapname = undef) {
 
 sub deactivate($volname, $snapname = undef) {
     return $PLUGIN->deactivate_volume($STORE, $SCFG, $volname, $snapname, {});
+}
+
+sub map_volume($volname, $snapname = undef) {
+    activate($volname, $snapname);
+    return $PLUGIN->map_volume($STORE, $SCFG, $volname, $snapname);
+}
+
+sub unmap_all() {
+    # In an END block, this variable is the test's exit code.
+    local $?;
+    for my $node (1 .. 3) {
+        on_node($node);
+        ctl("volume detach --device $_->{name} --disconnect", local => 1)
+            for PVE::Storage::Custom::Blockd::Device::list();
+    }
+    return;
 }
 
 1;

@@ -50,4 +50,14 @@ mod outages {
     fn health_changes_are_notified_once_per_cluster() -> Result<()> {
         prove("notifications")
     }
+
+    #[test]
+    #[ignore = "runs six migrations"]
+    fn a_tpm_works_after_failed_and_successful_migrations() -> Result<()> {
+        if !rustix::process::geteuid().is_root() {
+            return prerequisites::skip("the plugin's kernel devices need root");
+        }
+        prerequisites::require(&["qemu-img", "swtpm"])?;
+        prove("tpm")
+    }
 }

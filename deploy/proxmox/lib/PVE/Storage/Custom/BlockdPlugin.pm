@@ -38,6 +38,7 @@ use PVE::Storage::Custom::Blockd::Labels;
 use PVE::Storage::Custom::Blockd::LastStatus;
 use PVE::Storage::Custom::Blockd::Owner;
 use PVE::Storage::Custom::Blockd::Qemu;
+use PVE::Storage::Custom::Blockd::Tpm;
 use PVE::Storage::Custom::Blockd::Wait;
 
 use parent qw(PVE::Storage::Plugin);
@@ -165,7 +166,7 @@ sub plugindata($class, @) {
         format => [{ raw => 1 }, 'raw'],
         meta => { 'display-name' => 'blockd' },
         'advanced-properties' =>
-            { map { ("blockd-$_" => 1) } qw(kernel migrate-tpm prefix project properties) },
+            { map { ("blockd-$_" => 1) } qw(kernel prefix project properties) },
         # The storage is always shared, and the dialogs of built-in storages omit bwlimit too.
         'hidden-properties' => { shared => 1, bwlimit => 1 },
         'sensitive-properties' => {},
@@ -203,14 +204,6 @@ sub properties(@) {
             type => 'boolean',
             default => 0,
         },
-        'blockd-migrate-tpm' => {
-            title => 'Migrate TPM State',
-            description => 'Allow the live migration of VMs whose TPM state is on this storage. If'
-                . ' one fails in its last step, the TPM cannot save its state until the VM is'
-                . ' shut down and started.',
-            type => 'boolean',
-            default => 0,
-        },
         'blockd-prefix' => {
             title => 'Volume Prefix',
             description => 'Name the volumes PREFIX.vm-ID-disk-N in blockd, so that several'
@@ -239,7 +232,7 @@ sub properties(@) {
 
 sub options(@) {
     my @optional = qw(nodes disable shared content bwlimit);
-    push @optional, map { "blockd-$_" } qw(class copies encrypt kernel migrate-tpm properties);
+    push @optional, map { "blockd-$_" } qw(class copies encrypt kernel properties);
     return {
         (map { $_ => { optional => 1 } } @optional),
         (map { $_ => { optional => 1, fixed => 1 } } qw(blockd-prefix blockd-project)),
@@ -497,6 +490,11 @@ sub filesystem_path($class, $scfg, $volname, $snapname = undef, @) {
 
 sub qemu_blockdev_options($class, $scfg, $storeid, $volname, $ = undef, $options = undef, @) {
     my $export = export_name($scfg, $volname, $options->{'snapshot-name'});
+    # qemu-server 9 asks for this only if TPM state is not raw or is on iSCSI. Should that change,
+    # both nodes would write to the volume.
+    die "blockd: cannot migrate the TPM state $storeid:$volname: this version of Proxmox VE opens it"
+        . " with qemu-storage-daemon; fix: upgrade blockd-pve, or shut the VM down first\n"
+        if PVE::Storage::Custom::Blockd::Tpm::incoming_owner_file("$storeid:$volname");
     return PVE::Storage::Custom::Blockd::Qemu::blockdev($export) if !uses_device($scfg, $volname);
     my $device = PVE::Storage::Custom::Blockd::Device::path($export);
     return { driver => 'host_device', filename => $device };
@@ -504,22 +502,25 @@ sub qemu_blockdev_options($class, $scfg, $storeid, $volname, $ = undef, $options
 
 sub activate_volume($class, $storeid, $scfg, $volname, $snapname = undef, @) {
     my $export = export_name($scfg, $volname, $snapname);
-    my $may_migrate_tpm = $scfg->{'blockd-migrate-tpm'};
     my $volid = "$storeid:$volname";
+    my $owner_file = PVE::Storage::Custom::Blockd::Tpm::incoming_owner_file($volid);
     my $check_owner = sub { check_owner($storeid, $scfg, $volname, unclaimed_ok => 1) };
     if ($export =~ /\@/) {
         # Any node may read a snapshot.
         $check_owner->();
     } else {
+        # The swtpm of an earlier migration must not share the device with the new one.
+        PVE::Storage::Custom::Blockd::Device::remove($export) if $owner_file;
         my $shown;
         my $acquire = sub {
             $shown = $check_owner->();
-            PVE::Storage::Custom::Blockd::Access::acquire($volid, $export, $may_migrate_tpm);
+            PVE::Storage::Custom::Blockd::Access::acquire($volid, $export);
         };
         PVE::Storage::Custom::Blockd::Wait::until_usable($volid, $export, $acquire);
         PVE::Storage::Custom::Blockd::Hibernation::check($volid, $shown);
     }
-    PVE::Storage::Custom::Blockd::Device::create($export) if uses_device($scfg, $volname);
+    PVE::Storage::Custom::Blockd::Device::create($export, $owner_file)
+        if uses_device($scfg, $volname);
     return 1;
 }
 
@@ -535,7 +536,11 @@ sub deactivate_volume($class, $storeid, $scfg, $volname, $snapname = undef, @) {
 
 sub map_volume($class, $storeid, $scfg, $volname, $snapname = undef, @) {
     check_owner($storeid, $scfg, $volname, unclaimed_ok => 1);
-    return PVE::Storage::Custom::Blockd::Device::create(export_name($scfg, $volname, $snapname));
+    my $export = export_name($scfg, $volname, $snapname);
+    my $vmid = ($class->parse_volname($volname))[2];
+    my $tpm_device = $export !~ /\@/
+        && PVE::Storage::Custom::Blockd::Tpm::create_device("$storeid:$volname", $export, $vmid);
+    return $tpm_device || PVE::Storage::Custom::Blockd::Device::create($export);
 }
 
 sub unmap_volume($class, $storeid, $scfg, $volname, $snapname = undef, @) {

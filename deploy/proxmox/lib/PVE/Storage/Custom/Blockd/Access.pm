@@ -59,17 +59,6 @@ my sub permit_migration($volume, $holder, $vm) {
     return;
 }
 
-# The target stores the TPM state before the migration is certain to succeed. If it then fails, the
-# VM continues on the source with a volume that another node has changed, and that is thus fenced.
-my sub refuse_tpm_state($volid, $vm) {
-    my $tpm = { config => { tpmstate0 => $vm->{config}->{tpmstate0} // '' } };
-    return if !PVE::Storage::Custom::Blockd::Guests::uses($tpm, $volid);
-    my ($storeid) = split(/:/, $volid);
-    die "blockd: cannot migrate VM $vm->{id} while it runs: a failure in the last step would fence"
-        . " its TPM state $volid; fix: shut it down first, or accept that risk with"
-        . " 'pvesm set $storeid --blockd-migrate-tpm 1'\n";
-}
-
 my sub take_over($volid, $volume, $holder, $permit, $node) {
     my ($here, $there) = ($node->{name}, $holder->{node});
     # An administrator has followed the advice below.
@@ -110,15 +99,16 @@ my sub check_single_user($volid, $volume) {
 
 # Prepares for a client on this node to open the volume, or dies if none may. $volid is the name by
 # which guest configurations refer to the volume.
-sub acquire($volid, $volume, $may_migrate_tpm) {
+sub acquire($volid, $volume) {
     my ($shown, $holder) = inspect($volume);
     my $incoming = incoming_vm($volid);
-    refuse_tpm_state($volid, $incoming) if $incoming && !$may_migrate_tpm;
     my $node = $holder && !$incoming ? local_node() : undef;
     return check_single_user($volid, $volume) if $node && $holder->{node} eq $node->{name};
 
-    # A device from an earlier stay of the guest is fenced, and its cache is outdated.
-    PVE::Storage::Custom::Blockd::Device::remove_if_unused($volume);
+    # A device from an earlier stay of the guest is fenced, and its cache is outdated. But a VM
+    # that is migrating here has yet to open the device of its TPM.
+    PVE::Storage::Custom::Blockd::Device::remove_if_unused($volume)
+        if !grep { PVE::Storage::Custom::Blockd::Guests::is_running_vm($_) } users($volid);
 
     if ($incoming) {
         permit_migration($volume, $holder, $incoming);

@@ -19,6 +19,12 @@ sub path($export) {
     return "$LINK_DIR/$export";
 }
 
+# Returns the devices of this node, as blockctl describes them.
+sub list() {
+    my $list = blockctl('list the devices', [qw(volume attach --device --list)], local => 1);
+    return $list->{mappings}->@*;
+}
+
 # Unmaps the export if it is mapped. Dies if the device is in use.
 sub remove($export, %options) {
     blockctl("unmap $export", [qw(volume detach --device), $export], local => 1, missing_ok => 1, %options);
@@ -31,15 +37,16 @@ sub remove_if_unused($export) {
 
 # Unmaps the volume and all its snapshots.
 sub remove_all($volume) {
-    my $list = blockctl("unmap $volume", [qw(volume attach --device --list)], local => 1);
-    remove($_) for grep { /^\Q$volume\E(?:\@|\z)/ } map { $_->{name} } $list->{mappings}->@*;
+    remove($_) for grep { /^\Q$volume\E(?:\@|\z)/ } map { $_->{name} } list();
     return;
 }
 
-# Maps the export unless it is mapped, and returns the path of its device.
-sub create($export) {
+# Maps the export unless it is mapped, and returns the path of its device. With $owner_file, the
+# device writes to the volume only while that file exists.
+sub create($export, $owner_file = undef) {
     # Without --no-scan, the host would activate the LVM volumes and RAID arrays of its guests.
-    my @map = ("map $export", [qw(volume attach --device), $export, '--no-scan'], local => 1);
+    my @options = ('--no-scan', $owner_file ? "--owner-file=$owner_file" : ());
+    my @map = ("map $export", [qw(volume attach --device), $export, @options], local => 1);
     if (!blockctl(@map, tolerate => [MAPPING_FAILED])) {
         # The device is left over from before the guest ran on another node.
         remove($export);

@@ -1,0 +1,85 @@
+package PVE::Storage::Custom::Blockd::Tpm;
+
+# The devices that hold the TPM state of VMs.
+#
+# swtpm writes on both nodes of a live migration, whatever its outcome. Proxmox VE decides that
+# outcome by moving the VM's configuration file, so each device writes to the volume only while its
+# node has that file. See docs/decisions/0121-tpm-migration.md.
+
+use v5.36;
+
+use PVE::INotify;
+
+use PVE::Storage::Custom::Blockd::Device;
+use PVE::Storage::Custom::Blockd::Guests;
+
+my sub owner_file($vmid) {
+    my $node = PVE::INotify::nodename();
+    return "$PVE::Storage::Custom::Blockd::Guests::NODES_DIR/$node/qemu-server/$vmid.conf";
+}
+
+my sub is_running($vmid) {
+    return PVE::Storage::Custom::Blockd::Guests::is_running_vm({ id => $vmid, is_vm => 1 });
+}
+
+# Returns the ID of the VM on $node that has the volume as its TPM state.
+my sub find_vm($volid, $node) {
+    my @ids = map { $_->{id} } grep {
+        PVE::Storage::Custom::Blockd::Guests::source($_->{config}->{tpmstate0} // '') eq $volid
+    } PVE::Storage::Custom::Blockd::Guests::list($node);
+    die "blockd: cannot use $volid: it is the TPM state of the VMs "
+        . join(' and ', sort @ids)
+        . "; fix: detach it from all but one of them\n"
+        if @ids > 1;
+    return $ids[0];
+}
+
+# The variable alone proves nothing, because the programs that a hook script starts inherit it.
+my sub is_incoming_with_tpm($vmid) {
+    my $source = $ENV{PVE_MIGRATED_FROM} or return 0;
+    return !!grep { $_->{id} == $vmid && $_->{config}->{tpmstate0} }
+        PVE::Storage::Custom::Blockd::Guests::list($source);
+}
+
+# Returns the owner file if the volume is the TPM state of a VM that this process is receiving by
+# live migration, and otherwise undef.
+sub incoming_owner_file($volid) {
+    my $vmid = $ENV{PVE_MIGRATED_FROM} && find_vm($volid, $ENV{PVE_MIGRATED_FROM});
+    return $vmid ? owner_file($vmid) : undef;
+}
+
+# Returns the path of the device for swtpm, or undef if the volume is not TPM state. $named_vmid is
+# the guest in the volume's name.
+sub create_device($volid, $volume, $named_vmid) {
+    my $file = incoming_owner_file($volid);
+    if (!$file) {
+        my $vmid = find_vm($volid, PVE::INotify::nodename());
+        # No configuration names the copy that a migration has made of local TPM state. But
+        # qemu-server maps no other kind of volume.
+        $vmid //= $named_vmid if is_incoming_with_tpm($named_vmid);
+        return undef if !$vmid;
+        $file = owner_file($vmid);
+        # An earlier device may have no owner file, or hold outdated writes.
+        PVE::Storage::Custom::Blockd::Device::remove($volume) if !is_running($vmid);
+    }
+    return PVE::Storage::Custom::Blockd::Device::create($volume, $file);
+}
+
+# Removes the devices of VMs that are on other nodes. Proxmox VE leaves one behind if the source of
+# a migration cannot reach the target. It would get the volume as soon as the VM lets go of it.
+sub remove_leftovers() {
+    my $failures = '';
+    for my $device (PVE::Storage::Custom::Blockd::Device::list()) {
+        my $file = $device->{owner_file} // next;
+        my ($vmid) = $file =~ m{/qemu-server/([0-9]+)\.conf\z} or next;
+        next if -e $file;
+        # The device of an incoming VM looks unused, because swtpm opens it only in the last step.
+        my $lock = PVE::Storage::Custom::Blockd::Guests::try_lock_vm($vmid) or next;
+        next if is_running($vmid);
+        eval { PVE::Storage::Custom::Blockd::Device::remove($device->{name}); 1 } or $failures .= $@;
+    }
+    die $failures if $failures;
+    return;
+}
+
+1;
