@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The packages in the image, besides the essential ones.
-const PACKAGES: &str = "systemd,systemd-sysv,dbus,udev,kmod,fio,e2fsprogs,iproute2,procps,busybox-static,\
+const PACKAGES: &str = "systemd,systemd-sysv,dbus,udev,kmod,fio,e2fsprogs,iproute2,procps,busybox-static,swtpm,\
     lvm2,mdadm,perl,thin-provisioning-tools,nfs-kernel-server,ksmbd-tools,cifs-utils,\
     qemu-utils/bookworm-backports";
 const ADD_KERNEL: &str = include_str!("../scripts/add-kernel.sh");

@@ -9,6 +9,7 @@ mod adoption;
 mod disks;
 mod kernel_devices;
 mod nas;
+mod proxmox_devices;
 mod remote_mapping;
 mod unused_devices;
 mod workload;
