@@ -237,6 +237,9 @@ pub struct Branch {
     /// The number of copies that the healthy branch had before it was raised. This ends when all chunks are healthy.
     #[prost(uint32, optional, tag = "26")]
     pub raised_from: ::core::option::Option<u32>,
+    /// The target of the latest live migration, until it writes or another guest attaches.
+    #[prost(message, optional, tag = "700")]
+    pub follower: ::core::option::Option<Follower>,
 }
 impl ::prost::Name for Branch {
     const NAME: &'static str = "Branch";
@@ -322,6 +325,28 @@ impl ::prost::Name for MigrationPermit {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.stored.MigrationPermit".into()
+    }
+}
+/// The target of a live migration that has not written. The guest may be running on either node, so both may resume.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct Follower {
+    #[prost(message, required, tag = "1")]
+    pub node: ::proto::NodeId,
+    /// The node from which the guest migrates.
+    #[prost(message, required, tag = "2")]
+    pub source: ::proto::NodeId,
+    /// The epoch in which the target opened the volume. An older client on its node is another guest.
+    #[prost(message, required, tag = "3")]
+    pub since: ::proto::Epoch,
+}
+impl ::prost::Name for Follower {
+    const NAME: &'static str = "Follower";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.Follower".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.Follower".into()
     }
 }
 /// The attach of a guest.

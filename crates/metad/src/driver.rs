@@ -148,7 +148,10 @@ impl Driver {
             if let (Some(mut caller), MetaRequest::Attach { volume, force, .. }) = (caller, &request) {
                 caller.entry.action = schema::audit::ATTACH.into();
                 caller.entry.object = task.state.name_of(volume).unwrap_or_default();
-                caller.entry.detail = if *force { "force".into() } else { String::new() };
+                // The target of a migration also sets `force` after a clean handover.
+                let holder = task.state.resolve(volume).and_then(|branch| task.state.guest_node(branch));
+                let displaces = *force && holder.is_some_and(|node| node != from);
+                caller.entry.detail = if displaces { "force".into() } else { String::new() };
                 task.service.set_caller(token, caller);
             }
             if let MetaRequest::Heartbeat { process, .. } = &request

@@ -150,6 +150,8 @@ bugs! {
         SkipAbsenceWait = "go on without a host that may still be booting after a power failure",
         SilenceIsIdle = "extend a rewind point although the session has not answered",
         DetachOldEpoch = "accept a clean detach from a superseded session",
+        ForgetFollower = "fence the target of a migration once the source has a new session",
+        ReaderFencesSource = "fence the source of a migration for a target that has only read",
     }
 }
 

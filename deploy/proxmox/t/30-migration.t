@@ -52,6 +52,19 @@ subtest 'a migration whose target does not start leaves no permission behind' =>
     ok(!has_permit($disk));
 };
 
+subtest 'a VM that starts on the target of an abandoned migration withdraws its permission' => sub {
+    on_node(1);
+    my $vm = TestVm->start(307, my $disk = alloc(307));
+    ctl("volume migrate $disk --to n2");
+    undef $vm;
+    wait_until('the volume is detached', sub { !holder($disk) });
+    ok(has_permit($disk));
+    configure_guest(2, 307, "scsi0: $STORE:$disk\n");
+    on_node(2);
+    activate($disk);
+    ok(!has_permit($disk));
+};
+
 subtest 'a migration accepts volumes that the source does not have open' => sub {
     my ($efi, $copy) = (alloc(302), alloc(302));
     configure_guest(1, 302, "efidisk0: $STORE:$efi\nlock: migrate\nscsi0: local:vm-302-disk-0\n");

@@ -358,7 +358,7 @@ pub enum MetaRequest {
         process: ProcessNumber,
         /// The purpose of the session.
         kind: SessionKind,
-        /// Whether to displace a live guest session on another node.
+        /// Whether to displace a live guest session on another node. The target of a migration sets it to write.
         force: bool,
         /// If a connected guest continues, the epoch that it last used on this node. metad refuses the
         /// request if a guest on another node has attached since.
@@ -709,6 +709,9 @@ pub struct Attached {
     pub down: Vec<DriveId>,
     /// The keys of the branch and of its parents, or `None` if none of them is encrypted.
     pub keys: Option<BranchKeys>,
+    /// Whether the source of a live migration may still take the volume back. The node must then attach again, with
+    /// `force`, before its guest writes.
+    pub is_provisional: bool,
 }
 
 impl Attached {

@@ -68,6 +68,11 @@ for my $step ([1, 3], [3, 1]) {
     my ($from, $to) = @$step;
     subtest "the VM migrates to host $to" => sub {
         my $target = receive($from, $to);
+        if ($to == 1) {
+            # Neither VM may notice that blockd restarts during the copy of the memory.
+            ctl("dev $_") for "kill n$from", "start n$from", "kill n$to", "start n$to";
+            ok($source->{vm}->io('write 0 4k'), 'the source reconnects');
+        }
         $source->{tpm}->set(++$number);
         $target->{tpm}->load($source->{tpm}->save);
         configure_guest($to, 100, $config);

@@ -60,6 +60,7 @@ impl World {
             Effect::ExportContinued { export, point } => {
                 self.withdraw_loss_exemptions(host, point);
                 self.export_continued(export, point);
+                self.replace_point((host, run_id, export), point);
             }
             Effect::ExportReconnect { .. } => {}
             Effect::Complete { export, ticket, result } => {

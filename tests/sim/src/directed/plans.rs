@@ -244,6 +244,13 @@ impl Plan {
                 .then(&[Partition(Guest, 4000), Kill(Others, 50), Wait(100, 100)])
                 .unnoticed_takeover(),
             Bug::NoLeaseCheck => warm(&[Reads, Calm]).then(&[Partition(Guest, 7000)]).unnoticed_takeover(),
+            // The source restarts alone, and then with the target, which reconnects first.
+            Bug::ForgetFollower | Bug::ReaderFencesSource => warm(&[Calm])
+                .then(&[OpenStandby, Wait(500, 500), KeepClients])
+                .then(&[Kill(Guest, 50), Wait(1000, 2000), Reconnect(Guest), Wait(4000, 5000)])
+                .then(&[Kill(Guest, 50), Kill(Peer, 50), Wait(2000, 3000), Reconnect(Peer)])
+                .then(&[Wait(500, 4000), Reconnect(Guest), Wait(6500, 6500), Reconnect(All), SETTLE])
+                .then(&[PauseGuest, Wait(500, 500), MoveToStandby, Wait(2000, 2000), EndMigration]),
             // The migrated guest still reads through its old node, where a new guest then starts.
             Bug::ShareWithOutdatedPeer => warm(&[OnlyReads])
                 .then(&[OpenStandby, Wait(200, 200), PauseGuest, Wait(200, 200), MoveToStandby])

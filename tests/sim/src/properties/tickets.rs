@@ -36,7 +36,8 @@ impl World {
         self.require_loss(volume, &format!("device {device} has lost its claim"));
     }
 
-    fn require_loss(&mut self, volume: usize, what: &str) {
+    /// Fails the run because of `what`, unless the volume may have lost writes.
+    pub fn require_loss(&mut self, volume: usize, what: &str) {
         if self.branch_of(volume).is_some_and(|branch| !self.damage.any_loss_permitted(branch)) {
             self.fail("CLAIM", format!("{}: {what}", self.volumes[volume].name));
         }

@@ -7,7 +7,7 @@ use crate::cluster::host::Input;
 use crate::cluster::net::HostIndex;
 use crate::workload::guest::{Client, ClientState};
 use crate::world::{Phase, Scheduled, World};
-use node::{Event, ExportError, ExportInfo};
+use node::{Event, ExportError, ExportInfo, ResumePoint};
 use oracle::OpId;
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
 use proto::{ExportId, Generation, Geometry, Span, Ticket};
@@ -210,7 +210,8 @@ impl World {
     /// Attaches a volume's guest on `host`, or on a random host, unless it is attached or Kubernetes does that.
     pub fn guest_attach(&mut self, volume: usize, host: Option<HostIndex>, force: bool) {
         let v = &self.volumes[volume];
-        if v.current_client().is_some() || !v.is_live() || v.keep_detached || self.scenario.publications {
+        let is_running = v.current_client().is_some() || v.reconnects;
+        if is_running || !v.is_live() || v.keep_detached || self.scenario.publications {
             return;
         }
         // A migration in progress ends together with its source attachment.
@@ -244,6 +245,16 @@ impl World {
         }
     }
 
+    /// Records the point from which a client would resume, and returns the previous one.
+    pub fn replace_point(
+        &mut self,
+        at: (HostIndex, u64, ExportId),
+        point: ResumePoint,
+    ) -> Option<ResumePoint> {
+        let v = self.volume_of(at.0, at.1, at.2)?;
+        self.volumes[v].client(at.0, at.1, at.2)?.point.replace(point)
+    }
+
     pub fn export_opened(&mut self, host: HostIndex, run_id: u64, export: ExportId, info: &ExportInfo) {
         if self.reader_opened((host, run_id, export)) {
             return;
@@ -254,6 +265,10 @@ impl World {
         self.export_sized((host, run_id, export), info.geometry);
         if self.device_opened(host, export, info.point) {
             return;
+        }
+        if self.replace_point((host, run_id, export), info.point).is_some() {
+            // A client that resumes is the same guest to the checker.
+            return self.volumes[v].opened_standby((host, run_id, export), self.now);
         }
         let epoch = self.branch_of(v).and_then(|b| self.session_epoch(host, b));
         let standby = self.volumes[v].client(host, run_id, export).is_some_and(|c| c.standby);
@@ -297,6 +312,11 @@ impl World {
         {
             self.check_broken_ticket(v, ticket);
             self.device_broken(export);
+        }
+        if let Some(v) = self.volume_of(host, run_id, export)
+            && self.volumes[v].reconnects
+        {
+            self.require_loss(v, &format!("the export of a migrating guest on n{} is broken", host + 1));
         }
         let after = Span::micros(self.rng.within(1, 5000));
         self.schedule_event(after, host, run_id, Event::CloseExport { export });

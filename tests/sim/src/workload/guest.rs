@@ -11,6 +11,7 @@ use crate::properties::cut::Image;
 use crate::rng::Rng;
 use crate::scenario::RequestMix;
 use crate::workload::layout::{InvalidRead, Layout, locate_block};
+use node::ResumePoint;
 use oracle::{Entry, OpId, OpKind, Outcome, VolumeNumber, ZERO};
 use proto::limits::{BLOCK, SECTOR};
 use proto::message::{BlockState, Run};
@@ -56,6 +57,8 @@ pub struct Client {
     pub standby: bool,
     /// The ticket with which a published volume was opened.
     pub ticket: Option<u64>,
+    /// The point from which the client would resume, once it has been open.
+    pub point: Option<ResumePoint>,
     /// The volume size in blocks, as last reported to this export.
     pub size: u64,
     pending: BTreeMap<Ticket, Pending>,
@@ -105,6 +108,8 @@ pub struct Volume {
     pub keep_detached: bool,
     /// The guest issues no requests because it is about to migrate.
     pub frozen: bool,
+    /// Both ends of the guest's migration outlive their node's process, and a script reconnects them.
+    pub reconnects: bool,
     /// The guest only reads.
     pub is_idle: bool,
     /// The guest stays idle until this time.
@@ -147,6 +152,7 @@ impl Volume {
             trashed: false,
             keep_detached: false,
             frozen: false,
+            reconnects: false,
             is_idle: false,
             idle_until: Time::ZERO,
             freezer: Freezer::default(),
@@ -191,6 +197,7 @@ impl Volume {
             displaced: false,
             standby: false,
             ticket: None,
+            point: None,
             size: 0,
             pending: BTreeMap::new(),
         });

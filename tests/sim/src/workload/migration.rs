@@ -73,6 +73,32 @@ impl World {
         true
     }
 
+    /// Resumes the latest client on `host`, if it has lost its export.
+    pub fn reconnect(&mut self, volume: usize, host: HostIndex) {
+        let v = &mut self.volumes[volume];
+        let lost = v.clients.iter().rfind(|c| c.host == host).filter(|c| !c.alive());
+        let Some(&Client { point: Some(from), displaced, standby, .. }) = lost else { return };
+        let run_id = self.hosts[host].run_id;
+        let export = ExportId(self.rng.next() >> 1);
+        v.add_client(host, run_id, export, self.now);
+        let client = v.clients.last_mut().expect("a client was just added");
+        client.point = Some(from);
+        client.displaced = displaced;
+        client.standby = standby;
+        let event = Event::ResumeExport { export, volume: v.name.clone(), from };
+        self.input(host, run_id, Input::Event(event));
+    }
+
+    /// Ends a migration whose clients reconnect. Both must have the volume open.
+    pub fn end_reconnecting(&mut self, volume: usize) {
+        let v = &mut self.volumes[volume];
+        v.reconnects = false;
+        if v.clients.iter().filter(|c| c.state == ClientState::Open).count() < 2 {
+            self.require_loss(volume, "an end of its migration could not reconnect");
+        }
+        self.end_migration(volume);
+    }
+
     /// Resumes a frozen guest. It continues on the standby export if that is open and no request is in flight.
     pub fn move_to_standby(&mut self, volume: usize) {
         let v = &mut self.volumes[volume];

@@ -113,8 +113,9 @@ impl Branch {
         // Two entries suffice: they name different nodes, so at least one differs from `node`.
         self.guests().into_iter().flatten().find(|(n, _)| *n != node).filter(|(_, e)| *e > after)
     }
-    /// Records a guest attach.
+    /// Records the attach of a guest that may write. Unless that is the source of a migration, the migration ends.
     pub(crate) fn note_guest(&mut self, node: NodeId, epoch: Epoch) {
+        self.follower = self.follower.filter(|follower| follower.source == node);
         if self.latest_guest.is_some_and(|latest| latest.node != node) {
             self.other_guest = self.latest_guest;
         }

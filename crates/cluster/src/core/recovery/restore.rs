@@ -167,6 +167,8 @@ impl MetaState {
             b.session = None;
             b.assigned = None;
             b.sealing = None;
+            // The target of a migration may have written after the backup.
+            b.follower = None;
             b.clean = false;
             b.loss_accepted = false;
             // The backup does not know why replicas were dropped after it.

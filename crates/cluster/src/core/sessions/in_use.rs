@@ -87,11 +87,19 @@ impl MetaState {
     /// Returns a reported guest of the branch, unless that guest could not resume anyway.
     pub fn reported_guest(&self, branch: BranchId) -> Option<(NodeId, OpenView)> {
         let row = self.branches.get(&branch)?;
-        row.guests().into_iter().flatten().find_map(|(node, _)| {
-            let oldest = row.superseded(node, Some(Epoch(0))).map_or(Epoch(0), |(_, epoch)| epoch);
-            let current = OpenView::Volume(branch, oldest)..=OpenView::Volume(branch, Epoch(u32::MAX));
-            Some((node, *self.client_report(node)?.views.range(current).next()?))
-        })
+        let writers = row.guests().into_iter().flatten().map(|(node, _)| {
+            (node, row.superseded(node, Some(Epoch(0))).map_or(Epoch(0), |(_, epoch)| epoch))
+        });
+        let follower = row.follower.map(|follower| (follower.node, follower.since));
+        writers
+            .chain(follower)
+            .find_map(|(node, oldest)| Some((node, self.reported_on(node, branch, oldest)?)))
+    }
+
+    /// Returns a reported client on `node` that has used the branch in the epoch `oldest` or later.
+    pub(super) fn reported_on(&self, node: NodeId, branch: BranchId, oldest: Epoch) -> Option<OpenView> {
+        let current = OpenView::Volume(branch, oldest)..=OpenView::Volume(branch, Epoch(u32::MAX));
+        self.client_report(node)?.views.range(current).next().copied()
     }
 
     /// Returns the node on which a guest has the branch attached, or is expected to attach it.

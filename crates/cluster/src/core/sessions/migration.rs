@@ -7,6 +7,10 @@
 //!    target.
 //! 4. The target attaches normally.
 //!
+//! Between its open and its first write, the target is the branch's *follower*. Only that write shows where the guest
+//! runs, so until then neither node supersedes the other, however many sessions come and go. While the source has no
+//! session, the follower gets a *provisional* one. It only reads, and the source may take it back.
+//!
 //! Permits and reservations expire, so an abandoned migration needs no cleanup and an old permit cannot steal
 //! a volume. A forced permit lets the node take the volume over immediately; the previous guest then gets I/O
 //! errors.
@@ -16,9 +20,10 @@
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::state::MetaState;
-use crate::stored::{HandOver, Migrate, MigrationPermit, Phase, Reserved};
-use proto::control::{MetaRefusal, MetaResponse, RemoteSession};
-use proto::{BranchId, NodeId};
+use crate::stored::{Attach, Branch, Follower, HandOver, Migrate, MigrationPermit, Phase, Reserved};
+use proto::bugs::Bug;
+use proto::control::{MetaRefusal, MetaResponse, RemoteSession, SessionKind};
+use proto::{BranchId, Epoch, NodeId};
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
 use schema::v1;
@@ -29,6 +34,44 @@ pub(crate) const PERMIT_VALID_MS: u64 = 10 * 60 * 1000;
 /// How long the volume is reserved for the target after a handover.
 const RESERVATION_MS: u64 = 10 * 1000;
 
+impl Branch {
+    /// Returns whether the request resumes the follower.
+    pub(super) fn is_from_follower(&self, request: &Attach) -> bool {
+        request.kind == SessionKind::Guest
+            && self.follower.is_some_and(|follower| {
+                follower.node == request.node && request.after.is_some_and(|after| after >= follower.since)
+            })
+    }
+
+    /// Returns whether the follower has the session.
+    pub(super) fn is_provisional(&self) -> bool {
+        self.follower.zip(self.guest()).is_some_and(|(follower, session)| follower.node == session.node)
+    }
+
+    /// Returns whether the request resumes a source whose follower has the session.
+    pub(super) fn is_reclaimed_by(&self, request: &Attach) -> bool {
+        let resumes = request.kind == SessionKind::Guest && request.after.is_some();
+        resumes
+            && self.is_provisional()
+            && self.follower.is_some_and(|follower| follower.source == request.node)
+    }
+
+    /// Ends the migration in favour of the follower.
+    fn promote_follower(&mut self) {
+        if let Some(follower) = self.follower.take() {
+            self.note_handover(follower.source, follower.node);
+        }
+    }
+
+    /// Ends the migration in favour of the node that has the session.
+    fn end_migration(&mut self) {
+        if self.is_provisional() {
+            self.promote_follower();
+        }
+        self.follower = None;
+    }
+}
+
 impl MetaState {
     /// Consumes the node's permit, if it has one, and returns the location of the current session.
     pub(crate) fn admit_remote_attachment(&mut self, branch: BranchId, node: NodeId) -> Option<MetaResponse> {
@@ -38,7 +81,31 @@ impl MetaState {
         row.migration.filter(|m| m.to == node && uptime_ms <= m.until_uptime_ms).and(row.guest())?;
         let Some(session) = session else { return Some(MetaResponse::Refused(MetaRefusal::NotReady)) };
         row.migration = None;
+        // A second attempt on the same node may share the attachment of the first, and with it the older epoch.
+        let earlier = row.follower.filter(|follower| follower.node == node);
+        let since = earlier.map_or(session.epoch, |follower| follower.since);
+        row.end_migration();
+        row.follower = Some(Follower { node, source: session.node, since });
         Some(MetaResponse::RemoteSession(session))
+    }
+
+    /// Resumes the follower. Its request has `force` if a write is waiting.
+    pub(super) fn attach_follower(&mut self, at: u64, branch: BranchId, request: &Attach) -> MetaResponse {
+        let is_held = self.blocking_holder(branch, request).is_some();
+        if is_held && !request.force {
+            let session = self.remote_session(branch);
+            return session.map_or(MetaResponse::Refused(MetaRefusal::NotReady), MetaResponse::RemoteSession);
+        }
+        let row = &self.branches[&branch];
+        // A source also hands over an idle session if its guest is merely slow to reconnect.
+        let is_handed_over = row.guest().is_none() && row.in_use_on(self.uptime_ms()) == Some(request.node);
+        let source_client =
+            row.follower.and_then(|follower| self.reported_on(follower.source, branch, Epoch(0)));
+        let has_source_left = is_handed_over && source_client.is_none();
+        if request.force || has_source_left || Bug::ReaderFencesSource.fires() {
+            self.branches.get_mut(&branch).expect("looked up above").promote_follower();
+        }
+        self.grant_session(at, branch, request, false, is_held)
     }
 
     /// Returns the location of the guest's session, unless that does not expose the volume's new size yet.
@@ -87,6 +154,9 @@ impl Apply for Migrate {
         if to.is_none() && row.pending_migration(uptime_ms).is_none() {
             return Err(AdminRefusal::NoMigration { name });
         }
+        if to.is_some() && force.is_some() {
+            row.end_migration();
+        }
         let attached = row.guest().is_some();
         let target = to.filter(|to| from.is_some_and(|from| from != *to));
         let until_uptime_ms = uptime_ms + PERMIT_VALID_MS;
@@ -131,7 +201,10 @@ impl Apply for HandOver {
         if let (Some(from), MetaResponse::Ok) = (from, &response) {
             let until_uptime_ms = state.uptime_ms() + RESERVATION_MS;
             let row = state.branches.get_mut(&branch).expect("it had a session");
-            row.note_handover(from, to);
+            // The attach of a follower decides whether the source is superseded.
+            if row.follower.is_none_or(|follower| follower.node != to) {
+                row.note_handover(from, to);
+            }
             row.reserved_for = Some(Reserved { node: to, until_uptime_ms });
             let name = state.branch_name(branch);
             let from = state.node_name(from);

@@ -176,7 +176,11 @@ impl MetaState {
             return refused(MetaRefusal::OldEpoch { epoch: current });
         }
         let is_migratable = self.publication(row.volume).is_some_and(|own| own.migration.is_some());
-        if !is_migratable && let Some((node, epoch)) = row.superseded(request.node, request.after) {
+        let follows = row.is_from_follower(request) && !Bug::ForgetFollower.fires();
+        if !is_migratable
+            && !follows
+            && let Some((node, epoch)) = row.superseded(request.node, request.after)
+        {
             return refused(MetaRefusal::Superseded { epoch, node });
         }
         if let Some(job) = self.shrinking(branch).filter(|_| request.kind == SessionKind::Guest) {
@@ -195,6 +199,12 @@ impl MetaState {
         };
         if is_migratable && request.kind == SessionKind::Guest {
             return self.attach_migratable(at, branch, request);
+        }
+        if follows {
+            return self.attach_follower(at, branch, request);
+        }
+        if row.is_reclaimed_by(request) {
+            return self.grant_session(at, branch, request, false, false);
         }
         // A takeover permit applies only to a guest that starts fresh, not to one that resumes an earlier
         // attachment.
@@ -256,7 +266,7 @@ impl MetaState {
     }
 
     /// Opens the session for an attach that has passed all checks. `permitted` means that it is a takeover.
-    fn grant_session(
+    pub(super) fn grant_session(
         &mut self,
         at: u64,
         branch: BranchId,
@@ -278,9 +288,13 @@ impl MetaState {
                 // No earlier guest may resume, not even one on this node.
                 row.note_guest(NO_NODE, epoch);
             }
-            row.note_guest(request.node, epoch);
+            // A provisional session changes nothing, so it supersedes no guest.
+            if !row.is_from_follower(request) {
+                row.note_guest(request.node, epoch);
+            }
             if permitted || request.after.is_none_or(|known| known < row.handover_chain_start) {
                 row.handover_chain_start = epoch;
+                row.follower = None;
             }
             row.migration = None;
             row.reserved_for = None;
@@ -331,7 +345,7 @@ impl MetaState {
     ///
     /// A session does not block if it is dead. That is the case if its node runs a newer process, or if its
     /// node is marked down and no other node reaches it over the data network.
-    fn blocking_holder(&self, branch: BranchId, request: &Attach) -> Option<MetaRefusal> {
+    pub(super) fn blocking_holder(&self, branch: BranchId, request: &Attach) -> Option<MetaRefusal> {
         let row = &self.branches[&branch];
         let held = |node, live| MetaRefusal::AttachedElsewhere {
             node,
@@ -356,7 +370,7 @@ impl MetaState {
     }
 
     /// Refuses a new guest that would fence one that has yet to reconnect. Like a session, that guest loses the volume
-    /// only if its node is down and unreachable.
+    /// only if its node is down and unreachable, and even then not to the target of its own migration.
     fn expected_elsewhere(&self, branch: BranchId, request: &Attach) -> Option<MetaRefusal> {
         let row = &self.branches[&branch];
         let (node, _) = self.reported_guest(branch)?;
@@ -366,7 +380,9 @@ impl MetaState {
         let name = self.node_name(node);
         let refusal =
             MetaRefusal::AttachedElsewhere { node, name, epoch: row.epoch, live, in_use_ms_ago: None };
-        (is_new && !is_local && (live || !request.holder_unreachable)).then_some(refusal)
+        let is_target =
+            row.pending_migration(self.uptime_ms()).is_some_and(|permit| permit.to == request.node);
+        (is_new && !is_local && (live || is_target || !request.holder_unreachable)).then_some(refusal)
     }
 
     /// Keeps a guest from resuming even if its session has detached cleanly, which leaves the epoch unchanged.
@@ -408,6 +424,7 @@ impl MetaState {
             has_outdated: row.has_outdated,
             down: self.drives_down(),
             keys: self.keys_to_read(branch),
+            is_provisional: row.is_provisional(),
         })
     }
 

@@ -38,7 +38,7 @@ pub(super) struct Attaching {
     /// Whether guests were already using the volume. They wait without a deadline, but give up at once if another
     /// guest has the session.
     resuming: bool,
-    /// Whether to take the session from its holder, because a guest is writing and the handover has failed.
+    /// Whether to take the session from its holder, or from the source of a migration, because a guest is writing.
     force: bool,
     /// Whether the attachment was remote.
     was_remote: bool,
@@ -91,9 +91,11 @@ impl Attaching {
     /// Continues from a remote attachment. Only a guest that is writing takes the session by force.
     pub fn continue_from(&mut self, remote: Remote, departure: Departure) {
         self.was_remote = true;
-        self.force = departure == Departure::HolderLost && remote.needs_session();
+        let is_lost = departure == Departure::HolderLost;
+        // A source that gets the session back has nothing to announce, but a target announces its first write.
+        self.force = remote.needs_session() && (is_lost || remote.accepts_new_exports());
         self.handed_over_by = (departure == Departure::HandedOver).then_some(remote.holder());
-        self.fallback = (!self.force).then(|| Box::new(remote));
+        self.fallback = (!(is_lost && self.force)).then(|| Box::new(remote));
     }
 
     /// Starts over as a first attach, after the open exports were broken.
@@ -201,6 +203,8 @@ impl Attachment {
             if has_ticket {
                 // metad takes this as the target's first write, which fences the source of the migration.
                 attaching.force = by_ticket && attaching.was_remote && self.requests.has_queued_write();
+            } else if self.is_provisional {
+                attaching.force = self.requests.has_queued_write();
             }
             let target = attaching.target.get_or_insert_with(|| match resumed {
                 Some((_, epoch)) if by_ticket => (self.volume.clone(), Some(epoch)),

@@ -105,6 +105,12 @@ impl Attachment {
     /// Passes a request to whatever serves the attachment, or queues it.
     pub(super) fn submit(&mut self, cx: &mut Context, request: PendingRequest) {
         match &mut self.phase {
+            // metad must first learn that the guest runs here. The next attach request tells it.
+            Phase::Session(local) if self.is_provisional && local.is_serving() && request.op.writes() => {
+                self.requests.enqueue(request);
+                self.close_session(cx);
+                cx.outbox.needs_maintenance = true;
+            }
             Phase::Session(local) if local.is_serving() && local.moving.is_none() => {
                 local.send(cx.outbox, volume::Event::Guest(self.requests.start(request)));
             }
@@ -246,9 +252,10 @@ impl Attachments {
     }
 
     /// Returns the guest attachment that a new export of the volume `name` shares, creating it if necessary.
-    /// Remote attachments are skipped: metad decides whether a new export may join one.
+    /// Remote and provisional attachments are skipped: metad decides whether a new export may join one.
     pub(super) fn find_or_create(&mut self, cx: &mut Context, name: String) -> AttachmentId {
         let has_name = |attachment: &Attachment| match (&attachment.phase, &attachment.volume) {
+            _ if attachment.is_provisional => false,
             // Only a client with the same ticket may share the session of a published volume.
             (Phase::Session(_), VolumeRef::Name(requested)) if requested.contains(':') => *requested == name,
             (Phase::Session(local), _) => local.name == name,
@@ -390,6 +397,7 @@ impl Attachments {
     pub(super) fn break_open_exports(&mut self, cx: &mut Context, id: AttachmentId) {
         let Some(attachment) = self.all.get_mut(&id) else { return };
         attachment.last_session = None;
+        attachment.is_provisional = false;
         if let Phase::Attaching(attaching) = &mut attachment.phase {
             attaching.restart(cx.now);
         }

@@ -12,8 +12,9 @@
 //! Whichever guest continues therefore gets the volume, and neither sees an error. If the holder's guests leave
 //! before any write on the other side, the remote attachment inherits the session.
 //!
-//! The two nodes form a pair. If any other session takes the volume, for example by force, the remote side's exports
-//! break. See `docs/internals/consistency.md#live-migration`.
+//! The two nodes form a pair. Until the target writes, metad keeps that pair across restarts of either node. If any other
+//! guest takes the volume, for example by force, the remote side's exports break.
+//! See `docs/internals/consistency.md#live-migration`.
 //!
 //! A volume that was opened with a ticket moves only one way, and metad decides by the ticket whether a guest may
 //! continue. See `docs/decisions/0087-read-write-many.md`.
@@ -73,6 +74,7 @@ impl Attachment {
     pub(super) fn become_remote(&mut self, cx: &mut Context, mut remote: Remote) {
         remote.has_ticket = self.ticket().is_some();
         self.phase = Phase::Remote(remote);
+        self.is_provisional = false;
         self.idle_since = None;
         cx.outbox.needs_maintenance = true;
         self.start_serving(cx);
@@ -116,10 +118,19 @@ impl Attachments {
         if !self.join_remote(cx, id, node, epoch)
             && let Some(attachment) = self.all.get_mut(&id)
         {
-            attachment.last_session = Some((branch, epoch));
-            let point = ResumePoint::Volume { branch, epoch };
+            // A guest that continues keeps its epoch. The holder's new session may yet find that writes were lost, which
+            // supersedes only the guests of older epochs.
+            let continues = attachment.has_continuing_exports() && attachment.ticket().is_none();
+            let resumed = attachment.last_session.filter(|(previous, _)| continues && *previous == branch);
+            let own_epoch = resumed.map_or(epoch, |(_, epoch)| epoch);
+            attachment.last_session = Some((branch, own_epoch));
+            let point = ResumePoint::Volume { branch, epoch: own_epoch };
             let info = ExportInfo { volume, name, branch, geometry, read_only: false, point };
-            attachment.become_remote(cx, Remote::new(node, info));
+            let mut remote = Remote::new(node, info);
+            if resumed.is_some() {
+                remote.follow(cx.now, epoch);
+            }
+            attachment.become_remote(cx, remote);
         }
     }
 

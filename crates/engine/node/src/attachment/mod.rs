@@ -95,6 +95,8 @@ struct Attachment {
     /// The branch and epoch of the latest session that served the open and resuming exports. They may continue only
     /// if no other guest has attached since.
     last_session: Option<(BranchId, Epoch)>,
+    /// Whether the latest session must not write. See [`Attached::is_provisional`].
+    is_provisional: bool,
     /// Passes from a session that has ended without unflushed writes to the next one.
     flush_proof: Option<Box<volume::FlushProof>>,
     exports: BTreeMap<ExportId, Export>,
@@ -216,6 +218,7 @@ impl Attachments {
             kind,
             phase: Phase::Attaching(Attaching::new(cx, false)),
             last_session: None,
+            is_provisional: false,
             flush_proof: None,
             exports: BTreeMap::new(),
             requests: Requests::default(),

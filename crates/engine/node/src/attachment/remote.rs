@@ -5,7 +5,7 @@
 //! handover.
 //!
 //! metad is involved only when the holder releases the session or stops responding. In the latter case a writing
-//! guest takes the session by force, while a reading guest gets it only if metad considers it free.
+//! guest takes the session by force, while a reading guest learns where the session is now, or gets a provisional one.
 
 use super::Context;
 use super::requests::{PendingRequest, Requests};
@@ -76,6 +76,8 @@ pub(super) struct Remote {
     handed_over: bool,
     /// Whether the volume was opened as `NAME:TICKET`.
     pub has_ticket: bool,
+    /// The holder's epoch, if the attachment has followed the holder into a later session.
+    followed_epoch: Option<Epoch>,
     reads: BTreeMap<Ticket, Read>,
     /// Unanswered requests by token.
     outstanding: BTreeMap<u64, Purpose>,
@@ -99,6 +101,7 @@ impl Remote {
             info,
             handed_over: false,
             has_ticket: false,
+            followed_epoch: None,
             reads: BTreeMap::new(),
             outstanding: BTreeMap::new(),
             paused_until: None,
@@ -115,9 +118,19 @@ impl Remote {
         Remote { handed_over: true, ..Remote::new(holder, info) }
     }
 
+    /// Pairs the attachment with the holder's session of `epoch`, after a pause in which the holder can start it.
+    pub fn follow(&mut self, now: Time, epoch: Epoch) {
+        self.followed_epoch = Some(epoch);
+        self.on_unavailable(now);
+    }
+
     /// Starts over with fresh timeouts, after metad has reported that the holder still has the session.
     pub fn resume(&mut self, now: Time) {
-        *self = Remote { handed_over: self.handed_over, ..Remote::new(self.holder, self.info.clone()) };
+        *self = Remote {
+            handed_over: self.handed_over,
+            followed_epoch: self.followed_epoch,
+            ..Remote::new(self.holder, self.info.clone())
+        };
         self.on_unavailable(now);
     }
 
@@ -199,8 +212,7 @@ impl Remote {
         cx.outbox.needs_maintenance = true;
     }
 
-    /// Runs the timers and sends the requests that are due. `epoch` is that of the session this attachment is paired
-    /// with.
+    /// Runs the timers and sends the requests that are due. `epoch` is that of the attachment's last session.
     pub fn maintain(&mut self, cx: &mut Context, epoch: Epoch, requests: &Requests) -> Option<Departure> {
         let now = cx.now;
         let elapsed = |time: Option<Time>, delay: Span| time.is_some_and(|time| time + delay <= now);
@@ -226,6 +238,7 @@ impl Remote {
             self.handover_sent_at = None;
             self.outstanding.retain(|_, purpose| *purpose != Purpose::Handover);
         }
+        let epoch = self.followed_epoch.unwrap_or(epoch);
         let scope = Scope { branch: self.info.branch, epoch, ..Scope::default() };
         for (purpose, request) in self.unsent_requests(requests) {
             let token = cx.metad.next_peer_token();
@@ -298,7 +311,7 @@ impl Remote {
                     cx.complete(&requests.finish(ticket)?, Err(GuestError::Io));
                 }
             }
-            // The holder now runs an unrelated session. metad decides whether this guest may continue.
+            // The holder now runs another session. metad decides whether this guest may continue.
             (_, Reply::Refused { refusal: Refusal::OldEpoch, .. }) => return Some(Departure::HolderLost),
             // The holder's session is recovering, closing or missing, so it has also lost the standby request.
             _ => {

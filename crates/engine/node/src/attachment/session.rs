@@ -316,6 +316,7 @@ impl Attachments {
         };
         let instance = self.instances.allocate(id);
         let keys = attached.keys.clone();
+        let is_provisional = attached.is_provisional;
         let mut local = LocalSession {
             attachment: id,
             instance,
@@ -355,6 +356,7 @@ impl Attachments {
         attachment.requests.prepend(displaced.requests);
         attachment.phase = Phase::Session(local);
         attachment.last_session = Some((branch, epoch));
+        attachment.is_provisional = is_provisional;
         self.follow_rename(cx, id, name);
     }
 

@@ -1,5 +1,6 @@
 //! Live migration: a volume is open on two nodes, and its session moves to the node that writes.
 
+use super::resume::request_resume;
 use super::*;
 
 const MIB: u64 = 1 << 20;
@@ -123,14 +124,14 @@ fn target_that_has_only_read_inherits_the_session() {
 }
 
 #[test]
-fn restarted_source_keeps_the_volume_for_its_guest() {
+fn new_guest_on_a_restarted_source_ends_the_migration() {
     let (mut cluster, branch) = migrating(1);
     cluster.kill(1);
     cluster.run(Span::millis(300));
     cluster.start(1);
     cluster.open(1, 3, "v");
     assert_eq!(cluster.metad.holder(branch), Some(NodeId(1)));
-    // The target's export breaks, because the session that it was paired with has ended.
+    // The target's export breaks, because it belongs to the previous guest.
     assert!(cluster.execute(2, 2, GuestOp::Read { offset: 0, len: 4096 }, Span::secs(20)).is_err());
     cluster.write(1, 3, 4096, &[2; 4096]);
 }
@@ -315,4 +316,113 @@ fn read_that_the_holder_keeps_refusing_fails() {
     assert!(matches!(result, Err(GuestError::Io)), "{result:?}");
     assert_eq!(cluster.read(2, 2, 0, 4096), [1; 4096]);
     assert_eq!(cluster.metad.holder(branch), Some(NodeId(1)));
+}
+
+/// The time for a request that may have to outwait the timeouts of a remote attachment.
+const PATIENCE: Span = Span::secs(50);
+
+/// Reconnects the client of export `previous` as `export`. Returns whether it may continue.
+#[track_caller]
+fn reconnect(cluster: &mut Cluster, node: u32, previous: u64, export: u64) -> bool {
+    request_resume(cluster, node, previous, export);
+    cluster.wait_for(Span::secs(8), |cluster| cluster.is_open(export) || cluster.is_broken(export));
+    !cluster.is_broken(export)
+}
+
+/// Starts a node, and lets it mount its drive and outwait the leases of its previous process.
+fn start(cluster: &mut Cluster, node: u32) {
+    cluster.start(node);
+    cluster.run(Span::secs(5));
+}
+
+fn can_write(cluster: &mut Cluster, node: u32, export: u64, value: u8) -> bool {
+    let write = cluster.submit_write(node, export, 0, &[value; 4096]);
+    cluster.wait(export, write, PATIENCE).is_ok()
+}
+
+/// Like [`migrating`], but the source's blockd has been away for so long that the target reads through its own session.
+fn without_source() -> (Cluster, BranchId) {
+    let (mut cluster, branch) = migrating(1);
+    cluster.kill(1);
+    cluster.execute(2, 2, GuestOp::Read { offset: 0, len: 4096 }, PATIENCE).unwrap();
+    assert_eq!(cluster.metad.holder(branch), Some(NodeId(2)));
+    (cluster, branch)
+}
+
+#[test]
+fn migration_completes_after_restarts_of_either_node_in_any_order() {
+    let orders: [&[u32]; 4] = [&[1], &[2], &[1, 2], &[2, 1]];
+    for nodes in orders {
+        let (mut cluster, branch) = migrating(1);
+        nodes.iter().for_each(|node| cluster.kill(*node));
+        nodes.iter().for_each(|node| start(&mut cluster, *node));
+        let export = |node: u32| u64::from(if nodes.contains(&node) { node + 10 } else { node });
+        for &node in nodes {
+            assert!(reconnect(&mut cluster, node, node.into(), export(node)), "{nodes:?}");
+        }
+        cluster.write(1, export(1), 0, &[2; 4096]);
+        assert_eq!(cluster.read(2, export(2), 0, 4096), [2; 4096], "{nodes:?}");
+        assert_eq!(cluster.metad.holder(branch), Some(NodeId(1)), "{nodes:?}");
+        let point = |node| cluster.seen.opened[&ExportId(export(node))].point;
+        assert_eq!(point(1) != point(2), nodes.contains(&1), "{nodes:?}: the target keeps its own epoch");
+        cluster.write(2, export(2), 0, &[3; 4096]);
+        assert_eq!(cluster.read(1, export(1), 0, 4096), [3; 4096], "{nodes:?}");
+    }
+}
+
+#[test]
+fn source_continues_after_a_long_outage_whether_or_not_the_target_remains() {
+    for is_cancelled in [false, true] {
+        let (mut cluster, _) = without_source();
+        if is_cancelled {
+            cluster.close(2, 2);
+        }
+        start(&mut cluster, 1);
+        assert!(reconnect(&mut cluster, 1, 1, 3));
+        cluster.write(1, 3, 0, &[2; 4096]);
+        if !is_cancelled {
+            assert_eq!(cluster.read(2, 2, 0, 4096), [2; 4096]);
+            assert!(can_write(&mut cluster, 2, 2, 3));
+        }
+    }
+}
+
+#[test]
+fn write_or_new_guest_on_the_target_fences_an_absent_source() {
+    for is_new_guest in [false, true] {
+        let (mut cluster, _) = without_source();
+        if is_new_guest {
+            cluster.open(2, 4, "v");
+        } else {
+            assert!(can_write(&mut cluster, 2, 2, 2));
+        }
+        start(&mut cluster, 1);
+        assert!(!reconnect(&mut cluster, 1, 1, 3), "new guest: {is_new_guest}");
+        assert!(can_write(&mut cluster, 2, 2, 3));
+    }
+}
+
+#[test]
+fn takeover_fences_both_ends_of_an_interrupted_migration() {
+    let (mut cluster, _) = without_source();
+    start(&mut cluster, 1);
+    cluster.take_over(3, 4, "v");
+    assert!(!reconnect(&mut cluster, 1, 1, 3));
+    assert!(!can_write(&mut cluster, 2, 2, 2));
+    assert_eq!(cluster.read(3, 4, 0, 4096), [1; 4096]);
+}
+
+#[test]
+fn migrated_guest_survives_a_long_outage_of_its_node_at_any_step_of_the_handover() {
+    for after in 0..8 {
+        let (mut cluster, _) = migrating(1);
+        cluster.submit_write(2, 2, 0, &[2; 4096]);
+        cluster.run(Span::micros(after * 400));
+        cluster.kill(2);
+        // The source's export is still open, and asks for the session meanwhile.
+        cluster.run(Span::secs(35));
+        start(&mut cluster, 2);
+        assert!(reconnect(&mut cluster, 2, 2, 3), "after {after}");
+        assert!(can_write(&mut cluster, 2, 3, 3), "after {after}");
+    }
 }

@@ -10,7 +10,7 @@ fn resume(cluster: &mut Cluster, previous: u64, export: u64) -> bool {
     await_verdict(cluster, export)
 }
 
-fn request_resume(cluster: &mut Cluster, node: u32, previous: u64, export: u64) {
+pub(super) fn request_resume(cluster: &mut Cluster, node: u32, previous: u64, export: u64) {
     let info = cluster.seen.opened[&ExportId(previous)].clone();
     cluster
         .inject(node, Event::ResumeExport { export: ExportId(export), volume: info.name, from: info.point });

@@ -61,6 +61,47 @@ fn session_follows_the_writer_while_two_qemus_have_the_volume_open() -> Result<(
 }
 
 #[test]
+#[ignore = "outwaits the 30 s after which a target stops waiting for its source"]
+fn both_qemus_survive_restarts_and_outages_of_blockd_during_a_migration() -> Result<()> {
+    prerequisites::require(&["qemu-storage-daemon", "qemu-io"])?;
+    let cluster = Host::shared()?.cluster(3).start()?;
+    cluster.create_volume("v", "64MiB")?;
+    let mut source = StorageDaemon::start(&cluster, "n1", "v")?;
+    cluster.ctl("volume migrate v --to n2")?;
+    let mut target = StorageDaemon::start(&cluster, "n2", "v")?;
+
+    for (pattern, node, signal) in
+        [(1, "n1", "TERM"), (2, "n1", "KILL"), (3, "n2", "TERM"), (4, "n2", "KILL")]
+    {
+        cluster.signal(node, signal)?;
+        cluster.start(node)?;
+        source.io(&[&format!("write -P {pattern} 0 4k")])?;
+        target.io(&[&format!("read -P {pattern} 0 4k")])?;
+        assert_eq!(session_node(&cluster)?, "n1");
+        cluster.wait_until_healed()?;
+    }
+
+    cluster.kill("n1")?;
+    wait_until("the target to get a session", 120, || {
+        let shown = cluster.show("v")?;
+        Ok(shown["session"]["node"] == "n2" && shown["session"]["kind"] == "guest")
+    })?;
+    target.io(&["read -P 4 0 4k"])?;
+    cluster.start("n1")?;
+    source.io(&["write -P 5 0 4k"])?;
+
+    // The guest moves while the source's blockd is down again.
+    cluster.wait_until_healed()?;
+    cluster.kill("n1")?;
+    target.io(&["write -P 6 4k 4k"])?;
+    cluster.start("n1")?;
+    assert!(source.io(&["write -P 7 4k 4k"]).is_err(), "the volume has two writers");
+    target.io(&["read -P 5 0 4k", "read -P 6 4k 4k"])?;
+    drop((source, target));
+    cluster.destroy()
+}
+
+#[test]
 fn reads_become_local_after_a_migration() -> Result<()> {
     const PIECE: usize = 64 << 10;
     // The data straddles the boundary between the two chunks.

@@ -87,6 +87,12 @@ pub enum Step {
     RenewSession,
     /// Starts a live migration to `Peer`.
     OpenStandby,
+    /// Lets both ends of the migration outlive their node's process. Neither may be fenced from now on.
+    KeepClients,
+    /// Resumes the kept clients on these hosts, unless they are connected.
+    Reconnect(Who),
+    /// Checks that both kept clients are connected, and closes the one on which the guest does not run.
+    EndMigration,
     /// Lets a guest write that has only read so far.
     StartWriting,
     /// Lets the guest only read from now on.

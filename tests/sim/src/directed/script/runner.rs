@@ -113,6 +113,7 @@ impl World {
             | Step::FailDrive(who)
             | Step::FailDriveBriefly(who)
             | Step::Corrupt(who)
+            | Step::Reconnect(who)
             | Step::DamageSuperblock(who)
             | Step::ReadSnapshot(who) => {
                 self.hosts_in(who).into_iter().for_each(|host| self.perform_on_host(step, host));
@@ -130,6 +131,8 @@ impl World {
             Step::Takeover(who, linger) => self.replace_guest(self.hosts_in(who)[0], Span::millis(linger)),
             Step::RenewSession => self.force_migration(0, guest),
             Step::OpenStandby => _ = self.open_standby(0, peer),
+            Step::KeepClients => self.volumes[0].reconnects = true,
+            Step::EndMigration => self.end_reconnecting(0),
             Step::StartWriting => self.volumes[0].mix.writers = 4,
             Step::StopWriting => self.volumes[0].mix.writers = 0,
             Step::PauseGuest => self.volumes[0].frozen = true,
@@ -173,6 +176,7 @@ impl World {
             }
             Step::FailDrive(_) => _ = self.fail_drive(Fault::DiskError, host),
             Step::FailDriveBriefly(_) => _ = self.fail_drive(Fault::PassingDiskError, host),
+            Step::Reconnect(_) => self.reconnect(0, host),
             Step::Corrupt(_) => _ = self.inject_corruption(Fault::BitFlip, host),
             Step::DamageSuperblock(_) => _ = self.damage_metadata(host, Mirrored::Superblock),
             Step::ReadSnapshot(_) => {

@@ -1,6 +1,7 @@
 //! The guards against destructive requests.
 
 use crate::features::{backups, projects};
+use crate::stored::Migrate;
 use crate::testing::fleet::{Fleet, Purpose, user};
 use crate::testing::requests::{
     clone_request, copies_request, delete_request, delete_snapshot_request, grow_request, hold_request,
@@ -82,6 +83,18 @@ fn a_request_overrides_the_guests_of_a_failed_node_but_not_of_a_stopped_one() {
         fleet.run(Span::secs(11));
         assert_eq!(fleet.code(delete_request("v", false, false)).is_err(), is_stopped);
     }
+}
+
+#[test]
+fn the_target_of_a_migration_does_not_replace_a_guest_whose_node_is_down() {
+    let (mut fleet, volume, branch) = with_snapshot();
+    add_idle_guest(&mut fleet, branch);
+    fleet.apply(Migrate { volume, to: Some(NodeId(2)), force: None });
+    fleet.kill_until_down(1, 10);
+    fleet.run(Span::secs(11));
+    assert!(matches!(fleet.try_guest(2, branch), Some(MetaRefusal::AttachedElsewhere { .. })));
+    fleet.apply(Migrate { volume, to: None, force: None });
+    assert_eq!(fleet.try_guest(2, branch), None);
 }
 
 #[test]

@@ -3,11 +3,12 @@
 //!
 //! See `docs/internals/consistency.md#live-migration`.
 
-use crate::stored::{HandOver, Migrate, VolumeDelete, VolumeRename};
-use crate::testing::{MIB, World, is_attached};
+use crate::stored::{Clients, HandOver, Migrate, UnflushedLost, VolumeDelete, VolumeRename};
+use crate::testing::{MIB, Takeover, World, attach_with, is_attached};
 use crate::{AdminRefusal, AdminResponse};
+use proto::control::clients::{ClientReport, OpenView};
 use proto::control::{MetaRefusal, MetaResponse, RemoteSession, SessionKind};
-use proto::{BranchId, Epoch, NodeId, VolumeId};
+use proto::{BranchId, Epoch, NodeId, ProcessNumber, VolumeId};
 use schema::v1;
 
 const GUEST: SessionKind = SessionKind::Guest;
@@ -173,4 +174,73 @@ fn during_a_handover_the_volume_is_reserved_for_the_target() {
     assert_eq!(hand_over(&mut world, branch, 3, 1), MetaResponse::Ok);
     world.at_ms += 10_001;
     assert_eq!(world.guest(branch, 3).epoch, Epoch(4));
+}
+
+/// Returns a cluster in which node 2 has opened the volume beside epoch 2, and node 1 has resumed in epoch 3.
+fn followed_by_2() -> (World, VolumeId, BranchId) {
+    let (mut world, volume, branch) = attached_on_1();
+    permit(&mut world, volume, Some(2)).expect("in use elsewhere");
+    assert!(matches!(world.attach(branch, 2, GUEST), MetaResponse::RemoteSession(_)));
+    assert!(is_attached(&world.resume(branch, 1, 2)));
+    (world, volume, branch)
+}
+
+/// Returns the report of a node whose client knows epoch 2.
+fn client_on(node: u32, branch: BranchId) -> Clients {
+    let views = [OpenView::Volume(branch, Epoch(2))].into();
+    Clients { node: NodeId(node), report: ClientReport { sequence: (ProcessNumber(1), 1), views } }
+}
+
+fn is_superseded(response: &MetaResponse) -> bool {
+    matches!(response, MetaResponse::Refused(MetaRefusal::Superseded { .. }))
+}
+
+#[test]
+fn a_target_follows_the_source_until_writes_are_lost() {
+    let (mut world, _, branch) = followed_by_2();
+    assert!(matches!(world.resume(branch, 2, 2), MetaResponse::RemoteSession(at) if at.epoch == Epoch(3)));
+    assert!(is_superseded(&world.resume(branch, 2, 1)), "an older guest on the target");
+    assert_eq!(world.node(UnflushedLost { branch, epoch: Epoch(3) }), MetaResponse::Ok);
+    assert!(is_superseded(&world.resume(branch, 2, 2)));
+}
+
+#[test]
+fn a_target_that_crashes_during_its_first_write_resumes_from_its_old_epoch() {
+    let (mut world, _, branch) = followed_by_2();
+    assert!(is_attached(&world.node(attach_with(branch, 2, GUEST, Takeover::Forced, Some(Epoch(2))))));
+    assert!(is_superseded(&world.resume(branch, 1, 3)));
+    assert!(matches!(world.resume(branch, 2, 2), MetaResponse::Attached(new) if !new.is_provisional));
+}
+
+#[test]
+fn an_inherited_session_is_provisional_while_the_source_expects_its_guest() {
+    for is_expected in [false, true] {
+        let (mut world, _, branch) = followed_by_2();
+        if is_expected {
+            assert!(world.internal(client_on(1, branch)));
+        }
+        assert_eq!(hand_over(&mut world, branch, 3, 2), MetaResponse::Ok);
+        let inherited = world.resume(branch, 2, 2);
+        assert!(matches!(inherited, MetaResponse::Attached(new) if new.is_provisional == is_expected));
+        assert_eq!(is_attached(&world.resume(branch, 1, 2)), is_expected);
+    }
+}
+
+#[test]
+fn a_migration_from_a_provisional_session_supersedes_the_first_source() {
+    let (mut world, volume, branch) = followed_by_2();
+    world.detach(branch, Epoch(3));
+    assert!(is_attached(&world.resume(branch, 2, 2)));
+    permit(&mut world, volume, Some(3)).expect("in use elsewhere");
+    assert!(matches!(world.attach(branch, 3, GUEST), MetaResponse::RemoteSession(_)));
+    assert!(is_superseded(&world.resume(branch, 1, 3)));
+    assert!(matches!(world.resume(branch, 2, 4), MetaResponse::Attached(new) if !new.is_provisional));
+}
+
+#[test]
+fn a_target_without_a_session_keeps_the_volume_in_use() {
+    let (mut world, _, branch) = followed_by_2();
+    assert!(world.internal(client_on(2, branch)));
+    world.detach(branch, Epoch(3));
+    assert!(is_held(&world.attach(branch, 3, GUEST)));
 }

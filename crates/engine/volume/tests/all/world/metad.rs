@@ -79,6 +79,7 @@ impl Metad {
             clean: false,
             loss_accepted: false,
             has_outdated: false,
+            is_provisional: false,
             down: vec![],
         };
         Metad {

@@ -86,6 +86,12 @@ my sub take_over($volid, $volume, $holder, $permit, $node) {
     return;
 }
 
+my sub cancel_permit($volume, $permit) {
+    return if !$permit || $permit->{node} ne local_node()->{name};
+    blockctl("cancel the migration of volume $volume", [qw(volume migrate), $volume, '--cancel']);
+    return;
+}
+
 # blockd lets the clients of one node share a volume, which backups and clones need. Proxmox VE does
 # not say for which guest it activates a volume, so none may if a second guest could be starting.
 my sub check_single_user($volid, $volume) {
@@ -114,6 +120,10 @@ sub acquire($volid, $volume) {
         permit_migration($volume, $holder, $incoming);
     } elsif ($holder) {
         take_over($volid, $volume, $holder, $shown->{migration}, $node);
+    } elsif ($shown->{migration} && !$shown->{migration}->{force}) {
+        # The source has failed as a migration began. blockd would take the restarted VM for that
+        # migration's target, which may not replace its source.
+        cancel_permit($volume, $shown->{migration}) if users($volid, PVE::INotify::nodename());
     }
     return;
 }
@@ -122,9 +132,7 @@ sub acquire($volid, $volume) {
 sub release($volume) {
     return if !$ENV{PVE_MIGRATED_FROM};
     my ($shown) = inspect($volume);
-    return if !$shown->{migration} || $shown->{migration}->{node} ne local_node()->{name};
-    blockctl("cancel the migration of volume $volume", [qw(volume migrate), $volume, '--cancel']);
-    return;
+    return cancel_permit($volume, $shown->{migration});
 }
 
 1;
