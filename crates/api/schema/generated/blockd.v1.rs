@@ -3726,6 +3726,8 @@ pub enum ImpactKind {
     ResyncInterrupted = 4,
     /// A replica on another node is about to restore the full number of copies.
     ResyncPending = 5,
+    /// The volume's guest is migrating from or to this node.
+    Migrating = 700,
 }
 impl ImpactKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -3740,6 +3742,7 @@ impl ImpactKind {
             Self::BelowMin => "IMPACT_KIND_BELOW_MIN",
             Self::ResyncInterrupted => "IMPACT_KIND_RESYNC_INTERRUPTED",
             Self::ResyncPending => "IMPACT_KIND_RESYNC_PENDING",
+            Self::Migrating => "IMPACT_KIND_MIGRATING",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -3751,6 +3754,7 @@ impl ImpactKind {
             "IMPACT_KIND_BELOW_MIN" => Some(Self::BelowMin),
             "IMPACT_KIND_RESYNC_INTERRUPTED" => Some(Self::ResyncInterrupted),
             "IMPACT_KIND_RESYNC_PENDING" => Some(Self::ResyncPending),
+            "IMPACT_KIND_MIGRATING" => Some(Self::Migrating),
             _ => None,
         }
     }

@@ -122,6 +122,16 @@ impl MetaState {
         }))
     }
 
+    /// Returns whether `node` is an end of a migration of the branch, and both ends are up and have it open.
+    pub(crate) fn is_migrating_on(&self, branch: BranchId, node: NodeId) -> bool {
+        let Some(follower) = self.branches.get(&branch).and_then(|row| row.follower) else { return false };
+        let is_open =
+            |node, oldest| !self.node_down(node) && self.reported_on(node, branch, oldest).is_some();
+        [follower.source, follower.node].contains(&node)
+            && is_open(follower.source, Epoch(0))
+            && is_open(follower.node, follower.since)
+    }
+
     /// Returns whether the node has a valid forced permit.
     pub(crate) fn may_take_over(&self, branch: BranchId, node: NodeId) -> bool {
         let target = self.branches.get(&branch).and_then(|b| b.migration);

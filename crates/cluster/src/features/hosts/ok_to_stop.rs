@@ -7,6 +7,7 @@
 use crate::core::leader::Core;
 use crate::core::membership::reports::Availability;
 use crate::state::MetaState;
+use proto::control::clients::OpenView;
 use proto::{BranchId, Configuration, DriveId, Member, NodeId};
 use schema::v1::{self, ImpactKind};
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,7 +19,9 @@ pub(super) fn stop_view(core: &Core, state: &MetaState, id: NodeId) -> v1::StopC
     let drives: BTreeSet<DriveId> = drives.collect();
     let affected: BTreeSet<BranchId> =
         drives.iter().filter_map(|d| state.index().uses.get(d)).flat_map(|u| u.keys().copied()).collect();
-    let losses: Vec<_> = affected.iter().flat_map(|b| branch_losses(core, state, *b, id, &drives)).collect();
+    let mut losses: Vec<_> =
+        affected.iter().flat_map(|b| branch_losses(core, state, *b, id, &drives)).collect();
+    losses.extend(migrations(state, id));
     let single_copy = affected.into_iter().filter(|b| would_run_on_one_copy(core, state, *b, id));
     let guests = state.sessions_on(id).into_iter().filter(|b| state.branches()[b].guest().is_some());
     v1::StopCheck {
@@ -31,6 +34,22 @@ pub(super) fn stop_view(core: &Core, state: &MetaState, id: NodeId) -> v1::StopC
         guests: guests.map(|b| state.branch_name(b)).collect(),
         metads: Vec::new(),
     }
+}
+
+/// Lists the live migrations from or to node `id`. They survive a restart, but their guest may stay paused during it.
+fn migrations(state: &MetaState, id: NodeId) -> Vec<v1::StopLoss> {
+    let views = state.client_report(id).into_iter().flat_map(|report| &report.views);
+    let branches = BTreeSet::from_iter(views.filter_map(|view| match *view {
+        OpenView::Volume(branch, _) if state.is_migrating_on(branch, id) => Some(branch),
+        _ => None,
+    }));
+    let loss = |branch| v1::StopLoss {
+        volume: state.branch_name(branch),
+        impact: describe(ImpactKind::Migrating).into(),
+        kind: ImpactKind::Migrating.into(),
+        chunks: state.chunks(branch).map_or(0, |chunks| chunks.count()),
+    };
+    branches.into_iter().map(loss).collect()
 }
 
 /// Returns whether a chunk with a replica on node `id` would be written on a single other replica.
@@ -156,6 +175,9 @@ fn describe(kind: ImpactKind) -> &'static str {
             "the other copies may have lost unflushed writes: reads and writes would block"
         }
         ImpactKind::BelowMin => "fewer than min_in_sync copies would remain: writes would block",
+        ImpactKind::Migrating => {
+            "its guest is migrating: wait, or close the volume on the target of a failed migration"
+        }
         ImpactKind::ResyncPending => "a copy on another host is still being resynced",
         ImpactKind::ResyncInterrupted => "writes are already blocked until a copy on this host has resynced",
     }

@@ -1,18 +1,18 @@
 //! The guards against destructive requests.
 
 use crate::features::{backups, projects};
-use crate::stored::Migrate;
+use crate::stored::{Clients, Migrate};
 use crate::testing::fleet::{Fleet, Purpose, user};
 use crate::testing::requests::{
     clone_request, copies_request, delete_request, delete_snapshot_request, grow_request, hold_request,
     rename_request, rename_snapshot_request, restore_request, rollback_request, shrink_request,
     snapshot_name, snapshot_request, snapshot_request_for,
 };
-use crate::testing::{MIB, task_op};
+use crate::testing::{MIB, attach_op, task_op};
 use crate::{Caller, MetaState, Request};
 use errors::ErrorCode;
 use proto::control::clients::{ClientReport, OpenView};
-use proto::control::{MetaRefusal, MetaRequest};
+use proto::control::{MetaRefusal, MetaRequest, SessionKind};
 use proto::{BranchId, NodeId, ProcessNumber, Span, VolumeId};
 use schema::roles::Role;
 use schema::rows::task_work::Work;
@@ -95,6 +95,22 @@ fn the_target_of_a_migration_does_not_replace_a_guest_whose_node_is_down() {
     assert!(matches!(fleet.try_guest(2, branch), Some(MetaRefusal::AttachedElsewhere { .. })));
     fleet.apply(Migrate { volume, to: None, force: None });
     assert_eq!(fleet.try_guest(2, branch), None);
+}
+
+#[test]
+fn neither_end_of_a_migration_is_ok_to_stop_until_one_has_closed_the_volume() {
+    let (mut fleet, volume, branch) = with_snapshot();
+    fleet.guest(1, branch);
+    fleet.apply(Migrate { volume, to: Some(NodeId(2)), force: None });
+    fleet.apply(attach_op(branch, 2, SessionKind::Guest));
+    let views = [OpenView::Volume(branch, fleet.state.branches()[&branch].epoch)].into();
+    let open = ClientReport { sequence: (ProcessNumber(1), 1), views };
+    for node in [NodeId(1), NodeId(2)] {
+        fleet.apply(Clients { node, report: open.clone() });
+    }
+    assert_eq!([1, 2, 3].map(|node| fleet.check_stop(node).ok), [false, false, true]);
+    report(&mut fleet, 2, &[]);
+    assert_eq!([1, 2].map(|node| fleet.check_stop(node).ok), [true, true]);
 }
 
 #[test]

@@ -20,7 +20,8 @@ use proto::JobId;
 use proto::text::format_duration;
 use schema::rows::ProcedureStage as Stage;
 use schema::v1::{
-    HostAction, HostState, JobKind, JobState, PackageRelease, PackageState, PackageTask, StopCheck,
+    HostAction, HostState, ImpactKind, JobKind, JobState, PackageRelease, PackageState, PackageTask,
+    StopCheck,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -62,6 +63,9 @@ impl Unspared {
     #[must_use]
     pub fn objection(&self, check: &StopCheck) -> Option<String> {
         let name = &check.name;
+        if let Some(loss) = check.losses.iter().find(|loss| loss.kind() == ImpactKind::Migrating) {
+            return Some(format!("volume {} is migrating from or to host {name}", loss.volume));
+        }
         match check.losses.iter().find(|loss| !self.volumes.contains(&loss.volume)) {
             Some(loss) => Some(format!("volume {} cannot do without host {name}", loss.volume)),
             None if self.quorum || check.metads.is_empty() => None,
