@@ -97,13 +97,15 @@ for my $kernel (0, 1) {
     };
 }
 
-subtest 'TPM state that a migration has copied is stored when its VM arrives' => sub {
+subtest 'TPM state that a migration has copied is stored until its VM leaves again' => sub {
     my $state = alloc(505);
     configure_guest(1, 505, "lock: migrate\ntpmstate0: local:vm-505-disk-0\n");
-    ok(io(receive_tpm($state), 'write -P 1 0 4k'));
-    ok(io(path($state), 'read -P 0 0 4k'), 'not before');
+    my $device = receive_tpm($state);
+    ok(io($device, 'write -P 1 0 4k') && io(path($state), 'read -P 1 0 4k'), 'before it arrives');
     configure_guest(2, 505, "tpmstate0: $STORE:$state\n");
-    wait_until('the volume has the state', sub { io(path($state), 'read -P 1 0 4k') });
+    ok(io($device, 'write -P 2 0 4k'));
+    configure_guest(1, 505, "tpmstate0: $STORE:$state\n");
+    ok(io($device, 'write -P 3 0 4k') && io(path($state), 'read -P 2 0 4k'), 'but not afterwards');
 
     my $other = alloc(507);
     ok(io(receive_tpm($other), 'write -P 1 0 4k'), 'a hook script maps the volume of another guest');

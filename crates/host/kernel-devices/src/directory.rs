@@ -12,6 +12,7 @@
 //! | `keeper.pid` | the mapper | like `alive`, for the process behind that socket |
 //! | `frozen` | `blockd-map --freeze` | names the partitions that must be thawed |
 //! | `overlay`, `overlay.states` | the mapper | the writes that stay on this host |
+//! | `arrived` | the mapper | shows that a first owner has seen its owner file |
 //! | `log` | the mapper | its log, unless systemd runs it |
 //!
 //! Commands for one name are serialized by a lock on the directory itself.
@@ -145,8 +146,12 @@ impl Directory {
 
     /// Deletes the record, and then its overlay and the request to unmap it.
     pub fn clear(&self) -> io::Result<()> {
-        let mut names = [STATE].into_iter().chain(crate::overlay::FILES).chain(["unmap"]);
+        let mut names = [STATE].into_iter().chain(crate::overlay::FILES).chain(["arrived", "unmap"]);
         names.try_for_each(|name| ignore_missing(fs::remove_file(self.path.join(name))))
+    }
+
+    pub fn arrived(&self) -> PathBuf {
+        self.path.join("arrived")
     }
 
     pub fn log(&self) -> PathBuf {

@@ -53,6 +53,9 @@ pub struct Options {
     /// The absolute path of a file without which writes stay on this host. It requires [`Method::Fuse`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner_file: Option<PathBuf>,
+    /// Whether writes also reach the volume before `owner_file` has first appeared.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub first_owner: bool,
 }
 
 impl Options {

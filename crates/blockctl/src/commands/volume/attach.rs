@@ -25,7 +25,7 @@ pub struct Attach {
     device: bool,
     /// Create a socket for one QEMU or libvirt guest, and print how to use it. This is faster than NBD. The socket
     /// persists over reboots.
-    #[arg(long, conflicts_with_all = ["device", "method", "no_scan", "owner_file", "persistent"])]
+    #[arg(long, conflicts_with_all = ["device", "first_owner", "method", "no_scan", "owner_file", "persistent"])]
     vhost_user: bool,
     /// Serial number that a vhost-user guest sees, with at most 20 characters [default: the volume's name, shortened
     /// if necessary]

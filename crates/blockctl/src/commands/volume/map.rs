@@ -44,6 +44,9 @@ pub struct Map {
     /// device. The Proxmox VE plugin uses this to migrate TPM state.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["list", "method", "read_only", "persistent"])]
     owner_file: Option<PathBuf>,
+    /// Also write before the owner file has first appeared, because no other host uses the volume yet.
+    #[arg(long, requires = "owner_file")]
+    first_owner: bool,
     /// Also create the block device at every boot, for /etc/fstab.
     #[arg(long)]
     persistent: bool,
@@ -93,6 +96,7 @@ impl Map {
             read_only: self.read_only,
             no_scan: self.no_scan,
             owner_file: owner_file.map_err(|error| Failure::io("--owner-file", &error))?,
+            first_owner: self.first_owner,
             published: None,
             target,
             metads: endpoints.into_iter().filter(|at| client::control::is_socket(at)).collect(),

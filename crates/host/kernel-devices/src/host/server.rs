@@ -247,6 +247,7 @@ impl Server {
                     target: None,
                     metads: Vec::new(),
                     owner_file: None,
+                    first_owner: false,
                 }
             }
         };

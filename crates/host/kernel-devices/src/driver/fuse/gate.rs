@@ -7,6 +7,7 @@
 //! # Invariants
 //!
 //! - No write is acknowledged while the owner is unknown, and a write of the owner is durable when it is acknowledged.
+//! - No write is held once the file has moved here, even if this host has yet to see that.
 //! - Held writes reach the volume before any later write, and leave the overlay only once they are durable. A mapper
 //!   may therefore die at any point.
 //! - Reading, flushing or removing the device never releases held writes, because they may be outdated.
@@ -15,13 +16,9 @@ use crate::overlay::Overlay;
 use nbd::client::{Command, Outcome};
 use rustix::fs::{AtFlags, statat};
 use rustix::io::Errno;
-use std::fs::File;
+use std::fs::{File, FileTimes};
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
-
-/// For how long after a held write the arrival of the owner file releases it. A live migration moves the file within
-/// seconds. A restart by the HA manager takes over a minute, and must not release the writes of a failed migration.
-const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(30);
+use std::time::SystemTime;
 
 /// Sends a request to the volume.
 type Forward<'a> = &'a mut dyn FnMut(Command<'_>) -> Result<Outcome, Errno>;
@@ -30,29 +27,23 @@ type Forward<'a> = &'a mut dyn FnMut(Command<'_>) -> Result<Outcome, Errno>;
 enum Owner {
     ThisHost,
     OtherHost,
-    /// The file's directory is unreadable, for example while the cluster file system restarts.
-    Unknown,
 }
 
 pub struct Gate {
     owner_file: PathBuf,
     held: Overlay,
-    /// The end of the [`ARRIVAL_TIMEOUT`], while it runs.
-    arrival_deadline: Option<Instant>,
+    /// If the guest has yet to arrive and no other host has the volume, the file that will record its arrival.
+    arrival_record: Option<PathBuf>,
 }
 
 impl Gate {
-    pub fn new(owner_file: PathBuf, held: Overlay) -> Gate {
-        Gate { owner_file, held, arrival_deadline: None }
+    /// With `arrival_record`, this host is also the owner until a write has found the owner file.
+    pub fn new(owner_file: PathBuf, held: Overlay, arrival_record: Option<PathBuf>) -> Gate {
+        Gate { owner_file, held, arrival_record: arrival_record.filter(|path| !path.exists()) }
     }
 
     /// Executes a request. Returns `None` if the caller must repeat it later, because the owner is unknown.
-    pub fn call(
-        &mut self,
-        now: Instant,
-        command: Command<'_>,
-        forward: Forward<'_>,
-    ) -> Option<Result<Outcome, Errno>> {
+    pub fn call(&mut self, command: Command<'_>, forward: Forward<'_>) -> Option<Result<Outcome, Errno>> {
         Some(match command {
             Command::Read { .. } | Command::Cache { .. } | Command::Status { .. } => {
                 forward(command).and_then(|outcome| self.held.patch(command, outcome).map_err(|_| Errno::IO))
@@ -61,44 +52,47 @@ impl Gate {
             // waited for it would prevent the removal of the device.
             Command::Flush => Ok(Outcome::Done),
             Command::Write { .. } | Command::WriteZeroes { .. } | Command::Trim { .. } => {
-                match self.owner() {
+                match self.owner()? {
                     Owner::ThisHost => self.write_through(command, forward),
-                    Owner::OtherHost => {
-                        self.arrival_deadline = Some(now + ARRIVAL_TIMEOUT);
-                        self.held
-                            .absorb(command)
-                            .expect("an overlay absorbs all writes")
-                            .map_err(|_| Errno::IO)
-                    }
-                    Owner::Unknown => return None,
+                    Owner::OtherHost => self
+                        .held
+                        .absorb(command)
+                        .expect("an overlay absorbs all writes")
+                        .map_err(|_| Errno::IO),
                 }
             }
         })
     }
 
-    /// Releases the held writes if the guest has just arrived. Returns whether to call this again soon.
-    pub fn check_arrival(&mut self, now: Instant, forward: Forward<'_>) -> bool {
-        self.arrival_deadline = self.arrival_deadline.filter(|deadline| now <= *deadline);
-        if self.arrival_deadline.is_some()
-            && self.owner() == Owner::ThisHost
-            && let Err(error) = self.release(forward)
-        {
-            tracing::error!(%error, "cannot store the writes from before the guest arrived; its next write retries");
+    /// Returns `None` if the owner is unknown, for example while the cluster file system restarts.
+    fn owner(&mut self) -> Option<Owner> {
+        if !self.has_owner_file()? {
+            return Some(if self.arrival_record.is_some() { Owner::ThisHost } else { Owner::OtherHost });
         }
-        self.arrival_deadline.is_some()
+        if let Some(path) = &self.arrival_record {
+            File::create(path).ok()?;
+            self.arrival_record = None;
+        }
+        Some(Owner::ThisHost)
     }
 
-    fn owner(&self) -> Owner {
+    fn has_owner_file(&self) -> Option<bool> {
         // A lookup of the whole path could not tell a missing file from an unmounted file system.
-        let directory = self.owner_file.parent().and_then(|path| File::open(path).ok());
-        let Some((directory, name)) = directory.zip(self.owner_file.file_name()) else {
-            return Owner::Unknown;
+        let directory = File::open(self.owner_file.parent()?).ok()?;
+        let name = self.owner_file.file_name()?;
+        let exists = || match statat(&directory, name, AtFlags::empty()) {
+            Ok(_) => Some(true),
+            Err(Errno::NOENT) => Some(false),
+            Err(_) => None,
         };
-        match statat(&directory, name, AtFlags::empty()) {
-            Ok(_) => Owner::ThisHost,
-            Err(Errno::NOENT) => Owner::OtherHost,
-            Err(_) => Owner::Unknown,
+        if exists()? {
+            return Some(true);
         }
+        // The guest may run here before this host sees the file. A change of the cluster file system returns only after
+        // this host has applied all earlier ones. libfuse 2 ignores a change of only one of the two times.
+        let now = SystemTime::now();
+        directory.set_times(FileTimes::new().set_accessed(now).set_modified(now)).ok()?;
+        exists()
     }
 
     fn write_through(&mut self, command: Command<'_>, forward: Forward<'_>) -> Result<Outcome, Errno> {
@@ -108,7 +102,6 @@ impl Gate {
     }
 
     fn release(&mut self, forward: Forward<'_>) -> Result<(), Errno> {
-        self.arrival_deadline = None;
         let changes = self.held.changes().map_err(|_| Errno::IO)?;
         if changes.is_empty() {
             return Ok(());
@@ -162,16 +155,23 @@ mod tests {
         directory: tempfile::TempDir,
         gate: Gate,
         volume: Volume,
-        now: Instant,
     }
 
     impl Host {
         fn without_guest() -> Host {
             let directory = tempfile::tempdir().unwrap();
             fs::create_dir(directory.path().join("guests")).unwrap();
-            let gate =
-                Gate::new(directory.path().join("guests/100"), Overlay::open(directory.path()).unwrap());
-            Host { directory, gate, volume: Volume::default(), now: Instant::now() }
+            let gate = Gate::new(
+                directory.path().join("guests/100"),
+                Overlay::open(directory.path()).unwrap(),
+                None,
+            );
+            Host { directory, gate, volume: Volume::default() }
+        }
+
+        fn restart_mapper(&mut self, arrival_record: Option<PathBuf>) {
+            let held = Overlay::open(self.directory.path()).unwrap();
+            self.gate = Gate::new(self.gate.owner_file.clone(), held, arrival_record);
         }
 
         fn receive_guest(&self) {
@@ -179,7 +179,7 @@ mod tests {
         }
 
         fn call(&mut self, command: Command<'_>) -> Option<Result<Outcome, Errno>> {
-            self.gate.call(self.now, command, &mut |command| self.volume.call(command))
+            self.gate.call(command, &mut |command| self.volume.call(command))
         }
 
         fn write(&mut self, sector: u64, value: u8) -> Option<Result<Outcome, Errno>> {
@@ -189,27 +189,23 @@ mod tests {
         fn read(&mut self) -> Outcome {
             self.call(Command::Read { offset: 0, len: 2048, dont_fragment: false }).unwrap().unwrap()
         }
-
-        fn check_arrival(&mut self) -> bool {
-            self.gate.check_arrival(self.now, &mut |command| self.volume.call(command))
-        }
     }
 
     #[test]
-    fn the_writes_of_a_target_reach_the_volume_when_the_guest_arrives() {
+    fn the_writes_of_a_target_reach_the_volume_only_with_a_write_of_the_guest() {
         let mut host = Host::without_guest();
         host.volume.written = [9; 4];
         for (sector, value) in [(0, 1), (1, 2), (3, 3)] {
             assert_eq!(host.write(sector, value), DONE);
         }
-        assert!(host.check_arrival());
         assert_eq!(host.read(), contents([1, 2, 9, 3]));
         assert_eq!(host.volume.written, [9; 4]);
 
         host.receive_guest();
-        assert!(!host.check_arrival());
-        assert_eq!(host.volume.durable, [1, 2, 9, 3]);
+        assert_eq!(host.call(Command::Flush), DONE);
+        assert_eq!(host.volume.written, [9; 4]);
         assert_eq!(host.write(0, 4), DONE);
+        assert_eq!(host.volume.durable, [4, 2, 9, 3]);
         assert_eq!(host.read(), contents([4, 2, 9, 3]));
     }
 
@@ -225,14 +221,28 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_that_arrives_much_later_does_not_get_the_writes_of_a_failed_migration() {
+    fn a_write_is_held_only_after_a_change_of_the_directory() {
         let mut host = Host::without_guest();
+        let guests = File::open(host.directory.path().join("guests")).unwrap();
+        guests.set_modified(SystemTime::UNIX_EPOCH).unwrap();
         assert_eq!(host.write(0, 1), DONE);
-        host.now += ARRIVAL_TIMEOUT * 2;
+        assert_ne!(guests.metadata().unwrap().modified().unwrap(), SystemTime::UNIX_EPOCH);
+    }
+
+    #[test]
+    fn a_first_owner_writes_until_its_guest_has_come_and_gone() {
+        let mut host = Host::without_guest();
+        let record = host.directory.path().join("arrived");
+        host.restart_mapper(Some(record.clone()));
+        assert_eq!(host.write(0, 1), DONE);
+        assert_eq!(host.volume.durable, [1, 0, 0, 0]);
         host.receive_guest();
-        assert!(!host.check_arrival());
-        assert_eq!(host.call(Command::Flush), DONE);
-        assert_eq!(host.volume.written, [0; 4]);
+        assert_eq!(host.write(0, 2), DONE);
+        fs::remove_file(&host.gate.owner_file).unwrap();
+        assert_eq!(host.write(0, 3), DONE);
+        host.restart_mapper(Some(record));
+        assert_eq!(host.write(0, 4), DONE);
+        assert_eq!(host.volume.written, [2, 0, 0, 0]);
     }
 
     #[test]
@@ -245,7 +255,7 @@ mod tests {
         assert_eq!(host.write(1, 2), Some(Err(Errno::IO)));
 
         host.volume = Volume::default();
-        host.gate = Gate::new(host.gate.owner_file.clone(), Overlay::open(host.directory.path()).unwrap());
+        host.restart_mapper(None);
         assert_eq!(host.write(1, 2), DONE);
         assert_eq!(host.volume.durable, [1, 2, 0, 0]);
     }

@@ -74,7 +74,8 @@ impl FuseLoop {
         let gate = match &context.record.options.owner_file {
             Some(file) => {
                 let held = Overlay::open(&context.directory.path).context("cannot open the overlay")?;
-                Some(Gate::new(file.clone(), held))
+                let arrival_record = context.record.options.first_owner.then(|| context.directory.arrived());
+                Some(Gate::new(file.clone(), held, arrival_record))
             }
             None => None,
         };

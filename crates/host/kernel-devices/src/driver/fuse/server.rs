@@ -9,7 +9,6 @@ use crate::blockd::Connector;
 use crate::overlay::Overlay;
 use client::nbd_client::{self, Client, Settings};
 use nbd::client::{Command, Outcome};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::io::Errno;
 use std::fs::File;
@@ -17,7 +16,7 @@ use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use zerocopy::{FromBytes, IntoBytes};
 
 const LOOKUP: u32 = 1;
@@ -51,8 +50,6 @@ const INBOX_LEN: usize = WRITE_MAX as usize + 4096;
 const FILE: u64 = 2;
 
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(50);
-/// How often a gate that holds recent writes looks for its owner file.
-const ARRIVAL_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 50_000_000 };
 /// A request to a blocked volume waits, as it would on the other kinds of device.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
@@ -177,7 +174,6 @@ impl Disk {
             self.answer(connection, inbox, &mut reply);
         }
         loop {
-            self.await_arrival(connection);
             match rustix::io::read(connection, &mut *inbox) {
                 Ok(_) => self.answer(connection, inbox, &mut reply),
                 Err(Errno::NODEV | Errno::CONNABORTED) => return,
@@ -188,17 +184,6 @@ impl Disk {
                 }
             }
         }
-    }
-
-    /// Lets the gate watch for the arrival of its guest, until the kernel has another request.
-    fn await_arrival(&mut self, connection: &OwnedFd) {
-        let Some(mut gate) = self.gate.take() else { return };
-        while gate.check_arrival(Instant::now(), &mut |command| self.forward(command)) {
-            if poll(&mut [PollFd::new(connection, PollFlags::IN)], Some(&ARRIVAL_INTERVAL)) == Ok(1) {
-                break;
-            }
-        }
-        self.gate = Some(gate);
     }
 
     fn answer(&mut self, connection: &OwnedFd, request: &[u8], reply: &mut Vec<u8>) {
@@ -280,12 +265,12 @@ impl Disk {
     fn call_through(&mut self, gate: &mut Gate, command: Command<'_>) -> Result<Outcome, Errno> {
         let mut has_warned = false;
         while !self.connector.is_aborted() {
-            if let Some(result) = gate.call(Instant::now(), command, &mut |command| self.forward(command)) {
+            if let Some(result) = gate.call(command, &mut |command| self.forward(command)) {
                 return result;
             }
             if !has_warned {
                 tracing::warn!(
-                    "a write waits for the directory of the owner file; on Proxmox VE, start pve-cluster"
+                    "a write waits for the directory of the owner file; on Proxmox VE, check pvecm status"
                 );
                 has_warned = true;
             }

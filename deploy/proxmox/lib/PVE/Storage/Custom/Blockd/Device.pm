@@ -42,10 +42,11 @@ sub remove_all($volume) {
 }
 
 # Maps the export unless it is mapped, and returns the path of its device. With $owner_file, the
-# device writes to the volume only while that file exists.
-sub create($export, $owner_file = undef) {
+# device writes to the volume only while that file exists, and with $is_first_owner also before.
+sub create($export, $owner_file = undef, $is_first_owner = 0) {
     # Without --no-scan, the host would activate the LVM volumes and RAID arrays of its guests.
     my @options = ('--no-scan', $owner_file ? "--owner-file=$owner_file" : ());
+    push @options, '--first-owner' if $is_first_owner;
     my @map = ("map $export", [qw(volume attach --device), $export, @options], local => 1);
     if (!blockctl(@map, tolerate => [MAPPING_FAILED])) {
         # The device is left over from before the guest ran on another node.

@@ -52,17 +52,19 @@ sub incoming_owner_file($volid) {
 # the guest in the volume's name.
 sub create_device($volid, $volume, $named_vmid) {
     my $file = incoming_owner_file($volid);
+    my $is_copy;
     if (!$file) {
         my $vmid = find_vm($volid, PVE::INotify::nodename());
         # No configuration names the copy that a migration has made of local TPM state. But
         # qemu-server maps no other kind of volume.
-        $vmid //= $named_vmid if is_incoming_with_tpm($named_vmid);
+        $is_copy = !$vmid && is_incoming_with_tpm($named_vmid);
+        $vmid = $named_vmid if $is_copy;
         return undef if !$vmid;
         $file = owner_file($vmid);
         # An earlier device may have no owner file, or hold outdated writes.
         PVE::Storage::Custom::Blockd::Device::remove($volume) if !is_running($vmid);
     }
-    return PVE::Storage::Custom::Blockd::Device::create($volume, $file);
+    return PVE::Storage::Custom::Blockd::Device::create($volume, $file, $is_copy);
 }
 
 # Removes the devices of VMs that are on other nodes. Proxmox VE leaves one behind if the source of
