@@ -67,6 +67,7 @@ subtest 'a VM with kernel devices grows and migrates' => sub {
     deactivate($disk);
     ok(!-l path($disk), 'the source unmaps it');
     ok($target->io('write -P 3 7M 4k'), 'the target continues');
+    configure_guest(2, 502, "scsi0: $STORE:$disk\n");
 };
 
 # Maps TPM state on node 2, for a VM that is migrating there from node 1.
@@ -118,7 +119,7 @@ subtest 'the TPM device of a failed target is removed, but not while the VM may 
     configure_guest(1, 506, "lock: migrate\ntpmstate0: $STORE:$state\n");
     my $source = map_volume($state);
     my $survives = sub($device) {
-        PVE::Storage::Custom::Blockd::Tpm::remove_leftovers();
+        PVE::Storage::Custom::Blockd::Leftovers::remove();
         return !!-b $device;
     };
     ok($survives->($source), 'the VM belongs to this host');
@@ -132,6 +133,24 @@ subtest 'the TPM device of a failed target is removed, but not while the VM may 
     ok($survives->($target), 'the target waits for the state');
     undef $vm;
     ok(!$survives->($target), 'the target has died');
+};
+
+subtest 'the disks of a failed target are removed, but not a device that was mapped by hand' => sub {
+    local $SCFG->{'blockd-kernel'} = 1;
+    on_node(1);
+    my ($disk, $other) = (alloc(508), alloc(508));
+    configure_guest(1, 508, "lock: migrate\nscsi0: $STORE:$disk\n");
+    my $source = TestVm->start(508, $disk, cache => { direct => \1 });
+    on_node(2);
+    ctl("volume attach --device $other", local => 1);
+    {
+        local $ENV{PVE_MIGRATED_FROM} = 'pve1';
+        activate($disk);
+    }
+    ok(-b path($disk));
+    PVE::Storage::Custom::Blockd::Leftovers::remove();
+    ok(!-l path($disk) && -b path($other));
+    ok($source->io('write 0 4k'), 'the source is not disturbed');
 };
 
 done_testing();

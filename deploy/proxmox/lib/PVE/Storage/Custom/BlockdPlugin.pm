@@ -36,6 +36,7 @@ use PVE::Storage::Custom::Blockd::Guests;
 use PVE::Storage::Custom::Blockd::Hibernation;
 use PVE::Storage::Custom::Blockd::Labels;
 use PVE::Storage::Custom::Blockd::LastStatus;
+use PVE::Storage::Custom::Blockd::Leftovers;
 use PVE::Storage::Custom::Blockd::Owner;
 use PVE::Storage::Custom::Blockd::Qemu;
 use PVE::Storage::Custom::Blockd::Tpm;
@@ -519,8 +520,11 @@ sub activate_volume($class, $storeid, $scfg, $volname, $snapname = undef, @) {
         PVE::Storage::Custom::Blockd::Wait::until_usable($volid, $export, $acquire);
         PVE::Storage::Custom::Blockd::Hibernation::check($volid, $shown);
     }
-    PVE::Storage::Custom::Blockd::Device::create($export, $owner_file)
-        if uses_device($scfg, $volname);
+    if (uses_device($scfg, $volname)) {
+        my $incoming = PVE::Storage::Custom::Blockd::Access::incoming_vm($volid);
+        PVE::Storage::Custom::Blockd::Leftovers::mark($incoming->{id}, $export) if $incoming;
+        PVE::Storage::Custom::Blockd::Device::create($export, $owner_file);
+    }
     return 1;
 }
 

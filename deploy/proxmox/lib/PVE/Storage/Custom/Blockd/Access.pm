@@ -31,7 +31,7 @@ my sub users($volid, @node) {
 
 # Returns the VM that this process is receiving by live migration, if that VM uses the volume. A
 # volume that the migration has just created as the copy of a local disk is not used by it yet.
-my sub incoming_vm($volid) {
+sub incoming_vm($volid) {
     # qemu-server sets this variable before it activates the volumes of an incoming VM.
     my $source = $ENV{PVE_MIGRATED_FROM} or return undef;
     return (grep { ($_->{config}->{lock} // '') eq 'migrate' } users($volid, $source))[0];

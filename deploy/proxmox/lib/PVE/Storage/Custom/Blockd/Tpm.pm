@@ -13,7 +13,8 @@ use PVE::INotify;
 use PVE::Storage::Custom::Blockd::Device;
 use PVE::Storage::Custom::Blockd::Guests;
 
-my sub owner_file($vmid) {
+# Returns the configuration file that the VM has while it belongs to this node.
+sub owner_file($vmid) {
     my $node = PVE::INotify::nodename();
     return "$PVE::Storage::Custom::Blockd::Guests::NODES_DIR/$node/qemu-server/$vmid.conf";
 }
@@ -65,23 +66,6 @@ sub create_device($volid, $volume, $named_vmid) {
         PVE::Storage::Custom::Blockd::Device::remove($volume) if !is_running($vmid);
     }
     return PVE::Storage::Custom::Blockd::Device::create($volume, $file, $is_copy);
-}
-
-# Removes the devices of VMs that are on other nodes. Proxmox VE leaves one behind if the source of
-# a migration cannot reach the target. It would get the volume as soon as the VM lets go of it.
-sub remove_leftovers() {
-    my $failures = '';
-    for my $device (PVE::Storage::Custom::Blockd::Device::list()) {
-        my $file = $device->{owner_file} // next;
-        my ($vmid) = $file =~ m{/qemu-server/([0-9]+)\.conf\z} or next;
-        next if -e $file;
-        # The device of an incoming VM looks unused, because swtpm opens it only in the last step.
-        my $lock = PVE::Storage::Custom::Blockd::Guests::try_lock_vm($vmid) or next;
-        next if is_running($vmid);
-        eval { PVE::Storage::Custom::Blockd::Device::remove($device->{name}); 1 } or $failures .= $@;
-    }
-    die $failures if $failures;
-    return;
 }
 
 1;
