@@ -373,9 +373,19 @@ impl MetaState {
     /// only if its node is down and unreachable, and even then not to the target of its own migration.
     fn expected_elsewhere(&self, branch: BranchId, request: &Attach) -> Option<MetaRefusal> {
         let row = &self.branches[&branch];
-        let (node, _) = self.reported_guest(branch)?;
+        // A new guest would fence the target of a migration even from the source's node.
+        let follower = row.follower.filter(|follower| {
+            follower.node != request.node
+                && !self.node_down(follower.node)
+                && self.reported_on(follower.node, branch, follower.since).is_some()
+        });
+        let node = match follower {
+            Some(follower) => follower.node,
+            None => self.reported_guest(branch)?.0,
+        };
         let is_new = request.kind == SessionKind::Guest && request.after.is_none();
-        let is_local = node == request.node || row.guests()[0].is_some_and(|(last, _)| last == request.node);
+        let was_last = row.guests()[0].is_some_and(|(last, _)| last == request.node);
+        let is_local = node == request.node || (was_last && follower.is_none());
         let live = !self.node_down(node);
         let name = self.node_name(node);
         let refusal =

@@ -419,7 +419,9 @@ fn migrated_guest_survives_a_long_outage_of_its_node_at_any_step_of_the_handover
         cluster.submit_write(2, 2, 0, &[2; 4096]);
         cluster.run(Span::micros(after * 400));
         cluster.kill(2);
-        // The source's export is still open, and asks for the session meanwhile.
+        cluster.run(Span::secs(1));
+        // A read on the source times out meanwhile, and asks for the session.
+        cluster.submit(1, 1, GuestOp::Read { offset: 0, len: 4096 });
         cluster.run(Span::secs(35));
         start(&mut cluster, 2);
         assert!(reconnect(&mut cluster, 2, 2, 3), "after {after}");

@@ -243,4 +243,6 @@ fn a_target_without_a_session_keeps_the_volume_in_use() {
     assert!(world.internal(client_on(2, branch)));
     world.detach(branch, Epoch(3));
     assert!(is_held(&world.attach(branch, 3, GUEST)));
+    assert!(is_held(&world.attach(branch, 1, GUEST)), "a new client on the source");
+    assert!(is_attached(&world.resume(branch, 1, 3)));
 }
