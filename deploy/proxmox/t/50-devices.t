@@ -33,6 +33,40 @@ subtest "a container's volume is mapped, grown, backed up and freed" => sub {
     ok(!-l $device && !-l $snapshot, 'freeing unmaps both');
 };
 
+# These ask for a path through functions with the same names as in qemu-server 8.
+sub get_path_and_format($disk) { return path($disk) }
+sub print_drive_commandline_full($disk) { return get_path_and_format($disk) }
+sub print_ovmf_drive_commandlines($disk) { return path($disk) }
+sub pbs_live_restore($print, $disk) { return $print->($disk) }
+
+sub ensure_ms_2023_cert_enrolled($disk) {
+    activate($disk);
+    my ($path) = get_path_and_format($disk);
+    return run('dd', 'if=/dev/zero', "of=$path", qw(bs=4k count=1 conv=nocreat));
+}
+
+subtest 'an EFI disk has a device only while its certificates are enrolled' => sub {
+    my $disk = alloc(510, undef, 528);
+    ok(io(path($disk), 'write -P 1 0 8k'));
+    ok(ensure_ms_2023_cert_enrolled($disk), 'a program without NBD can write to it');
+    ok(!-l "$WORK_DIR/dev1/$disk", 'no device is left');
+    ok(io(path($disk), 'read -P 0 0 4k', 'read -P 1 4k 4k'), 'the VM sees the change');
+};
+
+subtest 'a live restore with -drive uses a device until the VM stops' => sub {
+    my $disk = alloc(511);
+    configure_guest(1, 511, "lock: create\nscsi0: $STORE:$disk\n");
+    like(pbs_live_restore(\&print_ovmf_drive_commandlines, $disk), qr/^nbd/, 'not for an EFI disk');
+    my $device = pbs_live_restore(\&print_drive_commandline_full, $disk);
+    # Version 8 builds the command line before it activates the volumes.
+    activate($disk);
+    my $options = "driver=raw,file.driver=raw,file.file.filename=$device";
+    ok(run(qw(qemu-io --image-opts -c), 'write -P 1 0 4k', $options), 'QEMU opens it');
+    deactivate($disk);
+    ok(!-l $device, 'stopping unmaps it');
+    ok(io(print_drive_commandline_full($disk), 'read -P 1 0 4k'), 'the next start finds the data');
+};
+
 subtest 'a container returns to a host that still has its old device' => sub {
     my $disk = alloc(501);
     local $SIG{__WARN__} = sub($warning) { like($warning, qr/will be fenced/) };

@@ -31,6 +31,7 @@ use POSIX qw(ceil);
 
 use PVE::Storage::Custom::Blockd::Access;
 use PVE::Storage::Custom::Blockd::Blockctl qw(blockctl is_outage);
+use PVE::Storage::Custom::Blockd::Caller;
 use PVE::Storage::Custom::Blockd::Device;
 use PVE::Storage::Custom::Blockd::Guests;
 use PVE::Storage::Custom::Blockd::Hibernation;
@@ -39,6 +40,7 @@ use PVE::Storage::Custom::Blockd::LastStatus;
 use PVE::Storage::Custom::Blockd::Leftovers;
 use PVE::Storage::Custom::Blockd::Owner;
 use PVE::Storage::Custom::Blockd::Qemu;
+use PVE::Storage::Custom::Blockd::TemporaryDevice;
 use PVE::Storage::Custom::Blockd::Tpm;
 use PVE::Storage::Custom::Blockd::Wait;
 
@@ -478,10 +480,18 @@ sub clone_image($class, $scfg, $storeid, $volname, $vmid, $snapname = undef, @) 
 sub path($class, $scfg, $volname, $storeid = undef, $snapname = undef, @) {
     my ($vtype, undef, $vmid) = $class->parse_volname($volname);
     my $export = export_name($scfg, $volname, $snapname);
-    my $path =
-        uses_device($scfg, $volname)
-        ? PVE::Storage::Custom::Blockd::Device::path($export)
-        : PVE::Storage::Custom::Blockd::Qemu::path($export);
+    my $form = PVE::Storage::Custom::Blockd::Caller::path_form();
+    my $path;
+    if (uses_device($scfg, $volname)) {
+        $path = PVE::Storage::Custom::Blockd::Device::path($export);
+    } elsif ($form eq 'device') {
+        $path = $class->map_volume($storeid, $scfg, $volname, $snapname);
+    } elsif ($form eq 'temporary-device') {
+        check_owner($storeid, $scfg, $volname);
+        $path = PVE::Storage::Custom::Blockd::TemporaryDevice->new($export);
+    } else {
+        $path = PVE::Storage::Custom::Blockd::Qemu::path($export, $form);
+    }
     return wantarray ? ($path, $vmid, $vtype) : $path;
 }
 

@@ -24,14 +24,6 @@ use constant {
 
 our $NBD_SOCKET = '/run/blockd/nbd.sock';
 
-# The functions of qemu-server 8 and 9 that give a path to a running VM as a file name, with
-# drive-mirror or blockdev-change-medium. Their packages differ between the versions.
-my %OPENS_BY_MONITOR = map { $_ => 1 }
-    qw(qemu_drive_mirror change_medium vmconfig_update_disk vmconfig_update_cloudinit_drive);
-
-# The stack frames that only pass a path on to their caller.
-my %FORWARDS_PATH = map { $_ => 1 } '(eval)', qw(path get_iso_path get_path_and_format);
-
 # Returns the options for -blockdev.
 sub blockdev($export) {
     return {
@@ -65,18 +57,10 @@ my sub json_file_name($export) {
     return 'json:' . JSON::PP->new->canonical->encode({ driver => 'raw', file => $file });
 }
 
-# Returns the export's path in the form with which a VM reconnects. Neither form suits every use:
-# -drive would split JSON at its commas, and the monitor ignores the options of a URI. The storage
-# API does not say what a path is for, so the function that asks for it decides. Only the nearest
-# one counts, because vmconfig_update_disk also hot-plugs disks, in the syntax of -drive.
-sub path($export) {
-    my $depth = 0;
-    while (defined(my $function = (caller(++$depth))[3])) {
-        $function =~ s/.*:://;
-        return json_file_name($export) if $OPENS_BY_MONITOR{$function};
-        last if !$FORWARDS_PATH{$function};
-    }
-    return uri($export);
+# Returns a path with which a VM reconnects, in the form uri or json. -drive would split JSON at its
+# commas, and the monitor ignores the options of a URI.
+sub path($export, $form = 'uri') {
+    return $form eq 'json' ? json_file_name($export) : uri($export);
 }
 
 my sub monitor($vmid, $command, %arguments) {
