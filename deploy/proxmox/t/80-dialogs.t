@@ -26,4 +26,9 @@ is(edit({ 'blockd-class' => 'deleted', disable => 1, 'blockd-encrypt' => 0 }), '
 like(edit({ 'blockd-class' => 'misspelled' }), qr/cannot use class misspelled/);
 is(edit({ 'blockd-properties' => 'iops=500' }, ['blockd-class']), 'no error', 'a cleared field');
 
+local $PVE::Storage::STORAGES{$STORE} = { %$SCFG, 'blockd-project' => 'deleted' };
+like(error_of { $PLUGIN->on_update_hook($STORE, { 'blockd-properties' => 'iops=500' }) },
+    qr/cannot use project deleted/, "version 8 checks properties in the storage's project too");
+is(error_of { $PLUGIN->on_update_hook($STORE, { disable => 1 }) }, 'no error', 'and can disable it');
+
 done_testing();

@@ -272,7 +272,10 @@ sub on_add_hook($class, $storeid, $scfg, @) {
 }
 
 sub on_update_hook($class, $storeid, $changes, @) {
-    return check_definitions($storeid, $changes);
+    my $scfg = PVE::Storage::config()->{ids}->{$storeid} // {};
+    # This hook does not learn which options are being deleted, so only fixed ones can be added.
+    return check_definitions($storeid, $changes) if !defined($changes->{'blockd-properties'});
+    return check_definitions($storeid, { $scfg->%{qw(blockd-prefix blockd-project)}, %$changes });
 }
 
 # Replaces on_update_hook() from API version 13 on. The Edit dialog also submits unchanged fields,
