@@ -360,6 +360,11 @@ health_codes! {
     /// reports this.
     PROXMOX_FIREWALL "Proxmox VE's firewall lacks blockd's rules"
 
+    /// blockd depends on some internals of Proxmox VE, and checks them after each upgrade of either. They have changed on
+    /// these hosts, and the warning names the affected features. Avoid those features, and upgrade blockd before you
+    /// upgrade Proxmox VE on other hosts. `/usr/libexec/blockd-pve/check` repeats the check and prints the causes.
+    PROXMOX_INCOMPATIBLE "blockd does not fully support this version of Proxmox VE"
+
     /// The host's LVM reads blockd's devices. A guest's volume group can then appear on the host, and a stalled volume
     /// blocks pvestatd. Run `/usr/libexec/blockd-pve/lvm-filter add` on that host. Only `blockctl doctor` reports this.
     PROXMOX_LVM_FILTER "LVM scans the disks of guests"

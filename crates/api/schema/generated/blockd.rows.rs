@@ -1123,6 +1123,9 @@ pub struct DaemonStatus {
     /// The names of the NFS and SMB storages of Proxmox VE on its host.
     #[prost(string, repeated, tag = "650")]
     pub proxmox_storages: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// What blockd may be unable to do with the version of Proxmox VE on its host, such as `migrate running VMs`.
+    #[prost(string, repeated, tag = "710")]
+    pub proxmox_incompatible: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 impl ::prost::Name for DaemonStatus {
     const NAME: &'static str = "DaemonStatus";

@@ -50,7 +50,7 @@ fn parse(text: &str) -> BTreeMap<String, Storage> {
 }
 
 /// A missing file counts as empty.
-async fn read(path: &str) -> Result<String> {
+pub(crate) async fn read(path: &str) -> Result<String> {
     match tokio::fs::read_to_string(path).await {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(String::new()),
         result => result.map_err(|error| Error::io(path, &error)),

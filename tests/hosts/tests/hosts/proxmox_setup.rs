@@ -3,7 +3,7 @@
 use crate::{read, serial, wait_for_cluster, with_logs, write};
 use anyhow::{Result, ensure};
 use e2e::binaries::workspace_root;
-use e2e::{Json, Run};
+use e2e::{Json, Run, eventually};
 use hosts::{Ansible, Host, Lab, Release};
 use serde_json::{Value, json};
 
@@ -24,6 +24,13 @@ const PREPARE: &str = r#"
         'Provides: libpve-storage-perl (= 9), qemu-server (= 9)' > /tmp/pve/DEBIAN/control
     dpkg-deb --build /tmp/pve
     dpkg --install /tmp/pve.deb"#;
+
+/// Installs a version of the stand-in package that has a Perl module.
+const UPGRADE_PROXMOX: &str = "
+    mkdir -p /tmp/pve/usr/share/perl5/PVE
+    echo '1;' > /tmp/pve/usr/share/perl5/PVE/New.pm
+    dpkg-deb --build /tmp/pve
+    dpkg --install /tmp/pve.deb";
 
 /// Makes the packages in /srv the only source of apt.
 const REPOSITORY: &str = r#"
@@ -78,6 +85,18 @@ fn fails_with(host: &Host, script: &str, phrase: &str) -> Result<()> {
     Ok(())
 }
 
+/// The stand-ins have none of Proxmox's modules. Waits until the health says so, and deletes the check's result.
+fn dismiss_incompatibility(hosts: &[Host]) -> Result<()> {
+    let names = Vec::from_iter(hosts.iter().map(Host::name)).join(", ");
+    let expected = format!("on {names}, blockd may be unable to provide its storages");
+    eventually(120, || {
+        let status = hosts[0].shell("blockctl status --format json").outcome()?.json()?;
+        ensure!(status.to_string().contains(&expected), "{status}");
+        Ok(())
+    })?;
+    hosts.iter().try_for_each(|host| host.sh("rm /var/lib/blockd-pve/incompatible").map(drop))
+}
+
 #[test]
 #[ignore = "boots hosts"]
 fn one_command_sets_up_a_cluster_behind_the_firewall_and_later_a_new_node() -> Result<()> {
@@ -126,6 +145,7 @@ fn check_interrupted_setup(hosts: &[Host]) -> Result<()> {
     ensure!(admin.sh("pvesh get /storage")?.contains("blockd"));
 
     admin.blockctl("proxmox setup --all-drives --yes")?;
+    dismiss_incompatibility(&hosts[..3])?;
     wait_for_cluster(admin, 3, 3, 3)?;
     let again = hosts[0].blockctl("proxmox setup --all-drives")?;
     ensure!(again["changed"] == false, "{again}");
@@ -146,7 +166,10 @@ fn check_new_node(hosts: &[Host]) -> Result<()> {
     new.sh(REPOSITORY)?;
     new.blockctl(&format!("proxmox setup --drive node04:{} --yes", new.drives()[0]))?;
     new.sh(connect)?;
+    dismiss_incompatibility(&hosts[3..])?;
     wait_for_cluster(new, 4, 4, 3)?;
+    new.sh(UPGRADE_PROXMOX)?;
+    dismiss_incompatibility(&hosts[3..])?;
     let addresses = new.blockctl("host list")?.strings("nodes", "data_address")?;
     ensure!(addresses.iter().all(|address| address.starts_with("10.78.0.")), "{addresses:?}");
     for host in hosts {

@@ -3,6 +3,7 @@
 //!
 //! Only the helper understands the files of Proxmox VE. It takes long to start, so it runs only after they have changed.
 
+mod compatibility;
 mod freeze;
 mod helper;
 pub mod restore;
@@ -154,7 +155,7 @@ impl Reporter {
 
 /// Reports and freezes the guests for as long as the daemon runs.
 pub async fn run(daemon: &Daemon) {
-    tokio::join!(Reporter::default().run(daemon), freeze::run(daemon));
+    tokio::join!(Reporter::default().run(daemon), freeze::run(daemon), compatibility::run(daemon));
 }
 
 #[cfg(test)]

@@ -231,3 +231,26 @@ fn a_node_that_lacks_a_repository_is_named_while_the_cluster_has_that_repository
     assert_eq!(cluster.warnings(0)[0].text, "Host n2 cannot use repository r: not mounted");
     assert_eq!(cluster.warnings(0)[0].subject, Some(ProblemSubject::of_repository("r")));
 }
+
+#[test]
+fn an_incompatible_proxmox_is_reported_with_its_hosts_and_features() {
+    let status = |features: &str| DaemonStatus {
+        proxmox_incompatible: features.lines().map(String::from).collect(),
+        ..Default::default()
+    };
+    let mut cluster = Cluster::default();
+    let hosts = [("n1", "adopt\nfreeze"), ("n2", "migrate"), ("n3", "adopt\nfreeze"), ("n4", "")];
+    for (host, features) in hosts {
+        cluster.put(host, &status(features));
+    }
+    assert_eq!(cluster.codes(0), "PROXMOX_INCOMPATIBLE");
+    assert_eq!(
+        cluster.warnings(0)[0].text,
+        "With the version of Proxmox VE on n1, n3, blockd may be unable to adopt, or to freeze. \
+         With the version of Proxmox VE on n2, blockd may be unable to migrate"
+    );
+    for (host, _) in hosts {
+        cluster.put(host, &status(""));
+    }
+    assert_eq!(cluster.codes(0), "");
+}

@@ -6,11 +6,14 @@
 use super::{Overdue, TierUsage};
 use crate::backups::plan_of_policy;
 use crate::backups::state::{BackupState, Task};
-use crate::rows::{ColdState, ColdVolume, DrillResult, Need, NeedKind, RepositoryStatus, Standby};
+use crate::rows::{
+    ColdState, ColdVolume, DaemonStatus, DrillResult, Need, NeedKind, RepositoryStatus, Standby,
+};
 use crate::v1::{ErrorDetail, HealthCheck, JobState, ProblemSubject};
 use errors::health_codes;
-use proto::text::{format_date, format_ms, format_size};
+use proto::text::{abbreviate, format_date, format_ms, format_size};
 use schedule::calendar::MINUTE;
+use std::collections::BTreeMap;
 
 /// A daemon rewrites a running task every few seconds, and claims a queued one at once.
 const STALLED_AFTER_MS: u64 = 2 * MINUTE;
@@ -68,6 +71,7 @@ impl BackupState {
             overdue(health_codes::RESTORE_TEST_OVERDUE, "restore test", self.overdue_drills(now_ms)),
             self.lag(now_ms),
             self.cold_conflicts(),
+            self.incompatible_proxmox(),
         ];
         let lacks = self.needs().into_keys().filter_map(|need| self.lack_of(&need));
         all.into_iter().flatten().chain(lacks).chain(tiers.iter().filter_map(overfull)).collect()
@@ -87,6 +91,26 @@ impl BackupState {
             error: Some(ErrorDetail::clone(failure)),
             ..HealthCheck::warning(health_codes::HOST_CHECK_FAILED, text, failure.fix.clone())
         })
+    }
+
+    /// A stopped daemon counts too, because its host still has that version of Proxmox VE.
+    fn incompatible_proxmox(&self) -> Option<HealthCheck> {
+        let mut hosts_by_features = BTreeMap::<String, Vec<String>>::new();
+        for (host, daemon) in self.named::<DaemonStatus>() {
+            if !daemon.proxmox_incompatible.is_empty() {
+                let features = daemon.proxmox_incompatible.join(", or to ");
+                hosts_by_features.entry(features).or_default().push(host.to_owned());
+            }
+        }
+        if hosts_by_features.is_empty() {
+            return None;
+        }
+        let sentences = Vec::from_iter(hosts_by_features.iter().map(|(features, hosts)| {
+            let hosts = abbreviate(hosts);
+            format!("With the version of Proxmox VE on {hosts}, blockd may be unable to {features}")
+        }));
+        let action = "upgrade blockd; for the causes, run /usr/libexec/blockd-pve/check there";
+        Some(HealthCheck::warning(health_codes::PROXMOX_INCOMPATIBLE, sentences.join(". "), action))
     }
 
     fn stalled_tasks(&self, progress: &mut Progress, now_ms: u64) -> Option<HealthCheck> {

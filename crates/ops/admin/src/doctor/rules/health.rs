@@ -84,9 +84,9 @@ fn classify(code: &str) -> (Area, Rank) {
             (Area::Hosts, Rank::Node)
         }
         health_codes::HOST_UNREPORTED => (Area::Hosts, Rank::Symptom),
-        health_codes::CLUSTER_VERSIONS_MIXED | health_codes::RESTART_PENDING => {
-            (Area::Versions, Rank::Independent)
-        }
+        health_codes::CLUSTER_VERSIONS_MIXED
+        | health_codes::PROXMOX_INCOMPATIBLE
+        | health_codes::RESTART_PENDING => (Area::Versions, Rank::Independent),
         health_codes::CLOCK_SKEW | health_codes::SNAPSHOT_IN_FUTURE => (Area::Clocks, Rank::Independent),
         health_codes::DRIVE_DOWN | health_codes::DRIVE_NOT_SERVING | health_codes::DRIVE_ROLLED_BACK => {
             (Area::Drives, Rank::Drive)
