@@ -52,6 +52,8 @@ subtest 'a change in Proxmox VE names the affected feature and the cause' => sub
         ['$_[2] &&', '0 &&', 'restore', 'accepts an invalid setting'],
         ['sub generate_uuid', 'sub new_uuid', 'restore', 'generate_uuid does not exist'],
         ['sub notify', 'use Absent; sub notify', 'send', 'PVE::Notify does not load'],
+        ["'clone'", "'clone', 'create'", 'adopt', 'fence_recovery_cleanup'],
+        ['job-complete', 'job-pivot', 'adopt', 'no known command'],
         ['pve-config-', 'lock-', 'adopt', 'unexpected path'],
     ) {
         my ($old, $new, $feature, $cause) = @$case;
@@ -93,6 +95,8 @@ sub config_file { "/etc/pve/nodes/pve1/lxc/$_[1].conf" }
 sub config_file_lock { "/run/lock/lxc/pve-config-$_[1].lock" }
 sub parse_pct_config { PVE::QemuServer::parse_vm_config(@_) }
 package PVE::LXC;
+sub run_unshared { return run_fork(sub { return $code->() }) }
+sub mountpoint_mount { my ($mountpoint, $rootdir, $storage_cfg) = @_ }
 sub __mountpoint_mount { PVE::Storage::map_volume() }
 package PVE::QemuServer::Drive;
 sub drive_uses_qsd_fuse { 0 }
@@ -111,6 +115,7 @@ sub start_swtpm { PVE::Storage::map_volume() }
 sub print_drive_commandline_full { get_path_and_format() }
 sub qemu_drive_mirror { mon_cmd('drive-mirror', PVE::Storage::path()) }
 sub ensure_ms_2023_cert_enrolled { run('virt-fw-vars', get_path_and_format()) }
+sub finish_mirror { mon_cmd('job-complete') }
 sub pbs_live_restore { vm_start_nolock() }
 sub live_import_from_files { vm_start_nolock() }
 package PVE::QemuMigrate;
@@ -123,5 +128,7 @@ package PVE::QMPClient;
 sub cmd { my ($self, $peer, $cmd) = @_; $cmd->{execute} eq 'drive-mirror' }
 package PVE::HA::Config;
 sub vm_is_ha_managed { my ($id, $has_state) = @_ }
+package PVE::HA::Manager;
+my $fence_recovery_cleanup = sub { $removable_locks = ['clone'] };
 package PVE::Notify;
 sub notify { my ($severity, $template_name, $template_data, $fields) = @_ }

@@ -137,13 +137,21 @@ our @NEEDS = (
             PVE::AbstractConfig::write_config PVE::CLIHandler->run_cli_handler PVE::QMPClient::cmd
             PVE::QemuConfig->remove_lock PVE::QemuConfig->set_lock PVE::QemuServer::check_running
             PVE::QemuServer::Monitor::mon_cmd PVE::Storage::path PVE::Storage::vdisk_alloc
-            PVE::Storage::vdisk_create_base PVE::Storage::vdisk_free
+            PVE::Storage::vdisk_create_base PVE::Storage::vdisk_free PVE::LXC::mountpoint_mount
+            PVE::LXC::run_unshared PVE::HA::Manager->manage
         )],
         contains => [
             cmd => qr/\(\$self, \$\w+, \$cmd\b.*\$cmd->\{execute\}/s,
             qmp_cmd => qr/\$qmpclient->cmd\(/,
+            # Without the result, a container's copy would always count as equal to its source.
+            run_unshared => qr/return [\w:]*run_fork\(.*return \$code->\(\)/s,
+            mountpoint_mount => qr/\(\$mountpoint, \$rootdir, \$storage_cfg\b/,
+            # The lock "create" must keep a recovered VM from starting on the outdated source.
+            fence_recovery_cleanup => qr/\$removable_locks = \[(?![^\]]*create)/,
         ],
-        probe => sub($) {
+        probe => sub($functions) {
+            die "no known command switches a VM to its mirror\n"
+                if !any { $_->{code} =~ /(?<!eq )['"](?:block-)?job-complete['"]/ } @$functions;
             expect_vm_lock();
             expect_file('PVE::LXC::Config', config_file_lock => '/(?:var|run)/lock/lxc/pve-config-100.lock');
         },
