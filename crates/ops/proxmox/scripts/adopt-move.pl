@@ -161,13 +161,15 @@ sub block_difference($name) {
 
 # Proxmox copies a container's files into a new file system. New mounts read them from the devices.
 sub file_difference() {
-    my @directories = map { "/run/blockd-adopt-$_" } qw(source copy);
+    my @directories = map { "$state/mount-$_" } qw(source copy);
     my @volumes = ($source, $target);
-    return PVE::LXC::run_unshared(sub(@) {
+    my $difference = PVE::LXC::run_unshared(sub(@) {
         for my $index (0, 1) {
             my $mount = { volume => $volumes[$index], type => 'volume', mp => '/', ro => 1 };
             mkdir($directories[$index]);
             PVE::LXC::mountpoint_mount($mount, $directories[$index], PVE::Storage::config());
+            # An empty directory would have no file that differs.
+            output_of(qw(mountpoint -q), $directories[$index]);
         }
         my @options = qw(--dry-run --checksum --itemize-changes -aHAX --numeric-ids --one-file-system);
         my $changes = output_of('rsync', @options, map { "$_/" } @directories);
@@ -175,6 +177,8 @@ sub file_difference() {
         system('umount', @directories);
         return $changes =~ s/\n.*//sr;
     });
+    # If that process is killed, Proxmox only warns and returns undef.
+    return $difference // die "the comparison of $target with $source was interrupted\n";
 }
 
 sub record_comparison($difference) {

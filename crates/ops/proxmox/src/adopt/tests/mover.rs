@@ -55,3 +55,17 @@ fn a_guest_resumes_on_its_source_if_the_snapshot_fails() {
         &["complete", "configure"],
     );
 }
+
+#[test]
+fn a_container_uses_its_copy_only_after_its_files_were_found_equal() {
+    check("rootfs", "container", "true", &["comparison=equal", "configure"], &["delete"]);
+    check("rootfs", "container", CORRUPT, &["comparison=different"], &["delete", "configure"]);
+    check(
+        "rootfs",
+        "container",
+        "touch kill-comparison",
+        &["was interrupted"],
+        &["comparison=", "configure"],
+    );
+    check("rootfs", "container", "touch unmounted", &["volume delete --now"], &["comparison=", "configure"]);
+}

@@ -1,5 +1,6 @@
-# Runs the program $1 for the disk $2, with files as volumes. $3 is `running` or `stopped`, and the shell command $4 can
-# damage the file `copy`. Prints the calls to QEMU and blockctl, the note, and the messages.
+# Runs the program $1 for the disk $2, with files as volumes. $3 is `running`, `stopped` or `container`. The shell command
+# $4 can damage the file `copy`, or create the files that make a stand-in fail.
+# Prints the calls to QEMU and blockctl, the note, and the messages.
 set -eu
 dir=$(mktemp -d)
 trap 'rm -rf "$dir"' EXIT
@@ -7,9 +8,22 @@ cd "$dir"
 mkdir -p PVE/CLI
 printf %s "$1" > move.pl
 head -c 2500000 /dev/zero | tr '\0' x > source
-printf '%s\n' tool=qm guest=100 digest=0 "key=$2" source=old:source storage=new from=blockd: to=blockd: \
+[ "$3" = container ] && tool=pct || tool=qm
+printf '%s\n' tool=$tool guest=100 digest=0 "key=$2" source=old:source storage=new from=blockd: to=blockd: \
     bwlimit=900000 > move
 ln -s /bin/true sync
+ln -s /bin/true umount
+ln -s qm.pm PVE/CLI/pct.pm
+cat > mountpoint <<'END'
+#!/bin/sh
+[ -e "$2/file" ]
+END
+cat > rsync <<'END'
+#!/bin/sh
+[ ! -e kill-comparison ] || kill -9 $PPID
+shift $(($# - 2))
+[ ! -e "$1/file" ] || cmp -s "$1/file" "$2/file" || echo '>fc........ file'
+END
 cat > blockctl <<'END'
 #!/bin/sh
 echo "$*" >> calls
@@ -20,7 +34,7 @@ case $* in
 'volume export'*) cat "$3" && [ ! -e unreadable ] ;;
 esac
 END
-chmod +x blockctl
+chmod +x blockctl mountpoint rsync
 cat > PVE/CLI/qm.pm <<'END'
 use v5.36;
 my $status = 'ready';
@@ -45,13 +59,25 @@ sub PVE::Storage::vdisk_free(@) { record('trash') }
 sub PVE::Storage::vdisk_create_base(@) { die "the VM is not a template\n" }
 sub PVE::Storage::config() { {} }
 sub PVE::Storage::path(@) { 'copy' }
+sub PVE::LXC::mountpoint_mount($mount, $path, $) { -e 'unmounted' or link($mount->{volume} =~ s/.*://r, "$path/file") }
+# Like the real function, this forks, returns undef for a killed child, and adds a flag in list context.
+sub PVE::LXC::run_unshared($code) {
+    if (!open(CHILD, '-|')) {
+        syswrite(STDOUT, JSON::PP::encode_json([scalar(eval { $code->() }), $@]));
+        POSIX::_exit(0);
+    }
+    my ($result, $error) = JSON::PP::decode_json(<CHILD> // '[]')->@*;
+    die $error if $error;
+    return wantarray ? ($result, 0) : $result;
+}
+@PVE::CLI::pct::ISA = 'PVE::CLI::qm';
 sub PVE::CLI::qm::run_cli_handler($) {
     record("qm @ARGV");
     my $target = PVE::Storage::vdisk_alloc();
     return if eval {
         system("cp source copy; $ENV{DAMAGE}") == 0 or die "the copy has failed\n";
         PVE::QemuServer::Monitor::mon_cmd(100, 'block-job-complete', device => 'job') if $ENV{STATE} eq 'running';
-        PVE::AbstractConfig->write_config(100, { $ARGV[3] => $target });
+        PVE::AbstractConfig->write_config(100, { $ENV{KEY} => $target });
         1;
     };
     warn $@;
@@ -59,7 +85,7 @@ sub PVE::CLI::qm::run_cli_handler($) {
 }
 1;
 END
-export PATH="$dir:$PATH" STATE="$3" DAMAGE="$4"
+export PATH="$dir:$PATH" KEY="$2" STATE="$3" DAMAGE="$4"
 perl -I. move.pl . move 9>> lock 2> messages || true
 # A run resumes an unfinished comparison.
 for _ in 1 2; do grep -q ^comparison= move || perl move.pl . compare 9>> lock 2>> messages; done
