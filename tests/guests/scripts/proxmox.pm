@@ -64,14 +64,13 @@ sub PVE::QMPClient::cmd($, $, $command) {
     return $reply;
 }
 
-# Returns the members of the reply as a list of one object.
 sub PVE::QemuServer::Monitor::mon_cmd($id, $execute, %arguments) {
     return { status => 'running' } if $execute eq 'query-status';
     return sh("flock $WRITING systemctl kill --signal STOP writer") if $execute eq 'stop';
     return sh('systemctl kill --signal CONT writer') if $execute eq 'cont';
     delete $arguments{timeout};
     my $reply = PVE::QMPClient->cmd($id, { execute => $execute, arguments => \%arguments });
-    return [{ $reply =~ /"([\w-]+)": (?|"([^"]*)"|(true))/g }];
+    return decode_json($reply)->{return};
 }
 
 sub device($volume) {

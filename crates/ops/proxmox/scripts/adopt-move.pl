@@ -321,7 +321,10 @@ sub on_monitor_command($original, @arguments) {
 sub on_allocation($original, @arguments) {
     # This runs under Proxmox's lock of the guest, so the VM cannot start after the check.
     if ($tool eq 'qm' && PVE::QemuServer::check_running($guest)) {
-        PVE::QemuServer::Monitor::mon_cmd($guest, 'query-version');
+        my ($major, $minor) = monitor('query-version')->{qemu}->@{qw(major minor)};
+        # The switch needs block-job-change, and would fail only after the whole copy.
+        die "guest $guest runs on QEMU $major.$minor, but an online move needs 8.2; stop the guest\n"
+            if ($major <=> 8 || $minor <=> 2) < 0;
         die "cannot guard the move in this version of Proxmox VE; upgrade blockd\n" if !$sees_monitor;
     }
     $target = $original->(@arguments);

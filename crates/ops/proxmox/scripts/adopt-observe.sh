@@ -70,6 +70,14 @@ while [ $# -gt 0 ]; do
     done
 done
 
+# A VM keeps the QEMU with which it was started. If that program no longer starts, the move asks the VM itself.
+has_old_qemu() {
+    case $(readlink "/proc/$1/exe") in
+    /usr/bin/qemu-system-*) "/proc/$1/exe" --version 2> /dev/null | grep -Eq 'version ([0-7]|8\.[01])\.' ;;
+    *) false ;;
+    esac
+}
+
 # Without the cluster file system, every volume would look unreferenced.
 [ -e /etc/pve/.members ] || { echo '/etc/pve is not mounted' >&2; exit 1; }
 for kind in qemu-server lxc; do
@@ -80,8 +88,9 @@ for kind in qemu-server lxc; do
         status=stopped
         if [ $kind = lxc ]; then
             [ "$(lxc-info -sH -n "$id" 2> /dev/null)" != RUNNING ] || status=running
-        elif kill -0 "$(cat "/run/qemu-server/$id.pid" 2> /dev/null)" 2> /dev/null; then
+        elif pid=$(cat "/run/qemu-server/$id.pid" 2> /dev/null) && kill -0 "$pid" 2> /dev/null; then
             status=running
+            if has_old_qemu "$pid"; then status=old-qemu; fi
         fi
         # The hash comes first, so that it is never newer than the text.
         digest=$(sha1sum "$file")

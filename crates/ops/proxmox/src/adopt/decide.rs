@@ -293,6 +293,7 @@ impl Candidate<'_> {
             ),
             (is_shared(site, host, disk), "it has snapshots, linked clones or a second user; remove those"),
             (guest.is_container && key.starts_with("unused"), "it is unused; attach or remove it"),
+            (guest.is_running && guest.has_old_qemu, "it runs on a QEMU before 8.2; stop the guest"),
             (guest.must_stop_for(key), "Proxmox VE cannot move it online; stop the guest"),
         ];
         guest.obstacle.or(reasons.into_iter().find_map(|(applies, reason)| applies.then_some(reason)))

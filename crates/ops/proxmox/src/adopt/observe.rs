@@ -239,7 +239,8 @@ pub fn parse_section(report: &mut Report, storages: &Storages, title: &str, body
         ["guest", kind, id, state, digest] => {
             let guest = Guest {
                 is_container: kind == "lxc",
-                is_running: state == "running",
+                is_running: state != "stopped",
+                has_old_qemu: state == "old-qemu",
                 digest: digest.into(),
                 ..parse_guest(storages, body)
             };

@@ -86,6 +86,8 @@ pub struct Volume {
 pub struct Guest {
     pub is_container: bool,
     pub is_running: bool,
+    /// Whether the VM runs on a QEMU before 8.2, which cannot switch to a copy safely.
+    pub has_old_qemu: bool,
     pub is_locked: bool,
     /// The hash with which Proxmox detects a change of the configuration.
     pub digest: String,
@@ -106,7 +108,10 @@ impl Guest {
     /// Returns whether Proxmox moves the disk with this key only after the guest has stopped.
     pub fn must_stop_for(&self, key: &str) -> bool {
         self.is_running
-            && (self.is_container || key == "tpmstate0" || self.disks[key].name.ends_with("-cloudinit"))
+            && (self.is_container
+                || self.has_old_qemu
+                || key == "tpmstate0"
+                || self.disks[key].name.ends_with("-cloudinit"))
     }
 }
 

@@ -69,3 +69,8 @@ fn a_container_uses_its_copy_only_after_its_files_were_found_equal() {
     );
     check("rootfs", "container", "touch unmounted", &["volume delete --now"], &["comparison=", "configure"]);
 }
+
+#[test]
+fn an_old_qemu_is_refused_before_the_copy() {
+    check("scsi0", "old-qemu", "true", &["runs on QEMU 8.1"], &["target="]);
+}

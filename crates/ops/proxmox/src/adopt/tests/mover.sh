@@ -1,5 +1,5 @@
-# Runs the program $1 for the disk $2, with files as volumes. $3 is `running`, `stopped` or `container`. The shell command
-# $4 can damage the file `copy`, or create the files that make a stand-in fail.
+# Runs the program $1 for the disk $2, with files as volumes. $3 is `running`, `old-qemu`, `stopped` or `container`.
+# The shell command $4 can damage the file `copy`, or create the files that make a stand-in fail.
 # Prints the calls to QEMU and blockctl, the note, and the messages.
 set -eu
 dir=$(mktemp -d)
@@ -41,6 +41,7 @@ my $status = 'ready';
 sub record($line) { system("echo $line >> calls") }
 sub PVE::QMPClient::cmd($, $, $command) {
     my $name = $command->{execute};
+    return { qemu => { major => 8, minor => $ENV{STATE} eq 'old-qemu' ? 1 : 2 } } if $name eq 'query-version';
     return { status => 'running' } if $name eq 'query-status';
     return [{ device => 'job', status => $status, 'actively-synced' => 1 }] if $name =~ /^query/;
     $status = 'concluded' if $name eq 'block-job-complete';
@@ -50,7 +51,7 @@ sub PVE::QMPClient::cmd($, $, $command) {
 sub PVE::QemuServer::Monitor::mon_cmd($id, $name, %arguments) {
     PVE::QMPClient->cmd($id, { execute => $name, arguments => \%arguments });
 }
-sub PVE::QemuServer::check_running($) { $ENV{STATE} eq 'running' && $$ }
+sub PVE::QemuServer::check_running($) { $ENV{STATE} ne 'stopped' && $ENV{QEMU} }
 sub PVE::QemuConfig::set_lock($, $, $lock) { record("lock $lock") }
 sub PVE::QemuConfig::remove_lock(@) { record('unlock') }
 sub PVE::AbstractConfig::write_config(@) { record('configure') }
@@ -85,7 +86,7 @@ sub PVE::CLI::qm::run_cli_handler($) {
 }
 1;
 END
-export PATH="$dir:$PATH" KEY="$2" STATE="$3" DAMAGE="$4"
+export PATH="$dir:$PATH" QEMU=$$ KEY="$2" STATE="$3" DAMAGE="$4"
 perl -I. move.pl . move 9>> lock 2> messages || true
 # A run resumes an unfinished comparison.
 for _ in 1 2; do grep -q ^comparison= move || perl move.pl . compare 9>> lock 2>> messages; done

@@ -213,3 +213,14 @@ fn a_host_may_lack_a_local_storage_or_the_blockd_storage() {
     assert!(matches!(&rest[..], [one] if one.text.contains("not enabled")), "{rest:?}");
     assert_eq!(site.volumes.len(), 2);
 }
+
+#[test]
+fn a_vm_on_an_old_qemu_must_stop() {
+    let mut report = Report::default();
+    parse_section(&mut report, &storages(), "guest qemu-server 100 old-qemu 0", "scsi0: lvm:vm-100-disk-0")
+        .unwrap();
+    let mut site = small();
+    n1(&mut site).guests = report.host.guests;
+    let plan = predict(&site, &Choices::default());
+    assert!(plan.must_stop.contains(&100) && plan.remaining[0].contains("QEMU before 8.2"), "{plan}");
+}
