@@ -19,6 +19,8 @@ use Time::HiRes qw(CLOCK_MONOTONIC clock_gettime sleep);
 # The HA manager removes every other kind of lock when it recovers a VM from a dead host.
 use constant LOCK => 'create';
 use constant { SNAPSHOT => 'blockd_adopt', BLOCK_BYTES => 1 << 20, COMPARISONS_MAX => 3 };
+# How long the mirror may take to catch up while the VM runs, and then while it is paused.
+use constant { CATCH_UP_SECONDS => 20, PAUSE_SECONDS => 1 };
 
 # $action is `move`, or `compare` to resume after the switch.
 my ($state, $action) = @ARGV;
@@ -236,21 +238,43 @@ sub await_mirror($job, $condition = sub($) { 0 }) {
     }
 }
 
+# Returns whether the mirror copies all remaining data in time.
+sub catches_up($job, $seconds) {
+    my $deadline = clock_gettime(CLOCK_MONOTONIC) + $seconds;
+    my $is_level = sub($shown) { $shown->{offset} >= $shown->{len} };
+    my $shown = await_mirror($job, sub($it) { $is_level->($it) || clock_gettime(CLOCK_MONOTONIC) > $deadline });
+    die "the mirror $job has failed\n" if ($shown->{status} // 'concluded') eq 'concluded';
+    return $is_level->($shown);
+}
+
+# Pauses the VM at a moment when both volumes are equal, and flushes them. The pause comes first,
+# because write-blocking mode may pass the guest's discards on, which each storage rounds differently.
+sub pause_in_sync($job, $must_resume) {
+    # Only the guest's own writes remain to be copied.
+    monitor('block-job-set-speed', device => $job, speed => 0);
+    catches_up($job, CATCH_UP_SECONDS);
+    monitor('stop');
+    # A VM that outruns the mirror is slowed down instead.
+    monitor('cont') if !catches_up($job, PAUSE_SECONDS) && $must_resume;
+    monitor('block-job-change', id => $job, type => 'mirror', 'copy-mode' => 'write-blocking');
+    my $is_synced = sub($shown) { $shown->{'actively-synced'} };
+    await_mirror($job, $is_synced);
+    # The guest's flushes have reached only the source. This flushes both volumes, even of a paused VM.
+    monitor('stop');
+    die "the mirror $job has failed\n" if (await_mirror($job, $is_synced)->{status} // '') ne 'ready';
+    return;
+}
+
 # Calls $complete, which makes QEMU switch to the copy. While the note says `switching=yes`, the copy
 # has every write that the guest has flushed, whether or not the switch has happened.
 sub switch_to_copy($job, $complete) {
-    monitor('block-job-change', id => $job, type => 'mirror', 'copy-mode' => 'write-blocking');
-    my $is_synced = sub($shown) { $shown->{'actively-synced'} };
-    $is_synced->(await_mirror($job, $is_synced)) or die "the mirror $job has failed\n";
     PVE::QemuConfig->set_lock($guest, LOCK);
     flush_configuration();
 
-    # Until the switch, the guest's flushes reach only the source. Pausing flushes both volumes.
     my $must_resume = monitor('query-status')->{status} =~ /\A(?:running|suspended)\z/;
     my $result;
     eval {
-        monitor('stop');
-        die "the mirror $job has failed\n" if await_mirror($job, $is_synced)->{status} ne 'ready';
+        pause_in_sync($job, $must_resume);
         create_snapshot();
         note('switching=yes');
     };

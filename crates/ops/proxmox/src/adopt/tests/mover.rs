@@ -17,7 +17,8 @@ fn check(key: &str, state: &str, damage: &str, expected: &[&str], forbidden: &[&
 
 #[test]
 fn a_running_guest_is_compared_as_it_was_during_the_pause() {
-    let switch = "lock create\nstop\nsnapshot create copy@blockd_adopt\nblock-job-complete\ncont\nconfigure";
+    let switch = "lock create\nblock-job-set-speed\nstop\nblock-job-change\nstop\n\
+                  snapshot create copy@blockd_adopt\nblock-job-complete\ncont\nconfigure";
     let expected = ["--bwlimit 900000", "pve.origin=old", switch, "comparison=equal", "snapshot delete"];
     check("scsi0", "running", "true", &expected, &["volume delete"]);
 }
@@ -73,4 +74,15 @@ fn a_container_uses_its_copy_only_after_its_files_were_found_equal() {
 #[test]
 fn an_old_qemu_is_refused_before_the_copy() {
     check("scsi0", "old-qemu", "true", &["runs on QEMU 8.1"], &["target="]);
+}
+
+#[test]
+fn a_guest_is_not_kept_paused_while_the_mirror_lags() {
+    check(
+        "scsi0",
+        "running",
+        "touch burst",
+        &["stop\ncont\nblock-job-change\nstop", "comparison=equal"],
+        &[],
+    );
 }

@@ -43,9 +43,12 @@ sub PVE::QMPClient::cmd($, $, $command) {
     my $name = $command->{execute};
     return { qemu => { major => 8, minor => $ENV{STATE} eq 'old-qemu' ? 1 : 2 } } if $name eq 'query-version';
     return { status => 'running' } if $name eq 'query-status';
-    return [{ device => 'job', status => $status, 'actively-synced' => 1 }] if $name =~ /^query/;
+    my %job = (device => 'job', status => $status, offset => 1, len => -e 'backlog' ? 2 : 1, 'actively-synced' => 1);
+    return [\%job] if $name eq 'query-block-jobs';
+    rename('burst', 'backlog') if $name eq 'stop';
+    unlink('backlog') if $name eq 'cont';
     $status = 'concluded' if $name eq 'block-job-complete';
-    system('echo written by the guest > copy') if $name eq 'cont';
+    system('echo written by the guest > copy') if $name eq 'cont' && $status eq 'concluded';
     record($name);
 }
 sub PVE::QemuServer::Monitor::mon_cmd($id, $name, %arguments) {
