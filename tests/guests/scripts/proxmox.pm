@@ -29,9 +29,13 @@ sub slurp($path) {
 
 sub config_path($id) { "/etc/pve/qemu-server/$id.conf" }
 
+sub PVE::QemuConfig::load_config($, $id) { +{ slurp(config_path($id)) =~ /^(\w+): (.*)$/mg } }
+
+sub PVE::QemuConfig::lock_config($, $, $code) { $code->() }
+
 sub unlocked_config($id, $digest = '') {
     my $path = config_path($id);
-    my %config = slurp($path) =~ /^(\w+): (.*)$/mg;
+    my %config = PVE::QemuConfig->load_config($id)->%*;
     die "VM is locked ($config{lock})\n" if $config{lock};
     die "the digest differs\n" if index(`sha1sum $path`, $digest) != 0;
     return \%config;
@@ -45,6 +49,12 @@ sub PVE::AbstractConfig::write_config($, $id, $config) {
 
 sub PVE::QemuConfig::set_lock($, $id, $lock) {
     PVE::AbstractConfig->write_config($id, { unlocked_config($id)->%*, lock => $lock });
+}
+
+sub PVE::QemuConfig::remove_lock($, $id, $lock) {
+    my $config = PVE::QemuConfig->load_config($id);
+    delete($config->{lock}) eq $lock or die "VM has another lock\n";
+    PVE::AbstractConfig->write_config($id, $config);
 }
 
 sub PVE::QemuServer::check_running($id) {
@@ -190,7 +200,8 @@ sub pvesh($, $path, @) {
 }
 
 # The hosts share no file system, and only the first one reads the list of storages.
-sub pvesm($command, $, $option, $nodes) {
+sub pvesm($command, $object, $option = '', $nodes = '') {
+    return PVE::Storage::vdisk_free(undef, $object) if $command eq 'free';
     die "unknown command\n" if "$command $option" !~ /^set --(nodes|disable)$/;
     $nodes = 'none' if $option eq '--disable';
     ssh('root@10.0.0.1', "echo $nodes > /etc/pve/storage-nodes");

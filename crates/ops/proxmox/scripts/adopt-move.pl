@@ -11,9 +11,9 @@
 use v5.36;
 
 use IO::Handle;
+use IO::Select;
 use JSON::PP qw(decode_json encode_json);
 use List::Util qw(min);
-use POSIX qw(WNOHANG);
 use Time::HiRes qw(CLOCK_MONOTONIC clock_gettime sleep);
 
 # The HA manager removes every other kind of lock when it recovers a VM from a dead host.
@@ -22,7 +22,7 @@ use constant { SNAPSHOT => 'blockd_adopt', BLOCK_BYTES => 1 << 20, COMPARISONS_M
 # How long the mirror may take to catch up while the VM runs, and then while it is paused.
 use constant { CATCH_UP_SECONDS => 20, PAUSE_SECONDS => 1 };
 
-# $action is `move`, or `compare` to resume after the switch.
+# $action is `move`, `compare` to resume after the switch, or `abandon` to free the copy of a killed move.
 my ($state, $action) = @ARGV;
 
 # Perl closes the descriptors that it knows on exec, so no daemon inherits the host's lock.
@@ -229,6 +229,12 @@ sub monitor(@command) {
     return PVE::QemuServer::Monitor::mon_cmd($guest, @command, timeout => 600);
 }
 
+# Returns PID-START, which no later process shares, or the empty string if the VM is not running.
+sub qemu_process() {
+    my $pid = PVE::QemuServer::check_running($guest) or return '';
+    return "$pid-" . (split(' ', output_of('cat', "/proc/$pid/stat") =~ s/.*\)//sr))[19];
+}
+
 # Waits until the mirror has ended or satisfies $condition, and returns QEMU's description of it.
 sub await_mirror($job, $condition = sub($) { 0 }) {
     while (1) {
@@ -268,12 +274,14 @@ sub pause_in_sync($job, $must_resume) {
 # Calls $complete, which makes QEMU switch to the copy. While the note says `switching=yes`, the copy
 # has every write that the guest has flushed, whether or not the switch has happened.
 sub switch_to_copy($job, $complete) {
+    note('locked=yes');
     PVE::QemuConfig->set_lock($guest, LOCK);
     flush_configuration();
 
     my $must_resume = monitor('query-status')->{status} =~ /\A(?:running|suspended)\z/;
     my $result;
     eval {
+        note('paused=yes') if $must_resume;
         pause_in_sync($job, $must_resume);
         create_snapshot();
         note('switching=yes');
@@ -318,11 +326,9 @@ sub declare_copy($command, $arguments) {
     my $options = $arguments->{target} // encode_json($arguments);
     die "QEMU would not reconnect to the copy after a restart of blockd; upgrade blockd\n"
         if $options =~ /nbd\+unix:/;
-    my $pid = PVE::QemuServer::check_running($guest);
-    my $start = (split(' ', output_of('cat', "/proc/$pid/stat") =~ s/.*\)//sr))[19];
     my $directory = '/run/blockd-added-disks';
     mkdir($directory, 0755);
-    open(my $file, '>>', "$directory/$pid-$start") or die "cannot write to $directory: $!\n";
+    open(my $file, '>>', "$directory/" . qemu_process()) or die "cannot write to $directory: $!\n";
     print {$file} "$options\0" and close($file) or die "cannot write to $directory: $!\n";
     return;
 }
@@ -333,6 +339,8 @@ sub on_monitor_command($original, @arguments) {
     if (my $options = $arguments[2]->{arguments}) {
         keep_copy_sparse($command, $options);
         declare_copy($command, $options);
+        note("node=$options->{'node-name'}") if $command eq 'blockdev-add';
+        note('job=' . ($options->{'job-id'} // $options->{device})) if $command =~ /-mirror\z/;
     }
     if ($command =~ /job-complete\z/ && !$is_switching) {
         die "the copy was not recorded; upgrade blockd\n" if !$target;
@@ -350,6 +358,7 @@ sub on_allocation($original, @arguments) {
         die "guest $guest runs on QEMU $major.$minor, but an online move needs 8.2; stop the guest\n"
             if ($major <=> 8 || $minor <=> 2) < 0;
         die "cannot guard the move in this version of Proxmox VE; upgrade blockd\n" if !$sees_monitor;
+        note('qemu=' . qemu_process());
     }
     $target = $original->(@arguments);
     my $name = name_of($target);
@@ -440,13 +449,52 @@ sub run_proxmox() {
     exit(0);
 }
 
-if ($action eq 'move') {
+# Makes QEMU close the copy. QEMU refuses to delete a node that the VM uses.
+sub stop_mirror($job, $node) {
+    if (my $status = await_mirror($job, sub($) { 1 })->{status}) {
+        monitor('block-job-cancel', device => $job, force => JSON::PP::true) if $status ne 'concluded';
+        monitor('job-dismiss', id => $job) if await_mirror($job)->{status};
+    }
+    monitor('blockdev-del', 'node-name' => $node)
+        if $node && grep { $_->{'node-name'} eq $node } monitor('query-named-block-nodes')->@*;
+    return;
+}
+
+# A killed worker leaves QEMU's mirror running, and possibly the VM paused and locked. This undoes all
+# that, unless the VM may have switched to the copy.
+sub abandon() {
+    my $noted = noted();
+    return if !$noted->{qemu} || $noted->{complete} || ($noted->{switching} // '') eq 'yes';
+    require PVE::CLI::qm;
+    PVE::QemuConfig->lock_config($guest, sub(@) {
+        my $lock = PVE::QemuConfig->load_config($guest)->{lock};
+        # The mirror of a migration would have the same name.
+        die "guest $guest is locked ($lock)\n" if $lock && !($lock eq LOCK && $noted->{locked});
+        if (qemu_process() eq $noted->{qemu}) {
+            monitor('cont') if $noted->{paused} && monitor('query-status')->{status} eq 'paused';
+            stop_mirror($noted->{job} // '', $noted->{node});
+        }
+        PVE::QemuConfig->remove_lock($guest, LOCK) if $lock;
+    });
+    note('qemu=');
+    return;
+}
+
+# Proxmox's worker can outlive its parent. Both inherit a pipe, whose end shows that the move is over.
+sub supervise() {
+    pipe(my $ended, my $running) or die "cannot create a pipe: $!\n";
     my $child = fork() // die "cannot fork: $!\n";
     run_proxmox() if !$child;
+    close($running);
     my $is_cancelled = 0;
-    until (waitpid($child, WNOHANG)) {
+    until (IO::Select->new($ended)->can_read(1)) {
         $is_cancelled ||= -e "$state/cancel" && kill('TERM', $child);
-        sleep(1);
     }
+    waitpid($child, 0);
+    warn "$tool was killed\n" if $? & 127;
+    return;
 }
-finish_snapshot();
+
+supervise() if $action eq 'move';
+eval { abandon(); 1 } or warn $@;
+finish_snapshot() if $action ne 'abandon';

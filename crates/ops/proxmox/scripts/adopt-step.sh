@@ -113,7 +113,7 @@ hold_guest() {
 # The program $1 inherits the host's lock, and outlives blockctl and its SSH connection.
 start_mover() {
     rm -f $state/cancel
-    printf %s "$1" > $state/move.pl
+    printf %s "$1" | store $state/move.pl
     setsid --fork perl $state/move.pl $state "$2" < /dev/null >> $state/move.log 2>&1
 }
 
@@ -168,13 +168,20 @@ delete_blockd_source() {
     remove_unused "$4"
 }
 
+# If the mover was killed too, QEMU still has the copy open. The deletion reports it if this does not help.
+abandon_move() {
+    perl $state/move.pl $state abandon < /dev/null >> $state/move.log 2>&1 || true
+}
+
 delete_local_copy() {
+    abandon_move
     hold_guest "$@"
     pvesm free "$4"
     forget
 }
 
 delete_blockd_copy() {
+    abandon_move
     hold_guest "$@"
     erase "$4" --with-snapshots
     forget

@@ -285,6 +285,12 @@ fn two_storages_are_adopted_although_a_move_fails_and_the_command_is_killed() ->
         cluster.expect_volumes(2, "blockd-adopt-data data root vm-202-disk-0")?;
         (1..=2).try_for_each(|host| cluster.verify(host, "fast"))?;
 
+        // The mirror of a killed worker keeps the partial copy open.
+        cluster.run_until("--back --guest 101 --headroom 1", 1, "copying")?;
+        cluster.sh(1, "kill -9 $(cat /run/held); rm /run/hold-copying")?;
+        ensure!(cluster.wait_for_exit()? == 1, "the command did not report the killed move");
+        cluster.sh(1, "[ ! -e /dev/pve/vm-101-disk-0 ]")?;
+
         cluster.run_command("--back --guest 101 --headroom 1", 0)?;
         cluster.verify(1, "local-lvm")
     })

@@ -86,3 +86,24 @@ fn a_guest_is_not_kept_paused_while_the_mirror_lags() {
         &[],
     );
 }
+
+#[test]
+fn a_killed_move_releases_the_copy_and_the_guest() {
+    check(
+        "scsi0",
+        "running",
+        "touch kill-blockdev-mirror",
+        &["job-dismiss\nblockdev-del\nnext step"],
+        &["cont"],
+    );
+    let undone = "cont\nblock-job-cancel\njob-dismiss\nblockdev-del\nunlock";
+    check("scsi0", "running", "touch kill-stop", &[undone, "unlock\nnext step"], &["complete"]);
+    check("scsi0", "running", "touch kill-stop with-parent", &[undone, "next step\ncont"], &["complete"]);
+}
+
+#[test]
+fn a_killed_move_leaves_a_guest_alone_that_has_switched_or_is_migrating() {
+    let changes = ["cont", "cancel", "unlock", "blockdev-del"];
+    check("scsi0", "running", "touch kill-block-job-complete", &["switching=yes"], &changes);
+    check("scsi0", "running", "touch kill-blockdev-mirror; ln -s migrate vm-lock", &["is locked"], &changes);
+}

@@ -6,7 +6,7 @@ dir=$(mktemp -d)
 trap 'rm -rf "$dir"' EXIT
 cd "$dir"
 mkdir -p PVE/CLI
-printf %s "$1" > move.pl
+printf %s "$1" | sed "s,/run/,$dir/," > move.pl
 head -c 2500000 /dev/zero | tr '\0' x > source
 [ "$3" = container ] && tool=pct || tool=qm
 printf '%s\n' tool=$tool guest=100 digest=0 "key=$2" source=old:source storage=new from=blockd: to=blockd: \
@@ -37,26 +37,38 @@ END
 chmod +x blockctl mountpoint rsync
 cat > PVE/CLI/qm.pm <<'END'
 use v5.36;
-my $status = 'ready';
+use POSIX ();
 sub record($line) { system("echo $line >> calls") }
+# The state of QEMU is in files, so that it outlives a killed move.
+my %EFFECTS = (
+    'blockdev-add' => 'touch node',
+    'blockdev-del' => '[ ! -e job ] && rm node',
+    'blockdev-mirror' => 'touch job',
+    'block-job-cancel' => 'touch concluded',
+    'block-job-complete' => 'touch concluded',
+    'job-dismiss' => 'rm concluded job',
+    stop => 'touch paused; [ ! -e burst ] || mv burst backlog',
+    cont => 'rm -f paused backlog; [ ! -e concluded ] || echo written by the guest > copy',
+);
 sub PVE::QMPClient::cmd($, $, $command) {
     my $name = $command->{execute};
     return { qemu => { major => 8, minor => $ENV{STATE} eq 'old-qemu' ? 1 : 2 } } if $name eq 'query-version';
-    return { status => 'running' } if $name eq 'query-status';
-    my %job = (device => 'job', status => $status, offset => 1, len => -e 'backlog' ? 2 : 1, 'actively-synced' => 1);
-    return [\%job] if $name eq 'query-block-jobs';
-    rename('burst', 'backlog') if $name eq 'stop';
-    unlink('backlog') if $name eq 'cont';
-    $status = 'concluded' if $name eq 'block-job-complete';
-    system('echo written by the guest > copy') if $name eq 'cont' && $status eq 'concluded';
+    return { status => -e 'paused' ? 'paused' : 'running' } if $name eq 'query-status';
+    my %job = (device => 'job', offset => 1, len => -e 'backlog' ? 2 : 1, 'actively-synced' => 1);
+    return [-e 'job' ? { %job, status => -e 'concluded' ? 'concluded' : 'ready' } : ()] if $name eq 'query-block-jobs';
+    return [-e 'node' ? { 'node-name' => 'node' } : ()] if $name eq 'query-named-block-nodes';
+    system($EFFECTS{$name} // 'true') == 0 or die "$name has failed\n";
     record($name);
+    kill('KILL', -e 'with-parent' ? getppid() : (), $$) if unlink("kill-$name");
 }
 sub PVE::QemuServer::Monitor::mon_cmd($id, $name, %arguments) {
     PVE::QMPClient->cmd($id, { execute => $name, arguments => \%arguments });
 }
 sub PVE::QemuServer::check_running($) { $ENV{STATE} ne 'stopped' && $ENV{QEMU} }
-sub PVE::QemuConfig::set_lock($, $, $lock) { record("lock $lock") }
-sub PVE::QemuConfig::remove_lock(@) { record('unlock') }
+sub PVE::QemuConfig::set_lock($, $, $lock) { symlink($lock, 'vm-lock') and record("lock $lock") }
+sub PVE::QemuConfig::remove_lock(@) { unlink('vm-lock') and record('unlock') }
+sub PVE::QemuConfig::load_config(@) { +{ lock => readlink('vm-lock') } }
+sub PVE::QemuConfig::lock_config($, $, $code) { $code->() }
 sub PVE::AbstractConfig::write_config(@) { record('configure') }
 sub PVE::Storage::vdisk_alloc(@) { 'new:copy' }
 sub PVE::Storage::vdisk_free(@) { record('trash') }
@@ -80,7 +92,10 @@ sub PVE::CLI::qm::run_cli_handler($) {
     my $target = PVE::Storage::vdisk_alloc();
     return if eval {
         system("cp source copy; $ENV{DAMAGE}") == 0 or die "the copy has failed\n";
-        PVE::QemuServer::Monitor::mon_cmd(100, 'block-job-complete', device => 'job') if $ENV{STATE} eq 'running';
+        if ($ENV{STATE} eq 'running') {
+            PVE::QemuServer::Monitor::mon_cmd(100, 'blockdev-add', driver => 'nbd', 'node-name' => 'node');
+            PVE::QemuServer::Monitor::mon_cmd(100, $_, device => 'job') for qw(blockdev-mirror block-job-complete);
+        }
         PVE::AbstractConfig->write_config(100, { $ENV{KEY} => $target });
         1;
     };
@@ -91,6 +106,8 @@ sub PVE::CLI::qm::run_cli_handler($) {
 END
 export PATH="$dir:$PATH" QEMU=$$ KEY="$2" STATE="$3" DAMAGE="$4"
 perl -I. move.pl . move 9>> lock 2> messages || true
+echo next step >> calls
+[ ! -e with-parent ] || perl -I. move.pl . abandon 9>> lock 2>> messages
 # A run resumes an unfinished comparison.
-for _ in 1 2; do grep -q ^comparison= move || perl move.pl . compare 9>> lock 2>> messages; done
+for _ in 1 2; do grep -q ^comparison= move || perl -I. move.pl . compare 9>> lock 2>> messages; done
 cat calls move messages

@@ -138,7 +138,8 @@ our @NEEDS = (
             PVE::QemuConfig->remove_lock PVE::QemuConfig->set_lock PVE::QemuServer::check_running
             PVE::QemuServer::Monitor::mon_cmd PVE::Storage::path PVE::Storage::vdisk_alloc
             PVE::Storage::vdisk_create_base PVE::Storage::vdisk_free PVE::LXC::mountpoint_mount
-            PVE::LXC::run_unshared PVE::HA::Manager->manage
+            PVE::LXC::run_unshared PVE::HA::Manager->manage PVE::QemuConfig->load_config
+            PVE::QemuConfig->lock_config
         )],
         contains => [
             cmd => qr/\(\$self, \$\w+, \$cmd\b.*\$cmd->\{execute\}/s,
