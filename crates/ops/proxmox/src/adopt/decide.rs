@@ -207,7 +207,8 @@ fn conclude(site: &Site, choices: &Choices, host: &str, note: &MoveNote) -> Next
         return step(Step::ForgetMove);
     }
     if !note.is_complete {
-        if current == Some(source) && site.references(host, target) == 0 {
+        let is_stuck = site.attempted.contains_key(&(host.to_owned(), target.clone()));
+        if current == Some(source) && site.references(host, target) == 0 && !is_stuck {
             return step(Step::DeletePartialCopy { guest: *id, disk: target.clone() });
         }
         return step(Step::ForgetMove);

@@ -214,6 +214,13 @@ impl Adoption {
                             end_of_log(node)?
                         )),
                         (Ok(true), _) => {}
+                        (Err(error), Step::DeletePartialCopy { disk, .. }) if is_last_attempt => {
+                            remaining.push(format!(
+                                "the partial copy {disk} on {name}: {}; delete it by hand",
+                                error.cause
+                            ));
+                            attempted.insert((name.clone(), disk.clone()), error.cause);
+                        }
                         (Err(error), _) if is_last_attempt => return Err(error),
                         (Err(error), _) => say(format!("Trying again, because this failed: {}", error.cause)),
                     }

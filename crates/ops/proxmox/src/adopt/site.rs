@@ -311,7 +311,7 @@ pub struct Site {
     pub full_percent: u64,
     /// Describes a drive that is not serving, or a volume with a replica that is not in sync.
     pub fault: Option<String>,
-    /// The disks, by host, that this run has tried to move. The text says why a disk is still there.
+    /// The disks, by host, that this run has tried to move or delete. The text says why a disk is still there.
     pub attempted: BTreeMap<(String, Disk), String>,
 }
 

@@ -224,3 +224,13 @@ fn a_vm_on_an_old_qemu_must_stop() {
     let plan = predict(&site, &Choices::default());
     assert!(plan.must_stop.contains(&100) && plan.remaining[0].contains("QEMU before 8.2"), "{plan}");
 }
+
+#[test]
+fn the_disks_move_although_a_partial_copy_cannot_be_deleted() {
+    let mut site = small();
+    let disk = site.guest(100).unwrap().disks["scsi0"].clone();
+    let partial = copy(&mut site, "n1", 100, "scsi0", &disk, &Side::Blockd);
+    site.attempted.insert(("n1".into(), partial), "it is in use".into());
+    rehearse(&mut site, &Choices::default());
+    assert!(all_on(&site, Side::Blockd) && site.volumes.len() == 4);
+}
