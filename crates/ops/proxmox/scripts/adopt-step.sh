@@ -117,11 +117,14 @@ start_mover() {
     setsid --fork perl $state/move.pl $state "$2" < /dev/null >> $state/move.log 2>&1
 }
 
-# $5 is the note. $6 is empty, or a zvol whose reservation the copy needs.
+# $5 is the note. $6 is empty, or a zvol that gives $7 bytes of its reservation to the copy.
 move() {
     hold_guest "$@"
     exec 8>&-
-    [ -z "$6" ] || zfs set refreservation=none "$6"
+    if [ -n "$6" ]; then
+        reserved=$(zfs get -Hp -o value refreservation "$6")
+        zfs set "refreservation=$((reserved > $7 ? reserved - $7 : 0))" "$6"
+    fi
     printf 'tool=%s\nguest=%s\ndigest=%s\n%s' "$tool" "$guest" "$digest" "$5" | store $state/move
     : > $state/move.log
     start_mover "$4" move

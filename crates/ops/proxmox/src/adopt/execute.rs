@@ -1,7 +1,7 @@
 //! Carries out one step with the script `adopt-step.sh`.
 
 use super::decide::{Choices, Step};
-use super::site::{Host, Kind, Side, Site};
+use super::site::{Host, Kind, Side, Site, Volume};
 use super::storages::{Local, Storages};
 use crate::Result;
 use crate::nodes::Node;
@@ -38,13 +38,16 @@ fn place(storages: &Storages, side: &Side) -> String {
     }
 }
 
-/// Returns the zvol of the drive whose reservation competes with the volumes of `side`.
-fn zvol_beside(storages: &Storages, host: &Host, side: &Side) -> Option<String> {
-    let (kind, _) = host.pool_of(storages.name_of(side))?;
+/// Returns the zvol of the drive whose reservation competes with a copy of `volume` in `side`, and the most space that the
+/// copy and its snapshot can take.
+fn zvol_beside(storages: &Storages, host: &Host, side: &Side, volume: &Volume) -> Option<(String, u64)> {
+    let storage = storages.name_of(side);
+    let (kind, pool) = host.pool_of(storage)?;
+    let bytes = pool.storages[storage].overhead.gross(volume.size + volume.data);
     let Kind::Pooled(owner) = &kind else { return None };
     let local = storages.local(owner)?;
     (local.is_zfs() && host.devices.contains_key(&kind))
-        .then(|| format!("{}/{}", local.group, local.device_name(&kind)))
+        .then(|| (format!("{}/{}", local.group, local.device_name(&kind)), bytes))
 }
 
 /// Returns false, without a change, if the host's state is no longer that in `site`. A move or comparison only starts.
@@ -81,10 +84,11 @@ pub fn run(
             call(&["provide", &device(kind), place, &old, &size.to_string(), &drive(kind)])
         }
         Step::Move { guest, key, disk, to } => {
+            let volume = site.volume(&node.name, disk).expect("only existing volumes move");
             let note = format!(
                 "key={key}\nsource={}\nsource_id={}\nstorage={}\nfrom={}\nto={}\nkeep={}\nbwlimit={}\n",
                 storages.volume_id(disk),
-                site.volume(&node.name, disk).expect("only existing volumes move").id,
+                volume.id,
                 storages.name_of(to),
                 place(storages, &disk.side),
                 place(storages, to),
@@ -92,8 +96,9 @@ pub fn run(
                 choices.bwlimit.unwrap_or(0).div_ceil(1024),
             );
             // Only with a headroom does the way back use space that the drive was promised.
-            let zvol = choices.headroom.and(zvol_beside(storages, host, to)).unwrap_or_default();
-            for_guest("move", guest, &[MOVER, &note, &zvol])
+            let (zvol, bytes) =
+                choices.headroom.and(zvol_beside(storages, host, to, volume)).unwrap_or_default();
+            for_guest("move", guest, &[MOVER, &note, &zvol, &bytes.to_string()])
         }
         Step::CancelMove => call(&["cancel"]),
         Step::FinishComparison => call(&["start_mover", MOVER, "compare"]),

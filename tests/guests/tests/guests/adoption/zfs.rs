@@ -76,7 +76,10 @@ fn adopt_and_return(vdev: &str, disks: u32, disk_mib: u64) -> Result<()> {
         cut_power(cluster)?;
         offer_a_clone(cluster)?;
 
-        cluster.run_command("--back --headroom 1", 0)?;
+        cluster.run_until("--back --headroom 1", 1, "copying")?;
+        let sizes = format!("set -- $(zfs list -Hp -o refreservation,volsize {ZVOL})");
+        cluster.sh(1, &format!("{sizes}; [ $1 -lt $2 ]; [ $1 -gt $(($2 / 2)) ]; rm /run/hold-copying"))?;
+        ensure!(cluster.wait_for_exit()? == 0, "the way back has failed");
         cluster.verify_config(1, "scsi0: zfs:vm-101-disk-1\nunused0: zfs:vm-101-disk-0")?;
         expect_datasets(cluster, "vm-101-disk-0 vm-101-disk-1")?;
 
