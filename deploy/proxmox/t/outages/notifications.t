@@ -63,6 +63,17 @@ subtest 'an adopted thin pool is reported if its guests can fill it' => sub {
     is($run->(280), 'pve2 info The cluster is healthy again');
 };
 
+subtest 'an adopted ZFS pool is reported if it is nearly full' => sub {
+    local $PVE::Storage::Custom::Blockd::ThinPools::ZVOL_DIR = '/dev';
+    for my $case ([83], [90, 'warning'], [96, 'error']) {
+        my ($used, @expected) = @$case;
+        my @rows = (qw(other 99 1 r/data), $used, 100 - $used, qw(r/data/blockd-adopt-zvol 50 50));
+        local @PVE::Storage::Custom::Blockd::ThinPools::ZFS_COMMAND = ('printf', '%s\t%s\t%s\n', @rows);
+        my $problems = PVE::Storage::Custom::Blockd::ThinPools::problems('pve1');
+        is_deeply([map { $_->{severity} } values %$problems], \@expected);
+    }
+};
+
 subtest 'a host that is cut off from blockd leaves the sending to others' => sub {
     for (1 .. 3) {
         is(describe(run_minutes(1, 2)), '');

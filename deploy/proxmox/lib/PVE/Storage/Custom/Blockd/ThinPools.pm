@@ -1,7 +1,7 @@
 package PVE::Storage::Custom::Blockd::ThinPools;
 
-# Watches the thin pools in which "blockctl proxmox adopt" has put a drive. The guests that remain in
-# such a pool can fill it, and blockd would notice that only when the drive fails.
+# Watches the thin pools and ZFS pools in which "blockctl proxmox adopt" has put a drive. The guests
+# that remain in such a pool can fill it, and blockd would notice that only when the drive fails.
 
 use v5.36;
 
@@ -11,6 +11,8 @@ use PVE::Storage::Custom::Blockd::Blockctl qw(run_program);
 
 use constant {
     WARNING_PERCENT => 85,
+    # An adoption itself reserves almost 85 % of a ZFS pool.
+    ZFS_WARNING_PERCENT => 90,
     ERROR_PERCENT => 95,
     TIMEOUT => 10,
 };
@@ -21,9 +23,30 @@ our @COMMAND = (
     qw(env LC_ALL=C lvs --noheadings --nosuffix --units b --separator | -o),
     'vg_name,lv_name,pool_lv,lv_size,data_percent,metadata_percent',
 );
+our $ZVOL_DIR = '/dev/zvol';
+our @ZFS_COMMAND = (qw(zfs list -Hp -o), 'name,used,available');
 
-# Returns the problems of this host, whose name is $node, in the form that Notifier.pm uses.
-sub problems($node) {
+my sub zfs_problems($node) {
+    return {} if !-d $ZVOL_DIR;
+    my ($status, $stderr, $stdout) = run_program(\@ZFS_COMMAND, TIMEOUT);
+    die "cannot list the ZFS datasets: $stderr\n" if $status;
+    my %rows = map { $_->[0] => $_ } map { [split(/\t/)] } split(/\n/, $stdout);
+    my %problems;
+    for my $dataset (grep { $rows{"$_/blockd-adopt-zvol"} } keys %rows) {
+        my (undef, $used, $available) = $rows{$dataset}->@*;
+        my $percent = int(100 * $used / ($used + $available));
+        next if $percent < ZFS_WARNING_PERCENT;
+        $problems{"THIN_POOL_FULL $node $dataset"} = {
+            code => 'THIN_POOL_FULL',
+            severity => $percent < ERROR_PERCENT ? 'warning' : 'error',
+            text => "ZFS dataset $dataset on $node, which holds a drive, is nearly full ($percent %)",
+            action => "move guests out of the pool, run fstrim in them, or extend the pool",
+        };
+    }
+    return \%problems;
+}
+
+my sub lvm_problems($node) {
     my @devices = glob($DEVICES) or return {};
     my ($status, $stderr, $stdout) = run_program(\@COMMAND, TIMEOUT);
     die "cannot list the thin pools: $stderr\n" if $status;
@@ -46,6 +69,11 @@ sub problems($node) {
         };
     }
     return \%problems;
+}
+
+# Returns the problems of this host, whose name is $node, in the form that Notifier.pm uses.
+sub problems($node) {
+    return { lvm_problems($node)->%*, zfs_problems($node)->%* };
 }
 
 1;
