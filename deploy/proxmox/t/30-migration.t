@@ -50,6 +50,15 @@ subtest 'a migration whose target does not start leaves no permission behind' =>
     ok(has_permit($disk));
     deactivate($disk);
     ok(!has_permit($disk));
+
+    activate($disk);
+    delete($ENV{PVE_MIGRATED_FROM});
+    on_node(3);
+    deactivate($disk);
+    ok(has_permit($disk), 'a third host leaves it alone');
+    on_node(2);
+    deactivate($disk);
+    ok(!has_permit($disk), 'qm stop --migratedfrom withdraws it');
 };
 
 subtest 'a VM that starts on the target of an abandoned migration withdraws its permission' => sub {

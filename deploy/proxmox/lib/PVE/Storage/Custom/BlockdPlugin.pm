@@ -547,7 +547,7 @@ sub deactivate_volume($class, $storeid, $scfg, $volname, $snapname = undef, @) {
     my $export = export_name($scfg, $volname, $snapname);
     PVE::Storage::Custom::Blockd::Hibernation::release($export);
     PVE::Storage::Custom::Blockd::Device::remove($export);
-    PVE::Storage::Custom::Blockd::Access::release($export) if $export !~ /\@/;
+    PVE::Storage::Custom::Blockd::Access::release("$storeid:$volname", $export) if $export !~ /\@/;
     return 1;
 }
 

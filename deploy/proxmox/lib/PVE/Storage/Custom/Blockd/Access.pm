@@ -128,11 +128,18 @@ sub acquire($volid, $volume) {
     return;
 }
 
-# Withdraws the permission that acquire() obtained, if an incoming VM failed to start.
-sub release($volume) {
-    return if !$ENV{PVE_MIGRATED_FROM};
-    my ($shown) = inspect($volume);
-    return cancel_permit($volume, $shown->{migration});
+# Withdraws the permission that acquire() obtained, if an incoming VM failed to start or is stopped.
+sub release($volid, $volume) {
+    # "qm stop --migratedfrom" does not set the variable.
+    return if !$ENV{PVE_MIGRATED_FROM}
+        && !grep { !$_->{is_local} && ($_->{config}->{lock} // '') eq 'migrate' } users($volid);
+    # The source of a successful migration gets here too, and must not fail. A permission expires anyway.
+    eval {
+        my $permit = (inspect($volume))[0]->{migration};
+        cancel_permit($volume, $permit) if $permit && !$permit->{force};
+        1;
+    } or warn $@;
+    return;
 }
 
 1;
