@@ -81,7 +81,10 @@ fn every_kind_of_point_restores_all_disks_of_a_guest_at_one_instant() -> Result<
     for (_, disks, labels) in GUESTS {
         for disk in disks {
             cluster.create_volume(disk, &format!("1MiB {labels}"))?;
-            clients.push(site::open(&cluster, disk)?);
+            // The first point may precede the writers, and must still differ from a disk that was restored empty.
+            let mut client = site::open(&cluster, disk)?;
+            client.write(0, &1_u64.to_le_bytes().repeat(512))?;
+            clients.push(client);
         }
     }
     let stop = &AtomicBool::new(false);
