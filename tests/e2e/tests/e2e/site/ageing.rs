@@ -81,6 +81,13 @@ impl<'a> Calendar<'a> {
         })
     }
 
+    /// Returns the number of snapshots that [`Self::pass_hours`] causes.
+    pub fn scheduled_snapshots(&self, site: &Site) -> u64 {
+        let hours = self.age.hours();
+        let disks = |plan| disks_under(site, plan).len() as u64;
+        disks("hourly") * hours + disks("daily") * hours.div_ceil(24)
+    }
+
     /// Lets plans snapshot the busy guests every hour and the others every day. Rewind is still off, because none of
     /// these days' minutes would remain.
     pub fn pass_hours(&mut self, site: &mut Site) -> Result<()> {

@@ -28,7 +28,8 @@ const IDLE_REGION_PAGES: u64 = 8;
 
 // The site has 47,000 chunks, and each drive 20,000 replicas. Work for each of them exceeds these budgets.
 const CREATION: Budget = Budget { raft_entries: 600, metad_mib: 50 };
-const HOUR: Budget = Budget { raft_entries: 40, metad_mib: 3 };
+/// Six scheduled snapshots, with their expiry.
+const SIX_SNAPSHOTS: Budget = Budget { raft_entries: 40, metad_mib: 3 };
 const MINUTE: Budget = Budget { raft_entries: 40, metad_mib: 3 };
 const OPERATION: Budget = Budget { raft_entries: 500, metad_mib: 25 };
 const RETURN: Budget = Budget { raft_entries: 600, metad_mib: 50 };
@@ -131,7 +132,8 @@ fn run_steps(site: &mut Site, calendar: &mut Calendar, disks: &[Disk]) -> Result
     let age = calendar.age;
     observer.step("create all disks at once", None, CREATION, || site.cluster.create_disks(disks))?;
     observer.step("attach", None, OPERATION, || operations::attach(site, disks))?;
-    observer.step("age by hours", None, HOUR.times(age.hours()), || calendar.pass_hours(site))?;
+    let budget = SIX_SNAPSHOTS.times(calendar.scheduled_snapshots(site).div_ceil(6));
+    observer.step("age by hours", None, budget, || calendar.pass_hours(site))?;
     observer.step("age by minutes", None, MINUTE.times(age.minutes()), || calendar.pass_minutes(site))?;
 
     observer.step("read", None, OPERATION, || site.guests.iter_mut().try_for_each(Guest::read_all))?;
