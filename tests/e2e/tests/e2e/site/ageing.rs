@@ -281,7 +281,7 @@ impl<'a> Calendar<'a> {
     }
 }
 
-fn guest_of(disk: &str) -> &str {
+pub fn guest_of(disk: &str) -> &str {
     disk.split_once("-disk-").map_or(disk, |(guest, _)| guest)
 }
 

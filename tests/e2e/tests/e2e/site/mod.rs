@@ -154,6 +154,7 @@ fn run_steps(site: &mut Site, calendar: &mut Calendar, disks: &[Disk]) -> Result
     observer.step("rebuild n7", Some("n7"), EVACUATION, || operations::rebuild(site, "n7"))?;
     observer.step("drain n6", None, EVACUATION, || operations::drain(site, "n6"))?;
 
+    observer.step("show a timeline", None, OPERATION, || operations::show_timeline(site))?;
     observer.step("sample the history", None, OPERATION.times(ageing::SAMPLES), || calendar.sample(site))?;
     observer.step("compare the copies", None, OPERATION, || operations::compare(site))?;
     observer.step("rewind", None, OPERATION, || operations::rewind(site, calendar))?;

@@ -178,3 +178,16 @@ pub fn delete(site: &mut Site) -> Result<()> {
 fn replica_count(site: &Site, node: &str) -> Result<u64> {
     site.cluster.json(&format!("host show {node}"))?.uint("replicas")
 }
+
+/// Lists the points of the guest with the longest history.
+pub fn show_timeline(site: &Site) -> Result<()> {
+    let guest = super::ageing::guest_of(&site.verified.disk.name);
+    let started = std::time::Instant::now();
+    let timeline = site.cluster.json(&format!("timeline {guest}"))?;
+    let points = timeline.list("points")?;
+    println!("    {} entries in {:.1?}", points.len(), started.elapsed());
+    for kind in ["minute", "snapshot"] {
+        ensure!(points.iter().any(|point| point["kind"] == kind), "the timeline of {guest} has no {kind}");
+    }
+    Ok(())
+}
