@@ -138,6 +138,8 @@ subtest 'TPM state does not migrate through qemu-storage-daemon' => sub {
     configure_guest(1, 306, "lock: migrate\ntpmstate0: $STORE:$state,size=4M,version=v2.0\n");
     on_node(2);
     local $ENV{PVE_MIGRATED_FROM} = 'pve1';
+    # This waits until the source has reported its session, which error_of() would not do.
+    activate($state);
     like(error_of { TestVm->start(306, $state) }, qr/opens it with qemu-storage-daemon/);
     deactivate($state);
     ok(!has_permit($state));
