@@ -131,6 +131,7 @@ fn survive_an_outage(cluster: &Cluster, vault: &mut Vault<'_>) -> Result<()> {
     cluster.wait("busy", "detached")?;
     cluster.check("n2", "busy", "busy.log")?;
     cluster.verify("busy")?;
+    crate::backups::kit::with_passphrase(cluster, "kit save kit")?.success()?;
     status::expect_healthy(cluster)?;
     eventually(60, || cluster.ctl("key status")).map(drop)
 }
