@@ -134,13 +134,13 @@ fn overcommitment(site: &Site) -> String {
     let sizes: u64 = site.volumes.values().map(|volume| volume.size).sum();
     let space = site.usable_with(site.full_percent, |_, host| host.capacity());
     let verdict = if sizes > space {
-        "overcommitted, so writes stop if the guests fill it"
+        "be overcommitted, so writes stop if the guests fill it"
     } else {
-        "not overcommitted"
+        "not be overcommitted"
     };
     let percent = sizes.saturating_mul(100) / space.max(1);
     let [sizes, space] = [sizes, space].map(format_size);
-    format!("blockd will be {verdict}: disks of {sizes} on {space} of space ({percent} %)")
+    format!("blockd will {verdict}: disks of {sizes} on {space} of space ({percent} %)")
 }
 
 fn redundancy(site: &Site) -> String {
