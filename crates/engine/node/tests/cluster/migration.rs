@@ -319,7 +319,7 @@ fn read_that_the_holder_keeps_refusing_fails() {
 }
 
 /// The time for a request that may have to outwait the timeouts of a remote attachment.
-const PATIENCE: Span = Span::secs(50);
+const IO_TIMEOUT: Span = Span::secs(50);
 
 /// Reconnects the client of export `previous` as `export`. Returns whether it may continue.
 #[track_caller]
@@ -337,14 +337,14 @@ fn start(cluster: &mut Cluster, node: u32) {
 
 fn can_write(cluster: &mut Cluster, node: u32, export: u64, value: u8) -> bool {
     let write = cluster.submit_write(node, export, 0, &[value; 4096]);
-    cluster.wait(export, write, PATIENCE).is_ok()
+    cluster.wait(export, write, IO_TIMEOUT).is_ok()
 }
 
 /// Like [`migrating`], but the source's blockd has been away for so long that the target reads through its own session.
 fn without_source() -> (Cluster, BranchId) {
     let (mut cluster, branch) = migrating(1);
     cluster.kill(1);
-    cluster.execute(2, 2, GuestOp::Read { offset: 0, len: 4096 }, PATIENCE).unwrap();
+    cluster.execute(2, 2, GuestOp::Read { offset: 0, len: 4096 }, IO_TIMEOUT).unwrap();
     assert_eq!(cluster.metad.holder(branch), Some(NodeId(2)));
     (cluster, branch)
 }

@@ -233,7 +233,7 @@ pub struct MoveNote {
     /// Whether the snapshot from the moment of the switch may exist.
     pub has_snapshot: bool,
     pub comparison: Comparison,
-    /// Whether the run that has started the move was told to keep the source.
+    /// Whether the run that has started the move had `--keep-source`.
     pub keeps_source: bool,
 }
 

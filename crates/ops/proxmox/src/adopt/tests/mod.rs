@@ -304,7 +304,7 @@ fn a_source_is_deleted_only_after_a_comparison_has_found_no_difference() {
 }
 
 #[test]
-fn a_resumed_run_keeps_the_source_that_the_interrupted_run_was_told_to_keep() {
+fn a_resumed_run_keeps_the_source_that_the_interrupted_run_would_have_kept() {
     assert!(matches!(
         after_move(|site| note(site).keeps_source = true),
         Next::Do(_, Step::KeepSource { .. })
