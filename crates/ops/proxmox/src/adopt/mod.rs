@@ -156,7 +156,8 @@ impl Adoption {
         }
         let unprotected: Vec<Value> = nodes::local(&nodes).get("/cluster/backup-info/not-backed-up")?;
         for id in unprotected.iter().filter_map(|row| field(row, "vmid").parse::<u32>().ok()) {
-            if site.guest(id).is_some_and(|guest| !guest.disks.is_empty()) {
+            let is_chosen = self.choices.guests.is_empty() || self.choices.guests.contains(&id);
+            if is_chosen && site.guest(id).is_some_and(|guest| !guest.disks.is_empty()) {
                 plan.warnings.push(format!("guest {id} is in no backup job"));
             }
         }
