@@ -53,6 +53,7 @@ subtest 'a migration whose target does not start leaves no permission behind' =>
 
     activate($disk);
     delete($ENV{PVE_MIGRATED_FROM});
+    configure_guest(1, 301, "virtio0: $STORE:$disk\n");
     on_node(3);
     deactivate($disk);
     ok(has_permit($disk), 'a third host leaves it alone');

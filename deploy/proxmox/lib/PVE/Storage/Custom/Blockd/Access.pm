@@ -130,9 +130,8 @@ sub acquire($volid, $volume) {
 
 # Withdraws the permission that acquire() obtained, if an incoming VM failed to start or is stopped.
 sub release($volid, $volume) {
-    # "qm stop --migratedfrom" does not set the variable.
-    return if !$ENV{PVE_MIGRATED_FROM}
-        && !grep { !$_->{is_local} && ($_->{config}->{lock} // '') eq 'migrate' } users($volid);
+    # "qm stop --migratedfrom" does not set the variable, and the source has already unlocked the VM.
+    return if !$ENV{PVE_MIGRATED_FROM} && !grep { !$_->{is_local} } users($volid);
     # The source of a successful migration gets here too, and must not fail. A permission expires anyway.
     eval {
         my $permit = (inspect($volume))[0]->{migration};
