@@ -136,6 +136,12 @@ keep() {
     forget
 }
 
+# A migration gives the source another ID, so its name $2 is also recorded on the copy $3.
+keep_local_source() {
+    blockctl volume label "$3" "pve.kept=$2"
+    keep "$1"
+}
+
 forget() {
     rm -f $state/move
     sync $state

@@ -293,6 +293,7 @@ impl Candidate<'_> {
                 "another guest owns it; reassign it",
             ),
             (is_shared(site, host, disk), "it has snapshots, linked clones or a second user; remove those"),
+            (site.may_be_kept(key, disk), "it has the name of a kept source; attach it if it should move"),
             (guest.is_container && key.starts_with("unused"), "it is unused; attach or remove it"),
             (guest.is_running && guest.has_old_qemu, "it runs on a QEMU before 8.2; stop the guest"),
             (guest.must_stop_for(key), "Proxmox VE cannot move it online; stop the guest"),

@@ -114,6 +114,11 @@ pub fn run(
             Side::Local(_) => for_guest("delete_local_copy", guest, &[&storages.volume_id(disk)]),
             Side::Blockd => for_guest("delete_blockd_copy", guest, &[&in_blockd(&disk.name)]),
         },
+        Step::KeepSource { disk, .. } if disk.side != Side::Blockd => {
+            let note = host.note.as_ref().expect("only a move has a source");
+            let copy = note.target.as_ref().expect("a source is kept beside its copy");
+            call(&["keep_local_source", &note.source_id, &disk.name, &in_blockd(&copy.name)])
+        }
         Step::KeepSource { .. } | Step::ForgetMove => match &host.note {
             Some(note) if note.may_have_switched() => call(&["keep", &note.source_id]),
             _ => call(&["forget"]),

@@ -166,8 +166,18 @@ pub fn site(nodes: &[Node], local: &Node, storages: &Storages) -> Result<Site> {
             snapshots.iter().any(|it| it["volume"] == row.name && it["snapshot"] != "__base__");
         let id = row.id.to_string();
         let origin = row.labels.get("pve.origin").cloned();
-        let volume =
-            Volume { id, size, used, data: used, has_snapshots, origin, copies, ..Volume::default() };
+        let kept_source = row.labels.get("pve.kept").cloned();
+        let volume = Volume {
+            id,
+            size,
+            used,
+            data: used,
+            has_snapshots,
+            origin,
+            kept_source,
+            copies,
+            ..Volume::default()
+        };
         site.volumes.extend(row.name.strip_prefix(&storages.prefix).map(|name| (name.to_owned(), volume)));
     }
     Ok(site)

@@ -323,7 +323,13 @@ pub fn apply(site: &mut Site, name: &str, step: &Step) {
         Step::DeletePartialCopy { disk, .. } => delete(site, name, disk),
         Step::KeepSource { .. } | Step::ForgetMove => {
             let note = host.note.take().filter(MoveNote::may_have_switched);
-            host.kept.extend(note.map(|note| note.source_id));
+            host.kept.extend(note.iter().map(|note| note.source_id.clone()));
+            if let Step::KeepSource { disk, .. } = step
+                && let Some(Disk { side: Side::Blockd, name }) = note.and_then(|note| note.target)
+                && let Some(copy) = site.volumes.get_mut(&name)
+            {
+                copy.kept_source = Some(disk.name.clone());
+            }
         }
         Step::CancelMove => host.is_busy = false,
         Step::Drain(kind) => {

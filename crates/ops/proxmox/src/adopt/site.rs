@@ -78,6 +78,8 @@ pub struct Volume {
     pub has_snapshots: bool,
     /// The local storage from which an adoption has moved the volume to blockd.
     pub origin: Option<String>,
+    /// The name of the local volume that the adoption has kept as this volume's source.
+    pub kept_source: Option<String>,
     /// The number of copies. It is 0 for a local volume.
     pub copies: u64,
 }
@@ -333,8 +335,18 @@ impl Site {
 
     /// Returns whether a guest's disk is the outdated source of an earlier move. Attaching it makes it a disk again.
     pub fn is_kept(&self, host: &str, key: &str, disk: &Disk) -> bool {
+        // A volume on blockd keeps its ID when its guest leaves the host that has the receipt.
+        let mut hosts = self.hosts.iter().filter(|(name, _)| disk.side == Side::Blockd || *name == host);
         key.starts_with("unused")
-            && self.volume(host, disk).is_some_and(|it| self.hosts[host].kept.contains(&it.id))
+            && self.volume(host, disk).is_some_and(|it| hosts.any(|(_, host)| host.kept.contains(&it.id)))
+    }
+
+    /// Returns whether an unused local disk has the name of a kept source. A migration copies such a disk, and only the
+    /// name remains of its identity.
+    pub fn may_be_kept(&self, key: &str, disk: &Disk) -> bool {
+        key.starts_with("unused")
+            && disk.side != Side::Blockd
+            && self.volumes.values().any(|copy| copy.kept_source.as_ref() == Some(&disk.name))
     }
 
     /// Counts the references of all guests to a disk of `host`.

@@ -170,6 +170,16 @@ fn a_kept_source_is_neither_moved_nor_reused_nor_deleted() {
 }
 
 #[test]
+fn a_kept_source_stays_after_a_migration_has_left_its_receipt_behind() {
+    let mut site = small();
+    run(&mut site, &Choices { keeps_source: true, ..only(100) }, |_| false);
+    site.hosts.values_mut().for_each(|host| host.kept.clear());
+    let plan = predict(&site, &only(100));
+    assert!(plan.steps.is_empty(), "{plan}");
+    assert!(plan.remaining[0].contains("the name of a kept source"), "{plan}");
+}
+
+#[test]
 fn the_plan_counts_kept_sources_and_the_snapshot_of_a_running_guest() {
     let keeping = Choices { keeps_source: true, ..Choices::default() };
     let plan = predict(&site(&[(2000, 10, 50, 100); 3]), &keeping);
