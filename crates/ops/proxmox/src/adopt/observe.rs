@@ -94,6 +94,7 @@ struct VolumeRow {
     size_bytes: u64,
     used_bytes: Option<u64>,
     copies: u64,
+    parent: Option<Value>,
     #[serde(default)]
     labels: BTreeMap<String, String>,
 }
@@ -162,22 +163,15 @@ pub fn site(nodes: &[Node], local: &Node, storages: &Storages) -> Result<Site> {
         }
         let VolumeRow { size_bytes: size, copies, .. } = row;
         let used = row.used_bytes.unwrap_or(size);
+        // A copy also needs the blocks that a clone reads from its parent, whose number is unknown.
+        let data = if row.parent.is_some() { size } else { used };
         let has_snapshots =
             snapshots.iter().any(|it| it["volume"] == row.name && it["snapshot"] != "__base__");
         let id = row.id.to_string();
         let origin = row.labels.get("pve.origin").cloned();
         let kept_source = row.labels.get("pve.kept").cloned();
-        let volume = Volume {
-            id,
-            size,
-            used,
-            data: used,
-            has_snapshots,
-            origin,
-            kept_source,
-            copies,
-            ..Volume::default()
-        };
+        let volume =
+            Volume { id, size, used, data, has_snapshots, origin, kept_source, copies, ..Volume::default() };
         site.volumes.extend(row.name.strip_prefix(&storages.prefix).map(|name| (name.to_owned(), volume)));
     }
     Ok(site)
