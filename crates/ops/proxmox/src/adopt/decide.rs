@@ -292,6 +292,10 @@ impl Candidate<'_> {
                 disk.name.split('-').nth(1) != Some(id.to_string().as_str()),
                 "another guest owns it; reassign it",
             ),
+            (
+                disk.side == Side::Blockd && site.volume(host, disk).is_some_and(|it| it.has_snapshots),
+                "it has snapshots; give the guest a plan that takes none, and delete the others",
+            ),
             (is_shared(site, host, disk), "it has snapshots, linked clones or a second user; remove those"),
             (site.may_be_kept(key, disk), "it has the name of a kept source; attach it if it should move"),
             (guest.is_container && key.starts_with("unused"), "it is unused; attach or remove it"),

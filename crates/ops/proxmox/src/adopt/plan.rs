@@ -74,6 +74,9 @@ pub fn predict(site: &Site, choices: &Choices) -> Plan {
         let ids = Vec::from_iter(must_stop.iter().map(u32::to_string)).join(", ");
         risks.push(format!("these guests must stop before all their disks can move: {ids}"));
     }
+    if candidates(site, choices).iter().any(|it| it.disk.name.starts_with("base-")) {
+        risks.push("linked clones become full clones, and can need more space than this plan shows".into());
+    }
     let commitment = steps.iter().chain(&later).map(|step| step.pool_commitment_percent).max().unwrap_or(0);
     if commitment > 100 {
         risks.push(format!(
@@ -88,7 +91,8 @@ pub fn predict(site: &Site, choices: &Choices) -> Plan {
         Goal::Adopt => {}
         Goal::RemovePools => risks.push("no disk can move back to a pool that has been removed".into()),
         Goal::Back => {
-            risks.push("each moved disk will be on one host only, without its rewind history".into())
+            risks.push("each moved disk will be on one host only, without its rewind history".into());
+            risks.push("blockd will no longer encrypt the moved disks or back them up".into());
         }
     }
     Plan {
