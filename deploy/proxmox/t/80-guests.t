@@ -16,7 +16,14 @@ my sub update() { die $_ for $PLUGIN->update_labels() }
 
 subtest 'the group of a guest follows its configuration' => sub {
     alloc(800, $_) for undef, undef, map { "vm-800-$_" } qw(cloudinit state-s fleece-0);
-    is(group(800), 'vm-800-disk-0 vm-800-disk-1', 'new disks join at once');
+    my $disks = "scsi0: $STORE:vm-800-disk-0\nscsi1: $STORE:vm-800-disk-1\n";
+    configure_guest(2, 800, "lock: create\n$disks");
+    update();
+    ok(!group(800) && labels('vm-800-disk-0')->{'pve.new'}, 'disks that are being filled stay out');
+    configure_guest(2, 800, $disks);
+    update();
+    is(group(800), 'vm-800-disk-0 vm-800-disk-1');
+    is(labels('vm-800-disk-0')->{'pve.new'}, undef);
     ctl('volume create vm-9999-old --size 1MiB');
     ctl('volume clone vm-800-disk-0 vm-800-disk-9');
     configure_guest(2, 800, <<~"END");
@@ -64,6 +71,7 @@ subtest 'reassigned, cloned and deleted disks' => sub {
 
     free('vm-802-disk-0');
     alloc(802);
+    update();
     ctl('volume undelete vm-802-disk-0 --as vm-802-disk-5');
     is(group(802), 'vm-802-disk-0', 'the disk of an earlier guest with that ID stays out');
 };

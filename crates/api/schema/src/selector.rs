@@ -9,6 +9,9 @@ pub const PVE_OWNER: &str = "pve.owner";
 pub const PVE_GUEST: &str = "pve.guest";
 /// The label with the slot of that disk, such as `scsi0`.
 pub const PVE_DISK: &str = "pve.disk";
+/// The label of a volume that Proxmox VE has allocated, and that no guest's configuration has named yet. It may be a
+/// partial copy of a disk.
+pub const PVE_NEW: &str = "pve.new";
 
 /// Conditions on labels, all of which must hold.
 ///

@@ -8,7 +8,7 @@ use crate::state::MetaState;
 use crate::stored::{GuestRecordsDrop, GuestReport, RecordPeriod, RecordPeriodId, VolumeSet};
 use proto::{Generation, VolumeId};
 use schema::rows::{GuestRecord, RecordedDisk};
-use schema::selector::{PVE_DISK, PVE_GUEST, PVE_OWNER};
+use schema::selector::{PVE_DISK, PVE_GUEST, PVE_NEW, PVE_OWNER};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The most periods, and the most records, that one command removes.
@@ -68,9 +68,11 @@ fn add_labels(state: &mut MetaState, at: u64, vmid: u32, disk: &RecordedDisk) {
     let mut labels =
         BTreeMap::from([(PVE_GUEST.to_owned(), vmid.to_string()), (PVE_DISK.to_owned(), disk.slot.clone())]);
     labels.retain(|key, _| label(state, volume, key).is_none());
-    if !labels.is_empty() && state.hold(volume).is_none() {
+    let is_new = label(state, volume, PVE_NEW).is_some();
+    if (is_new || !labels.is_empty()) && state.hold(volume).is_none() {
+        let remove_labels = [PVE_NEW.to_owned()].into();
         // A volume with too many labels is refused. The record lists it, so the guest's points show that they lack it.
-        let _ = VolumeSet { volume, labels, ..VolumeSet::default() }.apply(state, at);
+        let _ = VolumeSet { volume, labels, remove_labels, ..VolumeSet::default() }.apply(state, at);
     }
 }
 

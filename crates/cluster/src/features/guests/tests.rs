@@ -2,6 +2,7 @@
 
 use super::{END, latest_record, record_at};
 use crate::Request;
+use crate::features::plans;
 use crate::testing::fleet::Fleet;
 use crate::testing::requests::{
     delete_request, delete_snapshot_request, parse_pairs, purge_request, rollback_request, snapshot_request,
@@ -133,4 +134,16 @@ fn the_backup_of_a_group_counts_its_disks() {
     submit(&mut fleet, snapshot_request("db", "s"));
     let guest = read(&mut fleet, db, "s").guest.unwrap();
     assert_eq!((guest.name.as_str(), guest.disks, guest.has_configuration), ("shop", 2, false));
+}
+
+#[test]
+fn a_disk_that_proxmox_is_filling_is_captured_only_once_the_guest_has_it() {
+    let (mut fleet, [first, second]) = with_vm();
+    let copy = add_disk(&mut fleet, "c", "pve.owner=site pve.new=1");
+    report(&mut fleet, "second", &["a", "b"]);
+    assert!(!plans::is_captured(&fleet.state, copy));
+    assert_eq!(plans::captured_with(&fleet.state, first), [first, second]);
+
+    report(&mut fleet, "third", &["a", "b", "c"]);
+    assert_eq!(plans::captured_with(&fleet.state, first), [first, second, copy]);
 }

@@ -7,6 +7,7 @@ use errors::Failure;
 use proto::VolumeId;
 use proto::text::abbreviate;
 use schema::guests::{GuestKey, is_temporary, key_of};
+use schema::selector::PVE_NEW;
 use schema::v1::HoldKind;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -53,6 +54,7 @@ fn stands_alone(state: &MetaState, volume: VolumeId, name: &str) -> bool {
     volumes::is_replaced(state, volume)
         || publications::retired_name(state, volume).is_some()
         || is_temporary(name)
+        || projects::catalog_entry(state, volume).is_some_and(|entry| entry.labels.contains_key(PVE_NEW))
 }
 
 fn belongs_to_job(state: &MetaState, volume: VolumeId) -> bool {

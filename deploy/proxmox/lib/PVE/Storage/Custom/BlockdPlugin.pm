@@ -404,7 +404,7 @@ sub volume_has_feature($class, $scfg, $feature, $storeid, $volname, $snapname = 
 sub alloc_image($class, $storeid, $scfg, $vmid, $format, $volname, $kib, @) {
     die "unsupported format '$format' - blockd volumes are raw\n" if $format ne 'raw';
     my @options = (size_option($kib * 1024), volume_options($scfg));
-    push @options, PVE::Storage::Custom::Blockd::Labels::options($vmid, $volname);
+    push @options, PVE::Storage::Custom::Blockd::Labels::options_for_empty();
     my $command = sub($name) { ("create volume $name", [qw(volume create), $name, @options]) };
     return create_named($storeid, $scfg, $vmid, $volname, $command);
 }

@@ -23,6 +23,12 @@ sub options($vmid, $volname) {
     return map { "--label=$_" } @labels;
 }
 
+# Returns the options that label an empty volume. A move or a restore may fill it for hours, and no
+# plan may capture the partial copy, so it joins its guest only when the configuration names it.
+sub options_for_empty() {
+    return ('--label=pve.owner=' . PVE::Storage::Custom::Blockd::Owner::identity(), '--label=pve.new=1');
+}
+
 # Changes the labels that differ from those in the volume's description. undef removes a label.
 sub set($shown, %wanted) {
     my @keys = grep { ($wanted{$_} // '') ne ($shown->{labels}->{$_} // '') } sort keys %wanted;
@@ -44,10 +50,13 @@ my sub value($text) {
 my sub plan($identity, $find, @guests) {
     my %wanted;
     for my $guest (sort { $a->{id} <=> $b->{id} } @guests) {
-        $wanted{ $_->{name} }->{'pve.owner'} = $identity
-            for map { $find->($_) // () } keys $guest->{volids}->%*;
-
         my $config = $guest->{config};
+        for my $shown (map { $find->($_) // () } keys $guest->{volids}->%*) {
+            # A live restore names its disks before it has filled them.
+            next if $shown->{labels}->{'pve.new'} && ($config->{lock} // '') eq 'create';
+            $wanted{ $shown->{name} }->@{qw(pve.owner pve.new)} = ($identity, undef);
+        }
+
         my $disks = PVE::Storage::Custom::Blockd::Guests::disks($guest);
         my (@members, @elsewhere);
         for my $key (sort keys %$disks) {
@@ -101,7 +110,7 @@ sub update_all($prefixes) {
         if (!$labels{'pve.guest'} && $shown->{labels}->{'pve.owner'}) {
             # One pass can miss a configuration that a migration is moving to another directory.
             $is_unused{ $shown->{id} } = 1;
-            %labels = %NO_GUEST if $was_unused{ $shown->{id} };
+            %labels = (%labels, %NO_GUEST) if $was_unused{ $shown->{id} };
         }
         eval { set($shown, %labels); 1 } or push @failures, $@;
     }
