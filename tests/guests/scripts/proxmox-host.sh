@@ -61,6 +61,8 @@ thin_pool() {
 # Creates a pool of the type $1 on all disks. The drive must not inherit its setting for flushes.
 zfs_pool() {
     modprobe zfs
+    # An emulated udev can take longer than the default second to link the new partitions.
+    echo 120000 > /sys/module/zfs/parameters/zfs_vdev_open_timeout_ms
     zpool create -o ashift=12 tank "$1" "${disks[@]}"
     zfs create -o sync=disabled tank/data
     head -c 1M /dev/urandom > /tank/file
