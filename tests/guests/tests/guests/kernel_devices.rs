@@ -93,12 +93,15 @@ impl Guest<'_> {
              --ioengine=libaio --direct=1 --iodepth=8 --rw=randwrite --bsrange=4k-64k --rate_iops=100 --fsync=50 \
              --time_based --runtime=1h --verify=crc32c --verify_fatal=1 --verify_backlog=32 --verify_state_save=0",
         )?;
-        let kill = |unit: &str| {
+        let until_restarted = |unit: &str, action: &str| {
             format!(
-                "pid() {{ systemctl show --value -p MainPID {unit}; }}; old=$(pid); kill -9 $old; \
-                 until [ $(pid) != $old ] && systemctl --quiet is-active {unit}; do sleep 0.2; done"
+                "pid() {{ systemctl show --value -p MainPID {unit}; }}; old=$(pid); {action}; \
+                 until [ $(pid) != $old ] && systemctl --quiet is-active {unit}; do sleep 1; done"
             )
         };
+        let kill = |unit: &str| until_restarted(unit, "kill -9 $old");
+        // The package restarts blockd after `dpkg` has returned, when the cluster gives the host its turn.
+        let upgrade = until_restarted("blockd", &format!("dpkg -i {}", self.package));
         let mappers = "systemctl show --value -p MainPID blockd-map@ublk blockd-map@nbd";
         let disruptions = [
             "systemctl restart blockd".to_owned(),
@@ -108,14 +111,17 @@ impl Guest<'_> {
             kill("blockd"),
             "systemctl restart blockd-map@ublk blockd-map@nbd".to_owned(),
             "blockctl volume resize nbd --size +16MiB --reconnect".to_owned(),
-            format!("before=$({mappers}); dpkg -i {}; [ \"$before\" = \"$({mappers})\" ]", self.package),
+            format!("before=$({mappers}); {upgrade}; [ \"$before\" = \"$({mappers})\" ]"),
         ];
         self.wait_for_writes()?;
         for disruption in disruptions {
             self.sh(&disruption)?;
             self.wait_for_writes().with_context(|| format!("after `{disruption}`"))?;
         }
-        self.each("systemctl stop fio-$m").map(drop)
+        self.each("systemctl stop fio-$m")?;
+        wait_until("the end of the upgrade's maintenance", TIMEOUT_SECS, || {
+            Ok(!self.sh("blockctl host list")?.contains("maintenance"))
+        })
     }
 
     fn resize(&mut self) -> Result<()> {
