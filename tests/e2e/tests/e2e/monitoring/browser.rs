@@ -175,6 +175,8 @@ fn a_browser_snapshots_backs_up_and_rewinds_a_guest() -> Result<()> {
         in_pve_cluster('other');
         alloc(100, 'vm-100-disk-7');"#,
     )?;
+    // The other cluster's label service would do this.
+    cluster.ctl("volume label vm-100-disk-7 pve.guest=100 pve.new-")?;
     let api = Https::new(&cluster)?;
     let browser = Browser::start(&cluster)?;
     browser.set_screen(1440, 900, "light")?;
@@ -189,7 +191,13 @@ fn a_browser_snapshots_backs_up_and_rewinds_a_guest() -> Result<()> {
     browser.click("//main//header//button[.='Snapshot']")?;
     browser.wait_for("//dialog//button[.='Take snapshot']")?;
     // The snapshot must include a disk that is added while the dialog is open.
-    plugin("alloc(100, undef, 1024)")?;
+    plugin(
+        r#"alloc(100, undef, 1024);
+        my $disks = join('', map { "scsi$_: fast:vm-100-disk-$_\n" } 0 .. 2);
+        configure_guest(1, 100, "name: shop\n${disks}sata0: /dev/sdb\n");
+        $PVE::Storage::STORAGES{fast} = $SCFG;
+        die $_ for $PLUGIN->update_labels();"#,
+    )?;
     submit(&browser, "name", "monday", "Created snapshot blockd.monday")?;
     for disk in GUEST_DISKS {
         ensure!(cluster.snapshots(disk)? == [format!("{disk}@blockd.monday")]);
