@@ -183,7 +183,7 @@ pub struct Branch {
     /// in-sync replicas, so that writes continue while the new replicas are filled.
     #[prost(uint32, required, tag = "9")]
     pub min_in_force: u32,
-    /// Counts the changes of `class` and `min_in_force`.
+    /// Counts the changes of `class`, `min_in_force` and `compression`.
     #[prost(uint32, required, tag = "10")]
     pub settings_revision: u32,
     /// Whether the replica records exist yet.
@@ -240,6 +240,10 @@ pub struct Branch {
     /// The target of the latest live migration, until it writes or another guest attaches.
     #[prost(message, optional, tag = "700")]
     pub follower: ::core::option::Option<Follower>,
+    /// Whether the drives compress the branch. It is unset until that is first turned on, and false while drives may still
+    /// hold compressed data or an outdated label. A branch keeps the value after its volume has been erased.
+    #[prost(bool, optional, tag = "820")]
+    pub compression: ::core::option::Option<bool>,
 }
 impl ::prost::Name for Branch {
     const NAME: &'static str = "Branch";
@@ -1213,6 +1217,9 @@ pub struct Settings {
     /// Whether every node accepts NBD clients over TCP.
     #[prost(bool, required, tag = "15")]
     pub remote_nbd: bool,
+    /// How long data must go without a write before a drive packs it, in milliseconds.
+    #[prost(uint64, optional, tag = "20", default = "3600000")]
+    pub settle_time_ms: ::core::option::Option<u64>,
 }
 impl ::prost::Name for Settings {
     const NAME: &'static str = "Settings";
@@ -1527,7 +1534,7 @@ pub struct SettingSet {
     /// `Settings` describes the values.
     #[prost(
         oneof = "setting_set::Setting",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 20"
     )]
     pub setting: ::core::option::Option<setting_set::Setting>,
 }
@@ -1566,6 +1573,8 @@ pub mod setting_set {
         BlockMap(u64),
         #[prost(bool, tag = "15")]
         RemoteNbd(bool),
+        #[prost(uint64, tag = "20")]
+        SettleTime(u64),
     }
 }
 impl ::prost::Name for SettingSet {

@@ -20,6 +20,13 @@ pub fn usable_bytes(domains: impl IntoIterator<Item = u64>, copies: usize) -> u6
     (0..copies).map(limit).min().unwrap_or(0)
 }
 
+/// Estimates the uncompressed size of `part` of the space `used`, beside which compression has `saved` some. All three
+/// have the same unit. The result is exact for the whole.
+pub fn uncompressed(part: u64, used: u64, saved: u64) -> u64 {
+    let share = u128::from(saved) * u128::from(part) / u128::from(used.max(1));
+    part.saturating_add(u64::try_from(share).unwrap_or(u64::MAX))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

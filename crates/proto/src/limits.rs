@@ -129,6 +129,8 @@ pub const JOURNAL_MIN: u64 = 4 << 20;
 pub const JOURNAL_MAX: u64 = 128 << 20;
 /// The default for the memory of a drive's block map and checksum cache, in bytes.
 pub const MAP_BYTES_DEFAULT: u64 = 512 << 20;
+/// The default for how long data must go without a write before a drive packs it.
+pub const SETTLE_TIME_DEFAULT: Span = Span::secs(3600);
 /// The size in bytes of the smallest drive that can be formatted.
 pub const DRIVE_MIN: u64 = 256 << 20;
 /// The maximum number of slices of a drive. Each needs [`DRIVE_MIN`] bytes.

@@ -279,6 +279,10 @@ error_codes! {
     /// A cluster can have 1,000 projects and 1,000 classes.
     TOO_MANY_DEFINITIONS = 2708, FULL, "Too many projects or classes"
 
+    /// The drives receive the blocks of an encrypted volume as ciphertext, which does not shrink. Compress the data in
+    /// the guest instead. A class or project may have `compression=on`, which then applies to its other volumes.
+    COMPRESSION_OF_ENCRYPTED = 2709, PRECONDITION, "Encrypted volume cannot be compressed"
+
     /// The file for `blockctl apply` is not valid YAML, or has an unknown key or a malformed value. The message begins
     /// with the line. Nothing was changed. `blockctl config export` prints a valid file.
     INVALID_APPLY_FILE = 2720, USAGE, "Invalid configuration file"

@@ -592,6 +592,9 @@ pub struct CapacitySummary {
     /// The data that guests can write beyond `usable_free`, because the trash gives way to them.
     #[prost(uint64, tag = "12")]
     pub reclaimable: u64,
+    /// The space that compression saves on all drives, counting every copy. It is not part of `raw_used`.
+    #[prost(uint64, tag = "13")]
+    pub raw_saved: u64,
 }
 impl ::prost::Name for CapacitySummary {
     const NAME: &'static str = "CapacitySummary";
@@ -3258,6 +3261,12 @@ pub struct Drive {
     /// Allocated space in bytes.
     #[prost(uint64, tag = "8")]
     pub used: u64,
+    /// The bytes that the data would take in addition to `used` without compression.
+    #[prost(uint64, tag = "820")]
+    pub saved: u64,
+    /// The part of `saved` in volumes whose compression has been turned off. A rebuild needs these bytes again.
+    #[prost(uint64, tag = "821")]
+    pub expanding: u64,
     /// Bytes that were added to the device and that the drive does not use until `GrowDrive` is called.
     #[prost(uint64, tag = "90")]
     pub grown_by: u64,
@@ -5678,6 +5687,9 @@ pub struct PropertyValue {
     /// `default`, `local`, `class NAME` or `project NAME`.
     #[prost(string, tag = "3")]
     pub source: ::prost::alloc::string::String,
+    /// Why the value does not apply to the volume. Empty if it applies.
+    #[prost(string, tag = "4")]
+    pub ignored_because: ::prost::alloc::string::String,
 }
 impl ::prost::Name for PropertyValue {
     const NAME: &'static str = "PropertyValue";
@@ -6890,6 +6902,15 @@ pub struct Volume {
     /// seconds old, and unset while no node with a replica has reported.
     #[prost(uint64, optional, tag = "170")]
     pub used: ::core::option::Option<u64>,
+    /// The bytes that one copy would take in addition to `used` without compression.
+    #[prost(uint64, tag = "820")]
+    pub saved: u64,
+    /// Whether the drives compress its data once that has settled.
+    #[prost(bool, tag = "821")]
+    pub compression: bool,
+    /// True if it inherits `compression=on`, which does not apply because it is encrypted.
+    #[prost(bool, tag = "822")]
+    pub compression_ignored: bool,
     /// Number of unrepaired bad blocks, summed over all drives.
     #[prost(uint64, tag = "60")]
     pub bad_blocks: u64,
@@ -7057,6 +7078,9 @@ pub struct VolumeSummary {
     /// As in `Volume`.
     #[prost(uint64, optional, tag = "170")]
     pub used: ::core::option::Option<u64>,
+    /// As in `Volume`.
+    #[prost(uint64, tag = "820")]
+    pub saved: u64,
     /// Name of the volume's class. Empty if it has none.
     #[prost(string, tag = "180")]
     pub class: ::prost::alloc::string::String,
@@ -7812,6 +7836,9 @@ pub struct VolumeSpace {
     /// Total allocated space.
     #[prost(uint64, tag = "14")]
     pub allocated: u64,
+    /// The space that compression saves. All other amounts are the space on the drives, after compression.
+    #[prost(uint64, tag = "820")]
+    pub saved: u64,
     /// Space that nothing references any more and that garbage collection has not freed yet.
     #[prost(uint64, tag = "15")]
     pub reclaimable: u64,
@@ -12723,6 +12750,9 @@ pub struct SpaceReport {
     /// Allocated bytes by branch id, including snapshots. Branches without data are omitted.
     #[prost(map = "uint64, uint64", tag = "2")]
     pub branches: ::std::collections::HashMap<u64, u64>,
+    /// The bytes that compression saves, by branch id. Branches without a saving are omitted.
+    #[prost(map = "uint64, uint64", tag = "3")]
+    pub saved: ::std::collections::HashMap<u64, u64>,
 }
 impl ::prost::Name for SpaceReport {
     const NAME: &'static str = "SpaceReport";

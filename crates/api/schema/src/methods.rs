@@ -159,7 +159,8 @@ impl v1::Volume {
     pub fn with_used(mut self, used: Option<u64>) -> v1::Volume {
         let missing = self.copies.saturating_sub(self.lowest_in_sync).max(1);
         if let (Some(resync), Some(used)) = (&mut self.resync, used) {
-            resync.left_bytes = resync.left_bytes.min(used.saturating_mul(u64::from(missing)));
+            let uncompressed = used.saturating_add(self.saved);
+            resync.left_bytes = resync.left_bytes.min(uncompressed.saturating_mul(u64::from(missing)));
         }
         v1::Volume { used, ..self }
     }

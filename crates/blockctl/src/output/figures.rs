@@ -79,6 +79,12 @@ pub fn time_of_day(unix_ms: u64) -> String {
     format!("{:02}:{:02}:{:02} UTC", seconds / 3600 % 24, seconds / 60 % 60, seconds % 60)
 }
 
+/// Formats the effect of compression, as `saves 1 GiB (ratio 1.95)`. `used` is the space after compression.
+pub fn saving_text(used: u64, saved: u64) -> String {
+    let ratio = 1.0 + saved as f64 / used.max(1) as f64;
+    format!("saves {} (ratio {ratio:.2})", format_size(saved))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -82,6 +82,8 @@ impl ClusterSnapshot {
             |whole, slice| {
                 whole.capacity += slice.capacity;
                 whole.used += slice.used;
+                whole.saved += slice.saved;
+                whole.expanding += slice.expanding;
                 whole.serving = whole.serving && slice.serving;
                 whole.failed = whole.failed || slice.failed;
                 whole.scrub_percent = whole.scrub_percent.min(slice.scrub_percent);

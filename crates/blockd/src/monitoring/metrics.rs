@@ -188,6 +188,8 @@ fn add_drives(page: &mut Page, drives: &[DriveReport], snapshot: &ClusterSnapsho
     let reported = snapshot.whole_drives();
     let used = reported.iter().map(|d| (drive_labels(&d.path, d.drive.0), Gauge(d.used)));
     page.add_family("blockd_drive_used_bytes", "Space that data occupies", used);
+    let saved = reported.iter().map(|d| (drive_labels(&d.path, d.drive.0), Gauge(d.saved)));
+    page.add_family("blockd_drive_saved_bytes", "Space that compression saves", saved);
     let scrubs = reported.iter().filter(|d| d.serving);
     let scrubs =
         scrubs.map(|d| (drive_labels(&d.path, d.drive.0), FloatGauge(f64::from(d.scrub_percent) / 100.0)));
@@ -339,6 +341,8 @@ mod tests {
             serving: true,
             capacity: 10,
             used: 5,
+            saved: 0,
+            expanding: 0,
             grown_by: 0,
             free_replica_slots: 1,
             path: "/dev/c".into(),

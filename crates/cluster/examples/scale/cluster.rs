@@ -195,6 +195,8 @@ impl Cluster {
                 serving: !self.dead_drives.contains(&drive),
                 capacity: self.state.drives()[&drive].capacity,
                 used: usage[&drive],
+                saved: 0,
+                expanding: 0,
                 grown_by: 0,
                 free_replica_slots: u32::MAX,
                 path: String::new(),

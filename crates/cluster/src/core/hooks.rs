@@ -29,6 +29,11 @@ pub(crate) enum Fact<'a> {
     GuestsInvalidated(BranchId),
     /// A volume was added, renamed, removed or undeleted, or its labels or properties have changed.
     VolumeChanged(VolumeId),
+    /// Recovery has found the volume's compression on the drives, in a label that is newer than the rows.
+    CompressionFound {
+        volume: VolumeId,
+        is_on: bool,
+    },
     /// The command has made all its other changes, so a feature sees none of its intermediate states.
     CommandEnded {
         at: u64,

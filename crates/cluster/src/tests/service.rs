@@ -593,7 +593,7 @@ fn a_new_watch_gets_the_full_state_and_then_changes() {
     assert!(matches!(inbox.remove(0), WatchUpdate::Access(list) if list.nodes.len() == 3));
     // Ignore the settings, which may arrive in any order.
     inbox.retain(|u| !matches!(u, WatchUpdate::Scrub { .. } | WatchUpdate::FullThreshold { .. }));
-    inbox.retain(|u| !matches!(u, WatchUpdate::Limits(_) | WatchUpdate::MapLimit { .. }));
+    inbox.retain(|u| !matches!(u, WatchUpdate::Limits(_) | WatchUpdate::StoreSettings { .. }));
     let WatchUpdate::Nodes(nodes) = &inbox[0] else { panic!("{inbox:?}") };
     assert_eq!(nodes.iter().map(|n| n.up).collect::<Vec<_>>(), [true, true, false]);
     assert_eq!(inbox[1], WatchUpdate::Down(vec![drive(3)]));

@@ -162,6 +162,8 @@ pub enum Event {
         /// The limit. A small drive uses less; see [`Layout::map_bytes_max`](crate::layout::Layout::map_bytes_max).
         bytes: u64,
     },
+    /// Sets how long a layer must go without a write before it is packed.
+    SettleTime(Span),
     /// Adds a range of the device to the store, with one update of the superblock. The result is [`Effect::Grown`].
     Grow {
         /// The start of the range in bytes, at or beyond [`Layout::end`](crate::layout::Layout::end).

@@ -162,6 +162,7 @@ impl Store {
                     self.cx.disk_mut().set_memory(bytes);
                 }
             }
+            Event::SettleTime(_) => {}
             Event::Grow { offset, length } => {
                 if let Err(error) = self.checkpointer.grow(&self.cx, offset, length) {
                     self.cx.emit(Effect::Grown(Err(error)));

@@ -91,6 +91,10 @@ pub struct Usage {
     pub write_through: bool,
     /// The space that homes and the blocks of sparse layers take.
     pub used_bytes: u64,
+    /// The data of packed layers minus the space that they take.
+    pub saved_bytes: u64,
+    /// The bytes by which the packed layers of branches without compression would grow on another drive.
+    pub expanding_bytes: u64,
     /// Blocks that are not in their homes.
     pub loose_blocks: u64,
     /// The memory of the block map in bytes.
@@ -407,6 +411,8 @@ impl Store {
             data_bytes: self.data_bytes,
             write_through: self.cx.durability.is_write_through(),
             used_bytes: disk.table.census().used_pages() * BLOCK as u64,
+            saved_bytes: 0,
+            expanding_bytes: 0,
             loose_blocks: disk.table.census().loose_blocks(),
             map_bytes: disk.table.sparse_bytes() + disk.table.shadow_bytes(),
             map_limit: disk.map_limit,

@@ -30,6 +30,13 @@ export function bytes(value) {
   return `${digits(power ? value / 1024 ** power : Math.round(value))} ${units[power]}`;
 }
 
+/**
+ * Describes the effect of compression. `used` is the space after compression.
+ * @param {number} used
+ * @param {number} saved
+ */
+export const saving = (used, saved) => `${bytes(saved)} (ratio ${(1 + saved / Math.max(used, 1)).toFixed(2)})`;
+
 /** @param {number} value */
 export const throughput = (value) => `${bytes(value)}/s`;
 

@@ -4,6 +4,7 @@ import { getAll, isAdmin, state } from './api.js';
 import { h } from './dom.js';
 import { setAlertTarget } from './settings/alerts.js';
 import { addRepository } from './tasks/backups.js';
+import { turnCompressionOn } from './tasks/catalog.js';
 import { addDrives, addHost } from './tasks/hosts.js';
 import { saveKit } from './tasks/kit.js';
 import { protectGuests } from './tasks/plans.js';
@@ -104,7 +105,14 @@ export function guidedStart(reload) {
       hide();
       reload();
     };
-    return card('Get started', h('button.small', { onclick }, 'Hide'), h('ol.steps', all.map(item)));
+    // This is a choice rather than a step, so the guide does not wait for it.
+    const compression = h(
+      'li',
+      h('strong', 'Optional: compression'),
+      h('small', 'It often halves the space, but an overwrite then needs new space.'),
+      action('Compress', () => turnCompressionOn(), 'small'),
+    );
+    return card('Get started', h('button.small', { onclick }, 'Hide'), h('ol.steps', all.map(item), compression));
   }
 
   return { load, view };

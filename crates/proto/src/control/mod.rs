@@ -111,6 +111,10 @@ pub struct DriveStatus {
     pub capacity: u64,
     /// The space used by data, in bytes. Space that is only promised to sessions does not count.
     pub used: u64,
+    /// The bytes that the data would take in addition to `used` if nothing were compressed.
+    pub saved: u64,
+    /// The part of `saved` in branches whose compression is off. A copy of them on another drive needs these bytes again.
+    pub expanding: u64,
     /// The bytes that were added to the device and that the drive does not use yet. The I/O
     /// layer fills this in, because only it sees the device's current size.
     pub grown_by: u64,
@@ -654,6 +658,8 @@ pub struct SessionSettings {
     pub wait_when_degraded: bool,
     /// Whether every write is flushed before it is acknowledged.
     pub write_through: bool,
+    /// The [compression](crate::VolumeLabel::compression) with which new replicas start.
+    pub compression: bool,
 }
 
 impl SessionSettings {

@@ -93,6 +93,7 @@ impl Usage {
     pub fn add(&mut self, other: &Usage) {
         self.total += other.total;
         self.unreferenced += other.unreferenced;
+        self.saved += other.saved;
         self.head.referenced += other.head.referenced;
         self.head.exclusive += other.head.exclusive;
         for view in other.views.iter().filter(|v| v.referenced > 0) {
@@ -104,6 +105,10 @@ impl Usage {
                 Err(at) => self.views.insert(at, *view),
             }
         }
+    }
+    /// Estimates the uncompressed size of a part of `total`, assuming that all data shrinks alike.
+    pub fn uncompressed(&self, part: u64) -> u64 {
+        crate::capacity::uncompressed(part, self.total, self.saved)
     }
     /// Returns the usage of one view, which is zero if the view is not listed.
     pub fn view(&self, generation: crate::ids::Generation) -> ViewUsage {
@@ -123,6 +128,7 @@ mod tests {
         let usage = |views: &[ViewUsage]| Usage {
             total: 5,
             unreferenced: 1,
+            saved: 4,
             views: views.to_vec(),
             head: view(0, 2, 1),
         };
@@ -132,6 +138,7 @@ mod tests {
         sums.add_replica(&usage(&[view(9, 9, 9)]), false);
         assert_eq!((sums.chunks, sums.replicas, sums.allocated, sums.unreferenced), (2, 3, 15, 3));
         assert_eq!(sums.views.views, [view(1, 4, 0), view(3, 3, 2)]);
+        assert_eq!(sums.views.saved, 8);
         assert_eq!((sums.views.total, sums.views.unreferenced, sums.views.head), (10, 2, view(0, 4, 2)));
         assert_eq!(sums.views.view(Generation(3)), view(3, 3, 2));
         assert_eq!(sums.views.view(Generation(7)), view(7, 0, 0));

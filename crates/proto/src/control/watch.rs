@@ -131,10 +131,12 @@ pub enum WatchUpdate {
     Limits(crate::qos::LimitsUpdate),
     /// When resyncs may copy data. It is sent while any chunk is unhealthy.
     RebuildSchedule(rebuild::RebuildSchedule),
-    /// Sets the memory for block maps and checksum caches.
-    MapLimit {
-        /// The bytes for each drive, which its slices share.
-        bytes: u64,
+    /// The cluster's settings for the stores.
+    StoreSettings {
+        /// The bytes of memory for the block map and the checksum cache of each drive, which its slices share.
+        map_bytes: u64,
+        /// How long data must go without a write before it is packed.
+        settle_time: crate::Span,
     },
     /// Asks about blocks that were unreadable on every replica. metad repeats it until a heartbeat has the answer.
     Damage {

@@ -31,7 +31,7 @@ impl CommitIndex {
     }
 }
 
-/// The name, trash state and key of a branch's volume. Drives store it for recovery without metad.
+/// The name, trash state, key and compression of a branch's volume. Drives store it for recovery without metad.
 ///
 /// Names are reused, so only the newest label of a branch counts, and of two branches with the same name,
 /// only the one with the newer label can still have it.
@@ -46,6 +46,8 @@ pub struct VolumeLabel {
     /// The data key of an encrypted branch, which never changes. Without it, a branch that is recovered from the drives
     /// would be taken for an unencrypted one.
     pub key: Option<DataKeyId>,
+    /// Whether the drives compress the branch's data once it has settled. It is never set together with `key`.
+    pub compression: bool,
 }
 
 impl VolumeLabel {

@@ -505,6 +505,8 @@ pub struct Usage {
     pub total: u64,
     /// Extents that no view references and that garbage collection has not freed yet.
     pub unreferenced: u64,
+    /// The extents that the replica would take in addition to `total` if nothing were compressed.
+    pub saved: u64,
     /// The usage of each retained generation, in ascending order.
     pub views: Vec<ViewUsage>,
     /// The usage of the head. It is zero if no volume points at the branch.

@@ -335,6 +335,8 @@ impl Cluster {
             serving: true,
             capacity: CAPACITY,
             used: 1 << 30,
+            saved: 0,
+            expanding: 0,
             grown_by: 0,
             free_replica_slots: u32::MAX,
             path: "p".into(),

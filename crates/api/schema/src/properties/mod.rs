@@ -303,6 +303,13 @@ properties! {
         syntax: Syntax::Word(&["low"]),
         values: "low or none",
     }
+    /// Whether data is compressed once it has settled. Overwriting compressed data needs new space, so it can fail on a
+    /// full drive. Encrypted volumes cannot be compressed.
+    Compression = "compression" {
+        syntax: Syntax::Switch,
+        values: "on or off",
+        default: Some("off"),
+    }
 }
 
 impl Property {

@@ -1,6 +1,6 @@
 //! `blockctl df`. The leader computes the figures, and `docs/guides/capacity.md` explains them.
 
-use crate::output::figures::{node_state, percent, size, usable_text, usage_text};
+use crate::output::figures::{node_state, percent, saving_text, size, usable_text, usage_text};
 use crate::prelude::*;
 use api::v1::CapacitySummary;
 
@@ -107,9 +107,11 @@ fn to_text(capacity: &CapacitySummary) -> String {
     }
     let share = format!(" ({} of the usable capacity)", percent(capacity.provisioned, capacity.usable));
     let trash = format!("{} more for guests when it gives way", format_size(capacity.reclaimable));
+    let saving = saving_text(capacity.raw_used, capacity.raw_saved);
     details(&[
         ("Raw", usage_text(capacity.raw_used, capacity.raw)),
         ("Usable", usable_text(capacity)),
+        ("Compression", text_if(capacity.raw_saved > 0, saving + " on all drives")),
         ("Trash", text_if(capacity.reclaimable > 0, trash)),
         ("Provisioned", format_size(capacity.provisioned) + &text_if(capacity.usable > 0, share)),
         ("If a host is lost", node_loss_text(capacity)),

@@ -30,6 +30,10 @@ pub struct Adopt {
     /// Limit on the rate at which a disk is copied, such as 50MB/s [default: the limit for moves in Proxmox VE]
     #[arg(long, value_name = "RATE", value_parser = access::rate)]
     bwlimit: Option<u64>,
+    /// Turn compression on for the moved disks, and for all later ones in the blockd storage. Overwriting compressed data
+    /// needs new space, so it can fail on a full drive.
+    #[arg(long, conflicts_with_all = ["back", "remove_pools"])]
+    compress: bool,
     /// Move each disk back to the storage that it came from, and remove the adoption's drives once they are empty.
     #[arg(long)]
     back: bool,
@@ -59,7 +63,7 @@ impl Adopt {
             keeps_source: self.keep_source,
             bwlimit: self.bwlimit,
         };
-        let adoption = Adoption { storage: self.storage, choices };
+        let adoption = Adoption { storage: self.storage, choices, compresses: self.compress };
         let plan = adoption.plan()?;
         if context.dry_run && plan.shortage.is_none() {
             return Ok(Output::new("proxmox.adopt-plan/1", json!(plan), plan.to_string()));

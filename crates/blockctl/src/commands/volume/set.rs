@@ -26,8 +26,11 @@ impl Get {
         }
         all.retain(|property| keys.is_empty() || keys.contains(&property.key));
         let json = json::of(&v1::VolumeProperties { properties: all.clone() });
-        let text =
-            table(&["PROPERTY", "VALUE", "SOURCE"], all.into_iter().map(|p| [p.key, p.value, p.source]));
+        let row = |p: v1::PropertyValue| {
+            let note = format!(" (does not apply, because {})", p.ignored_because);
+            [p.key, p.value, p.source + &text_if(!p.ignored_because.is_empty(), note)]
+        };
+        let text = table(&["PROPERTY", "VALUE", "SOURCE"], all.into_iter().map(row));
         Ok(Output::new("volume.get/2", json, text))
     }
 }
@@ -62,7 +65,7 @@ impl Targets {
 /// Change properties of volumes, which may be in use.
 ///
 /// Each change is KEY=VALUE. The keys are `iops`, `throughput`, `burst`, `class`, `grow_up_to`, `expires_after`,
-/// `follow_after`, `latency`, `copies` (from 1 to 5) and `min-in-sync` (the number of in-sync
+/// `follow_after`, `latency`, `compression`, `copies` (from 1 to 5) and `min-in-sync` (the number of in-sync
 /// copies that a write needs). The value `none` lifts a limit, and `inherit` returns to that of the class or project.
 ///
 /// Copies are added or removed in the background, also for the volume's snapshots. Lowering `copies` or
@@ -160,6 +163,17 @@ fn report(before: &v1::Volume, after: &v1::Volume, request: &v1::SetVolumeReques
         lines.push(format!(
             "The data that it reads from {parent} has only {replicas}: blockctl volume flatten {name}"
         ));
+    }
+    if after.compression && !before.compression {
+        lines.push(
+            "Its data is compressed in the background. Overwriting it then needs new space: blockctl df"
+                .into(),
+        );
+    }
+    if before.compression && !after.compression {
+        lines.push(
+            "Its data is decompressed in the background, while the drives have room: blockctl df".into(),
+        );
     }
     if after.class != before.class {
         lines.push(format!(

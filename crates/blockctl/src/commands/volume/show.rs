@@ -119,6 +119,19 @@ pub fn used_text(used: Option<u64>) -> String {
     used.map(|bytes| format!("{} per copy, including snapshots", format_size(bytes))).unwrap_or_default()
 }
 
+fn compression_text(volume: &v1::Volume) -> String {
+    let saving = crate::output::figures::saving_text(volume.used(), volume.saved);
+    match (volume.compression, volume.saved > 0) {
+        _ if volume.compression_ignored => {
+            "the inherited value does not apply, because the volume is encrypted".into()
+        }
+        (true, true) => format!("on, {saving} per copy"),
+        (true, false) => "on, saves nothing yet".into(),
+        (false, true) => format!("off; the data that is still compressed {saving} per copy"),
+        (false, false) => String::new(),
+    }
+}
+
 fn session_text(session: &v1::Session) -> String {
     let down = text_if(!session.node_up, ", host is down");
     let is_reported = session.state() != v1::SessionState::Unspecified;
@@ -204,6 +217,7 @@ fn to_text(volume: &v1::Volume) -> String {
         ("Used", used_text(volume.used)),
         ("Copies", replication_text(volume)),
         ("Encrypted", encryption_text(volume)),
+        ("Compression", compression_text(volume)),
         ("Class", volume.class.clone()),
         ("Labels", labels_text(&volume.labels)),
         ("Pool", pool::placement_text(volume)),

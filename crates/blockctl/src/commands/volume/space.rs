@@ -72,6 +72,7 @@ fn format_space(space: &v1::VolumeSpace) -> Output {
         // The state from which a volume was cloned directly is retained without a name.
         (!snapshot.name.is_empty()).then(|| format!("{}@{}", space.name, snapshot.name))
     };
+    let saving = crate::output::figures::saving_text(space.allocated, space.saved);
     let mut text = details(&[
         ("Volume", space.name.clone()),
         ("Size", format_size(space.size)),
@@ -85,6 +86,7 @@ fn format_space(space: &v1::VolumeSpace) -> Output {
                 .unwrap_or_default(),
         ),
         ("Used", per_replica(space.allocated, space.allocated_all)),
+        ("Compression", text_if(space.saved > 0, saving + " per copy")),
         ("Rewind", text_if(space.history_all > 0, per_replica(space.history, space.history_all))),
         ("Being freed", per_replica(space.reclaimable, space.reclaimable_all)),
     ]);

@@ -12,7 +12,7 @@
 use crate::core::commands::op::{Apply, HoldRule};
 use crate::core::tables::changelog::Change;
 use crate::state::MetaState;
-use crate::stored::{RetentionListsAcked, Seal};
+use crate::stored::{Branch, RetentionListsAcked, Seal};
 use proto::control::{MetaRefusal, MetaResponse};
 use proto::pages::{ChunkPage, PAGE_CHUNKS};
 use proto::work::Unit;
@@ -192,6 +192,7 @@ impl MetaState {
             in_trash: volume.is_some_and(|id| self.trash.contains_key(&id)),
             as_of: self.list_index(),
             key: self.key_of(branch),
+            compression: self.branches.get(&branch).is_some_and(Branch::compression),
         }
     }
 
@@ -268,7 +269,9 @@ impl MetaState {
         if drives.is_empty() {
             return;
         }
-        let any = self.has_views(branch) || self.may_have_copied_deleted_views(branch);
+        // A session that has yet to learn of a change of the compression creates replicas with the old value.
+        let may_be_mislabelled = self.branches.get(&branch).is_some_and(|row| row.compression.is_some());
+        let any = self.has_views(branch) || self.may_have_copied_deleted_views(branch) || may_be_mislabelled;
         for drive in drives {
             if !self.index.uses.get(drive).is_some_and(|u| u.contains_key(&branch)) {
                 self.pending_lists.remove(&(*drive, branch));

@@ -92,13 +92,19 @@ impl Branch {
             guests.map(|guest| guest.map(|(node, epoch)| GuestAttach { node, epoch }));
     }
 
+    /// Returns whether compression has been turned off, so that a new replica can be larger than the existing ones.
+    pub fn may_expand(&self) -> bool {
+        self.compression == Some(false)
+    }
+
     /// Returns the settings that the branch's session must apply.
     pub fn session_settings(&self) -> SessionSettings {
         let copies = self.class.copies();
         let Class { wait_when_degraded, write_through, .. } = self.class;
         let revision = self.settings_revision;
         let min_in_sync = self.min_in_force();
-        SessionSettings { revision, copies, min_in_sync, wait_when_degraded, write_through }
+        let compression = self.compression();
+        SessionSettings { revision, copies, min_in_sync, wait_when_degraded, write_through, compression }
     }
 
     /// Returns whether an aborted seal left `generation` unsealed, although it is no longer the head.

@@ -401,6 +401,19 @@ impl MetaState {
         }
     }
 
+    /// Turns the compression of all branches of a volume on or off, and tells their sessions and drives.
+    pub(crate) fn set_compression(&mut self, volume: proto::VolumeId, is_on: bool) {
+        for branch in Vec::from_iter(self.branches_of(volume)) {
+            // Ciphertext does not shrink.
+            let is_on = is_on && self.key_of(branch).is_none();
+            if self.branches[&branch].compression() != is_on {
+                self.branches.get_mut(&branch).expect("just read").compression = Some(is_on);
+                self.settings_changed(branch);
+                self.queue_retention_lists(branch);
+            }
+        }
+    }
+
     fn settings_changed(&mut self, branch: BranchId) {
         self.branches.get_mut(&branch).expect("the caller looked it up").settings_revision += 1;
         // The session receives the settings with the response to any lookup.

@@ -113,6 +113,7 @@ impl MetaState {
     pub(crate) fn replace_branch(&mut self, at: u64, id: VolumeId, new: BranchId) {
         let volume = self.volumes.get_mut(&id).expect("the caller looked it up");
         let old = std::mem::replace(&mut volume.branch, new);
+        self.set_compression(id, self.branches[&old].compression());
         self.end_job(at, old, JobState::Aborted);
         self.end_session(old);
         self.set_assigned(old, None);

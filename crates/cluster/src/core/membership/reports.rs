@@ -96,6 +96,7 @@ impl Core {
             DriveState::Up
         };
         let (capacity, used) = self.space(state, id);
+        let status = self.liveness.drive(drive.node, id);
         v1::Drive {
             id: id.0,
             node: drive.node.0,
@@ -105,6 +106,8 @@ impl Core {
             down_since_ms,
             capacity,
             used,
+            saved: status.map_or(0, |status| status.saved),
+            expanding: status.map_or(0, |status| status.expanding),
             grown_by: self.grown_by(state, id),
             replicas: state.replicas_on(id),
             volumes: state.index().uses.get(&id).map_or(0, |u| u32::try_from(u.len()).unwrap_or(u32::MAX)),

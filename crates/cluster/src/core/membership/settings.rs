@@ -37,6 +37,7 @@ const LIMITS: &[(&str, u64, u64, bool)] = &[
     ("critical_percent", 1, 99, false),
     ("scrub", 0, 365 * MS_PER_DAY, true),
     ("overcommit_percent", 0, 100_000, false),
+    ("settle_time", 1_000, 30 * MS_PER_DAY, true),
 ];
 // One missed heartbeat must never mark a node down.
 const _: () = assert!(LIMITS[1].1 >= 3 * HEARTBEAT_INTERVAL.as_millis());
@@ -105,6 +106,7 @@ impl Setting {
             "warn_percent" => Setting::WarnPercent(n),
             "critical_percent" => Setting::CriticalPercent(n),
             "scrub" => Setting::Scrub(n),
+            "settle_time" => Setting::SettleTime(n),
             "overcommit_percent" => Setting::OvercommitPercent(n),
             _ => Setting::FullPercent(n),
         })
@@ -120,6 +122,7 @@ impl Setting {
             Setting::WarnPercent(_) => "warn_percent",
             Setting::CriticalPercent(_) => "critical_percent",
             Setting::Scrub(_) => "scrub",
+            Setting::SettleTime(_) => "settle_time",
             Setting::AutoBalance(_) => AUTO_BALANCE,
             Setting::HoldLevel(_) => HOLD_LEVEL,
             Setting::AutoVoters(_) => AUTO_VOTERS,
@@ -133,9 +136,11 @@ impl Setting {
     /// Formats the value so that [`Setting::parse`] accepts it.
     pub fn format_value(self) -> String {
         match self {
-            Setting::DownOut(n) | Setting::NodeDead(n) | Setting::Trash(n) | Setting::Scrub(n) => {
-                format_ms(n)
-            }
+            Setting::DownOut(n)
+            | Setting::NodeDead(n)
+            | Setting::Trash(n)
+            | Setting::Scrub(n)
+            | Setting::SettleTime(n) => format_ms(n),
             Setting::FullPercent(n)
             | Setting::WarnPercent(n)
             | Setting::CriticalPercent(n)
@@ -174,6 +179,7 @@ impl Settings {
             Setting::WarnPercent(n) => self.warn_percent = n,
             Setting::CriticalPercent(n) => self.critical_percent = n,
             Setting::Scrub(n) => self.scrub_ms = n,
+            Setting::SettleTime(n) => self.settle_time_ms = Some(n),
             Setting::AutoBalance(on) => self.auto_balance = on,
             Setting::HoldLevel(on) => self.hold_level = on,
             Setting::AutoVoters(on) => self.auto_voters = on,
@@ -208,6 +214,7 @@ impl Settings {
             Setting::RebuildPace(self.rebuild_pace),
             Setting::TrashGivesWay(self.trash_gives_way),
             Setting::BlockMap(self.block_map),
+            Setting::SettleTime(self.settle_time_ms()),
             Setting::RemoteNbd(self.remote_nbd),
         ]
     }
@@ -278,6 +285,7 @@ mod tests {
         assert_eq!(settings.full_percent, u64::from(FULL_PERCENT_DEFAULT));
         assert_eq!(settings.scrub_ms, SCRUB_DEFAULT.as_millis());
         assert_eq!(settings.block_map, MAP_BYTES_DEFAULT);
+        assert_eq!(Span::millis(settings.settle_time_ms()), proto::limits::SETTLE_TIME_DEFAULT);
         for setting in settings.all() {
             assert_eq!(Setting::parse(setting.key(), &setting.format_value()), Ok(setting));
         }

@@ -53,7 +53,8 @@ impl Core {
         if state.volume_move(volume).is_some() {
             return Ok(());
         }
-        let one_copy = used.unwrap_or_else(|| self.estimate_copy(state, volume));
+        let expanded = used.map(|used| used.saturating_add(self.expansion(state, volume)));
+        let one_copy = expanded.unwrap_or_else(|| self.estimate_copy(state, volume));
         let need = bytes_misplaced(state, volume, to, one_copy);
         let kinds = state.index().moves.values().copied();
         let arriving = kinds.filter(
@@ -112,8 +113,20 @@ impl Core {
         Err(PoolRefusal::NoCapacity { placement: placement.clone(), need, free }.into())
     }
 
-    /// Estimates the bytes that a branch uses on a drive. Drives report only their largest replicas, so the others are
-    /// assumed to be of equal size.
+    /// Returns the most bytes by which a branch's replicas on a drive can grow when they are copied, because their
+    /// compression has been turned off. A drive reports one sum for all such branches.
+    fn expansion_on(&self, state: &MetaState, drive: DriveId, branch: BranchId) -> u64 {
+        let status = self.liveness.drive(state.drives()[&drive].node, drive);
+        status.filter(|_| state.branches()[&branch].may_expand()).map_or(0, |status| status.expanding)
+    }
+
+    /// Returns the same for one copy of a volume.
+    fn expansion(&self, state: &MetaState, volume: VolumeId) -> u64 {
+        per_copy(state, volume, |drive, branch| self.expansion_on(state, drive, branch))
+    }
+
+    /// Estimates the bytes that a copy of a branch's replicas on a drive needs. Drives report only their largest replicas,
+    /// so the others are assumed to be of equal size.
     fn estimate_on(&self, state: &MetaState, drive: DriveId, branch: BranchId) -> u64 {
         let Some(status) = self.liveness.drive(state.drives()[&drive].node, drive) else { return 0 };
         let own = || status.largest.iter().filter(|size| size.branch == branch);
@@ -122,17 +135,16 @@ impl Core {
         let all_unlisted = state.replicas_on(drive).saturating_sub(status.largest.len() as u64);
         let unlisted = replicas.saturating_sub(own().count() as u64).min(all_unlisted);
         let rest = status.used.saturating_sub(total(status.largest.iter().map(|size| size.bytes)));
-        total(own().map(|size| size.bytes)).saturating_add(share(rest, unlisted, all_unlisted))
+        let listed = total(own().map(|size| size.bytes));
+        total(
+            [listed, share(rest, unlisted, all_unlisted), self.expansion_on(state, drive, branch)]
+                .into_iter(),
+        )
     }
 
     /// Estimates the size of one copy of all branches of a volume.
     pub(crate) fn estimate_copy(&self, state: &MetaState, volume: VolumeId) -> u64 {
-        let of_branch = |branch| {
-            let drives = state.drives_of(branch).into_iter();
-            let raw = total(drives.map(|(drive, _)| self.estimate_on(state, drive, branch)));
-            raw / u64::from(state.branches()[&branch].class.copies())
-        };
-        total(state.branches_of(volume).map(of_branch))
+        per_copy(state, volume, |drive, branch| self.estimate_on(state, drive, branch))
     }
 
     /// Estimates the bytes that a volume's move or a pool change has yet to copy. Other jobs have none.
@@ -147,6 +159,15 @@ impl Core {
             _ => 0,
         }
     }
+}
+
+/// Sums an amount over the drives of all branches of a volume, and returns the share of one copy.
+fn per_copy(state: &MetaState, volume: VolumeId, amount: impl Fn(DriveId, BranchId) -> u64) -> u64 {
+    let of_branch = |branch| {
+        let raw = total(state.drives_of(branch).into_iter().map(|(drive, _)| amount(drive, branch)));
+        raw / u64::from(state.branches()[&branch].class.copies())
+    };
+    total(state.branches_of(volume).map(of_branch))
 }
 
 /// Estimates the bytes in the replicas that are misplaced under `placement`, from the size of one copy.

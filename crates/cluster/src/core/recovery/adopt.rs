@@ -8,6 +8,7 @@ use crate::core::branches::chunks::Chunks;
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::check_volume_name;
+use crate::core::hooks::Fact;
 use crate::state::MetaState;
 use crate::stored::{Adopt, Branch, Class, Discard, Phase, Volume};
 use proto::limits::COPIES_MAX;
@@ -40,6 +41,7 @@ impl MetaState {
         for (b, reconstructed) in adoption.new.into_iter().rev() {
             self.insert_found(at, b, volume, reconstructed);
         }
+        self.announce(Fact::CompressionFound { volume, is_on: recorded.compression });
         self.correct_label(branch, &recorded);
         self.log_event(at, EventKind::Adopted { name: self.branch_name(branch), branch });
         Ok(AdminResponse::of(&v1::VolumeCreated { id: volume.0 }))
@@ -188,7 +190,7 @@ impl Apply for Adopt {
         let adoption = state.adoption(branch)?;
         let label = match name {
             Some(name) => {
-                VolumeLabel { name: name.clone(), in_trash: false, as_of: state.list_index(), key: None }
+                VolumeLabel { name: name.clone(), as_of: state.list_index(), ..VolumeLabel::default() }
             }
             None => adoption.new[0].1.label.clone(),
         };

@@ -58,6 +58,7 @@ impl MetaState {
         };
         if self.is_newer_than_label(recorded.as_of, id) && check_volume_name(&recorded.name).is_ok() {
             self.place_volume(at, id, volume, recorded);
+            self.announce(Fact::CompressionFound { volume: id, is_on: recorded.compression });
         }
         self.correct_label(branch, recorded);
     }

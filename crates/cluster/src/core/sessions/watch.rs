@@ -457,7 +457,8 @@ impl Core {
     fn send_drive_settings(&mut self, state: &MetaState, node: NodeId) {
         let period = Span::millis(state.settings().scrub_ms);
         self.notify(node, WatchUpdate::Scrub { period });
-        self.notify(node, WatchUpdate::MapLimit { bytes: state.settings().block_map });
+        let settle_time = Span::millis(state.settings().settle_time_ms());
+        self.notify(node, WatchUpdate::StoreSettings { map_bytes: state.settings().block_map, settle_time });
     }
 
     pub(crate) fn send_chunks(&mut self, state: &MetaState, branch: BranchId, chunks: &[ChunkIndex]) {

@@ -22,6 +22,8 @@ pub(super) fn whole_drive_view(core: &Core, state: &MetaState, id: DriveId) -> v
         down_since_ms: slices.iter().filter_map(|slice| slice.down_since_ms).min(),
         capacity: sum(|slice| slice.capacity),
         used: sum(|slice| slice.used),
+        saved: sum(|slice| slice.saved),
+        expanding: sum(|slice| slice.expanding),
         replicas: sum(|slice| slice.replicas),
         volumes: u32::try_from(BTreeSet::from_iter(branches).len()).unwrap_or(u32::MAX),
         bad_blocks: sum(|slice| slice.bad_blocks),

@@ -1,5 +1,6 @@
 //! The commands in `state.proto`, and the functions through which other commands keep the catalog consistent.
 
+use super::compression;
 use super::encryption::{check_all_encrypted, check_encrypted, is_fully_encrypted};
 use super::quota::{Demand, check_demand};
 use super::resolve::{
@@ -12,7 +13,7 @@ use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::{check_copies, check_labels, check_name};
 use crate::core::hooks::Fact;
 use crate::core::tables::changelog::Change;
-use crate::features::{access, volumes};
+use crate::features::{access, keys, volumes};
 use crate::state::MetaState;
 use crate::stored::{
     ClassChange, DefinitionDelete, DefinitionSet, Expiry, VolumeConfig, VolumeCreate, VolumeExpire,
@@ -96,6 +97,7 @@ impl Apply for DefinitionSet {
             let created_after_job = existing.map_or(state.header().last_job, |row| row.created_after_job);
             let row = Definition { properties, created_after_job };
             state.features.projects.definitions_mut(owner).insert(name.clone(), row);
+            compression::update_members(state, owner, &name);
             definitions_changed(
                 state,
                 at,
@@ -164,6 +166,7 @@ impl Apply for DefinitionDelete {
             access::revoke_project_members(state, at, &name);
         }
         state.features.projects.definitions_mut(owner).remove(&name);
+        compression::update_members(state, owner, &name);
         definitions_changed(state, at, CatalogEvent::Deleted { owner, name, is_preset });
         Ok(AdminResponse::Done)
     }
@@ -215,6 +218,9 @@ pub(crate) fn edited_settings(
     let name = state.live_name(volume)?;
     let edits = edits_of(&set.edits);
     check_references(state, &edits)?;
+    if keys::key_of_volume(state, volume).is_some() {
+        compression::check_edits_of_encrypted(&name, &edits)?;
+    }
     let mut change = set.change;
     let mut entry = catalog_entry(state, volume).cloned().unwrap_or_default();
     entry.labels.retain(|key, _| !set.remove_labels.contains(key));
@@ -290,7 +296,7 @@ impl Apply for VolumeExpire {
     }
 }
 
-fn set_entry(state: &mut MetaState, volume: VolumeId, entry: VolumeConfig) {
+pub(super) fn set_entry(state: &mut MetaState, volume: VolumeId, entry: VolumeConfig) {
     let entries = &mut state.features.projects.volumes;
     if entry == VolumeConfig::default() {
         entries.remove(&volume);

@@ -14,6 +14,7 @@
 
 mod calls;
 mod commands;
+mod compression;
 mod encryption;
 mod expiry;
 mod media;
@@ -30,6 +31,7 @@ pub(crate) use commands::{
     catalog_created, catalog_edited, catalog_renamed, catalog_restored, check_creation, edited_settings,
     end_unintended_expiry,
 };
+pub use compression::ignores_compression;
 pub use media::volumes_on_slow_media;
 pub(crate) use old_data::{
     check_old_data, keeps_too_much, project_of_volume, quota as quota_of, surplus, with_quota,
@@ -160,9 +162,14 @@ impl Hooks for Reactions {
     }
 
     fn on(&self, state: &mut MetaState, fact: Fact) {
-        if let Fact::VolumeErased(volume) = fact {
-            state.features.projects.volumes.remove(&volume);
-            state.features.projects.surpluses.remove(&volume);
+        match fact {
+            Fact::VolumeErased(volume) => {
+                state.features.projects.volumes.remove(&volume);
+                state.features.projects.surpluses.remove(&volume);
+            }
+            Fact::VolumeChanged(volume) => compression::update(state, volume),
+            Fact::CompressionFound { volume, is_on } => compression::recover(state, volume, is_on),
+            _ => {}
         }
     }
 }

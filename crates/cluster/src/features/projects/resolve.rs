@@ -1,6 +1,7 @@
 //! The settings of a new volume, and the read-only views of the catalog. [`Layers`] has the rules of inheritance.
 
 use super::Resolved;
+use super::compression::{check_edits_of_encrypted, ignores_compression};
 use super::encryption::resolve_encryption;
 use super::media::{check_media, pool_for};
 use crate::core::commands::validate::{check_copies, check_labels};
@@ -168,6 +169,11 @@ pub fn resolve_new(
     let key = encrypted_by.as_ref().map(|_| config.key.clone().ok_or(KeyRefusal::KeyNeeded)).transpose()?;
     let origin = encrypted_by.filter(|origin| *origin != Source::Local);
     initial.extend(origin.map(|origin| (Property::Encryption, (Value::Name(ON.into()), origin))));
+    if key.is_some() {
+        check_edits_of_encrypted(name, &config.properties)?;
+        // An encrypted clone does not take the compression of its source.
+        local.retain(|property, value| *property != Property::Compression || *value != Value::switch(true));
+    }
     local.retain(|property, value| {
         !property.is_initial() || (*property == Property::Class && *value != Value::None)
     });
@@ -280,7 +286,7 @@ pub fn property_views(state: &MetaState, volume: VolumeId) -> Vec<v1::PropertyVa
             _ if is_default || value == Value::None => Source::Default,
             _ => Source::Local,
         };
-        v1::PropertyValue { key: property.key().into(), value: text, source: source.to_string() }
+        property_view(property.key(), text, &source)
     });
     let expiry = entry.expiry.map(|at| format_date(state.header.clock.date_of(at.uptime_ms, at.wall_ms)));
     let source = entry.initial_value(Property::ExpiresAfter).map_or(Source::Local, InitialValue::source);
@@ -288,17 +294,24 @@ pub fn property_views(state: &MetaState, volume: VolumeId) -> Vec<v1::PropertyVa
     let shown = Property::all()
         .filter(|property| property.applies_to(Owner::Class) || entry.local.contains_key(property));
     let current = shown.filter(|property| !property.is_initial()).map(|property| {
-        let (value, source) = layers.get(property).unwrap_or((&Value::None, Source::Default));
-        v1::PropertyValue {
-            key: property.key().into(),
-            value: property.format(value),
-            source: source.to_string(),
+        let mut view = match layers.get(property) {
+            Some((value, source)) => property_view(property.key(), property.format(value), &source),
+            None => property_view(
+                property.key(),
+                property.spec().default.unwrap_or("none").into(),
+                &Source::Default,
+            ),
+        };
+        if property == Property::Compression && ignores_compression(state, volume) {
+            view.ignored_because = "the volume is encrypted".into();
         }
+        view
     });
-    initial
-        .chain([v1::PropertyValue { key: "expires".into(), value, source: source.to_string() }])
-        .chain(current)
-        .collect()
+    initial.chain([property_view("expires", value, &source)]).chain(current).collect()
+}
+
+fn property_view(key: &str, value: String, source: &Source) -> v1::PropertyValue {
+    v1::PropertyValue { key: key.into(), value, source: source.to_string(), ignored_because: String::new() }
 }
 
 /// Returns the present values of the properties that a volume takes at its creation, and whether each is the default.

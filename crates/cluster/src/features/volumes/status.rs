@@ -94,6 +94,8 @@ pub(super) fn volume_view(view: &View, id: VolumeId) -> v1::Volume {
         inherited_copies: inherited_copies(state, volume.branch).map(u32::from),
         placement: Some(state.placement_view(id)),
         encrypted: keys::key_of_volume(state, id).is_some(),
+        compression: row.compression(),
+        compression_ignored: crate::features::projects::ignores_compression(state, id),
         key: keys::key_of_volume(state, id).map(|key| key.to_string()).unwrap_or_default(),
         hold: hold(state, id),
         inherits_plaintext: keys::inherits_plaintext(state, id),
@@ -136,8 +138,9 @@ pub(super) fn volume_view(view: &View, id: VolumeId) -> v1::Volume {
         class: projects::class_of(state, id).unwrap_or_default().into(),
         labels: projects::catalog_entry(state, id).map(|entry| entry.labels.clone()).unwrap_or_default(),
         created_by_job: projects::catalog_entry(state, id).and_then(|entry| entry.created_by_job.clone()),
-        // metad adds this from the nodes' reports.
+        // metad adds these from the nodes' reports.
         used: None,
+        saved: 0,
         lost_data: super::lost_data::describe(view, id),
         bad_blocks: view.core.bad_block_count(state, volume.branch),
     }
@@ -243,6 +246,7 @@ pub(crate) fn volume_line(state: &MetaState, id: VolumeId) -> v1::VolumeSummary 
         name: volume.name.clone(),
         size: row.geometry.size,
         used: None,
+        saved: 0,
         copies: row.class.copies,
         state: volume_state(state, volume.branch, &survey).into(),
         unhealthy_chunks: survey.degraded,

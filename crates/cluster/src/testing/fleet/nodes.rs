@@ -357,6 +357,8 @@ impl Fleet {
             serving: !node.failed,
             capacity: (1 << 40) + node.added_capacity,
             used: self.used.get(&id).copied().unwrap_or(1 << 30),
+            saved: 0,
+            expanding: 0,
             grown_by: 0,
             free_replica_slots: self.replicas_left,
             path: "p".into(),

@@ -142,7 +142,10 @@ impl Node {
             // The process keeps the retries for all its shards.
             WatchUpdate::DriveCleared(_) => {}
             WatchUpdate::FullThreshold { percent } => drives.set_full_percent(percent, outbox),
-            WatchUpdate::MapLimit { bytes } => drives.set_map_limit(bytes, outbox),
+            WatchUpdate::StoreSettings { map_bytes, settle_time } => {
+                drives.set_map_limit(map_bytes, outbox);
+                drives.set_settle_time(settle_time, outbox);
+            }
             WatchUpdate::RebuildSchedule(schedule) => self.resyncs.set_schedule(now, schedule),
             WatchUpdate::Measure(request) => self.usage_scans.enqueue(request),
             WatchUpdate::ReportInventory { drives: ids, min_epoch } => {

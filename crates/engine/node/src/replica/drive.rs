@@ -587,6 +587,8 @@ impl Drive {
             serving,
             capacity: mount.capacity,
             used: 0,
+            saved: 0,
+            expanding: 0,
             grown_by: 0,
             free_replica_slots: u32::MAX,
             path: self.params.path.clone(),
@@ -602,6 +604,8 @@ impl Drive {
             let usage = self.store.usage();
             // Overwrites on a full drive use a reserve beyond the capacity.
             status.used = usage.used_bytes.min(mount.capacity);
+            status.saved = usage.saved_bytes;
+            status.expanding = usage.expanding_bytes;
             status.largest = self.store.largest_replicas(round);
             status.damage = self.store.damage_reports();
             status.free_replica_slots = usage.replicas_left;

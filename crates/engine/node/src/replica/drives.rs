@@ -15,7 +15,7 @@ use crate::peer::Leases;
 use crate::status::DriveView;
 use proto::bugs::Bug;
 use proto::control::{DriveStatus, StoredReplica};
-use proto::limits::{FULL_PERCENT_DEFAULT, SCRUB_DEFAULT};
+use proto::limits::{FULL_PERCENT_DEFAULT, SCRUB_DEFAULT, SETTLE_TIME_DEFAULT};
 use proto::message::{DriveHello, RequestFrame};
 use proto::{BranchId, DriveId, LogIndex, Map, NodeId, Refusal, RetentionList, Span, Time};
 use std::collections::BTreeMap;
@@ -37,6 +37,8 @@ pub(crate) struct Drives {
     full_percent: u8,
     /// The duration of one scrub pass over a drive.
     scrub_period: Span,
+    /// How long data must go without a write before a drive packs it.
+    settle_time: Span,
     /// The bytes of memory for the block map of each whole drive, or `None` until metad has reported them.
     map_limit: Option<u64>,
     /// The drives whose store received input in this event loop iteration.
@@ -66,6 +68,7 @@ impl Drives {
             deferred_retention: BTreeMap::new(),
             full_percent: FULL_PERCENT_DEFAULT,
             scrub_period: SCRUB_DEFAULT,
+            settle_time: SETTLE_TIME_DEFAULT,
             map_limit: None,
             active: Vec::new(),
         }
@@ -196,6 +199,7 @@ impl Drives {
             drive.send(outbox, store::Event::Retention(list));
         }
         drive.send(outbox, store::Event::Scrub { period: self.scrub_period });
+        drive.send(outbox, store::Event::SettleTime(self.settle_time));
         drive.limit_map(outbox, self.map_limit);
         outbox.emit(Effect::DriveMounted { handle: drive.handle(), drive: id });
         true
@@ -254,6 +258,12 @@ impl Drives {
             if deferred.get(&list.branch).is_none_or(|previous| previous.index < list.index) {
                 deferred.insert(list.branch, list);
             }
+        }
+    }
+
+    pub fn set_settle_time(&mut self, time: Span, outbox: &mut Outbox) {
+        if std::mem::replace(&mut self.settle_time, time) != time {
+            self.all_mounted().for_each(|drive| drive.send(outbox, store::Event::SettleTime(time)));
         }
     }
 

@@ -295,7 +295,9 @@ impl RawBranch {
         raw.kind = KIND_BRANCH;
         raw.chunk_shift = branch.geometry.chunk_shift;
         raw.name_length = u8::try_from(length).expect("at most NAME_MAX");
-        raw.flags = u8::from(branch.label.in_trash) | (u8::from(branch.retention.has_volume) << 1);
+        raw.flags = u8::from(branch.label.in_trash)
+            | (u8::from(branch.retention.has_volume) << 1)
+            | (u8::from(branch.label.compression) << 2);
         raw.label_index = branch.label.as_of.0.into();
         raw.key = branch.label.key.map_or(0, |key| key.0).into();
         raw.name[..length].copy_from_slice(&name[..length]);
@@ -351,6 +353,7 @@ impl RawBranch {
                 in_trash: self.flags & 1 != 0,
                 as_of: CommitIndex(self.label_index.get()),
                 key: (self.key.get() != 0).then(|| proto::keys::DataKeyId(self.key.get())),
+                compression: self.flags & 4 != 0,
             },
             retention: RetentionRecord {
                 index: CommitIndex(self.list_index.get()),
@@ -505,7 +508,7 @@ mod tests {
                 }) }),
                 geometry: Geometry { size: numbers[7] % VOLUME_SIZE_MAX, chunk_shift: 24 }, retention,
                 label: VolumeLabel { name: "v".repeat(NAME_MAX), in_trash: parent, as_of: CommitIndex(numbers[5]),
-                    key: has_volume.then(|| proto::keys::DataKeyId(numbers[2].max(1))) },
+                    key: has_volume.then(|| proto::keys::DataKeyId(numbers[2].max(1))), compression: numbers[5] % 2 == 0 },
             });
             let location = ReplicaLocation { node: NodeId(small[3]), drive: DriveId(numbers[3]), incarnation: Incarnation(numbers[4]) };
             let member = Member { location, state: MemberState::Stale };

@@ -152,6 +152,7 @@ impl Provisioner {
                 in_trash: cx.attached.in_trash,
                 as_of: self.attached_at,
                 key: cx.keys.key_of(cx.branch),
+                compression: cx.attached.settings.compression,
             },
             geometry: self.geometry_to_record(cx),
             parent: cx.attached.origin,

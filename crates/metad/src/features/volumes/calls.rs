@@ -29,6 +29,7 @@ async fn list(metad: ClusterRpc, request: v1::ListVolumesRequest) -> Result<v1::
     let measured = metad.driver.read(move |state| {
         for volume in &mut volumes {
             volume.used = space.of_volume(state, VolumeId(volume.id));
+            volume.saved = space.saved_in_volume(state, VolumeId(volume.id));
         }
         v1::Volumes { volumes }
     });
@@ -48,7 +49,8 @@ async fn show(metad: ClusterRpc, request: v1::ShowVolumeRequest) -> Result<v1::V
         let describe = |index| Some(chunk(state, index, &state.configuration(branch, index)?));
         let chunks = (first..end).map(ChunkIndex).filter_map(describe).collect();
         let used = space.of_volume(state, VolumeId(volume.id));
-        v1::VolumeDetail { volume: Some(volume.with_used(used)), chunks }
+        let saved = space.saved_in_volume(state, VolumeId(volume.id));
+        v1::VolumeDetail { volume: Some(v1::Volume { saved, ..volume }.with_used(used)), chunks }
     });
     Ok(completed.await?)
 }

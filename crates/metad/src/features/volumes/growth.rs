@@ -29,7 +29,7 @@ struct Candidate {
     volume: VolumeId,
     name: String,
     size: u64,
-    /// The space that it occupies together with its snapshots.
+    /// The uncompressed size of its data and its snapshots.
     used: u64,
     next_size: u64,
 }
@@ -43,7 +43,7 @@ fn candidates(state: &MetaState, space: &Space) -> Vec<Candidate> {
         let ceiling =
             growth_ceiling(state, *volume)?.min(VOLUME_SIZE_MAX) / VOLUME_SIZE_STEP * VOLUME_SIZE_STEP;
         let size = state.branches()[&row.branch].geometry.size;
-        let used = space.of_volume(state, *volume)?;
+        let used = space.of_volume(state, *volume)?.saturating_add(space.saved_in_volume(state, *volume));
         let next_size = (size + size / 4).next_multiple_of(STEP_BYTES).min(ceiling);
         (next_size > size && is_full(used, size)).then(|| Candidate {
             volume: *volume,
@@ -56,14 +56,14 @@ fn candidates(state: &MetaState, space: &Space) -> Vec<Candidate> {
     state.volumes().iter().filter_map(candidate).collect()
 }
 
-/// Returns the bytes that the volume's current contents occupy.
+/// Returns the uncompressed size of the volume's current contents in bytes.
 async fn measure(members: &Members, name: &str) -> Option<u64> {
     let request_id = platform::random_u128().ok()?.to_be_bytes().to_vec();
     let request = v1::MeasureVolumeRequest { name: name.into(), request_id };
     for _ in 0..POLLS_MAX {
         let space = members.call(rpc::MeasureVolume, request.clone()).await.ok()?;
         if space.finished {
-            return Some(space.referenced);
+            return Some(proto::capacity::uncompressed(space.referenced, space.allocated, space.saved));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

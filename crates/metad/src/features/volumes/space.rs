@@ -36,6 +36,9 @@ pub struct Space {
     positions: Map<DriveId, usize>,
 }
 
+/// Bytes by branch id, as in a [`SpaceReport`].
+type Amounts = std::collections::HashMap<u64, u64>;
+
 /// The replicas of one branch on the nodes that are reporting.
 #[derive(Default)]
 struct Reported {
@@ -48,10 +51,10 @@ struct Reported {
 impl Reported {
     /// Adds the branch's replicas on one drive. A report has one sum for all drives of its node, so those must be added
     /// in a row. A node without a replica is never added, because it may still hold one that has moved away.
-    fn add(&mut self, branch: BranchId, replicas: u32, position: usize, report: &SpaceReport) {
+    fn add(&mut self, branch: BranchId, replicas: u32, position: usize, amounts: &Amounts) {
         self.replicas += u64::from(replicas);
         if self.last.replace(position) != Some(position) {
-            self.bytes = self.bytes.saturating_add(report.branches.get(&branch.0).copied().unwrap_or(0));
+            self.bytes = self.bytes.saturating_add(amounts.get(&branch.0).copied().unwrap_or(0));
         }
     }
 
@@ -71,21 +74,37 @@ impl Space {
         Space { reports, positions }
     }
 
-    fn of_branch(&self, state: &MetaState, branch: BranchId) -> Option<u64> {
+    fn of_branch(
+        &self,
+        state: &MetaState,
+        branch: BranchId,
+        select: fn(&SpaceReport) -> &Amounts,
+    ) -> Option<u64> {
         let locate = |(drive, replicas)| Some((*self.positions.get(&drive)?, drive, replicas));
         let mut reported = Reported::default();
         for (position, _, replicas) in
             BTreeSet::from_iter(state.drives_of(branch).into_iter().filter_map(locate))
         {
-            reported.add(branch, replicas, position, &self.reports[position]);
+            reported.add(branch, replicas, position, select(&self.reports[position]));
         }
         reported.one_copy(state.branches().get(&branch)?)
     }
 
     /// Estimates the bytes of one copy of a volume and its snapshots.
     pub fn of_volume(&self, state: &MetaState, volume: VolumeId) -> Option<u64> {
-        let branches = state.branches_of(volume).filter_map(|branch| self.of_branch(state, branch));
+        let branches = state
+            .branches_of(volume)
+            .filter_map(|branch| self.of_branch(state, branch, |report| &report.branches));
         branches.reduce(u64::saturating_add)
+    }
+
+    /// Estimates the bytes that compression saves in one copy of a volume and its snapshots.
+    pub fn saved_in_volume(&self, state: &MetaState, volume: VolumeId) -> u64 {
+        let branches =
+            state.branches_of(volume).filter(|branch| state.branches()[branch].compression.is_some());
+        branches
+            .filter_map(|branch| self.of_branch(state, branch, |report| &report.saved))
+            .fold(0, u64::saturating_add)
     }
 
     /// Estimates the bytes of the trash that gives way to guests at the date `now_ms`, by the id of the whole drive.
@@ -132,7 +151,7 @@ impl Space {
             let add = move |state: &MetaState| {
                 let drives = report.drives.iter().filter_map(|drive| state.branches_on(DriveId(*drive)));
                 for (branch, replicas) in drives.flatten() {
-                    all.entry(*branch).or_default().add(*branch, *replicas, position, &report);
+                    all.entry(*branch).or_default().add(*branch, *replicas, position, &report.branches);
                 }
                 all
             };

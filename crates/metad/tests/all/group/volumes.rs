@@ -17,6 +17,8 @@ fn heartbeat() -> MetaRequest {
         serving: true,
         capacity: CAPACITY,
         used: 0,
+        saved: 0,
+        expanding: 0,
         grown_by: 0,
         free_replica_slots: 10_000,
         path: PATH.into(),

@@ -19,7 +19,8 @@ fn volume(name: &str, class: &str, own: &str) -> (String, VolumeState) {
         format!("class={class_name} pool=default copies=3 failure_domain=host zones=none expires=none");
     // The first entry for a key counts.
     let properties = [(own, "local"), (&defaults, "default")].into_iter().flat_map(|(words, source)| {
-        let property = move |(key, value)| v1::PropertyValue { key, value, source: source.into() };
+        let property =
+            move |(key, value)| v1::PropertyValue { key, value, source: source.into(), ..Default::default() };
         pairs::<Vec<_>>(words).into_iter().map(property)
     });
     let info = v1::Volume {

@@ -41,6 +41,8 @@ pub struct Adoption {
     pub storage: Option<String>,
     /// The goal and its limits.
     pub choices: Choices,
+    /// Whether to turn compression on in the blockd storage first. It then applies to all new disks there.
+    pub compresses: bool,
 }
 
 fn halted(message: String) -> Failure {
@@ -132,6 +134,20 @@ impl Adoption {
         Ok((storages, site?))
     }
 
+    fn turn_compression_on(&self, node: &Node) -> Result<()> {
+        let storages = Storages::choose(&node.get::<Vec<Value>>("/storage")?, self.storage.as_deref())?;
+        if !storages.compresses() {
+            node.run(&[
+                "pvesm",
+                "set",
+                &storages.blockd,
+                "--blockd-properties",
+                &storages.with_compression()?,
+            ])?;
+        }
+        Ok(())
+    }
+
     /// Predicts the run, and changes nothing.
     ///
     /// # Errors
@@ -139,7 +155,10 @@ impl Adoption {
     /// Fails if a node is unreachable, a storage is unsuitable, or an earlier move needs the administrator.
     pub fn plan(&self) -> Result<Plan> {
         let nodes = nodes::list()?;
-        let (_, site) = self.observe(&nodes)?;
+        let (storages, site) = self.observe(&nodes)?;
+        if self.compresses {
+            storages.with_compression()?;
+        }
         match decide::next(&site, &self.choices) {
             Next::Halt(message) => return Err(halted(message)),
             Next::Mismatch(message) => return Err(mismatched(message)),
@@ -150,6 +169,8 @@ impl Adoption {
             return Err(Failure::usage(message, "check the IDs after --guest"));
         }
         let mut plan = plan::predict(&site, &self.choices);
+        plan.compression =
+            storages.compression_note(self.compresses).filter(|_| self.choices.goal == Goal::Adopt);
         for node in nodes.iter().filter(|node| !site.hosts.contains_key(&node.name)) {
             plan.warnings
                 .push(format!("{} has no blockd, so its guests and pools stay as they are", node.name));
@@ -172,6 +193,9 @@ impl Adoption {
     /// Fails as [`Adoption::plan`] does, or if a step fails. A move that fails only leaves its disk where it was.
     pub fn run(&self, progress: impl Fn(&str)) -> Result<Vec<String>> {
         let nodes = nodes::list()?;
+        if self.compresses {
+            self.turn_compression_on(nodes::local(&nodes))?;
+        }
         let mut started: Vec<(String, Step)> = Vec::new();
         let mut last_line = String::new();
         let mut say = |line: String| {

@@ -93,6 +93,8 @@ struct VolumeRow {
     state: String,
     size_bytes: u64,
     used_bytes: Option<u64>,
+    #[serde(default)]
+    saved_bytes: u64,
     copies: u64,
     parent: Option<Value>,
     #[serde(default)]
@@ -164,7 +166,7 @@ pub fn site(nodes: &[Node], local: &Node, storages: &Storages) -> Result<Site> {
         let VolumeRow { size_bytes: size, copies, .. } = row;
         let used = row.used_bytes.unwrap_or(size);
         // A copy also needs the blocks that a clone reads from its parent, whose number is unknown.
-        let data = if row.parent.is_some() { size } else { used };
+        let data = if row.parent.is_some() { size } else { used + row.saved_bytes };
         let has_snapshots =
             snapshots.iter().any(|it| it["volume"] == row.name && it["snapshot"] != "__base__");
         let id = row.id.to_string();

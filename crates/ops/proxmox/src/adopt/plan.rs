@@ -28,6 +28,8 @@ pub struct PlannedStep {
 pub struct Plan {
     /// The number of copies of each disk on blockd.
     pub copies: u64,
+    /// Whether the disks that move to blockd are compressed, and what that costs. Unset if there is no such choice.
+    pub compression: Option<String>,
     /// The steps in order.
     pub steps: Vec<PlannedStep>,
     /// The disks and pools that stay, each with its reason.
@@ -46,7 +48,11 @@ pub struct Plan {
 
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Copies of each disk: {}\n\nSTORED      USABLE      STEP", self.copies)?;
+        writeln!(f, "Copies of each disk: {}", self.copies)?;
+        if let Some(compression) = &self.compression {
+            writeln!(f, "Compression: {compression}.")?;
+        }
+        write!(f, "\nSTORED      USABLE      STEP")?;
         for step in &self.steps {
             let [stored, usable] = [step.stored_bytes, step.usable_bytes].map(format_size);
             write!(f, "\n{stored:<12}{usable:<12}{}: {}", step.node, step.action)?;
@@ -97,6 +103,7 @@ pub fn predict(site: &Site, choices: &Choices) -> Plan {
     }
     Plan {
         copies: site.copies,
+        compression: None,
         steps,
         remaining: remainders.into_iter().map(|remainder| remainder.text).collect(),
         must_stop,

@@ -72,7 +72,7 @@ pub struct Volume {
     pub size: u64,
     /// The space that the volume occupies in its storage.
     pub used: u64,
-    /// The space that a copy needs. It differs from `used` on ZFS, which compresses and reserves.
+    /// The space that a copy needs. It differs from `used` on ZFS, which reserves, and wherever data is compressed.
     pub data: u64,
     pub overhead: Overhead,
     pub has_snapshots: bool,

@@ -76,6 +76,8 @@ impl Local {
     }
 }
 
+const COMPRESSION_ON: &str = "compression=on";
+
 #[derive(Clone, Debug)]
 pub struct Storages {
     /// All local storages, because a move writes to the drives in those that the administrator has not chosen too.
@@ -84,6 +86,9 @@ pub struct Storages {
     /// The text that precedes Proxmox's name of a volume in blockd.
     pub prefix: String,
     pub copies: u64,
+    /// The option `blockd-properties`, which applies to new disks.
+    pub properties: String,
+    pub encrypts: bool,
     /// The hosts that offer the blockd storage.
     pub hosts: Hosts,
 }
@@ -129,13 +134,47 @@ impl Storages {
         // Proxmox lists the storages in a different order each time.
         locals.sort_by(|a, b| a.name.cmp(&b.name));
         let prefix = field(blockd, "blockd-prefix");
+        let is_encryption = |it: &str| it.strip_prefix("encryption=").is_some_and(|value| value != "off");
         Ok(Storages {
             locals,
             blockd: field(blockd, "storage"),
             prefix: if prefix.is_empty() { prefix } else { prefix + "." },
             copies: field(blockd, "blockd-copies").parse::<u64>().unwrap_or(3).max(1),
             hosts: Hosts::of(blockd),
+            encrypts: field(blockd, "blockd-encrypt") == "1" || properties.split(' ').any(is_encryption),
+            properties,
         })
+    }
+
+    pub fn compresses(&self) -> bool {
+        self.properties.split(' ').any(|it| it == COMPRESSION_ON)
+    }
+
+    /// Returns the properties with compression turned on.
+    pub fn with_compression(&self) -> Result<String> {
+        if self.encrypts {
+            return Err(unsuitable(
+                format!("{} encrypts its disks, which therefore cannot be compressed", self.blockd),
+                "omit --compress",
+            ));
+        }
+        let others = self.properties.split_whitespace().filter(|it| !it.starts_with("compression="));
+        Ok(Vec::from_iter(others.chain([COMPRESSION_ON])).join(" "))
+    }
+
+    /// Describes the compression of the disks that move to blockd, or offers it. An encrypting storage has no choice.
+    pub fn compression_note(&self, turns_on: bool) -> Option<String> {
+        const RISK: &str = "Overwriting compressed data needs new space, so it can fail on a full drive";
+        let name = &self.blockd;
+        let state = match (self.compresses(), turns_on) {
+            _ if self.encrypts => return None,
+            (true, _) => format!("on for new disks in {name}. This plan counts no savings"),
+            (false, true) => {
+                format!("will be turned on for new disks in {name}. This plan counts no savings")
+            }
+            (false, false) => "off. With --compress, systems and databases often take half the space".into(),
+        };
+        Some(format!("{state}.\n  {RISK}"))
     }
 
     pub fn local(&self, name: &str) -> Option<&Local> {

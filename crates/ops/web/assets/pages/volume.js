@@ -56,6 +56,7 @@ const SETTINGS = {
   iops: 'IOPS limit',
   throughput: 'Throughput limit',
   grow_up_to: 'Grows up to',
+  compression: 'Compression',
   follow_after: 'Follows its guest after',
   expires: 'Expires',
 };
@@ -340,13 +341,15 @@ function properties(volume, settings, backups) {
       : muted('Not attached');
   /** @param {[string, string]} entry */
   const setting = ([key, label]) => {
-    const { value, source } = settings[key];
+    const { value, source, ignored_because: reason } = settings[key];
+    if (reason) return [label, 'Does not apply', muted(` (${value} in ${source}, but ${reason})`)];
     return source !== 'default' && value !== 'none' && [label, value, source !== 'local' && muted(` (${source})`)];
   };
   return facts(
     ['Attached to', attachment],
     ['Size', format.bytes(volume.size_bytes)],
     ['Used, with snapshots', format.bytes(volume.used_bytes)],
+    volume.saved_bytes > 0 && ['Saved by compression', format.saving(volume.used_bytes ?? 0, volume.saved_bytes)],
     ['Copies', volume.copies, muted(` (writes need ${volume.min_in_sync})`)],
     volume.encrypted && ['Encrypted with key', h('span.mono', volume.key)],
     ['Created', time(volume.created_ms)],

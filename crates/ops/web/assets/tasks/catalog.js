@@ -5,6 +5,7 @@ import { byName, checkbox, field, folded, select, task, textField } from '../dia
 import * as format from '../format.js';
 import { effects } from '../widgets.js';
 import { jobDialog } from './jobs.js';
+import { COMPRESSION_RISK } from './volumes.js';
 
 /** @typedef {'project' | 'class'} Kind */
 /** @typedef {Awaited<ReturnType<typeof propertyForm>>} PropertyForm */
@@ -116,6 +117,43 @@ export const editVolume = task(async (name) => {
   return editDialog({ kind: 'volume', name, form, risks: RISKS, text });
 });
 
+/** Returns the names of the volumes that are neither encrypted nor on hold. */
+async function compressibleVolumes() {
+  /** @type {Api.VolumeMatch[]} */
+  const all = [];
+  for (;;) {
+    const { volumes } = await get('/volumes', { offset: all.length, limit: 1000 });
+    if (!volumes.length) return all.filter(({ encrypted, hold }) => !encrypted && !hold).map(({ name }) => name);
+    all.push(...volumes);
+  }
+}
+
+/** @type {Task<[]>} */
+export const turnCompressionOn = task(async () => {
+  const { projects, classes } = await getAll('/projects', '/classes');
+  const plain = await compressibleVolumes();
+  const targets = [
+    ...(plain.length ? [['volume', `The ${format.count(plain.length, 'existing volume')} without encryption`]] : []),
+    ...projects.map(({ name }) => [`project ${name}`, `Project ${name}, with its future volumes`]),
+    ...classes.map(({ name }) => [`class ${name}`, `Class ${name}, with its future volumes`]),
+  ];
+  return {
+    title: 'Turn compression on',
+    text: 'Data is compressed in the background, once it is no longer written. Systems and databases often take half the space.',
+    fields: [
+      field('For', select('target', targets, targets[0][0]), 'In Proxmox VE, give the storage this class or project.'),
+      effects(COMPRESSION_RISK, 'Encrypted volumes are not compressed.', 'You can turn it off at any time.'),
+    ],
+    submit: 'Turn on',
+    async run({ target }) {
+      const [kind, owner] = /** @type {[Kind | 'volume', string]} */ (target.split(' '));
+      for (const name of kind === 'volume' ? plain : [owner])
+        await request('PATCH', `${ROUTES[kind]}/{name}`, { name, properties: { compression: 'on' } });
+      return 'Turned compression on';
+    },
+  };
+});
+
 /** @param {Api.PropertyField} property */
 const defaultOf = (property) => property.default_value;
 
@@ -147,7 +185,7 @@ export const editDefinition = task(async (kind, { name, properties, volumes }) =
     name,
     form: await propertyForm(kind, properties, defaultOf),
     risks: { expires_after: RISKS.expires_after },
-    text: `It has ${format.count(volumes, 'volume')}. Limits and growth change at once. The other properties apply to new volumes.`,
+    text: `It has ${format.count(volumes, 'volume')}. Limits, growth and compression change at once. The other properties apply to new volumes.`,
   }),
 );
 

@@ -12,6 +12,8 @@ const UNITS = { MiB: 2 ** 20, GiB: 2 ** 30, TiB: 2 ** 40 };
 /** A verification that reports nothing for this many seconds has not found a node. */
 const VERIFY_START_POLLS = 60;
 
+export const COMPRESSION_RISK = 'Overwriting compressed data needs new space, so it can fail on a full drive.';
+
 const NAME = '[A-Za-z0-9_][A-Za-z0-9_.\\-]*';
 
 /**
@@ -76,7 +78,7 @@ export async function createVolume() {
     ['2', '2'],
     ['1', '1 (no redundancy)'],
   ];
-  const encryption = [
+  const switches = [
     ['', 'Default (off, or as the class or project says)'],
     ['on', 'On'],
   ];
@@ -88,7 +90,8 @@ export async function createVolume() {
       sizeField('Size', 32 * UNITS.GiB),
       field('Copies', select('copies', copies, '')),
       field('Class', select('class', names, '')),
-      field('Encryption', select('encryption', encryption, ''), 'It cannot be changed later.'),
+      field('Encryption', select('encryption', switches, ''), 'It cannot be changed later.'),
+      field('Compression', select('compression', switches, ''), `${COMPRESSION_RISK} It excludes encryption.`),
     ],
     submit: 'Create',
     async run(values) {
@@ -96,7 +99,11 @@ export async function createVolume() {
         name: values.name,
         size_bytes: sizeOf(values),
         copies: Number(values.copies) || null,
-        properties: { class: values.class || undefined, encryption: values.encryption || undefined },
+        properties: {
+          class: values.class || undefined,
+          encryption: values.encryption || undefined,
+          compression: values.compression || undefined,
+        },
       });
       showVolume(values.name);
       return `Created volume ${values.name}`;

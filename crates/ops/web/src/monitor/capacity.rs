@@ -96,17 +96,20 @@ pub fn summarize(nodes: &[Node], drives: &[Drive], totals: Totals) -> CapacitySu
     let usable_free = writable(|space| space.free);
     let raw_used: u64 = drives.iter().map(|drive| drive.used).sum();
     let stored = totals.stored.unwrap_or(raw_used / copies as u64);
+    // Data whose compression is off is rebuilt at its full size, and the surviving copies may expand meanwhile.
+    let rebuilt = (raw_used + drives.iter().map(|drive| drive.expanding).sum::<u64>()) / copies as u64;
 
     let after_loss = |lost: &Space| {
         let others: Vec<Space> = open.iter().filter(|space| space.node.id != lost.node.id).copied().collect();
         let fits = fitting(&others, copies, |space| space.limit);
         let signed = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
-        ((signed(fits) - signed(raw_used / copies as u64)).min(signed(usable_free)), lost.node.name.clone())
+        ((signed(fits) - signed(rebuilt)).min(signed(usable_free)), lost.node.name.clone())
     };
     let worst = (open.len() > copies).then(|| open.iter().map(after_loss).min()).flatten();
     CapacitySummary {
         raw: drives.iter().map(|drive| drive.capacity).sum(),
         raw_used,
+        raw_saved: drives.iter().map(|drive| drive.saved).sum(),
         copies: u32::try_from(copies).unwrap_or(u32::MAX),
         usable: stored + usable_free,
         stored,
@@ -196,6 +199,21 @@ mod tests {
         let summary = summary(&cluster(&sizes));
         assert_eq!(summary.usable_free, 200);
         assert_eq!((summary.free_after_node_loss, &*summary.critical_node), (Some(-167), "n4"));
+    }
+
+    #[test]
+    fn a_rebuild_needs_the_full_size_of_data_whose_compression_is_off() {
+        let mut four = cluster(&[("", 1000, 600); 4]);
+        four.1.iter_mut().for_each(|drive| drive.saved = 300);
+        let compressed = summary(&four);
+        assert_eq!((compressed.raw_saved, compressed.free_after_node_loss), (1200, Some(200)));
+
+        four.1.iter_mut().for_each(|drive| drive.expanding = 300);
+        let expanding = summary(&four);
+        assert_eq!(
+            (expanding.usable_free, expanding.free_after_node_loss),
+            (compressed.usable_free, Some(-200))
+        );
     }
 
     #[test]

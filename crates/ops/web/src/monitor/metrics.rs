@@ -131,6 +131,9 @@ impl Cluster {
         each.gauge("blockd_volume_used_bytes", "Space that one copy occupies, with snapshots", |volume| {
             volume.used
         });
+        each.gauge("blockd_volume_saved_bytes", "Space that compression saves in one copy", |volume| {
+            volume.saved
+        });
         let is_damaged = |volume: &v1::VolumeSummary| volume.state() == v1::VolumeState::Damaged;
         each.gauge("blockd_volume_degraded", "1 if the volume has reduced redundancy", |volume| {
             u64::from(
@@ -221,6 +224,11 @@ fn add_capacity(page: &mut Page, capacity: &v1::CapacitySummary) {
     for (name, help, bytes) in [
         ("blockd_cluster_raw_bytes", "Capacity of all drives", capacity.raw),
         ("blockd_cluster_raw_used_bytes", "Allocated space, counting every copy", capacity.raw_used),
+        (
+            "blockd_cluster_raw_saved_bytes",
+            "Space that compression saves, counting every copy",
+            capacity.raw_saved,
+        ),
         ("blockd_cluster_usable_bytes", "Stored data plus usable free space", capacity.usable),
         ("blockd_cluster_stored_bytes", "Stored data, counting one copy", capacity.stored),
         ("blockd_cluster_usable_free_bytes", "Data that can still be written", capacity.usable_free),

@@ -101,6 +101,7 @@ fn info() -> impl Strategy<Value = BranchInfo> {
                 in_trash: branch % 2 == 0,
                 as_of: crate::CommitIndex(branch),
                 key: (branch % 3 == 1).then_some(crate::keys::DataKeyId(branch)),
+                compression: branch % 3 == 2,
             },
             geometry: Geometry { size: 1 << 30, chunk_shift: 28 },
             parent: parent.map(|(b, g)| (BranchId(b), Generation(g))),

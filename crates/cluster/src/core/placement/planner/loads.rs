@@ -73,6 +73,8 @@ struct Load<'a> {
     used: u64,
     replicas: u64,
     largest: &'a [ReplicaSize],
+    /// The bytes by which its replicas grow on another drive, because their compression has been turned off.
+    expanding: u64,
     /// The bytes in replicas that `size_of` takes for empty, until the first move off the drive accounts for them.
     overlooked: u64,
     free_slots: u32,
@@ -95,10 +97,13 @@ impl Load<'_> {
         self.capacity / (self.replicas + more + 1)
     }
 
-    /// Returns the reported size of a replica, or else the most that an unreported one is likely to have.
-    fn size_of(&self, branch: BranchId, chunk: ChunkIndex) -> u64 {
+    /// Returns the space that a copy of a replica needs. An unreported one counts with the most that it is likely to have.
+    fn size_of(&self, state: &MetaState, branch: BranchId, chunk: ChunkIndex) -> u64 {
         let reported = self.largest.iter().find(|size| (size.branch, size.chunk) == (branch, chunk));
-        reported.or(self.largest.get(LARGEST_REPLICAS_MAX - 1)).map_or(0, |size| size.bytes)
+        let size = reported.or(self.largest.get(LARGEST_REPLICAS_MAX - 1));
+        let row = state.branches().get(&branch).filter(|row| row.may_expand());
+        let growth = row.map_or(0, |row| self.expanding.min(row.geometry.chunk_bytes()));
+        size.map_or(0, |size| size.bytes.saturating_add(growth))
     }
 }
 
@@ -137,6 +142,7 @@ impl<'a> Loads<'a> {
                 used: status.used,
                 replicas: state.replicas_on(*id),
                 largest: &status.largest,
+                expanding: status.expanding,
                 overlooked: if status.largest.len() < LARGEST_REPLICAS_MAX { unlisted } else { 0 },
                 free_slots: status.free_replica_slots,
                 accepts_replicas: targets.contains(id),
@@ -213,12 +219,13 @@ impl<'a> Loads<'a> {
             let fullest =
                 untried.iter_mut().map(|(drive, sizes)| (self.drives[drive].fill_with(0), *drive, sizes));
             let Some((fill, drive, sizes)) = fullest.max_by_key(|(fill, ..)| *fill) else { return };
-            let Some(&ReplicaSize { branch, chunk, bytes }) = sizes.split_off_first() else {
+            let Some(&ReplicaSize { branch, chunk, .. }) = sizes.split_off_first() else {
                 untried.remove(&drive);
                 continue;
             };
             if let Some(config) = self.state.configuration(branch, chunk) {
                 let whole = self.drives[&drive].whole;
+                let bytes = self.drives[&drive].size_of(self.state, branch, chunk);
                 let rank = |target: &Load| {
                     let is_useful = target.whole != whole || fill >= START_FILL;
                     fill.checked_sub(target.fill_with(bytes) + narrowed(margin, fill, full))
@@ -250,7 +257,7 @@ impl<'a> Loads<'a> {
                 }
                 for from in config.members.iter().map(|m| m.location.drive).filter(|d| slow.contains(d)) {
                     let Some(source) = self.drives.get(&from) else { continue };
-                    let bytes = source.size_of(branch, chunk);
+                    let bytes = source.size_of(self.state, branch, chunk);
                     let rank = |to: &Load| {
                         limit.checked_sub(to.fill_with(bytes)).filter(|_| !slow.contains(&to.drive))
                     };
@@ -279,7 +286,7 @@ impl<'a> Loads<'a> {
             let mut sources: Vec<Load> = members.copied().collect();
             sources.sort_by_key(|load| (load.share_with(0), load.drive));
             for source in sources {
-                let bytes = source.size_of(branch, chunk);
+                let bytes = source.size_of(self.state, branch, chunk);
                 let fill = source.fill_at(source.used.saturating_sub(bytes));
                 let fill_max = fill + narrowed(MARGIN, fill + MARGIN, self.full);
                 let rank = |target: &Load| {
@@ -369,7 +376,7 @@ impl<'a> Loads<'a> {
                 continue;
             }
             let bytes =
-                locations().map(|at| self.drives[&at.drive].size_of(branch, chunk)).max().unwrap_or(0);
+                locations().map(|at| self.drives[&at.drive].size_of(state, branch, chunk)).max().unwrap_or(0);
             let Some(target) = self.target_on(node, &destination, bytes) else { return false };
             let entry = self.sets.entry((placement.clone(), copies));
             let sets = &*entry.or_insert_with(|| copysets(state, &self.drives, placement, copies));

@@ -8,8 +8,8 @@
 use crate::core::recovery::CONFIG_NUMBER_GAP;
 use crate::stored::{
     Adopt, Assign, Branch, Discard, DriveAdd, DriveLost, Inventory, NodeAdded, NodeRejoin, PoolAssign,
-    Rollback, SnapshotDelete, VolumeCreate, VolumeDelete, VolumeMove, VolumePurge, VolumeRename,
-    VolumeResize, VolumeTrash,
+    PropertyEdit, Rollback, SnapshotDelete, VolumeCreate, VolumeDelete, VolumeMove, VolumePurge,
+    VolumeRename, VolumeResize, VolumeSet, VolumeTrash,
 };
 use crate::testing::*;
 use crate::{AdminRefusal, AdminResponse, MetaState};
@@ -20,6 +20,7 @@ use proto::{
     BranchId, ChunkIndex, ClusterId, DriveId, Epoch, Generation, MemberState, MountId, NodeId, ProcessNumber,
     PublicKeyId,
 };
+use schema::properties::{Property, Value};
 use schema::rows::Placement;
 use schema::snapshots::Keeper;
 use std::collections::BTreeSet;
@@ -832,6 +833,34 @@ fn names_that_were_swapped_after_the_backup_stay_swapped() {
     report_from(&mut world, &truth, &[1, 2, 3]);
     assert_eq!((world.lookup("w"), world.lookup("v")), ((v, first), (w, second)));
     assert!(world.state.trash().contains_key(&deleted));
+}
+
+#[test]
+fn compression_is_recovered_from_the_drives() {
+    let (mut world, volume, branch) = World::with_volume(3, MIB);
+    let set = |world: &mut World, is_on: bool| {
+        let edits = vec![PropertyEdit { property: Property::Compression, value: Some(Value::switch(is_on)) }];
+        world.admin(VolumeSet { volume, edits, ..VolumeSet::default() }).unwrap();
+        world.state.clone()
+    };
+    let is_on = |world: &World| {
+        let value = world.state.layers_of(world.lookup("v").0).get(Property::Compression).unwrap().0.clone();
+        assert_eq!(value, Value::switch(world.state.label(branch).compression));
+        world.state.label(branch).compression
+    };
+    let plain = world.state.clone();
+    let compressed = set(&mut world, true);
+    let plain_again = set(&mut world, false);
+
+    for (backup, truth, expected) in [(&plain, &compressed, true), (&compressed, &plain_again, false)] {
+        restore(&mut world, backup);
+        report_from(&mut world, truth, &[1, 2, 3]);
+        assert_eq!(is_on(&world), expected);
+    }
+    install_state(&mut world, MetaState::from_drives(ClusterId(77), "c", RESTORE_MS));
+    (1..=3).for_each(|n| rejoin(&mut world, n));
+    report_from(&mut world, &compressed, &[1, 2, 3]);
+    assert!(is_on(&world));
 }
 
 #[test]

@@ -1,3 +1,4 @@
 //! Tests of projects.
 
 mod catalog;
+mod compression;

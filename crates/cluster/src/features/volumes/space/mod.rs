@@ -389,6 +389,7 @@ fn view(state: &MetaState, volume: VolumeId, measurement: Option<&Measurement>) 
         view.referenced += bytes(usage.views.head.referenced);
         view.exclusive += bytes(usage.views.head.exclusive);
         view.allocated += bytes(usage.views.total);
+        view.saved += bytes(usage.views.saved);
         view.allocated_all += bytes(usage.taken);
         if state.points_of(usage.branch).next().is_some() {
             view.history += bytes(usage.views.unreferenced);

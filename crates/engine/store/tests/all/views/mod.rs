@@ -174,6 +174,7 @@ fn expected_usage(bench: &Bench, kept: &[u32]) -> Usage {
     Usage {
         total: extents(&|_| true),
         unreferenced: extents(&BTreeSet::is_empty),
+        saved: 0,
         head: of(&0),
         views: kept.iter().map(of).collect(),
     }

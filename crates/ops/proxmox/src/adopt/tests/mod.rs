@@ -15,6 +15,23 @@ fn storages() -> Storages {
     Storages::choose(&[local, json!({"storage": "fast", "type": "blockd"})], None).unwrap()
 }
 
+#[test]
+fn compression_is_offered_with_its_risk_and_keeps_the_other_properties() {
+    let with = |key: &str, value: Value| {
+        Storages::choose(&[json!({"storage": "fast", "type": "blockd", key: value})], None).unwrap()
+    };
+    let plain = with("blockd-properties", "compression=off iops=3000".into());
+    let offer = plain.compression_note(false).unwrap();
+    assert!(offer.contains("--compress") && offer.contains("needs new space"), "{offer}");
+    let properties = plain.with_compression().unwrap();
+    assert_eq!(properties, "iops=3000 compression=on");
+    assert!(!plain.compresses() && with("blockd-properties", properties.into()).compresses());
+
+    for encrypting in [with("blockd-encrypt", 1.into()), with("blockd-properties", "encryption=on".into())] {
+        assert!(encrypting.compression_note(false).is_none() && encrypting.with_compression().is_err());
+    }
+}
+
 fn lvm() -> Side {
     Side::Local("lvm".into())
 }
