@@ -227,6 +227,7 @@ impl<C: StateMachine, F: Fn(NodeParams) -> C + Sync> Launcher<'_, F> {
             boot_id: boot_id().context("cannot read the kernel's boot id")?,
             seed: platform::random_u64().context("cannot get random bytes from the kernel")?,
             new_cipher: cipher::new_cipher,
+            host_memory: platform::process::memory_limit().unwrap_or(0),
         });
         let to_control = self.to_control.clone();
         // Sending cannot fail in practice, because the control thread runs until the process exits.

@@ -1217,6 +1217,9 @@ pub struct Settings {
     /// Whether every node accepts NBD clients over TCP.
     #[prost(bool, required, tag = "15")]
     pub remote_nbd: bool,
+    /// The bytes of history memory that the drives of each host share. If unset, they follow the host's memory.
+    #[prost(uint64, optional, tag = "21")]
+    pub history_memory: ::core::option::Option<u64>,
     /// How long data must go without a write before a drive packs it, in milliseconds.
     #[prost(uint64, optional, tag = "20", default = "3600000")]
     pub settle_time_ms: ::core::option::Option<u64>,
@@ -1534,7 +1537,7 @@ pub struct SettingSet {
     /// `Settings` describes the values.
     #[prost(
         oneof = "setting_set::Setting",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 20"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 21, 20"
     )]
     pub setting: ::core::option::Option<setting_set::Setting>,
 }
@@ -1573,6 +1576,8 @@ pub mod setting_set {
         BlockMap(u64),
         #[prost(bool, tag = "15")]
         RemoteNbd(bool),
+        #[prost(uint64, tag = "21")]
+        HistoryMemory(u64),
         #[prost(uint64, tag = "20")]
         SettleTime(u64),
     }
@@ -5640,6 +5645,9 @@ pub struct HistoryDrop {
     pub points: ::prost::alloc::vec::Vec<ViewId>,
     #[prost(message, optional, tag = "2")]
     pub for_drive: ::core::option::Option<::proto::DriveId>,
+    /// Whether that drive lacks history memory instead of space.
+    #[prost(bool, optional, tag = "3")]
+    pub for_memory: ::core::option::Option<bool>,
 }
 impl ::prost::Name for HistoryDrop {
     const NAME: &'static str = "HistoryDrop";

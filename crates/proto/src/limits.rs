@@ -129,6 +129,12 @@ pub const JOURNAL_MIN: u64 = 4 << 20;
 pub const JOURNAL_MAX: u64 = 128 << 20;
 /// The default for the memory of a drive's block map and checksum cache, in bytes.
 pub const MAP_BYTES_DEFAULT: u64 = 512 << 20;
+/// The history memory of a store that has not been given a limit, and the least default for a host, in bytes.
+pub const HISTORY_BYTES_DEFAULT: u64 = 512 << 20;
+/// By default, a host's drives share its memory divided by this number as their history memory.
+pub const HISTORY_MEMORY_DIVISOR: u64 = 16;
+/// Above this percentage of a drive's history memory, metad shortens the rewind history of the largest user.
+pub const HISTORY_SHORTEN_PERCENT: u64 = 80;
 /// The default for how long data must go without a write before a drive packs it.
 pub const SETTLE_TIME_DEFAULT: Span = Span::secs(3600);
 /// The size in bytes of the smallest drive that can be formatted.

@@ -147,6 +147,13 @@ health_codes! {
     /// while the drive keeps serving. blockd does not do that by itself, because a drive can never shrink again.
     DRIVE_GROWN "Drive does not use all of its device"
 
+    /// A drive uses 70 % of its history memory, or has passed half and is forecast to reach 80 % within 14 days. This
+    /// memory indexes the scattered small writes that snapshots and rewind retain. The volume that uses the most bears
+    /// the consequences. From 80 % on, its oldest rewind history is dropped. From 87.5 % on, its small writes are padded
+    /// to 64 KiB until memory is free again. No snapshot is deleted. Keep less of that volume, or raise the setting
+    /// `history_memory`. The limit never exceeds about 1/256 of the drive; beyond that, add drives.
+    DRIVE_HISTORY_MEMORY_LOW "Drive is short of memory for snapshots and rewind"
+
     /// The device's count of unrecoverable media errors has risen in the last 24 hours. Affected blocks are
     /// repaired from other copies. If the count keeps rising, retire the drive with `blockctl drive drain DRIVE`.
     DRIVE_MEDIA_ERRORS "Drive has new media errors"
@@ -233,9 +240,10 @@ health_codes! {
     /// host will not return.
     HOST_MAINTENANCE "Host is in maintenance"
 
-    /// blockd keeps a table of the stored data and a block map for each drive in memory. The host estimates
+    /// blockd keeps a table of the stored data, a block map and the history memory for each drive. The host estimates
     /// that they will take more than three quarters of the host's memory when the drives are full. The kernel may then
-    /// kill blockd or a guest. Add memory, lower the setting `block_map`, or move a drive to another host.
+    /// kill blockd or a guest. Add memory, lower the setting `block_map` or `history_memory`, or move a drive to
+    /// another host.
     HOST_MEMORY_LOW "Host has too little memory for its drives"
 
     /// blockd waits 10 ms or more for a CPU whenever it has work. That delays every volume with a copy on the host,

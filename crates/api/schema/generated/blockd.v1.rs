@@ -1361,7 +1361,7 @@ pub enum EventKind {
     NodeRenamed = 145,
     /// A node has adopted the drive of another node.
     DriveMoved = 155,
-    /// Rewind history was dropped early for lack of space.
+    /// Rewind history was dropped early for lack of space or of history memory.
     HistoryShortened = 161,
     /// A drive uses space that was added to its device.
     DriveGrown = 163,
@@ -3307,6 +3307,9 @@ pub struct Drive {
     /// Whether its flushes are so much slower than others in its pool that volumes with `latency=low` avoid it.
     #[prost(bool, tag = "247")]
     pub slow_flushes: bool,
+    /// The use of its history memory. Unset while it is not serving.
+    #[prost(message, optional, tag = "560")]
+    pub history_memory: ::core::option::Option<HistoryMemory>,
 }
 impl ::prost::Name for Drive {
     const NAME: &'static str = "Drive";
@@ -3316,6 +3319,37 @@ impl ::prost::Name for Drive {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.Drive".into()
+    }
+}
+/// The memory in which a drive indexes scattered small writes that snapshots or rewind retain. From seven eighths of the
+/// limit on, such writes of the volume that uses the most take 64 KiB each.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HistoryMemory {
+    /// The memory in use, in bytes.
+    #[prost(uint64, tag = "1")]
+    pub used: u64,
+    /// The limit in bytes.
+    #[prost(uint64, tag = "2")]
+    pub limit: u64,
+    /// Name of the volume that uses the most. Empty if none uses any.
+    #[prost(string, tag = "3")]
+    pub volume: ::prost::alloc::string::String,
+    /// The bytes that this volume uses.
+    #[prost(uint64, tag = "4")]
+    pub volume_bytes: u64,
+    /// The days until 80 percent are in use, from which on rewind history is shortened. Only samples have it, and only
+    /// if the use has been recorded for an hour and is growing.
+    #[prost(double, optional, tag = "5")]
+    pub days_until_short: ::core::option::Option<f64>,
+}
+impl ::prost::Name for HistoryMemory {
+    const NAME: &'static str = "HistoryMemory";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.HistoryMemory".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.HistoryMemory".into()
     }
 }
 /// The errors of a drive.
@@ -7790,7 +7824,7 @@ impl ::prost::Name for MeasureVolumeRequest {
         "/blockd.v1.MeasureVolumeRequest".into()
     }
 }
-/// Space usage of a volume. Amounts of space are in bytes, counted in 64 KiB extents, and refer to one copy
+/// Space usage of a volume. Amounts of space are in bytes, counted in pages of 4 KiB, and refer to one copy
 /// unless stated otherwise.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct VolumeSpace {
@@ -7858,6 +7892,13 @@ pub struct VolumeSpace {
     /// The same over all copies.
     #[prost(uint64, tag = "31")]
     pub history_all: u64,
+    /// Space that deleting all snapshots frees, once the rewind history of their time has expired. It can be much more than
+    /// the sum of their exclusive space, which omits the data that several of them share.
+    #[prost(uint64, tag = "32")]
+    pub snapshots_total: u64,
+    /// The part of that space that is freed at once, because the rewind history does not reference it.
+    #[prost(uint64, tag = "33")]
+    pub snapshots_freed: u64,
 }
 impl ::prost::Name for VolumeSpace {
     const NAME: &'static str = "VolumeSpace";
@@ -7884,10 +7925,11 @@ pub struct SnapshotSpace {
     /// Space that the snapshot references.
     #[prost(uint64, tag = "4")]
     pub referenced: u64,
-    /// Space that only this snapshot references.
+    /// Space that only this snapshot references, apart from the rewind history.
     #[prost(uint64, tag = "5")]
     pub exclusive: u64,
-    /// Space that deleting only this snapshot would free. It is 0 if a clone depends on the snapshot.
+    /// Space that deleting only this snapshot would free at once. It is 0 if a clone depends on the snapshot. It omits the
+    /// exclusive space that the rewind history still references.
     #[prost(uint64, tag = "6")]
     pub freed_by_delete: u64,
     /// The clones that depend on it.
@@ -15219,6 +15261,9 @@ pub struct PlanCost {
     /// A sentence that states what the estimate assumes.
     #[prost(string, tag = "4")]
     pub assumption: ::prost::alloc::string::String,
+    /// The disks whose history or snapshots have not been measured yet. A later preview takes them into account.
+    #[prost(string, repeated, tag = "5")]
+    pub unmeasured: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 impl ::prost::Name for PlanCost {
     const NAME: &'static str = "PlanCost";

@@ -422,6 +422,13 @@ fn flush_of(drive: &v1::Drive) -> String {
     Vec::from_iter(latency.into_iter().chain(drive.slow_flushes.then(|| "(slow)".to_owned()))).join(" ")
 }
 
+/// Describes the use of a drive's history memory, and names the volume that takes the most.
+pub(super) fn history_memory_text(memory: &v1::HistoryMemory) -> String {
+    let [used, limit, share] = [memory.used, memory.limit, memory.volume_bytes].map(format_size);
+    let user = text_if(!memory.volume.is_empty(), format!(", {share} for volume {}", memory.volume));
+    format!("{used} of {limit} ({}){user}", crate::output::figures::percent(memory.used, memory.limit))
+}
+
 fn error_counts(drive: &v1::Drive) -> String {
     let v1::DriveErrors { read, write, checksum, .. } = drive.errors.unwrap_or_default();
     format!("{read}/{write}/{checksum}")
@@ -479,6 +486,7 @@ fn format_drive(drive: &v1::Drive) -> Output {
                 format!("{} (`blockctl drive grow` adds it)", format_size(drive.grown_by)),
             ),
         ),
+        ("History memory", drive.history_memory.as_ref().map(history_memory_text).unwrap_or_default()),
         ("Copies", format!("{} (from {})", drive.replicas, count(drive.volumes, "volume"))),
         (
             "Scrub",

@@ -383,7 +383,7 @@ async fn list_snapshots(context: &Context, volume: Option<String>, options: &Spa
     Ok(usage.flag_incomplete(Output::new(
         "snapshot.list/3",
         json!({"snapshots": json}),
-        table(&header, rows),
+        table(&header, rows) + &text_if(!usage.totals.is_empty(), format!("\n{}", usage.totals)),
     )))
 }
 

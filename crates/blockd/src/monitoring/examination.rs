@@ -109,8 +109,7 @@ impl Examiner {
         result.problems = health::problems(&self.member, &status);
         result.memory_needed_bytes =
             status.drives.iter().map(|drive| memory_when_full(drive.capacity, &drive.map)).sum();
-        let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-        result.host_memory_bytes = cache::host_memory(&meminfo).unwrap_or(0);
+        result.host_memory_bytes = platform::process::memory_limit().unwrap_or(0);
         (result.volume, result.volume_recent) =
             locked(&self.windows).volume(&status, &request.volume).unzip();
         if request.logs {
@@ -150,7 +149,7 @@ impl Examiner {
 /// Estimates the bytes of memory that a store of `size` bytes needs when it is full.
 fn memory_when_full(size: u64, usage: &node::MapUsage) -> u64 {
     let table = usage.table_bytes.max(size / EXTENT as u64 * TABLE_BYTES_PER_EXTENT);
-    table + usage.limit_bytes.min(size / BLOCK as u64 * MAP_BYTES_PER_BLOCK)
+    table + (usage.limit_bytes + usage.history_limit_bytes).min(size / BLOCK as u64 * MAP_BYTES_PER_BLOCK)
 }
 
 async fn resolve(address: &str, deadline: Instant) -> Result<SocketAddr, String> {

@@ -205,6 +205,13 @@ fn add_block_maps(page: &mut Page, drives: &[DriveReport]) {
     each.gauge("blockd_drive_loose_blocks", "Blocks in the block map", |d| d.map.loose_blocks);
     each.gauge("blockd_drive_map_bytes", "Memory of the block map", |d| d.map.map_bytes);
     each.gauge("blockd_drive_map_limit_bytes", "Limit on the block map", |d| d.map.limit_bytes);
+    each.gauge("blockd_drive_history_memory_bytes", "History memory in use", |d| d.map.history_bytes);
+    each.gauge("blockd_drive_history_memory_limit_bytes", "Limit on the history memory", |d| {
+        d.map.history_limit_bytes
+    });
+    each.counter("blockd_drive_padded_layers", "Layers padded for lack of history memory", |d| {
+        d.map.padded_layers
+    });
     each.gauge("blockd_drive_table_bytes", "Memory of the extent table", |d| d.map.table_bytes);
     each.counter("blockd_drive_cleaned_bytes", "Bytes moved by the cleaner", |d| d.map.cleaned_bytes);
     each.counter("blockd_drive_checksum_reads", "Reads of checksum pages", |d| d.map.checksum_reads);
@@ -344,6 +351,7 @@ mod tests {
             saved: 0,
             expanding: 0,
             grown_by: 0,
+            history: Default::default(),
             free_replica_slots: 1,
             path: "/dev/c".into(),
             in_doubt: Vec::new(),

@@ -198,6 +198,7 @@ impl Cluster {
                 saved: 0,
                 expanding: 0,
                 grown_by: 0,
+                history: Default::default(),
                 free_replica_slots: u32::MAX,
                 path: String::new(),
                 in_doubt: Vec::new(),

@@ -594,6 +594,7 @@ fn a_new_watch_gets_the_full_state_and_then_changes() {
     // Ignore the settings, which may arrive in any order.
     inbox.retain(|u| !matches!(u, WatchUpdate::Scrub { .. } | WatchUpdate::FullThreshold { .. }));
     inbox.retain(|u| !matches!(u, WatchUpdate::Limits(_) | WatchUpdate::StoreSettings { .. }));
+    inbox.retain(|u| !matches!(u, WatchUpdate::HistoryLimit { .. }));
     let WatchUpdate::Nodes(nodes) = &inbox[0] else { panic!("{inbox:?}") };
     assert_eq!(nodes.iter().map(|n| n.up).collect::<Vec<_>>(), [true, true, false]);
     assert_eq!(inbox[1], WatchUpdate::Down(vec![drive(3)]));

@@ -133,6 +133,7 @@ fn merge_heartbeats(mut merged: MetaRequest, part: MetaRequest) -> MetaRequest {
 
 fn merge_totals(mut merged: UsageTotals, part: UsageTotals) -> UsageTotals {
     merged.views.add(&part.views);
+    merged.savings.add(&part.savings);
     merged.chunks += part.chunks;
     merged.allocated += part.allocated;
     merged.unreferenced += part.unreferenced;

@@ -34,6 +34,8 @@ pub struct NodeParams {
     pub seed: u64,
     /// Creates the ciphers of encrypted volumes.
     pub new_cipher: proto::keys::NewCipher,
+    /// The bytes of memory that the process may use, or 0 if that is unknown. The default history memory follows it.
+    pub host_memory: u64,
 }
 
 /// A drive to add to a node. The I/O layer keeps its file descriptor and lock.

@@ -112,6 +112,12 @@ pub struct MapUsage {
     pub map_bytes: u64,
     /// The part of the setting `block_map` that this store's map may take. The rest is for checksums and free pages.
     pub limit_bytes: u64,
+    /// The history memory in use.
+    pub history_bytes: u64,
+    /// The limit on the history memory.
+    pub history_limit_bytes: u64,
+    /// The sparse layers that got a whole extent for lack of history memory, since the mount.
+    pub padded_layers: u64,
     /// The memory of the extent table, which has no limit.
     pub table_bytes: u64,
     /// The bytes that the cleaner has moved since the mount.
@@ -130,6 +136,9 @@ impl MapUsage {
         self.loose_blocks += slice.loose_blocks;
         self.map_bytes += slice.map_bytes;
         self.limit_bytes += slice.limit_bytes;
+        self.history_bytes += slice.history_bytes;
+        self.history_limit_bytes += slice.history_limit_bytes;
+        self.padded_layers += slice.padded_layers;
         self.table_bytes += slice.table_bytes;
         self.cleaned_bytes += slice.cleaned_bytes;
         self.checksum_reads += slice.checksum_reads;

@@ -164,6 +164,11 @@ pub enum Event {
     },
     /// Sets how long a layer must go without a write before it is packed.
     SettleTime(Span),
+    /// Sets the memory for sparse layers. It may arrive at any time.
+    HistoryLimit {
+        /// The limit in bytes.
+        bytes: u64,
+    },
     /// Adds a range of the device to the store, with one update of the superblock. The result is [`Effect::Grown`].
     Grow {
         /// The start of the range in bytes, at or beyond [`Layout::end`](crate::layout::Layout::end).

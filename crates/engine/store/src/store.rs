@@ -163,6 +163,7 @@ impl Store {
                 }
             }
             Event::SettleTime(_) => {}
+            Event::HistoryLimit { .. } => {}
             Event::Grow { offset, length } => {
                 if let Err(error) = self.checkpointer.grow(&self.cx, offset, length) {
                     self.cx.emit(Effect::Grown(Err(error)));

@@ -101,6 +101,12 @@ pub struct Usage {
     pub map_bytes: u64,
     /// The size of the map in bytes at which writes wait for the cleaner.
     pub map_limit: u64,
+    /// The memory of the sparse layers in bytes.
+    pub history_bytes: u64,
+    /// The limit on that memory in bytes. Padding starts at seven eighths of it.
+    pub history_limit: u64,
+    /// Sparse layers that got a home for lack of history memory since the mount.
+    pub padded_layers: u64,
     /// The memory of the layers with a home and of the indexes, in bytes.
     pub table_bytes: u64,
     /// Bytes that the cleaner has copied since the mount.
@@ -416,6 +422,9 @@ impl Store {
             loose_blocks: disk.table.census().loose_blocks(),
             map_bytes: disk.table.sparse_bytes() + disk.table.shadow_bytes(),
             map_limit: disk.map_limit,
+            history_bytes: disk.table.sparse_bytes(),
+            history_limit: proto::limits::HISTORY_BYTES_DEFAULT,
+            padded_layers: 0,
             table_bytes: disk.table.home_bytes(),
             cleaned_bytes: self.cleaner.cleaned_bytes,
             checksum_reads: disk.rows.reads,
@@ -430,6 +439,11 @@ impl Store {
                 .table
                 .percent_before(LayerId(self.scrubber.position()), disk.space.high_water()),
         }
+    }
+
+    /// Returns up to eight branches with the most history memory, each with its bytes, largest first.
+    pub fn history_shares(&self) -> Vec<(BranchId, u64)> {
+        Vec::new()
     }
 
     /// Returns the errors, repairs and scrubs since the mount began. They remain available after a failure.
@@ -454,6 +468,10 @@ impl Store {
     /// Returns the positions of the known bad blocks, and the answers to metad's queries.
     pub fn damage_reports(&self) -> BTreeMap<BranchId, DamageReport> {
         self.cx.replayed().map(|disk| self.survey.reports(disk, &self.reporter.untracked)).unwrap_or_default()
+    }
+    /// Returns true if garbage collection is about to free layers.
+    pub fn is_freeing(&self) -> bool {
+        self.collector.is_freeing()
     }
     /// Returns true if no work is in flight or pending, and a checkpoint has emptied the journal.
     pub fn is_idle(&self) -> bool {

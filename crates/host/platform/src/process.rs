@@ -1,5 +1,6 @@
 //! The resource usage of the calling process, from `/proc`.
 
+use std::path::Path;
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -47,6 +48,28 @@ pub fn cpu_time() -> Duration {
     Duration::try_from(rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime)).unwrap_or_default()
 }
 
+/// Returns the bytes of memory that this process may use: those of the host, or less if a control group limits them.
+/// Returns `None` if `/proc` is not mounted.
+#[must_use]
+pub fn memory_limit() -> Option<u64> {
+    memory_limit_below(Path::new("/"))
+}
+
+fn memory_limit_below(root: &Path) -> Option<u64> {
+    let read = |path: &Path| std::fs::read_to_string(root.join(path)).unwrap_or_default();
+    let meminfo = read(Path::new("proc/meminfo"));
+    let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
+    let kib: u64 = total.trim().strip_suffix("kB")?.trim().parse().ok()?;
+
+    // The limits of all enclosing groups apply. Without a limit, a file says `max`.
+    let groups = read(Path::new("proc/self/cgroup"));
+    let group = groups.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default();
+    let limits = Path::new(group).ancestors().flat_map(|group| {
+        ["memory.max", "memory.high"].map(|file| read(&Path::new("sys/fs/cgroup").join(group).join(file)))
+    });
+    Some(limits.filter_map(|text| text.trim().parse().ok()).fold(kib.saturating_mul(1024), u64::min))
+}
+
 /// Returns the number of open file descriptors, or `None` if `/proc` is not mounted.
 #[must_use]
 pub fn open_files() -> Option<u64> {
@@ -62,5 +85,21 @@ mod tests {
         let usage = Usage::now().unwrap();
         assert!((1 << 16..1 << 32).contains(&usage.resident_bytes), "{usage:?}");
         assert!((crate::wall_ms() / 1000).abs_diff(usage.start_secs) < 86_400, "{usage:?}");
+    }
+
+    #[test]
+    fn the_lowest_limit_of_the_enclosing_control_groups_applies() {
+        let root = tempfile::tempdir().unwrap();
+        let write = |path: &str, text: &str| {
+            let path = root.path().join(path);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, text).unwrap();
+            super::memory_limit_below(root.path())
+        };
+        assert_eq!(write("proc/self/cgroup", "0::/system.slice/blockd.service\n"), None);
+        assert_eq!(write("proc/meminfo", "MemTotal:   8388608 kB\n"), Some(8 << 30));
+        assert_eq!(write("sys/fs/cgroup/system.slice/blockd.service/memory.max", "max\n"), Some(8 << 30));
+        assert_eq!(write("sys/fs/cgroup/system.slice/memory.high", "3000\n"), Some(3000));
+        assert_eq!(write("sys/fs/cgroup/memory.max", "2000\n"), Some(2000));
     }
 }

@@ -61,8 +61,8 @@ impl LocalMetad for Members {
         );
     }
 
-    fn set_growth(&self, bytes_per_day: Option<f64>) {
-        *locked(&self.observer.growth_per_day) = bytes_per_day;
+    fn set_growth(&self, growth: web::monitor::history::Growth) {
+        *locked(&self.observer.growth) = growth;
     }
 }
 

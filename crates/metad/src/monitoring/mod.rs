@@ -36,8 +36,8 @@ pub struct Observer {
     pub(crate) sampling: tokio::sync::Mutex<()>,
     /// When a status last found that the backup daemons had made progress.
     backups: Arc<Mutex<Progress>>,
-    /// The forecast from this metad's history, in bytes per day.
-    pub(crate) growth_per_day: Mutex<Option<f64>>,
+    /// The trends in this metad's history.
+    pub(crate) growth: Mutex<web::monitor::history::Growth>,
     /// Why the latest delivery to each of these targets failed, and the settings that it used.
     pub(crate) alert_errors: Mutex<BTreeMap<String, (AlertTarget, String)>>,
 }

@@ -109,7 +109,7 @@ mod tests {
             String::new()
         }
         fn add_metrics(&self, _: &mut platform::metrics::Page) {}
-        fn set_growth(&self, _: Option<f64>) {}
+        fn set_growth(&self, _: crate::monitor::history::Growth) {}
     }
 
     /// Returns the roles that may use a route which this server answers by itself. It does not consult the schema, so

@@ -138,6 +138,23 @@ pub struct DriveStatus {
     /// Up to [`LARGEST_REPLICAS_MAX`] of the replicas that use the most space, largest first, from which metad
     /// chooses when it balances. A drive with very many replicas examines another part of them each time.
     pub largest: Vec<ReplicaSize>,
+    /// The memory that the drive's sparse layers take.
+    pub history: HistoryMemory,
+}
+
+/// The use of one drive's history memory. All values are zero while the drive is not mounted.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct HistoryMemory {
+    /// The memory in use, in bytes.
+    pub bytes: u64,
+    /// The limit in bytes. Padding starts at seven eighths of it.
+    pub limit: u64,
+    /// The sparse layers that got a whole extent for lack of this memory, since the mount.
+    pub padded_layers: u64,
+    /// Up to eight branches that use the most, each with its bytes, largest first.
+    pub shares: Vec<(BranchId, u64)>,
+    /// Whether garbage collection is about to free layers.
+    pub is_freeing: bool,
 }
 
 /// The maximum length of [`DriveStatus::largest`].

@@ -5,10 +5,11 @@
 //! `docs/internals/protocol.md` describes the procedure.
 
 use crate::generations::Generations;
-use crate::ids::{BranchId, ChunkIndex, DriveId, Incarnation, RequestId};
+use crate::ids::{BranchId, ChunkIndex, DriveId, Generation, Incarnation, RequestId};
 use crate::message::{Usage, ViewUsage};
 use crate::views::CommitIndex;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// Identifies a measurement request. metad accepts a result only if it is waiting for exactly this ID.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
@@ -21,7 +22,7 @@ pub struct MeasureId {
     pub part: u32,
 }
 
-/// Asks a node to count the extents of some replicas of a branch.
+/// Asks a node to count the pages of some replicas of a branch.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct MeasureRequest {
     /// Repeated in the result.
@@ -34,6 +35,42 @@ pub struct MeasureRequest {
     pub has_volume: bool,
     /// The replicas to count, all on the receiving node.
     pub replicas: Vec<MeasuredReplica>,
+    /// The views that remain when the snapshots are deleted.
+    pub survivors: Survivors,
+}
+
+/// The views of a branch that the deletion of its snapshots does not remove, besides the head.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Survivors {
+    /// The retained generations that have no name, or from which another branch reads.
+    pub required: Generations,
+    /// The rewind points. They need not be among the retained generations.
+    pub points: Generations,
+}
+
+/// What the removal of views would free. The usage of single views cannot tell that, because views share pages.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Savings {
+    /// The pages that only the snapshots reference, apart from rewind points.
+    pub snapshots: u64,
+    /// The part of `snapshots` that rewind points reference too.
+    pub snapshots_in_history: u64,
+    /// For each retained generation, the exclusive pages that rewind points reference too. Zeroes are omitted.
+    pub exclusive_in_history: BTreeMap<Generation, u64>,
+    /// The bytes of history memory that the drive frees once only the retained generations and the head remain.
+    pub memory: u64,
+}
+
+impl Savings {
+    /// Adds the savings of other replicas of the same branch.
+    pub fn add(&mut self, other: &Savings) {
+        self.snapshots += other.snapshots;
+        self.snapshots_in_history += other.snapshots_in_history;
+        self.memory += other.memory;
+        for (generation, pages) in &other.exclusive_in_history {
+            *self.exclusive_in_history.entry(*generation).or_default() += pages;
+        }
+    }
 }
 
 /// One replica to count.
@@ -54,13 +91,15 @@ pub struct MeasuredReplica {
 /// left out.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct UsageTotals {
-    /// The usage of the replicas that were counted per view. Views that reference no extent are omitted.
+    /// The usage of the replicas that were counted per view. Views that reference no page are omitted.
     pub views: Usage,
+    /// The savings of the same replicas.
+    pub savings: Savings,
     /// The number of replicas that were counted per view.
     pub chunks: u32,
-    /// The extents allocated to all counted replicas.
+    /// The pages allocated to all counted replicas.
     pub allocated: u64,
-    /// The allocated extents that no view references.
+    /// The allocated pages that no view references.
     pub unreferenced: u64,
     /// The number of replicas counted.
     pub replicas: u32,
@@ -71,7 +110,7 @@ pub struct UsageTotals {
 pub struct MeasureResult {
     /// The ID of the request.
     pub id: MeasureId,
-    /// The counted extents.
+    /// The counted pages.
     pub totals: UsageTotals,
 }
 
@@ -111,7 +150,7 @@ impl Usage {
         crate::capacity::uncompressed(part, self.total, self.saved)
     }
     /// Returns the usage of one view, which is zero if the view is not listed.
-    pub fn view(&self, generation: crate::ids::Generation) -> ViewUsage {
+    pub fn view(&self, generation: Generation) -> ViewUsage {
         let at = self.views.binary_search_by_key(&generation, |v| v.generation);
         at.map_or(ViewUsage { generation, ..ViewUsage::default() }, |at| self.views[at])
     }
@@ -120,7 +159,6 @@ impl Usage {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::Generation;
 
     #[test]
     fn totals_are_per_view_and_omit_empty_views() {

@@ -162,4 +162,12 @@ pub enum WatchUpdate {
     },
     /// An administrator has cleared the errors of this whole drive, so its failures no longer limit its retries.
     DriveCleared(DriveId),
+    /// Sets the host's history memory, and the shares of its drives.
+    HistoryLimit {
+        /// The bytes for all drives together, or `None` for the default, which follows the host's memory.
+        bytes: Option<u64>,
+        /// The capacity of each slice in bytes, to which its share is proportional. Slices that are not mounted are
+        /// included, so that a share does not change during a restart.
+        capacities: Vec<(DriveId, u64)>,
+    },
 }

@@ -498,14 +498,14 @@ pub struct FenceReport {
     pub free_extents: u64,
 }
 
-/// The physical extents of a replica, counted by the views that reference them.
+/// The pages of a replica, counted by the views that reference them. A page has 4 KiB.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Usage {
-    /// All extents allocated to the replica.
+    /// All pages allocated to the replica.
     pub total: u64,
-    /// Extents that no view references and that garbage collection has not freed yet.
+    /// Pages that no view references and that garbage collection has not freed yet.
     pub unreferenced: u64,
-    /// The extents that the replica would take in addition to `total` if nothing were compressed.
+    /// The pages that the replica would take in addition to `total` if nothing were compressed.
     pub saved: u64,
     /// The usage of each retained generation, in ascending order.
     pub views: Vec<ViewUsage>,
@@ -513,14 +513,14 @@ pub struct Usage {
     pub head: ViewUsage,
 }
 
-/// The physical extents that one view references.
+/// The pages that one view references.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ViewUsage {
     /// The view's generation.
     pub generation: Generation,
-    /// Extents that contain at least one block of the view.
+    /// The pages that the view needs.
     pub referenced: u64,
-    /// The referenced extents that no other view references. Deleting the view would free them.
+    /// The referenced pages that no other view references. Deleting the view would free them.
     pub exclusive: u64,
 }
 

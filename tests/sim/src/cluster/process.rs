@@ -131,6 +131,7 @@ impl World {
             boot_id: machine.boot,
             seed: machine.rng.next(),
             new_cipher: crate::workload::encryption::new_cipher,
+            host_memory: 0,
         };
         let count = self.scenario.shard_count(machine.id, machine.processes);
         if count > 1 {

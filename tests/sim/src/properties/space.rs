@@ -111,18 +111,16 @@ fn recomputed_usage(
         };
         pages.push(views.iter().copied().filter(reads).collect());
     }
-    let extents = |counts: &dyn Fn(&[View]) -> bool| {
-        let blocks = pages.iter().filter(|readers| counts(readers)).count() as u64;
-        blocks.div_ceil(BLOCKS_PER_EXTENT.into())
-    };
+    let count =
+        |counts: &dyn Fn(&[View]) -> bool| pages.iter().filter(|readers| counts(readers)).count() as u64;
     let mut usage = Usage {
-        total: extents(&|_| true),
-        unreferenced: extents(&|readers| readers.is_empty()),
+        total: count(&|_| true),
+        unreferenced: count(&|readers| readers.is_empty()),
         ..Usage::default()
     };
     for view in views {
-        let referenced = extents(&|readers| readers.contains(&view));
-        let exclusive = extents(&|readers| readers == [view]);
+        let referenced = count(&|readers| readers.contains(&view));
+        let exclusive = count(&|readers| readers == [view]);
         match view {
             View::At(generation) => usage.views.push(ViewUsage { generation, referenced, exclusive }),
             View::Head => usage.head = ViewUsage { generation: Generation(0), referenced, exclusive },

@@ -338,6 +338,7 @@ impl Cluster {
             saved: 0,
             expanding: 0,
             grown_by: 0,
+            history: Default::default(),
             free_replica_slots: u32::MAX,
             path: "p".into(),
             in_doubt: vec![],

@@ -210,9 +210,10 @@ events! {
         DriveGrown { drive: DriveId, node: String, capacity: u64 } => {
             format!("Drive {drive} on host {node} has grown to {}", proto::text::format_size(*capacity))
         },
-        HistoryShortened { names: Vec<String>, drive: DriveId } => format!(
-            "Dropped the oldest rewind history of {}, because drive {drive} is short of space",
-            proto::text::abbreviate(names)
+        HistoryShortened { names: Vec<String>, drive: DriveId, for_memory: bool } => format!(
+            "Dropped the oldest rewind history of {}, because drive {drive} is short of {}",
+            proto::text::abbreviate(names),
+            if *for_memory { "history memory" } else { "space" }
         ),
     }
 }

@@ -3,6 +3,8 @@
 use crate::output::figures::{node_state, percent, saving_text, size, usable_text, usage_text};
 use crate::prelude::*;
 use api::v1::CapacitySummary;
+use proto::limits::HISTORY_SHORTEN_PERCENT;
+use std::cmp::Reverse;
 
 /// A forecast beyond this many days is shown without its number, which would suggest a precision that it lacks.
 const FORECAST_DAYS_MAX: f64 = 730.0;
@@ -58,6 +60,7 @@ impl Df {
         let sample = context.control()?.call(v1::SampleRequest {}, Rpc::sample).await?;
         let capacity = sample.capacity.unwrap_or_default();
         let nodes = Vec::from_iter(sample.nodes.into_iter().filter_map(|sample| sample.node));
+        let drives = Vec::from_iter(sample.drives.into_iter().filter_map(|sample| sample.drive));
         let mut json = json::of(&capacity);
         json["nodes"] = Value::from_iter(nodes.iter().map(json::of));
         let nodes = columns!(for node in &nodes => {
@@ -70,7 +73,7 @@ impl Df {
             "FREE" => format_size(node.capacity.saturating_sub(node.used)),
             "USE%" => percent(node.used, node.capacity),
         });
-        Ok(Output::new("df/2", json, format!("{}\n\n{nodes}", to_text(&capacity))))
+        Ok(Output::new("df/2", json, format!("{}\n\n{nodes}", to_text(&capacity, &drives))))
     }
 }
 
@@ -101,7 +104,27 @@ fn forecast_text(capacity: &CapacitySummary) -> String {
     }
 }
 
-fn to_text(capacity: &CapacitySummary) -> String {
+/// Describes the drive that will be short of history memory first, or else the one that uses the most of its limit.
+fn history_memory_line(drives: &[v1::Drive]) -> Option<String> {
+    let urgency = |memory: &v1::HistoryMemory| {
+        let percent = memory.used.saturating_mul(100) / memory.limit.max(1);
+        let days = memory.days_until_short.filter(|days| *days < FORECAST_DAYS_MAX);
+        (percent >= HISTORY_SHORTEN_PERCENT, days.map(|days| Reverse(days.to_bits())), percent)
+    };
+    let all = drives.iter().filter_map(|drive| Some((drive, drive.history_memory.as_ref()?)));
+    let (drive, memory) =
+        all.filter(|(_, memory)| memory.used > 0).max_by_key(|(_, memory)| urgency(memory))?;
+    let forecast = match memory.days_until_short {
+        _ if urgency(memory).0 => "; short now".into(),
+        None | Some(FORECAST_DAYS_MAX..) => String::new(),
+        Some(..1.0) => "; short in less than a day".into(),
+        Some(days) => format!("; short in {}", count(days.floor(), "day")),
+    };
+    let usage = crate::commands::drive::history_memory_text(memory);
+    Some(format!("drive {} on {} uses {usage}{forecast}", drive_id(drive.id), drive.node_name))
+}
+
+fn to_text(capacity: &CapacitySummary, drives: &[v1::Drive]) -> String {
     if capacity.raw == 0 {
         return "The cluster has no drives. To add one, run: blockctl drive add PATH".into();
     }
@@ -116,6 +139,7 @@ fn to_text(capacity: &CapacitySummary) -> String {
         ("Provisioned", format_size(capacity.provisioned) + &text_if(capacity.usable > 0, share)),
         ("If a host is lost", node_loss_text(capacity)),
         ("Forecast", forecast_text(capacity)),
+        ("History memory", history_memory_line(drives).unwrap_or_default()),
     ])
 }
 
@@ -143,6 +167,27 @@ mod tests {
     }
 
     #[test]
+    fn the_history_memory_of_the_most_urgent_drive_is_shown() {
+        let drive = |node: &str, used, days_until_short| {
+            let memory = v1::HistoryMemory {
+                used,
+                limit: 100,
+                volume: "db".into(),
+                volume_bytes: 9,
+                days_until_short,
+            };
+            v1::Drive { node_name: node.into(), history_memory: Some(memory), ..Default::default() }
+        };
+        let drives =
+            [drive("n1", 0, None), drive("n2", 60, None), drive("n3", 10, Some(3.5)), drive("n4", 85, None)];
+        let line = |len: usize| history_memory_line(&drives[..len]).unwrap_or_default();
+        assert_eq!(line(1), "");
+        assert!(line(2).ends_with("n2 uses 60 B of 100 B (60%), 9 B for volume db"), "{}", line(2));
+        assert!(line(3).contains("n3") && line(3).ends_with("short in 3 days"), "{}", line(3));
+        assert!(line(4).contains("n4") && line(4).ends_with("short now"), "{}", line(4));
+    }
+
+    #[test]
     fn a_shortfall_is_distinguished_from_too_few_nodes() {
         let loss = |copies, free_after_node_loss| {
             let critical_node = "n4".into();
@@ -157,6 +202,6 @@ mod tests {
         assert!(loss(3, Some(-2048)).starts_with("2 KiB too little"));
         assert!(loss(3, None).contains("more than 3 hosts"));
         assert!(loss(1, None).contains("unavailable"));
-        assert!(to_text(&CapacitySummary::default()).contains("no drives"));
+        assert!(to_text(&CapacitySummary::default(), &[]).contains("no drives"));
     }
 }

@@ -1,6 +1,6 @@
 //! `blockctl volume show --space`, and the figures that `snapshot list --space` and `snapshot show --space` add.
 //!
-//! Space is measured on demand. The nodes count their extents and metad adds up the results, while the
+//! Space is measured on demand. The nodes count their pages and metad adds up the results, while the
 //! command repeats the same request until metad reports that the measurement is finished.
 
 use crate::prelude::*;
@@ -87,6 +87,7 @@ fn format_space(space: &v1::VolumeSpace) -> Output {
         ),
         ("Used", per_replica(space.allocated, space.allocated_all)),
         ("Compression", text_if(space.saved > 0, saving + " per copy")),
+        ("Snapshots", text_if(space.snapshots_total > 0, snapshots_text(space))),
         ("Rewind", text_if(space.history_all > 0, per_replica(space.history, space.history_all))),
         ("Being freed", per_replica(space.reclaimable, space.reclaimable_all)),
     ]);
@@ -110,6 +111,14 @@ fn format_space(space: &v1::VolumeSpace) -> Output {
     let complete = space.chunks_missing == 0 && missing == 0;
 
     Output::new("volume.space/3", json::of(space), text).fail_unless(complete)
+}
+
+/// Describes what deleting all snapshots of the volume frees.
+fn snapshots_text(space: &v1::VolumeSpace) -> String {
+    let pending = format_size(space.snapshots_total.saturating_sub(space.snapshots_freed));
+    let later = format!(", of which {pending} is freed only when the rewind history has expired");
+    format!("{} per copy", format_size(space.snapshots_total))
+        + &text_if(space.snapshots_freed < space.snapshots_total, later)
 }
 
 /// Formats referenced bytes with their exclusive and shared parts.
@@ -137,12 +146,18 @@ pub struct SnapshotUsage {
     /// Keyed by branch and generation, which a concurrent rename does not change.
     snapshots: BTreeMap<(u64, u32), v1::SnapshotSpace>,
     warnings: String,
+    /// A line for each volume with several snapshots, because their single figures do not add up.
+    pub totals: String,
 }
 
 impl SnapshotUsage {
     pub fn add(&mut self, space: v1::VolumeSpace) {
         // Snapshot figures are per replica, so a missing replica only matters if its whole chunk is missing.
         self.warnings += &missing_chunks_warning(&space);
+        if space.snapshots.len() > 1 {
+            self.totals +=
+                &format!("\nAll snapshots of {} together hold {}", space.name, snapshots_text(&space));
+        }
         let keyed = |snapshot: v1::SnapshotSpace| ((snapshot.branch, snapshot.generation), snapshot);
         self.snapshots.extend(space.snapshots.into_iter().map(keyed));
     }

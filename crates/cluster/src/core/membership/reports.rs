@@ -1,10 +1,14 @@
 //! The state of drives and replicas according to the latest heartbeats, which can be ahead of the replicated state.
 
+use crate::core::commands::total;
 use crate::core::leader::Core;
 use crate::core::membership::liveness::LastHeartbeat;
 use crate::state::MetaState;
+use proto::VolumeId;
+use proto::control::HistoryMemory;
 use proto::{BranchId, DriveId, Member, MemberState, NodeId};
 use schema::v1::{self, DriveState};
+use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 
 /// The current usability of a replica.
@@ -80,6 +84,31 @@ impl Core {
         self.liveness.drive(state.drives()[&id].node, id).map_or(0, |status| status.grown_by)
     }
 
+    /// Returns the latest report on a drive's history memory, if the drive is serving.
+    pub(crate) fn history_memory(&self, state: &MetaState, id: DriveId) -> Option<&HistoryMemory> {
+        let status = self.liveness.drive(state.drives().get(&id)?.node, id)?;
+        (status.serving && status.history.limit > 0 && !state.drive_down(id)).then_some(&status.history)
+    }
+
+    /// Describes the history memory of these slices together.
+    pub(crate) fn history_memory_view(
+        &self,
+        state: &MetaState,
+        slices: &[DriveId],
+    ) -> Option<v1::HistoryMemory> {
+        let reports: Vec<_> =
+            slices.iter().map(|id| self.history_memory(state, *id)).collect::<Option<_>>()?;
+        let largest = history_users(state, reports.iter().copied()).first().copied();
+        let volume = largest.and_then(|(volume, _)| state.any_volume(volume));
+        Some(v1::HistoryMemory {
+            used: total(reports.iter().map(|report| report.bytes)),
+            limit: total(reports.iter().map(|report| report.limit)),
+            volume: volume.map(|row| row.name.clone()).unwrap_or_default(),
+            volume_bytes: largest.map_or(0, |(_, bytes)| bytes),
+            days_until_short: None,
+        })
+    }
+
     pub(crate) fn drive_view(&self, state: &MetaState, id: DriveId) -> v1::Drive {
         let drive = &state.drives()[&id];
         let node = state.nodes().get(&drive.node);
@@ -125,6 +154,24 @@ impl Core {
             hardware: state.hardware(id),
             flush_micros: self.flush_latency(state, id).and_then(|span| u32::try_from(span.0 / 1000).ok()),
             slow_flushes: state.is_slow(id),
+            history_memory: self.history_memory_view(state, &[id]),
         }
     }
+}
+
+/// Returns the volumes that use the most history memory according to these reports, with their bytes, largest first.
+pub(crate) fn history_users<'a>(
+    state: &MetaState,
+    reports: impl IntoIterator<Item = &'a HistoryMemory>,
+) -> Vec<(VolumeId, u64)> {
+    let mut users: BTreeMap<VolumeId, u64> = BTreeMap::new();
+    for (branch, bytes) in reports.into_iter().flat_map(|report| &report.shares) {
+        if let Some(row) = state.branches().get(branch) {
+            let sum = users.entry(row.volume).or_default();
+            *sum = sum.saturating_add(*bytes);
+        }
+    }
+    let mut users = Vec::from_iter(users);
+    users.sort_by_key(|(_, bytes)| std::cmp::Reverse(*bytes));
+    users
 }

@@ -24,9 +24,13 @@ const AUTO_VOTERS: &str = "auto_voters";
 const REBUILD_PACE: &str = "rebuild_pace";
 const REMOTE_NBD: &str = "remote_nbd";
 const TRASH_GIVES_WAY: &str = "trash_gives_way";
-/// The key of the only setting that is a size, and its minimum and maximum in bytes.
+/// The keys of the settings that are sizes, and their minimums and maximums in bytes.
 const BLOCK_MAP: &str = "block_map";
 const BLOCK_MAP_LIMITS: [u64; 2] = [64 << 10, 32 << 30];
+const HISTORY_MEMORY: &str = "history_memory";
+const HISTORY_MEMORY_LIMITS: [u64; 2] = [64 << 10, 1 << 40];
+/// The value of `history_memory` with which it follows each host's memory. It is stored as 0.
+const AUTO: &str = "auto";
 /// For each numeric setting: its key, minimum, maximum, and whether it is a duration (in ms) or a percentage.
 const LIMITS: &[(&str, u64, u64, bool)] = &[
     ("down_out", 5_000, 30 * MS_PER_DAY, true),
@@ -53,11 +57,12 @@ impl Setting {
     pub fn parse(key: &str, value: &str) -> Result<Setting, AdminRefusal> {
         let bad_word = || AdminRefusal::BadSwitch { key: key.to_owned(), value: value.to_owned() };
         if key == BLOCK_MAP {
+            return parse_bounded_size(key, value, BLOCK_MAP_LIMITS).map(Setting::BlockMap);
+        }
+        if key == HISTORY_MEMORY {
             let bytes =
-                parse_size(value).ok().filter(|n| (BLOCK_MAP_LIMITS[0]..=BLOCK_MAP_LIMITS[1]).contains(n));
-            let [low, high] = BLOCK_MAP_LIMITS.map(format_bytes);
-            let refusal = AdminRefusal::BadSetting { key: key.into(), value: value.into(), low, high };
-            return bytes.map(Setting::BlockMap).ok_or(refusal);
+                if value == AUTO { 0 } else { parse_bounded_size(key, value, HISTORY_MEMORY_LIMITS)? };
+            return Ok(Setting::HistoryMemory(bytes));
         }
         if key == REBUILD_PACE {
             let pace = PACES.into_iter().find(|pace| pace.to_string() == value);
@@ -84,6 +89,7 @@ impl Setting {
                     REBUILD_PACE,
                     TRASH_GIVES_WAY,
                     BLOCK_MAP,
+                    HISTORY_MEMORY,
                     REMOTE_NBD,
                 ])
                 .map(str::to_owned)
@@ -130,6 +136,7 @@ impl Setting {
             Setting::RebuildPace(_) => REBUILD_PACE,
             Setting::TrashGivesWay(_) => TRASH_GIVES_WAY,
             Setting::BlockMap(_) => BLOCK_MAP,
+            Setting::HistoryMemory(_) => HISTORY_MEMORY,
             Setting::RemoteNbd(_) => REMOTE_NBD,
         }
     }
@@ -151,7 +158,8 @@ impl Setting {
             | Setting::RemoteNbd(on)
             | Setting::TrashGivesWay(on) => if on { "on" } else { "off" }.to_owned(),
             Setting::RebuildPace(pace) => RebuildPace::try_from(pace).unwrap_or_default().to_string(),
-            Setting::BlockMap(bytes) => format_bytes(bytes),
+            Setting::HistoryMemory(0) => AUTO.to_owned(),
+            Setting::BlockMap(bytes) | Setting::HistoryMemory(bytes) => format_bytes(bytes),
         }
     }
 }
@@ -193,6 +201,7 @@ impl Settings {
             Setting::RebuildPace(pace) => self.rebuild_pace = pace,
             Setting::TrashGivesWay(on) => self.trash_gives_way = on,
             Setting::BlockMap(bytes) => self.block_map = bytes,
+            Setting::HistoryMemory(bytes) => self.history_memory = (bytes > 0).then_some(bytes),
             Setting::RemoteNbd(on) => self.remote_nbd = on,
         }
         Ok(())
@@ -214,6 +223,7 @@ impl Settings {
             Setting::RebuildPace(self.rebuild_pace),
             Setting::TrashGivesWay(self.trash_gives_way),
             Setting::BlockMap(self.block_map),
+            Setting::HistoryMemory(self.history_memory.unwrap_or(0)),
             Setting::SettleTime(self.settle_time_ms()),
             Setting::RemoteNbd(self.remote_nbd),
         ]
@@ -240,6 +250,13 @@ impl Settings {
     pub fn node_dead(&self) -> Span {
         Span::millis(self.node_dead_ms)
     }
+}
+
+fn parse_bounded_size(key: &str, value: &str, limits: [u64; 2]) -> Result<u64, AdminRefusal> {
+    parse_size(value).ok().filter(|bytes| (limits[0]..=limits[1]).contains(bytes)).ok_or_else(|| {
+        let [low, high] = limits.map(format_bytes);
+        AdminRefusal::BadSetting { key: key.into(), value: value.into(), low, high }
+    })
 }
 
 /// Parses a duration into milliseconds. Returns `None` if it is malformed or overflows.

@@ -41,6 +41,8 @@ pub(crate) struct Watch {
     limits: SentLimits,
     /// The drives that are down, as last sent.
     down: Vec<DriveId>,
+    /// The history limit of each node, as last sent.
+    history_limits: BTreeMap<NodeId, WatchUpdate>,
     /// The drives that have replicas to erase.
     deletes: BTreeMap<DriveId, DeleteSchedule>,
     lists: ListSchedule,
@@ -231,6 +233,9 @@ impl Core {
     fn send_changes(&mut self, state: &MetaState, changed: &ChangeSet) {
         if changed.nodes {
             self.send_nodes(state);
+        }
+        if changed.nodes || changed.settings {
+            self.send_history_limits(state);
         }
         if changed.settings {
             for node in self.watch.watchers.keys().copied().collect::<Vec<_>>() {
@@ -431,6 +436,8 @@ impl Core {
         self.send_level(state, node);
         self.notify(node, WatchUpdate::Assigned(state.assigned_to(node)));
         self.send_drive_settings(state, node);
+        self.watch.history_limits.remove(&node);
+        self.send_history_limits(state);
         for branch in state.sessions_on(node) {
             let chunks = degraded_chunks(state, branch);
             self.send_chunks(state, branch, &chunks);
@@ -459,6 +466,22 @@ impl Core {
         self.notify(node, WatchUpdate::Scrub { period });
         let settle_time = Span::millis(state.settings().settle_time_ms());
         self.notify(node, WatchUpdate::StoreSettings { map_bytes: state.settings().block_map, settle_time });
+    }
+
+    /// Sends the history limit to each node for which it has changed.
+    fn send_history_limits(&mut self, state: &MetaState) {
+        let mut all: BTreeMap<NodeId, Vec<(DriveId, u64)>> = BTreeMap::new();
+        for (drive, row) in state.drives() {
+            all.entry(row.node).or_default().push((*drive, row.capacity));
+        }
+        self.watch.history_limits.retain(|node, _| all.contains_key(node));
+        for (node, capacities) in all {
+            let update = WatchUpdate::HistoryLimit { bytes: state.settings().history_memory, capacities };
+            if self.watch.history_limits.get(&node) != Some(&update) {
+                self.watch.history_limits.insert(node, update.clone());
+                self.notify(node, update);
+            }
+        }
     }
 
     pub(crate) fn send_chunks(&mut self, state: &MetaState, branch: BranchId, chunks: &[ChunkIndex]) {

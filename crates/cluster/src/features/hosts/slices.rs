@@ -28,6 +28,7 @@ pub(super) fn whole_drive_view(core: &Core, state: &MetaState, id: DriveId) -> v
         volumes: u32::try_from(BTreeSet::from_iter(branches).len()).unwrap_or(u32::MAX),
         bad_blocks: sum(|slice| slice.bad_blocks),
         scrub_percent: slices.iter().filter_map(|slice| slice.scrub_percent).min(),
+        history_memory: core.history_memory_view(state, &Vec::from_iter(state.slices_of(id))),
         ..slices[0].clone()
     };
     let slice = |v1::Drive { id, state, capacity, used, replicas, .. }| v1::DriveSlice {

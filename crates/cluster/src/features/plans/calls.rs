@@ -38,7 +38,7 @@ fn preview(view: &View, call: &Call, request: v1::PreviewPlanRequest) -> Result<
     let effects = Effects::of(cx, &spec)?;
     Ok(v1::PlanPreview {
         confirmation: effects.confirmation(cx.state, &spec),
-        cost: Some(cost::estimate(cx.state, &spec, &effects.disks, &call.inputs.used, cx.now_ms)),
+        cost: Some(cost::estimate(view, &spec, &effects.disks, &call.inputs.used, cx.now_ms)),
         guests: effects.guests,
         losses: effects.losses,
         notes: effects.notes,

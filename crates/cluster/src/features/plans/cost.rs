@@ -1,7 +1,13 @@
 //! Estimates the space that a plan needs once its retention is reached.
+//!
+//! The best evidence is the space that a disk's history and snapshots hold now. Next come its backups, which miss the
+//! blocks that were overwritten several times. Without either, the estimate assumes a rate of change.
 
 use super::spec::Series;
 use crate::core::commands::total;
+use crate::features::rewind;
+use crate::features::volumes::{Held, Holdings, holdings};
+use crate::registry::View;
 use crate::state::MetaState;
 use proto::VolumeId;
 use proto::text::{count, format_size};
@@ -13,6 +19,8 @@ use std::collections::BTreeMap;
 
 /// The share of a disk's data that is assumed to change each day, unless its backups show the rate.
 const DAILY_PERCENT: u64 = 2;
+/// A history or a series of snapshots that is younger than this says little about the rate of change.
+const EVIDENCE_MIN_MS: u64 = 10 * MINUTE;
 /// The periods of the retention rules, in the order of [`Series::counts`].
 const PERIODS_MS: [u64; 6] = [0, HOUR, DAY, 7 * DAY, 30 * DAY, 365 * DAY];
 
@@ -47,48 +55,113 @@ fn measured_daily(state: &MetaState, disk: VolumeId) -> Option<u64> {
     })
 }
 
-/// `used` has the bytes in one copy of each volume that has been measured.
+/// Returns the bytes that would be held after `period_ms` at the measured rate, if that is known.
+fn extrapolate(held: Held, period_ms: u64) -> Option<u64> {
+    (held.period_ms >= EVIDENCE_MIN_MS).then(|| {
+        let bytes = u128::from(held.bytes) * u128::from(period_ms) / u128::from(held.period_ms);
+        u64::try_from(bytes).unwrap_or(u64::MAX)
+    })
+}
+
+/// Returns the bytes of rewind and snapshots in one copy, if the holdings show a rate. `daily` fills the gaps.
+fn measured_bytes(holdings: Holdings, snapshots: &Steps, rewind_ms: u64, daily: u64) -> Option<u64> {
+    let Holdings { data, history, .. } = holdings;
+    let assumed = changed_bytes(snapshots, data, daily);
+    let points = total(snapshots.iter().map(|(points, _)| *points)).saturating_add(rewind_ms / MINUTE);
+    // The rules overlap, so the longest one decides. Within the window, rewind retains the snapshots' data too.
+    let periods = snapshots.iter().map(|(points, apart_ms)| points.saturating_mul(*apart_ms));
+    let longest_ms = periods.fold(rewind_ms, u64::max);
+    let bytes = match (extrapolate(history, rewind_ms), extrapolate(holdings.snapshots, longest_ms)) {
+        (Some(history), snapshots) if rewind_ms > 0 => history.saturating_add(snapshots.unwrap_or(assumed)),
+        (_, snapshots) => snapshots?,
+    };
+    Some(bytes.min(data.saturating_mul(points)))
+}
+
+/// `used` has the bytes in one copy of each volume that the nodes have reported, including its snapshots.
 pub(super) fn estimate(
-    state: &MetaState,
+    view: &View,
     spec: &PlanSpec,
     disks: &[VolumeId],
     used: &BTreeMap<VolumeId, u64>,
     now_ms: u64,
 ) -> PlanCost {
-    let mut local = Series::of_snapshots(spec).map(|series| steps(&series, now_ms)).unwrap_or_default();
-    local.push((spec.rewind_ms / MINUTE, MINUTE));
+    let state = view.state;
+    let snapshots = Series::of_snapshots(spec).map(|series| steps(&series, now_ms)).unwrap_or_default();
+    let local = [&snapshots[..], &[(spec.rewind_ms / MINUTE, MINUTE)]].concat();
     let remote = Vec::from_iter(
         spec.backups.iter().map(|entry| steps(&Series::new(&entry.schedule, entry.keep), now_ms)),
     );
 
     let mut cost = PlanCost::default();
-    let mut all_daily = 0_u64;
-    let mut measured = 0;
+    let mut evidence = Evidence::default();
     for &disk in disks {
-        let data = used.get(&disk).copied().unwrap_or_else(|| state.size_of(disk));
+        let row = &state.volumes()[&disk];
+        let holdings = holdings(view, disk);
+        if holdings.is_none()
+            && (state.snapshot_count(disk) > 0 || rewind::history(state, disk).next().is_some())
+        {
+            cost.unmeasured.push(row.name.clone());
+        }
+        let data = holdings.map(|holdings| holdings.data).or(used.get(&disk).copied());
+        let data = data.unwrap_or_else(|| state.size_of(disk));
         let known = measured_daily(state, disk);
         let daily = known.unwrap_or(data / 100 * DAILY_PERCENT);
-        measured += usize::from(known.is_some());
-        all_daily = all_daily.saturating_add(daily);
+        let measured =
+            holdings.and_then(|holdings| measured_bytes(holdings, &snapshots, spec.rewind_ms, daily));
+        evidence.by_holdings += usize::from(measured.is_some());
+        evidence.by_backups += usize::from(known.is_some());
+        evidence.daily = evidence.daily.saturating_add(daily);
 
-        let copies = u64::from(state.branches()[&state.volumes()[&disk].branch].class.copies);
-        let in_cluster = changed_bytes(&local, data, daily).saturating_mul(copies);
+        let copies = u64::from(state.branches()[&row.branch].class.copies);
+        let in_cluster =
+            measured.unwrap_or_else(|| changed_bytes(&local, data, daily)).saturating_mul(copies);
         let in_repositories =
             total(remote.iter().map(|steps| changed_bytes(steps, data, daily).saturating_add(data)));
         cost.data_bytes = cost.data_bytes.saturating_add(data);
         cost.cluster_bytes = cost.cluster_bytes.saturating_add(in_cluster);
         cost.repository_bytes = cost.repository_bytes.saturating_add(in_repositories);
     }
-    let rate = if measured == 0 {
-        format!("{DAILY_PERCENT}% of the data changes each day")
-    } else {
-        format!(
-            "{} changes each day, going by the backups of {} and {DAILY_PERCENT}% for any other",
-            format_size(all_daily),
-            count(measured, "disk")
-        )
-    };
-    cost.assumption =
-        format!("This assumes that {rate}; a guest that keeps rewriting the same blocks needs more");
+    cost.assumption = evidence.describe(cost.unmeasured.len());
     cost
+}
+
+/// The sources of an estimate.
+#[derive(Default)]
+struct Evidence {
+    /// The number of disks whose history or snapshots show a rate.
+    by_holdings: usize,
+    /// The number of disks whose backups show a rate.
+    by_backups: usize,
+    /// The bytes per day that change on all disks, going by the backups and the assumed rate.
+    daily: u64,
+}
+
+impl Evidence {
+    fn describe(&self, unmeasured: usize) -> String {
+        let rate = if self.by_backups == 0 {
+            format!("{DAILY_PERCENT}% of the data changes each day")
+        } else {
+            format!(
+                "{} changes each day, going by the backups of {} and {DAILY_PERCENT}% for any other",
+                format_size(self.daily),
+                count(self.by_backups, "disk")
+            )
+        };
+        let text = if self.by_holdings == 0 {
+            format!("This assumes that {rate}; a guest that keeps rewriting the same blocks needs more")
+        } else {
+            format!(
+                "This extrapolates the space that the history and snapshots of {} hold now, and otherwise assumes that {rate}",
+                count(self.by_holdings, "disk")
+            )
+        };
+        if unmeasured == 0 {
+            return text;
+        }
+        format!(
+            "{text}. The measurement of {} is not finished, so preview the plan again",
+            count(unmeasured, "disk")
+        )
+    }
 }

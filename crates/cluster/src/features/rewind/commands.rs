@@ -202,7 +202,8 @@ impl Apply for HistoryDrop {
             let volumes = BTreeSet::from_iter(views.iter().map(|view| state.branches[&view.0].volume));
             let names =
                 volumes.into_iter().filter_map(|id| Some(state.any_volume(id)?.name.clone())).collect();
-            state.log_event(at, EventKind::HistoryShortened { names, drive: state.whole_drive(drive) });
+            let drive = state.whole_drive(drive);
+            state.log_event(at, EventKind::HistoryShortened { names, drive, for_memory: self.for_memory() });
         }
         drop_points(state, &views);
         true

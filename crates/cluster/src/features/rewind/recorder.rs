@@ -209,8 +209,10 @@ impl Recorder {
         }
         self.is_expiring = points.len() == POINTS_PER_COMMAND;
         if !points.is_empty() {
-            cx.core
-                .propose_internal(ProposalKey::HistoryExpiry, HistoryDrop { points, for_drive: None }.into());
+            cx.core.propose_internal(
+                ProposalKey::HistoryExpiry,
+                HistoryDrop { points, ..HistoryDrop::default() }.into(),
+            );
         }
     }
 }

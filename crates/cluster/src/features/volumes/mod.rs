@@ -22,6 +22,7 @@ pub use clone::commands::check_rollback;
 pub(crate) use clone::commands::{apply_rollback, check_rollback_plan, check_safety};
 pub use commands::check_delete;
 pub(crate) use recover::{absent_guests, is_replaced, records_in_use};
+pub(crate) use space::holdings::{Held, Holdings};
 pub(crate) use trash::commands::move_to_trash;
 pub use trash::commands::{evictable_trash, gives_way, trash_views};
 
@@ -30,6 +31,7 @@ use crate::registry::{Context, Feature, Phase, Registry, View};
 use crate::stored;
 use clone::CloneTracker;
 use eviction::Shortages;
+use eviction::memory::MemoryShortages;
 use proto::control::MetaResponse;
 use proto::{Time, VolumeId};
 use recover::Recoveries;
@@ -53,9 +55,15 @@ pub(crate) struct Leader {
     clones: CloneTracker,
     recoveries: Recoveries,
     shortages: Shortages,
+    memory_shortages: MemoryShortages,
     trash_timer: TrashTimer,
     spaces: SpaceMeasurements,
     surpluses: Surpluses,
+}
+
+/// Returns what a volume holds, if a client has had it measured recently.
+pub(crate) fn holdings(view: &View, volume: VolumeId) -> Option<Holdings> {
+    view.features.volumes.spaces.holdings(volume, view.core.now)
 }
 
 impl Feature for Leader {
@@ -93,7 +101,10 @@ impl Feature for Leader {
                 self.recoveries.maintain(cx);
                 self.surpluses.maintain(cx, &mut self.spaces);
             }
-            Phase::Relief => self.shortages.relieve_critical_drives(cx, &mut self.spaces),
+            Phase::Relief => {
+                self.shortages.relieve_critical_drives(cx, &mut self.spaces);
+                self.memory_shortages.maintain(cx, &mut self.spaces);
+            }
             Phase::Measurements => self.spaces.maintain(cx),
         }
     }
@@ -111,6 +122,7 @@ impl Feature for Leader {
             Notice::BecameLeader => {
                 self.recoveries = Recoveries::default();
                 self.shortages = Shortages::default();
+                self.memory_shortages = MemoryShortages::default();
                 self.trash_timer = TrashTimer::default();
                 self.spaces = SpaceMeasurements::default();
                 self.surpluses = Surpluses::default();
@@ -133,5 +145,6 @@ impl Feature for Leader {
 
     fn health(&self, view: &View, checks: &mut Vec<v1::HealthCheck>) {
         checks.extend(eviction::trash_check(view));
+        checks.extend(self.memory_shortages.checks(view));
     }
 }

@@ -85,6 +85,8 @@ pub struct FakeNode {
     pub assigned: BTreeSet<BranchId>,
     /// The updates of the volumes' limits that the node has received.
     pub limits: Vec<proto::qos::LimitsUpdate>,
+    /// The latest history limit that the node has received.
+    pub history_limit: Option<WatchUpdate>,
     /// Watch updates that the node has not processed yet.
     pub inbox: Vec<WatchUpdate>,
     /// The number of replicas erased on metad's orders.
@@ -131,6 +133,8 @@ pub struct Fleet {
     pub resync_stalled: bool,
     /// Bytes used on each node's drive. The default is 1 GiB of 1 TiB.
     pub used: BTreeMap<NodeId, u64>,
+    /// The bytes by which the replicas of each drive would grow on another.
+    pub expanding: u64,
     /// The number of free replica slots that each drive reports.
     pub replicas_left: u32,
     /// The bad blocks that each node's drive reports.
@@ -159,6 +163,8 @@ pub struct Fleet {
     pub replica_bytes: BTreeMap<BranchId, u64>,
     /// Space measurement orders, oldest first. Tests must respond to them; the fake nodes do not.
     pub measures: Vec<(NodeId, MeasureRequest)>,
+    /// The history memory that the drives of each node report.
+    pub history: BTreeMap<NodeId, proto::control::HistoryMemory>,
     /// The offset at which every shrink job finds data beyond the new end, if any.
     pub written: Option<u64>,
     /// The most work that one command, or one event of the service, has taken.

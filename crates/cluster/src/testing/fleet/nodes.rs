@@ -21,6 +21,7 @@ impl Fleet {
         match &update {
             WatchUpdate::RebuildSchedule(schedule) => node.rebuild_share = Some(schedule.share_percent),
             WatchUpdate::Limits(update) => node.limits.push(update.clone()),
+            WatchUpdate::HistoryLimit { .. } => node.history_limit = Some(update.clone()),
             WatchUpdate::Assigned(branches) => node.assigned = branches.iter().copied().collect(),
             WatchUpdate::Fenced { branch, epoch } => {
                 node.sessions.retain(|b, s| b != branch || s.epoch >= *epoch)
@@ -358,8 +359,9 @@ impl Fleet {
             capacity: (1 << 40) + node.added_capacity,
             used: self.used.get(&id).copied().unwrap_or(1 << 30),
             saved: 0,
-            expanding: 0,
+            expanding: self.expanding,
             grown_by: 0,
+            history: self.history.get(&id).cloned().unwrap_or_default(),
             free_replica_slots: self.replicas_left,
             path: "p".into(),
             in_doubt: node.in_doubt.clone(),

@@ -146,6 +146,9 @@ impl Node {
                 drives.set_map_limit(map_bytes, outbox);
                 drives.set_settle_time(settle_time, outbox);
             }
+            WatchUpdate::HistoryLimit { bytes, capacities } => {
+                drives.set_history_limit(bytes, &capacities, outbox)
+            }
             WatchUpdate::RebuildSchedule(schedule) => self.resyncs.set_schedule(now, schedule),
             WatchUpdate::Measure(request) => self.usage_scans.enqueue(request),
             WatchUpdate::ReportInventory { drives: ids, min_epoch } => {

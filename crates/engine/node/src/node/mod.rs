@@ -78,7 +78,7 @@ impl Node {
             endpoints: Endpoints::new(),
             leases: Leases::new(params.node, now),
             read_cache: ReadCache::new(params.cluster),
-            drives: Drives::new(),
+            drives: Drives::new(params.host_memory),
             resyncs: Resyncs::default(),
             usage_scans: UsageScans::default(),
             corruption: CorruptionReporter::default(),

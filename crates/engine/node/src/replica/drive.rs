@@ -13,9 +13,9 @@ use crate::metad::{MetadClient, Purpose, RESEND_INTERVAL, RETRY_INTERVAL};
 use crate::outbox::{Outbox, Task};
 use crate::status::{CorruptionCounters, DriveState, DriveView, JournalUsage, MapUsage};
 use proto::control::drive_health::DriveHealth;
-use proto::control::{DriveStatus, MetaRefusal, MetaRequest, MetaResponse, StoredReplica};
+use proto::control::{DriveStatus, HistoryMemory, MetaRefusal, MetaRequest, MetaResponse, StoredReplica};
 use proto::inventory::{BranchInventory, REPLICAS_MAX};
-use proto::limits::{BLOCK, MAP_BYTES_DEFAULT};
+use proto::limits::{BLOCK, HISTORY_BYTES_DEFAULT, MAP_BYTES_DEFAULT};
 use proto::message::{DriveHello, Request, RequestFrame, Scope};
 use proto::{BranchId, CommitIndex, DriveId, Epoch, NodeId, Refusal, Span, Time, Watermarks};
 use std::collections::{BTreeMap, BTreeSet};
@@ -219,6 +219,14 @@ impl Drive {
             bytes = bytes.max(2 * self.store.usage().map_bytes);
         }
         self.send(outbox, store::Event::MapLimit { bytes });
+    }
+
+    /// Gives the mounted store `limit` bytes of history memory. Until metad reports the limit, the store gets room for
+    /// twice its present use, so that a restart pads nothing.
+    pub(super) fn limit_history(&self, outbox: &mut Outbox, limit: Option<u64>) {
+        let least = HISTORY_BYTES_DEFAULT / u64::from(self.params.slices);
+        let bytes = limit.unwrap_or_else(|| least.max(2 * self.store.usage().history_bytes));
+        self.send(outbox, store::Event::HistoryLimit { bytes });
     }
 
     pub(super) fn run(&mut self, now: Time, event: store::Event) {
@@ -599,6 +607,7 @@ impl Drive {
             scrub_percent: 0,
             health: self.health(),
             largest: Vec::new(),
+            history: HistoryMemory::default(),
         };
         if self.is_mounted() {
             let usage = self.store.usage();
@@ -607,6 +616,13 @@ impl Drive {
             status.saved = usage.saved_bytes;
             status.expanding = usage.expanding_bytes;
             status.largest = self.store.largest_replicas(round);
+            status.history = HistoryMemory {
+                bytes: usage.history_bytes,
+                limit: usage.history_limit,
+                padded_layers: usage.padded_layers,
+                shares: self.store.history_shares(),
+                is_freeing: self.store.is_freeing(),
+            };
             status.damage = self.store.damage_reports();
             status.free_replica_slots = usage.replicas_left;
             status.bad_blocks = self.store.damage();
@@ -670,6 +686,9 @@ impl Drive {
                 loose_blocks: usage.loose_blocks,
                 map_bytes: usage.map_bytes,
                 limit_bytes: usage.map_limit,
+                history_bytes: usage.history_bytes,
+                history_limit_bytes: usage.history_limit,
+                padded_layers: usage.padded_layers,
                 table_bytes: usage.table_bytes,
                 cleaned_bytes: usage.cleaned_bytes,
                 checksum_reads: usage.checksum_reads,

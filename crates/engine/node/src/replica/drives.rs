@@ -15,7 +15,9 @@ use crate::peer::Leases;
 use crate::status::DriveView;
 use proto::bugs::Bug;
 use proto::control::{DriveStatus, StoredReplica};
-use proto::limits::{FULL_PERCENT_DEFAULT, SCRUB_DEFAULT, SETTLE_TIME_DEFAULT};
+use proto::limits::{
+    FULL_PERCENT_DEFAULT, HISTORY_BYTES_DEFAULT, HISTORY_MEMORY_DIVISOR, SCRUB_DEFAULT, SETTLE_TIME_DEFAULT,
+};
 use proto::message::{DriveHello, RequestFrame};
 use proto::{BranchId, DriveId, LogIndex, Map, NodeId, Refusal, RetentionList, Span, Time};
 use std::collections::BTreeMap;
@@ -41,6 +43,10 @@ pub(crate) struct Drives {
     settle_time: Span,
     /// The bytes of memory for the block map of each whole drive, or `None` until metad has reported them.
     map_limit: Option<u64>,
+    /// The bytes of history memory that the host's drives share unless a setting says otherwise.
+    default_history_memory: u64,
+    /// The bytes of history memory for each drive that metad has reported.
+    history_limits: BTreeMap<DriveId, u64>,
     /// The drives whose store received input in this event loop iteration.
     active: Vec<DriveIndex>,
 }
@@ -59,7 +65,8 @@ impl std::ops::IndexMut<DriveIndex> for Drives {
 }
 
 impl Drives {
-    pub fn new() -> Drives {
+    /// `host_memory` is in bytes.
+    pub fn new(host_memory: u64) -> Drives {
         Drives {
             all: Vec::new(),
             by_id: Map::default(),
@@ -70,6 +77,8 @@ impl Drives {
             scrub_period: SCRUB_DEFAULT,
             settle_time: SETTLE_TIME_DEFAULT,
             map_limit: None,
+            default_history_memory: (host_memory / HISTORY_MEMORY_DIVISOR).max(HISTORY_BYTES_DEFAULT),
+            history_limits: BTreeMap::new(),
             active: Vec::new(),
         }
     }
@@ -136,6 +145,8 @@ impl Drives {
         let drive = Drive::new(now, index, params, store, node.boot_id);
         drive.send(outbox, store::Event::Device(settings));
         drive.send(outbox, store::Event::FullThreshold { percent: self.full_percent });
+        // The drive's share depends on its id. Until the mount has read that, the store must not pad anything.
+        drive.send(outbox, store::Event::HistoryLimit { bytes: u64::MAX });
         drive.limit_map(outbox, self.map_limit);
         if retried.is_some() {
             let previous = std::mem::replace(&mut self[index], drive);
@@ -201,6 +212,7 @@ impl Drives {
         drive.send(outbox, store::Event::Scrub { period: self.scrub_period });
         drive.send(outbox, store::Event::SettleTime(self.settle_time));
         drive.limit_map(outbox, self.map_limit);
+        drive.limit_history(outbox, self.history_limits.get(&id).copied());
         outbox.emit(Effect::DriveMounted { handle: drive.handle(), drive: id });
         true
     }
@@ -281,6 +293,27 @@ impl Drives {
     pub fn set_map_limit(&mut self, bytes: u64, outbox: &mut Outbox) {
         if self.map_limit.replace(bytes) != Some(bytes) {
             self.all.iter().for_each(|drive| drive.limit_map(outbox, Some(bytes)));
+        }
+    }
+
+    /// Divides `bytes` of history memory, or else the default, in proportion to the `capacities` of the host's drives.
+    pub fn set_history_limit(
+        &mut self,
+        bytes: Option<u64>,
+        capacities: &[(DriveId, u64)],
+        outbox: &mut Outbox,
+    ) {
+        let bytes = bytes.unwrap_or(self.default_history_memory);
+        let total: u128 = capacities.iter().map(|(_, capacity)| u128::from(*capacity)).sum();
+        let share = |&(id, capacity): &(DriveId, u64)| {
+            let share = (u128::from(bytes) * u128::from(capacity)).checked_div(total)?;
+            Some((id, u64::try_from(share).ok()?))
+        };
+        self.history_limits = capacities.iter().filter_map(share).collect();
+        for drive in self.all_mounted() {
+            if let Some(limit) = drive.id().and_then(|id| self.history_limits.get(&id)) {
+                drive.limit_history(outbox, Some(*limit));
+            }
         }
     }
 

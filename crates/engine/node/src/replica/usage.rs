@@ -49,6 +49,9 @@ impl Scan {
                 return;
             }
             Some(Ok(None)) => {
+                if replica.count_views {
+                    self.totals.savings.add(self.counter.savings());
+                }
                 let usage = self.take_usage(budget);
                 self.totals.add_replica(&usage, replica.count_views);
             }
@@ -63,11 +66,15 @@ impl Scan {
         if self.counter.is_empty() {
             return Usage::default();
         }
-        let next = UsageCounter::new(&self.request.retained, self.request.has_volume);
+        let next = new_counter(&self.request);
         let usage = std::mem::replace(&mut self.counter, next).usage();
         *budget = budget.saturating_sub(usage.views.len() / VIEWS_PER_EXTENT);
         usage
     }
+}
+
+fn new_counter(request: &MeasureRequest) -> UsageCounter {
+    UsageCounter::new(&request.retained, request.has_volume).with_survivors(request.survivors.clone())
 }
 
 /// The queue of usage scans, which run one at a time.
@@ -90,7 +97,7 @@ impl UsageScans {
         if self.queue.len() == QUEUE_MAX || self.queue.iter().any(|scan| scan.request.id == request.id) {
             return;
         }
-        let counter = UsageCounter::new(&request.retained, request.has_volume);
+        let counter = new_counter(&request);
         self.queue.push_back(Scan {
             request,
             replica: 0,

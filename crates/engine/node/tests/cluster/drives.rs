@@ -416,3 +416,24 @@ fn map_limit_reaches_a_mounted_store_and_a_store_that_is_mounted_later() {
     cluster.start(3);
     cluster.wait_for(Span::secs(10), is_limited);
 }
+
+#[test]
+fn the_drives_of_a_host_share_its_history_memory_by_their_capacities() {
+    let (mut cluster, _) = with_volume(1);
+    let has_limit = |bytes| {
+        move |cluster: &Cluster| {
+            cluster.node(3).drive_views().iter().any(|view| view.map.history_limit_bytes == bytes)
+        }
+    };
+    cluster.metad.set(Setting::HistoryMemory(64 << 10));
+    cluster.wait_for(Span::secs(3), has_limit(64 << 10));
+    cluster.kill(3);
+    cluster.drive_delay = Span::millis(100);
+    cluster.start(3);
+    cluster.wait_for(Span::secs(10), has_limit(64 << 10));
+
+    let capacities = vec![(cluster.store(3).drive_id().unwrap(), 1 << 30), (proto::DriveId(77), 3 << 30)];
+    let update = proto::control::WatchUpdate::HistoryLimit { bytes: Some(64 << 10), capacities };
+    cluster.inject(3, node::Event::Watch(update));
+    cluster.wait_for(Span::secs(3), has_limit(16 << 10));
+}

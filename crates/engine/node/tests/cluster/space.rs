@@ -2,7 +2,9 @@
 
 use super::*;
 use proto::message::{Usage, ViewUsage};
-use proto::space::{MeasureId, MeasureRequest, MeasureResult, MeasuredReplica, UsageTotals};
+use proto::space::{
+    MeasureId, MeasureRequest, MeasureResult, MeasuredReplica, Savings, Survivors, UsageTotals,
+};
 use proto::{CommitIndex, Generations, RequestId};
 use std::ops::Range;
 
@@ -40,6 +42,7 @@ fn scan_request(
         branch,
         retained: cluster.metad.state.retained(branch),
         has_volume: true,
+        survivors: Default::default(),
         replicas: (0..).zip(&cluster.metad.chunks(branch)).filter_map(of_chunk).collect(),
     }
 }
@@ -70,24 +73,42 @@ fn count_by_block(cluster: &Cluster, node: u32, request: &MeasureRequest) -> Usa
                 );
             } else {
                 let own = View::At(generation);
-                let data = blocks.filter(|block| store.bytes_at(branch, chunk, *block, own).is_some());
+                let data = blocks.filter(|block| store.location(branch, chunk, *block, own).is_some());
                 allocations.extend(data.map(|block| (block..block + 1, generation)).filter(|x| sees(own, x)));
             }
         }
-        let extents = |counts: &dyn Fn(&Allocation) -> bool| {
-            allocations.iter().filter(|x| counts(x)).count().div_ceil(16) as u64
-        };
+        let pages =
+            |counts: &dyn Fn(&Allocation) -> bool| allocations.iter().filter(|x| counts(x)).count() as u64;
         let references = |x: &Allocation| views.iter().filter(|view| sees(**view, x)).count();
         let mut usage = Usage {
-            total: extents(&|_| true),
-            unreferenced: extents(&|x| references(x) == 0),
+            total: pages(&|_| true),
+            unreferenced: pages(&|x| references(x) == 0),
             ..Usage::default()
         };
         for view in &views {
             let generation = if let View::At(g) = view { *g } else { Generation(0) };
-            let exclusive = extents(&|x| sees(*view, x) && references(x) == 1);
-            let view_usage = ViewUsage { generation, referenced: extents(&|x| sees(*view, x)), exclusive };
+            let exclusive = pages(&|x| sees(*view, x) && references(x) == 1);
+            let view_usage = ViewUsage { generation, referenced: pages(&|x| sees(*view, x)), exclusive };
             if *view == View::Head { usage.head = view_usage } else { usage.views.push(view_usage) }
+        }
+        if replica.count_views {
+            let Survivors { required, points } = &request.survivors;
+            let any_sees = |views: &Generations, x: &Allocation| views.iter().any(|g| sees(View::At(g), x));
+            let is_freed =
+                |x: &Allocation| references(x) > 0 && !sees(View::Head, x) && !any_sees(required, x);
+            let in_history = |x: &Allocation| is_freed(x) && any_sees(points, x);
+            let exclusive = |g| (g, pages(&|x| in_history(x) && references(x) == 1 && sees(View::At(g), x)));
+            totals.savings.add(&Savings {
+                snapshots: pages(&is_freed),
+                snapshots_in_history: pages(&in_history),
+                exclusive_in_history: request
+                    .retained
+                    .iter()
+                    .map(exclusive)
+                    .filter(|(_, n)| *n > 0)
+                    .collect(),
+                memory: 0,
+            });
         }
         totals.add_replica(&usage, replica.count_views);
     }
@@ -104,6 +125,13 @@ fn measure(cluster: &mut Cluster, node: u32, request: &MeasureRequest) -> UsageT
     };
     assert_eq!((from, *id), (NodeId(node), request.id));
     totals.clone()
+}
+
+/// Like [`measure`], but omits the memory, which a count of blocks does not show.
+fn measure_space(cluster: &mut Cluster, node: u32, request: &MeasureRequest) -> UsageTotals {
+    let mut totals = measure(cluster, node, request);
+    totals.savings.memory = 0;
+    totals
 }
 
 #[test]
@@ -133,7 +161,7 @@ fn scan_matches_a_block_by_block_count() {
             for (part, delay) in [(1, Span(0)), (2, Span::secs(20))] {
                 cluster.run(delay);
                 let request = scan_request(&cluster, branch, node, part, |chunk| chunk % 3 == node - 1);
-                let totals = measure(&mut cluster, node, &request);
+                let totals = measure_space(&mut cluster, node, &request);
                 // So few extents fit in one slice, so none were merged or freed during the scan.
                 let expected = count_by_block(&cluster, node, &request);
                 let non_empty_views: Vec<ViewUsage> =
@@ -150,9 +178,19 @@ fn scan_matches_a_block_by_block_count() {
     // The scan uses the views in the request, not the drive's own retention list.
     let request =
         MeasureRequest { retained: Generations::new(), ..scan_request(&cluster, branch, 1, 3, |_| true) };
-    let totals = measure(&mut cluster, 1, &request);
+    let totals = measure_space(&mut cluster, 1, &request);
     assert_eq!(totals, count_by_block(&cluster, 1, &request));
     assert!(totals.unreferenced > 0 && totals.views.views.is_empty());
+
+    // The oldest snapshot counts as the parent of a clone, and the third as a rewind point.
+    let mut request = scan_request(&cluster, branch, 1, 4, |_| true);
+    let all = Vec::from_iter(request.retained.iter());
+    request.retained.remove(all[2]);
+    request.survivors.required.insert(all[0]);
+    request.survivors.points.insert(all[2]);
+    let savings = measure_space(&mut cluster, 1, &request).savings;
+    assert_eq!(savings, count_by_block(&cluster, 1, &request).savings);
+    assert!(savings.snapshots > savings.snapshots_in_history && !savings.exclusive_in_history.is_empty());
 }
 
 #[test]
@@ -161,7 +199,7 @@ fn scan_runs_in_slices_and_skips_missing_replicas() {
     cluster.write(1, 1, 0, &pattern(1, 1 << 20));
     let local = scan_request(&cluster, branch, 1, 1, |_| true);
     let once = measure(&mut cluster, 1, &local);
-    assert_eq!((once.replicas, once.allocated, once.views.head.exclusive), (1, 16, 16));
+    assert_eq!((once.replicas, once.allocated, once.views.head.exclusive), (1, 256, 256));
     // List enough replicas to need many slices, including replaced ones and some on an unknown drive.
     let replica = local.replicas[0];
     let replaced = MeasuredReplica { incarnation: proto::Incarnation(99), ..replica };
@@ -182,7 +220,7 @@ fn scan_runs_in_slices_and_skips_missing_replicas() {
     let iterations = cluster.seen.iterations - iterations;
     assert!(iterations < 200, "{iterations} iterations");
     let totals = results(&cluster)[0].1.totals.clone();
-    assert_eq!((totals.replicas, totals.chunks, totals.allocated), (200, 200, 3200));
+    assert_eq!((totals.replicas, totals.chunks, totals.allocated), (200, 200, 51_200));
     cluster.run(Span::millis(50));
     assert_eq!(results(&cluster).len(), 1, "duplicates of a queued request are ignored");
     // A restarted measurement replaces the earlier one, and a completed request can be repeated.

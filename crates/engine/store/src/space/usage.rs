@@ -4,10 +4,11 @@
 use crate::ids::{LayerId, ReplicaIndex};
 use crate::state::Disk;
 use crate::store::Store;
-use crate::table::TableEntry;
+use crate::table::{TableEntry, sparse_layer_bytes};
 use proto::control::{LARGEST_REPLICAS_MAX, ReplicaSize};
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
 use proto::message::{Usage, ViewUsage};
+use proto::space::{Savings, Survivors};
 use proto::{BranchId, ChunkIndex, Generation, Generations, Incarnation, Refusal};
 
 /// The number of replicas that one call of [`Store::largest_replicas`] examines, so that it takes only tens of
@@ -26,6 +27,8 @@ pub struct UsageCounter {
     /// A difference array: for each view, the change in the number of referenced pages from the previous
     /// view.
     deltas: Vec<i64>,
+    survivors: Survivors,
+    savings: Savings,
 }
 
 impl UsageCounter {
@@ -38,11 +41,22 @@ impl UsageCounter {
             usage: Usage { views, ..Usage::default() },
             deltas: vec![0; retained.len() + 1],
             retained,
+            survivors: Survivors::default(),
+            savings: Savings::default(),
         }
+    }
+    /// Names the views that remain when the snapshots are deleted. Only the savings depend on them.
+    #[must_use]
+    pub fn with_survivors(self, survivors: Survivors) -> UsageCounter {
+        UsageCounter { survivors, ..self }
+    }
+    /// Returns the savings of everything that has been counted.
+    pub fn savings(&self) -> &Savings {
+        &self.savings
     }
     /// Returns true if nothing has been counted, so that the counter is as good as a new one.
     pub fn is_empty(&self) -> bool {
-        self.usage.total == 0
+        self.usage.total == 0 && self.savings.memory == 0
     }
     /// Counts pages of `generation` that are entirely hidden from generation `hidden` on. `None`
     /// means that the head still references them.
@@ -62,22 +76,27 @@ impl UsageCounter {
             (1, false) => self.usage.views[first].exclusive += pages,
             _ => {}
         }
+
+        let has_reader = |views: &Generations| {
+            views.at_or_above(generation).is_some_and(|view| hidden.is_none_or(|hidden| view < hidden))
+        };
+        if head || first == end || pages == 0 || has_reader(&self.survivors.required) {
+            return;
+        }
+        self.savings.snapshots += pages;
+        if has_reader(&self.survivors.points) {
+            self.savings.snapshots_in_history += pages;
+            if end - first == 1 {
+                *self.savings.exclusive_in_history.entry(self.retained[first]).or_default() += pages;
+            }
+        }
     }
-    /// Finishes the count and returns the result, rounded up to whole extents.
+    /// Finishes the count and returns the result in pages.
     pub fn usage(mut self) -> Usage {
         let mut seen = 0;
         for (view, delta) in self.usage.views.iter_mut().zip(self.deltas) {
             seen += delta;
             view.referenced = u64::try_from(seen).expect("a count is never negative");
-        }
-        let Usage { total, unreferenced, head, views, .. } = &mut self.usage;
-        for pages in views
-            .iter_mut()
-            .chain([head])
-            .flat_map(|view| [&mut view.referenced, &mut view.exclusive])
-            .chain([total, unreferenced])
-        {
-            *pages = pages.div_ceil(BLOCKS_PER_EXTENT.into());
         }
         self.usage
     }
@@ -164,8 +183,32 @@ impl Disk {
                 return Some(extent);
             }
             *budget = budget.saturating_sub(self.count_chain(newest, counter));
+            counter.savings.memory += self.memory_saved_by_merges(newest, counter);
         }
         None
+    }
+    /// Returns the bytes of history memory that a chain gives up if the layers between neighboring views are merged.
+    fn memory_saved_by_merges(&self, newest: LayerId, counter: &UsageCounter) -> u64 {
+        let next_view = |generation| counter.retained.partition_point(|view| *view < generation);
+        let mut layers = self.table.walk(newest).filter(|(layer, _)| !layer.is_marker()).peekable();
+        let mut saved = 0;
+        while let Some(view) = layers.peek().map(|(_, entry)| next_view(entry.generation)) {
+            let mut bytes = 0;
+            let mut blocks = 0;
+            let mut has_home = false;
+            while let Some((layer, entry)) = layers.next_if(|(_, entry)| next_view(entry.generation) == view)
+            {
+                if layer.has_home() {
+                    has_home = true;
+                } else {
+                    bytes += sparse_layer_bytes(entry.states.data_mask());
+                    blocks |= entry.states.data_mask();
+                }
+            }
+            let is_read = view < counter.retained.len() || counter.has_volume;
+            saved += if is_read && !has_home { bytes - sparse_layer_bytes(blocks) } else { bytes };
+        }
+        saved
     }
     /// Counts the entries of the chain that starts at `newest`, and returns their number.
     fn count_chain(&self, newest: LayerId, counter: &mut UsageCounter) -> usize {

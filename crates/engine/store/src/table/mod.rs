@@ -86,6 +86,11 @@ pub struct Table {
     index_bytes: usize,
 }
 
+/// Returns the bytes of history memory that a sparse layer with these data blocks takes.
+pub fn sparse_layer_bytes(blocks: u16) -> u64 {
+    ENTRY_BYTES + u64::from(blocks.count_ones()) * BLOCK_BYTES
+}
+
 impl Table {
     #[inline]
     pub fn get(&self, layer: LayerId) -> TableEntry {

@@ -48,7 +48,7 @@ impl Observer {
             return Ok(admin::doctor::project_status(status));
         }
         let nodes = read(members, rpc::ListNodes).await?.nodes;
-        let drives = read(members, rpc::ListDrives).await?.drives;
+        let drives = self.drives(members).await?;
         let capacity = locked(&self.latest).as_ref().and_then(|cached| cached.sample.capacity.clone());
         self.diagnose(members, status, nodes, drives, capacity).await
     }
@@ -153,16 +153,24 @@ impl Observer {
         Ok(sample)
     }
 
+    /// Lists the drives with their forecasts.
+    async fn drives(&self, members: &Members) -> Result<Vec<v1::Drive>, Status> {
+        let mut drives = read(members, rpc::ListDrives).await?.drives;
+        let growth = locked(&self.growth);
+        drives.iter_mut().for_each(|drive| growth.add_forecast(drive));
+        Ok(drives)
+    }
+
     /// Also returns the CPU time that the process has used meanwhile. The elapsed time would be mostly waiting.
     async fn take_sample(&self, members: &Members) -> Result<(ClusterSample, Duration), Status> {
         let cpu_before = platform::process::cpu_time();
         let status = read(members, rpc::Status).await?;
         let nodes = read(members, rpc::ListNodes).await?.nodes;
-        let drives = read(members, rpc::ListDrives).await?.drives;
+        let drives = self.drives(members).await?;
         let jobs = read(members, rpc::ListJobs).await?.jobs;
         locked(&self.jobs).observe(&jobs, Instant::now());
         let usage = self.space().usage(&members.driver).await?;
-        let growth_per_day = *locked(&self.growth_per_day);
+        let growth_per_day = locked(&self.growth).stored;
         let summary = members.driver.read(move |state| {
             let sizes = state.volumes().values().map(|volume| state.branches()[&volume.branch].geometry.size);
             let provisioned = sizes.fold(0, u64::saturating_add);

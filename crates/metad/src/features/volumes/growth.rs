@@ -21,8 +21,6 @@ const FULL_PERCENT: u64 = 80;
 const STEP_BYTES: u64 = 1 << 20;
 /// A volume that did not grow is measured again after this long, or earlier if it has gained a twentieth of its size.
 const REMEASURE_INTERVAL: Duration = Duration::from_secs(600);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
-const POLLS_MAX: usize = 300;
 
 /// A volume that is below its ceiling. Amounts are in bytes.
 struct Candidate {
@@ -59,15 +57,8 @@ fn candidates(state: &MetaState, space: &Space) -> Vec<Candidate> {
 /// Returns the uncompressed size of the volume's current contents in bytes.
 async fn measure(members: &Members, name: &str) -> Option<u64> {
     let request_id = platform::random_u128().ok()?.to_be_bytes().to_vec();
-    let request = v1::MeasureVolumeRequest { name: name.into(), request_id };
-    for _ in 0..POLLS_MAX {
-        let space = members.call(rpc::MeasureVolume, request.clone()).await.ok()?;
-        if space.finished {
-            return Some(proto::capacity::uncompressed(space.referenced, space.allocated, space.saved));
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-    None
+    let space = super::space::measure(members, name, request_id).await?;
+    Some(proto::capacity::uncompressed(space.referenced, space.allocated, space.saved))
 }
 
 /// Examines the volumes periodically while this metad leads. Returns when the driver has stopped.

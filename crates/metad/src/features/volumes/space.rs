@@ -1,14 +1,36 @@
 //! Estimates how much data the volumes and pools hold, from the nodes' reports.
 
 use crate::driver::{Driver, ShuttingDown};
-use api::v1::SpaceReport;
+use crate::rpc::members::Members;
+use api::v1::{MeasureVolumeRequest, SpaceReport, VolumeSpace};
 use cluster::MetaState;
 use cluster::features::volumes::gives_way;
 use cluster::stored::Branch;
 use proto::{BranchId, DriveId, Map, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 use web::monitor::capacity::Totals;
+
+/// The pause between the polls of a measurement doubles from the first of these to the second.
+const POLL_INTERVALS: [Duration; 2] = [Duration::from_millis(10), Duration::from_millis(200)];
+/// The polls of five minutes.
+const POLLS_MAX: usize = 1500;
+
+/// Has the nodes count a volume's space. Returns `None` if that fails or takes too long.
+pub async fn measure(members: &Members, name: &str, request_id: Vec<u8>) -> Option<VolumeSpace> {
+    let request = MeasureVolumeRequest { name: name.into(), request_id };
+    let [mut pause, pause_max] = POLL_INTERVALS;
+    for _ in 0..POLLS_MAX {
+        let space = members.call(schema::rpc::MeasureVolume, request.clone()).await.ok()?;
+        if space.finished {
+            return Some(space);
+        }
+        tokio::time::sleep(pause).await;
+        pause = pause_max.min(pause * 2);
+    }
+    None
+}
 
 /// The data in each pool, and the trash on each drive.
 pub struct Usage {

@@ -20,6 +20,7 @@ fn heartbeat() -> MetaRequest {
         saved: 0,
         expanding: 0,
         grown_by: 0,
+        history: Default::default(),
         free_replica_slots: 10_000,
         path: PATH.into(),
         in_doubt: Vec::new(),

@@ -181,6 +181,11 @@ export function open({ kind, name, reload }) {
         ['Path', drive.path],
         ['Pool', drive.pool],
         ['Space', usage(drive.used_bytes, drive.capacity_bytes)],
+        drive.history_memory && [
+          'History memory',
+          usage(drive.history_memory.used_bytes, drive.history_memory.limit_bytes),
+          drive.history_memory.volume && muted(` largest user: ${drive.history_memory.volume}`),
+        ],
         ['Copies', format.integer(drive.replicas), muted(` from ${format.count(drive.volumes, 'volume')}`)],
         ['Errors', drive.errors ? flagged(true, format.driveErrors(drive.errors)) : 'None'],
         drive.errors && ['Latest error', format.ago(drive.errors.last_ms)],

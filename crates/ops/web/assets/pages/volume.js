@@ -17,6 +17,7 @@ import {
   growVolume,
   renameVolume,
   rollBack,
+  showSpace,
   verifyVolume,
 } from '../tasks/volumes.js';
 import {
@@ -211,6 +212,7 @@ export function open({ name, reload }) {
         canBackUp && action('Back up', () => backUp({ volume: name })),
         !volume.hold && action('Clone', () => cloneVolume({ volume: name })),
         action('Restore', () => showGuest(volume.guest)),
+        action('Space', () => showSpace(name)),
         action('Grow', () => growVolume(volume)),
         action('Edit', () => editVolume(name)),
         action('Rename', () => renameVolume(volume)),

@@ -11,6 +11,8 @@ import { jobDialog, pause } from './jobs.js';
 const UNITS = { MiB: 2 ** 20, GiB: 2 ** 30, TiB: 2 ** 40 };
 /** A verification that reports nothing for this many seconds has not found a node. */
 const VERIFY_START_POLLS = 60;
+/** The number of snapshots whose space is listed. */
+const SPACE_SNAPSHOTS_MAX = 5;
 
 export const COMPRESSION_RISK = 'Overwriting compressed data needs new space, so it can fail on a full drive.';
 
@@ -268,6 +270,37 @@ export const flattenVolume = task(({ name, parent }) => ({
   submit: 'Flatten',
   run: () => request('POST', '/volumes/{name}/flatten', { name }).then(jobDialog),
 }));
+
+/**
+ * Shows what the rewind history and the snapshots of a volume hold.
+ * @type {Task<[name: string]>}
+ */
+export const showSpace = task(async (name) => {
+  // With the same id, the call returns the progress.
+  const measurement = { name, request_id: randomHex(16) };
+  let space = await get('/volumes/{name}/space', measurement);
+  while (!space.finished) {
+    await pause();
+    space = await get('/volumes/{name}/space', measurement);
+  }
+  const pending = space.snapshots_bytes - space.snapshots_free_bytes;
+  const largest = space.snapshots.filter(({ frees_bytes: frees }) => frees > 0);
+  largest.sort((a, b) => b.frees_bytes - a.frees_bytes);
+  return {
+    title: `Space of ${name}`,
+    text: `Each copy uses ${format.bytes(space.used_bytes)}.`,
+    fields: effects(
+      `The present contents take ${format.bytes(space.referenced_bytes)}.`,
+      `Dropping the rewind history frees ${format.bytes(space.history_bytes)}.`,
+      `Deleting all snapshots frees ${format.bytes(space.snapshots_free_bytes)}.`,
+      pending > 0 && `It frees another ${format.bytes(pending)} when the rewind history has expired.`,
+      ...largest
+        .slice(0, SPACE_SNAPSHOTS_MAX)
+        .map(({ snapshot, frees_bytes: frees }) => `Deleting only ${snapshot} frees ${format.bytes(frees)}.`),
+      space.missing_chunks > 0 && 'These figures are incomplete, because some data has no reachable copy.',
+    ),
+  };
+});
 
 /**
  * Compares the replicas, and with `repair`, resyncs those that differ.

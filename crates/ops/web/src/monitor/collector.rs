@@ -1,6 +1,6 @@
 //! The task that fetches the leader's samples, and the handle through which others read the results.
 
-use super::history::History;
+use super::history::{Growth, History};
 use super::journal::Journal;
 use crate::login::site::SiteCache;
 use api::telemetry::REPORT_INTERVAL;
@@ -44,8 +44,8 @@ pub trait LocalMetad: Send + Sync {
     fn authorities_pem(&self) -> String;
     /// Adds the metrics of this metad itself.
     fn add_metrics(&self, page: &mut Page);
-    /// Receives the growth of the stored data in bytes per day, for the samples that this metad takes as the leader.
-    fn set_growth(&self, bytes_per_day: Option<f64>);
+    /// Receives the trends, for the samples that this metad takes as the leader.
+    fn set_growth(&self, growth: Growth);
 }
 
 /// The cluster as one metad currently sees it.
@@ -132,7 +132,7 @@ impl Monitor {
         loop {
             let started = Instant::now();
             if started >= forecast_at {
-                self.local.set_growth(self.history().growth_per_day());
+                self.local.set_growth(self.history().growth());
                 forecast_at = started + FORECAST_INTERVAL;
             }
             if started >= save_at {

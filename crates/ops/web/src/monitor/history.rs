@@ -3,15 +3,16 @@
 //! Time is divided into slots of a fixed length per [`Range`]. A slot holds the sum of the samples that fell into it,
 //! and a query divides by their number. An idle volume is absent from the samples, and therefore costs nothing.
 
-use api::v1::{ClusterSample, IoRates};
+use api::v1::{ClusterSample, Drive, IoRates};
 use errors::health_codes;
+use proto::limits::HISTORY_SHORTEN_PERCENT;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::path::Path;
 
 /// The file in metad's state directory. A change of the format needs another name.
-const FILE: &str = "history.v1";
+const FILE: &str = "history.v2";
 /// The number of volumes whose I/O is recorded. A volume that is always busy takes 50 KiB.
 const VOLUMES_MAX: usize = 1000;
 /// A gap of more than this many slots interrupts a chart.
@@ -153,6 +154,27 @@ impl<T: Default> Series<T> {
 
 /// The ranges for which I/O is recorded.
 const IO_RANGES: &[Range] = &[Range::Live, Range::Hour, Range::Day, Range::Month];
+/// The ranges that a forecast reads.
+const FORECAST_RANGES: &[Range] = &[Range::Day, Range::Month];
+
+/// The trends from which the forecasts follow, in bytes per day. Each needs an hour of history.
+#[derive(Clone, Debug, Default)]
+pub struct Growth {
+    /// The growth of the stored data.
+    pub stored: Option<f64>,
+    /// The growth of the history memory of each drive, by its id.
+    pub history_memory: BTreeMap<u64, f64>,
+}
+
+impl Growth {
+    /// Sets the days until the drive is short of history memory, if its use is growing.
+    pub fn add_forecast(&self, drive: &mut Drive) {
+        let Some(memory) = &mut drive.history_memory else { return };
+        let left = (memory.limit.saturating_mul(HISTORY_SHORTEN_PERCENT) / 100).saturating_sub(memory.used);
+        let rate = self.history_memory.get(&drive.id).filter(|rate| **rate > 0.0);
+        memory.days_until_short = rate.map(|rate| left as f64 / rate);
+    }
+}
 
 /// The history of one cluster.
 #[derive(Default, Serialize, Deserialize)]
@@ -165,6 +187,8 @@ pub struct History {
     io: BTreeMap<Subject, Series<[f32; 7]>>,
     /// The number of samples, followed by sums in the order of the fields of [`CapacityPoint`].
     capacity: Series<[f64; 4]>,
+    /// For each drive, the number of samples and the sum of its history memory in bytes.
+    history_memory: BTreeMap<u64, Series<[f64; 2]>>,
 }
 
 impl History {
@@ -209,6 +233,13 @@ impl History {
             sample.drives.iter().filter_map(|sample| Some((sample.drive.as_ref()?, sample)))
         {
             self.add_io(Subject::Drive(drive.id), secs, sample.io);
+            if let Some(memory) = &drive.history_memory {
+                let add = |[count, sum]: &mut [f64; 2]| {
+                    *count += 1.0;
+                    *sum += memory.used as f64;
+                };
+                self.history_memory.entry(drive.id).or_default().add(FORECAST_RANGES, secs, add);
+            }
         }
         let limit = 1 + sample.nodes.len() + sample.drives.len() + VOLUMES_MAX;
         for volume in &sample.volumes {
@@ -251,6 +282,8 @@ impl History {
         let period = if self.io.len() >= VOLUMES_MAX { Range::Hour } else { Range::Month };
         let oldest = Range::Month.slot(secs.saturating_sub(period.secs()));
         self.io.retain(|_, series| series.last_hour() >= oldest);
+        let forecast_from = Range::Month.slot(secs.saturating_sub(FORECAST_SECS));
+        self.history_memory.retain(|_, series| series.last_hour() >= forecast_from);
     }
 
     /// Returns the I/O of `subject`. It is zero for a subject that has been idle or is unknown, and empty for
@@ -284,21 +317,32 @@ impl History {
         })
     }
 
-    /// Returns the growth of the stored data in bytes per day, or `None` with less than an hour of history.
+    /// Returns the present trends.
+    #[must_use]
+    pub fn growth(&self) -> Growth {
+        let of_drive = |(id, series): (&u64, &Series<[f64; 2]>)| {
+            Some((*id, self.growth_per_day(series, |[count, sum]| sum / count)?))
+        };
+        Growth {
+            stored: self.growth_per_day(&self.capacity, |[count, stored, ..]| stored / count),
+            history_memory: self.history_memory.iter().filter_map(of_drive).collect(),
+        }
+    }
+
+    /// Returns the growth per day of the slots' `mean`, or `None` with less than an hour of history.
     ///
     /// It is the median of the slopes between all pairs of points (the Theil-Sen estimator). Unlike a least-squares
     /// fit, it does not mistake yesterday's large import for a trend.
-    #[must_use]
-    pub fn growth_per_day(&self) -> Option<f64> {
-        let stored = |range| -> Vec<(u64, f64)> {
-            let points =
-                self.capacity(range).into_iter().filter_map(|(secs, point)| Some((secs, point?.stored)));
+    fn growth_per_day<T: Default>(&self, series: &Series<T>, mean: impl Fn(&T) -> f64) -> Option<f64> {
+        let recent = |range| -> Vec<(u64, f64)> {
+            let points = series.points(range, self.last_secs, |_, sums| mean(sums));
+            let points = points.into_iter().filter_map(|(secs, point)| Some((secs, point?)));
             points.filter(|(secs, _)| secs + FORECAST_SECS > self.last_secs).collect()
         };
         let span = |points: &[(u64, f64)]| Some(points.last()?.0 - points.first()?.0);
-        let mut points = stored(Range::Month);
+        let mut points = recent(Range::Month);
         if span(&points)? < Range::Day.secs() {
-            points = stored(Range::Day);
+            points = recent(Range::Day);
         }
         span(&points).filter(|span| *span >= FORECAST_MIN_SECS)?;
         let points: Vec<_> = points.iter().step_by(points.len().div_ceil(FORECAST_POINTS)).collect();
@@ -379,12 +423,33 @@ mod tests {
     fn the_forecast_needs_an_hour_and_ignores_a_single_import() {
         let mut history = History::default();
         (0..12).for_each(|step| history.record(&sample(step * 300, step, 0.0)));
-        assert_eq!(history.growth_per_day(), None);
+        assert_eq!(history.growth().stored, None);
         history.record(&sample(3600, 12, 0.0));
-        assert_eq!(history.growth_per_day().map(f64::round), Some(288.0));
+        assert_eq!(history.growth().stored.map(f64::round), Some(288.0));
 
         let import = |hour| if hour > 13 * 24 { 1_000_000 } else { 0 };
         (2..14 * 24).for_each(|hour| history.record(&sample(hour * 3600, hour * 10 + import(hour), 0.0)));
-        assert_eq!(history.growth_per_day().map(f64::round), Some(240.0));
+        assert_eq!(history.growth().stored.map(f64::round), Some(240.0));
+    }
+
+    #[test]
+    fn each_drive_has_a_forecast_for_its_history_memory() {
+        let drive = |id, used| Drive {
+            id,
+            history_memory: Some(api::v1::HistoryMemory { used, limit: 1000, ..Default::default() }),
+            ..Drive::default()
+        };
+        let mut history = History::default();
+        for hour in 0..=48 {
+            let drives = [drive(1, hour * 10), drive(2, 500)];
+            let drives =
+                drives.map(|drive| api::v1::DriveSample { drive: Some(drive), ..Default::default() });
+            history.record(&ClusterSample { drives: drives.into(), ..sample(hour * 3600, 0, 0.0) });
+        }
+        let days = |mut drive: Drive| {
+            history.growth().add_forecast(&mut drive);
+            drive.history_memory?.days_until_short.map(f64::round)
+        };
+        assert_eq!([drive(1, 320), drive(1, 900), drive(2, 500)].map(days), [Some(2.0), Some(0.0), None]);
     }
 }

@@ -104,6 +104,11 @@ impl Cluster {
             let id = DriveId(drive.id).to_string();
             (vec![("node", drive.node_name.clone()), ("drive", id), ("path", drive.path.clone())], drive)
         });
+        let forecasts = drives.clone().filter_map(|(labels, drive)| {
+            Some((labels, FloatGauge(drive.history_memory.as_ref()?.days_until_short? * 86_400.0)))
+        });
+        let help = "Forecast of the time until the drive is short of history memory";
+        page.add_family("blockd_drive_history_memory_short_in_seconds", help, forecasts);
         let mut each = page.group(drives);
         each.gauge("blockd_drive_up", "1 if the drive and its host are up", |drive| {
             u64::from(matches!(drive.state(), v1::DriveState::Up | v1::DriveState::Draining))

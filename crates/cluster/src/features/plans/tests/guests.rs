@@ -247,3 +247,41 @@ fn a_project_beyond_its_quota_cannot_collect_the_snapshots_of_former_plans() {
     run_to(&mut fleet, 6);
     assert_eq!(fleet.state.snapshots_of(volume).count(), 2);
 }
+
+#[test]
+fn the_cost_of_a_plan_follows_the_measured_history_and_snapshots() {
+    const MIB: u64 = 1 << 20;
+    let (mut fleet, branch) = Fleet::with_guest(3, 16);
+    fleet.set_rewind("v", "24h");
+    fleet.until("a point", 100, |fleet| fleet.state.points_of(branch).count() == 1);
+    fleet.admin_delayed(crate::testing::requests::snapshot_request("v", "s")).unwrap();
+    fleet.run(proto::Span::secs(3600));
+    let rewind = |window| crate::testing::plans::rewind_plan("new", "guest:v", window);
+    assert_eq!(fleet.preview_plan(&rewind("1h")).cost.unwrap().unmeasured, ["v"]);
+
+    // In this hour, the history has collected 60 MiB, and the snapshot 10 MiB more.
+    while !fleet.measure("v", 1).unwrap().finished {
+        for (node, request) in std::mem::take(&mut fleet.measures) {
+            let mut totals = proto::space::UsageTotals::default();
+            if request.replicas.iter().any(|replica| replica.count_views) {
+                totals.chunks = 1;
+                totals.views.head.referenced = 16 * 256;
+                totals.views.unreferenced = 60 * 256;
+                totals.savings.snapshots = 10 * 256;
+            }
+            let measured = proto::space::MeasureResult { id: request.id, totals };
+            let message = proto::control::MetaRequest::Measured { node, measured };
+            fleet.send(node, crate::testing::fleet::Purpose::Other, message);
+        }
+        fleet.run(proto::Span::millis(100));
+    }
+    let hourly = snapshot_plan("new", "guest:v", "hourly", 24);
+    let both = v1::PlanSpec { rewind_ms: rewind("2h").rewind_ms, ..hourly.clone() };
+    for (spec, mib) in [(rewind("1h"), 70), (rewind("4h"), 280), (hourly, 240), (both, 360)] {
+        let cost = fleet.preview_plan(&spec).cost.unwrap();
+        assert!(cost.cluster_bytes.abs_diff(3 * mib * MIB) < mib * MIB / 20, "{mib} MiB: {cost:?}");
+        assert!(cost.data_bytes == 16 * MIB && cost.unmeasured.is_empty(), "{cost:?}");
+    }
+    fleet.run(proto::Span::secs(600));
+    assert_eq!(fleet.preview_plan(&rewind("1h")).cost.unwrap().unmeasured, ["v"]);
+}

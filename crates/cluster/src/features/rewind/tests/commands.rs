@@ -93,7 +93,7 @@ fn a_clone_outlasts_its_point() {
     let (mut world, _, branch) = World::with_volume(3, 16 * MIB);
     record(&mut world, &[branch]);
     world.admin(clone_op(branch, 1, "c", 16 * MIB)).unwrap();
-    assert!(world.internal(HistoryDrop { points: vec![(branch, g(1)).into()], for_drive: None }));
+    assert!(world.internal(HistoryDrop { points: vec![(branch, g(1)).into()], ..HistoryDrop::default() }));
     assert_eq!(world.retained(branch), [1]);
 }
 

@@ -4,6 +4,8 @@
 //! to those requests. Without a waiting write, only two things go, above `critical_percent`: the trash of a project that
 //! keeps more than its quota, and history that is older than an hour.
 //!
+//! `memory.rs` shortens histories for a drive that lacks history memory instead of space.
+//!
 //! # Invariants
 //!
 //! - Only a guest's write erases anything, never that of a restore, a drill or an import.
@@ -17,6 +19,7 @@
 //! - Nothing is erased if the write also needs a drive on which nothing can be freed.
 
 mod choice;
+pub(super) mod memory;
 mod order;
 
 use crate::core::calls::ids::ProposalKey;
@@ -360,7 +363,8 @@ fn excessive_trash(cx: &Context, drive: DriveId) -> BTreeSet<(LogIndex, VolumeId
 
 fn propose_cut(cx: &mut Context, drive: DriveId, points: Vec<(BranchId, Generation)>) {
     let points = points.into_iter().map(ViewId::from).collect();
-    cx.core.propose_internal(ProposalKey::Evict, HistoryDrop { points, for_drive: Some(drive) }.into());
+    let drop = HistoryDrop { points, for_drive: Some(drive), for_memory: None };
+    cx.core.propose_internal(ProposalKey::Evict, drop.into());
 }
 
 fn belongs_to_job(cx: &Context, volume: VolumeId, drives: &[DriveId]) -> bool {

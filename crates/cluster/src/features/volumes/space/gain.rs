@@ -21,6 +21,19 @@ pub(crate) struct Gain {
     pub is_final: bool,
 }
 
+/// The history memory that dropping a volume's rewind points frees on one drive.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct MemoryGain {
+    pub bytes: u64,
+    /// If false, `bytes` covers only the chunks that have been counted so far.
+    pub is_final: bool,
+}
+
+/// Names the measurement of a drive's memory. A volume's ID never has all of these bits.
+fn memory_request(drive: DriveId) -> RequestId {
+    RequestId((u128::from(drive.0) << 64) | u128::from(u64::MAX >> 1))
+}
+
 impl SpaceMeasurements {
     /// Starts or continues to measure these volumes on a drive, and returns the figures so far in the same order.
     ///
@@ -43,12 +56,11 @@ impl SpaceMeasurements {
                     | u128::from(spared_from_ms.is_some()),
             );
             if running < CONCURRENT_MAX && !self.all.contains_key(&request) {
-                let mut measurement = Measurement {
-                    only: Some(drive),
-                    has_client: false,
-                    ..Measurement::new(state, request, volume, now)
-                };
-                measurement.add_points(state, spared_from_ms);
+                let mut measurement = Measurement::on_drive(state, request, volume, drive, now);
+                if let Some(from_ms) = spared_from_ms {
+                    measurement.add_spared_points(state, from_ms);
+                }
+                measurement.add_baseline(state);
                 self.all.insert(request, measurement);
                 running += 1;
             }
@@ -62,6 +74,31 @@ impl SpaceMeasurements {
         gains
     }
 
+    /// Starts or continues to measure the memory of a volume's points before the uptime `spared_from_ms`. Each drive has
+    /// one such measurement, so a change of the volume needs [`forget_memory_gain`](Self::forget_memory_gain) first.
+    pub(crate) fn memory_gain(
+        &mut self,
+        state: &MetaState,
+        now: Time,
+        drive: DriveId,
+        volume: VolumeId,
+        spared_from_ms: u64,
+    ) -> MemoryGain {
+        let request = memory_request(drive);
+        let measurement = self.all.entry(request).or_insert_with(|| {
+            let mut measurement = Measurement::on_drive(state, request, volume, drive, now);
+            measurement.add_spared_points(state, spared_from_ms);
+            measurement
+        });
+        measurement.polled_at = now;
+        let bytes = measurement.branches.iter().map(|usage| usage.savings.memory).sum();
+        MemoryGain { bytes, is_final: measurement.is_done() }
+    }
+
+    pub(crate) fn forget_memory_gain(&mut self, drive: DriveId) {
+        self.all.remove(&memory_request(drive));
+    }
+
     /// Discards the figures of a drive, because they are outdated.
     pub(crate) fn forget_gains(&mut self, drive: DriveId) {
         self.all.retain(|_, measurement| measurement.only != Some(drive));
@@ -69,14 +106,28 @@ impl SpaceMeasurements {
 }
 
 impl Measurement {
-    /// Adds the spared points and the baseline to the views that are counted.
-    fn add_points(&mut self, state: &MetaState, spared_from_ms: Option<u64>) {
+    fn on_drive(
+        state: &MetaState,
+        request: RequestId,
+        volume: VolumeId,
+        drive: DriveId,
+        now: Time,
+    ) -> Measurement {
+        Measurement { only: Some(drive), has_client: false, ..Measurement::new(state, request, volume, now) }
+    }
+
+    /// Adds the points from the uptime `from_ms` on to the views that are counted.
+    fn add_spared_points(&mut self, state: &MetaState, from_ms: u64) {
         for usage in &mut self.branches {
-            if let Some(from_ms) = spared_from_ms {
-                let spared =
-                    state.points_of(usage.branch).rev().take_while(|(_, point)| point.uptime_ms >= from_ms);
-                spared.for_each(|((_, generation), _)| usage.kept.insert(generation));
-            }
+            let spared =
+                state.points_of(usage.branch).rev().take_while(|(_, point)| point.uptime_ms >= from_ms);
+            spared.for_each(|((_, generation), _)| usage.kept.insert(generation));
+        }
+    }
+
+    /// Adds the baseline to the views that are counted.
+    fn add_baseline(&mut self, state: &MetaState) {
+        for usage in &mut self.branches {
             if usage.named
                 && let Some(((_, oldest), _)) = state.points_of(usage.branch).next()
                 && !usage.kept.contains(oldest)

@@ -1,6 +1,6 @@
 //! Measures the space used by a volume and its snapshots, for `blockctl volume show --space`.
 //!
-//! The nodes count the extents of their replicas, and the leader adds up the results. All branches of the
+//! The nodes count the pages of their replicas, and the leader adds up the results. All branches of the
 //! volume are included, also those that a rollback replaced. Each branch is processed in batches of chunks,
 //! using the configurations that are current when the batch starts. Every replica on a drive that is up
 //! contributes to the raw totals. One in-sync replica per chunk also breaks its usage down by view (the head
@@ -15,6 +15,7 @@
 //! - A measurement finishes even if nodes do not respond.
 
 pub(super) mod gain;
+pub(super) mod holdings;
 pub(super) mod surplus;
 
 use crate::features::projects::project_of_volume;
@@ -22,9 +23,9 @@ use crate::registry::Context;
 use crate::state::MetaState;
 use crate::stored::Branch;
 use proto::control::WatchUpdate;
-use proto::limits::EXTENT;
-use proto::message::{Usage, ViewUsage};
-use proto::space::{MeasureId, MeasureRequest, MeasureResult, MeasuredReplica};
+use proto::limits::BLOCK;
+use proto::message::Usage;
+use proto::space::{MeasureId, MeasureRequest, MeasureResult, MeasuredReplica, Savings, Survivors};
 use proto::{
     BranchId, ChunkIndex, CommitIndex, Configuration, DriveId, Generation, Generations, Member, NodeId,
     RequestId, Span, Time, VolumeId,
@@ -49,6 +50,7 @@ const BATCH_CHUNKS_MAX: u64 = 1024;
 #[derive(Debug, Default)]
 pub(super) struct SpaceMeasurements {
     all: BTreeMap<RequestId, Measurement>,
+    holdings: BTreeMap<VolumeId, holdings::Holdings>,
 }
 
 #[derive(Debug)]
@@ -83,7 +85,7 @@ struct Measurement {
     pending: BTreeMap<NodeId, PendingRequest>,
 }
 
-/// The usage of one branch as counted so far, in extents.
+/// The usage of one branch as counted so far, in pages.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct BranchUsage {
     branch: BranchId,
@@ -94,7 +96,9 @@ struct BranchUsage {
     named: bool,
     /// The usage of one copy, by view.
     views: Usage,
-    /// The extents used by all counted replicas.
+    /// What the removal of views would free in one copy.
+    savings: Savings,
+    /// The pages used by all counted replicas.
     taken: u64,
     /// The part of `taken` that no view references.
     unseen: u64,
@@ -121,6 +125,7 @@ impl BranchUsage {
             kept: state.retained_without_history(branch),
             named: state.is_named(branch),
             views: Usage::default(),
+            savings: Savings::default(),
             taken: 0,
             unseen: 0,
             replicas: 0,
@@ -217,6 +222,11 @@ impl Measurement {
         self.len = left.min(batch_chunks(row, self.chunk, counted.taken));
         self.part += 1;
         let id = MeasureId { request: self.request, started_at: self.begun, part: self.part };
+        let survivors = if self.has_client {
+            survivors(state, counted.branch, &counted.kept)
+        } else {
+            Survivors::default()
+        };
         for (chunk, c) in chunks.range(self.chunk..self.chunk + self.len) {
             // A chunk whose records do not exist yet uses no space.
             if c.number.0 == 0 {
@@ -235,6 +245,7 @@ impl Measurement {
                     retained: counted.kept.clone(),
                     has_volume: counted.named,
                     replicas: Vec::new(),
+                    survivors: survivors.clone(),
                 };
                 let fresh = || PendingRequest {
                     request: new_request(),
@@ -263,18 +274,32 @@ impl Measurement {
         let counted_there = u64::from(sums.replicas);
         counted.add_missing(o.chunks.saturating_sub(sums.chunks), requested.saturating_sub(counted_there));
         counted.views.add(&sums.views);
+        counted.savings.add(&sums.savings);
         counted.taken += sums.allocated;
         counted.unseen += sums.unreferenced;
         counted.replicas += counted_there;
     }
 }
 
-/// Returns the number of chunks in the next full batch, after `extents` have been found in `chunks_done` chunks.
-fn batch_chunks(row: &Branch, chunks_done: u32, extents: u64) -> u32 {
+/// Returns the views of a branch that remain when its snapshots are deleted. `kept` are those besides the points.
+fn survivors(state: &MetaState, branch: BranchId, kept: &Generations) -> Survivors {
+    let is_required = |generation: &Generation| {
+        let key = (branch, *generation);
+        state.index().forks.contains_key(&key)
+            || state.snapshots().get(&key).is_none_or(|row| row.is_hidden())
+    };
+    Survivors {
+        required: kept.iter().filter(is_required).collect(),
+        points: state.points_of(branch).map(|((_, generation), _)| generation).collect(),
+    }
+}
+
+/// Returns the number of chunks in the next full batch, after `pages` have been found in `chunks_done` chunks.
+fn batch_chunks(row: &Branch, chunks_done: u32, pages: u64) -> u32 {
     let covered = u64::from(chunks_done) << row.geometry.chunk_shift;
-    let is_sparse = extents < covered / proto::limits::EXTENT as u64 / (SPARSE_BATCH_BYTES / BATCH_BYTES);
-    let bytes = if is_sparse { SPARSE_BATCH_BYTES } else { BATCH_BYTES };
-    u32::try_from((bytes >> row.geometry.chunk_shift).min(BATCH_CHUNKS_MAX)).expect("the maximum is small")
+    let is_sparse = bytes(pages) < covered / (SPARSE_BATCH_BYTES / BATCH_BYTES);
+    let batch = if is_sparse { SPARSE_BATCH_BYTES } else { BATCH_BYTES };
+    u32::try_from((batch >> row.geometry.chunk_shift).min(BATCH_CHUNKS_MAX)).expect("the maximum is small")
 }
 
 /// Chooses the replica that counts a chunk by view: an in-sync one on a drive that is up. The choice rotates
@@ -317,11 +342,14 @@ impl SpaceMeasurements {
                 all.insert(request, Measurement::new(state, request, volume, cx.core.now));
             }
         }
+        let space = view(state, volume, all.get(&request));
         if let Some(measurement) = all.get_mut(&request) {
             measurement.polled_at = cx.core.now;
-            measurement.result_delivered = measurement.is_done();
+            if !std::mem::replace(&mut measurement.result_delivered, space.finished) && space.finished {
+                self.remember(cx, volume, &space);
+            }
         }
-        view(state, volume, all.get(&request))
+        space
     }
 
     /// Adds the counts that a node has sent.
@@ -391,6 +419,9 @@ fn view(state: &MetaState, volume: VolumeId, measurement: Option<&Measurement>) 
         view.allocated += bytes(usage.views.total);
         view.saved += bytes(usage.views.saved);
         view.allocated_all += bytes(usage.taken);
+        view.snapshots_total += bytes(usage.savings.snapshots);
+        view.snapshots_freed +=
+            bytes(usage.savings.snapshots.saturating_sub(usage.savings.snapshots_in_history));
         if state.points_of(usage.branch).next().is_some() {
             view.history += bytes(usage.views.unreferenced);
             view.history_all += bytes(usage.unseen);
@@ -399,7 +430,7 @@ fn view(state: &MetaState, volume: VolumeId, measurement: Option<&Measurement>) 
             view.reclaimable_all += bytes(usage.unseen);
         }
         if view.finished {
-            let one = |g| view_space(state, volume, (usage.branch, g), usage.views.view(g));
+            let one = |generation| view_space(state, volume, usage, generation);
             view.snapshots.extend(usage.kept.iter().map(one));
         }
     }
@@ -409,26 +440,30 @@ fn view(state: &MetaState, volume: VolumeId, measurement: Option<&Measurement>) 
 fn view_space(
     state: &MetaState,
     volume: VolumeId,
-    key: (BranchId, Generation),
-    usage: ViewUsage,
+    counted: &BranchUsage,
+    generation: Generation,
 ) -> v1::SnapshotSpace {
+    let key = (counted.branch, generation);
+    let usage = counted.views.view(generation);
     let named = state.snapshots().get(&key).filter(|s| !s.is_hidden());
     let clones = state.clones_of(key);
     let of_volume = |b: &BranchId| state.branches().get(b).is_some_and(|b| b.volume == volume);
     let rollback_base = state.index().forks.get(&key).is_some_and(|forks| forks.iter().any(of_volume));
     let exclusive = bytes(usage.exclusive);
+    let in_history = bytes(counted.savings.exclusive_in_history.get(&generation).copied().unwrap_or(0));
+    let is_freed = named.is_some() && clones.is_empty() && !rollback_base;
     v1::SnapshotSpace {
         name: named.map(|s| s.name.clone()).unwrap_or_default(),
         branch: key.0.0,
         generation: key.1.0,
         referenced: bytes(usage.referenced),
         exclusive,
-        freed_by_delete: if named.is_some() && clones.is_empty() && !rollback_base { exclusive } else { 0 },
+        freed_by_delete: if is_freed { exclusive.saturating_sub(in_history) } else { 0 },
         clones,
         rollback_base,
     }
 }
 
-fn bytes(extents: u64) -> u64 {
-    extents.saturating_mul(EXTENT as u64)
+fn bytes(pages: u64) -> u64 {
+    pages.saturating_mul(BLOCK as u64)
 }

@@ -90,11 +90,11 @@ fn advance(cx: &mut Context, spaces: &mut SpaceMeasurements, volume: VolumeId) -
         return false;
     }
     // Quotas count uncompressed bytes, so that a project cannot exceed its quota by turning compression off.
-    let extents = measurement
+    let pages = measurement
         .branches
         .iter()
         .map(|usage| usage.views.uncompressed(usage.views.total.saturating_sub(usage.views.unreferenced)));
-    let surplus = bytes(extents.sum()).saturating_sub(state.size_of(volume));
+    let surplus = bytes(pages.sum()).saturating_sub(state.size_of(volume));
     if surplus != projects::surplus(state, volume) {
         cx.core.propose_internal(ProposalKey::Surplus(volume), SurplusSet { volume, bytes: surplus }.into());
         return false;

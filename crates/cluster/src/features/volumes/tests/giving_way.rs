@@ -5,7 +5,7 @@ use crate::testing::fleet::{Fleet, Purpose, drive};
 use crate::testing::requests::{delete_request, delete_snapshot_request, snapshot_request};
 use errors::ErrorCode;
 use proto::control::{MetaRequest, MetaResponse};
-use proto::limits::EXTENT;
+use proto::limits::BLOCK;
 use proto::message::{Usage, ViewUsage};
 use proto::space::{MeasureRequest, MeasureResult, UsageTotals};
 use proto::{BranchId, NodeId, Span};
@@ -103,11 +103,11 @@ impl Site {
             .iter()
             .find(|(branch, _)| *branch == request.branch)
             .expect("only known branches are counted");
-        let extents = |bytes| bytes / EXTENT as u64;
-        let mut usage = Usage { total: extents(self.stored((branch, shape))), ..Usage::default() };
-        usage.head.referenced = extents(shape.per_point + shape.new_data);
+        let pages = |bytes| bytes / BLOCK as u64;
+        let mut usage = Usage { total: pages(self.stored((branch, shape))), ..Usage::default() };
+        usage.head.referenced = pages(shape.per_point + shape.new_data);
         for ((_, generation), _) in self.fleet.state.points_of(branch) {
-            let exclusive = extents(shape.per_point);
+            let exclusive = pages(shape.per_point);
             if request.retained.contains(generation) {
                 usage.views.push(ViewUsage { generation, referenced: exclusive, exclusive });
             } else {

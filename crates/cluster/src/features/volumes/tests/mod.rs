@@ -5,6 +5,7 @@ mod consolidate;
 mod copies;
 mod flatten;
 mod giving_way;
+mod history_memory;
 mod imports;
 mod lost_data;
 mod shrink;

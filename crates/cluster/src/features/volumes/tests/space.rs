@@ -10,7 +10,7 @@ use crate::testing::requests::{
 };
 use proptest::prelude::*;
 use proto::control::MetaRequest;
-use proto::limits::EXTENT;
+use proto::limits::BLOCK;
 use proto::message::{Usage, ViewUsage};
 use proto::space::{MeasureRequest, MeasureResult, MeasuredReplica, UsageTotals};
 use proto::{BranchId, ChunkIndex, Generation, NodeId, RequestId, Span};
@@ -42,7 +42,7 @@ fn usage(order: &MeasureRequest, r: &MeasuredReplica) -> Usage {
         ViewUsage::default()
     };
     let unreferenced = r.drive.0 % 7;
-    Usage { total: 2 * n + kept.len() as u64 + unreferenced, unreferenced, views: kept, head }
+    Usage { total: 2 * n + kept.len() as u64 + unreferenced, unreferenced, saved: 0, views: kept, head }
 }
 
 /// Computes a node's result for `order`.
@@ -100,19 +100,25 @@ fn expected(fleet: &Fleet, name: &str) -> v1::VolumeSpace {
                     started_at: proto::CommitIndex(0),
                     part: 0,
                 };
-                let order =
-                    MeasureRequest { id, branch, retained: kept.clone(), has_volume, replicas: vec![] };
+                let order = MeasureRequest {
+                    id,
+                    branch,
+                    retained: kept.clone(),
+                    has_volume,
+                    replicas: vec![],
+                    survivors: Default::default(),
+                };
                 let u = usage(&order, &replica);
                 v.replicas += 1;
-                v.allocated_all += u.total * EXTENT as u64;
-                v.reclaimable_all += u.unreferenced * EXTENT as u64;
+                v.allocated_all += u.total * BLOCK as u64;
+                v.reclaimable_all += u.unreferenced * BLOCK as u64;
                 if at == 0 {
-                    v.referenced += u.head.referenced * EXTENT as u64;
-                    v.exclusive += u.head.exclusive * EXTENT as u64;
+                    v.referenced += u.head.referenced * BLOCK as u64;
+                    v.exclusive += u.head.exclusive * BLOCK as u64;
                     for view in u.views {
                         let sums = of_views.entry((branch, view.generation)).or_default();
-                        sums.0 += view.referenced * EXTENT as u64;
-                        sums.1 += view.exclusive * EXTENT as u64;
+                        sums.0 += view.referenced * BLOCK as u64;
+                        sums.1 += view.exclusive * BLOCK as u64;
                     }
                 }
             }

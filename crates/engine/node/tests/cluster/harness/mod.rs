@@ -259,6 +259,7 @@ impl Cluster {
                 boot_id,
                 seed,
                 new_cipher,
+                host_memory: 0,
             },
             host.has_spare_shard,
             now,

@@ -84,7 +84,7 @@ fn a_discard_over_a_snapshot_needs_no_extent_and_survives_crashes() {
     let runs: Vec<_> = runs.iter().map(|r| (r.state, r.count)).collect();
     assert_eq!(runs, [(BlockState::Zero, 16), (BlockState::Absent, 1)]);
     let usage = super::counted_usage(&bench, &[1], usize::MAX);
-    assert_eq!((usage.total, usage.head.referenced, usage.views[0].exclusive), (1, 0, 1));
+    assert_eq!((usage.total, usage.head.referenced, usage.views[0].exclusive), (16, 0, 16));
     assert_eq!(
         reported(&mut bench),
         [(0, g(2), Version::new(Epoch(1), 2)), (0, g(1), Version::new(Epoch(1), 1))]

@@ -117,7 +117,7 @@ impl Model {
         );
         let usage = super::counted_usage(bench, &Vec::from_iter(self.kept.iter().copied()), usize::MAX);
         assert_eq!((usage.total, usage.unreferenced), (super::expected_usage(bench, &[]).total, 0));
-        assert_eq!(bench.store.usage().used_bytes.div_ceil(65536), usage.total);
+        assert_eq!(bench.store.usage().used_bytes, usage.total * 4096);
     }
 }
 

@@ -163,17 +163,16 @@ fn expected_usage(bench: &Bench, kept: &[u32]) -> Usage {
             }
         }
     }
-    let extents = |counts: &dyn Fn(&BTreeSet<u32>) -> bool| {
-        pages.iter().filter(|views| counts(views)).count().div_ceil(16) as u64
-    };
+    let count =
+        |counts: &dyn Fn(&BTreeSet<u32>) -> bool| pages.iter().filter(|views| counts(views)).count() as u64;
     let of = |number: &u32| ViewUsage {
         generation: g(*number),
-        referenced: extents(&|views| views.contains(number)),
-        exclusive: extents(&|views| views.len() == 1 && views.contains(number)),
+        referenced: count(&|views| views.contains(number)),
+        exclusive: count(&|views| views.len() == 1 && views.contains(number)),
     };
     Usage {
-        total: extents(&|_| true),
-        unreferenced: extents(&BTreeSet::is_empty),
+        total: count(&|_| true),
+        unreferenced: count(&BTreeSet::is_empty),
         saved: 0,
         head: of(&0),
         views: kept.iter().map(of).collect(),

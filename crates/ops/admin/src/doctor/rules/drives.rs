@@ -63,6 +63,7 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
         format!("{up} of {all} up, {smart} with SMART data{}", slowest.unwrap_or_default()),
     );
     check_capacity(evidence, report);
+    forecast_history_memory(evidence, report);
 }
 
 fn name(drive: &Drive) -> String {
@@ -221,6 +222,33 @@ fn forecasts(capacity: &CapacitySummary) -> impl Iterator<Item = Finding> {
             .remedy("add drives to the other hosts, or free space")
     });
     filling.into_iter().chain(no_rebuild)
+}
+
+/// Warns of the drives that will be short of history memory, before the leader's own check does. The forecast alone
+/// is not enough, because a new rewind history grows only until it has its length.
+fn forecast_history_memory(evidence: &Evidence, report: &mut Report) {
+    let code = health_codes::DRIVE_HISTORY_MEMORY_LOW;
+    for (drive, _) in evidence.drives() {
+        let scope = Scope::Drive(drive.id);
+        if let Some(memory) = &drive.history_memory
+            && let Some(days) = memory.days_until_short
+            && days < FORECAST_DAYS
+            && memory.used >= memory.limit / 2
+            && !report.has(code, &scope)
+        {
+            let summary = format!("{} will be short of history memory in {days:.1} days", name(drive));
+            let [used, limit, share] = [memory.used, memory.limit, memory.volume_bytes].map(format_size);
+            let volume = &memory.volume;
+            let finding = Finding::new(Area::Capacity, code, summary)
+                .about(Rank::Independent, scope)
+                .cause(format!("it uses {used} of {limit}, and volume {volume} takes {share}"))
+                .remedy(format!(
+                    "keep fewer snapshots or less rewind of {volume}, raise the setting history_memory, or add drives"
+                ))
+                .next(format!("blockctl volume show {volume} --space"));
+            report.findings.push(finding);
+        }
+    }
 }
 
 /// Tells an unbalanced drive from a cluster that needs more space.

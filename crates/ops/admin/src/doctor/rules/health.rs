@@ -96,6 +96,7 @@ fn classify(code: &str) -> (Area, Rank) {
         health_codes::DRIVE_FULL => (Area::Capacity, Rank::Drive),
         health_codes::DRIVE_NEARLY_FULL
         | health_codes::DRIVE_USAGE_HIGH
+        | health_codes::DRIVE_HISTORY_MEMORY_LOW
         | health_codes::CLUSTER_NO_DRIVES => (Area::Capacity, Rank::Independent),
         health_codes::CLUSTER_OVERCOMMITTED => (Area::Capacity, Rank::Advice),
         health_codes::METADATA_FEW_SERVERS | health_codes::ALERT_UNDELIVERED => (Area::Quorum, Rank::Advice),

@@ -52,7 +52,7 @@ fn check_memory(evidence: &Evidence, report: &mut Report) -> Option<String> {
             let finding = Finding::new(Area::Hosts, health_codes::HOST_MEMORY_LOW, summary)
                 .about(Rank::Independent, Scope::Node(node.node))
                 .cause(format!("full drives need about {needed}, and the host has {total}"))
-                .remedy("add memory, lower the setting block_map, or move a drive to another host");
+                .remedy("add memory, lower the setting block_map or history_memory, or move a drive to another host");
             report.findings.push(finding);
         }
     }

@@ -424,6 +424,27 @@ fn a_full_drive_is_balanced_only_if_its_replicas_can_move() {
 }
 
 #[test]
+fn a_shortage_of_history_memory_is_forecast_once_half_of_it_is_in_use() {
+    let mut evidence = healthy();
+    let mut codes = |used, days_until_short| {
+        let memory = api::v1::HistoryMemory {
+            used,
+            limit: 100,
+            volume: "db".into(),
+            volume_bytes: 40,
+            days_until_short,
+        };
+        evidence.sample.drives[0].drive.as_mut().unwrap().history_memory = Some(memory);
+        evidence.codes()
+    };
+    for (used, days) in [(49, Some(1.0)), (60, Some(14.0)), (60, None)] {
+        assert!(codes(used, days).is_empty(), "{used} {days:?}");
+    }
+    assert_eq!(codes(60, Some(3.0)), ["DRIVE_HISTORY_MEMORY_LOW"]);
+    assert_eq!(next(&evidence.verdict()), (None, "blockctl volume show db --space"));
+}
+
+#[test]
 fn the_odd_clock_is_named_even_if_it_is_the_leaders() {
     let mut evidence = healthy();
     evidence.sample.nodes[3].clock_offset_ms = -4000;
