@@ -12,8 +12,9 @@ use store::Store;
 use store::event::Event;
 use store::format::entry;
 use store::format::header::Header;
+use store::format::packing::{Codec, Frame};
 use store::format::superblock::Superblock;
-use store::layout::{Layout, Pages};
+use store::layout::{Layout, Page, Pages};
 use store::view::BlockView;
 
 #[allow(dead_code, reason = "the store's tests use the rest of this shared module")]
@@ -53,6 +54,30 @@ pub fn entries(data: &[u8]) {
     let _ = entry::parse(data, &test_superblock().layout);
 }
 
+/// Compresses a block that is made from the input, and then damages its frame as the input directs. The intact frame
+/// must decode to the block wherever it lies in its pages, and the damaged one to a whole block or to nothing.
+pub fn frames(data: &[u8]) {
+    let ([start, changes], rest) = split_prefix(data);
+    let (damage, text) = rest.split_at(rest.len().min(usize::from(changes) * 3));
+    let mut block = Vec::from_iter(text.iter().copied().cycle().take(BLOCK));
+    block.resize(BLOCK, 0);
+
+    let mut codec = Codec::default();
+    let offset = u16::from(start) * 16;
+    let mut pages = vec![0; offset.into()];
+    codec.encode(&block, &mut pages);
+    let length = u16::try_from(pages.len()).unwrap() - offset;
+    let second = (pages.len() > BLOCK).then(Page::default);
+    let frame = Frame { first: Page::default(), second, offset, length, block: 0 };
+    pages.resize(2 * BLOCK, 0);
+    assert_eq!(codec.decode(frame, &pages[..BLOCK], &pages[BLOCK..]).unwrap().bytes(), block);
+
+    for change in damage.chunks_exact(3) {
+        pages[usize::from(offset + u16::from_le_bytes([change[0], change[1]]) % length)] ^= change[2];
+    }
+    assert!(codec.decode(frame, &pages[..BLOCK], &pages[BLOCK..]).is_none_or(|found| found.len() == BLOCK));
+}
+
 /// The number of blocks written to the test drive.
 const BLOCKS: u32 = 96;
 /// The number of write rounds. Each round writes different contents.
@@ -65,7 +90,7 @@ fn content(block: u32, round: u8) -> Payload {
     page.freeze()
 }
 
-/// Returns a drive with homes, loose blocks and a journal to replay, as a process crash would leave it.
+/// Returns a drive with plain and packed homes, loose blocks and a journal to replay, as a process crash would leave it.
 fn test_drive() -> &'static Medium {
     static DRIVE_IMAGE: OnceLock<Medium> = OnceLock::new();
     DRIVE_IMAGE.get_or_init(|| {
@@ -78,11 +103,32 @@ fn test_drive() -> &'static Medium {
             }
             b.request(0, bench::scope(), Request::Flush);
             if round < ROUNDS {
+                if round == 2 {
+                    pack(&mut b);
+                    // This gives the last extent a plain home again.
+                    seq += 1;
+                    let blocks =
+                        (BLOCKS - 16..BLOCKS).map(|block| content(block, 2 - u8::from(block % 2 == 1)));
+                    let bytes = Vec::from_iter(blocks.flat_map(|block| block.bytes().to_vec()));
+                    b.write_payload(seq, BLOCKS - 16, Payload::copy_of(&bytes));
+                }
                 b.pass(proto::Span::secs(5));
             }
         }
         b.medium
     })
+}
+
+/// Turns compression on, and waits until all data is packed.
+fn pack(b: &mut Bench) {
+    let mut request =
+        crate::common::create(proto::Geometry { size: 16 << 20, chunk_shift: 24 }, None, 1, &[7]);
+    if let Request::Create { info, .. } = &mut request {
+        info.label = crate::common::label(true, 1);
+    }
+    b.request(1, bench::scope(), request);
+    b.pass(proto::Span::secs(5));
+    assert_eq!(b.store.usage().packed_layers, u64::from(BLOCKS / 16));
 }
 
 /// Flips bits in blocks, zeroes them or misplaces them. The drive must mount or report a failure, and every
@@ -232,9 +278,8 @@ fn salvage(medium: Medium) -> Vec<(u32, u8)> {
     for block in 0..BLOCKS {
         let seen = b.store.block(bench::BRANCH, ChunkIndex(0), block, View::Head, &b.medium);
         let Some((BlockView::Data(checksum), _)) = seen else { continue };
-        let at = b.store.bytes_at(bench::BRANCH, ChunkIndex(0), block, View::Head);
-        let Some(at) = at else { continue };
-        let bytes = b.medium.get(at, 1);
+        let bytes = b.store.read_block(bench::BRANCH, ChunkIndex(0), block, View::Head, &b.medium);
+        let Some(bytes) = bytes else { continue };
         if Checksum::of(params(1, 11).cluster, bytes.bytes()) == checksum {
             found.push((block, round_of(block, bytes.bytes())));
         }

@@ -32,6 +32,7 @@ pub const TARGETS: &[Target] = &[
     ("superblock", drive::superblock),
     ("journal-entries", drive::entries),
     ("drive", drive::damaged),
+    ("packed-frames", drive::frames),
     ("pages", drive::tampered_pages),
     ("batches", drive::tampered_batches),
     ("command-line", text::command_line),

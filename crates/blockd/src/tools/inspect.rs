@@ -12,7 +12,8 @@ use shard::device::Drive;
 use shard::device::slices::{self, Reader};
 use std::collections::BTreeMap;
 use std::io;
-use store::format::log::{FIRST_SPARSE, LogRecord};
+use store::format::layout::{FIRST_PACKED, FIRST_SPARSE};
+use store::format::log::LogRecord;
 use store::format::slot::{BranchRecord, ReplicaRecord, RetentionWindow, Slot, ZeroWindow};
 use store::format::superblock::Superblock;
 use store::inspect::ReadFn;
@@ -196,7 +197,7 @@ impl Table {
             };
             let [layers, homes, loose_blocks] = per_branch.entry(branch).or_default();
             *layers += 1;
-            *homes += usize::from(*number < FIRST_SPARSE);
+            *homes += usize::from(*number < FIRST_PACKED);
             *loose_blocks += loose;
         }
         let branches = per_branch.iter().map(|(branch, [layers, homes, loose_blocks])| {
@@ -204,7 +205,8 @@ impl Table {
         });
         json!({
             "extents": superblock.layout.extents,
-            "used": self.layers.range(..FIRST_SPARSE).count(),
+            "used": self.layers.range(..FIRST_PACKED).count(),
+            "packed_layers": self.layers.range(FIRST_PACKED..FIRST_SPARSE).count(),
             "loose_blocks": self.layers.values().map(|(_, loose)| loose).sum::<usize>(),
             "branches": Vec::from_iter(branches),
             "damaged_pages": self.damaged,

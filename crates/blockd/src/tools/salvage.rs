@@ -317,27 +317,50 @@ impl Source {
         };
         let mut blocks = describe(self);
         let lost = (first..).zip(&blocks).filter(|(_, (state, _))| *state == CHECKSUM_LOST);
-        let homes = BTreeSet::from_iter(lost.filter_map(|(block, _)| {
-            let offset = self.store.bytes_at(level.branch, chunk, block, level.view)?;
-            let generation = self.store.generation(level.branch, chunk, block, level.view)?;
-            Some((offset - u64::from(block - first) * BLOCK as u64, generation))
-        }));
-        for (home, generation) in homes {
-            let data = read(&self.file, home, BLOCKS).freeze();
-            let whole: Row = std::array::from_fn(|index| Checksum::of(cluster, data.block(index)).0);
-            // If the cleaner has created the home, the row has zeroes for the pages that were never written.
-            let mut partial = whole;
-            for ((block, offset), checksum) in (first..).zip((home..).step_by(BLOCK)).zip(&mut partial) {
-                if self.store.bytes_at(level.branch, chunk, block, View::At(generation)) != Some(offset) {
-                    *checksum = 0;
-                }
-            }
-            for row in [whole, partial] {
+        let mut homes = BTreeMap::new();
+        for (block, _) in lost {
+            let generation = self.store.generation(level.branch, chunk, block, level.view);
+            homes.extend(generation.map(|generation| (generation, block)));
+        }
+        for (generation, block) in homes {
+            for row in self.possible_rows(cluster, (level.branch, chunk), block, generation) {
                 let pairs = blocks.iter_mut().zip(describe(&Recomputed(row)));
                 pairs.filter(|(old, _)| old.0 == CHECKSUM_LOST).for_each(|(old, new)| *old = new);
             }
         }
         blocks
+    }
+
+    /// Computes the rows of checksums that the home of `block` in `generation` may have had. The store accepts only
+    /// the one that matches the layer's digest.
+    fn possible_rows(
+        &self,
+        cluster: ClusterId,
+        (branch, chunk): (BranchId, ChunkIndex),
+        block: u32,
+        generation: Generation,
+    ) -> Vec<Row> {
+        if let Some(frames) =
+            self.store.read_frames(branch, chunk, block / BLOCKS_PER_EXTENT, generation, self)
+        {
+            let checksum = |data: &Payload| Checksum::of(cluster, data.bytes()).0;
+            return vec![std::array::from_fn(|index| frames[index].as_ref().map_or(0, checksum))];
+        }
+
+        let locate = |block| self.store.location(branch, chunk, block, View::At(generation));
+        let Some(offset) = locate(block) else { return Vec::new() };
+        let first = block - block % BLOCKS_PER_EXTENT;
+        let home = offset - u64::from(block - first) * BLOCK as u64;
+        let data = read(&self.file, home, BLOCKS).freeze();
+        let whole: Row = std::array::from_fn(|index| Checksum::of(cluster, data.block(index)).0);
+        // If the cleaner has created the home, the row has zeroes for the pages that were never written.
+        let mut partial = whole;
+        for ((block, offset), checksum) in (first..).zip((home..).step_by(BLOCK)).zip(&mut partial) {
+            if locate(block) != Some(offset) {
+                *checksum = 0;
+            }
+        }
+        vec![whole, partial]
     }
 }
 
@@ -539,7 +562,7 @@ impl Salvage {
         buf.bytes_mut().fill(0);
         let locate = |block: &Expected, i: u32, source: usize| {
             let level = &levels[block.level];
-            self.sources[source].store.bytes_at(level.branch, chunk, first + i, level.view)
+            self.sources[source].store.location(level.branch, chunk, first + i, level.view)
         };
         self.read_coalesced(&expected, buf, &locate);
         for (i, block) in (0_u32..).zip(&mut expected) {
@@ -548,8 +571,11 @@ impl Salvage {
             let mut others = (0..self.sources.len()).filter(|p| sources >> p & 1 == 1);
             let good = Checksum::of(self.cluster, bytes) == sum
                 || others.any(|source| {
-                    let Some(at) = locate(block, i, source) else { return false };
-                    bytes.copy_from_slice(read(&self.sources[source].file, at, 1).bytes());
+                    let level = &levels[block.level];
+                    let source = &self.sources[source];
+                    let found = source.store.read_block(level.branch, chunk, first + i, level.view, source);
+                    let Some(found) = found else { return false };
+                    bytes.copy_from_slice(found.bytes());
                     Checksum::of(self.cluster, bytes) == sum
                 });
             if !good {
@@ -578,7 +604,7 @@ impl Salvage {
     }
 
     /// Reads each block from its first candidate drive, coalescing adjacent blocks. The caller verifies the
-    /// checksums and retries failed blocks individually.
+    /// checksums and retries failed blocks individually, which also decodes the compressed ones.
     fn read_coalesced(
         &self,
         expected: &[Expected; BLOCKS],

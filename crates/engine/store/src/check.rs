@@ -62,11 +62,12 @@ fn check_pages(store: &Store) {
     journal.in_flight().flat_map(|batch| &batch.payload).for_each(|pages| add(*pages));
     for layer in table.layers(LayerId(0)) {
         let entry = table.get(layer);
-        if census.count(layer, &entry, 1) > 0 && layer.has_home() {
-            add(Pages::whole(layer.0));
+        census.count(layer, &entry, table.pages(layer, &entry), 1);
+        if matches!(entry.allocation, Allocation::Owned | Allocation::Reserved) {
+            store.cx.disk().home_pages(layer).into_iter().for_each(&mut add);
         }
         table.loose(&entry).filter_map(|(loose, _)| loose.page).for_each(|page| add(page.into()));
-        let loose = table.loose(&entry).fold(0u16, |mask, (loose, _)| mask | 1 << loose.block);
+        let loose = table.loose_mask(&entry);
         assert_eq!(
             loose.count_ones(),
             u32::from(entry.loose),
@@ -77,12 +78,20 @@ fn check_pages(store: &Store) {
             entry.states.data_mask() & if layer.has_home() { loose } else { u16::MAX },
             "the map and the states of {layer:?} differ"
         );
+        if layer.is_packed() {
+            let packing = table.packing(layer);
+            let lacking = entry.states.data_mask() & !loose & !packing.lengths.mask();
+            assert!(packing.is_valid() && lacking == 0, "the frames of {layer:?} are incomplete");
+        }
     }
     assert_eq!(census, *table.census(), "the layers are miscounted");
     let pages = used.values().map(|mask| u64::from(mask.count_ones())).sum::<u64>()
         + space.free_pages()
         + space.returning_pages();
-    assert!(pages == u64::from(layout.extents) * 16 || !store.cleaner.is_idle(), "pages have leaked");
+    assert!(
+        pages == u64::from(layout.extents) * 16 || !store.cleaner.is_idle(&store.rewriter),
+        "pages have leaked"
+    );
 }
 
 /// Asserts that every owned layer is linked into the chain that its entry names.

@@ -29,6 +29,8 @@ pub(crate) enum Job {
     LargeWrite(usize),
     /// Copies of the cleaner's job with this key.
     Clean(usize),
+    /// The new home of the rewrite with this key.
+    Rewrite(usize),
     /// This many pages of a checkpoint.
     Checkpoint(usize),
     Flush,
@@ -216,7 +218,14 @@ impl Context {
             Some(Job::Mount | Job::Read { .. } | Job::Checksums { .. } | Job::ScrubLog(_)) => {
                 self.counts.read_errors += 1;
             }
-            Some(Job::Batch(_) | Job::LargeWrite(_) | Job::Clean(_) | Job::Checkpoint(_) | Job::Flush) => {
+            Some(
+                Job::Batch(_)
+                | Job::LargeWrite(_)
+                | Job::Clean(_)
+                | Job::Rewrite(_)
+                | Job::Checkpoint(_)
+                | Job::Flush,
+            ) => {
                 self.counts.write_errors += 1;
             }
             // Many sound devices refuse discards.
@@ -281,7 +290,10 @@ impl Context {
 
         // This flush does not cover I/O that is still in flight, so the timer restarts for that I/O.
         let uncovered = self.in_flight.values().any(|(job, _)| {
-            matches!(job, Job::Batch(_) | Job::LargeWrite(_) | Job::Clean(_) | Job::Checkpoint(_))
+            matches!(
+                job,
+                Job::Batch(_) | Job::LargeWrite(_) | Job::Clean(_) | Job::Rewrite(_) | Job::Checkpoint(_)
+            )
         });
         let flush = self.flusher.start(self.now, self.stamp, applied, open_period, uncovered);
 

@@ -162,13 +162,14 @@ pub enum Event {
         /// The limit. A small drive uses less; see [`Layout::map_bytes_max`](crate::layout::Layout::map_bytes_max).
         bytes: u64,
     },
-    /// Sets how long a layer must go without a write before it is packed.
-    SettleTime(Span),
-    /// Sets the memory for sparse layers. It may arrive at any time.
+    /// Sets the memory for sparse layers, which hold scattered history. It may arrive at any time.
     HistoryLimit {
-        /// The limit in bytes.
+        /// The limit. The table log may allow less; see [`Usage::history_limit`](crate::view::Usage::history_limit).
         bytes: u64,
     },
+    /// Sets how long a layer must be unchanged before it is compressed, or gives up the unused pages of its home. That
+    /// happens after one to two such periods. It may arrive at any time.
+    SettleTime(Span),
     /// Adds a range of the device to the store, with one update of the superblock. The result is [`Effect::Grown`].
     Grow {
         /// The start of the range in bytes, at or beyond [`Layout::end`](crate::layout::Layout::end).

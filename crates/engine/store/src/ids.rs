@@ -23,7 +23,7 @@ macro_rules! index_type {
 }
 
 index_type! {
-    /// An entry of the table: a layer or a zero marker. A layer with a home has the number of that physical extent.
+    /// An entry of the table: a layer or a zero marker. A layer with a plain home has the number of that physical extent.
     LayerId
 }
 index_type! {
@@ -42,20 +42,43 @@ index_type! {
 impl LayerId {
     /// No layer. A sentinel instead of an `Option` keeps table entries and extent indexes small.
     pub const NONE: LayerId = LayerId(u32::MAX);
-    /// Sparse layers are numbered from here on. The largest supported drive has fewer extents.
-    pub const FIRST_SPARSE: LayerId = LayerId(crate::format::log::FIRST_SPARSE);
+    /// Layers with a packed home are numbered from here on. The largest supported drive has fewer extents.
+    pub const FIRST_PACKED: LayerId = LayerId(crate::format::layout::FIRST_PACKED);
+    /// Sparse layers are numbered from here on.
+    pub const FIRST_SPARSE: LayerId = LayerId(crate::format::layout::FIRST_SPARSE);
     /// Zero markers are numbered from here on.
-    pub const FIRST_MARKER: LayerId = LayerId(3 << 30);
+    pub const FIRST_MARKER: LayerId = LayerId(7 << 29);
 
+    /// Returns true for a layer with a plain or a packed home. It has a row of checksums, and blocks that are not loose.
     pub fn has_home(self) -> bool {
         self < LayerId::FIRST_SPARSE
+    }
+
+    /// Returns true for a layer whose home is a whole physical extent.
+    pub fn is_plain(self) -> bool {
+        self < LayerId::FIRST_PACKED
+    }
+
+    pub fn is_packed(self) -> bool {
+        self.has_home() && !self.is_plain()
+    }
+
+    /// Returns the kind of a layer. The result is meaningless for a zero marker.
+    pub fn kind(self) -> Kind {
+        if self.is_plain() {
+            Kind::Plain
+        } else if self.has_home() {
+            Kind::Packed
+        } else {
+            Kind::Sparse
+        }
     }
 
     pub fn successor(self) -> LayerId {
         LayerId(self.0 + 1)
     }
 
-    /// Returns the place of a block (0 to 15) in this layer's home.
+    /// Returns the place of a block (0 to 15) in this layer's plain home.
     pub fn page(self, block: u32) -> Page {
         Page { physical: self.0, index: (block % 16) as u8 }
     }
@@ -71,6 +94,25 @@ impl LayerId {
     /// Returns true for a zero marker, which has no space on the drive.
     pub fn is_marker(self) -> bool {
         self >= LayerId::FIRST_MARKER && self.is_some()
+    }
+}
+
+/// Where a layer keeps the data that is not loose. Each kind has its own range of numbers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Kind {
+    #[default]
+    Plain,
+    Packed,
+    Sparse,
+}
+
+impl Kind {
+    /// All kinds in the order of their numbers.
+    pub const ALL: [Kind; 3] = [Kind::Plain, Kind::Packed, Kind::Sparse];
+
+    /// Returns the lowest number of this kind.
+    pub fn first(self) -> LayerId {
+        [LayerId(0), LayerId::FIRST_PACKED, LayerId::FIRST_SPARSE][self as usize]
     }
 }
 

@@ -14,6 +14,7 @@
 //! blocks of smaller writes stay **loose**, and a bounded **map** locates them. The **cleaner** copies them home only
 //! when that is worthwhile or necessary. A **checkpoint** appends the changed parts of the **table** and of the branch and
 //! replica **records** to the **table log**. Mounting a drive reads that log, and replays the journal behind it.
+//! The **packer** compresses the data that no longer changes into **packed** homes, if its volume asks for that.
 //!
 //! Snapshots are copy-free. Each write belongs to a **generation**, and a logical extent has a separate **layer** for
 //! every generation in which it was written. A **view** (a snapshot or the head) reads each block from the newest
@@ -31,7 +32,7 @@
 //! | `table/` | the layers, the block map and the checksums |
 //! | `space/` | free pages, credits and zero markers |
 //! | `replica/` | records, fencing, retention lists and manifests |
-//! | `background/` | cleaning, garbage collection, scrubbing, bad blocks, discards and the I/O timeout |
+//! | `background/` | cleaning, packing, garbage collection, scrubbing, bad blocks, discards and the I/O timeout |
 //! | `format/` | the bytes on the drive, specified in `docs/internals/disk-format.md` |
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]

@@ -2,7 +2,7 @@
 //!
 //! A read resolves each block to the newest generation within its view that has the block. It reads the bytes,
 //! and at the same time any checksums that are not in memory. Reads never wait for writes: their pages are pinned, so
-//! nothing overwrites them in the meantime.
+//! nothing overwrites them in the meantime. The frames of packed homes are decompressed before they are verified.
 
 use crate::background::bad_blocks::BadBlockReporter;
 use crate::background::merge::Merge;
@@ -10,6 +10,7 @@ use crate::context::{Context, Job};
 use crate::event::{Failure, IoOp, IoResult};
 use crate::format::checksums::mix;
 use crate::format::layout::Page;
+use crate::format::packing::{Codec, Frame};
 use crate::format::states::{Presence, mask_of};
 use crate::ids::{LayerId, ReplicaIndex};
 use crate::table::rows::page_of;
@@ -41,7 +42,10 @@ pub(crate) struct ResolvedBlock {
     pub generation: Generation,
     /// The checksum of a data block. For a block in its home, it is `None` until a read has found the row.
     pub checksum: Option<Checksum>,
+    /// The page of a data block that is not in a packed home.
     pub page: Option<Page>,
+    /// The place of a data block in a packed home.
+    pub frame: Option<Frame>,
     /// The data, once it has been read. A finished job has it only for intact blocks.
     pub bytes: Option<Payload>,
     /// The layer or zero marker that provides the block.
@@ -55,9 +59,25 @@ impl ResolvedBlock {
         generation: Generation(0),
         checksum: None,
         page: None,
+        frame: None,
         bytes: None,
         layer: LayerId::NONE,
     };
+
+    /// Returns true if the drive has bytes for the block, which may be corrupt.
+    pub fn is_stored(&self) -> bool {
+        self.page.is_some() || self.frame.is_some()
+    }
+
+    pub fn is_at_same_place(&self, other: &ResolvedBlock) -> bool {
+        self.page == other.page && self.frame == other.frame
+    }
+
+    /// Returns what must be pinned so that the block's bytes and its checksum stay where they are.
+    pub fn pinned_pages(&self) -> impl Iterator<Item = Page> + use<> {
+        let row = self.layer.page(0);
+        self.page.into_iter().chain(self.frame.into_iter().flat_map(move |frame| frame.pages().chain([row])))
+    }
 }
 
 impl Disk {
@@ -107,6 +127,7 @@ impl Disk {
     /// Resolves a block (0 to 15) within one layer. Returns `None` if it is absent there.
     pub(crate) fn lookup_in(&self, layer: LayerId, block: u32) -> Option<ResolvedBlock> {
         let entry = &self.table.get(layer);
+        let mut frame = None;
         let (state, checksum, page) = match entry.states.get(block) {
             Presence::Absent => return None,
             Presence::Zero => (BlockState::Zero, None, None),
@@ -116,6 +137,10 @@ impl Disk {
                     Some(Checksum(loose.checksum)),
                     loose.page,
                 ),
+                None if layer.is_packed() => {
+                    frame = Some(self.table.packing(layer).frame(block).expect("packed data has a frame"));
+                    (BlockState::Data, None, None)
+                }
                 None => (BlockState::Data, None, Some(layer.page(block))),
             },
         };
@@ -125,6 +150,7 @@ impl Disk {
             generation: entry.generation,
             checksum,
             page,
+            frame,
             bytes: None,
             layer,
         })
@@ -178,6 +204,8 @@ pub(crate) enum Purpose {
     Merge(Box<Merge>),
     /// The cleaner is reading the blocks of its job with this key.
     Clean(usize),
+    /// A layer is being copied by the rewrite with this key.
+    Rewrite(usize),
     /// The scrubber is reading whole layers, which may belong to different replicas.
     Scrub,
     /// metad has asked whether the blocks are still bad.
@@ -189,7 +217,10 @@ pub(crate) struct ReadJob {
     purpose: Purpose,
     /// The index within the chunk of the first block. Internal reads start at an extent boundary and use 0.
     first: u32,
+    /// The requested blocks. Until the job is finished, they are followed by an item for each page that holds frames.
     blocks: Vec<ResolvedBlock>,
+    /// The number of requested blocks.
+    count: usize,
     /// The ranges of `blocks` that are adjacent on the drive. Each is read by one I/O.
     segments: Vec<Range<usize>>,
     /// The number of I/Os and checksum pages that the job waits for.
@@ -206,6 +237,7 @@ pub(crate) struct Reader {
     jobs: Slab<ReadJob>,
     /// Each checksum page that is being loaded, with each job that waits for it.
     waiting: Map<u32, Vec<usize>>,
+    codec: Codec,
 }
 
 impl Reader {
@@ -218,6 +250,7 @@ impl Reader {
     ) -> Option<ReadJob> {
         let mut expected = None;
         let disk = cx.disk_mut();
+        job.add_frame_pages(disk);
         for (index, block) in job.blocks.iter().enumerate() {
             let offset = block.page.inspect(|page| disk.space.pin(*page)).map(|page| disk.layout.data(page));
             match (offset, job.segments.last_mut()) {
@@ -240,8 +273,9 @@ impl Reader {
     fn find_checksums(&mut self, cx: &mut Context, key: usize) {
         let job = &mut self.jobs[key];
         let mut last = (LayerId::NONE, None);
-        for block in &mut job.blocks {
-            let (Some(page), None) = (block.page, block.checksum) else { continue };
+        for block in &mut job.blocks[..job.count] {
+            let index = block.page.map(|page| page.index).or(block.frame.map(|frame| frame.block));
+            let (Some(index), None) = (index, block.checksum) else { continue };
             if last.0 != block.layer {
                 last = (block.layer, cx.disk().rows.get(&cx.disk().table, block.layer));
                 if last.1.is_none()
@@ -253,7 +287,7 @@ impl Reader {
                     cx.load_checksums(page_of(block.layer), false);
                 }
             }
-            block.checksum = last.1.map(|row| Checksum(row[usize::from(page.index)]));
+            block.checksum = last.1.map(|row| Checksum(row[usize::from(index)]));
         }
     }
 
@@ -291,7 +325,8 @@ impl Reader {
                 for (index, block) in job.blocks[range].iter_mut().enumerate() {
                     block.bytes = Some(bytes.slice(index, 1));
                 }
-                job.single_buffer = (job.segments.len() == 1).then_some(bytes);
+                job.single_buffer =
+                    (job.segments.len() == 1 && job.blocks.len() == job.count).then_some(bytes);
             }
             IoResult::Failed(errno) if !MEDIA_ERRORS.contains(&errno) => {
                 cx.fail(Failure::from_io(offset, errno));
@@ -323,6 +358,7 @@ impl Reader {
             return None;
         }
         let mut job = self.jobs.remove(key);
+        job.decode_frames(cx.disk_mut(), &mut self.codec);
         job.verify(cx);
         // metad asks only about blocks that were found earlier, so each mount would count them again.
         let is_known_loss = matches!(job.purpose, Purpose::Damage);
@@ -331,7 +367,7 @@ impl Reader {
         {
             let is_new = reporter.on_bad_read(cx, index % BLOCKS_PER_EXTENT, block);
             // A block without a page was already lost on the source of a resync, so this drive is not at fault.
-            let was_read = block.page.is_some() && !job.unreadable.contains(&((index - job.first) as usize));
+            let was_read = block.is_stored() && !job.unreadable.contains(&((index - job.first) as usize));
             cx.counts.checksum_errors += u64::from(is_new && was_read && !is_known_loss);
         }
         Some(job)
@@ -343,6 +379,7 @@ impl ReadJob {
         ReadJob {
             purpose,
             first,
+            count: blocks.len(),
             blocks,
             segments: Vec::new(),
             in_flight: 0,
@@ -395,6 +432,56 @@ impl ReadJob {
 
     pub fn blocks(&self) -> &[ResolvedBlock] {
         &self.blocks
+    }
+
+    /// Returns the parts of a guest's read that lie in one logical extent each, if the read is as long as an extent.
+    pub fn scanned_extents(&self) -> impl Iterator<Item = &[ResolvedBlock]> {
+        let extent = BLOCKS_PER_EXTENT as usize;
+        let is_scan = self.count >= extent && matches!(self.purpose, Purpose::Read { resync: false, .. });
+        let blocks = if is_scan { &self.blocks[..self.count] } else { &[] };
+        let (head, rest) = blocks.split_at(blocks.len().min(extent - self.first as usize % extent));
+        [head].into_iter().chain(rest.chunks(extent))
+    }
+
+    /// Appends the pages that hold the frames, and pins the rows of their homes. Neighboring frames share a page.
+    fn add_frame_pages(&mut self, disk: &mut Disk) {
+        for index in 0..self.count {
+            let ResolvedBlock { frame: Some(frame), layer, .. } = self.blocks[index] else { continue };
+            disk.space.pin(layer.page(0));
+            for page in frame.pages() {
+                if self.blocks[self.count..].last().is_none_or(|last| last.page != Some(page)) {
+                    self.blocks.push(ResolvedBlock { page: Some(page), ..ResolvedBlock::ABSENT });
+                }
+            }
+        }
+    }
+
+    /// Undoes [`ReadJob::add_frame_pages`], and gives each block with a frame its bytes, or marks it as bad.
+    fn decode_frames(&mut self, disk: &mut Disk, codec: &mut Codec) {
+        if self.blocks.len() == self.count {
+            return;
+        }
+        let pages = self.blocks.split_off(self.count);
+        pages.iter().filter_map(|item| item.page).for_each(|page| disk.space.unpin(page));
+
+        // The frames come in the order in which their pages were appended.
+        let mut rest = &pages[..];
+        for (index, block) in self.blocks.iter_mut().enumerate() {
+            let Some(frame) = block.frame else { continue };
+            disk.space.unpin(block.layer.page(0));
+            let mut contents = [Some(&[][..]); 2];
+            for (page, content) in frame.pages().zip(&mut contents) {
+                rest = &rest[usize::from(rest[0].page != Some(page))..];
+                *content = rest[0].bytes.as_ref().map(Payload::bytes);
+            }
+            match contents {
+                [Some(first), Some(second)] => block.bytes = codec.decode(frame, first, second),
+                _ => self.unreadable.push(index),
+            }
+            if block.bytes.is_none() {
+                block.state = BlockState::Bad;
+            }
+        }
     }
 
     fn submit_segment(&mut self, cx: &mut Context, key: usize, segment: usize) {

@@ -13,17 +13,18 @@ use crate::format::log::LooseBlock;
 use crate::format::slot::ReplicaRecord;
 use crate::format::states::{Presence, States, blocks_in};
 use crate::format::superblock::Superblock;
-use crate::ids::{LayerId, ReplicaIndex, Round};
+use crate::ids::{Kind, LayerId, ReplicaIndex, Round};
 use crate::journal::{Journal, JournalPoint};
 use crate::replica::records::Records;
 use crate::space::free::FreeSpace;
+use crate::space::limits::Limits;
 use crate::table::rows::Rows;
 use crate::table::{Allocation, Level, Table, TableEntry};
+use arrayvec::ArrayVec;
 use proto::bugs::Bug;
-use proto::limits::BLOCK;
 use proto::message::Scope;
 use proto::record::Checksum;
-use proto::{BlockRange, DriveId, Generation, Refusal, Version};
+use proto::{BlockRange, DriveId, Generation, Map, Refusal, Version, VolumeLabel};
 use std::collections::BTreeMap;
 
 /// The freed entries that are released per event.
@@ -46,12 +47,18 @@ pub(crate) struct Disk {
     /// The round that takes new changes, and the one that is being committed.
     pub round: Round,
     committing: Option<Round>,
-    /// The pages that admitted operations will add to sparse layers.
+    /// The pages that admitted operations will add to sparse and packed layers.
     pub promised_pages: u64,
-    /// The memory that the map may take, in bytes.
-    pub map_limit: u64,
-    /// The configured memory, of which a drive that has grown may use more.
-    memory: u64,
+    pub limits: Limits,
+    /// The pages that packing and thinning have saved in the open round, and in the one that is being committed. They
+    /// still count as used, because a crash would undo the saving.
+    uncommitted_savings: [u64; 2],
+    /// The sparse layers that still have a home in the last checkpoint, each with the round in which it was thinned.
+    thinned: Map<LayerId, Round>,
+    /// True while changed layers are packed without waiting for them to age.
+    pub is_short_of_space: bool,
+    /// True if the packer should examine all layers soon.
+    pub wants_packing_lap: bool,
 }
 
 impl Disk {
@@ -73,30 +80,42 @@ impl Disk {
             round: Round(1),
             committing: None,
             promised_pages: 0,
-            map_limit: u64::MAX,
-            memory: 0,
+            limits: Limits::default(),
+            uncommitted_savings: [0; 2],
+            thinned: Map::default(),
+            is_short_of_space: false,
+            wants_packing_lap: false,
         }
-    }
-
-    /// Divides the configured memory. An eighth caches checksums, and another is left for the list of holes.
-    pub fn set_memory(&mut self, bytes: u64) {
-        self.memory = bytes;
-        // A lowered limit follows the map downwards, or writes would wait until all of the excess is cleaned.
-        let present = self.map_limit.min((self.table.sparse_bytes() + self.table.shadow_bytes()) * 16 / 15);
-        self.map_limit = (bytes / 4 * 3).max(present).min(self.layout.map_bytes_max());
-        self.rows.set_capacity(usize::try_from(bytes / 8 / BLOCK as u64).unwrap_or(usize::MAX));
-    }
-
-    /// Returns false if the table log may not be able to store further sparse layers.
-    pub fn can_log_more(&self) -> bool {
-        self.table.sparse_bytes() <= self.layout.map_bytes_max()
     }
 
     /// Returns the number of extents that new data can still take. Shadows and freed pages count as free, because a write
     /// only has to wait for them.
     pub fn free_extents(&self) -> u64 {
-        u64::from(self.layout.usable_extents())
-            .saturating_sub((self.table.census().used_pages() + self.promised_pages).div_ceil(16))
+        let used = self.table.census().used_pages() + self.promised_pages + self.uncommitted_savings();
+        u64::from(self.layout.usable_extents()).saturating_sub(used.div_ceil(16))
+    }
+
+    /// Returns the pages that packing and thinning have saved, and that become free with the next checkpoints.
+    pub fn uncommitted_savings(&self) -> u64 {
+        let pages = self.uncommitted_savings.iter().sum();
+        if Bug::SpendUncommittedSavings.fires_if(|| pages > 0) { 0 } else { pages }
+    }
+
+    pub fn has_savings_in_open_round(&self) -> bool {
+        self.uncommitted_savings[0] > 0
+    }
+
+    /// Returns true if the branch of a live replica asks for compression.
+    pub fn is_compressed(&self, replica: ReplicaIndex) -> bool {
+        self.records.branch_of(replica).record.label.compression
+    }
+
+    /// Gives an existing branch a label, if that is newer than its own.
+    pub fn update_label(&mut self, branch: proto::BranchId, label: &VolumeLabel) {
+        let stored = &mut self.records.branch_mut(branch).expect("the branch exists").record.label;
+        let was_compressed = stored.compression;
+        stored.update(label);
+        self.wants_packing_lap |= stored.compression != was_compressed;
     }
 
     /// Accepts a request only from the branch's current session.
@@ -205,7 +224,26 @@ impl Disk {
 
     /// Returns true if data in the blocks of `mask` would take no more space than the layer has.
     pub fn has_room_in(&self, layer: Option<LayerId>, mask: u16) -> bool {
-        layer.is_some_and(|layer| layer.has_home() || mask & !self.table.get(layer).states.data_mask() == 0)
+        layer.is_some_and(|layer| match layer.kind() {
+            Kind::Plain => true,
+            Kind::Packed if Bug::PackedHasRoom.fires() => true,
+            Kind::Packed => mask & !self.table.loose_mask(&self.table.get(layer)) == 0,
+            Kind::Sparse => mask & !self.table.get(layer).states.data_mask() == 0,
+        })
+    }
+
+    /// Returns the pages of a layer's home. A sparse layer has none.
+    pub fn home_pages(&self, layer: LayerId) -> ArrayVec<Pages, 16> {
+        match layer.kind() {
+            Kind::Plain => ArrayVec::from_iter([Pages::whole(layer.0)]),
+            Kind::Packed => self.table.packing(layer).pages,
+            Kind::Sparse => ArrayVec::new(),
+        }
+    }
+
+    /// Returns true for a sparse layer whose home a mount would still find.
+    pub fn has_home_on_drive(&self, layer: LayerId) -> bool {
+        self.thinned.contains_key(&layer)
     }
 
     /// Reserves a layer with a home, without linking it. A whole extent must be free.
@@ -221,10 +259,10 @@ impl Disk {
             Allocation::Reserved,
             "only a reserved layer can be unreserved"
         );
-        self.table.update_unlogged(layer, |entry| *entry = TableEntry::FREE);
-        if layer.has_home() {
-            self.space.release(Pages::whole(layer.0));
+        for pages in self.home_pages(layer) {
+            self.space.release(pages);
         }
+        self.table.update_unlogged(layer, |entry| *entry = TableEntry::FREE);
     }
 
     /// Sets the version of a layer, and turns a reservation into an allocation.
@@ -284,17 +322,102 @@ impl Disk {
 
     /// Removes a layer from its chain and frees its pages. Returns the entry that was directly above it.
     pub fn free_layer(&mut self, layer: LayerId) -> Option<LayerId> {
+        if !layer.has_home() {
+            return self.end_layer(layer, &[]);
+        }
+        self.end_layer(layer, &self.home_pages(layer))
+    }
+
+    /// Like [`Disk::free_layer`], but frees only these pages of the home. A layer with a home must free at least one.
+    fn end_layer(&mut self, layer: LayerId, home: &[Pages]) -> Option<LayerId> {
         self.clear_blocks(layer, u16::MAX, Presence::Absent);
         let newer = self.unlink(self.table.get(layer).extent.into(), layer);
         let allocation = if layer.has_home() { Allocation::Freed } else { Allocation::Free };
         self.table.update(layer, |entry| {
             entry.allocation = allocation;
             entry.replica = ReplicaIndex::NONE;
+            entry.is_scanned = false;
         });
-        if layer.has_home() {
-            self.space.free(Pages::whole(layer.0));
+        if let Some((last, others)) = home.split_last() {
+            others.iter().for_each(|pages| self.space.free(*pages));
+            self.space.free_with(*last, layer);
         }
         newer
+    }
+
+    /// Gives the reserved layer `new` the identity, the states and the loose blocks of `old`, except for the blocks of
+    /// `copied`. It does not link `new`.
+    fn inherit(&mut self, old: LayerId, new: LayerId, copied: u16) {
+        // A merge may have passed the old layer to another generation since the reservation.
+        let entry @ TableEntry { replica, extent, generation, version, states, .. } = self.table.get(old);
+        self.table.update(new, |entry| {
+            entry.replica = replica;
+            entry.extent = extent;
+            entry.generation = generation;
+        });
+        self.set_version(new, version);
+        self.set_states(new, states);
+
+        let loose = self.table.loose_mask(&entry);
+        for block in blocks_in(states.data_mask() & !copied) {
+            if loose >> block & 1 == 1 {
+                // This bypasses `Disk::set_loose`, which would free the page that the new layer takes over.
+                let moved = self.table.set_loose(old, block, None);
+                self.set_loose(new, block, moved);
+            }
+            if let Some(checksum) = self.bad_blocks.remove(&(old, block)) {
+                self.bad_blocks.insert((new, block), checksum);
+            }
+        }
+    }
+
+    /// Replaces a layer with the reserved `home`, which holds copies of the blocks of `copied` and has this row.
+    ///
+    /// All other data of the layer must be loose.
+    pub fn replace_home(&mut self, layer: LayerId, home: LayerId, copied: u16, row: Row) {
+        let before = self.table.pages(layer, &self.table.get(layer));
+        let data = self.table.get(layer).states.data_mask();
+        self.inherit(layer, home, copied);
+        assert_eq!(
+            u32::from(self.table.get(home).loose),
+            (data & !copied).count_ones(),
+            "a block has no place"
+        );
+
+        self.free_layer(layer);
+        self.settle(home, row, None, []);
+        self.link(home);
+        self.note_saving(before, home);
+    }
+
+    /// Replaces a layer that has a plain home with a sparse one, and returns that. The data stays in its pages, and the
+    /// other pages of the home are freed. `row` is the home's row.
+    pub fn thin(&mut self, home: LayerId, row: &Row) -> LayerId {
+        let entry @ TableEntry { replica, extent, generation, states, .. } = self.table.get(home);
+        let in_home = states.data_mask() & !self.table.loose_mask(&entry);
+        assert_ne!(
+            in_home,
+            u16::MAX,
+            "the extent could become another home while this one is still being read"
+        );
+
+        let sparse = self.table.reserve(None, replica, extent.into(), generation);
+        self.inherit(home, sparse, 0);
+        for block in blocks_in(in_home) {
+            let loose = LooseBlock { block, checksum: row[block as usize], page: Some(home.page(block)) };
+            self.set_loose(sparse, block, Some(loose));
+        }
+        self.end_layer(home, &[Pages { physical: home.0, mask: !in_home }]);
+        self.link(sparse);
+        self.thinned.insert(sparse, self.round);
+        self.note_saving(16, sparse);
+        sparse
+    }
+
+    /// Records that `layer` has replaced one that took `before` pages.
+    fn note_saving(&mut self, before: u8, layer: LayerId) {
+        let saved = before.saturating_sub(self.table.pages(layer, &self.table.get(layer)));
+        self.uncommitted_savings[0] += u64::from(saved);
     }
 
     /// Moves the blocks of `mask` from a sparse layer into another layer without copying them, and frees the sparse one.
@@ -357,6 +480,7 @@ impl Disk {
         self.committing = Some(self.round);
         self.round = Round(self.round.0.wrapping_add(1));
         self.space.on_cut();
+        self.uncommitted_savings.swap(0, 1);
     }
 
     /// Installs the superblock of that round, whose copies are both flushed.
@@ -366,6 +490,8 @@ impl Disk {
         // No mount can return to the previous checkpoint now, so the space that only it needed can be reused.
         self.committing = None;
         self.space.on_committed();
+        self.uncommitted_savings[1] = 0;
+        self.thinned.retain(|_, round| *round == self.round);
         self.journal.advance_tail(superblock.tail);
         self.log.advance_tail(superblock.log_tail);
 
@@ -378,17 +504,15 @@ impl Disk {
             self.records.grow(self.layout.slots);
         }
 
-        self.set_memory(self.memory);
+        self.update_limits();
         self.superblock = superblock;
     }
 
     /// Makes a bounded number of freed pages allocatable, if their round is committed.
     pub fn release_committed(&mut self) {
-        self.space.release_committed(RELEASES_PER_STEP, |pages| {
-            if pages.mask == u16::MAX {
-                self.table.update_unlogged(LayerId(pages.physical), |entry| *entry = TableEntry::FREE);
-                self.rows.remove(LayerId(pages.physical));
-            }
+        self.space.release_committed(RELEASES_PER_STEP, |home| {
+            self.table.update_unlogged(home, |entry| *entry = TableEntry::FREE);
+            self.rows.remove(home);
         });
     }
 }

@@ -12,6 +12,8 @@ use crate::background::cleaner::{Awaits, Cleaner};
 use crate::background::damage::DamageSurvey;
 use crate::background::discard::Discarder;
 use crate::background::gc::{Deps, GarbageCollector};
+use crate::background::packer::Packer;
+use crate::background::rewrite::Rewriter;
 use crate::background::scrub::Scrubber;
 use crate::background::timer::BackgroundTimer;
 use crate::background::watchdog::Watchdog;
@@ -30,6 +32,7 @@ use crate::replica::deletion::Deleter;
 use crate::replica::report::FenceReports;
 use crate::replica::retention;
 use crate::space::allocator::Allocator;
+use crate::space::limits::Memory;
 use crate::space::reclaim::Reclaimer;
 use crate::state::Disk;
 use crate::write::service_time::ServiceTimes;
@@ -51,8 +54,7 @@ pub struct Store {
     /// The bytes of data that have been written to replicas since the mount, each counted once.
     pub(crate) data_bytes: u64,
     pub(crate) mount_read_bytes: u64,
-    /// The configured memory for the map and the checksums, in bytes.
-    map_memory: u64,
+    memory: Memory,
     pub(crate) watermarks: WatermarkWriter,
     pub(crate) allocator: Allocator,
     pub(crate) reclaimer: Reclaimer,
@@ -64,6 +66,8 @@ pub struct Store {
     pub(crate) describer: Describer,
     pub(crate) fence_reports: FenceReports,
     pub(crate) cleaner: Cleaner,
+    pub(crate) packer: Packer,
+    pub(crate) rewriter: Rewriter,
     pub(crate) collector: GarbageCollector,
     pub(crate) scrubber: Scrubber,
     discarder: Discarder,
@@ -83,7 +87,7 @@ impl Store {
     /// Starts mounting a possibly damaged drive, skipping any metadata that is lost.
     ///
     /// The store writes nothing and needs no [`Event::Wake`]. Once mounted, it
-    /// does no background work, and the remaining data can be located with [`Store::bytes_at`].
+    /// does no background work, and the remaining data can be located with [`Store::read_block`].
     pub fn salvage(params: MountParams) -> Store {
         Store::mount(params, OnLoss::Skip)
     }
@@ -93,6 +97,7 @@ impl Store {
         cx.durability.set_volatile_cache(params.volatile_cache);
         Store {
             background_timer: BackgroundTimer::new(cx.now),
+            packer: Packer::new(cx.now),
             recovery: Some(Box::new(Recovery::start(&mut cx, params, on_loss))),
             cx,
             on_loss,
@@ -100,11 +105,12 @@ impl Store {
             trusted: false,
             data_bytes: 0,
             mount_read_bytes: 0,
-            map_memory: proto::limits::MAP_BYTES_DEFAULT,
+            memory: Memory::default(),
             waiting: WaitingRoom::default(),
             describer: Describer::default(),
             fence_reports: FenceReports::default(),
             cleaner: Cleaner::default(),
+            rewriter: Rewriter::default(),
             watermarks: WatermarkWriter::default(),
             allocator: Allocator::new(),
             reclaimer: Reclaimer::default(),
@@ -136,7 +142,7 @@ impl Store {
         match event {
             Event::Io { io, result } => self.on_io(io, result),
             Event::Request { source, frame } => self.on_request(source, frame),
-            Event::ResyncFetch(fetched) => self.on_fetch(fetched, Default::default()),
+            Event::ResyncFetch(fetched) => self.on_new_fetch(fetched),
             Event::SourceClosed { source } => self.on_source_closed(source),
             Event::Confirmed => self.on_confirmed(),
             Event::Fail(failure) => self.cx.fail(failure),
@@ -156,14 +162,9 @@ impl Store {
                 self.checkpointer.request();
             }
             Event::CpuDelay(delay) => self.service_times.set_cpu_delay(delay),
-            Event::MapLimit { bytes } => {
-                self.map_memory = bytes;
-                if self.cx.phase.is_mounted() {
-                    self.cx.disk_mut().set_memory(bytes);
-                }
-            }
-            Event::SettleTime(_) => {}
-            Event::HistoryLimit { .. } => {}
+            Event::MapLimit { bytes } => self.set_memory(Memory { map: bytes, ..self.memory }),
+            Event::HistoryLimit { bytes } => self.set_memory(Memory { history: bytes, ..self.memory }),
+            Event::SettleTime(span) => self.packer.set_settle_time(span),
             Event::Grow { offset, length } => {
                 if let Err(error) = self.checkpointer.grow(&self.cx, offset, length) {
                     self.cx.emit(Effect::Grown(Err(error)));
@@ -185,6 +186,24 @@ impl Store {
             self.advance();
         }
         self.watchdog.advance(&mut self.cx);
+    }
+
+    fn set_memory(&mut self, memory: Memory) {
+        self.memory = memory;
+        if self.cx.phase.is_mounted() {
+            self.cx.disk_mut().set_memory(memory);
+        }
+    }
+
+    /// Returns true if packing or thinning has work in progress, or has saved space that awaits a checkpoint.
+    pub(crate) fn is_packing(&self) -> bool {
+        let disk = self.cx.disk();
+        disk.uncommitted_savings() > 0 || self.rewriter.jobs() > 0 || !self.packer.is_idle(disk)
+    }
+
+    /// Returns true if background work is likely to free space soon.
+    pub(crate) fn expects_space(&self) -> bool {
+        self.collector.is_freeing() || !self.deleter.is_idle() || self.is_packing()
     }
 
     /// Returns whether one iteration of the event loop may have hundreds of such events. Those are the steps of reads
@@ -251,10 +270,16 @@ impl Store {
     /// Returns the earliest timer of the background parts of a mounted store.
     fn background_deadline(&self) -> Time {
         let cx = &self.cx;
-        let mut next = self.discarder.deadline(cx).min(self.cleaner.deadline(cx));
+        let mut next = self
+            .discarder
+            .deadline(cx)
+            .min(self.cleaner.deadline(cx))
+            .min(self.rewriter.deadline())
+            .min(self.waiting.deadline());
         if cx.phase == Phase::Running {
             next = next
                 .min(self.collector.deadline())
+                .min(self.packer.deadline(cx.disk(), &self.rewriter))
                 .min(self.reclaimer.deadline())
                 .min(self.deleter.deadline(cx))
                 .min(self.scrubber.deadline())
@@ -300,7 +325,10 @@ impl Store {
         self.advance_descriptions();
         let Store { cx, allocator, reader, reporter, .. } = self;
         self.collector.advance(cx, &mut Deps { allocator, reader, reporter });
-        allocator.retry_waiting(cx, self.collector.is_freeing() || !self.deleter.is_idle());
+        self.advance_packing();
+        let is_freeing = self.expects_space();
+        let Store { cx, allocator, reader, reporter, .. } = self;
+        allocator.retry_waiting(cx, is_freeing);
         if self.scrubber.advance(cx, reader, reporter) {
             // This rewrites both superblocks, which a drive that is only read would otherwise never repair.
             self.checkpointer.request();
@@ -319,7 +347,8 @@ impl Store {
         }
         let Store { cx, allocator, reader, reporter, .. } = self;
         if cx.phase.is_mounted()
-            && self.cleaner.advance(cx, &mut Deps { allocator, reader, reporter }) == Awaits::Checkpoint
+            && self.cleaner.advance(cx, &mut Deps { allocator, reader, reporter }, &mut self.rewriter)
+                == Awaits::Checkpoint
         {
             self.checkpointer.request();
         }
@@ -330,6 +359,20 @@ impl Store {
         if self.cx.phase.is_mounted() {
             self.background_timer.on_pass(self.cx.now, self.background_deadline());
         }
+    }
+
+    fn advance_packing(&mut self) {
+        let Store { cx, allocator, reader, reporter, rewriter, .. } = self;
+        rewriter.advance(cx, allocator, self.collector.are_guests_active(cx.now));
+        self.packer.advance(cx, &mut Deps { allocator, reader, reporter }, rewriter);
+
+        // Only a checkpoint makes the saved space available.
+        let disk = cx.disk();
+        let is_awaited = allocator.deadline().min(self.waiting.deadline()) != Time::NEVER;
+        if cx.phase == Phase::Running && is_awaited && disk.has_savings_in_open_round() {
+            self.checkpointer.request();
+        }
+        self.advance_fetches();
     }
 
     fn advance_mount(&mut self) {
@@ -376,6 +419,7 @@ impl Store {
             (Job::Batch(seq), _) => self.on_batch_written(seq),
             (Job::LargeWrite(key), _) => cx.on_large_written(key),
             (Job::Clean(key), _) => self.cleaner.on_written(cx, key),
+            (Job::Rewrite(key), _) => self.rewriter.on_written(cx, &self.allocator, key),
             (Job::Checkpoint(pages), _) => self.checkpointer.on_written(cx, pages),
             (Job::Checksums { .. }, _) => unreachable!("a read returns bytes or fails"),
             (Job::Flush, _) => self.on_flushed(),
@@ -420,6 +464,7 @@ impl Store {
             }
             Purpose::Merge(_) => self.collector.on_merge_read(&mut self.cx, job),
             Purpose::Clean(key) => self.cleaner.on_read(&mut self.cx, *key, job),
+            Purpose::Rewrite(key) => self.rewriter.on_read(&mut self.cx, *key, job),
             Purpose::Scrub => self.scrubber.on_slice_read(&mut self.cx, job),
             Purpose::Damage => self.survey.on_read(),
         }
@@ -430,7 +475,7 @@ impl Store {
         let cx = &mut self.cx;
         recovery.finish(cx);
         self.trusted = cx.disk().superblock.trusted;
-        cx.disk_mut().set_memory(self.map_memory);
+        cx.disk_mut().set_memory(self.memory);
         self.collector.on_mounted(cx);
     }
 

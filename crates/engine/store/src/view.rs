@@ -6,6 +6,7 @@
 use crate::context::Phase;
 use crate::format::checksums::{Row, digest, row_at};
 use crate::format::layout::Page;
+use crate::format::packing::{Codec, Frame};
 use crate::format::states::blocks_in;
 use crate::ids::{LayerId, ReplicaIndex};
 use crate::read::ResolvedBlock;
@@ -30,6 +31,9 @@ use proto::{
     Generations, Incarnation, NodeId, Payload, Version, Watermarks,
 };
 use std::collections::BTreeMap;
+
+/// The most branches that [`Store::history_shares`] returns.
+const HISTORY_SHARES_MAX: usize = 8;
 
 /// The state of a block according to the store's metadata.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -89,23 +93,29 @@ pub struct Usage {
     pub data_bytes: u64,
     /// True if completed writes are durable without a flush.
     pub write_through: bool,
-    /// The space that homes and the blocks of sparse layers take.
+    /// The space that homes and all loose blocks but shadows take.
     pub used_bytes: u64,
-    /// The data of packed layers minus the space that they take.
+    /// The size of the data in packed layers, less the space that those layers take.
     pub saved_bytes: u64,
-    /// The bytes by which the packed layers of branches without compression would grow on another drive.
+    /// At most this much more space would the replicas need on another drive, because they have packed layers although
+    /// their compression is off.
     pub expanding_bytes: u64,
+    /// The layers with a packed home.
+    pub packed_layers: u64,
+    /// Bytes that packing and unpacking have written since the mount.
+    pub rewritten_bytes: u64,
     /// Blocks that are not in their homes.
     pub loose_blocks: u64,
-    /// The memory of the block map in bytes.
+    /// The memory of the loose blocks of layers with a home, in bytes.
     pub map_bytes: u64,
     /// The size of the map in bytes at which writes wait for the cleaner.
     pub map_limit: u64,
     /// The memory of the sparse layers in bytes.
     pub history_bytes: u64,
-    /// The limit on that memory in bytes. Padding starts at seven eighths of it.
+    /// The limit for that memory: the configured one, or less if the table log is too short. From 7/8 of it on, the
+    /// sparse layers of the branches that have the most get whole extents.
     pub history_limit: u64,
-    /// Sparse layers that got a home for lack of history memory since the mount.
+    /// The layers that got a mostly unused extent for that reason since the mount.
     pub padded_layers: u64,
     /// The memory of the layers with a home and of the indexes, in bytes.
     pub table_bytes: u64,
@@ -270,10 +280,55 @@ impl Store {
         };
         batches.flat_map(|b| b.ops.iter().filter_map(range)).collect()
     }
-    /// Returns the byte offset of a block's data, or `None` if the view has no readable data there.
-    pub fn bytes_at(&self, branch: BranchId, chunk: ChunkIndex, block: u32, view: View) -> Option<u64> {
+    /// Returns the byte offset of the page in which a block's data begins, or `None` if the view has no readable data
+    /// there. The data may be compressed; [`Store::read_block`] decodes it.
+    pub fn location(&self, branch: BranchId, chunk: ChunkIndex, block: u32, view: View) -> Option<u64> {
+        self.locations(branch, chunk, block, view).next()
+    }
+    /// Returns the byte offsets of all pages that hold a block's data. Only a compressed block can have two.
+    pub fn locations(
+        &self,
+        branch: BranchId,
+        chunk: ChunkIndex,
+        block: u32,
+        view: View,
+    ) -> impl Iterator<Item = u64> {
+        self.locate(branch, chunk).into_iter().flat_map(move |(disk, replica)| {
+            stored_pages(&disk.lookup(replica, block, view)).map(|page| disk.layout.data(page))
+        })
+    }
+    /// Reads a block's data, and decompresses it if necessary. The caller must verify its checksum.
+    ///
+    /// Returns `None` if the view has no data there, if a page is unreadable, or if the frame is invalid.
+    pub fn read_block(
+        &self,
+        branch: BranchId,
+        chunk: ChunkIndex,
+        block: u32,
+        view: View,
+        drive: &dyn ReadPage,
+    ) -> Option<Payload> {
         let (disk, replica) = self.locate(branch, chunk)?;
-        Some(disk.layout.data(disk.lookup(replica, block, view).page?))
+        let resolved = disk.lookup(replica, block, view);
+        match resolved.frame {
+            Some(frame) => disk.read_frame(frame, drive),
+            None => drive.read_page(disk.layout.data(resolved.page?)),
+        }
+    }
+    /// Decodes all frames of a layer, including those of blocks that were overwritten since it was packed. Salvage
+    /// computes a lost row of checksums from them. Returns `None` unless the layer has a packed home.
+    pub fn read_frames(
+        &self,
+        branch: BranchId,
+        chunk: ChunkIndex,
+        extent: u32,
+        generation: Generation,
+        drive: &dyn ReadPage,
+    ) -> Option<Vec<Option<Payload>>> {
+        let (disk, replica) = self.locate(branch, chunk)?;
+        let packing =
+            disk.table.packing(disk.find(replica, extent, generation).filter(|layer| layer.is_packed())?);
+        Some((0..BLOCKS_PER_EXTENT).map(|block| disk.read_frame(packing.frame(block)?, drive)).collect())
     }
     /// Like [`Store::data_offset_in`], for the head.
     pub fn data_offset(&self, branch: BranchId, chunk: ChunkIndex, block: u32) -> Option<u64> {
@@ -292,8 +347,8 @@ impl Store {
         let disk = self.cx.replayed()?;
         let is_there = |page: Page| disk.layout.data(page) == offset;
         disk.data_blocks().find_map(|(layer, block)| {
-            let is_read = disk.lookup_in(layer, block)?.page.is_some_and(is_there);
-            let owner = (is_read || (layer.has_home() && is_there(layer.page(block))))
+            let is_read = stored_pages(&disk.lookup_in(layer, block)?).any(is_there);
+            let owner = (is_read || (layer.is_plain() && is_there(layer.page(block))))
                 .then(|| disk.live_owner(layer))??;
             disk.view_of(layer, block).map(|_| (owner.branch, owner.chunk, is_read))
         })
@@ -308,6 +363,8 @@ impl Store {
         let mut offsets =
             Vec::from_iter(referenced.filter_map(|(layer, block)| disk.committed_offset(layer, block)));
         offsets.sort_unstable();
+        // The frames of a packed home share their pages.
+        offsets.dedup();
         offsets
     }
     /// Returns the state of a branch.
@@ -375,11 +432,41 @@ impl Store {
     pub fn extents(&self, branch: BranchId, chunk: ChunkIndex) -> Vec<(u32, Generation)> {
         self.list_entries(branch, chunk, |_, _, layer| !layer.is_marker())
     }
-    /// Returns true if the layer of this logical extent and generation has a home, and so takes a whole extent.
+    /// Returns true if the layer of this logical extent and generation has a plain home, and so takes a whole extent.
     pub fn has_home(&self, branch: BranchId, chunk: ChunkIndex, extent: u32, generation: Generation) -> bool {
         self.locate(branch, chunk)
             .and_then(|(disk, replica)| disk.find(replica, extent, generation))
-            .is_some_and(LayerId::has_home)
+            .is_some_and(LayerId::is_plain)
+    }
+
+    /// Returns the pages that the layer of this logical extent and generation takes, if it has a packed home.
+    pub fn packed_pages(
+        &self,
+        branch: BranchId,
+        chunk: ChunkIndex,
+        extent: u32,
+        generation: Generation,
+    ) -> Option<u8> {
+        let (disk, replica) = self.locate(branch, chunk)?;
+        let layer = disk.find(replica, extent, generation).filter(|layer| layer.is_packed())?;
+        Some(disk.table.pages(layer, &disk.table.get(layer)))
+    }
+
+    /// Returns up to eight branches whose sparse layers take the most memory, each with its bytes, largest first.
+    ///
+    /// The bytes are an estimate, which gives each layer the average size.
+    pub fn history_shares(&self) -> Vec<(BranchId, u64)> {
+        let Some(disk) = self.cx.replayed() else { return Vec::new() };
+        let total = u128::from(disk.table.census().sparse_layers.max(1));
+        let share = |(index, branch): (_, &Branch)| {
+            let layers = disk.table.branch_totals(index).sparse_layers;
+            let bytes = u128::from(disk.table.sparse_bytes()) * u128::from(layers) / total;
+            (layers > 0).then(|| (branch.record.branch, u64::try_from(bytes).unwrap_or(u64::MAX)))
+        };
+        let mut shares = Vec::from_iter(disk.records.indexed_branches().filter_map(share));
+        shares.sort_unstable_by_key(|(branch, bytes)| (std::cmp::Reverse(*bytes), *branch));
+        shares.truncate(HISTORY_SHARES_MAX);
+        shares
     }
 
     /// Returns the positions of the drive's zones, or `None` until the mount has read the metadata.
@@ -417,14 +504,16 @@ impl Store {
             data_bytes: self.data_bytes,
             write_through: self.cx.durability.is_write_through(),
             used_bytes: disk.table.census().used_pages() * BLOCK as u64,
-            saved_bytes: 0,
-            expanding_bytes: 0,
             loose_blocks: disk.table.census().loose_blocks(),
-            map_bytes: disk.table.sparse_bytes() + disk.table.shadow_bytes(),
-            map_limit: disk.map_limit,
+            saved_bytes: disk.table.census().saved_pages() * BLOCK as u64,
+            expanding_bytes: disk.expanding_pages() * BLOCK as u64,
+            packed_layers: disk.table.census().packed_layers,
+            rewritten_bytes: self.rewriter.written_bytes,
+            map_bytes: disk.table.map_bytes(),
+            map_limit: disk.limits.map,
             history_bytes: disk.table.sparse_bytes(),
-            history_limit: proto::limits::HISTORY_BYTES_DEFAULT,
-            padded_layers: 0,
+            history_limit: disk.history_limit(),
+            padded_layers: self.cleaner.padded_layers,
             table_bytes: disk.table.home_bytes(),
             cleaned_bytes: self.cleaner.cleaned_bytes,
             checksum_reads: disk.rows.reads,
@@ -439,11 +528,6 @@ impl Store {
                 .table
                 .percent_before(LayerId(self.scrubber.position()), disk.space.high_water()),
         }
-    }
-
-    /// Returns up to eight branches with the most history memory, each with its bytes, largest first.
-    pub fn history_shares(&self) -> Vec<(BranchId, u64)> {
-        Vec::new()
     }
 
     /// Returns the errors, repairs and scrubs since the mount began. They remain available after a failure.
@@ -485,14 +569,36 @@ impl Store {
             || !self.reclaimer.is_idle()
             || !self.deleter.is_idle()
             || !self.cx.backlog.is_empty()
-            || !self.cleaner.is_idle()
+            || !self.cleaner.is_idle(&self.rewriter)
+            || self.is_packing()
             || !self.checkpointer.is_idle()
             || disk.journal.used() > 0
             || disk.round_percent() > 0
     }
 }
 
+/// Returns the pages that hold a block's data.
+fn stored_pages(block: &ResolvedBlock) -> impl Iterator<Item = Page> + use<> {
+    block.page.into_iter().chain(block.frame.into_iter().flat_map(|frame| frame.pages()))
+}
+
 impl Disk {
+    fn read_frame(&self, frame: Frame, drive: &dyn ReadPage) -> Option<Payload> {
+        let read = |page| drive.read_page(self.layout.data(page));
+        let first = read(frame.first)?;
+        let second = frame.second.map_or(Some(Payload::empty()), read)?;
+        Codec::default().decode(frame, first.bytes(), second.bytes())
+    }
+
+    fn expanding_pages(&self) -> u64 {
+        if self.table.census().packed_layers == 0 {
+            return 0;
+        }
+        let uncompressed =
+            self.records.indexed_branches().filter(|(_, branch)| !branch.record.label.compression);
+        uncompressed.map(|(index, _)| self.table.branch_totals(index).spared_pages).sum()
+    }
+
     fn read_row(&self, layer: LayerId, drive: &dyn ReadPage) -> Option<Row> {
         let copies =
             (0..2).filter_map(|copy| drive.read_page(self.layout.checksum_page(page_of(layer), copy)));
@@ -513,6 +619,7 @@ impl Disk {
         let loose = self.table.loose(&self.table.get(layer)).find(|(loose, _)| loose.block == block);
         let is_committed =
             loose.map_or(self.rows.new_row(layer).is_none(), |(_, round)| self.is_committed(round));
-        Some(self.layout.data(self.lookup_in(layer, block)?.page.filter(|_| is_committed)?))
+        let page = stored_pages(&self.lookup_in(layer, block)?).next();
+        Some(self.layout.data(page.filter(|_| is_committed)?))
     }
 }

@@ -129,7 +129,7 @@ impl World {
     ) -> Option<Payload> {
         let host = index_of(location.node);
         let store = self.store(host, location.drive)?;
-        let offset = store.bytes_at(branch, chunk, block, view)?;
+        let offset = store.location(branch, chunk, block, view)?;
         Some(self.hosts[host].disks[self.disk_of(location.drive)].uncorrupted_block(offset))
     }
     pub fn in_doubt(&self, location: ReplicaLocation, branch: BranchId) -> bool {
@@ -186,7 +186,7 @@ impl World {
         block: u32,
     ) -> Option<(Block, Block)> {
         let store = self.store(host, drive)?;
-        let offset = store.bytes_at(branch, chunk, block, View::Head)?;
+        let offset = store.location(branch, chunk, block, View::Head)?;
         let (view, _) = store.block(branch, chunk, block, View::Head, self.medium(drive))?;
         let disk = &self.hosts[host].disks[self.disk_of(drive)];
         Some((

@@ -75,6 +75,11 @@ impl Disk {
         views.find(|view| self.lookup(entry.replica, entry.chunk_block(block), *view).layer == layer)
     }
 
+    /// Returns true if a block of the layer is known to be bad.
+    pub(crate) fn has_bad_block(&self, layer: LayerId) -> bool {
+        self.bad_blocks.range((layer, 0)..=(layer, u32::MAX)).next().is_some()
+    }
+
     /// Returns the replica that owns a layer, unless that replica has been deleted.
     pub(crate) fn live_owner(&self, layer: LayerId) -> Option<&ReplicaRecord> {
         let replica = self.table.get(layer).replica;
@@ -102,7 +107,7 @@ impl BadBlockReporter {
     /// true if the block is bad and was not being tracked.
     pub fn on_bad_read(&mut self, cx: &mut Context, block: u32, read: &ResolvedBlock) -> bool {
         let unchanged = |now: &ResolvedBlock| {
-            now.page == read.page && (now.page.is_some() || now.checksum == read.checksum)
+            now.is_at_same_place(read) && (now.is_stored() || now.checksum == read.checksum)
         };
         let current = cx.disk().lookup_in(read.layer, block).filter(unchanged).and(read.checksum);
         current.is_some_and(|checksum| self.add(cx, read.layer, block, checksum))

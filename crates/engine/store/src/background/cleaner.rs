@@ -1,9 +1,11 @@
-//! The cleaner, which keeps the block map within its limit and the free space usable.
+//! The cleaner, which keeps the block map within its limits, the free space usable, and scanned data sequential.
 //!
 //! It visits the layers in their physical order, so that many of its changes share a checksum page. It *settles* the
 //! shadows of a layer by copying them into its home, gives a sparse layer a new home, or moves loose blocks out of a
 //! nearly empty extent. None of this changes a view, so none of it is journaled: until the next checkpoint, a mount
 //! finds the blocks in their old pages.
+//!
+//! A packed home cannot be changed, so the cleaner has the [`Rewriter`] replace it instead.
 //!
 //! A job takes no lock. When its copies are written, it keeps those whose originals are still current.
 //!
@@ -14,17 +16,19 @@
 //! - Settling needs no free space, so a full drive can always free the pages of its shadows.
 
 use crate::background::gc::Deps;
+use crate::background::rewrite::{Form, Rewriter, may_rewrite};
+use crate::background::wear::WearBudget;
 use crate::context::{Context, Job, Phase};
 
 use crate::format::checksums::Row;
 use crate::format::layout::Page;
 use crate::format::log::LooseBlock;
-use crate::ids::LayerId;
+use crate::ids::{Kind, LayerId};
 use crate::read::{Purpose, ReadJob, ResolvedBlock};
 use crate::space::allocator::Allocator;
 use crate::state::Disk;
 use crate::table::rows::page_of;
-use crate::table::{Allocation, Filter, TableEntry};
+use crate::table::{Allocation, DENSE_BLOCKS, Filter, TableEntry};
 use crate::write::intake::ExtentRange;
 use proto::bugs::Bug;
 use proto::limits::BLOCK;
@@ -50,9 +54,31 @@ const GIVE_UP_AFTER: Span = Span::secs(5);
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 struct Needs {
     shadows: bool,
+    overlays: bool,
+    /// Homes for the sparse layers in which a home wastes little, and for others too.
+    cheap_homes: bool,
     homes: bool,
+    /// The settling of the layers whose blocks are all loose, and of those that a scan has found fragmented.
     dense: bool,
+    scanned: bool,
     vacating: bool,
+}
+
+impl Needs {
+    /// Returns which layers of a kind a lap must visit, if any.
+    fn filter(self, kind: Kind) -> Option<Filter> {
+        let Needs { shadows, overlays, cheap_homes, homes, dense, scanned, vacating } = self;
+        match kind {
+            Kind::Plain if shadows || vacating => Some(Filter::Loose),
+            Kind::Packed if vacating => Some(Filter::Any),
+            Kind::Packed if overlays => Some(Filter::Loose),
+            Kind::Sparse if homes || (vacating && !shadows) => Some(Filter::Any),
+            Kind::Sparse if cheap_homes => Some(Filter::Loose),
+            // While shadows must be settled, other layers get jobs only if they fill the memory themselves.
+            Kind::Packed | Kind::Sparse if shadows => None,
+            _ => (dense || scanned).then_some(Filter::Fragmented),
+        }
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -96,10 +122,13 @@ struct Copying {
 #[derive(Default)]
 pub(crate) struct Cleaner {
     jobs: Slab<Copying>,
-    /// The next layer with a home and the next sparse layer to examine. A cursor is [`LayerId::NONE`] at the end of its
-    /// lap, and `None` before the next.
-    cursors: [Option<LayerId>; 2],
-    prefers_sparse: bool,
+    /// The next layer of each kind to examine. A cursor is [`LayerId::NONE`] at the end of its lap, and `None` before
+    /// the next.
+    cursors: [Option<LayerId>; 3],
+    /// The kind of the layer that was examined last.
+    last_kind: Kind,
+    /// The writes that scans may cause.
+    wear: WearBudget,
     /// When a read first failed since the last progress.
     failing_since: Option<Time>,
     /// New homes without data, for the reclaimer.
@@ -112,6 +141,8 @@ pub(crate) struct Cleaner {
     fruitless_laps: u32,
     /// The bytes copied since the mount.
     pub cleaned_bytes: u64,
+    /// The sparse layers that got a home since the mount although it wastes much space.
+    pub padded_layers: u64,
 }
 
 /// Returns how far `value` has come from `low` towards `high`, as a number of jobs.
@@ -121,42 +152,53 @@ fn jobs_between(value: u64, low: u64, high: u64) -> u64 {
 
 /// Returns true if a sparse layer may get a home. Only a nearly full table log may take the space that guests cannot have.
 fn may_add_home(cx: &Context, allocator: &Allocator) -> bool {
-    let disk = cx.disk();
-    allocator.available_to_guests(cx) > 0
-        || (disk.table.sparse_bytes() > disk.layout.map_bytes_max() / 8 * 7 && allocator.has_spare(cx))
+    allocator.available_to_guests(cx) > 0 || (cx.disk().is_log_nearly_full() && allocator.has_spare(cx))
 }
 
 /// Returns the work that is needed, and the number of jobs that it justifies.
 fn assess(cx: &Context, allocator: &Allocator) -> (Needs, u64) {
-    let Disk { table, space, map_limit: limit, .. } = cx.disk();
-    let map_bytes = table.sparse_bytes() + table.shadow_bytes();
-    let shadows = table.census().shadows;
+    let Disk { table, space, limits, .. } = cx.disk();
+    let census = table.census();
+    let shadows = census.shadows;
     let unused = shadows + space.free_pages() + space.returning_pages();
 
     // Cleaning starts late, because a block that is overwritten first never needs a copy. The number of jobs
     // then grows with the shortage, so that guests slow down gradually.
-    let for_map = jobs_between(map_bytes, limit / 8 * 7, *limit);
+    let for_map = jobs_between(table.map_bytes(), limits.map / 8 * 7, limits.map);
+    let history = table.sparse_bytes();
+    let history_limit = cx.disk().history_limit();
+    let for_history = jobs_between(history, history_limit / 8 * 7, limits.history);
     let for_space = if cx.intake.lacks_pages() {
         JOBS_MAX
     } else {
         jobs_between(shadows, unused * 3 / 4, unused * 7 / 8)
     };
 
+    let has_dense_sparse = || census.by_density[DENSE_BLOCKS.into()..].iter().any(|layers| *layers > 0);
     let needs = Needs {
         shadows: shadows > 0 && for_map + for_space > 0,
-        homes: table.sparse_bytes() > limit / 4 * 3 && may_add_home(cx, allocator),
-        dense: table.has_dense() && (cx.intake.idle_at() <= cx.now || map_bytes > limit / 2),
+        // Removing an overlay rewrites its whole layer, so shadows go first while they are the majority.
+        overlays: for_map > 0 && census.overlays > shadows,
+        cheap_homes: history > history_limit / 2 && has_dense_sparse() && may_add_home(cx, allocator),
+        homes: for_history > 0 && may_add_home(cx, allocator),
+        dense: table.any(Filter::Fragmented)
+            && (cx.intake.idle_at() <= cx.now || table.map_bytes() + history > limits.map / 2),
+        scanned: census.scanned > 0,
         vacating: space.is_fragmented(),
     };
 
     let least = if cx.intake.guests_paused(cx.now) { 4 * JOBS_MIN } else { JOBS_MIN };
-    (needs, for_map.max(for_space).max(least))
+    (needs, for_map.max(for_history).max(for_space).max(least))
 }
 
 impl Cleaner {
     /// Returns true if the cleaner has nothing to do that it can do.
-    pub fn is_idle(&self) -> bool {
-        self.jobs.is_empty() && (self.needs == Needs::default() || self.is_stuck())
+    pub fn is_idle(&self, rewriter: &Rewriter) -> bool {
+        self.running_jobs(rewriter) == 0 && (self.needs == Needs::default() || self.is_stuck())
+    }
+
+    fn running_jobs(&self, rewriter: &Rewriter) -> usize {
+        self.jobs.len() + rewriter.jobs_for_cleaner()
     }
 
     fn is_stuck(&self) -> bool {
@@ -166,13 +208,40 @@ impl Cleaner {
     /// Returns true if writes must wait because the map is full. They do not wait for homes that cannot be had. The
     /// drive is then full, and grants no more credits.
     pub fn holds_back_writes(&self, cx: &Context, allocator: &Allocator) -> bool {
-        let Disk { table, map_limit: limit, .. } = cx.disk();
-        table.sparse_bytes() + table.shadow_bytes() > *limit
-            && (table.shadow_bytes() > limit / 8 || (may_add_home(cx, allocator) && !self.is_stuck()))
+        let Disk { table, limits, .. } = cx.disk();
+        let is_map_full = table.map_bytes() > limits.map;
+        (is_map_full && (table.shadow_bytes() > limits.map / 8 || !self.is_stuck()))
+            || (table.sparse_bytes() > limits.history && may_add_home(cx, allocator) && !self.is_stuck())
+    }
+
+    /// Marks the layers whose loose blocks make a long read of a guest take more than one I/O per extent.
+    ///
+    /// Only the blocks within one layer can be brought together. An extent that snapshots have divided into several
+    /// layers stays fragmented until they are merged.
+    pub fn on_read_request(&self, cx: &mut Context, read: &ReadJob) {
+        for blocks in read.scanned_extents() {
+            // Only loose blocks have their checksums before the read.
+            let Some(layer) = blocks.iter().find(|block| block.checksum.is_some()).map(|block| block.layer)
+            else {
+                continue;
+            };
+            let Disk { table, layout, .. } = cx.disk();
+            let stored = blocks.iter().filter(|block| block.layer == layer && block.is_stored());
+            let mut offsets = stored.map(|block| block.page.map(|page| layout.data(page)));
+            let mut last = offsets.next().flatten();
+            let is_contiguous = offsets.all(|offset| {
+                let expected = std::mem::replace(&mut last, offset).map(|last| last + BLOCK as u64);
+                offset.is_some() && offset == expected
+            });
+            let can_settle = layer.has_home() || table.get(layer).loose >= DENSE_BLOCKS;
+            if !is_contiguous && can_settle && !self.wear.is_exhausted(cx.now) {
+                cx.disk_mut().table.update_unlogged(layer, |entry| entry.is_scanned = true);
+            }
+        }
     }
 
     pub fn deadline(&self, cx: &Context) -> Time {
-        let awaits_idleness = cx.disk().table.has_dense() && cx.now < cx.intake.idle_at();
+        let awaits_idleness = cx.disk().table.any(Filter::Fragmented) && cx.now < cx.intake.idle_at();
         self.next_step.unwrap_or(Time::NEVER).min(if awaits_idleness {
             cx.intake.idle_at()
         } else {
@@ -181,7 +250,10 @@ impl Cleaner {
     }
 
     /// Starts the jobs that are needed.
-    pub fn advance(&mut self, cx: &mut Context, deps: &mut Deps<'_>) -> Awaits {
+    pub fn advance(&mut self, cx: &mut Context, deps: &mut Deps<'_>, rewriter: &mut Rewriter) -> Awaits {
+        self.progressed |= std::mem::take(&mut rewriter.has_cleaned);
+        self.met_uncommitted |= std::mem::take(&mut rewriter.has_lacked_pages);
+
         // A shutdown cleans only if its last writes cannot be journaled otherwise.
         let is_active = cx.phase == Phase::Running || cx.intake.is_stalled();
         let (needs, jobs) = if is_active { assess(cx, deps.allocator) } else { Default::default() };
@@ -200,45 +272,45 @@ impl Cleaner {
             return Awaits::Nothing;
         }
 
-        let filter =
-            if needs.shadows || needs.homes || needs.vacating { Filter::Mapped } else { Filter::Dense };
+        let most_sparse = if needs.homes { cx.disk().table.most_sparse_layers() } else { 0 };
+        let mut running = self.running_jobs(rewriter);
         for _ in 0..LAYERS_PER_STEP {
-            if self.jobs.len() as u64 >= jobs {
+            if running as u64 >= jobs {
                 return Awaits::Nothing;
             }
-            let Some(layer) = self.next_layer(cx, filter) else {
+            let Some(layer) = self.next_layer(cx) else {
                 // Whether the lap has achieved anything is known only when its last job has ended.
-                return if self.jobs.is_empty() { self.end_lap(cx) } else { Awaits::Nothing };
+                return if running == 0 { self.end_lap(cx) } else { Awaits::Nothing };
             };
-            if self.examine(cx, deps, layer) == Examined::AwaitsRow {
-                return Awaits::Nothing;
+            match self.examine(cx, deps, rewriter, layer, most_sparse) {
+                Examined::AwaitsRow => return Awaits::Nothing,
+                Examined::Started => running = self.running_jobs(rewriter),
+                Examined::Skipped => {}
             }
 
-            // The two kinds of layer take turns, so that neither waits for a whole lap over the other.
-            self.cursors[usize::from(!layer.has_home())] = Some(layer.successor());
-            self.prefers_sparse = layer.has_home();
+            // A layer that could not be settled now is marked again by the next scan.
+            if needs.scanned && cx.disk().table.get(layer).is_scanned {
+                cx.disk_mut().table.update_unlogged(layer, |entry| entry.is_scanned = false);
+            }
+            self.cursors[layer.kind() as usize] = Some(layer.successor());
+            self.last_kind = layer.kind();
         }
         self.next_step = Some(cx.now + STEP_INTERVAL);
         Awaits::Nothing
     }
 
-    fn next_layer(&mut self, cx: &mut Context, filter: Filter) -> Option<LayerId> {
+    fn next_layer(&mut self, cx: &mut Context) -> Option<LayerId> {
         let Disk { table, space, .. } = cx.disk_mut();
-        let Needs { shadows, homes, dense, vacating } = self.needs;
-        if vacating && !space.is_vacating() {
+        if self.needs.vacating && !space.is_vacating() {
             space.choose_vacated();
         }
 
-        // While shadows must be settled, sparse layers get jobs only if they fill the map themselves.
-        let is_wanted =
-            |sparse: &bool| if *sparse { homes || !shadows } else { shadows || dense || vacating };
-        [self.prefers_sparse, !self.prefers_sparse].into_iter().filter(is_wanted).find_map(|sparse| {
-            let cursor = self.cursors[usize::from(sparse)].get_or_insert(if sparse {
-                LayerId::FIRST_SPARSE
-            } else {
-                LayerId(0)
-            });
-            let next = table.next(*cursor, filter).filter(|layer| layer.has_home() != sparse);
+        // The kinds of layer take turns, so that none waits for a whole lap over another.
+        let kinds = Kind::ALL.into_iter().cycle().skip(self.last_kind as usize + 1);
+        kinds.take(Kind::ALL.len()).find_map(|kind| {
+            let filter = self.needs.filter(kind)?;
+            let cursor = self.cursors[kind as usize].get_or_insert(kind.first());
+            let next = table.next(*cursor, filter).filter(|layer| layer.kind() == kind);
             *cursor = next.unwrap_or(LayerId::NONE);
             next
         })
@@ -262,7 +334,8 @@ impl Cleaner {
         self.next_step = Some(cx.now + Span(RETRY_INTERVAL.0 << self.fruitless_laps));
 
         // While guests are writing, only a shortage justifies an early checkpoint.
-        if awaits_checkpoint && (self.needs.shadows || self.needs.homes || cx.intake.idle_at() <= cx.now) {
+        let is_short = self.needs.shadows || self.needs.overlays || self.needs.homes;
+        if awaits_checkpoint && (is_short || cx.intake.idle_at() <= cx.now) {
             Awaits::Checkpoint
         } else {
             Awaits::Nothing
@@ -286,23 +359,93 @@ impl Cleaner {
         enough.unwrap_or(0)
     }
 
-    /// Starts a job for a layer if it needs one.
-    fn examine(&mut self, cx: &mut Context, deps: &mut Deps<'_>, layer: LayerId) -> Examined {
+    /// Returns true if a sparse layer should get a home although that wastes space.
+    ///
+    /// The branches with the most sparse layers bear that cost. `most_sparse` is the largest number of them.
+    fn must_pad(&self, disk: &Disk, entry: &TableEntry, most_sparse: u64) -> bool {
+        let is_cause = || {
+            let branch = disk.records.replica(entry.replica).branch;
+            disk.table.branch_totals(branch).sparse_layers * 4 >= most_sparse * 3
+        };
+        // If several laps could not clean those branches, writes must not wait for them any longer.
+        self.needs.homes
+            && usize::from(entry.loose) >= self.density_for_homes(disk)
+            && (self.fruitless_laps > 2 || is_cause())
+    }
+
+    /// Has a packed layer rewritten if it needs that.
+    fn examine_packed(
+        &mut self,
+        cx: &mut Context,
+        deps: &mut Deps<'_>,
+        rewriter: &mut Rewriter,
+        layer: LayerId,
+    ) -> Examined {
+        let disk = cx.disk();
+        let entry = disk.table.get(layer);
+        let overlays = || disk.table.loose(&entry).filter_map(|(loose, _)| loose.page);
+        let is_scanned = entry.is_scanned && !self.wear.is_exhausted(cx.now);
+        let is_hot = self.needs.overlays || (self.needs.dense && entry.loose == 16);
+        let vacates = self.needs.vacating
+            && overlays().chain(disk.table.packing(layer).iter()).any(|page| disk.space.is_vacated(page));
+        if !(vacates || ((is_hot || is_scanned) && overlays().next().is_some()))
+            || disk.has_bad_block(layer)
+            || !may_rewrite(cx, deps.allocator, layer)
+            || rewriter.is_rewriting(layer)
+        {
+            return Examined::Skipped;
+        }
+
+        // Data that is still being overwritten is cheaper to keep in a plain home.
+        let form = if is_hot
+            && !vacates
+            && entry.states.data_blocks() >= DENSE_BLOCKS
+            && disk.has_room_to_unpack()
+        {
+            Form::Plain
+        } else if disk.can_pack_again() {
+            Form::Packed
+        } else {
+            return Examined::Skipped;
+        };
+        if is_scanned {
+            self.wear.spend(cx, disk.table.pages(layer, &entry).into());
+        }
+        rewriter.start(cx, deps, layer, form, true);
+        Examined::Started
+    }
+
+    /// Starts a job for a layer if it needs one. See [`Cleaner::must_pad`] for `most_sparse`.
+    fn examine(
+        &mut self,
+        cx: &mut Context,
+        deps: &mut Deps<'_>,
+        rewriter: &mut Rewriter,
+        layer: LayerId,
+        most_sparse: u64,
+    ) -> Examined {
         let disk = cx.disk();
         let entry = disk.table.get(layer);
         if entry.allocation != Allocation::Owned {
             return Examined::Skipped;
         }
+        if layer.is_packed() {
+            return self.examine_packed(cx, deps, rewriter, layer);
+        }
 
         let is_dense = self.needs.dense && entry.loose == 16;
+        let is_scanned = entry.is_scanned && !self.wear.is_exhausted(cx.now);
         let loose = || disk.table.loose(&entry);
         let is_vacated = |loose: &LooseBlock| loose.page.is_some_and(|page| disk.space.is_vacated(page));
         let vacates = self.needs.vacating && loose().any(|(loose, _)| is_vacated(&loose));
-        let wants_home =
-            is_dense || (self.needs.homes && usize::from(entry.loose) >= self.density_for_homes(disk));
+        let wants_home = if entry.loose >= DENSE_BLOCKS {
+            is_dense || is_scanned || self.needs.cheap_homes
+        } else {
+            self.must_pad(disk, &entry, most_sparse)
+        };
 
         let (target, originals): (_, Vec<LooseBlock>) = if layer.has_home() {
-            if !(self.needs.shadows || is_dense || vacates) {
+            if !(self.needs.shadows || is_dense || is_scanned || vacates) {
                 return Examined::Skipped;
             }
 
@@ -317,7 +460,7 @@ impl Cleaner {
             );
 
             // Settling a part of a dense layer would leave the rest loose for good.
-            let least = if self.needs.shadows || vacates { 1 } else { 16 };
+            let least = if self.needs.shadows || is_scanned || vacates { 1 } else { 16 };
             // Memory holds one new row per home, so that row must reach its page before it changes again.
             if ready.len() < least || disk.rows.new_row(layer).is_some() {
                 self.met_uncommitted = true;
@@ -352,6 +495,9 @@ impl Cleaner {
             return Examined::Skipped;
         };
 
+        if is_scanned {
+            self.wear.spend(cx, originals.len());
+        }
         self.start(cx, deps, layer, target, &originals);
         Examined::Started
     }
@@ -468,6 +614,7 @@ impl Cleaner {
             Target::NewHome(home) if !is_replaceable => return disk.unreserve(home),
             Target::NewHome(home) => {
                 // All current blocks become shadows of the new home. Those without a valid copy remain so.
+                self.padded_layers += u64::from(entry.loose < DENSE_BLOCKS);
                 disk.absorb(home, layer);
                 disk.settle(home, [0; 16], None, originals);
                 if !disk.has_data(home) {
@@ -489,7 +636,7 @@ impl Cleaner {
 }
 
 /// Returns true if no operation refers to the layer, so that it can continue under another number.
-fn is_replaceable(cx: &Context, layer: LayerId) -> bool {
+pub(crate) fn is_replaceable(cx: &Context, layer: LayerId) -> bool {
     let TableEntry { allocation, replica, extent, .. } = cx.disk().table.get(layer);
     allocation == Allocation::Owned
         && !cx.intake.has_pending_write(layer)

@@ -108,6 +108,8 @@ pub(crate) struct GarbageCollector {
     met_merge_limit: bool,
     /// True if, since it was last idle, the collector has found garbage or had to skip a step.
     expects_garbage: bool,
+    /// True if a merge was skipped for lack of space.
+    has_skipped_merge: bool,
 }
 
 impl GarbageCollector {
@@ -134,6 +136,11 @@ impl GarbageCollector {
 
     pub fn on_guest_io(&mut self, now: Time) {
         self.last_guest_io = now;
+    }
+
+    /// Returns true if a guest has read or written just now.
+    pub fn are_guests_active(&self, now: Time) -> bool {
+        now < self.last_guest_io + GUEST_ACTIVITY
     }
 
     pub fn on_drop_applied(&mut self) {
@@ -252,6 +259,11 @@ impl GarbageCollector {
     /// Runs one step if it is due.
     pub fn advance(&mut self, cx: &mut Context, deps: &mut Deps<'_>) {
         self.expects_garbage &= !self.is_idle();
+        if self.has_skipped_merge && self.is_idle() && deps.allocator.available_to_guests(cx) > 0 {
+            // The schedule has forgotten those merges, so the collector starts over as after a mount.
+            self.has_skipped_merge = false;
+            self.on_mounted(cx);
+        }
         if cx.phase != Phase::Running || cx.now < self.deadline() {
             return;
         }
@@ -414,6 +426,10 @@ impl GarbageCollector {
     fn merge(&mut self, cx: &mut Context, deps: &mut Deps<'_>, plan: MergePlan, findings: &mut Findings) {
         let MergePlan { replica, extent, source, target, .. } = plan;
         let generations = (source.generation, target.generation);
+        if plan.lacks_space(cx, deps.allocator) {
+            self.has_skipped_merge = true;
+            return;
+        }
         self.expects_garbage = true;
 
         if cx.disk().is_garbage(extent, target.layer) {
@@ -480,7 +496,7 @@ impl GarbageCollector {
 
     fn has_merge_capacity(&self, cx: &Context, allocator: &Allocator, plan: &MergePlan) -> bool {
         let has_space = cx.disk().free_extents() > allocator.headroom(cx.disk());
-        let yields = plan.target_is_writable() && has_space && cx.now < self.last_guest_io + GUEST_ACTIVITY;
+        let yields = plan.target_is_writable() && has_space && self.are_guests_active(cx.now);
         self.merges_in_flight < if yields { MAX_MERGES_UNDER_LOAD } else { MAX_MERGES }
     }
 }

@@ -24,6 +24,7 @@ use crate::space::allocator::Allocator;
 use crate::table::{Allocation, Level};
 use crate::write::intake::ExtentRange;
 use crate::write::op::{Completion, Op};
+use proto::bugs::Bug;
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::BlockState;
 use proto::record::Checksum;
@@ -146,6 +147,17 @@ impl MergePlan {
         self.source.layer.has_home() && self.target.layer.has_home()
     }
 
+    /// Returns true if the merge needs more space than the drive can spare. The blocks that are copied above a packed
+    /// home take a page each until it is packed again, which can be more than a packed source frees.
+    pub fn lacks_space(&self, cx: &Context, allocator: &Allocator) -> bool {
+        let table = &cx.disk().table;
+        let freed = || table.pages(self.source.layer, &table.get(self.source.layer));
+        self.copies()
+            && self.target.layer.is_packed()
+            && self.blocks.count_ones() > freed().into()
+            && !allocator.has_spare(cx)
+    }
+
     pub fn moves_marker(&self) -> bool {
         self.blocks == 0
     }
@@ -153,7 +165,10 @@ impl MergePlan {
     /// Returns true if the extent is locked, or if a change to the source or target is pending.
     pub fn is_busy(&self, cx: &Context) -> bool {
         let is_stable = |layer: LayerId| {
-            cx.disk().table.get(layer).allocation == Allocation::Owned && !cx.intake.has_pending_write(layer)
+            cx.disk().table.get(layer).allocation == Allocation::Owned
+                && !cx.intake.has_pending_write(layer)
+                // A replay would find two homes, and could not apply the merge entry.
+                && (!cx.disk().has_home_on_drive(layer) || Bug::MergeThinnedEarly.fires())
         };
         let stable =
             is_stable(self.target.layer) && (self.source.layer.is_none() || is_stable(self.source.layer));

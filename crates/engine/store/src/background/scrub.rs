@@ -110,7 +110,7 @@ impl Scrubber {
             return;
         }
         let census = cx.disk().table.census();
-        let slices = (census.homes + census.sparse_layers).div_ceil(SLICE_EXTENTS.into()).max(log_slices(cx));
+        let slices = census.layers().div_ceil(SLICE_EXTENTS.into()).max(log_slices(cx));
         self.next_slice_at = cx.now + Span(self.period.map_or(0, |period| period.0 / slices));
     }
 
@@ -153,7 +153,8 @@ impl Scrubber {
         let slice = slice.into_iter().filter(in_use);
         let blocks: Vec<_> =
             slice.flat_map(|layer| (0..BLOCKS_PER_EXTENT).map(move |block| resolve(layer, block))).collect();
-        let count = blocks.iter().filter(|block| block.checksum.is_some() || block.page.is_some()).count();
+        let count =
+            blocks.iter().filter(|block| matches!(block.state, BlockState::Data | BlockState::Bad)).count();
         if count > 0 {
             self.bytes_read += (count * BLOCK) as u64;
             self.in_flight += 1;

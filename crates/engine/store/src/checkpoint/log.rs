@@ -214,6 +214,7 @@ impl Disk {
                 states,
                 digest,
                 row: self.rows.new_row(layer),
+                packing: layer.is_packed().then(|| self.table.packing(layer).into()),
                 loose: self.table.loose(&entry).map(|(loose, _)| loose).collect(),
             }),
         );
@@ -226,6 +227,10 @@ impl Disk {
             let length = if let Some(slot) = self.records.take_dirty() {
                 self.log_slot(slot, true)
             } else if let Some(layer) = self.table.take_dirty() {
+                // Every changed layer passes here soon, which keeps this test out of the guests' writes.
+                if self.is_short_of_space {
+                    self.expedite(layer);
+                }
                 self.log_layer(layer, true)
             } else {
                 break;

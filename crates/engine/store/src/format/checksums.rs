@@ -1,4 +1,4 @@
-//! The checksum pages, which hold one *row* of 16 block checksums for each physical extent.
+//! The checksum pages, which hold one *row* of 16 block checksums for each home.
 //!
 //! A page has no header. Each row is verified by its [`digest`] in the table, which also detects an outdated page.
 

@@ -19,6 +19,12 @@ pub const HEADER_PAGES_MAX: usize = 4;
 pub const REGIONS_MAX: usize = 64;
 /// The most record slots. Below that, a drive has one for every two extents.
 pub const SLOTS_MAX: u32 = 262_160;
+/// A layer with a plain home has the number of that physical extent. Those with a packed home are numbered from here on.
+pub const FIRST_PACKED: u32 = 4 << 29;
+/// Sparse layers are numbered from here on.
+pub const FIRST_SPARSE: u32 = 5 << 29;
+/// The packed homes for which a drive has rows of checksums, per physical extent.
+const PACKED_PER_EXTENT: u32 = 3;
 /// The smallest journal that a test may request, in pages.
 const JOURNAL_PAGES_MIN: u64 = 32;
 const LOG_PAGES_MIN: u64 = 64;
@@ -82,7 +88,8 @@ pub struct Region {
     pub start: u64,
     /// The page after the region.
     pub end: u64,
-    /// The start of each copy of the checksum pages. A page that covers extents of two regions lies in the first.
+    /// The start of each copy of the checksum pages. A page that covers extents of two regions lies in the first. The
+    /// pages of the plain homes are followed by three times as many for packed homes.
     pub checksums: [u64; 2],
     /// The start of the extents.
     pub data_start: u64,
@@ -138,6 +145,11 @@ pub enum LayoutError {
     Busy,
 }
 
+/// Returns the length of one copy of the checksum pages in a region with this many extents.
+fn checksum_pages(extents: u64) -> u64 {
+    extents.div_ceil(ROWS_PER_PAGE.into()) * u64::from(1 + PACKED_PER_EXTENT)
+}
+
 impl Layout {
     /// Computes the zones for a drive of `size` bytes. `journal` overrides the size of the ring in bytes, for tests.
     ///
@@ -185,10 +197,11 @@ impl Layout {
         let total = u64::from(self.extents) + added;
         let slots = narrow(total / 2)?.min(SLOTS_MAX).max(self.slots);
         let size = total * EXTENT as u64;
-        let for_map = (size / 64).min(1 << 30).max(size / 1024);
+        // This lets the map take about 1/256 of the drive's size. A short log needs a larger share for its slack.
+        let for_map = (size / 48).min(1 << 30).max(size / 128);
         let log_bytes = total * LOG_BYTES_PER_EXTENT + u64::from(slots) * LOG_BYTES_PER_SLOT + for_map;
         let log_pages = log_bytes.div_ceil(PAGE).max(LOG_PAGES_MIN).saturating_sub(self.log_pages().into());
-        let copy_pages = log_pages + added.div_ceil(ROWS_PER_PAGE.into());
+        let copy_pages = log_pages + checksum_pages(added);
         let data_start = (start + 2 * copy_pages).next_multiple_of(EXTENT_PAGES);
         let extents = narrow(end.saturating_sub(data_start) / EXTENT_PAGES)?;
         if extents < EXTENTS_MIN {
@@ -266,7 +279,13 @@ impl Layout {
         panic!("the page lies beyond the table log")
     }
 
-    /// Returns the size in memory of the largest block map that the table log can always store, in bytes.
+    /// Returns the most packed homes that the drive can have.
+    pub fn packed_homes(&self) -> u32 {
+        self.extents.saturating_mul(PACKED_PER_EXTENT).min(FIRST_SPARSE - FIRST_PACKED)
+    }
+
+    /// Returns the memory of the most loose blocks, sparse layers and packed layers that the table log can always
+    /// store, in bytes.
     pub fn map_bytes_max(&self) -> u64 {
         let bytes = u64::from(self.log_pages()) * PAGE;
         let fixed =
@@ -292,10 +311,18 @@ impl Layout {
     ///
     /// # Panics
     ///
-    /// Panics if the page covers no extent.
+    /// Panics if the page covers no home.
     pub fn checksum_page(&self, page: u32, copy: u8) -> u64 {
-        let (first, region) = self.region_of(page * ROWS_PER_PAGE);
-        (region.checksums[usize::from(copy)] + u64::from(page - first.div_ceil(ROWS_PER_PAGE))) * PAGE
+        // Three pages of packed homes belong to the region of each page of plain ones.
+        let packed = page.checked_sub(FIRST_PACKED / ROWS_PER_PAGE);
+        let plain = packed.map_or(page, |packed| packed / PACKED_PER_EXTENT);
+        let (first, region) = self.region_of(plain * ROWS_PER_PAGE);
+        let first = first.div_ceil(ROWS_PER_PAGE);
+        let index = match packed {
+            Some(packed) => region.extents.div_ceil(ROWS_PER_PAGE) + packed - first * PACKED_PER_EXTENT,
+            None => plain - first,
+        };
+        (region.checksums[usize::from(copy)] + u64::from(index)) * PAGE
     }
 
     /// Returns the byte offset of a page of the data zone.
@@ -320,8 +347,7 @@ impl Layout {
         let mut zones =
             vec![(0, 2 * SUPERBLOCK_PAGES), (self.journal_start, self.journal_pages), (last.end, 1)];
         for region in &self.regions {
-            zones
-                .extend(region.checksums.map(|start| (start, region.extents.div_ceil(ROWS_PER_PAGE).into())));
+            zones.extend(region.checksums.map(|start| (start, checksum_pages(region.extents.into()))));
             zones.push((region.data_start, u64::from(region.extents) * EXTENT_PAGES));
         }
         zones.extend(self.log.iter().flat_map(|area| area.starts.map(|start| (start, area.pages.into()))));
@@ -358,6 +384,26 @@ mod tests {
                 prop_assert!(grown.checksum_page(page + 1, 0) >= layout.end());
                 layout = grown;
             }
+        }
+    }
+
+    #[test]
+    fn every_checksum_page_has_a_place_of_its_own() {
+        let mut layout = Layout::plan(DRIVE_MIN, None).unwrap();
+        for extents in [40, 40, 100, 1000] {
+            layout = layout.grown(layout.end(), extents * EXTENT as u64).unwrap();
+        }
+        let homes = (0..layout.extents).chain(FIRST_PACKED..FIRST_PACKED + layout.packed_homes());
+        let mut places = std::collections::BTreeSet::new();
+        for (home, copy) in
+            homes.filter(|home| home % ROWS_PER_PAGE == 0).flat_map(|home| [(home, 0), (home, 1)])
+        {
+            let place = layout.checksum_page(home / ROWS_PER_PAGE, copy) / PAGE;
+            let contains = |region: &Region| {
+                let start = region.checksums[usize::from(copy)];
+                (start..start + checksum_pages(region.extents.into())).contains(&place)
+            };
+            assert!(places.insert(place) && layout.regions.iter().any(contains), "home {home}");
         }
     }
 

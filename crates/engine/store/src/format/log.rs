@@ -6,7 +6,8 @@
 
 use super::checksums::Row;
 use super::crc_without;
-use super::layout::{Layout, Page};
+use super::layout::{FIRST_PACKED, FIRST_SPARSE, Layout, Page, Pages};
+use super::packing::{Lengths, Packing};
 use super::slot::{RECORD_SLOT, Slot};
 use super::states::{States, blocks_in};
 use proto::limits::BLOCK;
@@ -18,8 +19,6 @@ const MAGIC: [u8; 8] = *b"BLOCKDTL";
 const CRC_AT: usize = 8;
 /// The bytes of a page that can hold records.
 pub const BODY_BYTES: usize = BLOCK - size_of::<RawHeader>();
-/// A layer with a home has the number of that physical extent. Sparse layers are numbered from here on.
-pub const FIRST_SPARSE: u32 = 1 << 31;
 /// The distance that the sweep covers in one lap. Slot `n` has position `n`, and layer `n` has [`SWEEP_LAYERS`] `+ n`.
 pub const SWEEP_LAP: u64 = 1 << 33;
 /// The sweep's position of the first layer.
@@ -60,6 +59,8 @@ pub struct LayerRecord {
     pub digest: u64,
     /// That row, if the checksum pages did not have it yet.
     pub row: Option<Row>,
+    /// The frames and pages of a packed home.
+    pub packing: Option<Box<Packing>>,
     /// The data blocks that are not in the home, in ascending order.
     pub loose: Vec<LooseBlock>,
 }
@@ -117,6 +118,11 @@ impl LogRecord {
                     out.extend(layer.digest.to_le_bytes());
                 }
                 out.extend(layer.row.iter().flatten().flat_map(|checksum| checksum.to_le_bytes()));
+                if let Some(packing) = &layer.packing {
+                    out.extend(packing.lengths.0);
+                    put(out, packing.pages.len());
+                    packing.pages.iter().for_each(|pages| put(out, (pages.physical, pages.mask)));
+                }
                 for LooseBlock { checksum, page, .. } in &layer.loose {
                     out.extend(checksum.to_le_bytes());
                     put(
@@ -133,9 +139,11 @@ impl LogRecord {
         let (kind, number): (u8, u32) = take(bytes)?;
         // Each sparse layer has a record of more than 8 bytes in the log.
         let sparse_max = (u64::from(layout.log_pages()) * BLOCK as u64 / 8).min(1 << 30);
-        let exists = number
-            .checked_sub(FIRST_SPARSE)
-            .map_or(number < layout.extents, |index| u64::from(index) < sparse_max);
+        let exists = match number {
+            FIRST_SPARSE.. => u64::from(number - FIRST_SPARSE) < sparse_max,
+            FIRST_PACKED.. => number - FIRST_PACKED < layout.packed_homes(),
+            _ => number < layout.extents,
+        };
         match kind {
             KIND_SLOT if number < layout.slots => {
                 let stored: &[u8] = take(bytes)?;
@@ -146,19 +154,32 @@ impl LogRecord {
             KIND_FREED if exists => Some(LogRecord::Layer(number, None)),
             KIND_LAYER | KIND_LAYER_WITH_ROW if exists => Some(LogRecord::Layer(
                 number,
-                Some(decode_layer(bytes, layout, number < FIRST_SPARSE, kind == KIND_LAYER_WITH_ROW)?),
+                Some(decode_layer(bytes, layout, number, kind == KIND_LAYER_WITH_ROW)?),
             )),
             _ => None,
         }
     }
 }
 
-fn decode_layer(bytes: &mut &[u8], layout: &Layout, has_home: bool, has_row: bool) -> Option<LayerRecord> {
+fn decode_packing(bytes: &mut &[u8], layout: &Layout) -> Option<Box<Packing>> {
+    let (lengths, count): ([u8; 16], usize) = take(bytes)?;
+    let mut packing = Box::new(Packing { lengths: Lengths(lengths), ..Packing::default() });
+    for _ in 0..count {
+        let (physical, mask) = take(bytes).filter(|(physical, _)| *physical < layout.extents)?;
+        packing.pages.try_push(Pages { physical, mask }).ok()?;
+    }
+    packing.is_valid().then_some(packing)
+}
+
+fn decode_layer(bytes: &mut &[u8], layout: &Layout, number: u32, has_row: bool) -> Option<LayerRecord> {
+    let has_home = number < FIRST_SPARSE;
     let (slot, extent, generation, epoch, seq, states, mask): (u32, u16, u32, u32, u64, u32, u16) =
         take(bytes)?;
     let states = States(states ^ States::ALL_DATA.0);
     let digest = if has_home { u64::from_le_bytes(take(bytes)?) } else { 0 };
     let row = if has_row { Some(take::<[[u8; 4]; 16]>(bytes)?.map(u32::from_le_bytes)) } else { None };
+    let packing =
+        if has_home && number >= FIRST_PACKED { Some(decode_packing(bytes, layout)?) } else { None };
     let mut loose = Vec::new();
     for block in blocks_in(mask) {
         let (checksum, page): ([u8; 4], u64) = take(bytes)?;
@@ -177,6 +198,7 @@ fn decode_layer(bytes: &mut &[u8], layout: &Layout, has_home: bool, has_row: boo
         && generation >= Generation::FIRST.0
         && states.is_valid()
         && is_located
+        && packing.as_ref().is_none_or(|packing| states.data_mask() & !mask & !packing.lengths.mask() == 0)
         && row.is_none_or(|row| super::checksums::digest(&row) == digest);
     is_valid.then_some(LayerRecord {
         slot,
@@ -186,6 +208,7 @@ fn decode_layer(bytes: &mut &[u8], layout: &Layout, has_home: bool, has_row: boo
         states,
         digest,
         row,
+        packing,
         loose,
     })
 }
@@ -367,12 +390,21 @@ mod tests {
         bytes
     }
 
+    /// Returns a packed home with 16 frames whose lengths follow from `seed`. Each page is in another extent.
+    fn packing(seed: Row) -> Box<Packing> {
+        let lengths = Lengths(seed.map(|word| word.to_le_bytes()[0].max(1)));
+        let pages =
+            (0..lengths.pages(u16::MAX).into()).map(|physical| Pages { physical, mask: 1 << physical });
+        Box::new(Packing { lengths, pages: pages.collect() })
+    }
+
     fn layer() -> impl Strategy<Value = LogRecord> {
         let Layout { extents, slots, .. } = layout();
         let page =
             prop::option::of((0..extents, 0..16u8).prop_map(|(physical, index)| Page { physical, index }));
         let blocks = prop::collection::vec((0..3u32, any::<(bool, u32)>(), page), 16);
-        let number = prop_oneof![0..extents, FIRST_SPARSE..FIRST_SPARSE + (1 << 30)];
+        let number =
+            prop_oneof![0..extents, FIRST_PACKED..FIRST_SPARSE, FIRST_SPARSE..FIRST_SPARSE + (1 << 30)];
         (number, 0..slots, 1..=u32::MAX, blocks, any::<(u16, u32, u64, Row, bool)>()).prop_map(
             |(number, slot, generation, blocks, (extent, epoch, seq, row, has_row))| {
                 let has_home = number < FIRST_SPARSE;
@@ -384,6 +416,7 @@ mod tests {
                     states: States(0),
                     digest: if has_home { digest(&row) } else { 0 },
                     row: (has_home && has_row).then_some(row),
+                    packing: (has_home && number >= FIRST_PACKED).then(|| packing(row)),
                     loose: Vec::new(),
                 };
                 for (block, (state, (is_loose, checksum), page)) in (0..).zip(blocks) {
@@ -418,7 +451,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn records_survive_a_round_trip_through_a_page(records in prop::collection::vec(record(), 0..12)) {
+        fn records_survive_a_round_trip_through_a_page(records in prop::collection::vec(record(), 0..10)) {
             let body = Vec::from_iter(records.iter().flat_map(encoded));
             let (page, end) = LogPoint::default().seal(DriveId(1), &body, 7, 9);
             let mut reader = LogReader::new(&layout(), DriveId(1), LogPoint::default(), end);
@@ -446,12 +479,21 @@ mod tests {
                 states: States::ALL_DATA,
                 digest: 0,
                 row: None,
+                packing: None,
                 loose: Vec::from_iter([LooseBlock { block: 0, checksum: 1, page: None }]),
             };
             change(&mut number, &mut layer);
             LogRecord::decode(&mut &encoded(&LogRecord::Layer(number, Some(layer)))[..], &layout()).is_some()
         };
+        fn pack<'a>(number: &mut u32, layer: &'a mut LayerRecord) -> &'a mut Packing {
+            *number = FIRST_PACKED;
+            layer.packing.insert(packing([100; 16]))
+        }
         assert!(is_accepted(|_, _| ()));
+        assert!(is_accepted(|number, layer| _ = pack(number, layer)));
+        assert!(!is_accepted(|number, layer| _ = pack(number, layer).pages.pop()));
+        assert!(!is_accepted(|number, layer| pack(number, layer).pages[0].physical = layout().extents));
+        assert!(!is_accepted(|number, layer| pack(number, layer).lengths.0[1] = 0), "a block has no frame");
         assert!(!is_accepted(|number, _| *number = layout().extents));
         assert!(!is_accepted(|number, _| *number = FIRST_SPARSE), "15 blocks have no location");
         assert!(!is_accepted(|_, layer| layer.slot = layout().slots));

@@ -12,6 +12,7 @@ pub mod inspect;
 pub mod layout;
 pub mod log;
 pub mod mkfs;
+pub mod packing;
 pub mod slot;
 pub mod states;
 pub mod superblock;

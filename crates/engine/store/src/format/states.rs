@@ -42,6 +42,11 @@ impl States {
         even_bits(self.0)
     }
 
+    /// Returns the number of blocks that hold data.
+    pub fn data_blocks(self) -> u8 {
+        ((self.0 & 0x5555_5555).count_ones() & 0xff) as u8
+    }
+
     /// Returns one bit for each block that holds data or is zero.
     pub fn present_mask(self) -> u16 {
         even_bits(self.0 | self.0 >> 1)

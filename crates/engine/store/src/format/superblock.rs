@@ -19,7 +19,7 @@ use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligne
 
 const MAGIC: [u8; 8] = *b"BLOCKDSB";
 /// The version of the disk format. A drive with any other version is refused.
-pub const VERSION: u16 = 9;
+pub const VERSION: u16 = 10;
 /// The incompatible feature bits that this code supports. Any other such bit prevents mounting. Unknown
 /// *compatible* bits are preserved and ignored.
 pub const KNOWN_INCOMPATIBLE: u64 = INCOMPATIBLE_SLICED;

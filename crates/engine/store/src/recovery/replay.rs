@@ -185,7 +185,7 @@ impl Replay {
             disk.table.update_unlogged(layer, |entry| entry.replica = replica);
 
             // Free space is not stored. It is what remains when all layers have claimed their pages.
-            let home = layer.has_home().then(|| Pages::whole(layer.0));
+            let home = disk.home_pages(layer);
             let loose = disk.table.loose(&entry).filter_map(|(loose, _)| loose.page.map(Pages::from));
             let has_pages = loose.chain(home).all(|pages| disk.space.claim(pages));
             let is_first = disk.newest(replica, entry.extent.into()).is_none();

@@ -329,11 +329,10 @@ fn mark_compared(cx: &mut Context, scope: &Scope) -> Result<(), Refusal> {
 fn upsert_branch(cx: &mut Context, scope: &Scope, info: &BranchInfo) {
     let Disk { records, journal, .. } = cx.disk_mut();
     if let Some(Branch { record, .. }) = records.branch_mut(info.branch) {
-        record.label.update(&info.label);
         record.geometry = info.geometry;
         record.generation = record.generation.max(info.generation);
         record.relink = Relink::furthest(record.relink.into_iter().chain(info.relink));
-        return;
+        return cx.disk_mut().update_label(info.branch, &info.label);
     }
     let slot = records.add_branch(BranchRecord {
         branch: info.branch,

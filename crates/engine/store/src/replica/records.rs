@@ -321,6 +321,10 @@ impl Records {
         self.branches.iter().map(|(_, branch)| branch)
     }
 
+    pub fn indexed_branches(&self) -> impl Iterator<Item = (BranchIndex, &Branch)> {
+        self.branches.iter().map(|(key, branch)| (BranchIndex::new(key), branch))
+    }
+
     pub fn branches_mut(&mut self) -> impl Iterator<Item = &mut Branch> {
         self.branches.iter_mut().map(|(_, branch)| branch)
     }

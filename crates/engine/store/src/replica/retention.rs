@@ -132,7 +132,6 @@ pub(crate) fn apply(cx: &mut Context, collector: &mut GarbageCollector, list: Re
     // If the previous list's review is unfinished, its older limit stays.
     branch.review_limit = Some(branch.complete_through());
     let record = &mut branch.record;
-    record.label.update(&list.label);
     record.geometry.size = record.geometry.size.max(list.size);
     record.retention = RetentionRecord {
         index,
@@ -144,6 +143,7 @@ pub(crate) fn apply(cx: &mut Context, collector: &mut GarbageCollector, list: Re
     for window in records.set_retained(branch_index, retained) {
         cx.queue_slot(id, window, Completion::None);
     }
+    cx.disk_mut().update_label(id, &list.label);
     cx.backlog.of(id).review = Some(Review {
         last_incarnation: list.last_incarnation,
         behind: BTreeSet::new(),

@@ -1,4 +1,4 @@
-//! Requests that need rows of checksums which are not in memory.
+//! Requests that need rows of checksums which are not in memory, and fetches that wait for the packer to free space.
 //!
 //! A fetch, or one step of a description, is evaluated once to learn which rows it lacks, and again when it has them. It
 //! keeps copies, so it does not depend on the size of the cache. Its result describes the moment of the last evaluation.
@@ -11,8 +11,8 @@ use crate::replica::describe::Description;
 use crate::state::Disk;
 use crate::table::Allocation;
 use crate::table::rows::{extents_of, page_of};
-use proto::Map;
-use std::collections::BTreeSet;
+use proto::{Map, Time};
+use std::collections::{BTreeSet, VecDeque};
 
 /// The pages that one request loads at a time.
 const LOADS_IN_FLIGHT: usize = 16;
@@ -80,13 +80,28 @@ pub(crate) enum Postponed {
     Fetch(FetchedExtent),
 }
 
-/// The requests that wait for rows.
+/// The requests that wait.
 #[derive(Default)]
 pub(crate) struct WaitingRoom {
     requests: Vec<(Postponed, Collected)>,
+    /// The fetches that wait for space, oldest first, each with the end of its wait.
+    for_space: VecDeque<(FetchedExtent, Time)>,
 }
 
 impl WaitingRoom {
+    pub fn add_for_space(&mut self, fetched: FetchedExtent, deadline: Time) {
+        self.for_space.push_back((fetched, deadline));
+    }
+
+    /// Returns when the wait of the oldest fetch for space ends, or [`Time::NEVER`] if none waits.
+    pub fn deadline(&self) -> Time {
+        self.for_space.front().map_or(Time::NEVER, |(_, deadline)| *deadline)
+    }
+
+    pub fn take_for_space(&mut self) -> FetchedExtent {
+        self.for_space.pop_front().expect("a fetch is waiting").0
+    }
+
     pub fn add(&mut self, cx: &mut Context, request: Postponed, mut rows: Collected) {
         rows.advance(cx);
         self.requests.push((request, rows));

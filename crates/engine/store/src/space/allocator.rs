@@ -13,6 +13,9 @@
 //! wait for borrowed extents to return. If extents are still being freed when that wait times out, the
 //! request is refused with `SpacePending` and the session retries.
 //!
+//! An overwrite of packed data needs new space too. It may borrow half of the headroom, so that a guest on a full drive
+//! can still delete files.
+//!
 //! See `docs/internals/consistency.md#full-drives`.
 
 use crate::context::Context;
@@ -26,7 +29,7 @@ use crate::write::op::ReplyTo;
 use proto::bugs::Bug;
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::{Reply, Scope, SpaceProbe};
-use proto::{BlockRange, Generation, Refusal, Span, Time, Version};
+use proto::{BlockRange, Generation, Refusal, Set, Span, Time, Version};
 
 /// When space is short, the credits of a session that has not requested any for this long are revoked,
 /// because the session may have ended. If it has not, its writes are still admitted while any space remains.
@@ -91,12 +94,28 @@ struct Reservation {
     expires: Time,
 }
 
+/// What a write or discard needs, according to its probe.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Demand {
+    /// It can proceed without a credit.
+    Nothing,
+    /// It needs space, but a merge will then free as much.
+    UntilMerge,
+    /// It overwrites packed data, and so needs more space than it frees.
+    OverPacked,
+    NewSpace,
+}
+
 /// Accounts for credits and reservations, and decides which allocations may proceed.
 #[derive(Default)]
 pub(crate) struct Allocator {
     /// The sum of all branches' credits.
     credits: u64,
     reservations: Vec<Reservation>,
+    /// The logical extents in which a probe has cleared a write without a credit: those of the period that ends at
+    /// `cleared_until`, and those of the period before. Each period is as long as a reservation lasts.
+    cleared: [Set<(ReplicaIndex, u32)>; 2],
+    cleared_until: Time,
     /// Credit requests that are waiting for extents to be freed.
     waiting: Vec<CreditRequest>,
     /// Until this time, extents borrowed from the headroom are expected to return.
@@ -137,6 +156,17 @@ fn write_frees_older(
         && disk.records.replica(replica).attempt.is_none()
 }
 
+/// Returns true if a write replaces data of a packed layer that no retained view keeps.
+fn overwrites_packed(disk: &Disk, replica: ReplicaIndex, extent: u32, probe: SpaceProbe) -> bool {
+    let branch = disk.records.branch_of(replica);
+    let mut chain = disk.walk_from(replica, extent, probe.generation).take(2);
+    chain.any(|(layer, entry)| {
+        layer.is_packed()
+            && mask_of(extent, probe.range) & !entry.states.data_mask() == 0
+            && !branch.has_view_between(entry.generation, probe.generation)
+    })
+}
+
 impl Allocator {
     pub fn new() -> Allocator {
         Allocator { full_percent: proto::limits::FULL_PERCENT_DEFAULT, ..Allocator::default() }
@@ -174,6 +204,32 @@ impl Allocator {
         cx.disk().free_extents().saturating_sub(self.committed(cx.now) + self.headroom(cx.disk()))
     }
 
+    /// Returns true if guests have at most as much space left as the headroom.
+    pub fn is_short(&self, cx: &Context) -> bool {
+        // Credits come and go with every burst of writes, so they do not count.
+        cx.disk().free_extents() <= 2 * self.headroom(cx.disk())
+    }
+
+    /// Returns true if a write to this logical extent may be on its way without a credit, because a probe has found
+    /// that it needs no space. That must stay true until the write arrives.
+    pub fn has_cleared(&self, now: Time, replica: ReplicaIndex, extent: u32) -> bool {
+        let [current, previous] = self.cleared.each_ref().map(|set| set.contains(&(replica, extent)));
+        (current && now < self.cleared_until + RESERVATION_TIMEOUT) || (previous && now < self.cleared_until)
+    }
+
+    fn note_cleared(&mut self, now: Time, replica: ReplicaIndex, range: BlockRange) {
+        if now >= self.cleared_until {
+            self.cleared.swap(0, 1);
+            self.cleared[0].clear();
+            if now >= self.cleared_until + RESERVATION_TIMEOUT {
+                self.cleared[1].clear();
+            }
+            self.cleared_until = now + RESERVATION_TIMEOUT;
+        }
+        let extents = range.extent()..range.end().div_ceil(BLOCKS_PER_EXTENT);
+        self.cleared[0].extend(extents.map(|extent| (replica, extent)));
+    }
+
     /// Returns true if an extent is free that is neither promised nor part of the emergency reserve.
     pub fn has_spare(&self, cx: &Context) -> bool {
         cx.disk().free_extents() > self.committed(cx.now) + emergency_reserve(cx.disk())
@@ -206,7 +262,7 @@ impl Allocator {
     }
 
     /// Responds to a credit request, or queues it if space is about to be freed. `gc_freeing` is true if the
-    /// garbage collector or a deletion is working on extents that it will free.
+    /// garbage collector, a deletion or the packer is working on space that it will free.
     pub fn request_credits(
         &mut self,
         cx: &mut Context,
@@ -217,8 +273,9 @@ impl Allocator {
         let now = cx.now;
         let holder = (to.source, scope.epoch);
         cx.disk().check_epoch(&scope)?;
-        let (allocated, frees_older) =
-            probe.map_or(Ok((false, false)), |probe| self.evaluate_probe(cx, to.source, &scope, probe))?;
+        let demand =
+            probe.map_or(Ok(Demand::NewSpace), |probe| self.evaluate_probe(cx, to.source, &scope, probe))?;
+        let allocated = demand == Demand::Nothing;
         self.revoke_credits(cx, |branch| {
             branch.record.branch == scope.branch && branch.credit_holder != holder
         });
@@ -235,7 +292,7 @@ impl Allocator {
             // free space stays available for writes that do need one.
             u32::from(wanted > 0 && available > 0 && self.credits < free / 2)
         } else if probe.is_some() {
-            let Some(granted) = self.grant_for_write(cx, request, frees_older, gc_freeing)? else {
+            let Some(granted) = self.grant_for_write(cx, request, demand, gc_freeing)? else {
                 return Ok(());
             };
             granted
@@ -245,6 +302,9 @@ impl Allocator {
             let limit = available.div_ceil(4).min((free / 4).saturating_sub(self.credits));
             u32::try_from(limit).unwrap_or(u32::MAX).min(wanted)
         };
+        if let Some(probe) = probe.filter(|probe| allocated && granted == 0 && !probe.zero) {
+            self.note_cleared(now, cx.disk().check_replica(&scope)?, probe.range);
+        }
         self.credits += u64::from(granted);
         let branch = cx.disk_mut().records.branch_mut(scope.branch).ok_or(Refusal::UnknownReplica)?;
         branch.credits += u64::from(granted);
@@ -264,15 +324,14 @@ impl Allocator {
         Ok(())
     }
 
-    /// Returns whether the probed operation can proceed without a credit, and if not, whether each extent
-    /// that it allocates will free an older one. For a discard this makes the reservation.
+    /// Returns what the probed operation needs. For a discard this makes the reservation.
     fn evaluate_probe(
         &mut self,
         cx: &Context,
         source: Source,
         scope: &Scope,
         probe: SpaceProbe,
-    ) -> Result<(bool, bool), Refusal> {
+    ) -> Result<Demand, Refusal> {
         let disk = cx.disk();
         let SpaceProbe { generation, range, zero, .. } = probe;
         let replica = disk.check_replica(scope)?;
@@ -280,13 +339,22 @@ impl Allocator {
             return Err(Refusal::Invalid);
         }
         if zero {
-            return Ok((self.reserve_for_discard(cx, source, replica, probe), false));
+            let is_reserved = self.reserve_for_discard(cx, source, replica, probe);
+            return Ok(if is_reserved { Demand::Nothing } else { Demand::NewSpace });
         }
         let mut extents = range.extent()..range.end().div_ceil(BLOCKS_PER_EXTENT);
         let allocated = extents
             .clone()
             .all(|extent| disk.has_room_in(disk.find(replica, extent, generation), mask_of(extent, range)));
-        Ok((allocated, !allocated && extents.all(|extent| write_frees_older(disk, replica, extent, probe))))
+        Ok(if allocated {
+            Demand::Nothing
+        } else if extents.clone().all(|extent| write_frees_older(disk, replica, extent, probe)) {
+            Demand::UntilMerge
+        } else if extents.all(|extent| overwrites_packed(disk, replica, extent, probe)) {
+            Demand::OverPacked
+        } else {
+            Demand::NewSpace
+        })
     }
 
     /// Decides on one credit for a write that a guest is waiting for. Returns `None` if the request was
@@ -295,11 +363,17 @@ impl Allocator {
         &mut self,
         cx: &Context,
         request: CreditRequest,
-        frees_older: bool,
+        demand: Demand,
         gc_freeing: bool,
     ) -> Result<Option<u32>, Refusal> {
         let disk = cx.disk();
-        let full_at = self.reserved_extents(cx.now) + if frees_older { 0 } else { self.headroom(disk) };
+        let frees_older = demand == Demand::UntilMerge;
+        let withheld = match demand {
+            Demand::Nothing | Demand::UntilMerge => 0,
+            Demand::OverPacked if !Bug::RefusePackedOverwrite.fires() => self.headroom(disk) / 2,
+            Demand::OverPacked | Demand::NewSpace => self.headroom(disk),
+        };
+        let full_at = self.reserved_extents(cx.now) + withheld;
         let promised = self.committed(cx.now) + emergency_reserve(disk);
         let granted = request.wanted > 0 && disk.free_extents() > full_at.max(promised);
         if request.wanted > 0 && !granted {

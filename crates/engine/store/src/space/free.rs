@@ -1,7 +1,7 @@
 //! The pages of the data zone that can be written now.
 //!
-//! A home takes a whole physical extent. Loose blocks share extents, and leave *holes* when they are freed. New loose
-//! blocks prefer whole extents, where a batch needs only one write, and fill the holes once there are many.
+//! A plain home takes a whole physical extent. Loose blocks and packed homes share extents, and leave *holes* when they
+//! are freed. New ones prefer whole extents, where a batch needs only one write, and fill the holes once there are many.
 //!
 //! # Invariants
 //!
@@ -11,6 +11,7 @@
 
 use crate::bitmap::Bitmap;
 use crate::format::layout::{Layout, Page, Pages};
+use crate::ids::LayerId;
 use proto::Map;
 use proto::bugs::Bug;
 use std::collections::{BTreeMap, VecDeque};
@@ -20,6 +21,21 @@ use std::ops::Range;
 const TOLERATED_HOLES: u64 = 16_384;
 /// The most extents that one lap of the cleaner vacates (256 MiB).
 const VACATED_MAX: usize = 4096;
+
+/// The kinds of data that share extents. Each fills extents of its own, because loose blocks are freed much sooner.
+#[derive(Clone, Copy)]
+pub(crate) enum Stream {
+    Loose,
+    Packed,
+}
+
+/// Pages that await their release.
+#[derive(Clone, Copy)]
+struct Freed {
+    pages: Pages,
+    /// The layer whose number is released with the pages, or [`LayerId::NONE`].
+    home: LayerId,
+}
 
 /// The free, freed and pinned pages of one drive.
 #[derive(Default)]
@@ -37,18 +53,18 @@ pub(crate) struct FreeSpace {
     /// The same for the extents that the cleaner is emptying. Their holes are used last.
     vacated: BTreeMap<u32, u16>,
     hole_pages: u64,
-    /// The extent that received the latest loose block.
-    open: u32,
+    /// The extent that received the latest page of each stream.
+    open: [u32; 2],
     hole_cursor: u32,
     /// Pages that await their release, in the order in which they were freed.
-    freed: VecDeque<Pages>,
+    freed: VecDeque<Freed>,
     freed_pages: u64,
     /// The number of leading entries of `freed` that the last checkpoint has covered, and that the running one covers.
     committed: usize,
     cut: usize,
     /// Pages that await only the end of their pins.
-    draining: Vec<Pages>,
-    /// The number of I/Os and jobs that use each page.
+    draining: Vec<Freed>,
+    /// The number of I/Os and jobs that use each page. The row of a packed home is pinned as page 0 of its number.
     pins: Map<u32, [u32; 16]>,
     /// The whole extents that the device still stores: those freed since [`FreeSpace::age_undiscarded`], and older ones.
     undiscarded: [Bitmap; 2],
@@ -160,19 +176,19 @@ impl FreeSpace {
     }
 
     /// Allocates `count` pages, which must be available, on a drive that has `loose` loose blocks.
-    pub fn take_pages(&mut self, mut count: usize, loose: u64) -> Vec<Pages> {
+    pub fn take_pages(&mut self, stream: Stream, mut count: usize, loose: u64) -> Vec<Pages> {
         let mut taken = Vec::new();
         while count > 0 {
-            if !self.holes.contains_key(&self.open) {
+            if !self.holes.contains_key(&self.open[stream as usize]) {
                 // Half of the free space stays whole, for large writes.
                 let fills_holes = self.hole_pages > (loose + TOLERATED_HOLES).min(self.free_pages() / 2);
                 let next =
                     fills_holes.then(|| self.next_with_holes()).flatten().or_else(|| self.next_whole());
-                self.open = next
+                self.open[stream as usize] = next
                     .or(self.vacated.keys().next().copied())
                     .expect("the caller has counted the free pages");
             }
-            let pages = self.take_from(self.open, count);
+            let pages = self.take_from(self.open[stream as usize], count);
             count -= pages.mask.count_ones() as usize;
             taken.push(pages);
         }
@@ -225,11 +241,18 @@ impl FreeSpace {
 
     /// Schedules pages to be released after the next checkpoint.
     pub fn free(&mut self, pages: Pages) {
+        self.free_with(pages, LayerId::NONE);
+    }
+
+    /// Like [`FreeSpace::free`], for pages of the home of a layer that has ended. They also wait for all reads of that
+    /// home, which may still need its row.
+    pub fn free_with(&mut self, pages: Pages, home: LayerId) {
         self.freed_pages += pages.count();
+        let freed = Freed { pages, home };
         if Bug::ReuseBeforeCheckpoint.fires() {
-            self.draining.push(pages)
+            self.draining.push(freed)
         } else {
-            self.freed.push_back(pages)
+            self.freed.push_back(freed)
         }
     }
 
@@ -247,19 +270,22 @@ impl FreeSpace {
         self.committed > 0
     }
 
-    /// Releases up to `limit` further entries that a checkpoint has covered, and calls `each` for them.
-    pub fn release_committed(&mut self, limit: usize, mut each: impl FnMut(Pages)) {
+    /// Releases up to `limit` further entries that a checkpoint has covered, and calls `each` for their homes.
+    pub fn release_committed(&mut self, limit: usize, mut each: impl FnMut(LayerId)) {
         let count = self.committed.min(limit);
         self.committed -= count;
         self.cut -= count;
         let mut draining = std::mem::take(&mut self.draining);
         draining.extend(self.freed.drain(..count));
-        draining.retain(|pages| {
-            let is_pinned = self.pinned_mask(pages.physical) & pages.mask != 0;
+        draining.retain(|&Freed { pages, home }| {
+            let is_pinned = self.pinned_mask(pages.physical) & pages.mask != 0
+                || (home.is_some() && self.pinned_mask(home.0) != 0);
             if !is_pinned {
                 self.freed_pages -= pages.count();
-                self.release(*pages);
-                each(*pages);
+                self.release(pages);
+                if home.is_some() {
+                    each(home);
+                }
             }
             is_pinned
         });
@@ -336,7 +362,7 @@ mod tests {
     #[test]
     fn a_freed_page_returns_only_when_it_is_committed_and_unpinned() {
         let mut space = space(1);
-        let pages = Vec::from_iter(space.take_pages(16, 0)[0].iter());
+        let pages = Vec::from_iter(space.take_pages(Stream::Loose, 16, 0)[0].iter());
         space.free(pages[0].into());
         space.free(pages[1].into());
         space.pin(pages[1]);

@@ -2,6 +2,7 @@
 
 pub mod allocator;
 pub mod free;
+pub mod limits;
 pub mod markers;
 pub mod reclaim;
 pub mod usage;

@@ -1,10 +1,12 @@
 //! Space accounting per view: how much space of a replica each view references, and how much it
 //! references exclusively. The numbers are computed from memory on request.
 
-use crate::ids::{LayerId, ReplicaIndex};
+use crate::background::rewrite::PAGES_SAVED_MIN;
+use crate::format::states::blocks_in;
+use crate::ids::{Kind, LayerId, ReplicaIndex};
 use crate::state::Disk;
 use crate::store::Store;
-use crate::table::{TableEntry, sparse_layer_bytes};
+use crate::table::{Table, TableEntry, sparse_layer_bytes};
 use proto::control::{LARGEST_REPLICAS_MAX, ReplicaSize};
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
 use proto::message::{Usage, ViewUsage};
@@ -210,32 +212,117 @@ impl Disk {
         }
         saved
     }
+
     /// Counts the entries of the chain that starts at `newest`, and returns their number.
+    ///
+    /// Each page is charged to the views whose deletion would free it. For a page with data, those are usually the views
+    /// that read it.
     fn count_chain(&self, newest: LayerId, counter: &mut UsageCounter) -> usize {
         let mut length = 0;
-        // For each block, the oldest generation visited so far that has it. That generation hides the block
-        // in older ones.
-        let mut hidden_by = [None; BLOCKS_PER_EXTENT as usize];
-        for (layer, TableEntry { states, generation, .. }) in self.table.walk(newest) {
+        let mut chain = ChainCount::default();
+        for (layer, entry) in self.table.walk(newest) {
             length += 1;
-            let present = states.present_mask();
-            // A layer without any block is hidden from its own generation on.
-            let mut hidden = Some(generation);
-            // A hidden block of a home counts by itself, because a merge lets its successor take the place.
-            let stored = if layer.has_home() { present } else { states.data_mask() };
-            for (block, by) in hidden_by.iter_mut().enumerate().filter(|(block, _)| present >> block & 1 == 1)
-            {
-                if stored >> block & 1 == 1 {
-                    counter.add_pages(1, generation, *by);
-                }
-                hidden = hidden.zip(*by).map(|(a, b): (Generation, Generation)| a.max(b));
-                *by = Some(generation);
+            match layer.kind() {
+                Kind::Plain => chain.add_plain(&entry, counter),
+                Kind::Packed => chain.add_packed(&self.table, layer, &entry, counter),
+                Kind::Sparse => chain.add_sparse(&entry, counter),
             }
-            // The unused pages of a home stay as long as any of its blocks.
-            if layer.has_home() {
-                counter.add_pages(present.count_zeros(), generation, hidden);
+            for block in blocks_in(entry.states.present_mask()) {
+                chain.hidden_by[block as usize] = Some(entry.generation);
             }
         }
+        chain.finish(counter);
         length
+    }
+}
+
+/// The generations from whose views a page is read: from the first on, and before the second if there is one.
+type Readers = (Generation, Option<Generation>);
+
+/// The state of the count of one chain, which runs from the newest layer to the oldest.
+#[derive(Default)]
+struct ChainCount {
+    /// For each block, the oldest generation visited so far that has it. That generation hides the block in older ones.
+    hidden_by: [Option<Generation>; BLOCKS_PER_EXTENT as usize],
+    /// The unused pages of the last plain home, which are not counted yet.
+    padding: Option<(u32, Readers)>,
+    /// The newest version of each block, if it is not counted yet because it may take the place of a frame.
+    successors: [Option<Generation>; BLOCKS_PER_EXTENT as usize],
+}
+
+impl ChainCount {
+    /// Returns the views that read any block of a layer.
+    fn readers(&self, entry: &TableEntry) -> Readers {
+        // A layer without any block is hidden from its own generation on.
+        let mut hiders = blocks_in(entry.states.present_mask()).map(|block| self.hidden_by[block as usize]);
+        (entry.generation, hiders.try_fold(entry.generation, |latest, hider| Some(latest.max(hider?))))
+    }
+
+    fn add_plain(&mut self, entry: &TableEntry, counter: &mut UsageCounter) {
+        // A hidden block of a home counts by itself, because a merge lets its successor take the place.
+        let present = entry.states.present_mask();
+        for block in blocks_in(present) {
+            counter.add_pages(1, entry.generation, self.hidden_by[block as usize]);
+        }
+
+        // Without the views between two homes, the blocks of the older one fill the unused pages of the newer one.
+        let padding = (present.count_zeros(), self.readers(entry));
+        if let Some((pages, (newer, _))) = self.padding.replace(padding) {
+            counter.add_pages(pages, entry.generation, Some(newer));
+        }
+    }
+
+    fn add_sparse(&mut self, entry: &TableEntry, counter: &mut UsageCounter) {
+        let is_packed_alone = entry.states.data_blocks() > PAGES_SAVED_MIN;
+        for block in blocks_in(entry.states.data_mask()).map(|block| block as usize) {
+            match self.hidden_by[block] {
+                None if !is_packed_alone => self.successors[block] = Some(entry.generation),
+                hidden => counter.add_pages(1, entry.generation, hidden),
+            }
+        }
+    }
+
+    fn add_packed(&mut self, table: &Table, layer: LayerId, entry: &TableEntry, counter: &mut UsageCounter) {
+        let lengths = table.lengths(layer);
+        let loose = table.loose_mask(entry);
+        let pages = usize::from(lengths.pages(u16::MAX));
+        let total = lengths.total(u16::MAX);
+        let taken = u64::from(table.pages(layer, entry));
+        counter.usage.saved += u64::from(entry.states.data_blocks()).saturating_sub(taken);
+
+        // A frame's share of the pages is rounded to whole pages. The start varies, so that the errors of many layers cancel.
+        let mut position = usize::try_from(entry.digest % total as u64).expect("below 64 KiB");
+        let mut outdated = 0;
+        for block in 0..BLOCKS_PER_EXTENT {
+            let before = position / total;
+            position += lengths.bytes(block) * pages;
+            let share = u32::try_from(position / total - before).expect("a home has at most 16 pages");
+            let hidden = self.hidden_by[block as usize];
+            if loose >> block & 1 == 1 {
+                counter.add_pages(1, entry.generation, hidden);
+            }
+            if (entry.states.data_mask() & !loose) >> block & 1 == 0 {
+                outdated += share;
+            } else if let Some(successor) = self.successors[block as usize].take() {
+                // The successor is compressed only once it has been merged into this layer. Deleting the frame's
+                // snapshots therefore frees a whole page.
+                counter.add_pages(share, successor, None);
+                counter.add_pages(1, entry.generation, hidden);
+            } else {
+                counter.add_pages(share, entry.generation, hidden);
+            }
+        }
+        let (generation, hidden) = self.readers(entry);
+        counter.add_pages(outdated, generation, hidden);
+    }
+
+    fn finish(self, counter: &mut UsageCounter) {
+        // The unused pages of the oldest home stay as long as any of its blocks.
+        if let Some((pages, (generation, hidden))) = self.padding {
+            counter.add_pages(pages, generation, hidden);
+        }
+        for generation in self.successors.into_iter().flatten() {
+            counter.add_pages(1, generation, None);
+        }
     }
 }

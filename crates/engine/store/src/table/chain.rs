@@ -255,6 +255,7 @@ impl Table {
         }
         index.levels.insert(entry.generation, extent);
         index.entry_count += 1;
+        self.count_in_branch(index.branch, layer, 1);
         index.note_version(extent, entry.generation, entry.version);
         if let Some(directory) = index.directories.get_mut(&extent) {
             directory.insert(listed((layer, entry)));
@@ -309,6 +310,7 @@ impl Table {
 
         self.index_bytes -= bytes_for(index, extent);
         index.entry_count -= 1;
+        self.count_in_branch(index.branch, layer, -1);
         if !self.has_rank(newer, Rank::layer(generation)) && !self.has_rank(older, Rank::marker(generation)) {
             index.levels.remove(generation, extent);
             if !index.levels.has_generation(generation) {

@@ -1,8 +1,8 @@
-//! The packed storage of the layers: 32 bytes each, in segments that exist only while they are in use.
+//! The compact storage of the layers: 32 bytes each, in segments that exist only while they are in use.
 
 use crate::bitmap::Bitmap;
 use crate::format::states::States;
-use crate::ids::{LayerId, ReplicaIndex};
+use crate::ids::{Kind, LayerId, ReplicaIndex};
 use proto::work::Unit;
 use proto::{Epoch, Generation, Version};
 use slab::Slab;
@@ -11,9 +11,24 @@ use std::collections::{BTreeMap, VecDeque};
 /// Entries per segment. A segment of homes covers 64 MiB of the drive.
 const SEGMENT: u32 = 1024;
 /// The memory of one entry in bytes.
-pub const ENTRY_BYTES: u64 = size_of::<Packed>() as u64;
+pub const ENTRY_BYTES: u64 = size_of::<Stored>() as u64;
 /// The memory of one owner in bytes, with its share of the search tree.
 pub const OWNER_BYTES: u64 = 64;
+
+/// A layer with this many data blocks takes less than 1.5 times their size in a plain home.
+pub const DENSE_BLOCKS: u8 = 11;
+
+/// How long a layer has been unchanged, as far as the packer knows. It is not stored on the drive.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Age {
+    Fresh,
+    /// It has not changed since the last lap.
+    Quiet,
+    /// The packer is to examine it.
+    Due,
+    /// Packing has failed, and is not tried again before the layer changes.
+    Incompressible,
+}
 
 /// The allocation state of a layer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -47,6 +62,9 @@ pub struct TableEntry {
     pub loose: u8,
     /// Their list in the block map.
     pub(super) list: u32,
+    pub age: Age,
+    /// True if a scan has found the layer fragmented, and the cleaner has not examined it since.
+    pub is_scanned: bool,
 }
 
 impl TableEntry {
@@ -61,6 +79,8 @@ impl TableEntry {
         digest: 0,
         loose: 0,
         list: super::map::END,
+        age: Age::Fresh,
+        is_scanned: false,
     };
 
     /// Converts the index of a block within this extent to its index within the chunk.
@@ -73,7 +93,7 @@ impl TableEntry {
 type Owner = (ReplicaIndex, Generation, Epoch, u32);
 
 #[derive(Clone, Copy)]
-struct Packed {
+struct Stored {
     digest: u64,
     owner: u32,
     seq: u32,
@@ -81,30 +101,49 @@ struct Packed {
     older: LayerId,
     list: u32,
     extent: u16,
-    loose: u8,
+    /// The number of loose blocks in the low five bits, then `is_scanned`, and the age in the top two.
+    bits: u8,
     allocation: Allocation,
 }
 
-const _: () = assert!(size_of::<Option<Packed>>() == 32);
+impl Stored {
+    fn loose(&self) -> u8 {
+        self.bits & 0x1f
+    }
+
+    fn is_scanned(&self) -> bool {
+        self.bits & 0x20 != 0
+    }
+
+    fn age(&self) -> Age {
+        [Age::Fresh, Age::Quiet, Age::Due, Age::Incompressible][usize::from(self.bits >> 6)]
+    }
+}
+
+const _: () = assert!(size_of::<Option<Stored>>() == 32);
 
 /// The layers that a search visits.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Filter {
     Any,
-    /// The layers that take memory of the map: sparse ones, and those with a loose block.
-    Mapped,
-    /// The layers whose 16 blocks are all loose.
-    Dense,
+    /// The homes with a loose block, and the sparse layers with at least [`DENSE_BLOCKS`].
+    Loose,
+    /// The layers whose 16 blocks are all loose, and those that a scan has found fragmented.
+    Fragmented,
+    Due,
 }
 
 impl Filter {
-    const ALL: [Filter; 3] = [Filter::Any, Filter::Mapped, Filter::Dense];
+    const ALL: [Filter; 4] = [Filter::Any, Filter::Loose, Filter::Fragmented, Filter::Due];
 
-    fn matches(self, layer: LayerId, entry: &Option<Packed>) -> bool {
+    fn matches(self, layer: LayerId, entry: &Option<Stored>) -> bool {
         entry.as_ref().is_some_and(|entry| match self {
             Filter::Any => true,
-            Filter::Mapped => entry.loose > 0 || !layer.has_home(),
-            Filter::Dense => entry.loose == 16,
+            Filter::Loose => {
+                entry.is_scanned() || entry.loose() >= if layer.has_home() { 1 } else { DENSE_BLOCKS }
+            }
+            Filter::Fragmented => entry.is_scanned() || entry.loose() == 16,
+            Filter::Due => entry.age() == Age::Due,
         })
     }
 }
@@ -112,24 +151,24 @@ impl Filter {
 #[derive(Default)]
 struct Segment {
     /// Empty if all entries are free.
-    entries: Box<[Option<Packed>]>,
+    entries: Box<[Option<Stored>]>,
     /// The number of entries that match each filter.
-    counts: [u16; 3],
+    counts: [u16; 4],
 }
 
-/// Either the layers with a home or the sparse ones.
+/// The layers of one [`Kind`].
 #[derive(Default)]
-struct Half {
+struct Part {
     segments: Vec<Segment>,
     /// The segments that have a match for each filter.
-    matching: [Bitmap; 3],
+    matching: [Bitmap; 4],
     dirty: Bitmap,
 }
 
 /// All layers of a drive, and the queue of those that have changed since they were last logged.
 #[derive(Default)]
 pub struct Entries {
-    halves: [Half; 2],
+    parts: [Part; 3],
     /// Each owner with the number of its layers.
     owners: Slab<(Owner, u32)>,
     owner_keys: BTreeMap<Owner, u32>,
@@ -137,28 +176,41 @@ pub struct Entries {
     dirty: VecDeque<LayerId>,
 }
 
-/// Returns the half of a layer, and its index there.
+/// Returns the part of a layer, and its index there.
 fn locate(layer: LayerId) -> (usize, u32) {
-    (usize::from(!layer.has_home()), layer.0 % LayerId::FIRST_SPARSE.0)
+    (layer.kind() as usize, layer.0 - layer.kind().first().0)
 }
 
 impl Entries {
-    fn packed(&self, layer: LayerId) -> &Option<Packed> {
-        let (half, index) = locate(layer);
-        let segment = self.halves[half].segments.get((index / SEGMENT) as usize);
+    fn stored(&self, layer: LayerId) -> &Option<Stored> {
+        let (part, index) = locate(layer);
+        let segment = self.parts[part].segments.get((index / SEGMENT) as usize);
         segment.and_then(|segment| segment.entries.get((index % SEGMENT) as usize)).unwrap_or(&None)
     }
 
     #[inline]
     pub fn get(&self, layer: LayerId) -> TableEntry {
-        let Some(Packed { digest, owner, seq, states, older, list, extent, loose, allocation }) =
-            *self.packed(layer)
+        let Some(stored @ Stored { digest, owner, seq, states, older, list, extent, allocation, .. }) =
+            *self.stored(layer)
         else {
             return TableEntry::FREE;
         };
         let ((replica, generation, epoch, high), _) = self.owners[owner as usize];
         let version = Version::new(epoch, u64::from(high) << 32 | u64::from(seq));
-        TableEntry { states, replica, generation, version, older, extent, allocation, digest, loose, list }
+        TableEntry {
+            states,
+            replica,
+            generation,
+            version,
+            older,
+            extent,
+            allocation,
+            digest,
+            loose: stored.loose(),
+            list,
+            age: stored.age(),
+            is_scanned: stored.is_scanned(),
+        }
     }
 
     pub fn set(&mut self, layer: LayerId, entry: &TableEntry) {
@@ -173,14 +225,16 @@ impl Entries {
             digest,
             loose,
             list,
+            age,
+            is_scanned,
         } = *entry;
-        let old = *self.packed(layer);
+        let old = *self.stored(layer);
         let new = (allocation != Allocation::Free).then(|| {
             let owner = self.add_to_owner(
                 (replica, generation, version.epoch, (version.seq >> 32) as u32),
                 old.map(|old| old.owner),
             );
-            Packed {
+            Stored {
                 digest,
                 owner,
                 seq: (version.seq & 0xffff_ffff) as u32,
@@ -188,7 +242,7 @@ impl Entries {
                 older,
                 list,
                 extent,
-                loose,
+                bits: loose | u8::from(is_scanned) << 5 | (age as u8) << 6,
                 allocation,
             }
         });
@@ -198,8 +252,8 @@ impl Entries {
             None => {}
         }
 
-        let (half, index) = locate(layer);
-        let Half { segments, matching, .. } = &mut self.halves[half];
+        let (part, index) = locate(layer);
+        let Part { segments, matching, .. } = &mut self.parts[part];
         let number = index / SEGMENT;
         segments.resize_with(segments.len().max(number as usize + 1), Segment::default);
         let segment = &mut segments[number as usize];
@@ -245,14 +299,14 @@ impl Entries {
     /// Returns the first matching layer from `from` on. It examines at most two segments.
     pub fn next(&self, mut from: LayerId, filter: Filter) -> Option<LayerId> {
         loop {
-            let (half, index) = locate(from);
-            let Some(number) = self.halves[half].matching[filter as usize].next(index / SEGMENT) else {
-                from = from.has_home().then_some(LayerId::FIRST_SPARSE)?;
+            let (part, index) = locate(from);
+            let Some(number) = self.parts[part].matching[filter as usize].next(index / SEGMENT) else {
+                from = Kind::ALL.get(part + 1)?.first();
                 continue;
             };
             let first = from.0 - index + number * SEGMENT;
             let mut layers = (first.max(from.0)..first + SEGMENT).map(LayerId);
-            let found = layers.find(|layer| filter.matches(*layer, self.packed(*layer)));
+            let found = layers.find(|layer| filter.matches(*layer, self.stored(*layer)));
             // Skipping 32 adjacent entries takes about as long as visiting a random one.
             let skipped = found.map_or(first + SEGMENT, |layer| layer.0) - first.max(from.0);
             Unit::Layer.count(1 + skipped as usize / 32);
@@ -264,17 +318,17 @@ impl Entries {
     }
 
     pub fn any(&self, filter: Filter) -> bool {
-        self.halves.iter().any(|half| !half.matching[filter as usize].is_empty())
+        self.parts.iter().any(|part| !part.matching[filter as usize].is_empty())
     }
 
-    /// Returns the memory that the layers with a home take, in bytes.
+    /// Returns the memory that the layers with a plain home take, in bytes.
     pub fn home_bytes(&self) -> u64 {
-        u64::from(self.halves[0].matching[0].len()) * u64::from(SEGMENT) * ENTRY_BYTES
+        u64::from(self.parts[0].matching[0].len()) * u64::from(SEGMENT) * ENTRY_BYTES
     }
 
     pub fn mark_dirty(&mut self, layer: LayerId) {
-        let (half, index) = locate(layer);
-        if self.halves[half].dirty.insert(index) {
+        let (part, index) = locate(layer);
+        if self.parts[part].dirty.insert(index) {
             self.dirty.push_back(layer);
         }
     }
@@ -285,8 +339,8 @@ impl Entries {
 
     pub fn take_dirty(&mut self) -> Option<LayerId> {
         let layer = self.dirty.pop_front()?;
-        let (half, index) = locate(layer);
-        self.halves[half].dirty.remove(index);
+        let (part, index) = locate(layer);
+        self.parts[part].dirty.remove(index);
         Some(layer)
     }
 }

@@ -72,7 +72,7 @@ pub fn page_of(layer: LayerId) -> u32 {
     layer.0 / ROWS_PER_PAGE
 }
 
-/// Returns the physical extents that a page covers.
+/// Returns the numbers of the layers that a page covers.
 pub fn extents_of(page: u32) -> Range<u32> {
     page * ROWS_PER_PAGE..(page + 1) * ROWS_PER_PAGE
 }

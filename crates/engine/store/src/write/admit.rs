@@ -115,14 +115,12 @@ impl Store {
             Request::Watermarks => cx.disk().check_epoch(&scope)?,
             Request::Credit { wanted, probe } => {
                 let request = CreditRequest::new(to, scope, wanted, probe, cx.now);
-                self.allocator.request_credits(
-                    cx,
-                    request,
-                    self.collector.is_freeing() || !self.deleter.is_idle(),
-                )?;
+                let is_freeing = self.expects_space();
+                self.allocator.request_credits(&mut self.cx, request, is_freeing)?;
             }
             Request::Read { .. } | Request::Verify { .. } => {
                 let job = ReadJob::for_request(cx, to, &scope, &frame.request)?;
+                self.cleaner.on_read_request(cx, &job);
                 if let Some(job) = self.reader.start(cx, &mut self.reporter, job) {
                     self.finish_read(&job);
                 }

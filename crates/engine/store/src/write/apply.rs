@@ -206,8 +206,8 @@ impl Store {
         self.recheck(op.layer);
     }
 
-    /// Combines two layers, of which at most one has a home. That holds in a replay too, because the journal lacks only
-    /// the homes that the cleaner has added.
+    /// Combines two layers, of which at most one has a home. That holds in a replay too: the journal lacks only the
+    /// homes that background work has added, because a thinned layer is not merged before its checkpoint.
     fn apply_merge(&mut self, op: &Op, extent: u32) {
         let disk = self.cx.disk_mut();
         let merged = match [entry::source_of(&op.raw), op.generation()]
@@ -227,6 +227,10 @@ impl Store {
             _ => return,
         };
 
+        // The space of a deleted snapshot's frames returns only when the layer is packed again.
+        if merged.is_packed() {
+            disk.expedite(merged);
+        }
         self.reclaimer.add_if_empty(disk, merged);
         self.recheck(merged);
     }

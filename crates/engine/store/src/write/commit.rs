@@ -22,6 +22,7 @@ use crate::format::entry::{self, ExtentKey, KIND_WATERMARKS, version_of};
 use crate::format::header::{Header, PAYLOAD_BLOCKS_MAX, UNITS_MAX};
 use crate::journal::{Batch, JournalPoint};
 use crate::replica::admin;
+use crate::space::free::Stream;
 use crate::state::Disk;
 use crate::store::Store;
 use crate::write::intake::Stall;
@@ -155,7 +156,7 @@ impl Store {
             cx.disk.as_mut().expect("the drive is mounted");
         let JournalPoint { position, seq, prev } = journal.head();
         let position = layout.batch_start(position);
-        let payload = space.take_pages(size.blocks, table.census().loose_blocks());
+        let payload = space.take_pages(Stream::Loose, size.blocks, table.census().loose_blocks());
 
         // Recovery does not verify the batches up to `flushed`. The field therefore counts only flushes and
         // FUA, and never a claim that the drive is write-through.
@@ -269,11 +270,16 @@ impl Store {
                 }
                 Completion::Fetched { token, written } => {
                     self.service_times.on_bulk_work(self.cx.now);
+                    // A rebuild must not need more space than its source, whose data is packed already.
+                    self.expedite(op);
                     self.cx.emit(Effect::FetchApplied { token, result: Ok(written) })
                 }
 
                 Completion::Collected => self.collector.on_drop_applied(),
-                Completion::Merged => self.collector.on_merge_applied(seq),
+                Completion::Merged => {
+                    self.expedite(op);
+                    self.collector.on_merge_applied(seq)
+                }
                 Completion::AfterFlush(responses) => {
                     for response in responses {
                         if matches!(response, Deferred::Report { .. }) && Bug::EpochUnflushed.fires() {
@@ -289,6 +295,13 @@ impl Store {
         // One frame may serve several branches, so each acknowledgement names its own.
         for (source, acks) in acks {
             self.cx.reply(ReplyTo { source, token: 0, branch: BranchId(0) }, Reply::Acks(acks));
+        }
+    }
+
+    /// Lets the packer examine the layer that an operation has written, if any, without waiting for it to age.
+    fn expedite(&mut self, op: &Op) {
+        if op.layer.is_some() {
+            self.cx.disk_mut().expedite(op.layer);
         }
     }
 

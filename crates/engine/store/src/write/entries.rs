@@ -197,7 +197,7 @@ impl Context {
         payload: Payload,
         completion: Completion,
     ) {
-        assert!(layer.has_home(), "a sparse layer has no extent to write to");
+        assert!(layer.is_plain(), "only a plain home is an extent to write to");
         assert_eq!(payload.len(), EXTENT, "the data must fill its home, and must not reach the next one");
 
         let replica = self.disk().table.get(layer).replica;

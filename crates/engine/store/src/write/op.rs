@@ -138,7 +138,7 @@ impl Op {
 
     /// Returns the most pages by which the operation will increase the used space.
     pub fn promised_pages(&self) -> u64 {
-        if self.layer.has_home() { 0 } else { self.blocks() as u64 }
+        if self.layer.is_plain() { 0 } else { self.blocks() as u64 }
     }
     /// Returns true for a large write, whose data is written before its batch.
     pub fn is_large(&self) -> bool {

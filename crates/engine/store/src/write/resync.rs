@@ -22,8 +22,11 @@ use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::{BlockState, Run, View};
 use proto::record::Checksum;
 use proto::{
-    BlockRange, BranchId, ChunkIndex, Generation, KeyId, Payload, Record, RecordKind, Refusal, Version,
+    BlockRange, BranchId, ChunkIndex, Generation, KeyId, Payload, Record, RecordKind, Refusal, Span, Version,
 };
+
+/// The longest wait of a fetch for the packer. It is well below the time after which a session gives up on a drive.
+const PACKING_WAIT: Span = Span::millis(250);
 
 /// One checksum per block of an extent.
 type Checksums = [Checksum; 16];
@@ -47,6 +50,36 @@ impl Store {
             complete = Generation(0);
         }
         Some((disk.chunk_blocks(replica) / BLOCKS_PER_EXTENT, complete))
+    }
+
+    /// Admits a fetch that has just arrived, or lets it wait for the packer.
+    ///
+    /// Fetched data arrives uncompressed. If it came faster than it is packed, a rebuild that fits would fill the drive.
+    pub(crate) fn on_new_fetch(&mut self, fetched: FetchedExtent) {
+        let is_compressed = |disk: &Disk| {
+            disk.records.branch(fetched.branch).is_some_and(|branch| branch.record.label.compression)
+        };
+        if self.cx.replayed().is_some_and(is_compressed) && self.is_packer_behind() {
+            self.waiting.add_for_space(fetched, self.cx.now + PACKING_WAIT);
+        } else {
+            self.on_fetch(fetched, Collected::default());
+        }
+    }
+
+    /// Admits the fetches that no longer wait for the packer.
+    pub(crate) fn advance_fetches(&mut self) {
+        while self.waiting.deadline() != proto::Time::NEVER
+            && (self.waiting.deadline() <= self.cx.now || !self.is_packer_behind())
+        {
+            let fetched = self.waiting.take_for_space();
+            self.on_fetch(fetched, Collected::default());
+        }
+    }
+
+    fn is_packer_behind(&self) -> bool {
+        let cx = &self.cx;
+        let is_nearly_full = self.allocator.available_to_guests(cx) <= self.allocator.headroom(cx.disk()) / 2;
+        is_nearly_full && self.is_packing() && !Bug::FetchOutrunsPacker.fires()
     }
 
     pub(crate) fn on_fetch(&mut self, fetched: FetchedExtent, rows: Collected) {

@@ -45,9 +45,26 @@ pub fn scope() -> Scope {
     Scope { drive: DRIVE, branch: BRANCH, epoch: Epoch(1), incarnation: INCARNATION, ..Scope::default() }
 }
 
-/// Returns a block that is filled with `value`.
+/// Returns a block that begins with `value`. Of successive values, some shrink to almost nothing, some to a quarter or
+/// a half, and some not at all.
 pub fn page(value: u64) -> Vec<u8> {
-    value.to_le_bytes().repeat(limits::BLOCK / 8)
+    noisy_page(value, [0, 1000, 2000, 0, limits::BLOCK][(value % 5) as usize])
+}
+
+/// Returns a block that is filled with `value`, except that `noise` bytes after the first eight cannot be compressed.
+pub fn noisy_page(value: u64, noise: usize) -> Vec<u8> {
+    let mut page = value.to_le_bytes().repeat(limits::BLOCK / 8);
+    let mut state = value;
+    for word in page.chunks_exact_mut(8).skip(1).take(noise / 8) {
+        state = proto::checksum::xxh3(value, &state.to_le_bytes());
+        word.copy_from_slice(&state.to_le_bytes());
+    }
+    page
+}
+
+/// Returns the label that a volume has from commit `as_of` on.
+pub fn label(compression: bool, as_of: u64) -> VolumeLabel {
+    VolumeLabel { name: "vol1".into(), compression, as_of: CommitIndex(as_of), ..Default::default() }
 }
 
 /// Returns one block for each of `values`.

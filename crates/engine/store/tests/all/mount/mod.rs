@@ -7,6 +7,7 @@ mod growth;
 mod journal;
 mod large;
 mod metadata;
+mod packing;
 mod tools;
 
 use crate::common::{attempt, fetched};
@@ -250,7 +251,7 @@ fn doubt_considers_the_cache_setting_of_the_previous_mount() {
 }
 
 #[test]
-fn an_idle_store_has_an_empty_journal_and_needs_no_wakeup() {
+fn an_idle_store_has_an_empty_journal_and_sleeps_for_the_settle_time() {
     let mut bench = Bench::with_replica();
     for i in 0..40 {
         bench.write(i + 1, u32::try_from(i * 7).unwrap(), 3, 1);
@@ -258,7 +259,7 @@ fn an_idle_store_has_an_empty_journal_and_needs_no_wakeup() {
     bench.pass(Span::secs(30));
     bench.store.check();
     assert!(bench.store.is_idle(), "{:?}", bench.store.usage());
-    assert_eq!(bench.store.next_wake(), Time::NEVER);
+    assert!(bench.store.next_wake() >= Time::ZERO + limits::SETTLE_TIME_DEFAULT);
     assert_eq!(bench.store.usage().journal_used, 0);
 }
 

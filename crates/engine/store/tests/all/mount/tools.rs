@@ -72,7 +72,7 @@ impl Bench {
 
     /// Returns the byte offset from which a block of the head is read.
     pub fn offset(&self, block: u32) -> u64 {
-        self.store.bytes_at(BRANCH, CHUNK, block, View::Head).unwrap()
+        self.store.location(BRANCH, CHUNK, block, View::Head).unwrap()
     }
 
     /// Reads from the head. See [`Bench::take_fills`] for the result.

@@ -192,7 +192,7 @@ impl Bench {
     }
     /// Returns the byte offset of each data block of a view.
     pub fn offsets(&self, view: View) -> Vec<Option<u64>> {
-        (0..BLOCKS).map(|block| self.store.bytes_at(BRANCH, CHUNK, block, view)).collect()
+        (0..BLOCKS).map(|block| self.store.location(BRANCH, CHUNK, block, view)).collect()
     }
     /// Asserts that the intact data blocks of the first extent have these values.
     #[track_caller]

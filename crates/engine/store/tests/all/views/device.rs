@@ -58,7 +58,7 @@ fn freed_extents_are_discarded_after_the_delay_and_others_are_not() {
     assert_eq!(discarded(&bench), [0; 0]);
     bench.advance(Span::secs(30));
     assert_eq!(discarded(&bench), [0, 5, 6]);
-    assert_eq!(bench.store.next_wake(), Time::NEVER);
+    assert!(bench.store.next_wake() >= Time::ZERO + proto::limits::SETTLE_TIME_DEFAULT);
     bench.restart(true);
     assert_eq!(bench.head(false)[16..], kept);
 }

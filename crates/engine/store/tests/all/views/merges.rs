@@ -299,9 +299,9 @@ fn two_layers(homes: [bool; 2]) -> Bench {
             .filter(|(_, home)| *home == has_home)
             .for_each(|(generation, _)| write(&mut bench, generation));
         // The cleaner gives a home to every layer that the map has no room for.
-        bench.event(Event::MapLimit { bytes: if has_home { 16 } else { 1 << 20 } });
+        bench.event(Event::HistoryLimit { bytes: if has_home { 16 } else { 1 << 20 } });
         bench.advance(Span::secs(40));
-        bench.event(Event::MapLimit { bytes: 1 << 20 });
+        bench.event(Event::HistoryLimit { bytes: 1 << 20 });
     }
     assert_eq!([1, 2].map(|n| bench.store.has_home(BRANCH, CHUNK, 0, g(n))), homes);
     bench

@@ -147,15 +147,22 @@ fn all_views(bench: &Bench, history: &History, parent: bool) -> Vec<Vec<Option<p
 fn expected_usage(bench: &Bench, kept: &[u32]) -> Usage {
     let store = &bench.store;
     let views = Vec::from_iter(kept.iter().map(|n| (*n, View::At(g(*n)))).chain([(0, View::Head)]));
-    // For each page, the views that need it. An unused page of a home is needed while any of its blocks is.
+    // For each page, the views that need it. An unused page of a home is needed by the views that separate it
+    // from an older home, and otherwise while any of its blocks is.
     let mut pages: Vec<BTreeSet<u32>> = Vec::new();
     for (extent, generation) in store.extents(BRANCH, CHUNK) {
         let sees = |block, view| store.generation(BRANCH, CHUNK, block, view) == Some(generation);
         let has_home = store.has_home(BRANCH, CHUNK, extent, generation);
         let whole = extent * 16..extent * 16 + 16;
+        let older_home =
+            (1..generation.0).rfind(|older| has_home && store.has_home(BRANCH, CHUNK, extent, g(*older)));
         for block in whole.clone() {
             let is_present = sees(block, View::At(generation));
-            if has_home || is_present && store.bytes_at(BRANCH, CHUNK, block, View::At(generation)).is_some()
+            if let Some(older) = older_home.filter(|_| !is_present) {
+                pages
+                    .push(kept.iter().copied().filter(|view| (older..generation.0).contains(view)).collect());
+            } else if has_home
+                || is_present && store.location(BRANCH, CHUNK, block, View::At(generation)).is_some()
             {
                 let blocks = if is_present { block..block + 1 } else { whole.clone() };
                 let readers = views.iter().filter(|(_, view)| blocks.clone().any(|block| sees(block, *view)));

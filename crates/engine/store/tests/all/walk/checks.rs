@@ -105,13 +105,14 @@ impl World {
         for view in sealed.map(View::At).chain([View::Head]) {
             for (chunk, block) in (0..CHUNKS).flat_map(|c| (0..BLOCKS).map(move |block| (c, block))) {
                 let at = ChunkIndex(chunk);
-                let Some(offset) = self.store.bytes_at(BRANCH, at, block, view) else { continue };
                 let Some((BlockView::Data(sum), _)) = self.store.block(BRANCH, at, block, view, &self.medium)
                 else {
                     continue;
                 };
-                let bytes = self.medium.get(offset, 1);
-                if proto::record::Checksum::of(crate::common::CLUSTER, bytes.bytes()) != sum {
+                let bytes = self.store.read_block(BRANCH, at, block, view, &self.medium);
+                if bytes.map(|bytes| proto::record::Checksum::of(crate::common::CLUSTER, bytes.bytes()))
+                    != Some(sum)
+                {
                     return Err(format!(
                         "checksum mismatch in the data zone for block {block} of chunk {chunk} in {view:?}"
                     ));

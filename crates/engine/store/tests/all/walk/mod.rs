@@ -45,8 +45,8 @@ fn random_walks_match_the_model() {
 }
 
 /// Seeded bugs that a walk cannot find. It never corrupts blocks, probes a full drive or compares two stores. The
-/// simulator finds those bugs. Its table also fits into one page of the log, unlike that of [`pressure`].
-const NOT_FOUND_BY_WALKS: [Bug; 8] = [
+/// simulator or the tests of packing find those bugs. Its table also fits into one page of the log, unlike that of [`pressure`].
+const NOT_FOUND_BY_WALKS: [Bug; 13] = [
     Bug::EqualVersions,
     Bug::KeepAbsent,
     Bug::FetchOnlyChanged,
@@ -55,6 +55,11 @@ const NOT_FOUND_BY_WALKS: [Bug; 8] = [
     Bug::LogTailEarly,
     Bug::RepairOverNewer,
     Bug::RefuseFreed,
+    Bug::PackProbed,
+    Bug::PackedHasRoom,
+    Bug::RefusePackedOverwrite,
+    Bug::SpendUncommittedSavings,
+    Bug::FetchOutrunsPacker,
 ];
 
 /// Most bugs are found within the first thirty seeds.

@@ -7,7 +7,7 @@ use proto::record::Checksum;
 use std::collections::BTreeMap;
 use store::view::BlockView;
 
-/// One write of one block. A block's bytes repeat its `value`, and the value 0 stands for zeroes.
+/// One write of one block. A block's bytes begin with its `value`, and the value 0 stands for zeroes.
 #[derive(Clone, Debug)]
 pub struct Write {
     pub value: u64,

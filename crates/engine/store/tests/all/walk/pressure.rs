@@ -23,6 +23,7 @@ struct Run {
     now: Time,
     boot: u8,
     map_bytes: u64,
+    compression: bool,
     replies: Vec<Reply>,
     seq: u64,
     durable: Version,
@@ -42,6 +43,7 @@ impl Run {
             now: Time(1),
             boot: 1,
             map_bytes: [2048, 16_384, 1 << 20][seed as usize % 3],
+            compression: false,
             replies: Vec::new(),
             seq: 0,
             durable: Version::ZERO,
@@ -57,6 +59,8 @@ impl Run {
     fn configure(&mut self) {
         self.event(Event::Confirmed);
         self.event(Event::MapLimit { bytes: self.map_bytes });
+        self.event(Event::HistoryLimit { bytes: self.map_bytes });
+        self.event(Event::SettleTime(Span::millis(20)));
     }
 
     fn event(&mut self, event: Event) {
@@ -165,7 +169,7 @@ impl Run {
             has_volume: true,
             retained: self.snapshots.keys().copied().map(Generation).collect(),
             incomplete: Vec::new(),
-            label: VolumeLabel::default(),
+            label: common::label(self.compression, self.generation.into()),
             size: 0,
         }));
         self.call(Request::Flush);
@@ -225,11 +229,16 @@ impl Run {
 fn run(seed: u64) {
     println!("seed {seed}");
     let mut run = Run::new(seed);
+    let mut was_packed = false;
     for burst in 0..500 {
         run.burst([0, 0, 40, 3][(burst / 60 + seed as usize) % 4]);
         let usage = run.store.usage();
         // One burst may be admitted beyond the limit. A full drive cannot give its sparse layers homes.
         assert!(usage.map_bytes <= usage.map_limit + 4096 || run.generation > 1, "{usage:?}");
+        assert!(usage.history_bytes <= usage.history_limit + 4096 || run.generation > 1, "{usage:?}");
+        was_packed |= usage.packed_layers > 0;
+        // In every second run, the snapshots turn compression on, and for a while off again.
+        run.compression = seed.is_multiple_of(2) && !(350..420).contains(&burst);
         match run.rng.random_range(0..100) {
             0..6 if burst > 150 => run.snapshot(seed as usize % 5),
             6..8 => run.crash(),
@@ -237,6 +246,7 @@ fn run(seed: u64) {
             _ => {}
         }
     }
+    assert_eq!(was_packed, seed.is_multiple_of(2));
     run.snapshot(0);
     run.run_until(Span::secs(60), |run| run.store.is_idle());
     run.store.check();

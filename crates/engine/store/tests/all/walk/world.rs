@@ -65,6 +65,10 @@ pub struct World {
     declared: bool,
     pub trace: bool,
     map_bytes: u64,
+    /// The time after which layers are packed or thinned.
+    settle_time: Span,
+    /// Whether the volume asks for compression now, or `None` if it never does.
+    compression: Option<bool>,
     /// Whether each write is followed by [`World::probe_crash`].
     probes: bool,
     pub connection: Connection,
@@ -160,6 +164,8 @@ impl World {
             parent: seed % 3 == 2,
             declared,
             map_bytes,
+            settle_time: [Span::millis(2), Span::millis(500), Span::secs(3600)][(seed / 2 % 3) as usize],
+            compression: (seed % 5 < 3).then_some(true),
             probes: seed.is_multiple_of(4),
             trace: std::env::var("WALK_TRACE").is_ok(),
             connection: Connection::default(),
@@ -431,13 +437,20 @@ impl World {
         }
         let geometry = Geometry { size: 64 << 20, chunk_shift: 24 };
         let parent = self.parent.then_some((BranchId(3), Generation(2)));
-        let request = common::create(geometry, parent, self.generation, &self.incarnations);
+        let mut request = common::create(geometry, parent, self.generation, &self.incarnations);
+        if let Request::Create { info, .. } = &mut request {
+            info.label = self.label();
+        }
         self.replicas.creating = true;
         let token = self.token();
         let scope = self.scope(0);
         self.send(self.source, token, scope, request)?;
         self.event(Event::IterationEnd)
     }
+    fn label(&self) -> VolumeLabel {
+        common::label(self.compression == Some(true), self.snapshots.index)
+    }
+
     /// Adds a region that is full of garbage.
     fn grow(&mut self) -> Result<(), String> {
         if self.random(4) > 0 {
@@ -453,7 +466,11 @@ impl World {
     /// Lets a checkpoint or the cleaner pass through several stages.
     fn complete_many(&mut self) -> Result<(), String> {
         self.now = self.now + Span::millis(3);
-        (0..4).try_for_each(|_| self.busy())
+        (0..4).try_for_each(|_| {
+            // The packer compresses in timed steps.
+            self.now = self.now + Span::micros(500);
+            self.busy()
+        })
     }
 
     fn busy(&mut self) -> Result<(), String> {
@@ -672,6 +689,8 @@ impl World {
     }
     pub fn configure(&mut self) -> Result<(), String> {
         self.event(Event::MapLimit { bytes: self.map_bytes })?;
+        self.event(Event::HistoryLimit { bytes: self.map_bytes })?;
+        self.event(Event::SettleTime(self.settle_time))?;
         let discard = DiscardPolicy { bytes_per_sec: std::num::NonZeroU64::MAX, delay: Span::micros(100) };
         let discard = Some(discard);
         let power_loss_protected = self.declared;
@@ -714,11 +733,12 @@ impl World {
             has_volume: true,
             retained: self.snapshots.retained.iter().map(|g| Generation(*g)).collect(),
             incomplete: behind.map(|c| (ChunkIndex(c as u32), Incarnation(self.incarnations[c]))).collect(),
-            label: proto::VolumeLabel::default(),
+            label: self.label(),
             size: 0,
         });
     }
-    /// Deletes a snapshot, marks the stale replicas as complete, or loses a list. Then issues a new list.
+    /// Deletes a snapshot, marks the stale replicas as complete, loses a list, or turns compression on or off. Then
+    /// issues a new list.
     fn change_snapshots(&mut self) {
         match self.random(4) {
             0 => {
@@ -739,9 +759,9 @@ impl World {
                 let at = self.random(self.snapshots.lists.len() as u64) as usize;
                 self.snapshots.lists.remove(at);
             }
-            _ => {}
+            _ => self.compression = self.compression.map(|is_on| !is_on),
         }
-        if self.generation > 1 {
+        if self.generation > 1 || (self.compression.is_some() && self.replicas.created) {
             self.issue_list();
         }
     }
