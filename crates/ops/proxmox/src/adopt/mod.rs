@@ -176,12 +176,7 @@ impl Adoption {
                 .push(format!("{} has no blockd, so its guests and pools stay as they are", node.name));
         }
         let unprotected: Vec<Value> = nodes::local(&nodes).get("/cluster/backup-info/not-backed-up")?;
-        for id in unprotected.iter().filter_map(|row| field(row, "vmid").parse::<u32>().ok()) {
-            let is_chosen = self.choices.guests.is_empty() || self.choices.guests.contains(&id);
-            if is_chosen && site.guest(id).is_some_and(|guest| !guest.disks.is_empty()) {
-                plan.warnings.push(format!("guest {id} is in no backup job"));
-            }
-        }
+        plan.warnings.extend(backup_warnings(&site, &self.choices, &unprotected));
         Ok(plan)
     }
 
@@ -265,6 +260,15 @@ impl Adoption {
             sleep(POLL_INTERVAL);
         }
     }
+}
+
+/// Warns of the chosen guests in `unprotected`, which is Proxmox's list of the guests without a backup job.
+fn backup_warnings(site: &Site, choices: &Choices, unprotected: &[Value]) -> Vec<String> {
+    let ids = unprotected.iter().filter_map(|row| field(row, "vmid").parse::<u32>().ok());
+    ids.filter(|id| choices.guests.is_empty() || choices.guests.contains(id))
+        .filter(|id| site.guest(*id).is_some_and(|guest| !guest.disks.is_empty()))
+        .map(|id| format!("guest {id} is in no backup job"))
+        .collect()
 }
 
 fn end_of_log(node: &Node) -> Result<String> {

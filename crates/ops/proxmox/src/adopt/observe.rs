@@ -87,7 +87,7 @@ pub struct DriveRow {
 }
 
 #[derive(Deserialize)]
-struct VolumeRow {
+pub struct VolumeRow {
     id: u64,
     name: String,
     state: String,
@@ -99,6 +99,24 @@ struct VolumeRow {
     parent: Option<Value>,
     #[serde(default)]
     labels: BTreeMap<String, String>,
+}
+
+impl VolumeRow {
+    /// Describes the volume, except for its snapshots.
+    pub fn volume(&self) -> Volume {
+        let used = self.used_bytes.unwrap_or(self.size_bytes);
+        Volume {
+            id: self.id.to_string(),
+            size: self.size_bytes,
+            used,
+            // A copy also needs the blocks that a clone reads from its parent, whose number is unknown.
+            data: if self.parent.is_some() { self.size_bytes } else { used + self.saved_bytes },
+            origin: self.labels.get("pve.origin").cloned(),
+            kept_source: self.labels.get("pve.kept").cloned(),
+            copies: self.copies,
+            ..Volume::default()
+        }
+    }
 }
 
 fn unexpected(object: &str, cause: &str) -> Failure {
@@ -163,17 +181,9 @@ pub fn site(nodes: &[Node], local: &Node, storages: &Storages) -> Result<Site> {
         if row.state != "healthy" {
             site.fault.get_or_insert_with(|| format!("volume {} is {}", row.name, row.state));
         }
-        let VolumeRow { size_bytes: size, copies, .. } = row;
-        let used = row.used_bytes.unwrap_or(size);
-        // A copy also needs the blocks that a clone reads from its parent, whose number is unknown.
-        let data = if row.parent.is_some() { size } else { used + row.saved_bytes };
         let has_snapshots =
             snapshots.iter().any(|it| it["volume"] == row.name && it["snapshot"] != "__base__");
-        let id = row.id.to_string();
-        let origin = row.labels.get("pve.origin").cloned();
-        let kept_source = row.labels.get("pve.kept").cloned();
-        let volume =
-            Volume { id, size, used, data, has_snapshots, origin, kept_source, copies, ..Volume::default() };
+        let volume = Volume { has_snapshots, ..row.volume() };
         site.volumes.extend(row.name.strip_prefix(&storages.prefix).map(|name| (name.to_owned(), volume)));
     }
     Ok(site)

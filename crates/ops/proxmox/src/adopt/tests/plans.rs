@@ -1,6 +1,8 @@
 //! Plans for several storages, and for single guests.
 
 use super::*;
+use crate::adopt::backup_warnings;
+use crate::adopt::observe::VolumeRow;
 use crate::adopt::site::MIB;
 
 /// Seven unequal hosts with four storages. Each of the 27 VMs runs, and has a TPM and disks that are `percent` full.
@@ -118,6 +120,32 @@ fn a_disk_goes_back_to_another_storage_only_if_that_is_named() {
     assert!(matches!(next(&site, &back), Next::End(rest) if rest[0].text.contains("came from gone")));
     run(&mut site, &Choices { locals: vec!["lvm".into()], ..back }, |_| false);
     assert!(all_on(&site, lvm()));
+}
+
+#[test]
+fn a_linked_clone_needs_room_for_its_full_size_on_the_way_back() {
+    let shortage = |parent: Value| {
+        let mut site = small();
+        run(&mut site, &only(100), |_| false);
+        let row = json!({
+            "id": 1, "name": "vm-100-disk-0", "state": "healthy", "copies": 3, "parent": parent,
+            "size_bytes": 950 * GIB, "used_bytes": 100 * GIB, "labels": {"pve.origin": "lvm"},
+        });
+        let row: VolumeRow = serde_json::from_value(row).unwrap();
+        site.volumes.insert("vm-100-disk-0".into(), row.volume());
+        predict(&site, &choices(Goal::Back, Some(10))).shortage
+    };
+    assert_eq!(shortage(Value::Null), None);
+    assert!(shortage(json!("base-900-disk-0@__base__")).unwrap().contains("lvm has too little space"));
+}
+
+#[test]
+fn a_plan_warns_only_of_the_chosen_guests_that_have_no_backup_job() {
+    let unprotected = [json!({"vmid": 100}), json!({"vmid": "200"})];
+    let warnings = |choices: Choices| backup_warnings(&small(), &choices, &unprotected);
+    assert_eq!(warnings(Choices::default()).len(), 2);
+    assert_eq!(warnings(only(200)), ["guest 200 is in no backup job"]);
+    assert!(warnings(only(300)).is_empty());
 }
 
 #[test]
