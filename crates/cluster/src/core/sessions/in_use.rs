@@ -9,7 +9,7 @@ use crate::state::MetaState;
 use crate::stored::Clients;
 use proto::control::clients::{ClientReport, OpenView};
 use proto::work::Unit;
-use proto::{BranchId, Epoch, Generation, NodeId, VolumeId};
+use proto::{BranchId, Configuration, Epoch, Generation, NodeId, VolumeId};
 use schema::refusal::{AdminRefusal, RecordRefusal};
 
 /// The part of a volume that an action takes away from its users.
@@ -100,6 +100,19 @@ impl MetaState {
     pub(super) fn reported_on(&self, node: NodeId, branch: BranchId, oldest: Epoch) -> Option<OpenView> {
         let current = OpenView::Volume(branch, oldest)..=OpenView::Volume(branch, Epoch(u32::MAX));
         self.client_report(node)?.views.range(current).next().copied()
+    }
+
+    /// Returns whether the branch's guest may still be reading and writing although its node is down. That is so if all
+    /// in-sync replicas of some chunk are on nodes that are down, because those may be cut off together with the guest.
+    pub(crate) fn may_serve_while_cut_off(&self, branch: BranchId) -> bool {
+        let Some(guest) = self.branches.get(&branch).and_then(|row| row.guest()) else { return false };
+        let may_run = self
+            .nodes
+            .get(&guest.node)
+            .is_some_and(|node| node.down.is_some() && node.process <= guest.process && !node.is_stopped());
+        let is_out_of_reach =
+            |config: Configuration| config.in_sync().all(|member| self.node_down(member.location.node));
+        may_run && self.index.layouts.examples(branch).any(is_out_of_reach)
     }
 
     /// Returns the node on which a guest has the branch attached, or is expected to attach it.

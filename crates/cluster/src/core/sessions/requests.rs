@@ -228,9 +228,7 @@ impl Core {
     /// false until it has listened for a full heartbeat timeout.
     fn is_holder_unreachable(&self, state: &MetaState, branch: Option<BranchId>) -> bool {
         let holder = branch.and_then(|branch| state.guest_node(branch));
-        let silent =
-            |node| self.has_listened_full_period(state) && !self.liveness.is_reached(self.now, state, node);
-        holder.is_none_or(silent)
+        holder.is_none_or(|node| self.is_unreached(state, node))
     }
 
     /// Chooses other drives for the reported chunks that were placed on a failed drive.

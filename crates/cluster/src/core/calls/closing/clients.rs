@@ -35,9 +35,8 @@ impl Core {
     fn has_failed(&self, state: &MetaState, node: NodeId) -> bool {
         let Some(row) = state.nodes().get(&node) else { return false };
         let is_pausing = row.is_stopped() && self.uptime_ms().saturating_sub(row.down_uptime_ms) < HOUR;
-        let is_alive = self.liveness.current(self.now, state.settings().node_dead(), node).is_some()
-            || self.liveness.is_reached(self.now, state, node);
-        row.down.is_some() && !is_pausing && !is_alive && self.has_listened_full_period(state)
+        let has_heartbeat = self.liveness.current(self.now, state.settings().node_dead(), node).is_some();
+        row.down.is_some() && !is_pausing && !has_heartbeat && self.is_unreached(state, node)
     }
 
     /// Returns how long ago the branch's guest was last known to be running.

@@ -72,7 +72,8 @@ impl Core {
     fn assume_takeovers(&mut self, state: &MetaState, call: &Call, branches: &[BranchId]) {
         for &branch in branches {
             let row = &state.branches()[&branch];
-            if row.guest().is_some_and(|guest| self.has_lost_guests(state, guest.node)) {
+            let is_lost = row.guest().is_some_and(|guest| self.has_lost_guests(state, guest.node));
+            if is_lost && !state.may_serve_while_cut_off(branch) {
                 self.assume(call.token, Detach { branch, epoch: row.epoch, clean: true }.into());
             }
         }
@@ -82,7 +83,7 @@ impl Core {
     fn has_lost_guests(&self, state: &MetaState, node: NodeId) -> bool {
         let Some(row) = state.nodes().get(&node).filter(|row| row.down.is_some()) else { return false };
         let down_for = Span::millis(self.uptime_ms().saturating_sub(row.down_uptime_ms));
-        down_for >= GUEST_GRACE && !self.liveness.is_reached(self.now, state, node)
+        down_for >= GUEST_GRACE && self.is_unreached(state, node)
     }
 
     /// Returns until when the call should wait for the report that the clients of `part` of live volumes have left.

@@ -3,8 +3,8 @@
 use crate::testing::MIB;
 use crate::testing::fleet::{Fleet, Purpose};
 use crate::testing::requests::{
-    delete_request, remove_node_request, rollback_request, safe_rollback_request, shrink_request,
-    snapshot_name, snapshot_request,
+    create_request, delete_request, remove_node_request, rollback_request, safe_rollback_request,
+    shrink_request, snapshot_name, snapshot_request,
 };
 use crate::{AdminResponse, Request, ServiceEvent};
 use errors::ErrorCode;
@@ -58,6 +58,71 @@ fn request_takes_the_volume_from_a_guest_whose_node_has_failed() {
         fleet.run(Span::secs(11));
         let token = fleet.begin(2 << 64, request.clone());
         assert_eq!(fleet.response(token, 10).err(), None, "{request:?}");
+    }
+}
+
+/// Cuts node `n` off from the leader and from all other nodes. Its sessions keep running.
+fn cut_off(fleet: &mut Fleet, n: u32) {
+    fleet.node_mut(n).up = false;
+    fleet.event(ServiceEvent::WatchClosed { node: NodeId(n) });
+    fleet.run(Span::secs(15));
+    assert!(fleet.state.node_down(NodeId(n)));
+}
+
+#[test]
+fn guest_keeps_its_volume_while_it_is_cut_off_together_with_the_only_copy() {
+    for request in requests_that_need_a_detached_volume() {
+        let mut fleet = Fleet::new(3);
+        fleet.admin(create_request("v", 8 * MIB, None, 1)).unwrap();
+        fleet.settle(20);
+        let token = fleet.begin(1 << 64, snapshot_request("v", "s"));
+        fleet.response(token, 5).unwrap();
+        let branch = fleet.state.volume_named("v").unwrap().1.branch;
+        let host = (1..=3).find(|n| fleet.replicas_on_node(branch, *n) > 0).unwrap();
+        fleet.guest(host, branch);
+        let epoch = fleet.state.branches()[&branch].epoch;
+        cut_off(&mut fleet, host);
+
+        let dry = fleet.dry_run(1, request.clone());
+        assert_eq!(dry.map_err(|refusal| refusal.code()), Err(ErrorCode::VOLUME_ATTACHED), "{request:?}");
+        for id in [2 << 64, 3 << 64] {
+            let token = fleet.begin(id, request.clone());
+            let result = fleet.response(token, 10).map_err(|refusal| refusal.code());
+            assert_eq!(result, Err(ErrorCode::VOLUME_ATTACHED), "{request:?}");
+            fleet.restart_metads();
+            fleet.run(Span::secs(15));
+        }
+        assert_eq!(fleet.state.branches()[&branch].epoch, epoch);
+        let volume = fleet.state.branches()[&branch].volume;
+        fleet
+            .submit(crate::stored::VolumeDelete { volume, force: Some("lost".into()), with_snapshots: true })
+            .unwrap();
+    }
+}
+
+#[test]
+fn new_leader_gives_up_no_guest_before_the_other_nodes_have_said_whether_they_reach_it() {
+    for has_session in [false, true] {
+        let (mut fleet, branch) = with_guest();
+        let epoch = fleet.state.branches()[&branch].epoch;
+        let views = [OpenView::Volume(branch, epoch)].into();
+        let report = ClientReport { sequence: (ProcessNumber(1), 1), views };
+        fleet.send(NodeId(1), Purpose::Other, MetaRequest::Clients { node: NodeId(1), report });
+        if !has_session {
+            fleet.node_mut(1).sessions.clear();
+            fleet.send(NodeId(1), Purpose::Other, MetaRequest::Detach { branch, epoch, clean: true });
+        }
+        // Only the link between the guest's node and the leader fails.
+        fleet.node_mut(1).heartbeats_lost = true;
+        fleet.run(Span::secs(15));
+
+        // The other nodes need a few seconds to find the new leader.
+        fleet.nodes.values_mut().for_each(|node| node.heartbeats_lost = true);
+        fleet.restart_metads();
+        fleet.run(Span::secs(3));
+        let token = fleet.begin(2 << 64, rollback_request("v", "s"));
+        let result = fleet.response(token, 5).map_err(|refusal| refusal.code());
+        assert_eq!(result, Err(ErrorCode::VOLUME_ATTACHED), "{has_session}");
     }
 }
 

@@ -183,6 +183,23 @@ impl Core {
         !is_stalled && self.now.since(self.since) >= state.settings().node_dead()
     }
 
+    /// Returns the start of the period in which the nodes could have found this leader.
+    fn listening_since(&self) -> Time {
+        self.liveness.first_heartbeat.unwrap_or(self.leader_since + FIRST_HEARTBEAT_WAIT).max(self.since)
+    }
+
+    /// Returns whether no other node reaches this one over the data network. A new leader knows that only when the
+    /// nodes that are up have sent a heartbeat, or have had the time to.
+    pub(crate) fn is_unreached(&self, state: &MetaState, node: NodeId) -> bool {
+        let period = state.settings().node_dead();
+        let has_reported = |id: &NodeId| {
+            *id == node || state.node_down(*id) || self.liveness.current(self.now, period, *id).is_some()
+        };
+        self.has_listened_full_period(state)
+            && (self.now.since(self.listening_since()) >= period || state.nodes().keys().all(has_reported))
+            && !self.liveness.is_reached(self.now, state, node)
+    }
+
     pub(crate) fn maintain_liveness(&mut self, state: &MetaState) {
         let fresh = std::mem::take(&mut self.liveness.fresh);
         if fresh.is_empty() && self.now < self.liveness.next_check {
@@ -256,10 +273,7 @@ impl Core {
         let is_missed = self.check_missed(state, id, period);
         let node = &state.nodes()[&id];
         let heartbeat = self.liveness.heartbeats.get(&id);
-        let since = match self.liveness.first_heartbeat {
-            Some(first) => first.max(self.since),
-            None => (self.leader_since + FIRST_HEARTBEAT_WAIT).max(self.since),
-        };
+        let since = self.listening_since();
         let last = heartbeat.map_or(since, |h| h.at.max(since));
         let silent = is_missed || self.now.since(last) >= period;
         let isolated_since = self.liveness.isolated_since.get(&id).copied();

@@ -517,8 +517,8 @@ impl Core {
     }
 
     /// Returns the kind of the branch's live session. A session is live if its node is up and has not
-    /// restarted. A dead guest session still counts during `GUEST_GRACE`, and for as long as any node reaches
-    /// its node.
+    /// restarted. A dead guest session still counts during `GUEST_GRACE`, for as long as any node reaches
+    /// its node, and while no other session could fence it.
     pub(crate) fn serving_session(
         &mut self,
         state: &MetaState,
@@ -543,7 +543,8 @@ impl Core {
             .filter(|n| n.down.is_some())
             .map_or(0, |n| self.uptime_ms().saturating_sub(n.down_uptime_ms));
         let lost_for = now.since(since).max(Span::millis(down_ms));
-        (reachable || lost_for < GUEST_GRACE).then_some(SessionKind::Guest)
+        (reachable || lost_for < GUEST_GRACE || state.may_serve_while_cut_off(branch))
+            .then_some(SessionKind::Guest)
     }
 
     /// Returns whether the branch has work that a session could do now.

@@ -32,9 +32,7 @@ impl Core {
         let Some(row) = state.drives().get(&drive).filter(|row| !row.rolled_back) else { return false };
         match self.liveness.current(self.now, state.settings().node_dead(), row.node) {
             Some(heartbeat) => heartbeat.drives.iter().any(|status| status.drive == drive && !status.failed),
-            None => {
-                !self.has_listened_full_period(state) || self.liveness.is_reached(self.now, state, row.node)
-            }
+            None => !self.is_unreached(state, row.node),
         }
     }
 }
