@@ -16,7 +16,7 @@ use crate::state::MetaState;
 use crate::stored::{GarbagePage, RemovedDrive, ReplicaId, ReplicasDeleted, Sweep, Unswept};
 use proto::control::StoredReplica;
 use proto::pages::PAGE_CHUNKS;
-use proto::{BranchId, ChunkIndex, DriveId, Incarnation, LogIndex, ReplicaLocation};
+use proto::{BranchId, ChunkIndex, DriveId, Incarnation, LogIndex, Member, ReplicaLocation};
 use std::collections::BTreeSet;
 
 /// The most pages that one command sweeps: 1,024 chunks.
@@ -130,13 +130,38 @@ impl MetaState {
 
     /// Returns up to `max` replicas that the drive has to erase.
     pub fn garbage(&self, drive: DriveId, max: usize) -> Vec<StoredReplica> {
-        self.garbage
-            .range((drive, BranchId(0), 0)..=(drive, BranchId(u64::MAX), u32::MAX))
-            .flat_map(|(key, page)| {
+        self.queued_replicas(drive).take(max).collect()
+    }
+
+    fn queued_replicas(&self, drive: DriveId) -> impl Iterator<Item = StoredReplica> {
+        self.garbage.range((drive, BranchId(0), 0)..=(drive, BranchId(u64::MAX), u32::MAX)).flat_map(
+            |(key, page)| {
                 page.iter().map(|(chunk, incarnation)| StoredReplica { branch: key.1, chunk, incarnation })
-            })
-            .take(max)
-            .collect()
+            },
+        )
+    }
+
+    /// Like [`MetaState::garbage`], but without the replicas that must wait for their successor.
+    ///
+    /// The new drive of a moved only copy has all its data, but learns of its snapshots from a retention list. It also may
+    /// not have flushed the configuration in which it is in-sync. A recovery from the drives needs both, so the old
+    /// replica stays until the new drive has flushed a list.
+    pub(crate) fn erasable(&self, drive: DriveId, max: usize) -> Vec<StoredReplica> {
+        let mut cursor = Cursor::default();
+        let lacks_list =
+            |member: &Member, branch| self.pending_lists.contains_key(&(member.location.drive, branch));
+        let mut must_wait = |replica: &StoredReplica| {
+            self.has_one_copy(replica.branch)
+                && cursor
+                    .get(self, replica.branch, replica.chunk)
+                    .is_some_and(|config| config.in_sync().all(|member| lacks_list(member, replica.branch)))
+        };
+        self.queued_replicas(drive).filter(|replica| !must_wait(replica)).take(max).collect()
+    }
+
+    /// Returns whether the branch exists and is meant to have a single copy.
+    pub(crate) fn has_one_copy(&self, branch: BranchId) -> bool {
+        self.branches.get(&branch).is_some_and(|row| row.class.copies() == 1)
     }
 
     /// Returns the drives that have replicas to erase.

@@ -5,7 +5,7 @@
 //!
 //! Lists are computed from the rows when they are sent, and are never stored. A `pending_lists` row only
 //! records that a drive has not yet acknowledged a recent enough list. A branch that never had a snapshot
-//! needs a list only when its label or size changes.
+//! needs a list only when its label or size changes, or its only copy has moved.
 //!
 //! A list also names the drive's incomplete replicas; `docs/decisions/0010-retention-lists.md` explains why.
 
@@ -252,7 +252,7 @@ impl MetaState {
         }
     }
 
-    fn queue_retention_list(&mut self, drive: DriveId, branch: BranchId) {
+    pub(super) fn queue_retention_list(&mut self, drive: DriveId, branch: BranchId) {
         if self.is_frozen(branch) {
             // The drives may know snapshots that the restored metadata lacks. The list is queued when the
             // branch is unfrozen.
@@ -335,6 +335,12 @@ impl Apply for RetentionListsAcked {
             self.lists.iter().filter(|list| state.acks_pending_list(list.drive, list.branch, list.index));
         let keys = Vec::from_iter(current.map(|list| (list.drive, list.branch)));
         let has_cleared = !keys.is_empty();
+        if keys.iter().any(|(_, branch)| state.has_one_copy(*branch)) {
+            // See `MetaState::erasable`.
+            for drive in state.garbage_drives() {
+                state.record_change(Change::Garbage(drive));
+            }
+        }
         state.drop_pending_lists(keys);
         has_cleared
     }

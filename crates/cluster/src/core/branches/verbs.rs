@@ -189,6 +189,7 @@ impl MetaState {
         let mut page: Vec<(ChunkIndex, Configuration)> = Vec::new();
         let mut moved: BTreeSet<DriveId> = BTreeSet::new();
         let mut vacated: BTreeSet<DriveId> = BTreeSet::new();
+        let mut successors: BTreeSet<DriveId> = BTreeSet::new();
         let copies = self.chunks[&branch].copies();
         let mut replaced = LayoutRuns::default();
         for (chunk, new) in changes {
@@ -211,6 +212,9 @@ impl MetaState {
                 if !new.members.iter().any(|n| n.location == m.location) {
                     self.discard(branch, *chunk, m.location);
                     vacated.insert(m.location.drive);
+                    if copies == 1 {
+                        successors.extend(new.in_sync().map(|member| member.location.drive));
+                    }
                 }
             }
         }
@@ -225,6 +229,10 @@ impl MetaState {
             self.changed_pages.insert((branch, page));
         }
         self.queue_lists_for_changed(branch, &moved);
+        // The removed replicas are erased when these lists are acknowledged. See `MetaState::erasable`.
+        for drive in successors {
+            self.queue_retention_list(drive, branch);
+        }
         self.update_branch_health(at, branch);
     }
 

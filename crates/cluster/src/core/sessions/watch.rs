@@ -495,7 +495,8 @@ impl Core {
         let due: Vec<DriveId> =
             self.watch.deletes.iter().filter(|(_, t)| t.due <= self.now).map(|(d, _)| *d).collect();
         for drive in due {
-            let replicas = state.garbage(drive, DELETE_BATCH);
+            // The acknowledgement of a list schedules the replicas that have waited for it.
+            let replicas = state.erasable(drive, DELETE_BATCH);
             let Some(row) = state.drives().get(&drive).filter(|_| !replicas.is_empty()) else {
                 self.watch.deletes.remove(&drive);
                 continue;

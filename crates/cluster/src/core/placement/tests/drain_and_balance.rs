@@ -4,8 +4,10 @@ use crate::stored::{
     Balance, DriveRetire, JobCancel, JobStarted, MoveFinished, MoveJob, NodeDrain, NodeRemove,
 };
 use crate::testing::fleet::{Fleet, drive};
-use crate::testing::requests::{balance_request, cancel_request, drain_node_request};
-use crate::testing::{World, drive_of, message_of};
+use crate::testing::requests::{
+    balance_request, cancel_request, create_request, drain_node_request, snapshot_request,
+};
+use crate::testing::{MIB, World, drive_of, message_of};
 use crate::{AdminRefusal, AdminResponse};
 use proto::{BranchId, JobId, NodeId, Span};
 use schema::v1::{JobKind, JobState};
@@ -186,4 +188,33 @@ fn a_drain_job_finishes_only_when_empty_or_when_its_node_is_removed() {
     assert_eq!(world.admin(Balance {}), started(5));
     assert_eq!(world.admin(Balance {}), started(5));
     assert!(world.state.is_healthy(branch));
+}
+
+/// A reconstruction from the drives finds the snapshots only in a retention list, and the new drive gets its own late.
+#[test]
+fn a_moved_only_copy_is_erased_only_after_its_new_drive_has_stored_a_retention_list() {
+    for has_snapshot in [true, false] {
+        let mut fleet = Fleet::new(2);
+        fleet.admin(create_request("v", 8 * MIB, None, 1)).unwrap();
+        fleet.settle(20);
+        if has_snapshot {
+            let token = fleet.begin(1 << 64, snapshot_request("v", "s"));
+            fleet.response(token, 5).unwrap();
+            fleet.run(Span::secs(5));
+        }
+        let branch = fleet.state.volume_named("v").unwrap().1.branch;
+        let (from, to) = if fleet.replicas_on_node(branch, 1) > 0 { (1, 2) } else { (2, 1) };
+
+        fleet.updates_lost = true;
+        drain(&mut fleet, from);
+        fleet.until("moved", 60, |fleet| fleet.replicas_on_node(branch, from) == 0);
+        fleet.restart_metads();
+        fleet.run(Span::secs(30));
+        assert_eq!(fleet.node_mut(from).erased, 0, "{has_snapshot}");
+
+        fleet.updates_lost = false;
+        fleet.until("stored", 60, |fleet| fleet.nodes[&NodeId(to)].kept.contains_key(&branch));
+        fleet.until("erased", 1, |fleet| fleet.nodes[&NodeId(from)].erased > 0);
+        assert_eq!(fleet.node_mut(to).kept[&branch].retained.is_empty(), !has_snapshot);
+    }
 }
