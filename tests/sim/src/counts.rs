@@ -73,6 +73,7 @@ counted! {
         BadMetadataSector = "bad sector in one copy of a drive's metadata",
         SectorsDestroyed = "sectors in flight destroyed by power loss",
         DoubtAfterPause = "all replicas in doubt after a pause in the writes",
+        PackedPageCorrupted = "corruption of a page of compressed blocks",
     }
 }
 
@@ -103,6 +104,8 @@ counted! {
         Status = "VIEWS, block status and changes",
         Retention = "RETENTION",
         Space = "SPACE",
+        PackedSpace = "SPACE, packed layers",
+        Full = "FULL",
         Flatten = "FLATTEN",
         Clones = "LIN, initial contents of clones",
         Repair = "REPAIR",
@@ -112,6 +115,8 @@ counted! {
         Shards = "all, processes with several shards",
         SharedCache = "LIN and VIEWS, blocks from the shared cache",
         Cleaned = "WAL, drives whose cleaner had moved blocks",
+        Packed = "WAL, drives with packed layers",
+        Padded = "WAL, drives that had run out of history memory",
         BadCopy = "WAL, bad copies of metadata that a store found",
         Ticket = "TICKET",
         Claim = "CLAIM",
@@ -165,6 +170,9 @@ counted! {
         Move = "moves between pools requested",
         Encrypted = "encrypted volumes requested",
         EncryptedClone = "encrypted clones requested",
+        Compressed = "compressed volumes requested",
+        CompressionOn = "compression turned on",
+        CompressionOff = "compression turned off",
         DriveGrown = "drives grown",
         HostFenced = "silent Kubernetes hosts fenced",
         MigrationCancelled = "ReadWriteMany migrations cancelled",

@@ -6,7 +6,7 @@
 
 use crate::counts::Fault;
 use crate::rng::Rng;
-use crate::workload::layout::{CHUNK_BLOCKS, Layout};
+use crate::workload::layout::{CHUNK_BLOCKS, Contents, Layout};
 use proto::Span;
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT, EXTENT};
 use store::event::DiscardPolicy;
@@ -99,6 +99,16 @@ pub struct Scenario {
     pub scripted_snapshots: bool,
     /// The setting `block_map` in bytes, unless it has its default.
     pub block_map: Option<u64>,
+    /// The setting `history_memory` in bytes, unless it has its default. Some nodes get a multiple.
+    pub history_memory: Option<u64>,
+    /// The setting `settle_time`, unless it has its default, which no run reaches. Some nodes get a multiple.
+    pub settle_time: Option<Span>,
+    /// The share of the unencrypted volumes and clones that are compressed from the start, in permille.
+    pub compression: u64,
+    /// How often the operator turns the compression of a volume on or off.
+    pub compression_changes: u64,
+    /// Set if nothing in the scenario excuses a drive for running short of space. The value is `full_percent`.
+    pub strict_fill: Option<u64>,
     /// How often the operator tries to grow a drive.
     pub drive_growths: u64,
     /// The guests are Kubernetes pods, which open their volumes by ticket.
@@ -283,6 +293,7 @@ impl Scenario {
         scenario.add_cache();
         scenario.add_shards(shards);
         scenario.add_map_limit();
+        scenario.add_packing(focus);
         scenario.add_drive_growths();
         if focus == Focus::Publications {
             scenario.add_publications();
@@ -319,6 +330,7 @@ impl Scenario {
             writers: 6,
             longest: 4,
             extents: 50,
+            contents: Contents::Empty,
         };
         Scenario {
             seed,
@@ -375,6 +387,11 @@ impl Scenario {
             guest_has_replica: None,
             scripted_snapshots: false,
             block_map: None,
+            history_memory: None,
+            settle_time: None,
+            compression: 0,
+            compression_changes: 0,
+            strict_fill: None,
             drive_growths: 0,
             publications: false,
         }
@@ -398,6 +415,30 @@ impl Scenario {
         if rng.permille(580) && self.bandwidth != Some(SURGE_BANDWIDTH) {
             self.block_map = Some(rng.pick(&[512, 1 << 10, 2 << 10, 4 << 10, 16 << 10, 64 << 10]));
         }
+    }
+
+    /// Lets data settle during most runs, compresses volumes in half of them, and makes the history memory scarce in some.
+    /// A surge has none of this, for the same reason as above.
+    fn add_packing(&mut self, focus: Focus) {
+        let mut rng = Rng::new(self.seed ^ 0x9ac4);
+        if self.bandwidth == Some(SURGE_BANDWIDTH) || !rng.permille(750) {
+            return;
+        }
+        self.settle_time = Some(Span::millis(rng.pick(&[30, 200, 200, 1000, 4000])));
+        if rng.permille(700) {
+            self.compression = rng.pick(&[0, 600, 1000, 1000]);
+            self.compression_changes = rng.pick(&[0, 3, 12]).max(u64::from(self.compression == 0));
+        }
+        // metad would shorten the history whose length the large seeds are about.
+        if rng.permille(450) && focus != Focus::Large {
+            self.history_memory = Some(rng.pick(&[512, 2 << 10, 8 << 10]));
+        }
+    }
+
+    /// Returns the factor by which a node's settle time and history memory exceed the settings. The replicas of a chunk
+    /// thus store the same data in different forms.
+    pub fn packing_factor(&self, node: usize) -> u64 {
+        Rng::new(self.seed ^ 0xfac7 ^ (node as u64) << 32).pick(&[1, 1, 2, 5])
     }
 
     /// Lets drives grow in some scenarios. Small drives are favored, because only they are sure to use the added space.
@@ -571,6 +612,11 @@ impl Scenario {
             guest_has_replica: None,
             scripted_snapshots: false,
             block_map: None,
+            history_memory: None,
+            settle_time: None,
+            compression: 0,
+            compression_changes: 0,
+            strict_fill: None,
             drive_growths: 0,
             publications: false,
             operator: OperatorMix {
@@ -678,6 +724,7 @@ pub fn draw_mix(rng: &mut Rng) -> RequestMix {
         writers: rng.pick(&[1, depth.div_ceil(4), depth, depth]),
         longest: rng.pick(&[8, 16, 64]),
         extents: rng.pick(&[0, 100, 400]),
+        contents: Contents::Mixed,
     }
 }
 
@@ -742,4 +789,6 @@ pub struct RequestMix {
     pub longest: u64,
     /// The share of requests, per mille, that cover whole aligned extents.
     pub extents: u64,
+    /// How far the written blocks can be compressed.
+    pub contents: Contents,
 }

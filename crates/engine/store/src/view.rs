@@ -104,6 +104,10 @@ pub struct Usage {
     pub packed_layers: u64,
     /// Bytes that packing and unpacking have written since the mount.
     pub rewritten_bytes: u64,
+    /// The writes and discards since the mount that needed space, although their sessions had not secured any.
+    pub unpromised_writes: u64,
+    /// The fetches of resyncs that were refused for lack of space since the mount.
+    pub refused_fetches: u64,
     /// Blocks that are not in their homes.
     pub loose_blocks: u64,
     /// The memory of the loose blocks of layers with a home, in bytes.
@@ -507,6 +511,8 @@ impl Store {
             loose_blocks: disk.table.census().loose_blocks(),
             saved_bytes: disk.table.census().saved_pages() * BLOCK as u64,
             expanding_bytes: disk.expanding_pages() * BLOCK as u64,
+            unpromised_writes: self.allocator.unpromised_writes,
+            refused_fetches: self.allocator.refused_fetches,
             packed_layers: disk.table.census().packed_layers,
             rewritten_bytes: self.rewriter.written_bytes,
             map_bytes: disk.table.map_bytes(),

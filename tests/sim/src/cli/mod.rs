@@ -31,6 +31,10 @@ const PUBLICATION_COUNTERS: [&str; 6] = [
     Operator::TwoWriters.name(),
 ];
 
+/// The counters that `--full` must exercise.
+const FULL_COUNTERS: [&str; 4] =
+    [Guest::NoSpace.name(), Operator::Evicted.name(), Property::Full.name(), Property::Packed.name()];
+
 #[derive(Clone, Copy, ValueEnum)]
 enum BugsMode {
     /// Find every bug in its directed scenario
@@ -308,7 +312,7 @@ impl Cli {
         // These scenarios exclude clones, so require only the event that they focus on.
         match self.focus() {
             Focus::Restores => zeroes.retain(|z| *z == Fault::MetadRestored.name()),
-            Focus::Full => zeroes.retain(|z| [Guest::NoSpace.name(), Operator::Evicted.name()].contains(z)),
+            Focus::Full => zeroes.retain(|z| FULL_COUNTERS.contains(z)),
             // Drives rarely fill up by chance, so `--full` and the unfocused runs check for evictions.
             Focus::Pools => zeroes.retain(|z| *z != Operator::Evicted.name()),
             _ => {}

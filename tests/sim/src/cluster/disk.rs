@@ -8,7 +8,7 @@ use medium::Medium;
 use proto::limits::{BLOCK, EXTENT};
 use proto::record::Checksum;
 use proto::{BranchId, ChunkIndex, DriveId, MountId, Payload, Span, Time};
-use store::view::BlockView;
+use store::view::{BlockView, ReadPage};
 use store::{IoId, IoOp};
 
 /// The latency model of a drive. Reads use the mean latency of writes.
@@ -172,6 +172,15 @@ impl Disk {
             _ if reads => at.max(self.reads_from),
             _ => at,
         }
+    }
+}
+
+/// A drive as it would be without injected corruption.
+pub struct Uncorrupted<'a>(pub &'a Disk);
+
+impl ReadPage for Uncorrupted<'_> {
+    fn read_page(&self, offset: u64) -> Option<Payload> {
+        Some(self.0.uncorrupted_block(offset))
     }
 }
 

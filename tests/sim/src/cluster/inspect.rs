@@ -2,7 +2,7 @@
 //!
 //! Queries about a drive return `None` if its process is down or it is not mounted.
 
-use crate::cluster::disk::Block;
+use crate::cluster::disk::{Block, Uncorrupted};
 use crate::cluster::metad::CLUSTER;
 use crate::cluster::net::{HostIndex, index_of};
 use crate::world::World;
@@ -129,8 +129,9 @@ impl World {
     ) -> Option<Payload> {
         let host = index_of(location.node);
         let store = self.store(host, location.drive)?;
-        let offset = store.location(branch, chunk, block, view)?;
-        Some(self.hosts[host].disks[self.disk_of(location.drive)].uncorrupted_block(offset))
+        store.location(branch, chunk, block, view)?;
+        let disk = Uncorrupted(&self.hosts[host].disks[self.disk_of(location.drive)]);
+        Some(store.read_block(branch, chunk, block, view, &disk).expect("an intact frame can be decoded"))
     }
     pub fn in_doubt(&self, location: ReplicaLocation, branch: BranchId) -> bool {
         self.store(index_of(location.node), location.drive)
@@ -176,7 +177,7 @@ impl World {
     }
 
     /// For a block stored in the data zone, returns the contents according to the store and according to the
-    /// medium.
+    /// medium. A frame that cannot be decoded counts as absent.
     pub fn data_zone_block(
         &self,
         host: HostIndex,
@@ -186,13 +187,12 @@ impl World {
         block: u32,
     ) -> Option<(Block, Block)> {
         let store = self.store(host, drive)?;
-        let offset = store.location(branch, chunk, block, View::Head)?;
+        store.location(branch, chunk, block, View::Head)?;
         let (view, _) = store.block(branch, chunk, block, View::Head, self.medium(drive))?;
-        let disk = &self.hosts[host].disks[self.disk_of(drive)];
-        Some((
-            self.block_of(branch, view),
-            Block::Data(Checksum::of(CLUSTER, disk.uncorrupted_block(offset).bytes())),
-        ))
+        let disk = Uncorrupted(&self.hosts[host].disks[self.disk_of(drive)]);
+        let bytes = store.read_block(branch, chunk, block, View::Head, &disk);
+        let stored = bytes.map_or(Block::Absent, |bytes| Block::Data(Checksum::of(CLUSTER, bytes.bytes())));
+        Some((self.block_of(branch, view), stored))
     }
     /// Returns a drive's index within its host, which is the last decimal digit of its ID.
     pub fn disk_of(&self, drive: DriveId) -> usize {

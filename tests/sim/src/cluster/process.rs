@@ -146,6 +146,7 @@ impl World {
         d.failed = false;
         self.check_wal(host, drive);
         self.check_stores(host);
+        self.check_fill(host);
         self.check_growth_is_durable(host, disk);
     }
 

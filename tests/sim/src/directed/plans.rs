@@ -9,6 +9,7 @@ use super::script::Trigger::*;
 use super::script::Who::*;
 use super::workload::Feature::{self, *};
 use crate::counts::Fault;
+use crate::workload::layout::Contents::Random;
 use proto::bugs::Bug;
 
 /// Lets the guest write enough for a fault to have something to damage.
@@ -16,6 +17,7 @@ const WARM_UP: Step = Wait(300, 800);
 /// Lets the cluster act on a fault, and the periodic checks see the result.
 const SETTLE: Step = Wait(600, 900);
 const NO_CHANGES: Step = Changes { write: 0, discard: 0 };
+const HALF_OF_32: Feature = StrictFill { extents: 32, percent: 50 };
 const WRITES: Step = Changes { write: 60, discard: 0 };
 
 impl Plan {
@@ -70,6 +72,56 @@ impl Plan {
             Bug::FullReplicaStaysInSync => {
                 cold(&[SmallDrives, LargeRequests, Busy]).then(&[Wait(150, 300), Snapshot]).rounds(8)
             }
+
+            // Packing.
+            Bug::PackOverNewer => {
+                warm(&[Compression, SettleTime(10), FastDrives, Busy]).then(&[Until(SwitchReached), SETTLE])
+            }
+            // The process ends between the merge and the checkpoint that would record the thinning.
+            Bug::MergeThinnedEarly => warm(&[SettleTime(30), Discards, LargeRequests, Extents(16), Busy])
+                .then(&[Snapshot, Wait(300, 600), DeleteSnapshots, Until(SwitchReached)])
+                .then(&[Wait(20, 200), Kill(All, 50), SETTLE])
+                .rounds(3),
+            // The drives are full, so each overwrite is probed and gets no credit. They then begin to pack.
+            Bug::PackProbed => cold(&[OnlyReads, Extents(16), Busy, HALF_OF_32]).then(&[
+                Fill { first: 0, count: 16 },
+                SETTLE,
+                StartWriting,
+                WARM_UP,
+                Compress,
+                SETTLE,
+            ]),
+            // The random data does not fit.
+            Bug::PackedHasRoom => overwrite_packed(
+                &[OnlyReads, Compression, SettleTime(30), Extents(28), DeepQueue, Busy, HALF_OF_32],
+                28,
+            ),
+            // The random data fits only if it borrows from the headroom.
+            Bug::RefusePackedOverwrite => overwrite_packed(
+                &[OnlyReads, Compression, SettleTime(30), Extents(18), Busy, HALF_OF_32, DataFits],
+                18,
+            ),
+            // No checkpoint completes between the packing and the crash, and the guest asks for the saved space.
+            Bug::SpendUncommittedSavings => cold(&[OnlyReads, Extents(28), FastDrives, HALF_OF_32])
+                .then(&[Fill { first: 0, count: 15 }, SETTLE, SETTLE, StallFlushes(Peer, 900), Compress])
+                .then(&[Wait(200, 300), WriteContents(Random), Fill { first: 15, count: 13 }])
+                .then(&[Wait(300, 400), Kill(Peer, 50), SETTLE]),
+            // The absent replica has room for the data only once that is packed.
+            Bug::FetchOutrunsPacker => cold(&[
+                OnlyReads,
+                Compression,
+                SettleTime(30),
+                Extents(96),
+                FastDrives,
+                StrictFill { extents: 48, percent: 50 },
+            ])
+            .then(&[
+                Kill(Peer, 5000),
+                Fill { first: 0, count: 96 },
+                Until(ResyncStarted),
+                SETTLE,
+                SETTLE,
+            ]),
 
             // Flushes that are skipped.
             Bug::FuaWithoutPrefix => power_loss_at_the_switch(&[FastDrives, Flushes], 15),
@@ -369,6 +421,15 @@ fn power_loss_at_the_switch(workload: &'static [Feature], within: u64) -> Plan {
         .then(&[Until(SwitchReached), StallFlushes(All, within)])
         .then(&[Wait(within / 4, within), PowerLoss(All, 100), SETTLE])
         .rounds(2)
+}
+
+/// The guest fills its region of `extents` with data that shrinks well, and overwrites that with random data once it is packed.
+fn overwrite_packed(workload: &'static [Feature], extents: u64) -> Plan {
+    cold(workload).then(&[Fill { first: 0, count: extents }, Wait(2000, 2500)]).then(&[
+        WriteContents(Random),
+        StartWriting,
+        Wait(4000, 4000),
+    ])
 }
 
 /// The drive on the guest's host loses writes that it has reported as flushed.

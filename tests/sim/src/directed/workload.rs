@@ -56,6 +56,14 @@ pub enum Feature {
     SmallJournals,
     /// Each drive has this many bytes for its block map. A few KiB keep the cleaner busy.
     BlockMap(u64),
+    /// The volumes are compressed.
+    Compression,
+    /// Data settles after this many milliseconds.
+    SettleTime(u64),
+    /// Each drive has this many extents, of which guests may fill this percentage. See `properties::full`.
+    StrictFill { extents: u64, percent: u64 },
+    /// No write may fail for lack of space, although the drives are small.
+    DataFits,
     /// The scrubber checks each drive once per second.
     FastScrub,
     /// metad takes about 100 ms for each message and each commit.
@@ -135,6 +143,16 @@ impl Feature {
             }
             Feature::SmallJournals => scenario.journal = 1 << 17,
             Feature::BlockMap(bytes) => scenario.block_map = Some(bytes),
+            Feature::Compression => scenario.compression = 1000,
+            Feature::SettleTime(millis) => scenario.settle_time = Some(Span::millis(millis)),
+            Feature::StrictFill { extents, percent } => {
+                // A discard could free the space that a probe has found.
+                mix.discard = 0;
+                scenario.extents = vec![extents - 2; scenario.nodes];
+                scenario.small_drives = true;
+                scenario.strict_fill = Some(percent);
+            }
+            Feature::DataFits => scenario.data_fits = true,
             Feature::FastScrub => scenario.scrub = Span::secs(1),
             Feature::SlowMetad => scenario.meta_delay = Span::millis(100),
             Feature::Surge => {

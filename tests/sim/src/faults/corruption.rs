@@ -3,14 +3,19 @@
 //! A block is corrupted only while two other in-sync replicas of its chunk are healthy. If those are lost
 //! later, the corruption is undone, because the last copy would otherwise be bad. The REPAIR property
 //! requires the cluster to repair all remaining corruption without an operator.
+//!
+//! A page of a packed home holds several blocks, all of one chunk. Its corruption may spoil any number of them, or none
+//! if it hits only padding or the frames of overwritten blocks.
 
 use crate::cluster::bad_sectors::Mirrored;
-use crate::cluster::disk::{CorruptBlock, WriteFault};
+use crate::cluster::disk::{CorruptBlock, Uncorrupted, WriteFault};
 use crate::cluster::net::{HostIndex, index_of};
 use crate::counts::Fault;
 use crate::world::World;
-use proto::limits::BLOCK;
+use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
+use proto::message::View;
 use proto::{BranchId, ChunkIndex, DriveId, PageBuf, Payload};
+use std::collections::{BTreeMap, BTreeSet};
 use store::{IoId, IoOp};
 
 type ChunkKey = (BranchId, ChunkIndex);
@@ -49,6 +54,36 @@ impl World {
                 && !self.damage.is_damaged(branch, chunk, location.drive)
         };
         config.in_sync().filter(|m| usable(m.location)).count()
+    }
+
+    /// Returns the corrupt pages of a drive's packed layers, each with whether it spoils a block that a view reads.
+    fn corrupt_packed_pages(&self, host: HostIndex, disk: usize) -> BTreeMap<u64, bool> {
+        let device = &self.hosts[host].disks[disk];
+        let mut pages = BTreeMap::new();
+        let Some(store) = self.store(host, device.id) else { return pages };
+        let corrupt = BTreeSet::from_iter(device.corrupt_blocks.iter().map(|page| page.at));
+        for (branch, chunk) in BTreeSet::from_iter(device.corrupt_blocks.iter().map(|page| page.chunk_key)) {
+            let Some((_, _, retained)) = store.retention(branch) else { continue };
+            for (extent, generation) in store.extents(branch, chunk) {
+                if store.packed_pages(branch, chunk, extent, generation).is_none() {
+                    continue;
+                }
+                // Newer views read a block of this layer only if the oldest one does.
+                let view = retained.at_or_above(generation).map_or(View::Head, View::At);
+                for block in extent * BLOCKS_PER_EXTENT..(extent + 1) * BLOCKS_PER_EXTENT {
+                    let has_block = |view| store.generation(branch, chunk, block, view) == Some(generation);
+                    let own = View::At(generation);
+                    let hit = store.locations(branch, chunk, block, own).filter(|at| corrupt.contains(at));
+                    for at in hit.filter(|_| has_block(own)) {
+                        let is_spoiled = has_block(view)
+                            && store.read_block(branch, chunk, block, own, &device.medium)
+                                != store.read_block(branch, chunk, block, own, &Uncorrupted(device));
+                        *pages.entry(at).or_default() |= is_spoiled;
+                    }
+                }
+            }
+        }
+        pages
     }
 
     /// Destroys one copy of a page of metadata on a mounted drive. This excuses no failure and no delay.
@@ -103,6 +138,9 @@ impl World {
                 }
             };
             self.hosts[host].disks[disk].corrupt_block(chunk_key, at, &page);
+        }
+        if self.corrupt_packed_pages(host, disk).into_values().any(|spoils| spoils) {
+            self.counts.fault(Fault::PackedPageCorrupted);
         }
         self.counts.fault(kind);
         self.trace
@@ -165,8 +203,9 @@ impl World {
         usable && self.hosts[host].disks[disk].corrupt_block(chunk_key, at, bytes)
     }
 
-    /// Undoes the corruption of pages whose blocks a repair or a write has moved elsewhere, so that their replicas count
-    /// as healthy again. Forgetting it would not suffice, because a power loss can bring such a page back into use.
+    /// Undoes the corruption of pages whose blocks a repair or a write has moved elsewhere, or that spoil no block, so that
+    /// their replicas count as healthy again. Forgetting it would not suffice, because a power loss can bring such a page
+    /// back into use.
     fn restore_superseded(&mut self, host: HostIndex, disk: usize) {
         let d = &self.hosts[host].disks[disk];
         if d.corrupt_blocks.is_empty() {
@@ -175,8 +214,11 @@ impl World {
         let Some(store) = self.store(host, d.id).filter(|store| store.is_mounted()) else { return };
         // One scan of the table answers for most pages.
         let current = store.data_offsets();
+        let packed = self.corrupt_packed_pages(host, disk);
         let is_read = |at: u64| {
-            current.binary_search(&at).is_ok() || matches!(store.owner_at_offset(at), Some((_, _, true)))
+            packed.get(&at) != Some(&false)
+                && (current.binary_search(&at).is_ok()
+                    || matches!(store.owner_at_offset(at), Some((_, _, true))))
         };
         let superseded =
             d.corrupt_blocks.iter().filter(|r| !is_read(r.at) && d.medium.get(r.at, 1) == r.corrupt);

@@ -516,6 +516,7 @@ impl World {
             FaultStep::MetadFast => self.end_metad_slowdown(),
             FaultStep::DiscardLeftovers => self.discard_leftovers(),
             FaultStep::ChangeCopies => self.change_copies(),
+            FaultStep::ChangeCompression => self.change_compression(),
             FaultStep::GrowDrive => self.grow_drive(),
             FaultStep::Pools => self.pool_step(),
             FaultStep::Grow { volume } => self.grow_to_region(volume),

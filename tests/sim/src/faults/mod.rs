@@ -69,6 +69,8 @@ pub enum FaultStep {
     },
     /// The operator changes the number of copies of a volume.
     ChangeCopies,
+    /// The operator turns the compression of a volume on or off.
+    ChangeCompression,
     /// The operator enlarges a device and grows its drive.
     GrowDrive,
     /// The operator moves a volume or a drive to another pool.

@@ -20,6 +20,7 @@ impl World {
         result: &Result<GuestReply, GuestError>,
     ) {
         let Some(request) = self.properties.in_flight.remove(&(volume, ticket)) else { return };
+        self.check_overwrite(volume, host, ticket, &request.op, result.as_ref().err());
         // A discard that covers no whole block completes without contacting a replica.
         let no_op =
             matches!(request.op, GuestOp::Discard { .. }) && whole_blocks_of(&request.op).next().is_none();
@@ -70,6 +71,7 @@ impl World {
         self.check_some_views();
         self.check_caches();
         self.check_stores_if_due();
+        (0..self.hosts.len()).for_each(|host| self.check_fill(host));
         self.follow_step();
         self.low_latency_step();
         match self.phase {

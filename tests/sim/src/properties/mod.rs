@@ -13,6 +13,7 @@ pub mod cut;
 mod evidence;
 mod flatten;
 mod flush;
+mod full;
 mod hooks;
 mod invariant;
 mod live;
@@ -52,6 +53,7 @@ pub struct PropertyState {
     /// When the first write with each ticket of a published volume was acknowledged.
     first_writes: BTreeMap<(usize, u64), Time>,
     stores_checked_at: Time,
+    overwrites: full::Overwrites,
     pub spent: budget::Spent,
     pub one: one::One,
     pub evidence: evidence::Evidence,

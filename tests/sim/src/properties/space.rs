@@ -2,7 +2,8 @@
 //! how much space each view references in total and exclusively.
 //!
 //! The store computes usage from the range of generations in which each extent is visible. This module
-//! recomputes it independently by examining every block of every view.
+//! recomputes it independently by examining every block of every view. The frames of a packed layer share their pages, so
+//! the figures of a view have a tolerance in the extents where it reads only some of them. The totals are always exact.
 
 use crate::cluster::net::index_of;
 use crate::counts::Property;
@@ -14,9 +15,6 @@ use proto::{BranchId, BranchViews, ChunkIndex, DriveId, Generation, Incarnation}
 use std::ops::Range;
 use store::view::BlockView;
 use store::{Store, UsageCounter};
-
-/// A page of a layer, as the blocks whose readers need it. For an unused page of a home, those are all 16.
-type Allocation = (Range<u32>, Generation);
 
 impl World {
     /// Describes two versions of an extent that no view distinguishes and that have yet to be merged, if any.
@@ -53,13 +51,17 @@ impl World {
                 let Some(store) = self.store(index_of(location.node), location.drive) else { continue };
                 let of = (branch, chunk, location.incarnation);
                 let counted = counted(store, of, &views);
-                let seen =
-                    Some(recomputed_usage(store, self.medium(location.drive), (branch, chunk), &views));
+                let all = views.retained.iter().map(View::At).chain(views.has_volume.then_some(View::Head));
+                let medium = self.medium(location.drive);
+                let replica = Replica { store, medium, branch, chunk, views: all.collect() };
+                let pages = replica.pages();
+                let seen = pages.usage(&replica.views);
                 self.counts.checked(Property::Space, 1);
-                if counted != seen {
+                self.counts.checked(Property::PackedSpace, pages.packed_layers);
+                if !counted.as_ref().is_some_and(|counted| agrees(counted, &seen, pages.estimated)) {
                     let text = format!(
-                        "{} of {branch} {chunk}: reported usage {counted:?}, actual usage {seen:?}",
-                        location.drive
+                        "{} of {branch} {chunk}: reported usage {counted:?}, actual usage {seen:?} and {} shared pages",
+                        location.drive, pages.estimated
                     );
                     return self.fail("SPACE", text);
                 }
@@ -74,57 +76,131 @@ fn counted(store: &Store, of: (BranchId, ChunkIndex, Incarnation), views: &Branc
     Some(tally.usage())
 }
 
-fn allocations(store: &Store, medium: &Medium, (branch, chunk): (BranchId, ChunkIndex)) -> Vec<Allocation> {
-    let mut all = Vec::new();
-    for (extent, generation) in store.extents(branch, chunk) {
-        let blocks = extent * BLOCKS_PER_EXTENT..(extent + 1) * BLOCKS_PER_EXTENT;
-        let own = View::At(generation);
-        let has_data = |block: &u32| {
-            store.generation(branch, chunk, *block, own) == Some(generation)
-                && matches!(store.block(branch, chunk, *block, own, medium), Some((BlockView::Data(_), _)))
-        };
-        if store.has_home(branch, chunk, extent, generation) {
-            let is_present = |block| store.generation(branch, chunk, block, own) == Some(generation);
-            all.extend(blocks.clone().map(|block| {
-                (if is_present(block) { block..block + 1 } else { blocks.clone() }, generation)
-            }));
-        } else {
-            all.extend(blocks.filter(has_data).map(|block| (block..block + 1, generation)));
-        }
-    }
-    all
+/// The pages of a replica.
+#[derive(Default)]
+struct Pages {
+    /// For each page, the views that need it.
+    needed_by: Vec<Vec<View>>,
+    /// The pages of the extents in which views share a packed layer unevenly. The store can only estimate their shares.
+    estimated: u64,
+    /// The pages that packing has saved.
+    saved: u64,
+    packed_layers: u64,
 }
 
-fn recomputed_usage(
-    store: &Store,
-    medium: &Medium,
-    (branch, chunk): (BranchId, ChunkIndex),
-    views: &BranchViews,
-) -> Usage {
-    let views =
-        Vec::from_iter(views.retained.iter().map(View::At).chain(views.has_volume.then_some(View::Head)));
-    // For each page, the views that need it.
-    let mut pages: Vec<Vec<View>> = Vec::new();
-    for (blocks, generation) in allocations(store, medium, (branch, chunk)) {
-        let reads = |view: &View| {
-            blocks.clone().any(|block| store.generation(branch, chunk, block, *view) == Some(generation))
-        };
-        pages.push(views.iter().copied().filter(reads).collect());
+/// One replica, and the views in Raft.
+struct Replica<'a> {
+    store: &'a Store,
+    medium: &'a Medium,
+    branch: BranchId,
+    chunk: ChunkIndex,
+    views: Vec<View>,
+}
+
+impl Replica<'_> {
+    fn provides(&self, generation: Generation, block: u32, view: View) -> bool {
+        self.store.generation(self.branch, self.chunk, block, view) == Some(generation)
     }
-    let count =
-        |counts: &dyn Fn(&[View]) -> bool| pages.iter().filter(|readers| counts(readers)).count() as u64;
-    let mut usage = Usage {
-        total: count(&|_| true),
-        unreferenced: count(&|readers| readers.is_empty()),
-        ..Usage::default()
-    };
-    for view in views {
-        let referenced = count(&|readers| readers.contains(&view));
-        let exclusive = count(&|readers| readers == [view]);
-        match view {
-            View::At(generation) => usage.views.push(ViewUsage { generation, referenced, exclusive }),
-            View::Head => usage.head = ViewUsage { generation: Generation(0), referenced, exclusive },
+
+    /// Returns the views that read any of the blocks from this generation.
+    fn readers(&self, generation: Generation, blocks: Range<u32>) -> Vec<View> {
+        let reads = |view: &View| blocks.clone().any(|block| self.provides(generation, block, *view));
+        self.views.iter().copied().filter(reads).collect()
+    }
+
+    fn has_data(&self, generation: Generation, block: u32) -> bool {
+        let own = View::At(generation);
+        let state = || self.store.block(self.branch, self.chunk, block, own, self.medium);
+        self.provides(generation, block, own) && matches!(state(), Some((BlockView::Data(_), _)))
+    }
+
+    fn pages(&self) -> Pages {
+        let mut pages = Pages::default();
+        for chain in self.store.extents(self.branch, self.chunk).chunk_by(|a, b| a.0 == b.0) {
+            self.add_chain(chain, &mut pages);
+        }
+        pages
+    }
+
+    /// Adds the layers of one extent, which are ordered from the oldest to the newest.
+    fn add_chain(&self, chain: &[(u32, Generation)], pages: &mut Pages) {
+        let Replica { store, branch, chunk, .. } = *self;
+        let mut needed_by = Vec::new();
+        let mut is_exact = true;
+        let mut older_home = None;
+        for &(extent, generation) in chain {
+            let blocks = extent * BLOCKS_PER_EXTENT..(extent + 1) * BLOCKS_PER_EXTENT;
+            let data = Vec::from_iter(blocks.clone().filter(|block| self.has_data(generation, *block)));
+            let of_block = |block: u32| self.readers(generation, block..block + 1);
+            let of_layer = || self.readers(generation, blocks.clone());
+            if let Some(taken) = store.packed_pages(branch, chunk, extent, generation) {
+                let readers = of_layer();
+                is_exact &= chain.len() == 1 && data.iter().all(|block| of_block(*block) == readers);
+                needed_by.extend(vec![readers; taken.into()]);
+                pages.saved += (data.len() as u64).saturating_sub(taken.into());
+                pages.packed_layers += 1;
+            } else if store.has_home(branch, chunk, extent, generation) {
+                // An unused page is needed by the views that keep this home apart from an older one, if there is one.
+                let unused = older_home.replace(generation).map_or_else(of_layer, |older| {
+                    let separates =
+                        |view: &View| matches!(view, View::At(at) if (older..generation).contains(at));
+                    self.views.iter().copied().filter(separates).collect()
+                });
+                needed_by.extend(blocks.clone().map(|block| {
+                    if self.provides(generation, block, View::At(generation)) {
+                        of_block(block)
+                    } else {
+                        unused.clone()
+                    }
+                }));
+            } else {
+                needed_by.extend(data.into_iter().map(of_block));
+            }
+        }
+        if is_exact {
+            pages.needed_by.append(&mut needed_by);
+        } else {
+            pages.estimated += needed_by.len() as u64;
         }
     }
-    usage
+}
+
+impl Pages {
+    /// Returns the usage of the views without the estimated pages. Those count only towards the total.
+    fn usage(&self, views: &[View]) -> Usage {
+        let count = |counts: &dyn Fn(&[View]) -> bool| {
+            self.needed_by.iter().filter(|readers| counts(readers)).count() as u64
+        };
+        let mut usage = Usage {
+            total: count(&|_| true) + self.estimated,
+            unreferenced: count(&|readers| readers.is_empty()),
+            saved: self.saved,
+            ..Usage::default()
+        };
+        for &view in views {
+            let referenced = count(&|readers| readers.contains(&view));
+            let exclusive = count(&|readers| readers == [view]);
+            match view {
+                View::At(generation) => usage.views.push(ViewUsage { generation, referenced, exclusive }),
+                View::Head => usage.head = ViewUsage { generation: Generation(0), referenced, exclusive },
+            }
+        }
+        usage
+    }
+}
+
+/// Returns whether the reported usage differs from `least` only in how it distributes `estimated` pages.
+fn agrees(reported: &Usage, least: &Usage, estimated: u64) -> bool {
+    let views = |usage: &Usage| Vec::from_iter(usage.views.iter().chain([&usage.head]).cloned());
+    let unshared =
+        |usage: &Usage| usage.unreferenced + views(usage).iter().map(|view| view.exclusive).sum::<u64>();
+    let is_near = |reported: u64, least: u64| (least..=least + estimated).contains(&reported);
+    (reported.total, reported.saved, reported.views.len()) == (least.total, least.saved, least.views.len())
+        && is_near(reported.unreferenced, least.unreferenced)
+        && is_near(unshared(reported), unshared(least))
+        && views(reported).iter().zip(views(least)).all(|(reported, least)| {
+            reported.generation == least.generation
+                && is_near(reported.referenced, least.referenced)
+                && is_near(reported.exclusive, least.exclusive)
+        })
 }

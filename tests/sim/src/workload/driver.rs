@@ -97,6 +97,7 @@ impl World {
         let client = c.number;
         let ticket = c.ticket;
         let key = self.key_named(&self.volumes[volume].name);
+        self.note_overwrite(volume, request.ticket, &request.op);
         self.properties.record_request(self.now, (volume, key), (client, ticket), &request);
         if let GuestOp::Write { offset, fua: true, .. } = request.op
             && self.rng.permille(500)

@@ -37,9 +37,15 @@ impl World {
         self.key_named(&self.volumes[self.volume_of_branch(branch)?].name)
     }
 
-    /// Decides whether the new volume `name` is encrypted, and returns the configuration that requests that.
+    /// Decides whether the new volume `name` is encrypted or compressed, and returns the configuration for that.
     pub fn config_for(&mut self, name: &str, source: Option<&str>) -> Option<v1::VolumeConfig> {
-        let id = self.draw_key(name, source)?;
+        let config = |property: &str| {
+            let properties = [(property.into(), "on".into())].into();
+            v1::VolumeConfig { properties, ..Default::default() }
+        };
+        let Some(id) = self.draw_key(name, source) else {
+            return self.draw_compression(name).then(|| config("compression"));
+        };
         if self.keys.insert(name.into(), id).is_none() {
             self.counts.operator(if source.is_some() {
                 Operator::EncryptedClone
@@ -47,8 +53,7 @@ impl World {
                 Operator::Encrypted
             });
         }
-        let properties = [("encryption".into(), "on".into())].into();
-        Some(v1::VolumeConfig { properties, ..Default::default() })
+        Some(config("encryption"))
     }
 
     /// Returns the key that metad's I/O layer would generate, if `request` creates an encrypted volume.

@@ -392,7 +392,7 @@ impl Volume {
     }
 
     fn write(&self, offset: u64, len: u64, op: OpId, fua: bool) -> Generated {
-        let data = GuestData { payload: self.layout.payload(offset, len, op.0) };
+        let data = GuestData { payload: self.layout.payload(offset, len, op.0, self.mix.contents) };
         let kind = OpKind::Write { span: self.layout.registers(offset, len), value: op.0, fua };
         let len32 = u32::try_from(len).expect("the request length fits in u32");
         Generated { op: GuestOp::Write { offset, len: len32, data, fua }, kind, since: None, offset, len }

@@ -31,6 +31,38 @@ pub struct Layout {
     pub sub_block: u64,
 }
 
+/// How far the blocks of a guest's writes can be compressed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Contents {
+    /// Only the stamps are set, so that 16 blocks fit in one page.
+    Empty,
+    /// No block shrinks.
+    Random,
+    /// Each write shrinks well, a little or not at all, and some consist of all three kinds of block.
+    Mixed,
+}
+
+impl Contents {
+    /// Returns the number of random words after the stamp in each sector of a block.
+    fn random_words(self, value: Value, block: u64) -> usize {
+        const ALL: usize = SECTOR / 8 - 2;
+        const CHOICES: [usize; 6] = [0, 0, 0, ALL / 4, ALL * 2 / 3, ALL];
+        let pick = |salt: u64| CHOICES[(scramble(value ^ salt << 32) % 6) as usize];
+        match self {
+            Contents::Empty => 0,
+            Contents::Random => ALL,
+            Contents::Mixed if value.is_multiple_of(4) => pick(block),
+            Contents::Mixed => pick(0),
+        }
+    }
+}
+
+/// A cheap hash whose results zstd cannot compress.
+fn scramble(word: u64) -> u64 {
+    let word = word.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    (word ^ word >> 32).wrapping_mul(0xbf58_476d_1ce4_e5b9).rotate_left(29)
+}
+
 /// The reason why the data returned by a read is invalid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum InvalidRead {
@@ -68,7 +100,7 @@ impl Layout {
     }
 
     /// Builds the stamped payload for a write of `value` to the bytes `offset..offset + len`.
-    pub fn payload(&self, offset: u64, len: u64, value: Value) -> Payload {
+    pub fn payload(&self, offset: u64, len: u64, value: Value, contents: Contents) -> Payload {
         let first = offset / BLOCK as u64;
         let end = (offset + len).div_ceil(BLOCK as u64);
         let blocks = usize::try_from(end - first).expect("the request fits in memory");
@@ -80,6 +112,10 @@ impl Layout {
             let (a, b) = if in_range { (value, self.place(sector)) } else { (POISON, POISON) };
             bytes[..8].copy_from_slice(&a.to_le_bytes());
             bytes[8..16].copy_from_slice(&b.to_le_bytes());
+            let words = bytes[16..].as_chunks_mut::<8>().0.iter_mut();
+            for (word, index) in words.take(contents.random_words(value, sector / SECTORS)).zip(0..) {
+                *word = scramble(value << 40 ^ sector << 8 ^ index).to_le_bytes();
+            }
         }
         buf.freeze()
     }
@@ -187,7 +223,7 @@ mod tests {
     #[test]
     fn payload_decodes_to_the_written_value() {
         for (offset, len) in [(100 * 4096, 8 * 4096), (102 * 4096, 4096), (100 * 4096 + 512, 1024)] {
-            let p = LAYOUT.payload(offset, len, 77);
+            let p = LAYOUT.payload(offset, len, 77, Contents::Mixed);
             let skip = u32::try_from(offset % 4096).unwrap();
             let pieces = [ReadPiece::Data { payload: p, skip, len: u32::try_from(len).unwrap() }];
             let values = LAYOUT.values(offset, len, &pieces).unwrap();
@@ -197,15 +233,15 @@ mod tests {
 
     #[test]
     fn misplaced_data_is_rejected() {
-        let p = LAYOUT.payload(103 * 4096, 4096, 77);
+        let p = LAYOUT.payload(103 * 4096, 4096, 77, Contents::Mixed);
         let pieces = [ReadPiece::Data { payload: p, skip: 0, len: 4096 }];
         assert_eq!(LAYOUT.values(104 * 4096, 4096, &pieces), Err(InvalidRead::Torn(18)));
     }
 
     #[test]
     fn block_mixing_two_writes_is_rejected() {
-        let a = LAYOUT.payload(103 * 4096, 4096, 1);
-        let b = LAYOUT.payload(103 * 4096, 4096, 2);
+        let a = LAYOUT.payload(103 * 4096, 4096, 1, Contents::Mixed);
+        let b = LAYOUT.payload(103 * 4096, 4096, 2, Contents::Mixed);
         let pieces = [
             ReadPiece::Data { payload: a, skip: 0, len: 2048 },
             ReadPiece::Data { payload: b, skip: 2048, len: 2048 },

@@ -7,6 +7,7 @@
 
 pub mod ageing;
 pub mod cipher;
+mod compression;
 mod drive_growth;
 pub mod driver;
 pub mod encryption;

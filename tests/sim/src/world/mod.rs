@@ -39,7 +39,7 @@ use oracle::{Checker, Entry, VolumeNumber};
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::work::Work;
 use proto::{BranchId, DriveId, Span, Time};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use store::IoId;
 
 /// An event in the simulator's queue.
@@ -192,6 +192,8 @@ pub struct World {
     pub volumes: Vec<Volume>,
     /// The data key of each encrypted volume, by name.
     pub keys: proto::Map<String, proto::keys::DataKeyId>,
+    /// The names of the volumes for which the operator has ever requested compression.
+    pub compressed: BTreeSet<String>,
     pub caches: Caches,
     pub checker: Checker,
     pub damage: DamageTracker,
@@ -248,6 +250,7 @@ impl World {
             now: START,
             volumes: volumes.collect(),
             keys: proto::Map::default(),
+            compressed: BTreeSet::new(),
             net: Net::new(scenario.latency.net_base, scenario.latency.net_jitter, scenario.bandwidth),
             metad: Metad::new(&scenario, rng.fork()),
             queue: Queue::default(),

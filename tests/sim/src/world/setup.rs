@@ -35,6 +35,12 @@ impl World {
         if let Some(bytes) = self.scenario.block_map {
             self.metad.set(Setting::BlockMap(bytes));
         }
+        if let Some(bytes) = self.scenario.history_memory {
+            self.metad.set(Setting::HistoryMemory(bytes));
+        }
+        if let Some(span) = self.scenario.settle_time {
+            self.metad.set(Setting::SettleTime(span.as_millis()));
+        }
         if let Some(d) = self.scenario.down_out {
             self.metad.set(Setting::DownOut(d.as_millis()));
         }
@@ -44,6 +50,9 @@ impl World {
         self.metad.set(Setting::Scrub(self.scenario.scrub.as_millis()));
         // A fault lowers `full_percent`, which may not fall below `warn_percent`.
         self.metad.set(Setting::WarnPercent(50));
+        if let Some(percent) = self.scenario.strict_fill {
+            self.metad.set(Setting::FullPercent(percent));
+        }
         if self.scenario.drift.iter().any(|d| *d != 0) {
             self.counts.fault(Fault::ClockDrift);
         }
@@ -165,13 +174,15 @@ impl World {
             if self.scenario.pools.is_some() {
                 self.schedule_step(after_surge(Span::secs(1)), FaultStep::Pools);
             }
-            for _ in 0..self.scenario.redundancy.changes {
-                let after = Span(self.rng.below(self.scenario.duration.0));
-                self.schedule_step(after_surge(after), FaultStep::ChangeCopies);
-            }
-            for _ in 0..self.scenario.drive_growths {
-                let after = Span(self.rng.below(self.scenario.duration.0));
-                self.schedule_step(after_surge(after), FaultStep::GrowDrive);
+            for (count, step) in [
+                (self.scenario.redundancy.changes, FaultStep::ChangeCopies),
+                (self.scenario.drive_growths, FaultStep::GrowDrive),
+                (self.scenario.compression_changes, FaultStep::ChangeCompression),
+            ] {
+                for _ in 0..count {
+                    let after = Span(self.rng.below(self.scenario.duration.0));
+                    self.schedule_step(after_surge(after), step.clone());
+                }
             }
             if self.scenario.blackout {
                 let after = Span(self.rng.below(self.scenario.duration.0 / 2));

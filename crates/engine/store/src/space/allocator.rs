@@ -124,6 +124,9 @@ pub(crate) struct Allocator {
     space_low: bool,
     /// The fill level in percent at which guests get no new space.
     full_percent: u8,
+    /// See the fields of [`Usage`](crate::view::Usage) with these names.
+    pub unpromised_writes: u64,
+    pub refused_fetches: u64,
 }
 
 fn emergency_reserve(disk: &Disk) -> u64 {
@@ -237,6 +240,7 @@ impl Allocator {
 
     /// Returns true if the budget lets an operation take up to one extent of space. A credit is then spent.
     pub fn admit(&mut self, cx: &mut Context, replica: ReplicaIndex, budget: Budget) -> bool {
+        self.unpromised_writes += u64::from(budget == Budget::Emergency);
         match budget {
             Budget::Credit if cx.disk().records.branch_of(replica).credits > 0 => {
                 self.credits -= 1;

@@ -85,6 +85,7 @@ impl Store {
     pub(crate) fn on_fetch(&mut self, fetched: FetchedExtent, rows: Collected) {
         let token = fetched.token;
         if let Err(refusal) = self.check_serving().and_then(|()| self.admit_fetch(fetched, rows)) {
+            self.allocator.refused_fetches += u64::from(refusal == Refusal::NoSpace);
             self.cx.emit(Effect::FetchApplied { token, result: Err(refusal) });
         }
     }

@@ -417,7 +417,8 @@ impl World {
         self.schedule_metad(after, MetadEvent::Watch { host, run_id });
     }
 
-    fn push(&mut self, host: HostIndex, update: WatchUpdate) {
+    fn push(&mut self, host: HostIndex, mut update: WatchUpdate) {
+        self.vary_packing(host, &mut update);
         // Only blockd's I/O layer uses the limits, and it is not simulated.
         if matches!(update, WatchUpdate::Limits(_)) {
             return;

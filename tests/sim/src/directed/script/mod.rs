@@ -9,6 +9,7 @@ mod runner;
 use super::Plan;
 use crate::cluster::net::HostIndex;
 use crate::counts::Fault;
+use crate::workload::layout::Contents;
 use proto::Time;
 use proto::bugs::{Bug, Switches};
 
@@ -109,6 +110,12 @@ pub enum Step {
     History(bool),
     /// Sets the weights of the guest's writes and discards.
     Changes { write: u64, discard: u64 },
+    /// Sets how far the guest's further writes can be compressed.
+    WriteContents(Contents),
+    /// Writes this many whole extents at once, starting with the given extent of the guest's region.
+    Fill { first: u64, count: u64 },
+    /// Turns the volume's compression on.
+    Compress,
     /// Reads the newest snapshot on these hosts.
     ReadSnapshot(Who),
     /// Clones a volume, and starts a guest on the clone.

@@ -6,9 +6,11 @@ use crate::counts::Fault;
 use crate::directed::script::{Step, Trigger, Who};
 use crate::faults::FaultStep;
 use crate::faults::blackout::Roles;
+use crate::workload::driver::RequestKind;
 use crate::workload::guest::ClientState;
 use crate::world::{Scheduled, World};
 use proto::Span;
+use proto::limits::BLOCKS_PER_EXTENT;
 
 /// How long a script waits for a trigger, or for the guest at the start of a round.
 const PATIENCE: Span = Span::secs(6);
@@ -150,6 +152,9 @@ impl World {
                 self.volumes[0].mix.write = write;
                 self.volumes[0].mix.discard = discard;
             }
+            Step::WriteContents(contents) => self.volumes[0].mix.contents = contents,
+            Step::Fill { first, count } => self.fill(first..first + count),
+            Step::Compress => self.set_compression(self.volumes[0].name.clone(), true),
             Step::CloneVolume => self.request_clone(None),
             Step::Flatten => self.flatten(),
             Step::Grow => self.run_fault_step(FaultStep::Grow { volume: 0 }),
@@ -185,6 +190,16 @@ impl World {
                 }
             }
             _ => unreachable!("{step:?} does not name hosts"),
+        }
+    }
+
+    fn fill(&mut self, extents: std::ops::Range<u64>) {
+        let count = BLOCKS_PER_EXTENT.into();
+        let clients = &self.volumes[0].clients;
+        if let Some(client) = clients.iter().rposition(|client| client.state == ClientState::Open) {
+            for extent in extents {
+                self.issue_request(0, client, RequestKind::Write { first: extent * count, count });
+            }
         }
     }
 

@@ -53,8 +53,10 @@ impl World {
     /// Records the contents of a mounted drive, except for blocks whose journal write is in flight.
     fn remember_drive(&mut self, host: HostIndex, drive: DriveId) {
         let Some(entering) = self.journal_in_flight(host, drive) else { return };
-        let has_cleaned = self.store(host, drive).is_some_and(|store| store.usage().cleaned_bytes > 0);
-        self.counts.checked(Property::Cleaned, has_cleaned.into());
+        let usage = self.store(host, drive).map(store::Store::usage).unwrap_or_default();
+        self.counts.checked(Property::Cleaned, (usage.cleaned_bytes > 0).into());
+        self.counts.checked(Property::Packed, (usage.packed_layers > 0).into());
+        self.counts.checked(Property::Padded, (usage.padded_layers > 0).into());
         let mut ended = BTreeMap::new();
         for (branch, chunk, block) in self.guests_blocks() {
             let enters = |e: &(BranchId, ChunkIndex, BlockRange)| {
