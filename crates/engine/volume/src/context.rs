@@ -153,7 +153,8 @@ impl Context {
     }
 
     /// Whether the chunk can do without its leaving replicas: `copies` nodes hold a replica that stays,
-    /// responds, satisfies `is_alive` and is not in doubt. Otherwise a leaving replica may be the only good copy.
+    /// responds, satisfies `is_alive` and is neither in doubt nor uncompared. Otherwise a leaving replica may be the only
+    /// good copy.
     pub fn can_remove_leaving(&self, chunk: ChunkIndex, is_alive: impl Fn(DriveIx) -> bool) -> bool {
         let chunk = &self.members[chunk];
         let sound = chunk.select(chunk.in_sync, |replica| {
@@ -162,6 +163,7 @@ impl Context {
                 && is_alive(replica.drive)
                 && !replica.deficient
                 && !self.peers.is_in_doubt(replica)
+                && !self.peers.is_uncompared(replica)
         });
         chunk.node_count(sound) >= u32::from(self.attached.settings.copies)
     }

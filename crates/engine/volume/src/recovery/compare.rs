@@ -24,9 +24,10 @@ use crate::event::Notice;
 use crate::index::{DriveIx, OpId, Slot, SlotSet};
 use crate::io::window::WriteWindow;
 use crate::rpc::{Purpose, RoundId};
-use proto::ChunkIndex;
 use proto::message::{Fingerprint, Request};
 use proto::work::Unit;
+use proto::{ChunkIndex, Incarnation};
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
@@ -308,7 +309,8 @@ fn judge(cx: &mut Context, chunk: ChunkIndex, fingerprints: &BTreeMap<Slot, Fing
     let is_compared = |slot: Slot| !cx.peers.is_uncompared(&cx.members[chunk][slot]);
     let any_compared = fingerprints.keys().any(|&slot| is_compared(slot));
     let candidates = fingerprints.iter().filter(|&(&slot, _)| is_compared(slot) || !any_compared);
-    let best = best_hash(&candidates.map(|(_, fingerprint)| *fingerprint).collect::<Vec<_>>());
+    let incarnation = |slot: Slot| cx.members[chunk][slot].location.incarnation;
+    let best = best_hash(&Vec::from_iter(candidates.map(|(&slot, print)| (incarnation(slot), *print))));
 
     let mut any_outdated = false;
     for (&slot, fingerprint) in fingerprints {
@@ -327,14 +329,18 @@ fn judge(cx: &mut Context, chunk: ChunkIndex, fingerprints: &BTreeMap<Slot, Fing
 /// A drive that loses flushed writes normally loses its newest ones. Replicas that know of nothing as new as
 /// another one's flushed version are therefore behind, however many they are. Numbers decide only if the
 /// versions do not, as when a drive has lost a page of its table.
-fn best_hash(candidates: &[Fingerprint]) -> Option<u64> {
-    let flushed = candidates.iter().map(|candidate| candidate.flushed).max()?;
-    let rank = |candidate: &&Fingerprint| {
-        let agreeing = || candidates.iter().filter(|other| other.hash == candidate.hash);
+///
+/// If nothing else decides, the replica that was placed first wins. The other one got its watermark before the data of
+/// its resync, so it may have kept the one and lost the other.
+fn best_hash(candidates: &[(Incarnation, Fingerprint)]) -> Option<u64> {
+    let fingerprints = || candidates.iter().map(|(_, fingerprint)| fingerprint);
+    let flushed = fingerprints().map(|candidate| candidate.flushed).max()?;
+    let rank = |(incarnation, candidate): &&(Incarnation, Fingerprint)| {
+        let agreeing = || fingerprints().filter(|other| other.hash == candidate.hash);
         let is_current = agreeing().any(|other| other.newest >= flushed);
-        (is_current, agreeing().count(), candidate.flushed, candidate.newest)
+        (is_current, agreeing().count(), candidate.flushed, candidate.newest, Reverse(*incarnation))
     };
-    candidates.iter().max_by_key(rank).map(|candidate| candidate.hash)
+    candidates.iter().max_by_key(rank).map(|(_, candidate)| candidate.hash)
 }
 
 /// Stops reading from a replica that differs from a newer one, and has the failure detector drop it.
@@ -376,7 +382,7 @@ mod tests {
             flushed: version(flushed),
             newest: version(newest),
         };
-        best_hash(&candidates.iter().map(fingerprint).collect::<Vec<_>>())
+        best_hash(&Vec::from_iter((1..).map(Incarnation).zip(candidates.iter().map(fingerprint))))
     }
 
     #[test]
