@@ -136,7 +136,7 @@ health_codes! {
 
     /// Usage is above `full_percent` (default 95). The remaining space is reserved for resync and
     /// repair. On volumes with a copy on this drive, writes that need new space fail with ENOSPC.
-    /// Reads, overwrites, discards and deletions still work.
+    /// Reads, discards and deletions still work. So do overwrites, unless a snapshot holds the data or it is compressed.
     ///
     /// Add drives, or free space: run `fstrim` in guests, delete snapshots, or delete volumes with
     /// `--now` (a volume in the trash keeps its space). Writes then succeed again without further

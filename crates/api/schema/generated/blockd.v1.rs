@@ -3264,7 +3264,7 @@ pub struct Drive {
     /// The bytes that the data would take in addition to `used` without compression.
     #[prost(uint64, tag = "820")]
     pub saved: u64,
-    /// The part of `saved` in volumes whose compression has been turned off. A rebuild needs these bytes again.
+    /// The most bytes that a rebuild of its data needs in addition to `used`, for volumes whose compression is off.
     #[prost(uint64, tag = "821")]
     pub expanding: u64,
     /// Bytes that were added to the device and that the drive does not use until `GrowDrive` is called.

@@ -214,6 +214,9 @@ fn add_block_maps(page: &mut Page, drives: &[DriveReport]) {
     });
     each.gauge("blockd_drive_table_bytes", "Memory of the extent table", |d| d.map.table_bytes);
     each.counter("blockd_drive_cleaned_bytes", "Bytes moved by the cleaner", |d| d.map.cleaned_bytes);
+    each.counter("blockd_drive_rewritten_bytes", "Bytes written by packing and unpacking", |d| {
+        d.map.rewritten_bytes
+    });
     each.counter("blockd_drive_checksum_reads", "Reads of checksum pages", |d| d.map.checksum_reads);
     each.gauge("blockd_drive_mount_read_bytes", "Bytes read by the mount", |d| d.map.mount_read_bytes);
     each.gauge("blockd_drive_background_busy", "1 while background work remains", |d| u64::from(d.map.busy));

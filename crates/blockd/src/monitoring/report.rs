@@ -177,8 +177,11 @@ impl Space {
                     .ask_shard(member.shard_of_drive(drive)?, |reply| ToShard::ReplicaSizes(drive, reply))
                     .await?;
                 report.drives.extend(sizes.is_some().then_some(drive.0));
-                for (branch, bytes) in sizes.into_iter().flatten() {
+                for proto::control::ReplicaSpace { branch, bytes, saved } in sizes.into_iter().flatten() {
                     *report.branches.entry(branch.0).or_default() += bytes;
+                    if saved > 0 {
+                        *report.saved.entry(branch.0).or_default() += saved;
+                    }
                     replicas += 1;
                 }
             }

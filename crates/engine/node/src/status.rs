@@ -122,6 +122,8 @@ pub struct MapUsage {
     pub table_bytes: u64,
     /// The bytes that the cleaner has moved since the mount.
     pub cleaned_bytes: u64,
+    /// The bytes that packing and unpacking have written since the mount.
+    pub rewritten_bytes: u64,
     /// The reads of checksum pages since the mount.
     pub checksum_reads: u64,
     /// The bytes that the mount has read.
@@ -141,6 +143,7 @@ impl MapUsage {
         self.padded_layers += slice.padded_layers;
         self.table_bytes += slice.table_bytes;
         self.cleaned_bytes += slice.cleaned_bytes;
+        self.rewritten_bytes += slice.rewritten_bytes;
         self.checksum_reads += slice.checksum_reads;
         self.mount_read_bytes += slice.mount_read_bytes;
         self.busy |= slice.busy;

@@ -22,8 +22,8 @@ pub trait StateMachine {
     fn attaching(&self) -> Vec<PendingAttachment>;
     /// Returns the name of the volume of each session, where it has one.
     fn session_names(&self) -> BTreeMap<BranchId, String>;
-    /// Returns the branch and the bytes of each replica on a drive that is not empty, or `None` unless it is serving.
-    fn replica_sizes(&self, drive: DriveId) -> Option<Vec<(BranchId, u64)>>;
+    /// Returns the space of each replica on a drive that is not empty, or `None` unless it is serving.
+    fn replica_sizes(&self, drive: DriveId) -> Option<Vec<proto::control::ReplicaSpace>>;
     /// Returns the size and the counters of the read cache.
     fn cache_stats(&self) -> CacheStats;
 }
@@ -54,7 +54,7 @@ impl StateMachine for Node {
         let named = Node::session_names(self).filter(|(_, name)| !name.is_empty());
         named.map(|(branch, name)| (branch, name.into())).collect()
     }
-    fn replica_sizes(&self, drive: DriveId) -> Option<Vec<(BranchId, u64)>> {
+    fn replica_sizes(&self, drive: DriveId) -> Option<Vec<proto::control::ReplicaSpace>> {
         Some(self.serving_store(drive)?.replica_sizes().collect())
     }
     fn cache_stats(&self) -> CacheStats {

@@ -8,7 +8,7 @@ use crate::status::Status;
 use crate::to_control::{ChangeBases, GrowCallback, MountCallback, Reply, VolumeQuery};
 use node::LinkId;
 use proto::control::{MetaResponse, WatchUpdate};
-use proto::{BranchId, DriveId, MountId, NodeId};
+use proto::{DriveId, MountId, NodeId};
 use std::sync::Arc;
 use store::event::Failure;
 use store::{IoId, IoResult};
@@ -123,8 +123,8 @@ pub enum ToShard {
     Exports(Call),
     /// Call the function with a status snapshot.
     Status(Reply<Status>),
-    /// Call the function with the branch and the bytes of each replica on a drive, or `None` if that is not serving.
-    ReplicaSizes(DriveId, Reply<Option<Vec<(BranchId, u64)>>>),
+    /// Call the function with the space of each replica on a drive, or `None` if that is not serving.
+    ReplicaSizes(DriveId, Reply<Option<Vec<proto::control::ReplicaSpace>>>),
     /// Shut down cleanly: drain, flush, close the drives and leave the event loop.
     Stop,
 }

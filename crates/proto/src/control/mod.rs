@@ -113,7 +113,7 @@ pub struct DriveStatus {
     pub used: u64,
     /// The bytes that the data would take in addition to `used` if nothing were compressed.
     pub saved: u64,
-    /// The part of `saved` in branches whose compression is off. A copy of them on another drive needs these bytes again.
+    /// The most bytes that its replicas need in addition on another drive, because their compression is off.
     pub expanding: u64,
     /// The bytes that were added to the device and that the drive does not use yet. The I/O
     /// layer fills this in, because only it sees the device's current size.
@@ -169,6 +169,17 @@ pub struct ReplicaSize {
     pub chunk: ChunkIndex,
     /// The space in bytes, including that of snapshots.
     pub bytes: u64,
+}
+
+/// One replica's contribution to the space of its branch.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ReplicaSpace {
+    /// The replica's branch.
+    pub branch: BranchId,
+    /// The space in bytes, including that of snapshots.
+    pub bytes: u64,
+    /// The bytes that it would take in addition without compression.
+    pub saved: u64,
 }
 
 /// The current number of bad blocks of one branch on one drive.

@@ -149,7 +149,7 @@ impl StateMachine for FakeNode {
     fn cache_stats(&self) -> node::CacheStats {
         node::CacheStats::default()
     }
-    fn replica_sizes(&self, _: DriveId) -> Option<Vec<(BranchId, u64)>> {
+    fn replica_sizes(&self, _: DriveId) -> Option<Vec<proto::control::ReplicaSpace>> {
         None
     }
 

@@ -691,6 +691,7 @@ impl Drive {
                 padded_layers: usage.padded_layers,
                 table_bytes: usage.table_bytes,
                 cleaned_bytes: usage.cleaned_bytes,
+                rewritten_bytes: usage.rewritten_bytes,
                 checksum_reads: usage.checksum_reads,
                 mount_read_bytes: usage.mount_read_bytes,
                 busy: usage.busy,

@@ -7,7 +7,7 @@ use crate::ids::{Kind, LayerId, ReplicaIndex};
 use crate::state::Disk;
 use crate::store::Store;
 use crate::table::{Table, TableEntry, sparse_layer_bytes};
-use proto::control::{LARGEST_REPLICAS_MAX, ReplicaSize};
+use proto::control::{LARGEST_REPLICAS_MAX, ReplicaSize, ReplicaSpace};
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
 use proto::message::{Usage, ViewUsage};
 use proto::space::{Savings, Survivors};
@@ -139,13 +139,15 @@ impl Store {
         sizes
     }
 
-    /// Returns the branch and the allocated bytes of each replica that is not empty, in no particular order.
-    pub fn replica_sizes(&self) -> impl Iterator<Item = (BranchId, u64)> {
+    /// Returns the space of each replica that is not empty, in no particular order.
+    pub fn replica_sizes(&self) -> impl Iterator<Item = ReplicaSpace> {
         self.cx.replayed().into_iter().flat_map(|disk| {
             (0..disk.records.replica_index_end()).map(ReplicaIndex::new).filter_map(|index| {
                 let replica = disk.records.try_replica(index)?;
                 let bytes = disk.table.replica_pages(index) * BLOCK as u64;
-                (bytes > 0 && disk.records.is_live(index)).then_some((replica.record.branch, bytes))
+                let saved = disk.table.replica_saved_pages(index) * BLOCK as u64;
+                let space = ReplicaSpace { branch: replica.record.branch, bytes, saved };
+                (bytes > 0 && disk.records.is_live(index)).then_some(space)
             })
         })
     }

@@ -118,6 +118,8 @@ pub struct Table {
     census: Census,
     /// The used pages of each replica.
     replica_pages: Vec<u64>,
+    /// The data blocks of each replica's packed layers, less their pages.
+    replica_savings: Vec<i64>,
     branch_totals: Vec<BranchTotals>,
     /// The replicas that each generation has written to. An expiry visits only these.
     holders: BTreeSet<Holder>,
@@ -164,6 +166,11 @@ impl Table {
                 self.replica_pages.resize(self.replica_pages.len().max(entry.replica.index() + 1), 0);
                 let total = &mut self.replica_pages[entry.replica.index()];
                 *total = total.wrapping_add_signed(sign * i64::from(pages));
+                if layer.is_packed() && entry.allocation == Allocation::Owned {
+                    self.replica_savings.resize(self.replica_pages.len(), 0);
+                    let saved = i64::from(entry.states.data_blocks()) - i64::from(pages);
+                    self.replica_savings[entry.replica.index()] += sign * saved;
+                }
             }
         }
         let number = layer.0 - layer.kind().first().0;
@@ -379,6 +386,11 @@ impl Table {
 
     pub fn replica_pages(&self, replica: ReplicaIndex) -> u64 {
         self.replica_pages.get(replica.index()).copied().unwrap_or(0)
+    }
+
+    /// Returns the replica's part of [`Census::saved_pages`].
+    pub fn replica_saved_pages(&self, replica: ReplicaIndex) -> u64 {
+        self.replica_savings.get(replica.index()).map_or(0, |saved| u64::try_from(*saved).unwrap_or(0))
     }
 
     /// Returns the memory of the sparse layers in bytes, which is called the *history memory*.

@@ -218,7 +218,10 @@ function capacity(space, chart) {
         ['After losing a host', nodeLossText(space)],
         ['Provisioned', format.bytes(space.provisioned_bytes)],
         ['Raw', format.bytes(space.raw_used_bytes), muted(` of ${format.bytes(space.raw_bytes)}`)],
-        space.raw_saved_bytes > 0 && ['Saved by compression', format.saving(space.raw_used_bytes, space.raw_saved_bytes)],
+        space.raw_saved_bytes > 0 && [
+          'Saved by compression',
+          format.saving(space.raw_used_bytes, space.raw_saved_bytes),
+        ],
       ),
     ),
     chart,

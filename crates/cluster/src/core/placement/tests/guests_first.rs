@@ -54,6 +54,20 @@ fn more_copies_are_refused_unless_they_fit() {
     fleet.admin(raise).expect("the copy fits");
 }
 
+#[test]
+fn a_new_copy_needs_the_full_size_once_compression_is_off() {
+    let mut fleet = Fleet::new(3);
+    fleet.admin(create_request("v", 16 * MIB, None, 2)).expect("the volume is created");
+    fleet.until_healthy("v", 10);
+    fleet.configure("v", "compression=on").unwrap();
+    fleet.configure("v", "compression=off").unwrap();
+    fleet.expanding = 900 << 30;
+    leave_for_jobs(&mut fleet, 800 << 10);
+    assert_eq!(fleet.code(copies_request("v", 3)), Err(ErrorCode::NO_SPACE_FOR_JOB));
+    fleet.configure("v", "compression=on").unwrap();
+    assert_eq!(fleet.code(copies_request("v", 3)), Ok(()));
+}
+
 /// Returns full drives with three volumes in the trash, and the branch of a guest.
 fn full_of_trash() -> (Fleet, BranchId) {
     let mut fleet = Fleet::new(3);

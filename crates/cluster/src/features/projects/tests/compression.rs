@@ -2,11 +2,12 @@
 
 use crate::testing::fleet::Fleet;
 use crate::testing::requests::{rename_request, rollback_request, snapshot_request};
-use proto::BranchId;
+use proto::{BranchId, Span};
 use schema::rows::Owner;
 
 /// Returns the compression in the newest list of each node that has one for the branch.
 fn labels(fleet: &mut Fleet, branch: BranchId) -> Vec<bool> {
+    fleet.run(Span::secs(3));
     fleet.settle(20);
     fleet.nodes.values().filter_map(|node| Some(node.kept.get(&branch)?.label.compression)).collect()
 }
