@@ -53,6 +53,19 @@ impl Stamp {
     ///
     /// Panics if `block` is not 4 KiB long.
     pub fn fill(self, block: &mut [u8]) {
+        self.fill_with(block, u8::MAX);
+    }
+    /// Like [`Stamp::fill`], but the block shrinks to about half when it is compressed.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `block` is not 4 KiB long.
+    pub fn fill_compressible(self, block: &mut [u8]) {
+        self.fill_with(block, 0x0f);
+    }
+    /// `mask` selects the bits of each byte that are random.
+    #[inline]
+    fn fill_with(self, block: &mut [u8], mask: u8) {
         assert!(block.len() == BLOCK, "a stamp is exactly one block long");
         block[..8].copy_from_slice(&MAGIC);
         block[8..16].copy_from_slice(&self.run.to_le_bytes());
@@ -61,6 +74,9 @@ impl Stamp {
         block[CRC_OFFSET..HEADER_BYTES].fill(0);
         let seed = crc32c::crc32c(&block[..CRC_OFFSET]);
         Xoshiro256PlusPlus::seed_from_u64(u64::from(seed) ^ self.run).fill_bytes(&mut block[HEADER_BYTES..]);
+        if mask != u8::MAX {
+            block[HEADER_BYTES..].iter_mut().for_each(|byte| *byte &= mask);
+        }
         let crc = crc32c::crc32c(block);
         block[CRC_OFFSET..CRC_OFFSET + 4].copy_from_slice(&crc.to_le_bytes());
     }

@@ -51,6 +51,14 @@ fn random_bytes(len: usize) -> Vec<u8> {
     bytes
 }
 
+/// Returns bytes that shrink to about half, because each has only four random bits. `seed` selects them.
+fn compressible_bytes(len: usize, seed: u64) -> Vec<u8> {
+    let mut bytes = vec![0; len];
+    TestRng::seed_from_u64(seed).fill_bytes(&mut bytes);
+    bytes.iter_mut().for_each(|byte| *byte &= 0x0f);
+    bytes
+}
+
 /// Splits `data`, which starts at `offset` in a volume, into blocks and drops those that are all zeroes.
 fn nonzero_blocks(offset: u64, data: &[u8]) -> Blocks {
     let blocks = (offset..).step_by(BLOCK_SIZE).zip(data.chunks(BLOCK_SIZE));

@@ -119,6 +119,16 @@ impl DriveFile {
         Ok(())
     }
 
+    /// Flips a bit in every `step`th page of the data zone that is not all zeroes.
+    pub fn corrupt_data_pages(&mut self, step: usize) -> Result<()> {
+        let pages = self.scan(self.data_start..self.file.metadata()?.len(), &[])?;
+        for (position, _) in pages.into_iter().filter(|(_, words)| *words != [0; 3]).step_by(step) {
+            let byte = self.rng.random_range(0..PAGE);
+            self.flip_bit(position + byte)?;
+        }
+        Ok(())
+    }
+
     /// Flips the lowest bit of the byte at `position`.
     pub fn flip_bit(&self, position: u64) -> Result<()> {
         let mut byte = [0_u8];

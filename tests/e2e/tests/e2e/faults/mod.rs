@@ -1,6 +1,7 @@
 //! The cluster survives failures of processes, drives and power, a busy network, and the loss of its metadata.
 
 mod busy_network;
+mod compression;
 pub mod corruption;
 mod drive_file;
 mod fencing;

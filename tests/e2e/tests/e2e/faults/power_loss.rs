@@ -6,7 +6,9 @@
 #[path = "../../../../forgetful/src/client.rs"]
 pub mod forgetful;
 
-use crate::TestRng;
+use crate::safety::site::{check, fill};
+use crate::volumes::compression::wait_for_ratio;
+use crate::{TestRng, compressible_bytes};
 use anyhow::{Context, Result};
 use e2e::{Cluster, Host, Json, Run, prerequisites, send_signal, wait_until};
 use forgetful::{Disk, NEEDS};
@@ -108,8 +110,13 @@ pub fn mount(host: &Host) -> Result<Option<Disk>> {
 }
 
 fn cut_power_repeatedly(host: &Host, disk: &mut Disk, nodes: u32, rounds: u32) -> Result<()> {
-    let cluster = host.cluster(nodes).drive_size("1GiB").stored_in(&disk.at()).start()?;
+    let cluster =
+        host.cluster(nodes).drive_size("1GiB").set("settle_time=1s").stored_in(&disk.at()).start()?;
     cluster.create_volume("v", "256MiB")?;
+    cluster.create_volume("compressed", "8MiB --set compression=on")?;
+    let mut compressed = compressible_bytes(8 << 20, 0);
+    fill(&cluster, "compressed", &compressed)?;
+    wait_for_ratio(&cluster, 1.5)?;
     // This data is flushed before the first power loss and never written again.
     cluster.create_volume("parent", "64MiB")?;
     cluster.write("n2", "parent", "parent.log", 2, "")?;
@@ -127,6 +134,14 @@ fn cut_power_repeatedly(host: &Host, disk: &mut Disk, nodes: u32, rounds: u32) -
         // Each guest has completed a flush once it has started, so the check below cannot pass vacuously.
         let guests = targets.map(|(node, volume)| cluster.start_load(node, volume, &log(volume), ""));
         let mut guests = guests.into_iter().collect::<Result<Vec<_>>>()?;
+        // The power fails while the drives pack or unpack this volume. The write ends within a packed layer.
+        let update = compressible_bytes(rng.random_range(256..1024) * 4096, round.into());
+        fill(&cluster, "compressed", &update)?;
+        compressed[..update.len()].copy_from_slice(&update);
+        cluster.ctl(&format!(
+            "volume set compressed compression={}",
+            if round % 2 == 0 { "off" } else { "on" }
+        ))?;
         guests[0].wait_for_writes(rng.random_range(500..2000))?;
 
         damaged_pages += cut_power(&cluster, disk)?;
@@ -145,6 +160,9 @@ fn cut_power_repeatedly(host: &Host, disk: &mut Disk, nodes: u32, rounds: u32) -
                 .run()?;
             cluster.verify(volume)?;
         }
+        cluster.wait("compressed", "healthy")?;
+        check(&cluster, "compressed", &compressed).with_context(|| format!("round {round}"))?;
+        cluster.verify("compressed")?;
         for export in ["parent", "parent@s", "idle-clone"] {
             cluster.check("n3", export, "parent.log").with_context(|| format!("round {round}"))?;
         }

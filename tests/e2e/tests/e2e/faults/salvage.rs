@@ -12,15 +12,15 @@ const EXIT_INCOMPLETE: i32 = 3;
 const ALL_NODES: &[&str] = &["n1", "n2", "n3", "n4"];
 
 /// The result of one run of `recovery salvage`.
-struct Salvaged {
-    blocks: Blocks,
-    report: Value,
-    complete: bool,
+pub struct Salvaged {
+    pub blocks: Blocks,
+    pub report: Value,
+    pub complete: bool,
 }
 
 impl Salvaged {
     /// Returns the non-empty byte ranges that the report lists as `lost` or as `stale`.
-    fn ranges(&self, kind: &str) -> Result<Vec<Range<u64>>> {
+    pub fn ranges(&self, kind: &str) -> Result<Vec<Range<u64>>> {
         let range = |r: &Value| Ok(r.uint("offset")?..r.uint("offset")? + r.uint("length")?);
         let ranges: Vec<_> = self.report.list(kind)?.iter().map(range).collect::<Result<_>>()?;
         Ok(ranges.into_iter().filter(|range| !range.is_empty()).collect())
@@ -34,7 +34,7 @@ fn drives_option(cluster: &Cluster, nodes: &[&str]) -> String {
 }
 
 /// Salvages a volume from the drives of `nodes`. Further options may follow the volume's name.
-fn salvage(cluster: &Cluster, volume: &str, nodes: &[&str]) -> Result<Salvaged> {
+pub fn salvage(cluster: &Cluster, volume: &str, nodes: &[&str]) -> Result<Salvaged> {
     let mut command = cluster.command(&format!("--format json recovery salvage {volume} salvaged.raw"));
     let outcome = command.arg(drives_option(cluster, nodes)).outcome()?;
     let complete = outcome.status.success();

@@ -74,6 +74,44 @@ fn a_browser_manages_volumes_and_follows_failures() -> Result<()> {
 
 #[test]
 #[ignore = "needs Chromium"]
+fn the_guided_start_offers_compression_and_the_pages_show_the_saving() -> Result<()> {
+    prerequisites::require(&["chromium", "chromedriver"])?;
+    let cluster = Host::shared()?.cluster(1).set("settle_time=1s").start()?;
+    let api = Https::new(&cluster)?;
+    let browser = Browser::start(&cluster)?;
+    browser.set_screen(1440, 900, "light")?;
+    browser.open(&format!("{}/#token={}", api.url, api.token.as_deref().context("no token")?))?;
+    browser.wait_for("//h2[.='Get started']")?;
+    cluster.create_volume("web", "8MiB")?;
+    site::fill(&cluster, "web", &crate::compressible_bytes(8 << 20, 1))?;
+    cluster.ctl("key generate")?;
+    cluster.ctl("project create lab compression=on")?;
+    cluster.create_volume("lab/secret", "1MiB --encrypt")?;
+    eventually(60, || {
+        ensure!(api.get("/api/v1/volumes")?.expect(200)?.json()?.list("volumes")?.len() == 2);
+        Ok(())
+    })?;
+
+    browser.click("//button[.='Compress']")?;
+    browser.wait_for("//dialog//*[contains(text(), 'needs new space')]")?;
+    screenshot(&browser, "compression-dialog")?;
+    browser.click("//dialog//button[.='Turn on']")?;
+    for (page, name) in [("overview", "compression-overview"), ("volumes/web", "compression-volume")] {
+        browser.visit(page)?;
+        browser.wait_for("//div[dt='Saved by compression']/dd[contains(., 'ratio 1.')]")?;
+        screenshot(&browser, name)?;
+    }
+    browser.visit("volumes/lab%2Fsecret")?;
+    browser.wait_for("//div[dt='Compression']/dd[contains(., 'Does not apply')]")?;
+    screenshot(&browser, "compression-encrypted")?;
+    let errors = browser.console_errors()?;
+    ensure!(errors.is_empty(), "the console shows {errors:#?}");
+    drop(browser);
+    cluster.destroy()
+}
+
+#[test]
+#[ignore = "needs Chromium"]
 fn a_browser_backs_up_and_restores_a_volume() -> Result<()> {
     prerequisites::require(&["chromium", "chromedriver"])?;
     let cluster = Host::exclusive()?.cluster(3).start()?;

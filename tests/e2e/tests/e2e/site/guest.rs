@@ -137,7 +137,7 @@ impl<'a> Guest<'a> {
             let value = self.record.writes.fetch_add(1, Relaxed) + 1;
             let mut data = vec![0; usize::try_from(span.count * BLOCK)?];
             for (index, block) in span.registers().zip(data.chunks_mut(BLOCK_SIZE)) {
-                Stamp { run: 1, offset: index * BLOCK, sequence: value }.fill(block);
+                Stamp { run: 1, offset: index * BLOCK, sequence: value }.fill_compressible(block);
             }
             let kind = OpKind::Write { span, value, fua: false };
             let (op, ()) = self.request(kind, |client| client.write(span.first * BLOCK, &data))?;

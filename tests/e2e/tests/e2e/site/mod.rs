@@ -13,7 +13,7 @@ use ageing::{Age, Calendar};
 use anyhow::{Context, Result, ensure};
 use e2e::clock::Clock;
 use e2e::site::{self, Disk};
-use e2e::{Cluster, Host};
+use e2e::{Cluster, Host, Json};
 use guest::{Capture, Guest, Layout, Record};
 use observer::{Budget, Observer};
 use oracle::VolumeNumber;
@@ -95,6 +95,7 @@ fn the_aged_site_serves_its_guests_through_every_operation_and_failure() -> Resu
     let mut host = Host::optimized()?;
     let clock = Clock::install(&mut host)?;
     let cluster = site::start(&host)?;
+    cluster.ctl("config set settle_time=10s")?;
     let mut calendar = Calendar::new(&cluster, &clock, Age::percent(percent))?;
     let record = Record::default();
 
@@ -157,6 +158,7 @@ fn run_steps(site: &mut Site, calendar: &mut Calendar, disks: &[Disk]) -> Result
     observer.step("show a timeline", None, OPERATION, || operations::show_timeline(site))?;
     observer.step("sample the history", None, OPERATION.times(ageing::SAMPLES), || calendar.sample(site))?;
     observer.step("compare the copies", None, OPERATION, || operations::compare(site))?;
+    ensure!(site.cluster.json("df")?.uint("raw_saved_bytes")? > 0, "nothing was compressed");
     observer.step("rewind", None, OPERATION, || operations::rewind(site, calendar))?;
     observer.step("delete", None, OPERATION, || operations::delete(site))
 }

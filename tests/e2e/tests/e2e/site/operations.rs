@@ -19,6 +19,10 @@ const SYSTEM_DISK: &str = "vm-100-disk-0";
 
 pub fn attach(site: &mut Site, disks: &[Disk]) -> Result<()> {
     for (disk, number) in disks.iter().cloned().zip(1..) {
+        // This includes two of the databases.
+        if number % 2 == 1 {
+            site.cluster.ctl(&format!("volume set {} compression=on", disk.name))?;
+        }
         let region_pages = if site.guests.len() < DATABASES { BUSY_REGION_PAGES } else { IDLE_REGION_PAGES };
         let layout = Layout { disk, number: VolumeNumber(number), region_pages };
         let mut guest = Guest::new(layout, site.cluster, site.record);

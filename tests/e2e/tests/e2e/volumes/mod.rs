@@ -3,6 +3,7 @@
 mod allocations;
 mod cache;
 mod clones;
+pub mod compression;
 mod copies;
 mod images;
 mod mapping;

@@ -16,12 +16,13 @@ use world::World;
 type Operation = fn(&mut World) -> Result<()>;
 
 /// Each operation with its weight.
-const OPERATIONS: [(usize, Operation); 15] = [
+const OPERATIONS: [(usize, Operation); 16] = [
     (4, World::write),
     (2, World::snapshot),
     (1, World::roll_back),
     (1, World::clone_snapshot),
     (1, World::grow),
+    (2, World::switch_compression),
     (2, World::rename),
     (2, World::reuse_name),
     (3, World::run_plan),

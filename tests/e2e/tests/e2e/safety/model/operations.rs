@@ -15,6 +15,9 @@ const SIZE: usize = 1536 << 10;
 impl World {
     pub fn create(&mut self, name: &str) -> Result<()> {
         self.order(&format!("volume create {name} --size {SIZE}"))?;
+        if self.below(2) == 0 {
+            self.order(&format!("volume set {name} compression=on"))?;
+        }
         self.add(name, vec![0; SIZE]);
         self.change(name)
     }
@@ -28,6 +31,9 @@ impl World {
         });
         let mut data = vec![0; range.len()];
         self.rng.fill_bytes(&mut data);
+        // Half of the writes can be compressed.
+        let mask = [0x0f, 0xff][self.below(2)];
+        data.iter_mut().for_each(|byte| *byte &= mask);
         let mut client = site::open(&self.first, name)?;
         client.call(nbd::client::Command::Trim {
             offset: hole.start as u64,
@@ -44,6 +50,13 @@ impl World {
 
     pub fn write(&mut self) -> Result<()> {
         let name = self.any();
+        self.change(&name)
+    }
+
+    pub fn switch_compression(&mut self) -> Result<()> {
+        let name = self.any();
+        let value = ["on", "on", "off"][self.below(3)];
+        self.order(&format!("volume set {name} compression={value}"))?;
         self.change(&name)
     }
 

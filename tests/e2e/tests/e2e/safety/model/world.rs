@@ -53,6 +53,7 @@ impl World {
     pub fn start(seed: u64, nodes: u32) -> Result<World> {
         eprintln!("seed {seed}");
         let first = site::start(nodes)?;
+        first.ctl("config set settle_time=1s")?;
 
         // Nothing gets this old, whatever the clocks show.
         first.ctl("lifecycle rule set unused --age 30d --delete --yes")?;
