@@ -149,7 +149,9 @@ impl Examiner {
 /// Estimates the bytes of memory that a store of `size` bytes needs when it is full.
 fn memory_when_full(size: u64, usage: &node::MapUsage) -> u64 {
     let table = usage.table_bytes.max(size / EXTENT as u64 * TABLE_BYTES_PER_EXTENT);
-    table + (usage.limit_bytes + usage.history_limit_bytes).min(size / BLOCK as u64 * MAP_BYTES_PER_BLOCK)
+    // The indexes of scattered history take up to half as much again.
+    let history = usage.history_limit_bytes / 2 * 3;
+    table + (usage.limit_bytes + history).min(size / BLOCK as u64 * MAP_BYTES_PER_BLOCK)
 }
 
 async fn resolve(address: &str, deadline: Instant) -> Result<SocketAddr, String> {
