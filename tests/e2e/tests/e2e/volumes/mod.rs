@@ -5,6 +5,7 @@ mod cache;
 mod clones;
 pub mod compression;
 mod copies;
+mod history;
 mod images;
 mod mapping;
 mod mapping_service;

@@ -107,7 +107,7 @@ fn the_warning_names_the_drive_and_the_volume_long_before_anything_gives_way() {
     site.run(600);
     let checks = site.checks();
     assert_eq!(checks.len(), 3);
-    let expected = "on host n1 uses 72% of its history memory of 1000 KiB; volume db takes 520 KiB";
+    let expected = "on host node-1 uses 72% of its history memory of 1000 KiB; volume db takes 520 KiB";
     assert_eq!(checks[0].text, format!("Drive {} {expected}", drive(1)));
     assert!(checks[0].action.contains("the oldest rewind history of db is dropped"), "{checks:?}");
     assert_eq!(site.points(), [POINTS; 2]);
