@@ -117,21 +117,10 @@ export const editVolume = task(async (name) => {
   return editDialog({ kind: 'volume', name, form, risks: RISKS, text });
 });
 
-/** Returns the names of the volumes that are neither encrypted nor on hold. */
-async function compressibleVolumes() {
-  /** @type {Api.VolumeMatch[]} */
-  const all = [];
-  for (;;) {
-    const { volumes } = await get('/volumes', { offset: all.length, limit: 1000 });
-    if (!volumes.length) return all.filter(({ encrypted, hold }) => !encrypted && !hold).map(({ name }) => name);
-    all.push(...volumes);
-  }
-}
-
 /** @type {Task<[]>} */
 export const turnCompressionOn = task(async () => {
-  const { projects, classes } = await getAll('/projects', '/classes');
-  const plain = await compressibleVolumes();
+  const { volumes, projects, classes } = await getAll('/volumes', '/projects', '/classes');
+  const plain = volumes.filter(({ encrypted, hold }) => !encrypted && !hold).map(({ name }) => name);
   const targets = [
     ...(plain.length ? [['volume', `The ${format.count(plain.length, 'existing volume')} without encryption`]] : []),
     ...projects.map(({ name }) => [`project ${name}`, `Project ${name}, with its future volumes`]),
