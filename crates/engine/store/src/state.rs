@@ -59,6 +59,8 @@ pub(crate) struct Disk {
     pub is_short_of_space: bool,
     /// True if the packer should examine all layers soon.
     pub wants_packing_lap: bool,
+    /// The merge entries that found two homes, and so had no effect.
+    pub skipped_merges: u64,
 }
 
 impl Disk {
@@ -85,6 +87,7 @@ impl Disk {
             thinned: Map::default(),
             is_short_of_space: false,
             wants_packing_lap: false,
+            skipped_merges: 0,
         }
     }
 

@@ -108,6 +108,8 @@ pub struct Usage {
     pub unpromised_writes: u64,
     /// The fetches of resyncs that were refused for lack of space since the mount.
     pub refused_fetches: u64,
+    /// The merges in the journal that the mount could not apply. A correct journal has none.
+    pub skipped_merges: u64,
     /// Blocks that are not in their homes.
     pub loose_blocks: u64,
     /// The memory of the loose blocks of layers with a home, in bytes.
@@ -513,6 +515,7 @@ impl Store {
             expanding_bytes: disk.expanding_pages() * BLOCK as u64,
             unpromised_writes: self.allocator.unpromised_writes,
             refused_fetches: self.allocator.refused_fetches,
+            skipped_merges: disk.skipped_merges,
             packed_layers: disk.table.census().packed_layers,
             rewritten_bytes: self.rewriter.written_bytes,
             map_bytes: disk.table.map_bytes(),

@@ -78,10 +78,11 @@ impl Plan {
                 warm(&[Compression, SettleTime(10), FastDrives, Busy]).then(&[Until(SwitchReached), SETTLE])
             }
             // The process ends between the merge and the checkpoint that would record the thinning.
-            Bug::MergeThinnedEarly => warm(&[SettleTime(30), Discards, LargeRequests, Extents(16), Busy])
-                .then(&[Snapshot, Wait(300, 600), DeleteSnapshots, Until(SwitchReached)])
-                .then(&[Wait(20, 200), Kill(All, 50), SETTLE])
-                .rounds(3),
+            Bug::MergeThinnedEarly => {
+                warm(&[SettleTime(30), Discards, LargeRequests, DeepQueue, Extents(32), Busy])
+                    .then(&[Snapshot, Wait(500, 900), DeleteSnapshots, Wait(100, 300), Kill(All, 50), SETTLE])
+                    .rounds(2)
+            }
             // The drives are full, so each overwrite is probed and gets no credit. They then begin to pack.
             Bug::PackProbed => cold(&[OnlyReads, Extents(16), Busy, HALF_OF_32]).then(&[
                 Fill { first: 0, count: 16 },
@@ -115,13 +116,9 @@ impl Plan {
                 FastDrives,
                 StrictFill { extents: 48, percent: 50 },
             ])
-            .then(&[
-                Kill(Peer, 5000),
-                Fill { first: 0, count: 96 },
-                Until(ResyncStarted),
-                SETTLE,
-                SETTLE,
-            ]),
+            .then(&[Kill(Peer, 7000), Fill { first: 0, count: 1 }, Wait(2000, 2000)])
+            .fill_slowly(96)
+            .then(&[Until(ResyncStarted), SETTLE, SETTLE]),
 
             // Flushes that are skipped.
             Bug::FuaWithoutPrefix => power_loss_at_the_switch(&[FastDrives, Flushes], 15),
@@ -378,6 +375,13 @@ impl Plan {
         }
     }
 
+    /// The guest writes this many extents, and leaves the drives time to pack them. A burst could exceed the fill level.
+    fn fill_slowly(self, extents: u64) -> Plan {
+        (0..extents).step_by(8).fold(self, |plan, first| {
+            plan.then(&[Fill { first, count: (extents - first).min(8) }, Wait(300, 400)])
+        })
+    }
+
     /// Another guest takes the volume, and metad cannot tell the old session.
     fn unnoticed_takeover(self) -> Plan {
         self.then(&[CutOffMetad(Guest, 7000), Takeover(Peer, 7000), Wait(6000, 6000)])
@@ -425,11 +429,7 @@ fn power_loss_at_the_switch(workload: &'static [Feature], within: u64) -> Plan {
 
 /// The guest fills its region of `extents` with data that shrinks well, and overwrites that with random data once it is packed.
 fn overwrite_packed(workload: &'static [Feature], extents: u64) -> Plan {
-    cold(workload).then(&[Fill { first: 0, count: extents }, Wait(2000, 2500)]).then(&[
-        WriteContents(Random),
-        StartWriting,
-        Wait(4000, 4000),
-    ])
+    cold(workload).fill_slowly(extents).then(&[WriteContents(Random), StartWriting, Wait(4000, 4000)])
 }
 
 /// The drive on the guest's host loses writes that it has reported as flushed.

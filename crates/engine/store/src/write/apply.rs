@@ -224,6 +224,10 @@ impl Store {
                 disk.dissolve(source, target, !disk.present_mask(target));
                 target
             }
+            [Some(_), Some(_)] => {
+                disk.skipped_merges += 1;
+                return;
+            }
             _ => return,
         };
 

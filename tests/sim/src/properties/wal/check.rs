@@ -78,6 +78,9 @@ impl World {
     pub fn check_wal(&mut self, host: HostIndex, drive: DriveId) {
         self.counts.checked(Property::Wal, 1);
         self.check_data_zone(host, drive);
+        if self.store(host, drive).is_some_and(|store| store.usage().skipped_merges > 0) {
+            return self.fail("WAL", format!("{drive} could not replay a merge"));
+        }
         let Some(ended) = self.properties.wal.ended.remove(&drive) else { return };
         for ((branch, chunk, block), was) in ended {
             // The head of a branch is not retained once its volume is deleted or rolled back.
