@@ -1,4 +1,4 @@
-//! What the history of a database costs: its space, its memory, and the reads of a scan.
+//! The space and the memory that the history of a database takes, and the drive reads of a scan.
 //!
 //! The drive and the block map are those of a 1.9 TiB drive at a scale of 1:1024.
 
