@@ -77,10 +77,11 @@ impl Plan {
             Bug::PackOverNewer => {
                 warm(&[Compression, SettleTime(10), FastDrives, Busy]).then(&[Until(SwitchReached), SETTLE])
             }
-            // The process ends between the merge and the checkpoint that would record the thinning.
+            // After the first restart, thinning and merging run together. The second precedes the next checkpoint.
             Bug::MergeThinnedEarly => {
                 warm(&[SettleTime(30), Discards, LargeRequests, DeepQueue, Extents(32), Busy])
-                    .then(&[Snapshot, Wait(500, 900), DeleteSnapshots, Wait(100, 300), Kill(All, 50), SETTLE])
+                    .then(&[Snapshot, Wait(500, 900), DeleteSnapshots, Wait(100, 300), Kill(All, 50)])
+                    .then(&[Until(SwitchReached), Wait(15, 60), Kill(All, 50), SETTLE])
                     .rounds(2)
             }
             // The drives are full, so each overwrite is probed and gets no credit. They then begin to pack.
@@ -93,15 +94,18 @@ impl Plan {
                 SETTLE,
             ]),
             // The random data does not fit.
-            Bug::PackedHasRoom => overwrite_packed(
-                &[OnlyReads, Compression, SettleTime(30), Extents(28), DeepQueue, Busy, HALF_OF_32],
-                28,
-            ),
+            Bug::PackedHasRoom => {
+                cold(&[OnlyReads, Compression, SettleTime(30), Extents(28), DeepQueue, Busy, HALF_OF_32])
+                    .fill_slowly(28)
+                    .then(&[WriteContents(Random), StartWriting, Wait(4000, 4000)])
+            }
             // The random data fits only if it borrows from the headroom.
-            Bug::RefusePackedOverwrite => overwrite_packed(
-                &[OnlyReads, Compression, SettleTime(30), Extents(18), Busy, HALF_OF_32, DataFits],
-                18,
-            ),
+            Bug::RefusePackedOverwrite => {
+                cold(&[OnlyReads, Compression, SettleTime(30), Extents(20), HALF_OF_32, DataFits])
+                    .fill_slowly(20)
+                    .then(&[SETTLE, WriteContents(Random)])
+                    .fill_slowly(20)
+            }
             // No checkpoint completes between the packing and the crash, and the guest asks for the saved space.
             Bug::SpendUncommittedSavings => cold(&[OnlyReads, Extents(28), FastDrives, HALF_OF_32])
                 .then(&[Fill { first: 0, count: 15 }, SETTLE, SETTLE, StallFlushes(Peer, 900), Compress])
@@ -425,11 +429,6 @@ fn power_loss_at_the_switch(workload: &'static [Feature], within: u64) -> Plan {
         .then(&[Until(SwitchReached), StallFlushes(All, within)])
         .then(&[Wait(within / 4, within), PowerLoss(All, 100), SETTLE])
         .rounds(2)
-}
-
-/// The guest fills its region of `extents` with data that shrinks well, and overwrites that with random data once it is packed.
-fn overwrite_packed(workload: &'static [Feature], extents: u64) -> Plan {
-    cold(workload).fill_slowly(extents).then(&[WriteContents(Random), StartWriting, Wait(4000, 4000)])
 }
 
 /// The drive on the guest's host loses writes that it has reported as flushed.
