@@ -238,6 +238,26 @@ impl Allocator {
         cx.disk().free_extents() > self.committed(cx.now) + emergency_reserve(cx.disk())
     }
 
+    /// Takes back as many idle credits as one fetch needs, unless the drive is full for guests too.
+    ///
+    /// On a small drive, credits can exceed the headroom. They would then stop a rebuild for which `df` has shown room.
+    pub fn make_room_for_fetch(&mut self, cx: &mut Context) {
+        let free = cx.disk().free_extents();
+        let mut lacking = (self.committed(cx.now) + emergency_reserve(cx.disk()) + 1).saturating_sub(free);
+        if lacking == 0 || free <= self.headroom(cx.disk()) {
+            return;
+        }
+        let now = cx.now;
+        for branch in cx.disk_mut().records.branches_mut() {
+            if now.since(branch.last_credit_request) > CREDIT_IDLE_TIMEOUT {
+                let revoked = branch.credits.min(lacking);
+                branch.credits -= revoked;
+                self.credits -= revoked;
+                lacking -= revoked;
+            }
+        }
+    }
+
     /// Returns true if the budget lets an operation take up to one extent of space. A credit is then spent.
     pub fn admit(&mut self, cx: &mut Context, replica: ReplicaIndex, budget: Budget) -> bool {
         self.unpromised_writes += u64::from(budget == Budget::Emergency);

@@ -99,6 +99,7 @@ impl Store {
 
     fn admit_fetch(&mut self, fetched: FetchedExtent, mut rows: Collected) -> Result<(), Refusal> {
         let cx = &mut self.cx;
+        self.allocator.make_room_for_fetch(cx);
         let FetchedExtent { source, extent, generation, .. } = fetched;
         let disk = cx.disk();
 

@@ -157,7 +157,7 @@ fn a_rebuild_of_compressed_data_fits_when_df_says_so() -> Result<()> {
     wait_until("df to renew its promise", 300, || Ok(free_after_loss(&cluster)? >= 0))?;
 
     println!("{} MiB of data:\n{}", guest.mib(), cluster.ctl("df")?);
-    // The hosts are of equal size, so each is the worst case.
+    // The hosts are of equal size, so each is the worst case. The idle guest keeps its credits meanwhile.
     cluster.kill("n4")?;
     cluster.wait_until_degraded("v", "n4")?;
     eventually(600, || cluster.wait("v", "healthy"))?;
