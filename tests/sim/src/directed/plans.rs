@@ -77,13 +77,13 @@ impl Plan {
             Bug::PackOverNewer => {
                 warm(&[Compression, SettleTime(10), FastDrives, Busy]).then(&[Until(SwitchReached), SETTLE])
             }
-            // After the first restart, thinning and merging run together. The second precedes the next checkpoint.
-            Bug::MergeThinnedEarly => {
-                warm(&[SettleTime(30), Discards, LargeRequests, DeepQueue, Extents(32), Busy])
-                    .then(&[Snapshot, Wait(500, 900), DeleteSnapshots, Wait(100, 300), Kill(All, 50)])
-                    .then(&[Until(SwitchReached), Wait(15, 60), Kill(All, 50), SETTLE])
-                    .rounds(2)
-            }
+            // The snapshot has mostly discarded homes, and the head's layers get homes for lack of memory. The snapshot is
+            // deleted just after its homes have settled, and the process ends before the next checkpoint.
+            Bug::MergeThinnedEarly => cold(&[OnlyReads, SettleTime(3000), HistoryMemory(1024), Extents(8)])
+                .then(&[Fill { first: 0, count: 8 }, Changes { write: 0, discard: 60 }, StartWriting])
+                .then(&[Wait(800, 800), StopWriting, Snapshot, Wait(400, 400), FillPartly { count: 8 }])
+                .then(&[Wait(4700, 5100), DeleteSnapshots, Until(SwitchReached)])
+                .then(&[Wait(15, 60), Kill(All, 50), SETTLE]),
             // The drives are full, so each overwrite is probed and gets no credit. They then begin to pack.
             Bug::PackProbed => cold(&[OnlyReads, Extents(16), Busy, HALF_OF_32]).then(&[
                 Fill { first: 0, count: 16 },

@@ -60,6 +60,8 @@ pub enum Feature {
     Compression,
     /// Data settles after this many milliseconds.
     SettleTime(u64),
+    /// Each node has this many bytes of history memory.
+    HistoryMemory(u64),
     /// Each drive has this many extents, of which guests may fill this percentage. See `properties::full`.
     StrictFill { extents: u64, percent: u64 },
     /// No write may fail for lack of space, although the drives are small.
@@ -152,6 +154,7 @@ impl Feature {
                 scenario.small_drives = true;
                 scenario.strict_fill = Some(percent);
             }
+            Feature::HistoryMemory(bytes) => scenario.history_memory = Some(bytes),
             Feature::DataFits => scenario.data_fits = true,
             Feature::FastScrub => scenario.scrub = Span::secs(1),
             Feature::SlowMetad => scenario.meta_delay = Span::millis(100),

@@ -114,6 +114,8 @@ pub enum Step {
     WriteContents(Contents),
     /// Writes this many whole extents at once, starting with the given extent of the guest's region.
     Fill { first: u64, count: u64 },
+    /// Writes the first three quarters of this many extents.
+    FillPartly { count: u64 },
     /// Turns the volume's compression on.
     Compress,
     /// Reads the newest snapshot on these hosts.

@@ -153,7 +153,8 @@ impl World {
                 self.volumes[0].mix.discard = discard;
             }
             Step::WriteContents(contents) => self.volumes[0].mix.contents = contents,
-            Step::Fill { first, count } => self.fill(first..first + count),
+            Step::Fill { first, count } => self.fill(first..first + count, BLOCKS_PER_EXTENT),
+            Step::FillPartly { count } => self.fill(0..count, BLOCKS_PER_EXTENT / 4 * 3),
             Step::Compress => self.set_compression(self.volumes[0].name.clone(), true),
             Step::CloneVolume => self.request_clone(None),
             Step::Flatten => self.flatten(),
@@ -193,12 +194,12 @@ impl World {
         }
     }
 
-    fn fill(&mut self, extents: std::ops::Range<u64>) {
-        let count = BLOCKS_PER_EXTENT.into();
+    fn fill(&mut self, extents: std::ops::Range<u64>, blocks: u32) {
         let clients = &self.volumes[0].clients;
         if let Some(client) = clients.iter().rposition(|client| client.state == ClientState::Open) {
             for extent in extents {
-                self.issue_request(0, client, RequestKind::Write { first: extent * count, count });
+                let first = extent * u64::from(BLOCKS_PER_EXTENT);
+                self.issue_request(0, client, RequestKind::Write { first, count: blocks.into() });
             }
         }
     }
