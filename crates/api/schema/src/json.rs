@@ -4,7 +4,11 @@
 //! an enum is a word such as `in-sync`, bytes are hexadecimal, and every key is always present. `JsonOptions` in
 //! `options.proto` describes the forms that a field can choose.
 
-use crate::reflect::{Field, descriptor, fields, json_fields, parse_word, word_of};
+use crate::layout::{self, Layout, Member, Type, parse_word, word_of};
+use crate::reflect::{Field, fields, json_fields};
+use crate::v1::JsonOptions;
+use prost::Message;
+use prost::encoding::{WireType, decode_key, decode_varint};
 use prost_reflect::{DynamicMessage, Kind, MapKey, MessageDescriptor, ReflectMessage, Value};
 use serde_json::Value as Json;
 
@@ -18,53 +22,181 @@ pub type Object = serde_json::Map<String, Json>;
 /// Panics if `M` is not from this schema.
 #[must_use]
 pub fn of<M: prost::Name>(message: &M) -> Json {
-    let dynamic = DynamicMessage::decode(descriptor::<M>(), &*message.encode_to_vec());
-    write(&dynamic.expect("the message matches its descriptor")).into()
+    write_encoded(&M::full_name(), &message.encode_to_vec()).expect("the message is in the schema").into()
 }
 
 /// Returns the JSON object of the message in `any`, or null if this release does not know its type.
 #[must_use]
 pub fn of_any(any: &crate::Any) -> Json {
-    let descriptor = crate::reflect::POOL.get_message_by_name(any.type_name());
-    let message = descriptor.and_then(|descriptor| DynamicMessage::decode(descriptor, &*any.value).ok());
-    message.map_or(Json::Null, |message| write(&message).into())
+    write_encoded(any.type_name(), &any.value).into()
 }
 
 /// Returns the JSON object of a message whose type is known only at run time.
+///
+/// # Panics
+///
+/// Panics if the message is not from this schema.
 #[must_use]
 pub fn write(message: &DynamicMessage) -> Object {
+    write_encoded(message.descriptor().full_name(), &message.encode_to_vec())
+        .expect("the message is in the schema")
+}
+
+/// One value of a field as protobuf encodes it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Encoded<'a> {
+    Number(u64),
+    Bytes(&'a [u8]),
+}
+
+impl<'a> Encoded<'a> {
+    /// Removes one value from the start of `bytes`.
+    fn take(wire_type: WireType, bytes: &mut &'a [u8]) -> Option<Encoded<'a>> {
+        Some(match wire_type {
+            WireType::Varint => Encoded::Number(decode_varint(bytes).ok()?),
+            WireType::SixtyFourBit => {
+                Encoded::Number(u64::from_le_bytes(bytes.split_off(..8)?.try_into().ok()?))
+            }
+            WireType::ThirtyTwoBit => {
+                Encoded::Number(u32::from_le_bytes(bytes.split_off(..4)?.try_into().ok()?).into())
+            }
+            WireType::LengthDelimited => {
+                let len = usize::try_from(decode_varint(bytes).ok()?).ok()?;
+                Encoded::Bytes(bytes.split_off(..len)?)
+            }
+            WireType::StartGroup | WireType::EndGroup => return None,
+        })
+    }
+
+    /// Returns the value of a field that is absent.
+    fn default_of(kind: &Type) -> Encoded<'a> {
+        if wire_type(kind) == WireType::LengthDelimited { Encoded::Bytes(&[]) } else { Encoded::Number(0) }
+    }
+
+    fn bytes(self) -> Option<&'a [u8]> {
+        if let Encoded::Bytes(bytes) = self { Some(bytes) } else { None }
+    }
+}
+
+fn wire_type(kind: &Type) -> WireType {
+    match kind {
+        Type::Double | Type::Fixed64 => WireType::SixtyFourBit,
+        Type::Float => WireType::ThirtyTwoBit,
+        Type::String | Type::Bytes | Type::Message(_) => WireType::LengthDelimited,
+        Type::Unsigned | Type::Signed | Type::Sint64 | Type::Bool | Type::Enum(_) => WireType::Varint,
+    }
+}
+
+/// Splits a message into the values of each of its members. Returns `None` if it is malformed.
+fn split<'a>(layout: &Layout, mut bytes: &'a [u8]) -> Option<Vec<Vec<Encoded<'a>>>> {
+    let mut values = vec![Vec::new(); layout.members.len()];
+    while !bytes.is_empty() {
+        let (number, found) = decode_key(&mut bytes).ok()?;
+        let value = Encoded::take(found, &mut bytes)?;
+        let Ok(index) = layout.members.binary_search_by_key(&number, |member| member.number) else {
+            continue;
+        };
+        let expected = wire_type(&layout.members[index].kind);
+        if found == expected {
+            values[index].push(value);
+            continue;
+        }
+        // A list of numbers is packed into one value.
+        let mut packed = value.bytes()?;
+        while !packed.is_empty() {
+            values[index].push(Encoded::take(expected, &mut packed)?);
+        }
+    }
+    Some(values)
+}
+
+/// Returns the JSON object of an encoded message, unless that is malformed or its type is unknown.
+fn write_encoded(type_name: &str, bytes: &[u8]) -> Option<Object> {
+    let layout = layout::message(type_name)?;
     let mut object = Object::new();
-    for field in fields(&message.descriptor()) {
-        let may_be_null = field.descriptor.supports_presence() || field.json.nullable;
-        let json = match &*message.get_field(&field.descriptor) {
-            Value::Message(inner) if field.json.flatten => {
-                object.extend(write(inner));
+    for (member, values) in layout.members.iter().zip(split(layout, bytes)?) {
+        let default = Encoded::default_of(&member.kind);
+        let value = values.last().copied().unwrap_or(default);
+        let json = match &member.kind {
+            _ if member.is_repeated => write_repeated(member, &values)?,
+            Type::Message(inner) if member.json.flatten => {
+                object.extend(write_encoded(inner, value.bytes()?)?);
                 continue;
             }
-            Value::List(entries) if field.json.keyed => entries.iter().filter_map(write_entry).collect(),
-            Value::List(elements) => elements.iter().map(|element| write_value(field, element)).collect(),
-            _ if may_be_null && !message.has_field(&field.descriptor) => Json::Null,
-            value => write_value(field, value),
+            _ if member.has_presence && values.is_empty() => Json::Null,
+            _ if !member.has_presence && member.json.nullable && value == default => Json::Null,
+            kind => write_value(kind, &member.json, value)?,
         };
-        object.insert(field.key.clone(), json);
+        object.insert(member.key.clone(), json);
     }
-    object
+    Some(object)
+}
+
+/// Returns the JSON of a list or a map.
+fn write_repeated(member: &Member, values: &[Encoded]) -> Option<Json> {
+    let write = |kind, value| write_value(kind, &member.json, value);
+    if let Type::Message(name) = &member.kind {
+        let layout = layout::message(name)?;
+        if layout.is_map_entry {
+            let mut map = Object::new();
+            for entry in values {
+                let parts = split(layout, entry.bytes()?)?;
+                let [key, value] = [0, 1].map(|index| {
+                    let kind = &layout.members[index].kind;
+                    (kind, parts[index].last().copied().unwrap_or(Encoded::default_of(kind)))
+                });
+                if let Some(name) = key.1.bytes() {
+                    map.insert(str::from_utf8(name).ok()?.into(), write(value.0, value.1)?);
+                }
+            }
+            return Some(if map.is_empty() && member.json.nullable { Json::Null } else { map.into() });
+        }
+        if member.json.keyed {
+            return values.iter().map(|entry| write_entry(name, layout, entry.bytes()?)).collect();
+        }
+    }
+    values.iter().map(|value| write(&member.kind, *value)).collect()
 }
 
 /// Returns the key and the value for an element of a keyed list.
-fn write_entry(entry: &Value) -> Option<(String, Json)> {
-    let entry = entry.as_message()?;
-    let mut object = write(entry);
-    let key = object.remove(&fields(&entry.descriptor())[0].key)?.as_str()?.to_owned();
+fn write_entry(type_name: &str, layout: &Layout, entry: &[u8]) -> Option<(String, Json)> {
+    let mut object = write_encoded(type_name, entry)?;
+    let key = object.remove(&layout.members[0].key)?.as_str()?.to_owned();
     Some((key, if object.len() == 1 { object.into_values().next()? } else { object.into() }))
 }
 
-pub(crate) fn write_value(field: &Field, value: &Value) -> Json {
-    match value {
-        Value::U64(number) if field.json.hex => format!("{number:016x}").into(),
-        Value::U64(number) if !field.json.prefix.is_empty() => {
-            format!("{}{number}", field.json.prefix).into()
+fn write_value(kind: &Type, options: &JsonOptions, value: Encoded) -> Option<Json> {
+    let scalar = match (kind, value) {
+        (Type::Message(name), Encoded::Bytes(bytes)) if name == "google.protobuf.Any" => {
+            return Some(of_any(&crate::Any::decode(bytes).ok()?));
         }
+        (Type::Message(name), Encoded::Bytes(bytes)) => return Some(write_encoded(name, bytes)?.into()),
+        (Type::Enum(name), Encoded::Number(number)) => {
+            return Some(
+                i32::try_from(number.cast_signed()).ok().and_then(|number| word_of(name, number)).into(),
+            );
+        }
+        (Type::String, Encoded::Bytes(bytes)) => Value::String(str::from_utf8(bytes).ok()?.into()),
+        (Type::Bytes, Encoded::Bytes(bytes)) => Value::Bytes(bytes.to_vec().into()),
+        (Type::Unsigned | Type::Fixed64, Encoded::Number(number)) => Value::U64(number),
+        (Type::Signed, Encoded::Number(number)) => Value::I64(number.cast_signed()),
+        // The lowest bit is the sign.
+        (Type::Sint64, Encoded::Number(number)) => {
+            Value::I64((number >> 1).cast_signed() ^ -(number & 1).cast_signed())
+        }
+        (Type::Bool, Encoded::Number(number)) => Value::Bool(number != 0),
+        (Type::Double, Encoded::Number(bits)) => Value::F64(f64::from_bits(bits)),
+        (Type::Float, Encoded::Number(bits)) => Value::F32(f32::from_bits(bits.try_into().ok()?)),
+        _ => return None,
+    };
+    Some(write_scalar(options, &scalar))
+}
+
+/// Returns the JSON of a number, a Boolean, a string or bytes. Any other value yields null.
+pub(crate) fn write_scalar(options: &JsonOptions, value: &Value) -> Json {
+    match value {
+        Value::U64(number) if options.hex => format!("{number:016x}").into(),
+        Value::U64(number) if !options.prefix.is_empty() => format!("{}{number}", options.prefix).into(),
         Value::U64(number) => (*number).into(),
         Value::U32(number) => (*number).into(),
         Value::I64(number) => (*number).into(),
@@ -73,20 +205,10 @@ pub(crate) fn write_value(field: &Field, value: &Value) -> Json {
         // Widening would turn 0.1 into 0.10000000149011612.
         Value::F32(number) => number.to_string().parse::<f64>().ok().into(),
         Value::Bool(flag) => (*flag).into(),
-        Value::String(text) if field.json.embedded => text.parse().unwrap_or_default(),
+        Value::String(text) if options.embedded => text.parse().unwrap_or_default(),
         Value::String(text) => text.as_str().into(),
         Value::Bytes(bytes) => hex::encode(bytes).into(),
-        Value::EnumNumber(number) => {
-            field.descriptor.kind().as_enum().and_then(|all| word_of(all, *number)).into()
-        }
-        Value::Message(inner) if inner.descriptor().full_name() == "google.protobuf.Any" => {
-            inner.transcode_to().map_or(Json::Null, |any| of_any(&any))
-        }
-        Value::Message(inner) => write(inner).into(),
-        Value::Map(map) => {
-            map.iter().filter_map(|(key, value)| Some((key.as_str()?, write_value(field, value)))).collect()
-        }
-        Value::List(_) => unreachable!("protobuf has no lists of lists"),
+        Value::EnumNumber(_) | Value::Message(_) | Value::Map(_) | Value::List(_) => Json::Null,
     }
 }
 
@@ -178,7 +300,7 @@ fn read_value(field: &Field, kind: &Kind, json: &Json) -> Result<Value, String> 
         Kind::Bool => Value::Bool(json.as_bool().ok_or("expected true or false")?),
         Kind::String => Value::String(text.ok_or("expected a string")?.into()),
         Kind::Bytes => Value::Bytes(bytes().ok_or("expected pairs of hexadecimal digits")?.into()),
-        Kind::Enum(all) => Value::EnumNumber(parse_word(all, text.unwrap_or_default())?),
+        Kind::Enum(all) => Value::EnumNumber(parse_word(all.full_name(), text.unwrap_or_default())?),
         Kind::Message(inner) => {
             let object = json.as_object().ok_or("expected an object")?;
             Value::Message(read(inner, object).map_err(|error| error.to_string())?)
@@ -190,6 +312,7 @@ fn read_value(field: &Field, kind: &Kind, json: &Json) -> Result<Value, String> 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::reflect::descriptor;
     use crate::v1;
     use serde_json::json;
 
@@ -217,6 +340,16 @@ mod tests {
         assert_eq!(history["read_iops"], json!([0.1, null, 0.0]));
         let settings = vec![v1::Setting { key: "trash".into(), value: "1h".into() }];
         assert_eq!(of(&v1::Settings { settings }), json!({"settings": {"trash": "1h"}}));
+    }
+
+    #[test]
+    fn a_message_of_another_release_loses_only_its_unknown_fields() {
+        let mut any = crate::Any::of(&v1::Setting::default());
+        any.value = b"\x0a\x01k\x78\x07\x12\x01v"[..].into();
+        assert_eq!(of_any(&any), json!({"key": "k", "value": "v"}));
+        any.value.truncate(7);
+        assert_eq!(of_any(&any), Json::Null);
+        assert_eq!(of_any(&crate::Any::of(&true)), Json::Null);
     }
 
     #[test]

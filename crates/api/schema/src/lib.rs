@@ -35,6 +35,7 @@ pub mod guests;
 mod health;
 mod job;
 pub mod json;
+mod layout;
 mod methods;
 pub mod placement;
 pub mod properties;
@@ -71,8 +72,7 @@ macro_rules! words {
             type Err = String;
 
             fn from_str(word: &str) -> Result<$name, String> {
-                let number =
-                    crate::reflect::parse_word(&crate::reflect::enumeration(stringify!($name)), word)?;
+                let number = crate::layout::parse_word(concat!("blockd.v1.", stringify!($name)), word)?;
                 Ok($name::try_from(number).unwrap_or_default())
             }
         }

@@ -2,14 +2,16 @@
 
 use crate::v1::{JsonOptions, ObjectType};
 use prost_reflect::{DescriptorPool, FieldDescriptor, Value};
-pub use prost_reflect::{DynamicMessage, EnumDescriptor, Kind, MessageDescriptor};
+pub use prost_reflect::{DynamicMessage, Kind, MessageDescriptor};
 use std::collections::HashMap;
 use std::sync::{LazyLock, OnceLock};
 
-pub(crate) static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
-    DescriptorPool::decode(&include_bytes!("../generated/descriptors.bin")[..])
-        .expect("the descriptors are valid")
-});
+/// The schema as an encoded `FileDescriptorSet`.
+pub(crate) static DESCRIPTORS: &[u8] = include_bytes!("../generated/descriptors.bin");
+
+/// Its first use takes over 30 million instructions, which ordinary commands avoid with [`crate::layout`].
+pub(crate) static POOL: LazyLock<DescriptorPool> =
+    LazyLock::new(|| DescriptorPool::decode(DESCRIPTORS).expect("the descriptors are valid"));
 
 /// Returns the value of the option `name` of `options.proto`, or its default.
 pub(crate) fn option(options: &DynamicMessage, name: &str) -> Value {
@@ -32,8 +34,9 @@ pub fn descriptor<M: prost::Name>() -> MessageDescriptor {
     POOL.get_message_by_name(&M::full_name()).expect("the message is in the schema")
 }
 
-pub(crate) fn enumeration(name: &str) -> EnumDescriptor {
-    POOL.get_enum_by_name(&format!("blockd.v1.{name}")).expect("the enum is in the schema")
+/// Returns a field's key in JSON. Without an explicit `json_name`, the descriptor has the name in camel case.
+pub(crate) fn json_key(name: &str, json_name: &str) -> String {
+    if json_name.contains(char::is_uppercase) { name } else { json_name }.into()
 }
 
 /// A field of a message.
@@ -54,10 +57,8 @@ pub struct Field {
 impl Field {
     fn new(descriptor: FieldDescriptor) -> Field {
         let options = descriptor.options();
-        // Without an explicit `json_name`, the descriptor has the name in camel case.
-        let is_explicit = !descriptor.json_name().contains(char::is_uppercase);
         Field {
-            key: if is_explicit { descriptor.json_name() } else { descriptor.name() }.into(),
+            key: json_key(descriptor.name(), descriptor.json_name()),
             json: option(&options, "json")
                 .as_message()
                 .and_then(|json| json.transcode_to().ok())
@@ -112,20 +113,4 @@ pub fn word(enumeration: &str, value: &str) -> Option<String> {
         return Some(parts.map(|part| part[..1].to_owned() + &part[1..].to_lowercase()).collect());
     }
     Some(Vec::from_iter(parts).join("-").to_lowercase())
-}
-
-/// Returns the numbers and the words of an enum's values.
-pub fn words(enumeration: &EnumDescriptor) -> impl Iterator<Item = (i32, String)> {
-    enumeration.values().filter_map(|value| Some((value.number(), word(enumeration.name(), value.name())?)))
-}
-
-pub(crate) fn word_of(enumeration: &EnumDescriptor, number: i32) -> Option<String> {
-    word(enumeration.name(), enumeration.get_value(number)?.name())
-}
-
-pub(crate) fn parse_word(enumeration: &EnumDescriptor, text: &str) -> Result<i32, String> {
-    let number = words(enumeration).find(|(_, word)| word == text).map(|(number, _)| number);
-    number.ok_or_else(|| {
-        format!("expected one of {}", Vec::from_iter(words(enumeration).map(|(_, word)| word)).join(", "))
-    })
 }

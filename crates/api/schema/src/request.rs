@@ -1,7 +1,8 @@
 //! An administrative request of any type, with the objects and the audit text that its annotations yield.
 
 use crate::calls::{self, Call, Method, Route};
-use crate::json::write_value;
+use crate::json::write_scalar;
+use crate::layout::word_of;
 use crate::reflect::{Field, descriptor, fields};
 use crate::v1::{ObjectType, SnapshotName};
 use errors::{ErrorCode, Failure};
@@ -278,7 +279,11 @@ fn quoted(text: &str) -> String {
 
 /// Returns a scalar as JSON shows it, but without quotes.
 fn text(field: &Field, value: &Value) -> String {
-    match write_value(field, value) {
+    let json = match (field.descriptor.kind().as_enum(), value.as_enum_number()) {
+        (Some(all), Some(number)) => word_of(all.full_name(), number).into(),
+        _ => write_scalar(&field.json, value),
+    };
+    match json {
         serde_json::Value::String(text) => text,
         other => other.to_string(),
     }
