@@ -127,6 +127,7 @@ bugs! {
         DoubtRaisesWatermark = "let a member in doubt raise the durable watermark",
         CloseUnflushed = "hand a volume over without flushing it",
         UnlockEarly = "let a newer write run between the parts of a write that the next session retries",
+        KeepReplacedBlock = "merge a partial write with a kept block that another write has replaced",
         TrustFlushesInDoubt = "trust a drive that lost power although a majority did not",
         LoneSurvivor = "go on with one of two replicas after both have lost power",
         IgnoreSurvivorsDiffer = "drop an absent replica although a survivor has lost flushed data",

@@ -186,7 +186,7 @@ impl Plan {
                 .then(&[Wait(6000, 8000), Blackout { lying: true }]),
 
             // Writes and reads.
-            Bug::NoRangeLock => warm(&[SubBlockWrites]),
+            Bug::NoRangeLock | Bug::KeepReplacedBlock => warm(&[SubBlockWrites]),
             // The guest reads writes that only the local replica has, and that replica then drops out.
             Bug::ReadUnacknowledged => warm(&[Reads, Busy, Extents(1)]).then(&[
                 Mute(Guest, Others, 5000),

@@ -10,12 +10,14 @@
 //! 6. [`flush`] makes it durable, if the guest requests that or [`flush_pattern`] expects it to.
 //!
 //! [`reads`] fetches blocks from one replica, which [`read_load`] helps to choose. [`verify`] compares all replicas.
+//! [`partial_blocks`] spares an unaligned write the read of a block that was just written.
 
 pub(crate) mod backlog;
 pub(crate) mod credits;
 pub(crate) mod flush;
 pub(crate) mod flush_pattern;
 pub(crate) mod op;
+pub(crate) mod partial_blocks;
 pub(crate) mod parts;
 pub(crate) mod range_lock;
 pub(crate) mod read_load;

@@ -126,16 +126,22 @@ impl Op {
         self.owner != Owner::Repair && (self.owner != Owner::Flatten || self.lock.exclusive)
     }
 
-    /// Returns the blocks that this write covers only in part, and expects [`merge_edge`](Self::merge_edge)
-    /// for each. Replicas store whole blocks, so such a write is a read-modify-write under the range lock.
-    pub fn begin_merge(&mut self) -> [Option<(Edge, u32)>; 2] {
+    /// Returns the blocks that the operation covers only in part.
+    pub fn partial_blocks(&self) -> [Option<(Edge, u32)>; 2] {
         let head = self.piece.head();
         let tail = self.piece.tail();
         let range = self.piece.range;
-        let first = (head != 0 || range.count == 1).then_some((Edge::First, range.first));
+        let first = (head != 0 || (tail != 0 && range.count == 1)).then_some((Edge::First, range.first));
         let last = (tail != 0 && range.count > 1).then_some((Edge::Last, range.end() - 1));
-        self.outstanding = [first, last].iter().flatten().count();
         [first, last]
+    }
+
+    /// Returns the [partial blocks](Self::partial_blocks) of this write, and expects [`merge_edge`](Self::merge_edge)
+    /// for each. Replicas store whole blocks, so such a write is a read-modify-write under the range lock.
+    pub fn begin_merge(&mut self) -> [Option<(Edge, u32)>; 2] {
+        let blocks = self.partial_blocks();
+        self.outstanding = blocks.iter().flatten().count();
+        blocks
     }
 
     /// Stores the old contents of an edge block, and completes the payload once all edges have arrived.

@@ -29,6 +29,7 @@ use crate::event::{CloseReason, Effect, Event, Leases};
 use crate::io::backlog::Backlog;
 use crate::io::credits::Credits;
 use crate::io::flush::Flusher;
+use crate::io::partial_blocks::PartialBlocks;
 use crate::io::reads::Reads;
 use crate::io::requests::Requests;
 use crate::io::window::WriteWindow;
@@ -70,6 +71,7 @@ pub struct Session {
     backlog: Backlog,
     window: WriteWindow,
     reads: Reads,
+    partial_blocks: PartialBlocks,
     credits: Credits,
     /// Paces the block status queries of zero writes.
     zero_scans: ScanBudget,
@@ -106,6 +108,7 @@ impl Session {
             backlog: Backlog::default(),
             window: WriteWindow::new(cx.epoch, cx.attached.views.head),
             reads: Reads::default(),
+            partial_blocks: PartialBlocks::default(),
             credits: Credits::default(),
             zero_scans: ScanBudget::default(),
             flusher: Flusher::default(),

@@ -2,7 +2,7 @@
 //!
 //! | operation | stages after the range lock |
 //! | --- | --- |
-//! | write, zero | read the edge blocks if unaligned, wait for the links, a seal or a comparison, reserve space, send |
+//! | write, zero | get the edge blocks if unaligned, wait for the links, a seal or a comparison, reserve space, send |
 //! | zero that may take space | first map the range, and wait for the leases instead if it reads as zeroes |
 //! | read | fetch, wait for overlapping writes and for the leases |
 //! | map | query one replica, then the parents, then wait like a read |
@@ -16,7 +16,7 @@ use crate::context::Phase;
 use crate::index::{DriveIx, OpId, SlotSet};
 use crate::io::credits::{ProbeOutcome, ProbeResponse};
 use crate::io::op::{OpKind, OpResult, Output, Owner};
-use crate::io::parts::{FetchKind, Part, covers};
+use crate::io::parts::{Edge, FetchKind, Part, covers};
 use crate::io::reads::Fetch;
 use crate::io::split::{Piece, PieceKind};
 use crate::io::verify::{Hashes, Verdict};
@@ -68,7 +68,7 @@ impl Session {
         match op.kind {
             OpKind::Write(_) if piece.head() != 0 || piece.tail() != 0 => {
                 for (edge, block) in op.begin_merge().into_iter().flatten() {
-                    self.fetch(id, FetchKind::Edge(edge), BlockRange::new(block, 1));
+                    self.get_edge(id, edge, BlockRange::new(block, 1));
                 }
             }
             OpKind::Zero if zeroes::checks_status(&self.cx, &self.window, op) => {
@@ -88,6 +88,24 @@ impl Session {
                 }
             }
             OpKind::Repair(repair) => self.fetch(id, repair.fetch_kind(), piece.range),
+        }
+    }
+
+    /// Gets the old contents of a block that a write covers only in part.
+    fn get_edge(&mut self, id: OpId, edge: Edge, block: BlockRange) {
+        let op = &self.requests[id];
+        // A shrink must see what the replicas have.
+        match op.request().and_then(|_| self.partial_blocks.get(op.piece.chunk, block)) {
+            Some(kept) => self.merge_edge(id, edge, Some(kept)),
+            None => self.fetch(id, FetchKind::Edge(edge), block),
+        }
+    }
+
+    fn merge_edge(&mut self, id: OpId, edge: Edge, old: Option<Part>) {
+        match self.requests[id].merge_edge(edge, old) {
+            Some(Ok(())) => self.send_op(id),
+            Some(Err(error)) => self.end_op(id, Err(error)),
+            None => {}
         }
     }
 
@@ -124,6 +142,7 @@ impl Session {
         if let Some(parents) = &mut self.parents {
             parents.wrote(chunk, range);
         }
+        self.partial_blocks.forget(chunk, range);
 
         // The generation is chosen only now, so that a write that waited for a seal stays out of its snapshot.
         let write = NewWrite { chunk, range, generation: self.cx.generation, payload };
@@ -179,11 +198,7 @@ impl Session {
             {
                 self.end_op(id, Ok(Output::Written(0)));
             }
-            FetchKind::Edge(edge) => match self.requests[id].merge_edge(edge, parts.pop()) {
-                Some(Ok(())) => self.send_op(id),
-                Some(Err(error)) => self.end_op(id, Err(error)),
-                None => {}
-            },
+            FetchKind::Edge(edge) => self.merge_edge(id, edge, parts.pop()),
             FetchKind::Repair(..) => {
                 if !self.repair_of(id).send(&mut self.cx, id, parts.pop()) {
                     self.repair_ended(id, false);

@@ -178,6 +178,7 @@ impl Session {
 
         self.requests.fail_all(&mut self.cx);
         self.reads = Default::default();
+        self.partial_blocks = Default::default();
         self.backlog.clear();
         self.credits.clear();
         self.parents.iter_mut().for_each(|parents| *parents = Default::default());

@@ -79,6 +79,7 @@ impl Session {
             Settled::Unchanged => false,
             Settled::Progressed(op) => {
                 if let Some(op) = op {
+                    self.partial_blocks.keep(&self.requests[op]);
                     self.end_op(op, Ok(Output::Written(seq)));
                 }
                 true

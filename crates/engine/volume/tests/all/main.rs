@@ -17,6 +17,7 @@ mod growth;
 mod io;
 mod lifecycle;
 mod membership;
+mod partial_blocks;
 mod random_walk;
 mod reconciliation;
 mod seals;
