@@ -270,10 +270,15 @@ fn marker(offset: u64) -> Vec<u8> {
 
 /// Returns the arguments for mkfs. It must overwrite its own remains, and must not discard the markers.
 fn mkfs_arguments(file_system: FileSystem, options: &str) -> Vec<String> {
+    // mkfs.xfs refuses a second sector size, and one that exceeds the block size.
+    let sets_sizes =
+        |word: &str| word.starts_with("-s") || word.starts_with("-b") || word.contains("sectsize=");
     let mut arguments: Vec<String> = match file_system {
         // A small volume would get blocks of 1 KiB, and keep them when it grows. Pods cannot use reserved blocks.
         FileSystem::Ext4 => "-q -F -b 4096 -m 0 -E nodiscard",
-        FileSystem::Xfs => "-q -f -K",
+        FileSystem::Xfs if options.split_whitespace().any(sets_sizes) => "-q -f -K",
+        // Only ublk can announce 4 KiB physical blocks. With sectors of 512 bytes, the log would write parts of blocks.
+        FileSystem::Xfs => "-q -f -K -s size=4096",
     }
     .split(' ')
     .map(String::from)
@@ -290,6 +295,15 @@ fn mkfs_arguments(file_system: FileSystem, options: &str) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn xfs_gets_sectors_of_4_kib_unless_the_options_choose_sizes() {
+        let arguments = |options| mkfs_arguments(FileSystem::Xfs, options).join(" ");
+        assert_eq!(arguments("-L data"), "-q -f -K -s size=4096 -L data");
+        for options in ["-s size=512", "-ssize=512", "-b size=1024", "-d agcount=4,sectsize=512"] {
+            assert_eq!(arguments(options), format!("-q -f -K {options}"));
+        }
+    }
 
     #[test]
     fn extended_options_do_not_enable_discard() {
