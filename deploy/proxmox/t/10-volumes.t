@@ -117,4 +117,16 @@ subtest 'export and import' => sub {
     is_deeply(volids(106), [], 'leaves no volume');
 };
 
+subtest 'a new disk gets a copy on the node that allocates it' => sub {
+    local $SCFG->{'blockd-copies'} = 1;
+    for my $node (3, 3, 2, 1) {
+        on_node($node);
+        my $volname = alloc(107);
+        my @nodes = map { $_->{node} } ctl("volume show $volname")->{placement}->@*;
+        is_deeply(\@nodes, ["n$node"], "on node $node");
+    }
+    local @PVE::Storage::Custom::Blockd::Blockctl::NODE_OPTIONS = ('--host=absent');
+    ok(alloc(107), 'blockd need not answer on this node');
+};
+
 done_testing();

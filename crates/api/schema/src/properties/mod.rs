@@ -294,6 +294,7 @@ properties! {
         owners: &[Volume],
     }
     /// Once a guest has stayed on a host for this long, one copy of each chunk moves there, so that reads are local.
+    /// Unless something sets it, it is 6h for the disks of Proxmox VE and for Kubernetes claims.
     FollowAfter = "follow_after" {
         syntax: Syntax::Duration(1000..=FOLLOW_MAX_MS),
         values: "a duration from 1s to 24h, such as 15m, or none",

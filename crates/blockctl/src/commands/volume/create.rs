@@ -46,7 +46,7 @@ struct ReplicaOptions {
     /// Fail writes instead of blocking them while too few copies are in sync.
     #[arg(long)]
     fail_when_degraded: bool,
-    /// Prefer this host for the first copy of each chunk.
+    /// Put one copy on this host, as far as its space allows.
     #[arg(long, value_name = "HOST")]
     near: Option<String>,
     /// Return without waiting for the copies to be created on the drives.

@@ -50,6 +50,7 @@ impl Core {
             .collect()
     }
 
+    /// Places new chunks. As many as fit on the node `prefer` when they are full get a replica there.
     pub(crate) fn plan(
         &self,
         state: &MetaState,
@@ -59,8 +60,15 @@ impl Core {
         prefer: Option<NodeId>,
         destination: &Destination,
     ) -> Result<Plan, AdminRefusal> {
+        let room = prefer.map_or(u64::MAX, |node| self.room_for_guest(state, node, destination));
         self.place_new(state, class, chunks, destination, |placer| {
-            placer.plan(class.copies(), chunks, 1 << chunk_shift, prefer)
+            // A test of a host, and a claim that is confined to hosts with a copy, need a replica there in any case.
+            let first = u32::try_from(room >> chunk_shift).unwrap_or(u32::MAX).max(1).min(chunks);
+            let mut plan = placer.plan(class.copies(), first, 1 << chunk_shift, prefer)?;
+            if first < chunks {
+                plan.append(placer.plan(class.copies(), chunks - first, 1 << chunk_shift, None)?);
+            }
+            Ok(plan)
         })
     }
 }

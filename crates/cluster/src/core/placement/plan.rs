@@ -17,6 +17,14 @@ proto::impl_message!(plan: Plan {
 });
 
 impl Plan {
+    /// Adds the chunks of `other`. If there are too many groups to number, some of those chunks share other groups.
+    pub(crate) fn append(&mut self, other: Plan) {
+        let first = u16::try_from(self.groups.len()).unwrap_or(u16::MAX);
+        let room = u16::MAX - first;
+        self.groups.extend(other.groups.into_iter().take(room.into()));
+        self.chunks.extend(other.chunks.into_iter().map(|n| n.checked_rem(room).map_or(n, |n| first + n)));
+    }
+
     fn to_runs(&self) -> PlanRuns {
         let groups = self.groups.iter().map(|drives| DriveGroup { drives: drives.clone() }).collect();
         // The limit on a run keeps a short, damaged entry from taking much memory.

@@ -26,7 +26,7 @@ use schema::rows::Placement;
 use std::collections::BTreeMap;
 
 /// The part of a drive below `full_percent` that jobs leave to guests.
-const GUEST_MARGIN_PERCENT: u64 = 5;
+pub(super) const GUEST_MARGIN_PERCENT: u64 = 5;
 
 /// Bytes on each drive.
 type Amounts = BTreeMap<DriveId, u64>;

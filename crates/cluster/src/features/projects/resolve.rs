@@ -15,15 +15,21 @@ use proto::text::format_date;
 use proto::{NodeId, SortedSet, Span, VolumeId};
 use schema::catalog::property::PRESETS;
 use schema::catalog::{CatalogRefusal, Config, Layers, OFF, ON, Source};
+use schema::claim;
 use schema::properties::{Edits, Inheritance, Properties, Property, Value};
 use schema::refusal::{AdminRefusal, KeyRefusal};
 use schema::rows::{Definition, Owner, Placement};
+use schema::selector::PVE_GUEST;
 use schema::v1::{self, FailureDomain};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The properties that say when a write completes.
 const WRITE_RULES: [Property; 3] = [Property::MinInSync, Property::WriteThrough, Property::FailWhenDegraded];
+
+/// The default of `follow_after` for Proxmox VE and Kubernetes, in milliseconds. It outlasts a reboot and most
+/// maintenance, because following may copy the whole volume.
+static FOLLOW_AFTER_DEFAULT: Value = Value::Number(6 * 3_600_000);
 
 /// Looks up a project by name.
 pub fn project<'a>(state: &'a MetaState, name: &str) -> Option<&'a Definition> {
@@ -79,7 +85,17 @@ pub fn followed_guest(state: &MetaState, volume: VolumeId) -> Option<(NodeId, Sp
 
 /// Returns the volume's `follow_after`, unless that is off.
 pub fn follow_after(state: &MetaState, volume: VolumeId) -> Option<Span> {
-    layers_of(state, volume).number(Property::FollowAfter).map(|(wait_ms, _)| Span::millis(wait_ms))
+    let layers = layers_of(state, volume);
+    let (value, _) = layers.get(Property::FollowAfter).unwrap_or_else(|| default_follow_after(state, volume));
+    value.number().map(Span::millis)
+}
+
+/// Only the disks of Proxmox VE's guests and the volumes of Kubernetes claims follow by default. Other clients often
+/// attach a volume from a host on which no guest runs.
+fn default_follow_after(state: &MetaState, volume: VolumeId) -> (&'static Value, Source) {
+    let has_guest = catalog_entry(state, volume)
+        .is_some_and(|entry| [PVE_GUEST, claim::NAME].into_iter().any(|key| entry.labels.contains_key(key)));
+    (if has_guest { &FOLLOW_AFTER_DEFAULT } else { &Value::None }, Source::Default)
 }
 
 /// Returns the volumes outside the trash that expire, each with its deadline in uptime.
@@ -294,7 +310,8 @@ pub fn property_views(state: &MetaState, volume: VolumeId) -> Vec<v1::PropertyVa
     let shown = Property::all()
         .filter(|property| property.applies_to(Owner::Class) || entry.local.contains_key(property));
     let current = shown.filter(|property| !property.is_initial()).map(|property| {
-        let mut view = match layers.get(property) {
+        let follows = || (property == Property::FollowAfter).then(|| default_follow_after(state, volume));
+        let mut view = match layers.get(property).or_else(follows) {
             Some((value, source)) => property_view(property.key(), property.format(value), &source),
             None => property_view(
                 property.key(),

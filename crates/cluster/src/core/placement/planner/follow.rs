@@ -1,13 +1,14 @@
 //! Moves one replica of each chunk to the node of the volume's guest, so that reads do not cross the network.
 //!
-//! A volume asks for this with the property `follow_after`. This module times how long each guest has stayed, and
-//! starts *rounds* of moves. `loads.rs` chooses the moves, and they are carried out like those of a balance job.
-//! See `docs/decisions/0089-following-the-guest.md`.
+//! The property `follow_after` turns this on. This module times how long each guest has stayed, and starts *rounds* of
+//! moves. `loads.rs` chooses the moves, and they are carried out like those of a balance job. See
+//! `docs/decisions/0089-following-the-guest.md` and `docs/decisions/0131-a-local-copy.md`.
 //!
 //! # Invariants
 //!
 //! - A round starts only when no other replica is moving, and all drives have reported the effect of the last round.
 //! - A volume whose round has achieved nothing waits for `follow_after` again.
+//! - No wait runs while a node is in maintenance, and all waits start again when a node goes down or returns.
 
 use crate::core::leader::Core;
 use crate::core::placement::planner::balance::check_interval;
@@ -16,7 +17,7 @@ use crate::state::MetaState;
 use proto::text::format_ms;
 use proto::{BranchId, NodeId, Span, Time, VolumeId};
 use schema::v1;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The leader's state for following guests.
 #[derive(Debug, Default)]
@@ -24,6 +25,8 @@ pub(crate) struct Follow {
     /// The volumes that have `follow_after`, and that this leader has seen attached.
     stays: BTreeMap<VolumeId, Stay>,
     next_check: Time,
+    /// The nodes that were down at the last check.
+    down: BTreeSet<NodeId>,
     /// A round has started, and the drives' reports may not show its effect yet.
     in_round: bool,
 }
@@ -42,7 +45,7 @@ impl Follow {
 #[derive(Debug)]
 struct Stay {
     node: NodeId,
-    /// When this leader first saw the guest there, or when the volume's last round was found to have failed.
+    /// When this leader first saw the guest there, or when the wait last started again.
     since: Time,
     /// The number of chunks without a replica on the node when the volume's last round started.
     remote_before_round: Option<u32>,
@@ -51,8 +54,13 @@ struct Stay {
 }
 
 const OTHER_WORK: &str = "waiting until all drives are up and other moves and resyncs have finished";
+const MAINTENANCE: &str = "paused while a host is in maintenance";
 const FULL_DRIVE: &str = "paused while a drive of the cluster is almost full";
 const NO_TARGET: &str = "the host has no drive for this volume; each lacks free space, or is draining, slow or outside its pool and zones";
+
+fn has_maintenance(state: &MetaState) -> bool {
+    state.nodes().keys().any(|node| state.in_maintenance(*node))
+}
 
 /// Returns the volume's own branches that its guest reads. After a rollback, older branches hold most of the data.
 fn branches_read(state: &MetaState, volume: VolumeId) -> Vec<BranchId> {
@@ -80,6 +88,7 @@ impl Core {
             return;
         }
         self.planner.follow.next_check = self.now + check_interval(state);
+        self.restart_waits_if_displaced(state);
         let due = self.update_stays(state);
         if due.is_empty() && !self.planner.follow.in_round {
             return;
@@ -90,6 +99,16 @@ impl Core {
                 self.planner.follow.stays.values_mut().for_each(|stay| stay.obstacle = Some(reason));
             }
         }
+    }
+
+    /// Guests leave a node for its maintenance or outage, and usually return afterwards. The time elsewhere must not count.
+    fn restart_waits_if_displaced(&mut self, state: &MetaState) {
+        let follow = &mut self.planner.follow;
+        let down = BTreeSet::from_iter(state.nodes().keys().copied().filter(|node| state.node_down(*node)));
+        if has_maintenance(state) || down != follow.down {
+            follow.stays.values_mut().for_each(|stay| stay.since = self.now);
+        }
+        follow.down = down;
     }
 
     /// Notes where the guests are. Returns the volumes that are due to move, each with its number of remote chunks.
@@ -173,6 +192,7 @@ impl Core {
         let stayed = stay.map_or(Span(0), |stay| self.now.since(stay.since));
         view.waiting = match wait.as_millis().saturating_sub(stayed.as_millis()) {
             _ if view.local_chunks == view.chunks => String::new(),
+            _ if has_maintenance(state) => MAINTENANCE.to_owned(),
             0 if stay.is_some_and(|stay| stay.remote_before_round.is_some())
                 && self.planner.follow.in_round =>
             {

@@ -22,11 +22,13 @@
 //! replicas hold little data (`docs/decisions/0100-empty-chunks.md`).
 
 use crate::core::branches::chunks::is_healthy;
+use crate::core::commands::total;
 use crate::core::leader::Core;
 use crate::core::placement::planner::balance::ReplicaMove;
 use crate::core::placement::planner::placement::Candidate;
 use crate::core::placement::planner::relocate::placer_in;
 use crate::core::placement::pools::speed::Destination;
+use crate::core::placement::reservations::GUEST_MARGIN_PERCENT;
 use crate::core::placement::sizes::share;
 use crate::state::MetaState;
 use proto::control::{LARGEST_REPLICAS_MAX, ReplicaSize};
@@ -47,9 +49,12 @@ const START_MARGIN: u64 = 10 * PERCENT;
 /// Replicas may leave their copysets from a drive that is this close to `full_percent`. With the default thresholds,
 /// that is before the drive raises a warning.
 const NEARLY_FULL: u64 = 20 * PERCENT;
-/// A move towards a guest or for latency leaves its target this far below `full_percent`. It exceeds `NEARLY_FULL`, so
-/// that a replica that had to leave for space does not return at once.
+/// A move for latency leaves its target this far below `full_percent`. It exceeds `NEARLY_FULL`, so that a replica that
+/// had to leave for space does not return at once.
 const HEADROOM: u64 = 30 * PERCENT;
+/// Like `HEADROOM`, for the replicas that a drive gets because their guest is on its node. With the default thresholds,
+/// it admits the 69 percent for which a cluster of seven hosts is planned.
+const GUEST_HEADROOM: u64 = 25 * PERCENT;
 /// The maximum number of moves in a batch.
 const BATCH_MOVES_MAX: usize = 2048;
 /// A batch copies at most this percentage of the least space that any drive has left for guests. Moves for space wait
@@ -365,6 +370,7 @@ impl<'a> Loads<'a> {
         let copies = state.branches()[&branch].class.copies();
         let destination = state.destination(state.branches()[&branch].volume);
         let placement = &destination.placement;
+        let limit = self.service.fill_limit_for_guests(state, node, &placement.pool);
         let is_remote =
             |config: &Configuration| config.members.iter().all(|member| member.location.node != node);
         for (chunk, config) in chunks.matching(|config| is_healthy(config, copies) && is_remote(config)) {
@@ -377,7 +383,7 @@ impl<'a> Loads<'a> {
             }
             let bytes =
                 locations().map(|at| self.drives[&at.drive].size_of(state, branch, chunk)).max().unwrap_or(0);
-            let Some(target) = self.target_on(node, &destination, bytes) else { return false };
+            let Some(target) = self.target_on(node, &destination, bytes, limit) else { return false };
             let entry = self.sets.entry((placement.clone(), copies));
             let sets = &*entry.or_insert_with(|| copysets(state, &self.drives, placement, copies));
             // Unlike the fullest drive, the newest replica is the same choice for adjacent chunks, which stay together.
@@ -391,8 +397,9 @@ impl<'a> Loads<'a> {
         true
     }
 
-    /// Returns the node's emptiest drive that can take `bytes` for a guest, beside the space that jobs have reserved.
-    fn target_on(&self, node: NodeId, destination: &Destination, bytes: u64) -> Option<Load<'a>> {
+    /// Returns the node's emptiest drive that stays within the fill level `limit` with `bytes` more, beside the space that
+    /// jobs have reserved.
+    fn target_on(&self, node: NodeId, destination: &Destination, bytes: u64, limit: u64) -> Option<Load<'a>> {
         let Destination { placement, avoided } = destination;
         let fill =
             |load: &Load| load.fill_with(bytes.saturating_add(self.service.granted(self.state, load.drive)));
@@ -402,7 +409,7 @@ impl<'a> Loads<'a> {
             .filter(|load| {
                 load.node == node && load.accepts_replicas && self.state.allows(placement, load.drive)
             })
-            .filter(|load| fill(load) + HEADROOM <= self.full && !avoided.contains(&load.drive))
+            .filter(|load| fill(load) <= limit && !avoided.contains(&load.drive))
             .min_by_key(|load| (fill(load), load.replicas))
     }
 
@@ -423,6 +430,45 @@ impl<'a> Loads<'a> {
         self.batch_bytes = self.batch_bytes.and_then(|left| left.checked_sub(copied));
         self.taken.insert((chosen.branch, chosen.chunk));
         self.chosen.push(chosen);
+    }
+}
+
+impl Core {
+    /// Returns the fill level up to which the node's drives in `pool` take replicas for the sake of local guests. Above
+    /// it, they keep their share of the space that the rebuild of any other node would need.
+    fn fill_limit_for_guests(&self, state: &MetaState, node: NodeId, pool: &str) -> u64 {
+        let mut nodes: BTreeMap<NodeId, (u64, u64)> = BTreeMap::new();
+        for (drive, row) in state.drives() {
+            if state.is_in_service(row) && state.pool_of(*drive) == pool {
+                let (capacity, used) = self.space(state, *drive);
+                let sums = nodes.entry(row.node).or_default();
+                *sums = (sums.0.saturating_add(capacity), sums.1.saturating_add(used));
+            }
+        }
+        let whole = total(nodes.values().map(|(capacity, _)| *capacity));
+        nodes.remove(&node);
+        let rise =
+            |(capacity, used): &(u64, u64)| share(*used, 100 * PERCENT, whole.saturating_sub(*capacity));
+        let for_rebuild = nodes.values().map(rise).max().unwrap_or(0);
+        let headroom = GUEST_HEADROOM.max(for_rebuild.saturating_add(GUEST_MARGIN_PERCENT * PERCENT));
+        (state.settings().full_percent * PERCENT).saturating_sub(headroom)
+    }
+
+    /// Returns the bytes that the node can still take for a new volume of a local guest.
+    pub(crate) fn room_for_guest(&self, state: &MetaState, node: NodeId, destination: &Destination) -> u64 {
+        let Destination { placement, avoided } = destination;
+        let limit = self.fill_limit_for_guests(state, node, &placement.pool);
+        let drives = state.drives().iter().filter(|(drive, row)| {
+            let is_usable =
+                state.is_in_service(row) && !state.drive_down(**drive) && !avoided.contains(drive);
+            row.node == node && is_usable && state.allows(placement, **drive)
+        });
+        total(drives.map(|(drive, _)| {
+            let (capacity, used) = self.space(state, *drive);
+            share(capacity, limit, 100 * PERCENT)
+                .saturating_sub(used)
+                .saturating_sub(self.granted(state, *drive))
+        }))
     }
 }
 

@@ -30,7 +30,7 @@ use List::Util qw(max min);
 use POSIX qw(ceil);
 
 use PVE::Storage::Custom::Blockd::Access;
-use PVE::Storage::Custom::Blockd::Blockctl qw(blockctl is_outage);
+use PVE::Storage::Custom::Blockd::Blockctl qw(blockctl is_outage local_node);
 use PVE::Storage::Custom::Blockd::Caller;
 use PVE::Storage::Custom::Blockd::Device;
 use PVE::Storage::Custom::Blockd::Guests;
@@ -405,6 +405,9 @@ sub alloc_image($class, $storeid, $scfg, $vmid, $format, $volname, $kib, @) {
     die "unsupported format '$format' - blockd volumes are raw\n" if $format ne 'raw';
     my @options = (size_option($kib * 1024), volume_options($scfg));
     push @options, PVE::Storage::Custom::Blockd::Labels::options_for_empty();
+    # Proxmox VE allocates a disk on the node of its guest. A local copy is only a preference, so
+    # the disk is also created while blockd restarts here.
+    push @options, map { "--near=$_->{name}" } eval { local_node() };
     my $command = sub($name) { ("create volume $name", [qw(volume create), $name, @options]) };
     return create_named($storeid, $scfg, $vmid, $volname, $command);
 }
