@@ -15,6 +15,7 @@
 //! | `properties` | the checks, one file per property |
 //! | `directed` | a small scenario for each seeded bug, which proves that the checks detect a broken rule |
 //! | `costs` | counts what each operation costs, by size, data, history and number of volumes |
+//! | `site` | seven hosts on modelled links, drives and processors, for latencies and speeds in simulated time |
 //! | `schedules` | a second world without data, which runs plans and lifecycle rules for days |
 //!
 //! Adding, removing or reordering an RNG draw changes the run of every seed. `sim --fingerprints` shows whether a
@@ -32,6 +33,7 @@ mod rng;
 pub mod run;
 mod scenario;
 pub mod schedules;
+pub mod site;
 mod workload;
 mod world;
 

@@ -3,6 +3,7 @@
 mod bugs;
 mod costs;
 mod schedules;
+mod site;
 
 use clap::{Parser, ValueEnum};
 use proto::bugs::Bug;
@@ -112,6 +113,9 @@ pub struct Cli {
     /// Print the cost of each operation instead, and check how it grows. --seed selects one of the 12 clusters
     #[arg(long, conflicts_with_all = ["schedules", "seeds", "from", "fingerprints", "bugs_mode", "bug", "scenario", "nodes", "focus", "shards", "watch"])]
     costs: bool,
+    /// Print the latencies and speeds of a site in simulated time instead. --seed selects one row, counted from 0
+    #[arg(long, conflicts_with_all = ["costs", "schedules", "seeds", "from", "fingerprints", "bugs_mode", "bug", "scenario", "nodes", "focus", "shards", "watch", "steps"])]
+    site: bool,
     /// Print every step
     #[arg(long)]
     steps: bool,
@@ -124,6 +128,8 @@ pub struct Cli {
     /// Continue after a seed fails
     #[arg(long)]
     keep_going: bool,
+    #[command(flatten)]
+    hardware: site::HardwareOptions,
 }
 
 impl Cli {
@@ -132,6 +138,7 @@ impl Cli {
         sim::run::catch_assertions();
         let passed = match (self.bugs_mode, self.seed) {
             _ if self.costs => self.run_costs(),
+            _ if self.site => self.run_site(),
             _ if self.schedules => self.run_schedules(),
             (None, Some(seed)) => self.run_one(seed),
             (None, None) if self.fingerprints => self.fingerprints(),

@@ -8,7 +8,7 @@
 //! been restarted.
 
 pub mod describe;
-mod queue;
+pub mod queue;
 mod setup;
 mod trace;
 
