@@ -9,7 +9,8 @@
 //! # Invariants
 //!
 //! - Requests are sent in order, except that lease requests and pings overtake the queue.
-//! - Replies are sent in order, except that all others overtake queued read data. Batching never reorders
+//! - Replies are sent in order, except that all others overtake queued read data, and small reads overtake large
+//!   ones. Batching never reorders
 //!   acknowledgements relative to other replies.
 
 use super::probe::Probe;

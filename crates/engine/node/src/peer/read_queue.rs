@@ -5,6 +5,9 @@
 //! reads start in an order that gives each branch the same number of bytes. Reads in the stores are counted per
 //! drive, so that a drive that hangs does not hold up the others.
 //!
+//! Small reads have a [`Lane`] of their own at each of these stages, so they overtake the bulk reads of their own branch
+//! too. Reads need no order: drives complete them in any, and the session orders each against its writes.
+//!
 //! The requester cannot tell a read that waits here from one that a drive has lost. It is therefore sent
 //! `Reply::Queued` regularly, unless the read waits for a drive that makes no progress.
 
@@ -12,8 +15,10 @@ use proto::limits::{BLOCK, RESPONSE_TIMEOUT};
 use proto::message::{Reply, ReplyFrame, Request, RequestFrame};
 use proto::{BranchId, DriveId, Map, Span, Time};
 use std::collections::{BTreeMap, VecDeque};
+use volume::{Lane, Lanes};
 
 /// A read starts only while the waiting data and the reads in its drive's store add up to fewer bytes than this.
+/// Each lane is counted separately.
 const READ_AHEAD: usize = 4 << 20;
 /// The interval between two `Queued` replies for one read.
 const NOTIFY_INTERVAL: Span = Span::millis(500);
@@ -22,7 +27,7 @@ const HELD_MAX: usize = 1 << 18;
 
 const _: () = assert!(3 * NOTIFY_INTERVAL.0 < RESPONSE_TIMEOUT.0);
 
-/// The held reads of one branch on one drive.
+/// The held reads of one branch on one drive, in one lane.
 struct Flow {
     requests: VecDeque<Box<RequestFrame>>,
     /// The value of `ReadQueue::clock` at which the first request is due.
@@ -32,6 +37,7 @@ struct Flow {
 /// A read that is in a store.
 struct Started {
     drive: DriveId,
+    lane: Lane,
     bytes: usize,
     at: Time,
 }
@@ -39,14 +45,15 @@ struct Started {
 /// The reads that are in the store of one drive.
 struct DriveReads {
     count: usize,
-    bytes: usize,
+    /// By lane.
+    bytes: [usize; 2],
     /// When a read last completed, or when the first one started.
     progress_at: Time,
 }
 
 #[derive(Default)]
 pub(super) struct ReadQueue {
-    flows: BTreeMap<(BranchId, DriveId), Flow>,
+    flows: BTreeMap<(BranchId, DriveId, Lane), Flow>,
     /// The number of requests in `flows`.
     held: usize,
     /// The virtual time of fair queueing: the bytes that a flow would have started if it had always had requests.
@@ -54,14 +61,19 @@ pub(super) struct ReadQueue {
     /// By token.
     started: Map<u64, Started>,
     drives: Map<DriveId, DriveReads>,
-    replies: VecDeque<ReplyFrame>,
-    reply_bytes: usize,
+    replies: Lanes<ReplyFrame>,
+    /// By lane.
+    reply_bytes: [usize; 2],
     /// When the waiting reads were last announced, or when the first one began to wait.
     notified_at: Time,
 }
 
 fn requested_bytes(frame: &RequestFrame) -> usize {
     if let Request::Read { range, .. } = frame.request { range.count as usize * BLOCK } else { 0 }
+}
+
+fn lane_of(frame: &RequestFrame) -> Lane {
+    Lane::of(requested_bytes(frame) as u64)
 }
 
 fn payload_bytes(frame: &ReplyFrame) -> usize {
@@ -76,21 +88,22 @@ impl ReadQueue {
 
     /// Takes a new read request. Returns it if it may be served now, and holds it otherwise.
     pub fn admit(&mut self, now: Time, frame: Box<RequestFrame>) -> Option<Box<RequestFrame>> {
-        if self.held == 0 && self.may_start(frame.scope.drive) {
+        let lane = lane_of(&frame);
+        if self.held == 0 && self.may_start(frame.scope.drive, lane) {
             self.start(now, &frame);
             return Some(frame);
         }
         self.begin_waiting(now);
         self.held += 1;
         let due = self.clock + requested_bytes(&frame);
-        let flow = self.flows.entry((frame.scope.branch, frame.scope.drive));
+        let flow = self.flows.entry((frame.scope.branch, frame.scope.drive, lane));
         flow.or_insert(Flow { requests: VecDeque::new(), due }).requests.push_back(frame);
         None
     }
 
     /// Takes the next held read that may be served.
     pub fn release(&mut self, now: Time) -> Option<Box<RequestFrame>> {
-        let ready = self.flows.iter().filter(|((_, drive), _)| self.may_start(*drive));
+        let ready = self.flows.iter().filter(|((_, drive, lane), _)| self.may_start(*drive, *lane));
         let key = *ready.min_by_key(|(_, flow)| flow.due)?.0;
         let flow = self.flows.get_mut(&key)?;
         let frame = flow.requests.pop_front()?;
@@ -107,8 +120,9 @@ impl ReadQueue {
         Some(frame)
     }
 
-    fn may_start(&self, drive: DriveId) -> bool {
-        self.reply_bytes + self.drives.get(&drive).map_or(0, |reads| reads.bytes) < READ_AHEAD
+    fn may_start(&self, drive: DriveId, lane: Lane) -> bool {
+        let in_store = self.drives.get(&drive).map_or(0, |reads| reads.bytes[lane as usize]);
+        self.reply_bytes[lane as usize] + in_store < READ_AHEAD
     }
 
     fn start(&mut self, now: Time, frame: &RequestFrame) {
@@ -116,17 +130,21 @@ impl ReadQueue {
         self.finish(now, frame.token);
         let drive = frame.scope.drive;
         let bytes = requested_bytes(frame);
-        self.started.insert(frame.token, Started { drive, bytes, at: now });
-        let reads = self.drives.entry(drive).or_insert(DriveReads { count: 0, bytes: 0, progress_at: now });
+        let lane = lane_of(frame);
+        self.started.insert(frame.token, Started { drive, lane, bytes, at: now });
+        let reads =
+            self.drives.entry(drive).or_insert(DriveReads { count: 0, bytes: [0; 2], progress_at: now });
         reads.count += 1;
-        reads.bytes += bytes;
+        reads.bytes[lane as usize] += bytes;
     }
 
     /// Stops counting the read with this token, if there is one, because its store has responded.
     pub fn finish(&mut self, now: Time, token: u64) {
-        let Some(Started { drive, bytes, .. }) = self.started.remove(&token) else { return };
+        let Some(Started { drive, lane, bytes, .. }) = self.started.remove(&token) else { return };
         let reads = self.drives.get_mut(&drive).expect("the read was counted");
-        *reads = DriveReads { count: reads.count - 1, bytes: reads.bytes - bytes, progress_at: now };
+        reads.count -= 1;
+        reads.bytes[lane as usize] -= bytes;
+        reads.progress_at = now;
         if reads.count == 0 {
             self.drives.remove(&drive);
         }
@@ -142,13 +160,16 @@ impl ReadQueue {
 
     pub fn push_reply(&mut self, now: Time, frame: ReplyFrame) {
         self.begin_waiting(now);
-        self.reply_bytes += payload_bytes(&frame);
-        self.replies.push_back(frame);
+        let bytes = payload_bytes(&frame);
+        let lane = Lane::of(bytes as u64);
+        self.reply_bytes[lane as usize] += bytes;
+        self.replies.push(lane, frame, bytes);
     }
 
     pub fn pop_reply(&mut self) -> Option<ReplyFrame> {
-        let frame = self.replies.pop_front()?;
-        self.reply_bytes -= payload_bytes(&frame);
+        let frame = self.replies.pop()?;
+        let bytes = payload_bytes(&frame);
+        self.reply_bytes[Lane::of(bytes as u64) as usize] -= bytes;
         Some(frame)
     }
 
@@ -169,7 +190,7 @@ impl ReadQueue {
         let stalled = |drive| {
             self.drives.get(drive).is_some_and(|reads| now.since(reads.progress_at) >= NOTIFY_INTERVAL)
         };
-        let flows = self.flows.iter().filter(|((_, drive), _)| !stalled(drive));
+        let flows = self.flows.iter().filter(|((_, drive, _), _)| !stalled(drive));
         let held =
             flows.flat_map(|(_, flow)| &flow.requests).map(|f| (f.token, f.scope.branch, f.scope.drive));
         let waiting = held.chain(self.replies.iter().map(|f| (f.token, f.branch, f.drive)));
@@ -232,12 +253,24 @@ mod tests {
     }
 
     #[test]
-    fn small_read_of_another_branch_goes_first() {
+    fn small_read_does_not_wait_for_the_bulk_reads_of_any_branch() {
+        for branch in [1, 2] {
+            let mut queue = full_queue();
+            assert_eq!(queue.admit(T0, read(9, (branch, 1), 1).into()), None);
+            assert_eq!(queue.release(T0).unwrap().token, 9);
+            assert_eq!(queue.release(T0), None);
+            queue.finish(T0, 1);
+            assert_eq!(queue.release(T0).unwrap().token, 5);
+        }
+    }
+
+    #[test]
+    fn branches_take_turns() {
         let mut queue = full_queue();
-        assert_eq!(queue.admit(T0, read(9, (2, 1), 1).into()), None);
-        queue.finish(T0, 1);
-        assert_eq!(queue.release(T0).unwrap().token, 9);
-        assert_eq!(queue.release(T0).unwrap().token, 5);
+        assert_eq!(queue.admit(T0, read(9, (2, 1), MIB_BLOCKS).into()), None);
+        (1..=4).for_each(|token| queue.finish(T0, token));
+        let released = std::iter::from_fn(|| queue.release(T0)).map(|frame| frame.token);
+        assert_eq!(released.collect::<Vec<_>>(), [5, 9, 6, 7]);
     }
 
     #[test]

@@ -309,6 +309,78 @@ fn unsent_writes_of_a_disconnected_client_are_dropped() {
     assert_eq!(cluster.read(1, 1, 15 << 20, 4096), [0; 4096]);
 }
 
+/// Waits for the request `last`, and returns how many of the `earlier` ones have completed before it.
+fn completed_before(cluster: &mut Cluster, earlier: &[Ticket], last: Ticket) -> usize {
+    cluster.wait(0, last, Span::secs(8)).unwrap();
+    earlier.iter().filter(|&&ticket| cluster.result(0, ticket).is_some()).count()
+}
+
+/// Sends writes of 1 MiB of ones to all but the last MiB of `v0`.
+fn submit_bulk_writes(cluster: &mut Cluster) -> Vec<Ticket> {
+    let data = vec![1; MIB as usize];
+    (0..15).map(|mib| cluster.submit_write(1, 0, mib << 20, &data)).collect()
+}
+
+#[test]
+fn commit_overtakes_the_bulk_writes_of_its_volume_and_survives_a_power_loss() {
+    let (mut cluster, _) = with_volumes(3, &[[1, 2, 3]]);
+    let bulk = submit_bulk_writes(&mut cluster);
+    cluster.run(Span::millis(200));
+    let write = cluster.submit_write(1, 0, 15 << 20, &[2; 8192]);
+    let acknowledged = completed_before(&mut cluster, &bulk, write);
+    let flush = cluster.submit(1, 0, GuestOp::Flush);
+    let ahead = completed_before(&mut cluster, &bulk, flush);
+    assert!(acknowledged > 0 && ahead <= 6, "{acknowledged} MiB before the write, {ahead} before the flush");
+
+    (1..=3).for_each(|node| cluster.power_off(node));
+    (1..=3).for_each(|node| cluster.start(node));
+    cluster.bandwidth = None;
+    cluster.run(Span::secs(4));
+    cluster.open(1, 1, "v0");
+    assert_eq!(cluster.read(1, 1, 15 << 20, 8192), [2; 8192]);
+    for mib in 0..acknowledged as u64 {
+        assert!(
+            cluster.read(1, 1, mib << 20, MIB).iter().all(|&byte| byte == 1),
+            "MiB {mib} was not flushed"
+        );
+    }
+}
+
+#[test]
+fn small_write_does_not_overtake_a_bulk_write_that_it_overlaps() {
+    let (mut cluster, branches) = with_volumes(3, &[[1, 2, 3]]);
+    let bulk = submit_bulk_writes(&mut cluster);
+    let write = cluster.submit_write(1, 0, 14 << 20, &[2; 8192]);
+    assert_eq!(completed_before(&mut cluster, &bulk, write), 15);
+    assert_eq!(cluster.read(1, 0, 14 << 20, 8192), [2; 8192]);
+    assert_replicas_equal(&cluster, branches[0], &[1, 2, 3]);
+}
+
+#[test]
+fn flood_of_small_writes_leaves_half_of_the_link_to_the_bulk_writes_of_its_volume() {
+    let (mut cluster, _) = with_volumes(3, &[[1, 2, 3]]);
+    let mut guests = [Guest::writer(0, 16 << 10, 256)];
+    run(&mut cluster, &mut guests, Span::secs(1));
+    guests[0].bytes = 0;
+    let data = vec![1; 4 * MIB as usize];
+    let bulk = cluster.submit_write(1, 0, 8 << 20, &data);
+    assert!(run_until(&mut cluster, &mut guests, Span::secs(3), |cluster| cluster.result(0, bulk).is_some()));
+    assert!((3..6).contains(&(guests[0].bytes >> 20)), "{} bytes beside 4 MiB", guests[0].bytes);
+}
+
+#[test]
+fn small_remote_read_overtakes_the_bulk_reads_of_its_volume() {
+    let (mut cluster, _) = with_volumes(4, &[[2, 3, 4]]);
+    cluster.write(1, 0, 0, &pattern(1, MIB as usize));
+    let read = |cluster: &mut Cluster, len| cluster.submit(1, 0, GuestOp::Read { offset: 0, len });
+    let bulk: Vec<Ticket> = (0..15).map(|_| read(&mut cluster, MIB)).collect();
+    cluster.run(Span::millis(5));
+    let small = read(&mut cluster, 8192);
+    let ahead = completed_before(&mut cluster, &bulk, small);
+    // Two reads are already on each of the three links.
+    assert!(ahead <= 6, "{ahead} MiB came first");
+}
+
 /// Returns a cluster with a network of 1 Gbit/s, and a guest on node 1 that streams to the nodes 2 to 4.
 /// The volume `v1` is stored on `others`, and open as export 2 on `node`.
 fn with_stream(window: usize, node: u32, others: [u32; 3]) -> (Cluster, Vec<Guest>) {

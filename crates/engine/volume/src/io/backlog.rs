@@ -3,28 +3,33 @@
 //! Only the node knows the state of its links, so it releases these writes one at a time with
 //! [`Event::SendWrite`](crate::Event::SendWrite). A write in the backlog holds its range lock, but has no version
 //! yet. No timeout runs for it, and neither a flush nor a snapshot waits for it.
+//!
+//! The writes of small requests overtake the others. Any order is safe here. The range lock keeps overlapping writes out
+//! of the backlog until their predecessors are done, and no write in it has been acknowledged. Versions are assigned at
+//! the exit, so each link still carries a session's writes and flush requests in the order of their versions.
 
 use super::requests::Requests;
 use crate::index::OpId;
-use std::collections::VecDeque;
+use crate::lanes::{Lane, Lanes};
+use proto::limits::BLOCK;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Backlog {
-    /// Oldest first.
-    writes: VecDeque<OpId>,
+    writes: Lanes<OpId>,
 }
 
 impl Backlog {
-    pub fn push(&mut self, id: OpId) {
-        self.writes.push_back(id);
+    pub fn push(&mut self, requests: &Requests, id: OpId) {
+        self.writes.push(requests.lane_of(id), id, requests[id].piece.range.count as usize * BLOCK);
     }
 
-    pub fn first(&self) -> Option<OpId> {
-        self.writes.front().copied()
+    /// Returns the write whose turn it is.
+    pub fn first(&self) -> Option<(Lane, OpId)> {
+        self.writes.first().map(|(lane, id)| (lane, *id))
     }
 
     pub fn pop(&mut self) -> Option<OpId> {
-        self.writes.pop_front()
+        self.writes.pop()
     }
 
     /// Removes the writes whose client has disconnected. The caller must end them.
@@ -36,6 +41,6 @@ impl Backlog {
 
     /// Forgets all writes, when the session ends.
     pub fn clear(&mut self) {
-        self.writes.clear();
+        self.writes = Lanes::default();
     }
 }

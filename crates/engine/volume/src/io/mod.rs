@@ -4,7 +4,7 @@
 //!
 //! 1. [`requests`] accepts it and has [`split`] divide it into [operations](op).
 //! 2. [`range_lock`] makes each operation wait for earlier ones that overlap it.
-//! 3. [`backlog`] holds it until the links to its replicas have room.
+//! 3. [`backlog`] holds it until the links to its replicas have room, and lets small requests go first.
 //! 4. [`credits`] makes sure that every drive has space for it.
 //! 5. [`window`] gives it a version, sends it to all replicas and collects their acknowledgements.
 //! 6. [`flush`] makes it durable, if the guest requests that or [`flush_pattern`] expects it to.

@@ -24,6 +24,7 @@ use crate::context::{Context, Phase};
 use crate::event::Leases;
 use crate::index::{Arena, OpId, RequestId};
 use crate::io::parts::{Part, to_read_pieces};
+use crate::lanes::Lane;
 use crate::request::{Finding, GuestError, GuestOp, GuestReply, GuestRequest, ReadPiece};
 use proto::bugs::Bug;
 use proto::limits::{BLOCK, EXTENT};
@@ -325,6 +326,12 @@ impl Requests {
 
     pub fn contains(&self, id: OpId) -> bool {
         self.ops.contains(id)
+    }
+
+    /// Returns the lane of an operation, which depends on the size of its whole request.
+    pub fn lane_of(&self, id: OpId) -> Lane {
+        let bytes = self.ops[id].request().map(|request| &self.requests[request].bytes);
+        bytes.map_or(Lane::Bulk, |bytes| Lane::of(bytes.end - bytes.start))
     }
 
     /// Takes a new guest request. `last_acknowledged` is the newest write that a flush must cover.

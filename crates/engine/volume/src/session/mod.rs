@@ -252,10 +252,10 @@ impl Session {
         self.cx.poll()
     }
 
-    /// The nodes that the oldest unsent write goes to, or `None` if no write waits. The caller must deliver
+    /// The nodes that the next unsent write goes to, or `None` if no write waits. The caller must deliver
     /// [`Event::SendWrite`] as soon as its links to these nodes have room.
     pub fn next_write_targets(&self) -> Option<impl Iterator<Item = NodeId>> {
-        let chunk = &self.cx.members[self.requests[self.backlog.first()?].piece.chunk];
+        let chunk = &self.cx.members[self.requests[self.backlog.first()?.1].piece.chunk];
         Some(chunk.replicas(chunk.fanout).map(|replica| replica.location.node))
     }
 

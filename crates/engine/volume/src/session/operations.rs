@@ -112,7 +112,7 @@ impl Session {
     /// Sends a write once the links have room for it. Zeroes have no payload, and do not wait for that.
     pub(super) fn send_op(&mut self, id: OpId) {
         match self.requests[id].kind {
-            OpKind::Write(_) => self.backlog.push(id),
+            OpKind::Write(_) => self.backlog.push(&self.requests, id),
             _ => self.send_op_now(id),
         }
     }
