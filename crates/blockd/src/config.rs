@@ -82,7 +82,7 @@ pub struct Config {
     pub drive_timeout_secs: u32,
     /// The rate at which each drive discards freed space, in MiB per second. 0 disables discards.
     pub discard_mib_per_sec: u32,
-    /// The KiB of writes that a streaming volume may have in flight while other volumes send small requests. 0
+    /// The KiB of writes that a streaming volume may always have in flight, however long small requests wait. 0
     /// disables fair sharing.
     pub fair_share_window_kib: u32,
     /// The file in which `blockd smart` stores the drives' health data.

@@ -54,7 +54,10 @@ impl Shards {
         let create = |index| {
             let shard = ShardId { index, count };
             let seed = params.seed ^ u64::from(index) << 40;
-            Node::new(NodeParams { shard, seed, ..params.clone() }, now)
+            let mut node = Node::new(NodeParams { shard, seed, ..params.clone() }, now);
+            // Half of the processes have fair sharing, with its smallest useful window.
+            node.set_fair_share_window(if params.seed.is_multiple_of(2) { proto::limits::EXTENT } else { 0 });
+            node
         };
         Shards {
             nodes: (0..count).map(create).collect(),

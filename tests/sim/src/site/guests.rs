@@ -22,7 +22,7 @@ const COMMIT_PAUSE_MAX: Span = Span::millis(1);
 /// The longest pause between two requests of a lightly used volume, which makes 25 per second on average.
 const LIGHT_PAUSE_MAX: Span = Span::millis(80);
 /// The longest virtual time for which a condition is awaited.
-const PATIENCE: Span = Span::secs(600);
+const WAIT_TIMEOUT: Span = Span::secs(600);
 
 /// Returns the hosts with a volume's copies. The first runs its guest. Each host has the same load.
 pub fn hosts_of(volume: usize) -> [HostIndex; 3] {
@@ -219,7 +219,7 @@ impl Site {
     }
 
     pub fn run_until(&mut self, condition: impl Fn(&Site) -> bool) {
-        let deadline = self.cluster.now + PATIENCE;
+        let deadline = self.cluster.now + WAIT_TIMEOUT;
         while !condition(self) {
             assert!(self.cluster.now < deadline, "the site makes no progress");
             match self.cluster.step() {

@@ -21,7 +21,7 @@ use crate::event::{Effect, Event, NodeParams};
 use crate::ids::AttachmentId;
 use crate::metad::MetadClient;
 use crate::outbox::{Outbox, Task};
-use crate::peer::{Endpoints, FairShare, Leases, Links, Origin};
+use crate::peer::{Endpoints, FairShare, Leases, Links};
 use crate::read_cache::{self, ReadCache};
 use crate::replica::{CorruptionReporter, Drives, Resyncs, UsageScans};
 use crate::status::{CacheStats, DriveView, LeaseStatus, LinkStatus, PendingAttachment};
@@ -92,7 +92,7 @@ impl Node {
         }
     }
 
-    /// Sets the bytes that a streaming volume may have in flight while other volumes send small requests. With 0, the
+    /// Sets the bytes that a streaming volume may always have in flight, however long small requests wait. With 0, the
     /// default, this node neither restricts its own sessions nor asks other nodes to.
     pub fn set_fair_share_window(&mut self, bytes: usize) {
         self.fair_share.set_window(bytes);
@@ -143,7 +143,10 @@ impl Node {
             Event::HeartbeatWanted { after } => self.metad.on_heartbeat_wanted(now, after),
             Event::Mail(mail) => self.on_mail(now, mail),
             Event::Load { percent } => self.on_load(now, percent),
-            Event::CpuWait(wait) => self.drives.set_cpu_wait(wait, &mut self.outbox),
+            Event::CpuWait(wait) => {
+                self.links.set_cpu_wait(wait);
+                self.drives.set_cpu_wait(wait, &mut self.outbox);
+            }
             Event::MoveSession { branch, to } => self.move_session(now, branch, to),
             Event::Watch(update) => self.on_watch_update(now, update),
             Event::OpenExport { export, volume } => {
@@ -348,7 +351,7 @@ impl Node {
         let Some((session, ..)) = self.attachments.running_session(id, instance) else { return false };
         let accepts = |node| self.links.accepts_write(node, session.branch());
         session.next_write_targets().is_some_and(|mut nodes| nodes.all(accepts))
-            && self.fair_share.accepts_write(now, session.branch(), session.unfinished_write_bytes())
+            && self.fair_share.accepts_write(now, session)
     }
 
     /// Passes an event to a session and handles its effects. Effects after `Closed` are dropped with the session.
@@ -395,7 +398,7 @@ impl Node {
         mut frame: Box<RequestFrame>,
     ) {
         frame.token = instance.wire_token(frame.token);
-        if self.fair_share.observe(now, Origin::Local(instance), &frame) {
+        if self.fair_share.observe(now, &frame) {
             self.fair_share.restrict(now, frame.scope.branch);
         }
         let is_local = node == self.params.node;

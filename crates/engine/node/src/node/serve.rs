@@ -7,7 +7,7 @@
 use super::{Node, Shutdown};
 use crate::event::{Effect, Notice};
 use crate::outbox::Task;
-use crate::peer::{Endpoint, Endpoints, Fence, Origin};
+use crate::peer::{Endpoint, Endpoints, Fence};
 use crate::replica::{DriveIndex, ResyncOutput};
 use proto::message::{Reply, ReplyFrame, Request, RequestFrame, Scope};
 use proto::{BranchId, DriveId, NodeId, Refusal, Time, Version};
@@ -93,9 +93,7 @@ impl Node {
         self.resyncs.on_guest_io(now);
         let is_sibling =
             || self.params.shard.count > 1 && matches!(self.endpoints.get(source), Some(Endpoint::Link(_)));
-        if (node != self.params.node || is_sibling())
-            && self.fair_share.observe(now, Origin::Peer(source), &frame)
-        {
+        if (node != self.params.node || is_sibling()) && self.fair_share.observe(now, &frame) {
             self.reply(now, source, 0, frame.scope, Reply::Busy);
         }
         self.submit_to_store(now, source, frame);

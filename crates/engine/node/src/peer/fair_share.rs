@@ -1,9 +1,9 @@
-//! Fair sharing: keeps one volume's streaming writes from delaying the small requests of other volumes.
+//! Fair sharing: keeps streaming writes from delaying small requests, those of the same volume included.
 //!
 //! A small request waits behind all the data that is ahead of it in the links, in the event loops and in the drives.
-//! None of these queues can be reordered cheaply, so the data is held back at its source instead. While other
-//! volumes send small requests, a streaming session may have only a *window* of bytes in flight. Its remaining writes
-//! wait in its backlog, where no timeout runs.
+//! None of these queues can be reordered cheaply, so the data is held back at its source instead. While there are small
+//! requests, a streaming session may have only a *window* of bytes in flight, which follows the delay of its writes. Its
+//! remaining writes wait in its backlog, where no timeout runs and small writes go first.
 //!
 //! Each node watches the requests that its own sessions send, and those that its replicas receive. If the streaming
 //! session is on another node, it is notified with an unsolicited `Busy` reply. The restriction expires by itself, and
@@ -11,71 +11,62 @@
 //!
 //! See `docs/guides/tuning.md` for the operator's view.
 
-use crate::attachment::Instance;
+use super::delay_window::{DelayWindow, Sample};
+use proto::limits::{BLOCKS_PER_EXTENT, EXPORT_CREDIT_BYTES, EXTENT};
 use proto::message::{Request, RequestFrame};
 use proto::{BranchId, Map, RecordKind, Span, Time};
-use store::Source;
+use volume::{Lane, Session};
 
 /// A read or write of at most this many blocks is small. This covers the pages of common databases.
 const SMALL_BLOCKS_MAX: u32 = 4;
-/// A write of at least this many blocks is a part of a stream. Sessions split longer writes into extents.
-const STREAMING_BLOCKS_MIN: u32 = 8;
-/// How long a small request makes its origin count as active.
+/// How long a small request counts as recent.
 const ACTIVE_FOR: Span = Span::millis(50);
 /// A session is asked to slow down at most once in this time.
 const NOTICE_INTERVAL: Span = Span::millis(20);
 /// How long a session keeps to the window after it was last asked to.
 const RESTRICTED_FOR: Span = Span::millis(150);
+/// The time for which a restricted session's writes may wait in all queues together.
+const QUEUE_TOLERANCE: Span = Span::micros(750);
+/// The bytes by which small writes may exceed the window. The last bulk write can take up to half of them.
+const SMALL_HEADROOM: usize = 2 * EXTENT;
 
-/// The sender of a request.
-///
-/// A branch would not identify the volume, because a clone also reads from the branches of its parents. The sessions
-/// of another shard need not be distinguished, because that shard detects the contention between them itself.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Origin {
-    /// A session or snapshot reader on this node.
-    Local(Instance),
-    /// Any session or snapshot reader behind this incoming link.
-    Peer(Source),
+struct Restriction {
+    until: Time,
+    window: DelayWindow,
 }
 
 #[derive(Default)]
 pub(crate) struct FairShare {
-    /// The bytes that a restricted session may have in flight. 0 turns fair sharing off.
-    window: usize,
-    /// The two origins that have sent small requests most recently, newest first, and until when each is active. Two
-    /// suffice to tell whether any origin other than a given one is active.
-    active: [Option<(Origin, Time)>; 2],
+    /// The smallest window in bytes. 0 turns fair sharing off.
+    window_min: usize,
+    /// Until when the last small request counts as recent.
+    active_until: Time,
     /// The branches whose sessions were asked to slow down in the interval that ends at `interval_end`.
     notified: Vec<BranchId>,
     interval_end: Time,
-    /// The local sessions that must keep to the window, and until when.
-    restricted: Map<BranchId, Time>,
+    /// The local sessions that must keep to a window.
+    restricted: Map<BranchId, Restriction>,
 }
 
 impl FairShare {
     pub fn set_window(&mut self, bytes: usize) {
-        self.window = bytes;
+        self.window_min = bytes;
     }
 
     /// Observes a request to a replica. Returns true if its session must be asked to slow down.
-    pub fn observe(&mut self, now: Time, origin: Origin, frame: &RequestFrame) -> bool {
+    pub fn observe(&mut self, now: Time, frame: &RequestFrame) -> bool {
         let (blocks, is_write) = match &frame.request {
-            _ if self.window == 0 => return false,
+            _ if self.window_min == 0 => return false,
             Request::Write { record, .. } if record.kind == RecordKind::Write => (record.range.count, true),
             Request::Read { range, source_process: None, .. } => (range.count, false),
             _ => return false,
         };
         if blocks <= SMALL_BLOCKS_MAX {
-            if self.active[0].is_none_or(|(newest, _)| newest != origin) {
-                self.active[1] = self.active[0];
-            }
-            self.active[0] = Some((origin, now + ACTIVE_FOR));
+            self.active_until = now + ACTIVE_FOR;
         }
-        is_write
-            && blocks >= STREAMING_BLOCKS_MIN
-            && self.active.iter().flatten().any(|&(other, until)| other != origin && now < until)
-            && self.is_notice_due(now, frame.scope.branch)
+        // Sessions split a stream into extents.
+        let is_streaming = is_write && blocks == BLOCKS_PER_EXTENT;
+        is_streaming && now < self.active_until && self.is_notice_due(now, frame.scope.branch)
     }
 
     fn is_notice_due(&mut self, now: Time, branch: BranchId) -> bool {
@@ -88,16 +79,27 @@ impl FairShare {
         due
     }
 
-    /// Makes the local session of `branch` keep to the window for a while.
+    /// Makes the local session of `branch` keep to a window for a while.
     pub fn restrict(&mut self, now: Time, branch: BranchId) {
-        if self.window > 0 {
-            self.restricted.retain(|_, until| now < *until);
-            self.restricted.insert(branch, now + RESTRICTED_FOR);
+        if self.window_min > 0 {
+            self.restricted.retain(|_, restriction| now < restriction.until);
+            let window = DelayWindow::new(self.window_min..=self.window_min.max(EXPORT_CREDIT_BYTES));
+            self.restricted.entry(branch).or_insert(Restriction { until: now, window }).until =
+                now + RESTRICTED_FOR;
         }
     }
 
-    /// Returns whether the session of `branch`, which has `in_flight` bytes of unfinished writes, may send another.
-    pub fn accepts_write(&self, now: Time, branch: BranchId, in_flight: usize) -> bool {
-        in_flight < self.window || self.restricted.get(&branch).is_none_or(|until| *until <= now)
+    /// Adjusts the session's window to the writes that have finished, and returns whether it may send its next one.
+    pub fn accepts_write(&mut self, now: Time, session: &mut Session) -> bool {
+        let finished = session.take_finished_extents();
+        let restriction =
+            self.restricted.get_mut(&session.branch()).filter(|restriction| now < restriction.until);
+        let Some(Restriction { window, .. }) = restriction else { return true };
+        let in_flight = session.unfinished_write_bytes();
+        if let Some((bytes, delay)) = finished {
+            window.on_sample(now, QUEUE_TOLERANCE, Sample { bytes, delay, in_flight: in_flight + bytes });
+        }
+        let headroom = if session.next_write_lane() == Some(Lane::Small) { SMALL_HEADROOM } else { 0 };
+        in_flight < window.size() + headroom
     }
 }

@@ -222,8 +222,8 @@ impl Link {
     }
 
     /// Handles a receipt, and sends the read data that then fits. Returns the link's delay if it is long.
-    pub fn on_receipt(&mut self, now: Time, share: usize) -> Option<Span> {
-        let delay = self.window.on_receipt(now, share);
+    pub fn on_receipt(&mut self, now: Time, share: usize, cpu_wait: Span) -> Option<Span> {
+        let delay = self.window.on_receipt(now, cpu_wait);
         while self.window.has_room(share)
             && let Some(frame) = self.reads.pop_reply()
         {
@@ -308,7 +308,7 @@ mod tests {
             link.reply(now, share, frame);
         }
         assert_eq!(sent_kinds(&mut link), [Kind::ReadDone, Kind::Mark, Kind::Acks]);
-        link.on_receipt(now, share);
+        link.on_receipt(now, share, Span(0));
         assert_eq!(sent_kinds(&mut link), [Kind::ReadDone, Kind::Mark]);
     }
 

@@ -139,6 +139,8 @@ pub(crate) struct Links {
     holding: Vec<LinkId>,
     /// The network counts as busy until this time, because a receipt or the response to a probe was late.
     congested_until: Time,
+    /// The shard's mean wait for a CPU.
+    cpu_wait: Span,
     earliest: EarliestDeadline,
 }
 
@@ -159,6 +161,7 @@ impl Links {
             backlogged: 0,
             holding: Vec::new(),
             congested_until: Time::ZERO,
+            cpu_wait: Span(0),
             earliest: EarliestDeadline::default(),
         }
     }
@@ -173,6 +176,9 @@ impl Links {
     }
     pub fn set_level(&mut self, level: FeatureLevel) {
         self.level = level;
+    }
+    pub fn set_cpu_wait(&mut self, wait: Span) {
+        self.cpu_wait = wait;
     }
     /// Applies metad's node table. A peer whose address has changed is redialled without backoff.
     pub fn set_nodes(&mut self, now: Time, nodes: &[NodeSummary]) {
@@ -234,7 +240,8 @@ impl Links {
                 Incoming::Handled
             }
             (Message::Receipt, role) if was_up => {
-                let delay = self.update(id, |link, share| link.on_receipt(now, share)).flatten();
+                let cpu_wait = self.cpu_wait;
+                let delay = self.update(id, |link, share| link.on_receipt(now, share, cpu_wait)).flatten();
                 if delay.is_some() {
                     self.congested_until = now + RESPONSE_TIMEOUT;
                 }

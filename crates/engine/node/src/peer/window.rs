@@ -2,10 +2,11 @@
 //!
 //! Several times per window the sender inserts a `Mark` frame, which the peer's process answers at once with a
 //! `Receipt`. The window therefore covers both kernels' socket buffers and every queue between them, but not
-//! the peer's drives: a drive that hangs cannot block the link.
+//! the peer's drives: a drive that hangs cannot block the link. Its size follows the delay of the receipts.
 //!
 //! Invariant: fewer than [`WINDOW_MIN`] bytes follow the last mark, so a full window always awaits a receipt.
 
+use super::delay_window::{DelayWindow, Sample};
 use proto::{Span, Time};
 use std::collections::VecDeque;
 
@@ -18,7 +19,11 @@ const WINDOW_MAX: usize = 2 << 20;
 /// The bytes that the busy links of a node share. They take 34 ms on a network interface of 1 Gbit/s.
 const NODE_WINDOW: usize = 4 << 20;
 /// A delay above this indicates a slower network, or a peer that many nodes send to at once.
-const DELAY_TARGET: Span = Span::millis(100);
+const LONG_DELAY: Span = Span::millis(100);
+/// The time for which data may wait in the network's queues, where small requests cannot overtake it.
+const QUEUE_TOLERANCE: Span = Span::micros(500);
+/// The waits for a CPU that a mark and its receipt may meet on a busy host. A smaller window would not shorten them.
+const CPU_WAITS: u64 = 4;
 
 /// Returns each link's share of the node's window, in bytes, while `busy_links` links await receipts.
 pub(super) fn share(busy_links: usize) -> usize {
@@ -35,8 +40,9 @@ struct Mark {
 }
 
 pub(super) struct Window {
-    /// The size in bytes that the measured delays allow.
-    size: usize,
+    limit: DelayWindow,
+    /// Whether the last receipt took longer than [`LONG_DELAY`].
+    is_congested: bool,
     /// The bytes that no receipt has covered, and the part of them that follows the last mark.
     unconfirmed: usize,
     unmarked: usize,
@@ -46,13 +52,21 @@ pub(super) struct Window {
 
 impl Window {
     pub fn new() -> Window {
-        let marks = VecDeque::new();
-        Window { size: WINDOW_MAX, unconfirmed: 0, unmarked: 0, marks, delay_reported_at: Time::ZERO }
+        Window {
+            limit: DelayWindow::new(WINDOW_MIN..=WINDOW_MAX),
+            is_congested: false,
+            unconfirmed: 0,
+            unmarked: 0,
+            marks: VecDeque::new(),
+            delay_reported_at: Time::ZERO,
+        }
     }
 
     /// Returns whether another frame of any size may be sent, given the link's [`share`].
     pub fn has_room(&self, share: usize) -> bool {
-        self.unconfirmed < self.size.min(share)
+        // The data of one read can exceed the window. Without a second frame, the link would idle during each receipt.
+        let needs_second_frame = self.marks.len() < 2 && !self.is_congested;
+        self.unconfirmed < share && (self.unconfirmed < self.limit.size() || needs_second_frame)
     }
 
     pub fn awaits_receipt(&self) -> bool {
@@ -63,27 +77,24 @@ impl Window {
     pub fn on_sent(&mut self, now: Time, share: usize, queued_at: Time, bytes: usize) -> bool {
         self.unconfirmed += bytes;
         self.unmarked += bytes;
-        let mark_due = self.unmarked >= (self.size.min(share) / MARKS_PER_WINDOW).min(WINDOW_MIN);
+        let mark_due = self.unmarked >= (self.limit.size().min(share) / MARKS_PER_WINDOW).min(WINDOW_MIN);
         if mark_due {
             self.marks.push_back(Mark { bytes: std::mem::take(&mut self.unmarked), queued_at, sent_at: now });
         }
         mark_due
     }
 
-    /// Confirms the oldest mark. If its frame took longer than [`DELAY_TARGET`] from the link's queue to the peer,
-    /// returns that delay, but at most once in that time.
-    pub fn on_receipt(&mut self, now: Time, share: usize) -> Option<Span> {
+    /// Confirms the oldest mark. If its frame took longer than [`LONG_DELAY`] from the link's queue to the peer,
+    /// returns that delay, but at most once in that time. `cpu_wait` is the shard's mean wait for a CPU.
+    pub fn on_receipt(&mut self, now: Time, cpu_wait: Span) -> Option<Span> {
         let mark = self.marks.pop_front()?;
+        let sample =
+            Sample { bytes: mark.bytes, delay: now.since(mark.sent_at), in_flight: self.unconfirmed };
+        self.limit.on_sample(now, Span(QUEUE_TOLERANCE.0 + CPU_WAITS * cpu_wait.0), sample);
+        self.is_congested = sample.delay > LONG_DELAY;
         self.unconfirmed -= mark.bytes;
-        let congested = now.since(mark.sent_at) > DELAY_TARGET;
-        let size = if congested {
-            self.size.min(share).saturating_sub(mark.bytes / 2)
-        } else {
-            self.size + mark.bytes / 2
-        };
-        self.size = size.clamp(WINDOW_MIN, WINDOW_MAX);
         let delay = now.since(mark.queued_at);
-        (delay > DELAY_TARGET && now.since(self.delay_reported_at) >= DELAY_TARGET).then(|| {
+        (delay > LONG_DELAY && now.since(self.delay_reported_at) >= LONG_DELAY).then(|| {
             self.delay_reported_at = now;
             delay
         })
@@ -107,37 +118,64 @@ mod tests {
         bytes
     }
 
-    fn confirm_all(window: &mut Window, now: Time) -> Vec<Span> {
-        (0..window.marks.len()).filter_map(|_| window.on_receipt(now, share(1))).collect()
+    /// Fills the window and confirms it after `delay`, 20 times. Returns the delays that were reported.
+    fn run(window: &mut Window, now: &mut Time, delay: Span, cpu_wait: Span) -> Vec<Span> {
+        let mut reported = Vec::new();
+        for _ in 0..20 {
+            fill(window, *now, 1);
+            *now = *now + delay;
+            reported.extend((0..window.marks.len()).filter_map(|_| window.on_receipt(*now, cpu_wait)));
+        }
+        reported
+    }
+
+    /// Returns a window that has grown on a fast link, and the time.
+    fn grown() -> (Window, Time) {
+        let mut window = Window::new();
+        let mut now = T0;
+        assert_eq!(run(&mut window, &mut now, Span::micros(100), Span(0)), []);
+        (window, now)
     }
 
     #[test]
     fn busy_links_share_the_window_of_the_node() {
-        let sizes = [1, 2, 8, 1000].map(|links| fill(&mut Window::new(), T0, links));
+        let sizes = [1, 2, 8, 1000].map(|links| fill(&mut grown().0, T0, links));
         assert_eq!(sizes, [WINDOW_MAX, WINDOW_MAX, NODE_WINDOW / 8, WINDOW_MIN]);
     }
 
     #[test]
-    fn window_shrinks_while_receipts_are_late_and_grows_again() {
-        let mut window = Window::new();
-        let mut now = T0;
+    fn window_shrinks_while_receipts_are_late_unless_the_host_lacks_cpu_time() {
+        for (cpu_wait, size) in [(Span(0), WINDOW_MIN), (Span::millis(1), WINDOW_MAX)] {
+            let (mut window, mut now) = grown();
+            assert_eq!(run(&mut window, &mut now, Span::millis(3), cpu_wait), []);
+            assert_eq!(fill(&mut window, now, 1), size);
+        }
+    }
+
+    #[test]
+    fn long_delays_are_reported_once_per_interval() {
+        let (mut window, mut now) = grown();
         let delay = Span::millis(300);
-        for kib in [2048, 1024, 512, 256, 256] {
-            assert_eq!(fill(&mut window, now, 1), kib << 10);
-            now = now + delay;
-            assert_eq!(confirm_all(&mut window, now), [delay]);
+        assert_eq!(run(&mut window, &mut now, delay, Span(0)), [delay; 20]);
+    }
+
+    #[test]
+    fn second_large_frame_may_follow_unless_the_link_is_congested() {
+        for (delay, frames) in [(Span::millis(5), 2), (Span::millis(300), 1)] {
+            let (mut window, mut now) = grown();
+            run(&mut window, &mut now, delay, Span(0));
+            window.limit = DelayWindow::new(WINDOW_MIN..=WINDOW_MAX);
+            while window.has_room(share(1)) {
+                window.on_sent(now, share(1), now, 1 << 20);
+            }
+            assert_eq!(window.marks.len(), frames);
         }
-        for _ in 0..8 {
-            fill(&mut window, now, 1);
-            assert_eq!(confirm_all(&mut window, now), []);
-        }
-        assert_eq!(window.size, WINDOW_MAX);
     }
 
     #[test]
     fn receipt_without_a_mark_is_ignored() {
         let mut window = Window::new();
-        assert_eq!(window.on_receipt(T0, share(1)), None);
-        assert_eq!(fill(&mut window, T0, 1), WINDOW_MAX);
+        assert_eq!(window.on_receipt(T0, Span(0)), None);
+        assert_eq!(fill(&mut window, T0, 1), WINDOW_MIN);
     }
 }

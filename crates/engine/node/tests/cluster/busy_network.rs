@@ -406,26 +406,29 @@ fn fair_sharing_shortens_the_wait_of_small_writes_beside_a_stream() {
         guests[1].longest
     };
     let without = longest(0);
-    let with = longest(256 << 10);
-    assert!(with.0 * 3 < without.0, "{with:?} with fair sharing, {without:?} without");
+    let with = longest(64 << 10);
+    // The three links have their smallest windows, which take 6.3 ms.
+    assert!(without < Span::millis(7), "{without:?} without fair sharing");
+    assert!(with.0 * 3 < without.0 * 2, "{with:?} with fair sharing, {without:?} without");
 }
 
 #[test]
-fn stream_is_restricted_only_while_another_volume_uses_one_of_its_nodes() {
-    const WINDOW: usize = 256 << 10;
+fn stream_is_restricted_only_while_small_requests_reach_one_of_its_nodes() {
+    // The links alone let more than this be in flight.
+    const LIMIT: usize = 256 << 10;
     for (others, shares_a_node) in [([4, 5, 6], true), ([5, 6, 7], false)] {
-        let (mut cluster, mut guests) = with_stream(WINDOW, 7, others);
+        let (mut cluster, mut guests) = with_stream(64 << 10, 7, others);
         let branch = cluster.seen.opened[&ExportId(0)].branch;
         let mut is_restricted = |guests: &mut [Guest]| {
             run(&mut cluster, guests, Span::millis(250));
-            let exceeds = |c: &Cluster| c.node(1).session(branch).unwrap().unfinished_write_bytes() > WINDOW;
+            let exceeds = |c: &Cluster| c.node(1).session(branch).unwrap().unfinished_write_bytes() > LIMIT;
             !run_until(&mut cluster, guests, Span::millis(200), exceeds)
         };
-        // The stream's own small requests do not count.
-        guests.push(Guest::reader(1, 0, 4096, 1));
         assert!(!is_restricted(&mut guests));
         guests.push(Guest { node: 7, ..Guest::writer(2, 4096, 1) });
         assert_eq!(is_restricted(&mut guests), shares_a_node);
-        assert!(!is_restricted(&mut guests[..2]));
+        assert!(!is_restricted(&mut guests[..1]));
+        guests[1] = Guest::reader(1, 0, 4096, 1);
+        assert!(is_restricted(&mut guests), "the stream's own small requests count too");
     }
 }

@@ -12,7 +12,7 @@ use crate::context::{Context, Phase};
 use crate::index::{DriveIx, OpId, Slot, SlotSet, Table};
 use crate::membership::chunk::Replica;
 use proto::bugs::Bug;
-use proto::limits::BLOCKS_PER_EXTENT;
+use proto::limits::{BLOCKS_PER_EXTENT, EXTENT};
 use proto::message::Request;
 use proto::record::Checksum;
 use proto::{
@@ -142,6 +142,8 @@ pub(crate) struct WriteWindow {
     last_done: u64,
     /// The total payload of the writes that are not done.
     unfinished_bytes: usize,
+    /// The bytes and the shortest latency of the whole extents that became done since they were last taken.
+    finished_extents: Option<(usize, Span)>,
     live_per_chunk: Table<ChunkIndex, u32>,
     last_sent: Table<DriveIx, u64>,
     /// A write may be waiting for space on full drives.
@@ -184,6 +186,10 @@ impl WriteWindow {
 
     pub fn unfinished_bytes(&self) -> usize {
         self.unfinished_bytes
+    }
+
+    pub fn take_finished_extents(&mut self) -> Option<(usize, Span)> {
+        self.finished_extents.take()
     }
 
     pub fn is_drained(&self) -> bool {
@@ -341,6 +347,7 @@ impl WriteWindow {
         // The guest does not wait for a resync target that is still copying. The write stays live until that target
         // has it too, because the promotion must know which writes the target lacks.
         let bytes = write.bytes();
+        let latency = cx.now.since(write.sent_at);
         let retired = write.live && write.done && write.acked.is_superset(write.sent);
         if retired {
             write.live = false;
@@ -350,6 +357,11 @@ impl WriteWindow {
         if now_done {
             self.last_done = self.last_done.max(seq);
             self.unfinished_bytes -= bytes;
+        }
+        // Smaller writes take a shorter path through the store, so their latencies are not comparable.
+        if now_done && bytes == EXTENT {
+            let (total, shortest) = self.finished_extents.unwrap_or((0, latency));
+            self.finished_extents = Some((total + bytes, shortest.min(latency)));
         }
 
         if now_done || retired { Settled::Progressed(op) } else { Settled::Unchanged }

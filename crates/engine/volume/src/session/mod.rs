@@ -36,6 +36,7 @@ use crate::io::window::WriteWindow;
 use crate::io::zeroes::ScanBudget;
 use crate::jobs::Jobs;
 use crate::keyring::Keyring;
+use crate::lanes::Lane;
 use crate::lifecycle::close::Closer;
 use crate::lifecycle::provision::Provisioner;
 use crate::lifecycle::seal::Seal;
@@ -257,6 +258,17 @@ impl Session {
     pub fn next_write_targets(&self) -> Option<impl Iterator<Item = NodeId>> {
         let chunk = &self.cx.members[self.requests[self.backlog.first()?.1].piece.chunk];
         Some(chunk.replicas(chunk.fanout).map(|replica| replica.location.node))
+    }
+
+    /// The lane of the next unsent write, or `None` if no write waits.
+    pub fn next_write_lane(&self) -> Option<Lane> {
+        self.backlog.first().map(|(lane, _)| lane)
+    }
+
+    /// Returns the bytes of the writes of whole extents that all required replicas have acknowledged since the last
+    /// call, and the shortest time that one of them took from its sending. Returns `None` if there were none.
+    pub fn take_finished_extents(&mut self) -> Option<(usize, Span)> {
+        self.window.take_finished_extents()
     }
 
     /// The bytes of the writes that were sent, and that a required replica has yet to acknowledge.
