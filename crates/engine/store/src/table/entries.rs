@@ -134,17 +134,19 @@ pub enum Filter {
 }
 
 impl Filter {
-    const ALL: [Filter; 4] = [Filter::Any, Filter::Loose, Filter::Fragmented, Filter::Due];
+    /// Returns one bit for each filter that a layer matches, in the order of their declaration.
+    fn matched_by(layer: LayerId, entry: &Option<Stored>) -> u8 {
+        let Some(entry) = entry else { return 0 };
+        let is_loose = entry.loose() >= if layer.has_home() { 1 } else { DENSE_BLOCKS };
+        let bit = |filter: Filter, matches: bool| u8::from(matches) << filter as u8;
+        bit(Filter::Any, true)
+            | bit(Filter::Loose, is_loose || entry.is_scanned())
+            | bit(Filter::Fragmented, entry.loose() == 16 || entry.is_scanned())
+            | bit(Filter::Due, entry.age() == Age::Due)
+    }
 
     fn matches(self, layer: LayerId, entry: &Option<Stored>) -> bool {
-        entry.as_ref().is_some_and(|entry| match self {
-            Filter::Any => true,
-            Filter::Loose => {
-                entry.is_scanned() || entry.loose() >= if layer.has_home() { 1 } else { DENSE_BLOCKS }
-            }
-            Filter::Fragmented => entry.is_scanned() || entry.loose() == 16,
-            Filter::Due => entry.age() == Age::Due,
-        })
+        Filter::matched_by(layer, entry) >> self as u8 & 1 == 1
     }
 }
 
@@ -261,8 +263,15 @@ impl Entries {
             segment.entries = vec![None; SEGMENT as usize].into();
         }
         segment.entries[(index % SEGMENT) as usize] = new;
-        for ((filter, count), matching) in Filter::ALL.into_iter().zip(&mut segment.counts).zip(matching) {
-            *count = *count + u16::from(filter.matches(layer, &new)) - u16::from(filter.matches(layer, &old));
+
+        // Most changes affect no filter.
+        let before = Filter::matched_by(layer, &old);
+        let after = Filter::matched_by(layer, &new);
+        if before == after {
+            return;
+        }
+        for (filter, (count, matching)) in segment.counts.iter_mut().zip(matching).enumerate() {
+            *count = *count + u16::from(after >> filter & 1) - u16::from(before >> filter & 1);
             match *count {
                 0 => _ = matching.remove(number),
                 1 => _ = matching.insert(number),

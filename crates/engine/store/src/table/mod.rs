@@ -159,6 +159,12 @@ impl Table {
         let mut new = old;
         change(&mut new);
         self.entries.set(layer, &new);
+
+        // A guest's write changes its layer several times, and most of those changes leave all totals as they are.
+        let counted = |entry: &TableEntry| (entry.allocation, entry.replica, entry.loose, entry.is_scanned);
+        if counted(&old) == counted(&new) && !layer.is_packed() {
+            return;
+        }
         for (entry, sign) in [(&old, -1), (&new, 1)] {
             let pages = self.pages(layer, entry);
             self.census.count(layer, entry, pages, sign);
