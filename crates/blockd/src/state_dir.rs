@@ -20,7 +20,7 @@ use std::time::Duration;
 
 // The packages do not read the drives, so the state format must also tell them of a new disk format.
 const _: () = assert!(
-    matches!((store::format::superblock::VERSION, platform::state_format::STATE_FORMAT), (10, 14..)),
+    matches!((store::format::superblock::VERSION, platform::state_format::STATE_FORMAT), (10, 15..)),
     "raise STATE_FORMAT with the disk format, and enter both numbers here"
 );
 
