@@ -167,7 +167,7 @@ fn assess(cx: &Context, allocator: &Allocator) -> (Needs, u64) {
     let for_map = jobs_between(table.map_bytes(), limits.map / 8 * 7, limits.map);
     let history = table.sparse_bytes();
     let history_limit = cx.disk().history_limit();
-    let for_history = jobs_between(history, history_limit / 8 * 7, limits.history);
+    let for_history = jobs_between(history, cx.disk().padding_threshold(), limits.history);
     let for_space = if cx.intake.lacks_pages() {
         JOBS_MAX
     } else {

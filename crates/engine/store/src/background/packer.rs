@@ -181,8 +181,14 @@ impl Packer {
         }
         let is_compressed = disk.is_compressed(entry.replica);
 
+        // Thinning takes memory that the history may need more. It stops well before the cleaner would undo it.
+        let is_thin = blocks < DENSE_BLOCKS.into();
+        let memory = disk.table.sparse_bytes() + sparse_layer_bytes(entry.states.data_mask());
+        let has_memory = memory <= disk.history_limit() / 2;
+
         if layer.is_packed() {
-            if !is_compressed && disk.has_room_to_unpack() {
+            // A layer with few blocks is thinned right after it is unpacked, or it would keep a whole extent.
+            if !is_compressed && disk.has_room_to_unpack() && (!is_thin || has_memory) {
                 return Some(Work::Rewrite(Form::Plain));
             }
             let pages = disk.table.pages(layer, entry);
@@ -196,10 +202,7 @@ impl Packer {
             };
         }
 
-        // Thinning takes memory that the history may need more. It stops well before the cleaner would undo it.
-        let has_memory = disk.table.sparse_bytes() + sparse_layer_bytes(entry.states.data_mask())
-            <= disk.history_limit() / 2;
-        if layer.is_plain() && blocks < DENSE_BLOCKS.into() && has_memory {
+        if layer.is_plain() && is_thin && has_memory {
             return Some(Work::Thin);
         }
         let may_shrink = blocks > PAGES_SAVED_MIN.into() && entry.age != Age::Incompressible;

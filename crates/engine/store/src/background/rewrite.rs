@@ -23,7 +23,7 @@ use crate::ids::LayerId;
 use crate::read::{Purpose, ReadJob, ResolvedBlock};
 use crate::space::allocator::Allocator;
 use crate::space::free::Stream;
-use crate::table::{Age, Allocation};
+use crate::table::{Age, Allocation, DENSE_BLOCKS};
 use proto::bugs::Bug;
 use proto::limits::BLOCK;
 use proto::message::BlockState;
@@ -244,6 +244,9 @@ impl Rewriter {
         // The copies need no flush yet. A mount uses the originals until the next checkpoint, which flushes first.
         let row: Row = std::array::from_fn(|block| job.originals[block].checksum.map_or(0, |sum| sum.0));
         cx.disk_mut().replace_home(job.layer, job.home, current, row);
+        if job.home.is_plain() && current.count_ones() < DENSE_BLOCKS.into() {
+            cx.disk_mut().table.set_age(job.home, Age::Due);
+        }
         self.has_cleaned |= job.is_for_cleaner;
         self.jobs.remove(key).unpin(cx);
     }

@@ -13,8 +13,8 @@
 use crate::state::Disk;
 use proto::limits::{BLOCK, HISTORY_BYTES_DEFAULT, MAP_BYTES_DEFAULT};
 
-/// Unpacking fills a drive only up to this percentage. The space beyond it is better left to guests and rebuilds.
-const UNPACK_PERCENT: u64 = 70;
+/// Work that takes space but can wait fills a drive only up to this percentage. The rest is left to guests and rebuilds.
+const AMPLE_PERCENT: u64 = 70;
 
 /// The configured memory of one store, in bytes.
 #[derive(Clone, Copy)]
@@ -102,11 +102,22 @@ impl Disk {
         self.table.packed_bytes() < self.layout.map_bytes_max() / 8 * 7
     }
 
+    fn has_ample_space(&self) -> bool {
+        let usable = u64::from(self.layout.usable_extents());
+        self.free_extents() * 100 > usable * (100 - AMPLE_PERCENT) && !self.is_short_of_space
+    }
+
     /// Returns true if a packed layer may get a plain home now.
     pub(crate) fn has_room_to_unpack(&self) -> bool {
-        let usable = u64::from(self.layout.usable_extents());
-        self.free_extents() * 100 > usable * (100 - UNPACK_PERCENT)
-            && !self.is_short_of_space
-            && self.space.has_whole()
+        self.has_ample_space() && self.space.has_whole()
+    }
+
+    /// Returns the memory of the sparse layers above which they get homes even if that wastes space, in bytes.
+    pub(crate) fn padding_threshold(&self) -> u64 {
+        // Getting below a limit that was lowered could fill the drive. It is enough that the memory stops growing.
+        if self.limits.history > self.history_limit() && !self.has_ample_space() {
+            return self.limits.history / 32 * 31;
+        }
+        self.history_limit() / 8 * 7
     }
 }

@@ -241,6 +241,32 @@ fn compression_takes_effect_at_once_and_can_be_undone() {
 }
 
 #[test]
+fn sparse_data_returns_to_its_own_size_when_compression_is_turned_off() {
+    let mut volume = Volume::new(16, true);
+    (0..100).for_each(|extent| volume.write(extent * 16, 3, 0));
+    volume.bench.rest();
+    assert_eq!(volume.used_pages(), 100);
+    volume.bench.event(Event::SettleTime(Span::secs(3600)));
+    volume.compression = false;
+    volume.send_list();
+    volume.bench.rest();
+    assert_eq!(volume.used_pages(), 300);
+    volume.verify();
+}
+
+#[test]
+fn a_lowered_history_limit_does_not_fill_the_drive() {
+    let mut volume = Volume::new(16, false);
+    (0..400).for_each(|extent| volume.write(extent * 16, 1, RANDOM));
+    volume.bench.rest();
+    volume.bench.event(Event::HistoryLimit { bytes: 1024 });
+    volume.bench.rest();
+    let usage = volume.bench.store.usage();
+    assert!(usage.padded_layers > 0 && usage.free_extents > usage.extents / 5, "{usage:?}");
+    volume.verify();
+}
+
+#[test]
 fn a_block_that_is_overwritten_while_it_is_packed_keeps_its_new_data() {
     let mut volume = Volume::new(16, true);
     volume.fill(0..1, HALF);
