@@ -179,7 +179,8 @@ impl MemoryShortages {
         let mut shortened = None;
         for &drive in state.drives().keys() {
             let Some(report) = cx.core.history_memory(state, drive) else { continue };
-            let new = Watched { limit: report.limit, padded_layers: report.padded_layers, pressure: None };
+            // A new leader cannot know whether the limit has just been lowered, so it assumes that it has.
+            let new = Watched { limit: u64::MAX, padded_layers: report.padded_layers, pressure: None };
             let watched = self.drives.entry(drive).or_insert(new);
             watched.observe(report, now, cx.core.stamp_ms());
             if let Some(pressure) = watched.pressure.as_mut().filter(|_| shortened.is_none()) {

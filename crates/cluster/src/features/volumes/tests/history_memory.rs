@@ -47,7 +47,9 @@ impl Site {
             users.iter().all(|user| fleet.state.points_of(user.branch).count() as u64 == POINTS)
         });
         fleet.idle = users.iter().map(|user| user.branch).collect();
-        Site { fleet, users, limit: LIMIT, padded_layers: 0, frozen: None }
+        let mut site = Site { fleet, users, limit: LIMIT, padded_layers: 0, frozen: None };
+        site.run(3);
+        site
     }
 
     /// Sets the KiB per point and the fixed KiB of each volume.
@@ -173,8 +175,9 @@ fn the_next_cut_waits_until_the_drives_have_freed_the_previous_one() {
     site.run(120);
     assert_eq!(site.points(), after_one_cut);
 
+    // The new leader has found the drives short, and so waits for ten minutes.
     site.frozen = None;
-    site.run(120);
+    site.run(600);
     assert_eq!(site.points(), [30, POINTS]);
 }
 
@@ -223,4 +226,18 @@ fn a_node_learns_the_setting_and_the_capacities_of_its_drives() {
     fleet.event(crate::ServiceEvent::WatchOpened { node: NodeId(1), process: ProcessNumber(1) });
     fleet.run(Span::secs(1));
     assert_eq!(latest(&fleet), Some((None, 2)));
+}
+
+#[test]
+fn a_new_leader_does_not_cut_short_the_grace_after_a_lower_limit() {
+    let mut site = Site::new();
+    site.set([(10, 0), (5, 0)]);
+    site.run(3);
+    site.limit = LIMIT * 2 / 3;
+    site.run(10);
+    site.fleet.change_leader();
+    site.run(500);
+    assert_eq!(site.points(), [POINTS; 2]);
+    site.run(200);
+    assert!(site.points()[0] < POINTS);
 }
