@@ -233,7 +233,8 @@ impl Cleaner {
                 let expected = std::mem::replace(&mut last, offset).map(|last| last + BLOCK as u64);
                 offset.is_some() && offset == expected
             });
-            let can_settle = layer.has_home() || table.get(layer).loose >= DENSE_BLOCKS;
+            // A read must not take space, so a sparse layer qualifies only if it fills a home.
+            let can_settle = layer.has_home() || table.get(layer).loose == 16;
             if !is_contiguous && can_settle && !self.wear.is_exhausted(cx.now) {
                 cx.disk_mut().table.update_unlogged(layer, |entry| entry.is_scanned = true);
             }
@@ -439,7 +440,7 @@ impl Cleaner {
         let is_vacated = |loose: &LooseBlock| loose.page.is_some_and(|page| disk.space.is_vacated(page));
         let vacates = self.needs.vacating && loose().any(|(loose, _)| is_vacated(&loose));
         let wants_home = if entry.loose >= DENSE_BLOCKS {
-            is_dense || is_scanned || self.needs.cheap_homes
+            is_dense || (is_scanned && entry.loose == 16) || self.needs.cheap_homes
         } else {
             self.must_pad(disk, &entry, most_sparse)
         };
