@@ -266,7 +266,7 @@ mod tests {
     #[test]
     fn invalid_parameters_are_refused_with_the_alternatives() {
         let parse = |key: &str, value: &str| Parameters::parse(&[(key.into(), value.into())].into());
-        assert!(parse("replicas", "2").unwrap_err().message().contains("class, copies"));
+        assert!(parse("replicas", "2").unwrap_err().message().contains("class, compression, copies"));
         assert!(parse("snapshotPolicy", "daily").unwrap_err().message().contains("--for class:"));
         assert!(parse("copies", "0").unwrap_err().message().contains("from 1 to 5"));
         assert!(parse("encrypted", "yes").unwrap_err().message().contains("true or false"));

@@ -111,7 +111,7 @@ fn parameters_and_topology(cluster: &Cluster, controller: &Plugin, worker: &Work
         }),
         ..claim.create(16)
     };
-    controller.refuses(create(&[("replicas", "1")]), Code::InvalidArgument, "class, copies")?;
+    controller.refuses(create(&[("replicas", "1")]), Code::InvalidArgument, "class, compression, copies")?;
     controller.refuses(create(&[("copies", "4")]), Code::ResourceExhausted, "E1207")?;
     let request = create(&[("copies", "1"), ("locality", "required"), ("mkfsOptions", "-L mine")]);
     let volume = controller.call(request)?.volume.context("no volume")?;

@@ -237,8 +237,14 @@ fn check_projects_and_pools(cluster: &Cluster, api: &Https) -> Result<()> {
     send(api, "PATCH", "/volumes/lab%2Fv", json!({"properties": {"iops": "500"}}))?.expect(204)?;
 
     let properties = &read(&member, "/volumes/lab%2Fv/properties")?["properties"];
-    ensure!(properties["iops"] == json!({"value": "500", "source": "local"}), "{properties}");
-    ensure!(properties["copies"] == json!({"value": "1", "source": "class gold"}), "{properties}");
+    ensure!(
+        properties["iops"] == json!({"value": "500", "source": "local", "ignored_because": null}),
+        "{properties}"
+    );
+    ensure!(
+        properties["copies"] == json!({"value": "1", "source": "class gold", "ignored_because": null}),
+        "{properties}"
+    );
     ensure!(read(api, "/search/volumes?selector=b=2,!a")?.strings("volumes", "name")? == ["lab/v"]);
     ensure!(read(api, "/projects")?["projects"][0]["provisioned_bytes"] == MIB);
     ensure!(read(api, "/classes")?.strings("classes", "name")?.contains(&"gold".into()));

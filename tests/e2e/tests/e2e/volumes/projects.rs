@@ -26,10 +26,16 @@ fn projects_limit_their_volumes_and_labels_select_them() -> Result<()> {
             cluster.json(&format!("volume show --properties {volume}"))?["properties"]["iops"].clone(),
         )
     };
-    assert_eq!(iops(&first)?, serde_json::json!({"value": "5000", "source": "class standard"}));
+    assert_eq!(
+        iops(&first)?,
+        serde_json::json!({"value": "5000", "source": "class standard", "ignored_because": null})
+    );
     cluster.ctl(&format!("volume label {first} keep=yes"))?;
     cluster.ctl("volume set --selector keep iops=3000")?;
-    assert_eq!(iops(&first)?, serde_json::json!({"value": "3000", "source": "local"}));
+    assert_eq!(
+        iops(&first)?,
+        serde_json::json!({"value": "3000", "source": "local", "ignored_because": null})
+    );
     cluster.ctl("snapshot create --selector keep=yes --name a")?;
     assert_eq!(cluster.snapshots(&first)?.len(), 1);
     cluster.ctl("volume delete --project lab --selector run=1,!keep --now --yes")?;
