@@ -96,7 +96,7 @@ struct BranchUsage {
     named: bool,
     /// The usage of one copy, by view.
     views: Usage,
-    /// What the removal of views would free in one copy.
+    /// The space in one copy that removing views would free.
     savings: Savings,
     /// The pages used by all counted replicas.
     taken: u64,
