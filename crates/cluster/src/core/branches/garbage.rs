@@ -151,16 +151,17 @@ impl MetaState {
         let lacks_list =
             |member: &Member, branch| self.pending_lists.contains_key(&(member.location.drive, branch));
         let mut must_wait = |replica: &StoredReplica| {
-            self.has_one_copy(replica.branch)
-                && cursor
-                    .get(self, replica.branch, replica.chunk)
-                    .is_some_and(|config| config.in_sync().all(|member| lacks_list(member, replica.branch)))
+            cursor.get(self, replica.branch, replica.chunk).is_some_and(|config| {
+                // The number of copies may have been raised since the move, before a second copy exists.
+                let is_only_copy = self.has_one_copy(replica.branch) || config.in_sync().count() == 1;
+                is_only_copy && config.in_sync().all(|member| lacks_list(member, replica.branch))
+            })
         };
         self.queued_replicas(drive).filter(|replica| !must_wait(replica)).take(max).collect()
     }
 
     /// Returns whether the branch exists and is meant to have a single copy.
-    pub(crate) fn has_one_copy(&self, branch: BranchId) -> bool {
+    fn has_one_copy(&self, branch: BranchId) -> bool {
         self.branches.get(&branch).is_some_and(|row| row.class.copies() == 1)
     }
 

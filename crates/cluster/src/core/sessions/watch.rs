@@ -495,16 +495,18 @@ impl Core {
         let due: Vec<DriveId> =
             self.watch.deletes.iter().filter(|(_, t)| t.due <= self.now).map(|(d, _)| *d).collect();
         for drive in due {
-            // The acknowledgement of a list schedules the replicas that have waited for it.
-            let replicas = state.erasable(drive, DELETE_BATCH);
-            let Some(row) = state.drives().get(&drive).filter(|_| !replicas.is_empty()) else {
+            let Some(row) = state.drives().get(&drive).filter(|_| !state.garbage(drive, 1).is_empty()) else {
                 self.watch.deletes.remove(&drive);
                 continue;
             };
+            // The drive stays scheduled while its replicas wait for their successors, because many commands can end that wait.
             let now = self.now;
             let schedule = DeleteSchedule { due: now + DELETE_RETRY, earliest: now + DELETE_PACE };
             self.watch.deletes.insert(drive, schedule);
-            self.notify(row.node, WatchUpdate::Delete { drive, replicas, index: state.applied() });
+            let replicas = state.erasable(drive, DELETE_BATCH);
+            if !replicas.is_empty() {
+                self.notify(row.node, WatchUpdate::Delete { drive, replicas, index: state.applied() });
+            }
         }
     }
 

@@ -5,7 +5,7 @@ use crate::stored::{
 };
 use crate::testing::fleet::{Fleet, drive};
 use crate::testing::requests::{
-    balance_request, cancel_request, create_request, drain_node_request, snapshot_request,
+    balance_request, cancel_request, copies_request, create_request, drain_node_request, snapshot_request,
 };
 use crate::testing::{MIB, World, drive_of, message_of};
 use crate::{AdminRefusal, AdminResponse};
@@ -217,4 +217,22 @@ fn a_moved_only_copy_is_erased_only_after_its_new_drive_has_stored_a_retention_l
         fleet.until("erased", 1, |fleet| fleet.nodes[&NodeId(from)].erased > 0);
         assert_eq!(fleet.node_mut(to).kept[&branch].retained.is_empty(), !has_snapshot);
     }
+}
+
+#[test]
+fn a_moved_only_copy_is_erased_although_the_number_of_copies_is_raised_meanwhile() {
+    let mut fleet = Fleet::new(3);
+    fleet.admin(create_request("v", 8 * MIB, None, 1)).unwrap();
+    fleet.settle(20);
+    let branch = fleet.state.volume_named("v").unwrap().1.branch;
+    let from = (1..=3).find(|node| fleet.replicas_on_node(branch, *node) > 0).unwrap();
+
+    fleet.updates_lost = true;
+    drain(&mut fleet, from);
+    fleet.until("moved", 60, |fleet| fleet.replicas_on_node(branch, from) == 0);
+    fleet.run(Span::secs(1));
+    fleet.admin(copies_request("v", 2)).unwrap();
+
+    fleet.updates_lost = false;
+    fleet.until("erased", 60, |fleet| fleet.nodes[&NodeId(from)].erased > 0);
 }
