@@ -21,6 +21,10 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The pause between two rounds of one sweep. The guest waits for the sweep, and other guests need the thread.
 const SWEEP_PAUSE: Span = Span::millis(1);
 
+/// The most promotions in one proposal. One event applies the whole response, and a promotion takes about twice as much
+/// work there as a drop.
+const PROMOTIONS_MAX: usize = METAD_BATCH / 2;
+
 /// The number of replicas dropped in one round, by drive and by the rank of the cause.
 type Dropped = BTreeMap<(DriveIx, Option<usize>), (u32, ChangeCause)>;
 
@@ -114,13 +118,18 @@ impl Session {
         // Further proposals follow with the response, or at the next tick.
         let due: Vec<ChunkIndex> =
             members.undecided().iter().copied().filter(is_due).take(METAD_BATCH).collect();
+        let mut promotions = 0;
         for chunk in due {
             if self.detector.revalidate(&mut self.cx, &self.recovery, chunk) == Verdict::Withdraw {
                 self.cx.members.withdraw(chunk);
                 self.recompute(chunk);
             }
             if let Some(proposal) = &self.cx.members[chunk].proposal {
+                promotions += usize::from(matches!(proposal.change.cause, ChangeCause::Promoted(_)));
                 changes.push(proposal.change.clone());
+            }
+            if promotions == PROMOTIONS_MAX {
+                break;
             }
         }
 
