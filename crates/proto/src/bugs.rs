@@ -67,6 +67,7 @@ bugs! {
         MergeThinnedEarly = "merge a layer that still has a home in the last checkpoint",
         FetchOutrunsPacker = "let a resync fill the drive while its data waits to be packed",
         ReplayUnverified = "replay an unflushed batch without verifying its data",
+        ReplayLargeUnverified = "replay a large write without verifying its data after the process has died",
         LateLargeEntry = "apply a large write's entry over a newer write",
         IgnoreDoubt = "do not put replicas in doubt after a power loss",
         FetchOverNewer = "let a resync fetch overwrite writes made since the resync began",
@@ -83,7 +84,7 @@ bugs! {
         LateListFrees = "let a late retention list free generations that are newer than the list",
         DropHidingZero = "drop a zero that hides older data",
         ServeIncomplete = "serve a view from a replica that is incomplete for it",
-        ReportUndrained = "respond to a fence before older large writes have finished",
+        ReportUndrained = "respond to a fence while older large writes still wait for a batch",
         CheckBeforeQueue = "check a write's epoch before it enters a queue that a fence can overtake",
         ForgetDoubt = "forget that a replica is in doubt after a second restart",
         TrustUncleanMount = "do not compare a drive's replicas after an unclean mount",
@@ -92,7 +93,7 @@ bugs! {
         ReplayFetchOverNewer = "let a resync fetch overwrite newer blocks during journal replay",
         RefuseFreed = "report a full drive although space is about to be freed",
         FuaWithoutPrefix = "let a FUA journal write replace a flush although earlier batches are not durable",
-        FuaForLargeWrite = "let a FUA journal write replace the flush of a large write's data",
+        FuaForLargeWrite = "omit FUA from the data of a large write whose batch replaces a flush",
         DurableAckFromCache = "mark acknowledgements as durable although the drive has a volatile cache",
     }
     Volume {

@@ -99,7 +99,10 @@ pub fn run(seed: u64, options: Options) -> Outcome {
         Switches::new(enabled, options.directed.map_or(Bugs::NONE, Bugs::from)),
     );
     // A large volume needs several steps anyway, and a directed scenario depends on its timing.
-    let has_short_steps = seed % 9 < 3 && scenario.sizing.large.is_none() && options.directed.is_none();
+    let has_short_steps = match options.directed {
+        Some(bug) => Plan::of(bug).has_short_steps(),
+        None => seed % 9 < 3 && scenario.sizing.large.is_none(),
+    };
     let _short_steps = has_short_steps.then(proto::work::ShortSteps::enable);
     let mut world = catch_unwind(|| World::new(scenario, script, options.steps));
     if let Ok(w) = &mut world {

@@ -15,7 +15,6 @@ use crate::write::intake::Intake;
 use crate::write::op::ReplyTo;
 use proto::Payload;
 use proto::control::drive_health::DriveCounts;
-use proto::limits::BLOCK;
 use proto::message::{Reply, ReplyFrame};
 use proto::{BranchId, DriveId, Map, Refusal, Set, Time, Version};
 use std::collections::VecDeque;
@@ -25,8 +24,6 @@ pub(crate) enum Job {
     Mount,
     /// The header or some data of the journal batch with this sequence number.
     Batch(u64),
-    /// The data of the large write with this key in the intake.
-    LargeWrite(usize),
     /// Copies of the cleaner's job with this key.
     Clean(usize),
     /// The new home of the rewrite with this key.
@@ -161,7 +158,7 @@ impl Context {
         self.emit(Effect::Io { io, op });
     }
 
-    /// Writes single blocks to their pages, and returns the number of writes. Adjacent pages share one.
+    /// Writes each piece of data from its page on, and returns the number of writes. Adjacent pieces share one.
     pub fn write_pages(
         &mut self,
         blocks: impl IntoIterator<Item = (Page, Payload)>,
@@ -173,10 +170,10 @@ impl Context {
         while let Some((page, first)) = blocks.next() {
             let layout = &self.disk().layout;
             let offset = layout.data(page);
+            let mut end = offset + first.len() as u64;
             let mut pieces = Vec::from([first]);
-            while let Some((_, next)) =
-                blocks.next_if(|(page, _)| layout.data(*page) == offset + (pieces.len() * BLOCK) as u64)
-            {
+            while let Some((_, next)) = blocks.next_if(|(page, _)| layout.data(*page) == end) {
+                end += next.len() as u64;
                 pieces.push(next);
             }
             self.submit(job(), IoOp::Write { offset, pieces, fua });
@@ -218,14 +215,7 @@ impl Context {
             Some(Job::Mount | Job::Read { .. } | Job::Checksums { .. } | Job::ScrubLog(_)) => {
                 self.counts.read_errors += 1;
             }
-            Some(
-                Job::Batch(_)
-                | Job::LargeWrite(_)
-                | Job::Clean(_)
-                | Job::Rewrite(_)
-                | Job::Checkpoint(_)
-                | Job::Flush,
-            ) => {
+            Some(Job::Batch(_) | Job::Clean(_) | Job::Rewrite(_) | Job::Checkpoint(_) | Job::Flush) => {
                 self.counts.write_errors += 1;
             }
             // Many sound devices refuse discards.
@@ -290,10 +280,7 @@ impl Context {
 
         // This flush does not cover I/O that is still in flight, so the timer restarts for that I/O.
         let uncovered = self.in_flight.values().any(|(job, _)| {
-            matches!(
-                job,
-                Job::Batch(_) | Job::LargeWrite(_) | Job::Clean(_) | Job::Rewrite(_) | Job::Checkpoint(_)
-            )
+            matches!(job, Job::Batch(_) | Job::Clean(_) | Job::Rewrite(_) | Job::Checkpoint(_))
         });
         let flush = self.flusher.start(self.now, self.stamp, applied, open_period, uncovered);
 

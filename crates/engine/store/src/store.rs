@@ -417,7 +417,6 @@ impl Store {
             // The jobs above handle media errors themselves. A failed write or flush stops the drive.
             (_, IoResult::Failed(errno)) => cx.fail(Failure::from_io(offset, errno)),
             (Job::Batch(seq), _) => self.on_batch_written(seq),
-            (Job::LargeWrite(key), _) => cx.on_large_written(key),
             (Job::Clean(key), _) => self.cleaner.on_written(cx, key),
             (Job::Rewrite(key), _) => self.rewriter.on_written(cx, &self.allocator, key),
             (Job::Checkpoint(pages), _) => self.checkpointer.on_written(cx, pages),

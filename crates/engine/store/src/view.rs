@@ -79,7 +79,7 @@ pub struct Usage {
     pub extents: u32,
     /// Extents that new data can still take.
     pub free_extents: u32,
-    /// Extents reserved by large writes in flight.
+    /// Extents reserved by large writes that have not been applied.
     pub reserved_extents: u32,
     /// Table entries that zero markers take in memory.
     pub marker_entries: usize,

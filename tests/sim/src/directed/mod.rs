@@ -34,6 +34,11 @@ pub struct Plan {
 }
 
 impl Plan {
+    /// Returns whether the scenario needs [`proto::work::ShortSteps`].
+    pub fn has_short_steps(&self) -> bool {
+        self.workload.iter().any(|feature| matches!(feature, Feature::ShortSteps))
+    }
+
     fn then(mut self, steps: &[Step]) -> Plan {
         self.steps.extend(steps);
         self

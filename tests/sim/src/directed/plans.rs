@@ -31,6 +31,10 @@ impl Plan {
             Bug::ReplayUnverified => {
                 warm(&[NoFlushes, Extents(16)]).then(&[PowerLoss(All, 100), SETTLE]).rounds(3)
             }
+            // The process dies after the header is written, while the data is still in flight.
+            Bug::ReplayLargeUnverified => warm(&[LargeRequests, NoFlushes])
+                .then(&[StallLargeWrites(Others, 150), Wait(150, 150), Kill(Others, 50), SETTLE])
+                .rounds(3),
             Bug::ReuseBeforeCheckpoint => power_loss_at_the_switch(&[LargeRequests, NoFlushes, Busy], 300),
             Bug::CheckpointUnflushed => power_loss_at_the_switch(&[Busy, SmallJournals], 20).rounds(3),
             // The table must be larger than the last page of the log.
@@ -50,10 +54,9 @@ impl Plan {
             Bug::ChecksumCopiesTogether => warm(&[LargeRequests, Extents(32), Busy, SmallJournals])
                 .then(&[Until(SwitchReached), PowerLoss(All, 100), SETTLE])
                 .rounds(3),
-            // The broken link cancels the stalled write. A flush would wait for it, so that nothing could overtake it.
-            Bug::LateLargeEntry => warm(&[LargeRequests, NoFlushes])
-                .then(&[StallLargeWrites(Others, 150), Wait(150, 150)])
-                .then(&[BreakLinksUnnoticed, Wait(1300, 1300)]),
+            // A fetched extent waits for a batch, and the guest's write to that extent overtakes it.
+            Bug::LateLargeEntry => resync(&[LargeRequests, NoFlushes, Busy, ShortSteps])
+                .then(&[SlowDrive(All, 1000), Wait(1500, 1500)]),
             Bug::RepairOverNewer => {
                 cold(&[Busy, FastScrub, SmallJournals]).then(&[Wait(100, 300), Corrupt(Guest)]).rounds(10)
             }
@@ -278,9 +281,10 @@ impl Plan {
 
             // Fences and leases.
             Bug::SkipEpochCheck => warm(&[]).fence_with_writes_in_flight(),
-            Bug::ReportUndrained => {
-                warm(&[LargeRequests]).then(&[StallLargeWrites(All, 300)]).fence_with_writes_in_flight()
-            }
+            // Each batch takes one large write, so several still wait when the fence is journaled.
+            Bug::ReportUndrained => warm(&[LargeRequests, DeepQueue, Busy, Extents(32), ShortSteps])
+                .then(&[SlowDrive(All, 1500)])
+                .fence_with_writes_in_flight(),
             // The fence must overtake writes that wait longer than its flush, as they do for a full map.
             // Only one replica receives them, or another one would report their extents.
             Bug::CheckBeforeQueue => warm(&[RemoteGuest, DeepQueue, Busy, Extents(200), BlockMap(256)])

@@ -78,6 +78,8 @@ pub enum Feature {
     Cache,
     /// The nodes have a read cache, and share its entries.
     SharedCache,
+    /// Divided work takes steps of a few items, and a batch takes one large write.
+    ShortSteps,
 }
 
 impl Feature {
@@ -85,6 +87,8 @@ impl Feature {
         let (layout, mix) = &mut scenario.volumes[0];
         match self {
             Feature::Busy => scenario.operations *= 4,
+            // This is a setting of the thread, which `Plan::has_short_steps` reports.
+            Feature::ShortSteps => {}
             Feature::Calm => scenario.operations /= 4,
             Feature::LargeRequests => mix.extents = 700,
             Feature::Discards => mix.discard = 40,

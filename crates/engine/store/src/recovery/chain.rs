@@ -66,7 +66,8 @@ struct Check {
     link: usize,
     offset: u64,
     checksum: u32,
-    is_large: bool,
+    /// True for a large write on a drive that may have lost its cache.
+    is_in_doubt: bool,
 }
 
 /// The state of a walk along the journal.
@@ -180,7 +181,7 @@ impl Walk {
         let matches = page.is_some_and(|page| {
             Checksum::of(self.superblock.cluster, page).0 == check.checksum || Bug::ReplayUnverified.fires()
         });
-        let verdict = decide(DATA, [page.is_some(), matches, check.is_large]);
+        let verdict = decide(DATA, [page.is_some(), matches, check.is_in_doubt]);
         if verdict != DataVerdict::Take {
             // Later batches go too, even intact ones, because their entries may depend on this batch.
             checks.clear();
@@ -298,12 +299,13 @@ impl Walk {
         // A wrong block in a complete batch is corruption, which a read detects and another replica repairs.
         // Cutting the chain there would lose acknowledged writes.
         let complete = self.links.last().map_or(0, |link| self.complete_by(&link.header)).max(self.flushed);
+        let last = self.end().seq - 1;
         for (link, batch) in self.links.iter().enumerate().filter(|(_, batch)| batch.header.seq > complete) {
-            let check = |page, checksum, is_large| Check {
+            let check = |page, checksum, is_in_doubt| Check {
                 link,
                 offset: self.superblock.layout.data(page),
                 checksum,
-                is_large,
+                is_in_doubt,
             };
 
             let small = batch.entries.iter().flat_map(|entry| entry::payload_checksums(&entry.raw));
@@ -316,17 +318,22 @@ impl Walk {
                     .map(|(page, (_, checksum))| check(page, checksum, false)),
             );
 
-            // The data of a large write had completed before its entry was queued. It can be missing only if
-            // the drive has lost its cache.
-            if self.crash != Crash::CacheLost {
+            // Only the last batches can have been in flight. The large writes of an earlier one had completed,
+            // and can be missing only if the drive has lost its cache.
+            let is_in_doubt = self.crash == Crash::CacheLost;
+            let was_in_flight = batch.header.seq + MAX_BATCHES_IN_FLIGHT as u64 > last;
+            if !is_in_doubt && !was_in_flight {
                 continue;
             }
             for Entry { raw, .. } in batch.entries.iter().filter(|entry| entry.raw.flags == FLAG_LARGE) {
+                if !is_in_doubt && Bug::ReplayLargeUnverified.fires() {
+                    continue;
+                }
                 checks.extend(
                     Pages::whole(entry::target_of(raw))
                         .iter()
                         .zip(raw.checksums)
-                        .map(|(page, checksum)| check(page, checksum.get(), true)),
+                        .map(|(page, checksum)| check(page, checksum.get(), is_in_doubt)),
                 );
             }
         }

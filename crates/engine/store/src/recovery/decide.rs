@@ -71,7 +71,7 @@ pub enum DataVerdict {
 ///
 /// 1. The block is readable.
 /// 2. It matches its checksum.
-/// 3. It belongs to a large write. Those are verified only after a power loss.
+/// 3. It belongs to a large write, and the drive may have lost its cache.
 pub const DATA: &[Row<3, DataVerdict>] = &[
     Row { when: [Yes, Yes, Any], then: DataVerdict::Take, why: "intact" },
     Row { when: [Yes, No, Any], then: DataVerdict::Cut, why: "incomplete, and never recorded as flushed" },

@@ -131,7 +131,7 @@ impl Store {
         self.allocator
             .cancel_reservations(|replica| self.cx.disk().records.belongs_to(replica, scope.branch));
         self.cx.backlog.of(scope.branch).has_new_epoch = true;
-        self.cx.intake.cancel_large(|large| {
+        self.cx.cancel_large(|large| {
             large.epoch < scope.epoch && large.op.branch() == scope.branch && !Bug::ReportUndrained.fires()
         });
         let targets = self.cx.disk().records.attempt_targets(scope.branch);
@@ -259,7 +259,7 @@ impl Store {
             .iter()
             .filter_map(|&(chunk, incarnation)| records.find_replica(scope.branch, chunk, incarnation))
             .collect();
-        self.cx.intake.cancel_large(|large| present.contains(&large.op.replica));
+        self.cx.cancel_large(|large| present.contains(&large.op.replica));
         self.cx.cancel_blocked(|blocked| present.contains(&blocked.range.replica));
         Ok(())
     }
@@ -274,7 +274,7 @@ impl Store {
     /// Hides a replica from requests immediately. Its layers are freed after its slot entry is flushed.
     pub(super) fn delete_replica(&mut self, replica: ReplicaIndex) {
         let cx = &mut self.cx;
-        cx.intake.cancel_large(|large| large.op.replica == replica);
+        cx.cancel_large(|large| large.op.replica == replica);
         cx.cancel_blocked(|blocked| blocked.range.replica == replica);
         self.allocator.cancel_reservations(|other| other == replica);
         let Replica { slot: own_slot, record: ReplicaRecord { branch, chunk, .. }, .. } =
@@ -297,11 +297,10 @@ impl Store {
     }
 }
 
-/// Cancels the matching replicas' operations that have no position in the journal yet: large writes in flight, and
+/// Cancels the matching replicas' operations that have no position in the journal yet: waiting large writes, and
 /// blocked requests.
 fn cancel_unordered(cx: &mut Context, matches: impl Fn(BranchId, ReplicaIndex) -> bool) {
-    cx.intake
-        .cancel_large(|large| matches(large.op.branch(), large.op.replica) && !Bug::ReportUndrained.fires());
+    cx.cancel_large(|large| matches(large.op.branch(), large.op.replica) && !Bug::ReportUndrained.fires());
     cx.cancel_blocked(|blocked| matches(blocked.branch(), blocked.range.replica));
 }
 

@@ -170,7 +170,7 @@ impl Store {
             // An overwrite can fall back to loose blocks, so it takes a second extent only from spare space.
             let budget = if is_overwrite { Budget::Spare } else { budget };
             if let Some(layer) = allocator.reserve_home(cx, replica, extent, generation, budget) {
-                cx.start_large_write(source, layer, record, payload, completion);
+                cx.add_large_write(source, layer, record, payload, completion);
                 return Ok(());
             }
         }
@@ -311,7 +311,7 @@ impl Store {
 
         // The session sends its unacknowledged writes again on its next connection. An entry from this one
         // must not enter the journal after them, where it could hide newer data.
-        cx.intake.cancel_large(|large| large.op.source == source);
+        cx.cancel_large(|large| large.op.source == source);
         for op in cx.intake.remove_queued(|op| op.source == source) {
             cx.cancel(&op);
         }

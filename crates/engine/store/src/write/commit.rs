@@ -5,8 +5,8 @@
 //!
 //! - A *watermark entry* records up to which version a branch's writes are acknowledged by, and flushed on,
 //!   all in-sync replicas. These entries come first in a batch and belong to no operation.
-//! - A *large write* covers a whole extent. Its data is already in the data zone, so its entry has no
-//!   payload.
+//! - A *large write* covers a whole extent. Its entry names the new home that gets its data, so it takes none of
+//!   the batch's pages.
 //!
 //! Batch writes may complete in any order, but batches are applied and acknowledged strictly in sequence.
 //! Recovery stops at the first missing batch, so a batch that was acknowledged ahead of its predecessor could
@@ -111,6 +111,7 @@ impl Store {
                 break;
             }
 
+            self.cx.queue_large_writes();
             let watermarks = self.watermarks.take_entries(&mut self.cx);
             let is_map_full = self.cleaner.holds_back_writes(&self.cx, &self.allocator);
             let size = BatchSize::fit(&self.cx, watermarks.len(), is_map_full);
@@ -172,9 +173,9 @@ impl Store {
         let end = JournalPoint { position: position + header.blocks() as u64, seq: seq + 1, prev: crc };
         let offset = layout.journal(position);
 
-        self.data_bytes +=
-            (size.blocks * BLOCK + ops.iter().filter(|op| op.is_large()).count() * EXTENT) as u64;
-        cx.flusher.add_dirty_bytes((header.len() + size.blocks * BLOCK) as u64);
+        let data_bytes = size.blocks * BLOCK + ops.iter().filter(|op| op.is_large()).count() * EXTENT;
+        self.data_bytes += data_bytes as u64;
+        cx.flusher.add_dirty_bytes((header.len() + data_bytes) as u64);
         if fua {
             cx.durability.on_fua_submitted(cx.now, seq);
         }
@@ -183,6 +184,7 @@ impl Store {
         // checksums show recovery that the batch is incomplete.
         let blocks = ops
             .iter_mut()
+            .filter(|op| !op.is_large())
             .filter_map(|op| op.payload.take())
             .flat_map(|data| (0..data.blocks()).map(move |block| data.slice(block, 1)));
         let data_writes = cx.write_pages(
@@ -192,7 +194,13 @@ impl Store {
         );
         cx.submit(Job::Batch(seq), IoOp::Write { offset, pieces: [header].into(), fua });
 
-        let batch = Batch { submitted_at: cx.now, ops, payload, writes_in_flight: 1 + data_writes, end };
+        // The homes of a stream are mostly adjacent, so its extents are written as one.
+        let large_fua = fua && !Bug::FuaForLargeWrite.fires_if(|| ops.iter().any(Op::is_large));
+        let extents = ops.iter_mut().filter_map(|op| op.payload.take().map(|data| (op.layer.page(0), data)));
+        let large_writes = cx.write_pages(extents, || Job::Batch(seq), large_fua);
+
+        let writes_in_flight = 1 + data_writes + large_writes;
+        let batch = Batch { submitted_at: cx.now, ops, payload, writes_in_flight, end };
         cx.disk_mut().journal.push(batch);
         if Bug::AckBeforeJournal.fires() {
             self.acknowledge_early(seq);
@@ -224,6 +232,7 @@ impl Store {
             let mut pages = payload.iter().flat_map(|pages| pages.iter());
             for op in &mut ops {
                 self.apply(op, seq, &mut pages);
+                self.cx.intake.on_ended(op);
             }
             let unused = pages.next();
             assert!(unused.is_none(), "batch {seq} has a page that no layer owns, and that would leak");
@@ -323,11 +332,6 @@ impl Store {
 /// that flush unnecessary.
 fn replaces_flush(cx: &Context, ops: &[Op]) -> bool {
     if !cx.durability.benefits_from_fua() || !ops.iter().any(|op| cx.flusher.is_awaited(op.period)) {
-        return false;
-    }
-
-    // The data of a large write is outside the batch, and needs a flush anyway.
-    if cx.intake.large_count() > 0 || (ops.iter().any(Op::is_large) && !Bug::FuaForLargeWrite.fires()) {
         return false;
     }
 

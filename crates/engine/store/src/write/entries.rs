@@ -3,16 +3,16 @@
 //! Queuing an entry fixes its position in the journal. A crash always leaves a prefix of the journal, so
 //! callers rely on the order of these calls: an entry can never survive without the entries queued before it.
 
-use crate::context::{Context, Job};
-use crate::event::{Effect, IoOp, Source};
-use crate::format::entry::{self, DROP_EXTENTS, ExtentKey, FLAG_LARGE, FLAG_LAYER};
+use crate::context::Context;
+use crate::event::{Effect, Source};
+use crate::format::entry::{self, DROP_EXTENTS, FLAG_LARGE, FLAG_LAYER};
 use crate::ids::{LayerId, ReplicaIndex, SlotIndex};
 use crate::space::markers::group_by_window;
 use crate::table::Allocation;
 use crate::write::intake::{Blocked, BlockedRequest, ExtentRange, LargeWrite};
 use crate::write::op::{Completion, MarkerChange, Op};
 use proto::bugs::Bug;
-use proto::limits::EXTENT;
+use proto::limits::{BLOCK, EXTENT};
 use proto::record::{KIND_WRITE, KIND_ZERO, RawRecord};
 use proto::{BranchId, Generation, Payload, Record, Refusal, Version};
 use std::collections::BTreeMap;
@@ -52,7 +52,7 @@ impl Context {
         assert!(op.is_data(), "the operation would not be cancelled when its connection closes");
         debug_assert_eq!(
             op.payload.as_ref().map_or(0, |payload| payload.blocks()),
-            op.blocks(),
+            if op.is_large() { EXTENT / BLOCK } else { op.blocks() },
             "the later entries of the batch would get the wrong pages"
         );
 
@@ -188,8 +188,8 @@ impl Context {
         self.intake.push(Op { markers: Some(Box::new(change)), ..op });
     }
 
-    /// Locks the logical extent and writes a whole extent of data directly to the reserved `layer`.
-    pub fn start_large_write(
+    /// Locks the logical extent, and adds a write of a whole extent of data to the reserved `layer`.
+    pub fn add_large_write(
         &mut self,
         source: Source,
         layer: LayerId,
@@ -202,30 +202,28 @@ impl Context {
 
         let replica = self.disk().table.get(layer).replica;
         let raw = RawRecord { flags: FLAG_LARGE, ..RawRecord::from_record(record) };
-        let op = self.data_op(source, raw, None, replica, layer);
+        let op = self.data_op(source, raw, Some(payload), replica, layer);
 
-        // The entry has no place in the journal until the data is written. Without the lock, a later write to
+        // The entry has no place in the journal until a batch has room. Without the lock, a later write to
         // the extent could get there first, and would be freed with the layer that this one replaces.
-        let lock = Some(self.intake.lock(ExtentRange::single(replica, record.range.extent())));
+        let range = ExtentRange::single(replica, record.range.extent());
+        let lock = (!Bug::LateLargeEntry.fires()).then(|| self.intake.lock(range));
         let epoch = self.disk().records.branch_of(replica).record.epoch;
-        let key = self.intake.add_large(Op { completion, lock, ..op }, epoch);
-
-        let offset = self.disk().layout.data(layer.page(0));
-        self.flusher.add_dirty_bytes(payload.len() as u64);
-        self.submit(Job::LargeWrite(key), IoOp::Write { offset, pieces: [payload].into(), fua: false });
+        self.intake.add_large(Op { completion, lock, ..op }, epoch);
     }
 
-    /// Queues the entry of a large write whose data has been written, unless the write was cancelled.
-    pub fn on_large_written(&mut self, key: usize) {
-        let LargeWrite { op, cancelled, .. } = self.intake.remove_large(key);
-
+    /// Queues as many of the waiting large writes as the next batch can take.
+    pub fn queue_large_writes(&mut self) {
         // The epoch needs no second check, because a new epoch would have cancelled the write.
-        let ExtentKey { branch, chunk, .. } = entry::key_of(&op.raw);
-        let exists = self.disk().records.replica_index(branch, chunk) == Some(op.replica);
-        if cancelled && !(exists && Bug::LateLargeEntry.fires()) {
-            self.cancel(&op);
-        } else {
+        while let Some(op) = self.intake.take_large() {
             self.queue_data(op);
+        }
+    }
+
+    /// Cancels the matching large writes that have no position in the journal yet.
+    pub fn cancel_large(&mut self, matches: impl Fn(&LargeWrite) -> bool) {
+        for large in self.intake.remove_large(matches) {
+            self.cancel(&large.op);
         }
     }
 
@@ -240,6 +238,7 @@ impl Context {
         self.disk_mut().promised_pages -= op.promised_pages();
         self.intake.leave_period(op.period);
         self.intake.unlock(op.lock);
+        self.intake.on_ended(op);
         if op.layer.is_some() {
             self.release_extent(op.layer, !op.is_large());
         }

@@ -1,7 +1,7 @@
 //! The waiting area for operations that are not yet part of a batch.
 //!
-//! An operation can wait in three places: in the queue for the next batch, as a large write whose data is in
-//! flight, or blocked behind an extent lock. Large writes, merges and drops take such locks, because they
+//! An operation can wait in three places: in the queue for the next batch, as a large write that waits for room in a
+//! batch, or blocked behind an extent lock. Large writes, merges and drops take such locks, because they
 //! replace or free a layer that other operations would use. A request is also blocked while its epoch is in the backlog.
 //!
 //! Operations are also counted by *admission period*. A flush request ends the current period, and the flush
@@ -10,7 +10,7 @@
 //! # Invariants
 //!
 //! - The queue is in journal order.
-//! - The entry of a large write is queued only after its data has been written.
+//! - The queue has at most [`LARGE_WRITES_MAX`] large writes. Other operations overtake the remaining ones.
 //! - An operation never overtakes a lock holder, or an earlier blocked request, on the same extent.
 
 use crate::event::{FetchedExtent, Source};
@@ -19,14 +19,17 @@ use crate::ids::{LayerId, LockId, ReplicaIndex};
 use crate::write::op::{Completion, Op, ReplyTo, reply_address};
 
 use proto::message::RequestFrame;
-use proto::work::Unit;
+use proto::work::{Unit, step_size};
 use proto::{BranchId, Epoch, Generation, Map, Span, Time, Version};
-use slab::Slab;
 use std::collections::VecDeque;
 
 /// The times without a batch after which guests count as paused, and as idle.
 const GUEST_PAUSE: Span = Span::millis(5);
 const IDLE_DELAY: Span = Span::secs(2);
+
+/// The most large writes in a batch (2 MiB). A small write may wait for the batches in flight and for its own, so this
+/// bounds its delay behind a stream or a rebuild.
+const LARGE_WRITES_MAX: usize = 32;
 
 /// The reason why the first queued entry cannot be sealed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -39,13 +42,11 @@ pub(crate) enum Stall {
     Map,
 }
 
-/// A large write whose data is being written to its home.
+/// A large write that has no position in the journal yet.
 pub(crate) struct LargeWrite {
     pub op: Op,
     /// The branch's epoch at admission.
     pub epoch: Epoch,
-    /// True if the write's connection, epoch or resync attempt has ended. Its entry must not be journaled.
-    pub cancelled: bool,
 }
 
 /// A range of logical extents of one replica, to be locked or checked against the locks.
@@ -114,7 +115,12 @@ pub(crate) struct Intake {
     queue: VecDeque<Op>,
     /// The number of slot entries in `queue`.
     queued_records: usize,
-    large_writes: Slab<LargeWrite>,
+    /// The number of large writes in `queue`.
+    queued_large: usize,
+    /// The large writes that wait for room in `queue`, in the order of their admission.
+    large_writes: VecDeque<LargeWrite>,
+    /// The number of large writes that have been admitted, and neither applied nor cancelled.
+    unapplied_large: usize,
     locks: Vec<(LockId, ExtentRange)>,
     last_lock: u64,
     blocked: VecDeque<Blocked>,
@@ -131,7 +137,7 @@ pub(crate) struct Intake {
 }
 
 impl Intake {
-    /// Returns the number of operations that are queued, blocked or writing their data.
+    /// Returns the number of operations that are queued, blocked or waiting for room in a batch.
     pub fn len(&self) -> usize {
         self.queue.len() + self.large_writes.len() + self.blocked.len()
     }
@@ -140,8 +146,9 @@ impl Intake {
         self.len() == 0
     }
 
+    /// Returns true if an operation waits only for a batch.
     pub fn has_queued(&self) -> bool {
-        !self.queue.is_empty()
+        !self.queue.is_empty() || !self.large_writes.is_empty()
     }
 
     /// Returns the queued operations in journal order.
@@ -157,6 +164,7 @@ impl Intake {
     pub fn push(&mut self, op: Op) {
         Unit::Item.count(1);
         self.queued_records += usize::from(op.slot.is_some());
+        self.queued_large += usize::from(op.is_large());
         self.queue.push_back(op);
     }
 
@@ -170,6 +178,7 @@ impl Intake {
         Unit::Item.count(count);
         let ops: Vec<Op> = self.queue.drain(..count).collect();
         self.queued_records -= ops.iter().filter(|op| op.slot.is_some()).count();
+        self.queued_large -= ops.iter().filter(|op| op.is_large()).count();
         ops
     }
 
@@ -179,6 +188,7 @@ impl Intake {
         let (removed, rest): (Vec<Op>, Vec<Op>) =
             self.queue.drain(..).partition(|op| op.is_data() && matches(op));
         self.queue = rest.into();
+        self.queued_large -= removed.iter().filter(|op| op.is_large()).count();
         removed
     }
 
@@ -342,34 +352,33 @@ impl Intake {
         removed
     }
 
-    /// Registers a large write whose data is about to be submitted, and returns its key.
-    pub fn add_large(&mut self, op: Op, epoch: Epoch) -> usize {
-        self.large_writes.insert(LargeWrite { op, epoch, cancelled: false })
+    /// Adds a large write behind those that wait for room in a batch.
+    pub fn add_large(&mut self, op: Op, epoch: Epoch) {
+        self.unapplied_large += 1;
+        self.large_writes.push_back(LargeWrite { op, epoch });
     }
 
-    pub fn remove_large(&mut self, key: usize) -> LargeWrite {
-        self.large_writes.remove(key)
+    /// Takes the oldest waiting large write, if the queue has room for it.
+    pub fn take_large(&mut self) -> Option<Op> {
+        let has_room = self.queued_large < step_size(LARGE_WRITES_MAX);
+        self.large_writes.pop_front_if(|_| has_room).map(|large| large.op)
     }
 
+    /// Removes and returns the waiting large writes that match.
+    pub fn remove_large(&mut self, matches: impl Fn(&LargeWrite) -> bool) -> Vec<LargeWrite> {
+        let (removed, rest): (Vec<_>, Vec<_>) = self.large_writes.drain(..).partition(matches);
+        self.large_writes = rest.into();
+        removed
+    }
+
+    /// Returns the number of large writes that hold a reserved home.
     pub fn large_count(&self) -> usize {
-        self.large_writes.len()
+        self.unapplied_large
     }
 
-    /// Cancels the matching large writes. Their locks are released now, and their homes when the I/O ends.
-    pub fn cancel_large(&mut self, matches: impl Fn(&LargeWrite) -> bool) {
-        // The writes stay registered. The drive is still writing to their homes, and would overwrite the data
-        // of a new owner.
-        let mut locks = Vec::new();
-        for (_, large) in self.large_writes.iter_mut() {
-            if !large.cancelled && matches(large) {
-                large.cancelled = true;
-                locks.push(large.op.lock);
-            }
-        }
-
-        for lock in locks {
-            self.unlock(lock);
-        }
+    /// Records that an admitted operation has been applied or cancelled.
+    pub fn on_ended(&mut self, op: &Op) {
+        self.unapplied_large -= usize::from(op.is_large());
     }
 
     /// Empties the intake when the drive fails, and returns the writes that must be refused.
@@ -383,7 +392,8 @@ impl Intake {
 
         // Locks, periods and reservations are not released, because a failed store admits nothing again.
         self.queued_records = 0;
-        let ops = self.queue.drain(..).chain(self.large_writes.drain().map(|large| large.op));
+        self.queued_large = 0;
+        let ops = self.queue.drain(..).chain(self.large_writes.drain(..).map(|large| large.op));
         writes.extend(ops.filter(Op::is_data).map(|op| (op.reply_to(0), version_of(&op.raw))));
         writes
     }
@@ -393,7 +403,9 @@ impl Intake {
     pub fn check(&self) {
         let records = self.queue.iter().filter(|op| op.slot.is_some()).count();
         assert_eq!(records, self.queued_records, "the queued records are miscounted");
-        let ops = self.queue.iter().chain(self.large_writes.iter().map(|(_, large)| &large.op));
+        let large = self.queue.iter().filter(|op| op.is_large()).count();
+        assert_eq!(large, self.queued_large, "the queued large writes are miscounted");
+        let ops = self.queue.iter().chain(self.large_writes.iter().map(|large| &large.op));
         let counted: usize = self.pending_writes.values().map(|count| *count as usize).sum();
         assert!(ops.filter(|op| op.layer.is_some()).count() <= counted, "a pending write is not counted");
         assert!(

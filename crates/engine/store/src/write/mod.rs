@@ -7,8 +7,8 @@
 //! 5. A later [`flush`] makes the batch durable. Sessions need
 //!    not wait for it if [`durability`] knows that the batch is durable already.
 //!
-//! A *large write* covers a whole extent. Its data goes to a new home, and its entry is queued only after that
-//! write has completed, so that small writes need not wait for it.
+//! A *large write* covers a whole extent, and its data goes to a new home. Each batch takes only a few of them, and
+//! the others wait outside the queue, so that small writes overtake a stream.
 //!
 //! See `docs/internals/consistency.md#the-drive` for the reasons behind the rules.
 

@@ -12,7 +12,7 @@ use proto::{BranchId, Generation, Payload, Time, Version};
 pub(crate) struct Op {
     /// The head unit of the journal entry.
     pub raw: RawRecord,
-    /// The data to store as loose blocks. Taken when the batch is sealed.
+    /// The data to store as loose blocks, or in the home of a large write. Taken when the batch is sealed.
     pub payload: Option<Payload>,
     /// For a slot entry, the slot's new content.
     pub slot: Option<Box<[u8; RECORD_SLOT]>>,
@@ -140,7 +140,7 @@ impl Op {
     pub fn promised_pages(&self) -> u64 {
         if self.layer.is_plain() { 0 } else { self.blocks() as u64 }
     }
-    /// Returns true for a large write, whose data is written before its batch.
+    /// Returns true for a large write, whose data goes to a new home.
     pub fn is_large(&self) -> bool {
         self.raw.flags & FLAG_LARGE != 0
     }

@@ -179,7 +179,7 @@ impl Store {
         {
             let record = full_extent_record(&key, fetched.version, checksums);
             let completion = Completion::Fetched { token, written: BLOCKS_PER_EXTENT };
-            cx.start_large_write(source, layer, &record, fetched.payload, completion);
+            cx.add_large_write(source, layer, &record, fetched.payload, completion);
             return Ok(());
         }
 

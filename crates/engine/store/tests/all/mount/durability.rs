@@ -127,9 +127,9 @@ fn fua_does_not_replace_the_flush_of_an_earlier_batch() {
 }
 
 #[test]
-fn fua_does_not_replace_the_flush_of_a_large_write() {
+fn a_large_write_and_its_header_are_written_together_with_fua() {
     let mut bench = with_fua();
-    assert_eq!(commit(&mut bench, 1, 16).ops, ["write", "flush"], "after the write of the data");
+    assert_eq!(commit(&mut bench, 1, 16).ops, FUA);
     assert_survive(bench, &[1]);
 }
 
