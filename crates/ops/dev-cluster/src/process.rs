@@ -195,7 +195,7 @@ impl Spawned {
         }
         command.current_dir(cluster.daemon_dir(daemon));
         // blockd accesses its tables and buffers at random, so huge pages save CPU time
-        // (`docs/performance.md`).
+        // (`docs/internals/benchmarks.md`).
         command.env("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1");
         command.env(LOG_BYTES_MAX_VARIABLE, LOG_BYTES_MAX.to_string());
         command.stdin(Stdio::piped()).stdout(stdout).stderr(stderr).process_group(0);

@@ -2,7 +2,7 @@
 //!
 //! Most benchmarks are data: a `scenario` in `tools/benchmarks` lists clusters, workloads, targets and tables. The
 //! `runner` lets the `lab` take the samples, and `report` derives everything that is shown from these `results`.
-//! The other modules time sequences of operations, which are clearer as code. `docs/performance.md` has the results.
+//! The other modules time sequences of operations, which are clearer as code. `docs/internals/benchmarks.md` has the results.
 
 mod backups;
 mod lab;

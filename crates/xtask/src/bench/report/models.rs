@@ -1,4 +1,4 @@
-//! Figures that are computed from the measured ones. `docs/performance.md` and `docs/scale.md` explain the models.
+//! Figures that are computed from the measured ones. `docs/internals/benchmarks.md` and `docs/scale.md` explain the models.
 
 use crate::bench::results::{Results, Sample, Series, median, sample};
 
