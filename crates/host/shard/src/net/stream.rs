@@ -13,11 +13,12 @@ use std::os::fd::OwnedFd;
 /// The first size of the receive buffer in bytes, which is all that an idle connection costs.
 const RECEIVE_BYTES_MIN: usize = 4 << 10;
 /// The size to which the receive buffer grows when it fills. It is large so that one operation receives many frames.
-const RECEIVE_BYTES_MAX: usize = 256 << 10;
+const RECEIVE_BYTES_BUSY: usize = 256 << 10;
+/// The bytes of a write of 1 MiB, with room for the headers of its frames and TLS records. They are encrypted and sent at
+/// once. A receive buffer that fills again grows to this size, so that such a write also joins one batch on the drive.
+const LARGE_WRITE_BYTES: usize = (1 << 20) + (64 << 10);
 /// The buffer shrinks again after this many consecutive small receives, such as the pings on an idle link.
 const SMALL_RECEIVES_MAX: u32 = 32;
-/// The bytes that are encrypted before they are sent. They are then still in the CPU's cache when the kernel copies them.
-const SEAL_BYTES: usize = 256 << 10;
 
 thread_local! {
     /// The buffer for outgoing TLS records. Most sends finish at once, so all streams of a thread can share one.
@@ -124,11 +125,7 @@ impl Stream {
         if self.receiving || self.has_input() {
             return;
         }
-        let size = match self.small_receives {
-            _ if self.unread.end.max(self.encrypted.end) == self.buf.len() => RECEIVE_BYTES_MAX,
-            SMALL_RECEIVES_MAX.. => RECEIVE_BYTES_MIN,
-            _ => self.buf.len(),
-        };
+        let size = self.next_buffer_size();
         let mut buf = std::mem::take(&mut self.buf);
         let kept = self.encrypted.len();
         buf.copy_within(self.encrypted.clone(), 0);
@@ -138,6 +135,17 @@ impl Stream {
         self.unread = 0..0;
         self.encrypted = 0..kept;
         ring.recv_at(self.fd, buf, kept, tag);
+    }
+
+    /// Returns the size in bytes of the buffer for the next receive.
+    fn next_buffer_size(&self) -> usize {
+        let was_full = self.unread.end.max(self.encrypted.end) == self.buf.len();
+        match self.small_receives {
+            _ if was_full && self.buf.len() < RECEIVE_BYTES_BUSY => RECEIVE_BYTES_BUSY,
+            _ if was_full => LARGE_WRITE_BYTES,
+            SMALL_RECEIVES_MAX.. => RECEIVE_BYTES_MIN,
+            _ => self.buf.len(),
+        }
     }
 
     /// Returns whether [`Stream::receive_pages`] is possible now.
@@ -267,7 +275,7 @@ impl Stream {
         for content in plaintext.slices_from(*sealed).flat_map(|slice| slice.chunks(PLAINTEXT_MAX)) {
             tls.seal(content, &mut records)?;
             *sealed += content.len();
-            if records.len() >= SEAL_BYTES {
+            if records.len() >= LARGE_WRITE_BYTES {
                 break;
             }
         }
@@ -351,11 +359,25 @@ mod tests {
             stream.buf.capacity()
         };
         assert_eq!(transfer(128), RECEIVE_BYTES_MIN);
-        assert_eq!(transfer(32 << 10), RECEIVE_BYTES_MAX);
+        assert_eq!(transfer(32 << 10), RECEIVE_BYTES_BUSY);
         for _ in 0..SMALL_RECEIVES_MAX {
-            assert_eq!(transfer(128), RECEIVE_BYTES_MAX);
+            assert_eq!(transfer(128), RECEIVE_BYTES_BUSY);
         }
         assert_eq!(transfer(128), RECEIVE_BYTES_MIN);
-        assert_eq!(transfer(32 << 10), RECEIVE_BYTES_MAX);
+        assert_eq!(transfer(32 << 10), RECEIVE_BYTES_BUSY);
+    }
+
+    #[test]
+    fn a_large_write_fits_one_receive_after_the_buffer_has_filled_twice() {
+        let mut ring = Ring::<()>::new().unwrap();
+        let (near, _far) = UnixStream::pair().unwrap();
+        let mut stream = Stream::new(&mut ring, Socket::local(near.into()));
+        let sizes = [(); 3].map(|()| {
+            let size = stream.next_buffer_size();
+            stream.buf.resize(size, 0);
+            stream.unread = size..size;
+            size
+        });
+        assert_eq!(sizes, [RECEIVE_BYTES_MIN, RECEIVE_BYTES_BUSY, LARGE_WRITE_BYTES]);
     }
 }
