@@ -249,7 +249,8 @@ mod tests {
         let verdict = |floor, load| {
             let report =
                 Report::new(&scenario, &results("burst", [("floor", floor), ("current", [100.0; 3])], load));
-            report.verdict(report.row("burst"), &report.row("burst").goals[0]).unwrap()
+            let goal = Goal { measure: "floor_speed".into(), min: Some(0.7), ..Goal::default() };
+            report.verdict(report.row("burst"), &goal).unwrap()
         };
         assert_eq!(verdict([130.0, 140.0, 150.0], 0.04), Verdict::Met);
         assert_eq!(verdict([140.0, 150.0, 160.0], 0.04), Verdict::Missed);
