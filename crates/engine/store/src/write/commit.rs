@@ -194,7 +194,7 @@ impl Store {
         );
         cx.submit(Job::Batch(seq), IoOp::Write { offset, pieces: [header].into(), fua });
 
-        // The homes of a stream are mostly adjacent, so its extents are written as one.
+        // The extents of a stream are mostly adjacent on the drive, and then share one write.
         let large_fua = fua && !Bug::FuaForLargeWrite.fires_if(|| ops.iter().any(Op::is_large));
         let extents = ops.iter_mut().filter_map(|op| op.payload.take().map(|data| (op.layer.page(0), data)));
         let large_writes = cx.write_pages(extents, || Job::Batch(seq), large_fua);
