@@ -69,7 +69,7 @@ impl Attachment {
     /// if the volume has grown while they had none.
     pub(super) fn open_waiting_exports(&mut self, outbox: &mut Outbox) {
         let info = match &self.phase {
-            _ if self.requests.abandoned_writes() > 0 => return,
+            _ if self.requests.abandoned_writes() > 0 || self.yields_to_target() => return,
             Phase::Session(local) if local.is_serving() => local.export_info(),
             Phase::Remote(remote) if remote.accepts_new_exports() => remote.export_info().clone(),
             Phase::Snapshot(snapshot) => snapshot.export_info(),
@@ -154,7 +154,7 @@ impl Attachment {
         };
         cx.complete(&request, result);
         if had_abandoned_writes && self.requests.abandoned_writes() == 0 {
-            if !self.exports.is_empty() {
+            if !self.exports.is_empty() && !self.yields_to_target() {
                 self.idle_since = None;
             }
             self.open_waiting_exports(cx.outbox);
@@ -245,7 +245,7 @@ impl Attachments {
         if attachment.idle_since.is_some() {
             cx.metad.expedite_heartbeat(cx.now);
         }
-        if attachment.requests.abandoned_writes() == 0 {
+        if attachment.requests.abandoned_writes() == 0 && !attachment.yields_to_target() {
             attachment.idle_since = None;
         }
         attachment.open_waiting_exports(cx.outbox);

@@ -63,6 +63,25 @@ impl LocalSession {
 }
 
 impl Attachment {
+    /// Returns whether the guest that a migration would move is still on this node, or is reconnecting to it.
+    ///
+    /// A client that presents the attachment's ticket is the same device, even if it does not resume.
+    pub(super) fn has_source_guest(&self) -> bool {
+        match self.ticket() {
+            Some(_) => !self.exports.is_empty(),
+            None => self.has_continuing_exports(),
+        }
+    }
+
+    /// Returns whether new clients must wait for the session to close, because its guest may have moved to a target.
+    ///
+    /// A new client that joined the session would be paired with that target, and the two would write in turn. After
+    /// the close, either the target has the session or metad decides about the new client. That also holds for an
+    /// expired standby request, whose sender may only be cut off from this node.
+    pub(super) fn yields_to_target(&self) -> bool {
+        self.handover.has_standby() && !self.has_source_guest()
+    }
+
     /// Records that a client has joined without an attach request of its own.
     pub(super) fn require_epoch_check(&mut self) {
         // metad refuses a forced migration of a volume that needs a ticket.

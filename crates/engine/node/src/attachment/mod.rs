@@ -146,9 +146,10 @@ impl Attachment {
         name.split_once(':').map(|(_, ticket)| ticket)
     }
 
-    /// Returns whether no export is open, and new ones must wait for the writes of a disconnected client.
+    /// Returns whether no export is open, and new ones must wait for the writes of a disconnected client or for the
+    /// end of a migration.
     fn is_blocked(&self) -> bool {
-        self.requests.abandoned_writes() > 0 && !self.has_open_exports()
+        (self.requests.abandoned_writes() > 0 && !self.has_open_exports()) || self.yields_to_target()
     }
 
     /// Returns when the session closes for lack of open exports.

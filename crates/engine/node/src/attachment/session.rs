@@ -182,7 +182,7 @@ impl Attachment {
             if too_early || cx.verifications.is_running(local.branch) {
                 return;
             }
-            if self.exports.is_empty() {
+            if !self.has_source_guest() {
                 self.handover.promote_standby(cx.now);
             }
         }
@@ -530,7 +530,7 @@ impl Attachments {
         cx.leases.release(cx.now, cx.links, branch);
         // This is the last chance to report the session's resync statistics.
         cx.metad.expedite_heartbeat(cx.now);
-        let needed = self.is_needed(id);
+        let needed = self.is_needed(id) && self.all[&id].has_source_guest();
         let attachment = self.all.get_mut(&id).filter(|_| clean);
         let target = attachment.and_then(|attachment| attachment.handover.commit(cx, branch, needed));
         target.map_or(request, |to| MetaRequest::HandOver { branch, epoch, to })

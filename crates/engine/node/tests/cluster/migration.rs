@@ -159,7 +159,7 @@ fn target_does_not_inherit_while_the_source_guest_reconnects() {
     // The source's guest disconnects and reconnects.
     cluster.close(1, 1);
     cluster.run(Span::secs(1));
-    cluster.open(1, 3, "v");
+    assert!(reconnect(&mut cluster, 1, 1, 3));
     cluster.write(1, 3, 4096, &[2; 4096]);
     assert_eq!((cluster.metad.holder(branch), cluster.metad.epoch(branch)), (Some(NodeId(1)), Epoch(2)));
     // The source restarts, and its guest is slow to reconnect.
@@ -169,6 +169,44 @@ fn target_does_not_inherit_while_the_source_guest_reconnects() {
     cluster.open(1, 4, "v");
     cluster.write(1, 4, 4096, &[3; 4096]);
     assert_eq!(cluster.metad.holder(branch), Some(NodeId(1)));
+}
+
+#[test]
+fn new_client_on_the_source_does_not_join_a_guest_that_has_moved_without_writing() {
+    // The last delays fall into the close of the idle session, which starts after 2 s.
+    for after in [0, 400_000, 1_900_000].into_iter().chain((0..20).map(|step| 2_000_000 + step * 100)) {
+        let (mut cluster, branch) = migrating(1);
+        assert_eq!(cluster.read(2, 2, 0, 4096), [1; 4096]);
+        cluster.close(1, 1);
+        cluster.run(Span::micros(after));
+        cluster.request_open(1, 3, "v");
+        cluster.wait_for(Span::secs(9), |cluster| cluster.is_open(3) || cluster.is_refused(3));
+        assert!(cluster.is_refused(3), "after {after} µs: a second guest has the disk");
+        cluster.write(2, 2, 4096, &[2; 4096]);
+        assert_eq!(cluster.metad.holder(branch), Some(NodeId(2)));
+    }
+}
+
+#[test]
+fn guest_restarts_on_the_source_after_a_cancelled_migration() {
+    let (mut cluster, branch) = migrating(1);
+    assert_eq!(cluster.read(2, 2, 0, 4096), [1; 4096]);
+    cluster.close(2, 2);
+    cluster.run(Span::secs(1));
+    cluster.close(1, 1);
+    cluster.open(1, 3, "v");
+    cluster.write(1, 3, 4096, &[2; 4096]);
+    assert_eq!(cluster.metad.holder(branch), Some(NodeId(1)));
+}
+
+#[test]
+fn takeover_on_the_source_replaces_a_guest_that_has_moved_without_writing() {
+    let (mut cluster, _) = migrating(1);
+    assert_eq!(cluster.read(2, 2, 0, 4096), [1; 4096]);
+    cluster.close(1, 1);
+    cluster.take_over(1, 3, "v");
+    assert!(can_write(&mut cluster, 1, 3, 3));
+    assert!(!can_write(&mut cluster, 2, 2, 2));
 }
 
 #[test]
@@ -233,8 +271,8 @@ fn source_cannot_write_once_a_new_guest_has_the_volume() {
 fn displaced_target_cannot_read_from_a_holder_that_is_unaware_of_the_takeover() {
     let (mut cluster, _) = migrating(1);
     assert_eq!(cluster.read(2, 2, 0, 4096), [1; 4096]);
-    // The guest has migrated without writing, and is then restarted by force on its former node.
-    cluster.close(1, 1);
+    // The guest has migrated without writing, and is restarted by force on its former node. The former hypervisor
+    // still has the volume open, so the new guest joins its session without asking metad.
     cluster.metad.unreachable_from.insert(NodeId(1));
     cluster.take_over(1, 3, "v");
     cluster.write(1, 3, 0, &[3; 4096]);
