@@ -1,0 +1,204 @@
+//! The ext4 file system of a share, and the state that each server leaves on it for the next.
+//!
+//! | Path | Contents |
+//! | --- | --- |
+//! | `files/` | The exported directory |
+//! | `state/IDENTITY/` | nfs-ganesha's records of the clients that may reclaim their locks |
+//! | `epoch` | The epoch of the latest server, in decimal |
+
+use crate::error::{Error, run};
+use rustix::fs::IFlags;
+use rustix::io::Errno;
+use rustix::mount::MountFlags;
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+/// The first block of the device, which contains the primary superblock.
+const FIRST_BLOCK_BYTES: usize = 4096;
+
+/// What the caller knows about the device.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Contents {
+    /// The volume was created empty, and has never been served. It is formatted unless an earlier attempt has done that.
+    New,
+    /// The volume may have files, and is never formatted.
+    Used,
+}
+
+/// Formats the device if it is new and has no superblock.
+///
+/// Either condition alone could destroy files: restored metadata can call a used volume new, and a damaged file system
+/// can lack its superblock. `mke2fs` writes the primary superblock last, so an interrupted run is repeated.
+pub(crate) fn format_if_new(device: &Path, contents: Contents) -> Result<(), Error> {
+    if contents == Contents::Used {
+        return Ok(());
+    }
+    let mut block = [0; FIRST_BLOCK_BYTES];
+    File::open(device).and_then(|file| file.read_exact_at(&mut block, 0)).map_err(Error::device)?;
+    if block.iter().any(|byte| *byte != 0) {
+        return Ok(());
+    }
+    let mut mke2fs = Command::new("mke2fs");
+    // The type `default` keeps the ratio of inodes that suits a share after it has grown, however small it starts.
+    mke2fs.args(["-q", "-t", "ext4", "-T", "default", "-b", "4096", "-m", "0"]);
+    // A new volume reads as zeroes, so its inode tables and its journal need not be written.
+    mke2fs.args(["-E", "nodiscard,assume_storage_prezeroed=1"]);
+    run(mke2fs.arg(device), "e2fsprogs").map(drop)
+}
+
+/// Mounts the device at the directory `at`.
+pub(crate) fn mount(device: &Path, at: &Path) -> Result<(), Error> {
+    // Clients create the files, so none of them may act on this host.
+    let flags = MountFlags::NODEV | MountFlags::NOSUID;
+    // With `discard`, a deleted file returns its space to the cluster.
+    rustix::mount::mount(device, at, "ext4", flags, c"discard,errors=remount-ro").map_err(|errno| match errno
+    {
+        Errno::INVAL | Errno::UCLEAN | Errno::BADMSG => {
+            Error::FileSystem(format!("it does not mount as ext4 ({errno})"))
+        }
+        Errno::IO => Error::device(errno.into()),
+        _ => Error::host("mount ext4")(errno),
+    })
+}
+
+/// The directories and the epoch for one run of nfs-ganesha.
+#[derive(Debug)]
+pub(crate) struct Layout {
+    pub files: PathBuf,
+    pub recovery: PathBuf,
+    /// Differs from the epoch of every earlier server. nfs-ganesha derives its write verifier from it, whose change
+    /// makes clients resend their uncommitted writes.
+    pub epoch: u32,
+}
+
+/// Prepares the file system at `root` for a new server, durably. `wall_secs` is the Unix time.
+pub(crate) fn prepare(root: &Path, identity: &str, wall_secs: u64) -> io::Result<Layout> {
+    let files = root.join("files");
+    if !files.try_exists()? {
+        // The rename keeps a crash from leaving a directory to which only root can write.
+        let incomplete = root.join("files.new");
+        fs::create_dir_all(&incomplete)?;
+        fs::set_permissions(&incomplete, Permissions::from_mode(0o777))?;
+        fs::rename(incomplete, &files)?;
+    }
+    let recovery = prepare_recovery(&root.join("state"), identity)?;
+    let epoch = advance_epoch(root, wall_secs)?;
+    rustix::fs::syncfs(File::open(root)?)?;
+    Ok(Layout { files, recovery, epoch })
+}
+
+/// Returns the directory for the recovery records of the share `identity`.
+fn prepare_recovery(state: &Path, identity: &str) -> io::Result<PathBuf> {
+    let recovery = state.join(identity);
+    fs::create_dir_all(&recovery)?;
+    fs::set_permissions(state, Permissions::from_mode(0o700))?;
+    // A clone or a restored volume has the records of its origin, whose clients are not its own.
+    for entry in fs::read_dir(state)? {
+        let path = entry?.path();
+        if path != recovery {
+            fs::remove_dir_all(path)?;
+        }
+    }
+    // nfs-ganesha moves the records to `v4old` for its grace period, and the next start deletes them there after reading
+    // them. Without this step, two crashes during grace periods would cost all clients their locks.
+    let interrupted = recovery.join("v4old");
+    if interrupted.try_exists()? {
+        move_into(&interrupted, &recovery.join("v4recov"))?;
+    }
+    Ok(recovery)
+}
+
+/// Moves `source` to `target`, and merges directories that exist in both. A long client name is a chain of directories.
+fn move_into(source: &Path, target: &Path) -> io::Result<()> {
+    if !target.is_dir() {
+        return fs::rename(source, target);
+    }
+    for entry in fs::read_dir(source)? {
+        let entry = entry?;
+        move_into(&entry.path(), &target.join(entry.file_name()))?;
+    }
+    fs::remove_dir(source)
+}
+
+/// Makes each change in the directory durable before it returns. Directories created in it later inherit that.
+///
+/// nfs-ganesha does not sync its recovery records. A client whose record is lost in a crash loses its locks.
+pub(crate) fn make_synchronous(directory: &Path) -> io::Result<()> {
+    let directory = File::open(directory)?;
+    let flags = rustix::fs::ioctl_getflags(&directory)?;
+    Ok(rustix::fs::ioctl_setflags(&directory, flags | IFlags::DIRSYNC)?)
+}
+
+/// Stores and returns the next epoch.
+///
+/// A counter alone would repeat itself after a rollback, and the time alone with a wrong clock.
+fn advance_epoch(root: &Path, wall_secs: u64) -> io::Result<u32> {
+    let stored = platform::files::read_optional(&root.join("epoch"))?;
+    let previous = stored.map_or(Ok(0), |text| text.parse::<u64>());
+    let previous = previous.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+    let next = previous.saturating_add(1).max(wall_secs);
+    platform::files::replace(root, "epoch", next.to_string())?;
+    #[expect(clippy::cast_possible_truncation, reason = "nfs-ganesha uses 32 bits, and only compares them")]
+    Ok(next as u32)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_server_gets_a_new_epoch_whatever_its_clock_says() {
+        let root = tempfile::tempdir().unwrap();
+        let epochs = [1000, 1000, 5, 2000].map(|secs| prepare(root.path(), "a", secs).unwrap().epoch);
+        assert_eq!(epochs, [1000, 1001, 1002, 2000]);
+
+        fs::write(root.path().join("epoch"), "damaged").unwrap();
+        assert_eq!(prepare(root.path(), "a", 0).unwrap_err().kind(), io::ErrorKind::InvalidData);
+    }
+
+    #[test]
+    fn a_successor_keeps_the_recovery_records_and_a_clone_keeps_only_the_files() {
+        let root = tempfile::tempdir().unwrap();
+        let first = prepare(root.path(), "a", 0).unwrap();
+        let record = first.recovery.join("client");
+        fs::create_dir(&record).unwrap();
+        fs::write(first.files.join("file"), "data").unwrap();
+
+        prepare(root.path(), "a", 0).unwrap();
+        assert!(record.exists());
+
+        let clone = prepare(root.path(), "b", 0).unwrap();
+        assert!(!record.exists());
+        assert_eq!(fs::read_dir(clone.recovery).unwrap().count(), 0);
+        assert_eq!(fs::read_to_string(clone.files.join("file")).unwrap(), "data");
+    }
+
+    #[test]
+    fn the_records_of_an_interrupted_grace_period_become_current_again() {
+        let root = tempfile::tempdir().unwrap();
+        let recovery = prepare(root.path(), "a", 0).unwrap().recovery;
+        for record in ["v4old/waiting", "v4old/back", "v4recov/back", "v4old/long/one", "v4recov/long/two"] {
+            fs::create_dir_all(recovery.join(record)).unwrap();
+        }
+        prepare(root.path(), "a", 0).unwrap();
+        for record in ["waiting", "back", "long/one", "long/two"] {
+            assert!(recovery.join("v4recov").join(record).is_dir(), "{record}");
+        }
+        assert!(!recovery.join("v4old").exists());
+    }
+
+    #[test]
+    fn neither_a_used_volume_nor_one_with_a_first_block_is_formatted() {
+        let mut with_superblock = vec![0; 16 << 20];
+        with_superblock[1080] = 0x53;
+        for (image, contents) in [(vec![0; 16 << 20], Contents::Used), (with_superblock, Contents::New)] {
+            let device = tempfile::NamedTempFile::new().unwrap();
+            fs::write(&device, &image).unwrap();
+            format_if_new(device.path(), contents).unwrap();
+            assert!(fs::read(&device).unwrap() == image, "{contents:?}");
+        }
+    }
+}

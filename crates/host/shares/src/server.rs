@@ -1,0 +1,226 @@
+//! One serving of a share, from the mount to the unmount.
+//!
+//! Two threads do the work that can block on the device. The *supervisor* lives in the server's namespaces, where it
+//! mounts the file system, runs nfs-ganesha and creates the gate's sockets. The *prober* renews the lease. The gate waits
+//! for neither in order to close, so a server ends even if its device hangs.
+
+use crate::error::{Error, run};
+use crate::filesystem::{self, Contents};
+use crate::gate::{Gate, SocketRequest, State};
+use crate::{ganesha, lease};
+use rustix::mount::{MountFlags, MountPropagationFlags, UnmountFlags};
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
+use std::sync::mpsc::{self, Receiver};
+use std::thread;
+use std::time::Duration;
+use tokio::net::TcpSocket;
+use tokio::sync::{oneshot, watch};
+
+/// The pause between two reads of the device. A lease lasts for six of them.
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+/// How often the supervisor checks whether nfs-ganesha has started or exited, and whether it must stop.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// What to serve.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// The block device, outside `/run`. Its direct reads must fail or wait once another device has the volume.
+    pub device: PathBuf,
+    /// Whether the device may be formatted.
+    pub contents: Contents,
+    /// Names the share to its clients. It must be the same for each server of a share, and different for every other
+    /// share in any cluster, including a clone.
+    pub identity: u128,
+}
+
+/// A running nfs-ganesha with its file system. Dropping it closes the gate at once, and unmounts in the background.
+#[derive(Debug)]
+pub struct Server {
+    state: watch::Sender<State>,
+    sockets: mpsc::Sender<SocketRequest>,
+    unmounted: oneshot::Receiver<Result<(), Error>>,
+}
+
+impl Server {
+    /// Mounts the device and starts nfs-ganesha. This needs root, and waits for as long as the device does. Dropping the
+    /// future abandons the start.
+    ///
+    /// # Errors
+    ///
+    /// The variant of [`Error`] tells whether another host could serve the share. A file system that does not mount is
+    /// not repaired.
+    pub async fn start(settings: Settings) -> Result<Server, Error> {
+        let state = watch::Sender::new(State::default());
+        let (sockets, requests) = mpsc::channel();
+        let (on_unmounted, unmounted) = oneshot::channel();
+        let (on_started, started) = oneshot::channel();
+        let server = Server { state: state.clone(), sockets, unmounted };
+
+        let mut options = File::options();
+        let device = options.read(true).custom_flags(libc::O_DIRECT).open(&settings.device);
+        let device = device.map_err(Error::device)?;
+        let probed = state.clone();
+        spawn("share-prober", move || probe(&device, &probed))?;
+        spawn("share-supervisor", move || {
+            let supervisor = Supervisor { settings, state, requests };
+            let _ = on_unmounted.send(supervisor.run(on_started));
+        })?;
+
+        match started.await {
+            Ok(()) => Ok(server),
+            Err(_) => Err(server.failure().await),
+        }
+    }
+
+    /// Returns a handle that connects clients to this server.
+    #[must_use]
+    pub fn gate(&self) -> Gate {
+        Gate { state: self.state.subscribe(), sockets: self.sockets.clone() }
+    }
+
+    /// Waits until the server has failed. Its gate is closed by then.
+    pub async fn failure(&self) -> Error {
+        let mut state = self.state.subscribe();
+        let failed = state.wait_for(|state| state.failure.is_some()).await;
+        failed.ok().and_then(|state| state.failure.clone()).expect("this server keeps the channel open")
+    }
+
+    /// Closes the gate, kills nfs-ganesha, and waits until the file system is unmounted. Clients keep their locks if a
+    /// successor starts.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file system could not be unmounted.
+    pub async fn stop(mut self) -> Result<(), Error> {
+        self.state.send_modify(|state| state.close(None));
+        (&mut self.unmounted).await.unwrap_or_else(|_| Err(Error::Host("the supervisor has panicked".into())))
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        self.state.send_modify(|state| state.close(None));
+    }
+}
+
+fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> Result<(), Error> {
+    thread::Builder::new().name(name.into()).spawn(work).map(drop).map_err(Error::host("start a thread"))
+}
+
+/// Renews the lease until the server closes, and closes it if a read fails.
+fn probe(device: &File, state: &watch::Sender<State>) {
+    /// A buffer that is aligned for direct I/O with any sector size.
+    #[repr(align(4096))]
+    struct Block([u8; 4096]);
+
+    let mut block = Block([0; 4096]);
+    while !state.borrow().is_closed {
+        let started = lease::now();
+        let result = device.read_exact_at(&mut block.0, 0);
+        state.send_modify(|state| match result {
+            Ok(()) => state.lease.on_read(started, lease::now()),
+            Err(error) => state.close(Some(Error::device(error))),
+        });
+        thread::sleep(PROBE_INTERVAL);
+    }
+}
+
+struct Supervisor {
+    settings: Settings,
+    state: watch::Sender<State>,
+    requests: Receiver<SocketRequest>,
+}
+
+impl Supervisor {
+    /// Serves until the server closes, and returns the result of the unmount.
+    fn run(&self, on_started: oneshot::Sender<()>) -> Result<(), Error> {
+        let root = Path::new(ganesha::RUN_DIR).join("volume");
+        if let Err(error) = self.mount(&root) {
+            self.fail(error);
+            return Ok(());
+        }
+        match self.launch(&root) {
+            Ok(mut ganesha) => {
+                if let Err(error) = self.serve(&mut ganesha, &root, on_started) {
+                    self.fail(error);
+                }
+                // The gate is closed, so no client notices that the server ends as in a crash. One way to end is
+                // simpler than two.
+                let _ = ganesha.kill();
+                let _ = ganesha.wait();
+            }
+            Err(error) => self.fail(error),
+        }
+        rustix::mount::unmount(&root, UnmountFlags::empty()).map_err(Error::host("unmount the file system"))
+    }
+
+    fn fail(&self, error: Error) {
+        self.state.send_modify(|state| state.close(Some(error)));
+    }
+
+    fn is_closed(&self) -> bool {
+        self.state.borrow().is_closed
+    }
+
+    fn mount(&self, root: &Path) -> Result<(), Error> {
+        let Settings { device, contents, .. } = &self.settings;
+        ganesha::check_installed()?;
+        enter_namespaces().map_err(Error::host("create the server's namespaces"))?;
+        run(Command::new("ip").args(["link", "set", "lo", "up"]), "iproute2")?;
+        filesystem::format_if_new(device, *contents)?;
+        fs::create_dir(root).map_err(Error::host("create the mount point"))?;
+        filesystem::mount(device, root)
+    }
+
+    fn launch(&self, root: &Path) -> Result<Child, Error> {
+        let classify = |error: io::Error| match error.raw_os_error() {
+            Some(libc::EIO) => Error::device(error),
+            _ => Error::FileSystem(format!("cannot update the server's state on it ({error})")),
+        };
+        let identity = format!("{:032x}", self.settings.identity);
+        let layout = filesystem::prepare(root, &identity, platform::wall_ms() / 1000).map_err(classify)?;
+        filesystem::make_synchronous(&layout.recovery).map_err(classify)?;
+        ganesha::spawn(&identity, &layout)
+    }
+
+    /// Creates sockets for the gate, until the server closes or nfs-ganesha exits.
+    fn serve(&self, ganesha: &mut Child, root: &Path, on_started: oneshot::Sender<()>) -> Result<(), Error> {
+        let mut on_started = Some(on_started);
+        while !self.is_closed() {
+            if let Some(status) = ganesha.try_wait().map_err(Error::host("wait for nfs-ganesha"))? {
+                return Err(Error::Exited(status.to_string()));
+            }
+            if on_started.is_some()
+                && ganesha::is_ready(ganesha, root)?
+                && let Some(started) = on_started.take()
+            {
+                let _ = started.send(());
+            }
+            if let Ok(request) = self.requests.recv_timeout(POLL_INTERVAL) {
+                let _ = request.send(TcpSocket::new_v4());
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Moves the calling thread into new mount and network namespaces, with an empty `/run`.
+///
+/// That also hides the sockets of rpcbind and D-Bus. nfs-ganesha would replace the registration of the host's own NFS
+/// server with the first, and accept commands over the second.
+fn enter_namespaces() -> io::Result<()> {
+    // SAFETY: the call takes no pointer. These flags leave the table of file descriptors shared with the other threads.
+    #[expect(unsafe_code, reason = "std does not wrap unshare")]
+    let status = unsafe { libc::unshare(libc::CLONE_NEWNS | libc::CLONE_NEWNET) };
+    if status != 0 {
+        return Err(io::Error::last_os_error());
+    }
+    // The host's unmounts must still arrive here, or this namespace would keep the devices of other volumes busy.
+    rustix::mount::mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?;
+    let flags = MountFlags::NODEV | MountFlags::NOSUID;
+    Ok(rustix::mount::mount("tmpfs", ganesha::RUN_DIR, "tmpfs", flags, c"mode=700")?)
+}
