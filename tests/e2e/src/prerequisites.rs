@@ -25,7 +25,7 @@ pub const FAULT_INJECTION: &[&str] = &["ip", "tc", "nft", "mke2fs", "tcpdump"];
 pub const FILE_SYSTEMS: &[&str] = &["mke2fs", "mkfs.xfs", "mount", "losetup"];
 
 /// The Debian packages that start a service of the same name.
-const SERVERS: &[&str] = &["nginx", "postgresql", "prometheus", "redis-server"];
+const SERVERS: &[&str] = &["nfs-ganesha", "nginx", "postgresql", "prometheus", "redis-server"];
 
 /// Returns the Debian 12 package that provides a program.
 fn package_of(program: &str) -> &str {
@@ -41,6 +41,8 @@ fn package_of(program: &str) -> &str {
         "nft" => "nftables",
         "mke2fs" | "e2fsck" => "e2fsprogs",
         "mkfs.xfs" => "xfsprogs",
+        // This package depends on the server, which is useless without it.
+        "ganesha.nfsd" => "nfs-ganesha-vfs",
         "pgbench" => "postgresql",
         "perf" => "linux-perf",
         "aiosmtpd" => "python3-aiosmtpd",
@@ -100,7 +102,8 @@ pub fn install_if_root(programs: &[&str]) {
         eprintln!("warning: {e:#}");
     }
     // Debian enables and starts the service of a server, but tests start their own.
-    let servers = packages.split(' ').filter(|package| SERVERS.contains(package));
+    let servers = packages.split(' ').map(|package| package.trim_end_matches("-vfs"));
+    let servers = servers.filter(|package| SERVERS.contains(package));
     for server in servers.filter(|_| Path::new("/run/systemd/system").exists()) {
         if let Err(e) = Command::new("systemctl").words("disable --now").arg(server).run() {
             eprintln!("warning: {e:#}");

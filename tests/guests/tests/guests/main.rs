@@ -11,5 +11,6 @@ mod kernel_devices;
 mod nas;
 mod proxmox_devices;
 mod remote_mapping;
+mod shares;
 mod unused_devices;
 mod workload;
