@@ -232,6 +232,10 @@ const EVENTS_PER_INSTANT_MAX: u64 = 100_000;
 /// A node that wakes more often than this within a millisecond, without producing an effect, is busy-looping.
 const IDLE_WAKES_MAX: u32 = 100;
 
+/// The same with [`proto::work::ShortSteps`], where work that a real node does in one step can take hundreds. A loop
+/// that does not end wakes about 2,000 times per millisecond.
+const IDLE_WAKES_MAX_WITH_SHORT_STEPS: u32 = 1000;
+
 impl World {
     pub fn new(scenario: Scenario, script: Script, print: bool) -> World {
         let mut rng = Rng::new(scenario.seed ^ 0x5eed);
@@ -573,7 +577,9 @@ impl World {
                 machine.idle_wakes = (self.now, 0);
             }
             machine.idle_wakes.1 += 1;
-            if machine.idle_wakes.1 > IDLE_WAKES_MAX {
+            let has_short_steps = proto::work::step_size(usize::MAX) < usize::MAX;
+            let limit = if has_short_steps { IDLE_WAKES_MAX_WITH_SHORT_STEPS } else { IDLE_WAKES_MAX };
+            if machine.idle_wakes.1 > limit {
                 return self.fail(
                     "LIVE",
                     format!("n{} is busy-looping: it keeps waking without an effect", host + 1),
