@@ -35,7 +35,7 @@ impl Unit {
 
     /// Records work on `items` items of this kind.
     #[inline(always)]
-    #[cfg_attr(not(feature = "bugs"), expect(unused_variables))]
+    #[cfg_attr(not(feature = "bugs"), expect(unused_variables, reason = "nothing is counted"))]
     pub fn count(self, items: usize) {
         #[cfg(feature = "bugs")]
         COUNTERS.with(|counters| {
