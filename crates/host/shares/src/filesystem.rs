@@ -19,7 +19,7 @@ use std::process::Command;
 /// The first block of the device, which contains the primary superblock.
 const FIRST_BLOCK_BYTES: usize = 4096;
 
-/// What the caller knows about the device.
+/// Whether the device may already contain files.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Contents {
     /// The volume was created empty, and has never been served. It is formatted unless an earlier attempt has done that.

@@ -18,7 +18,7 @@ const BUFFER_BYTES: usize = 256 << 10;
 pub enum Client {
     /// A host that has presented its credential. Its user root is root in the share.
     Authenticated,
-    /// A machine that is known only by its address. Its user root becomes `nobody`.
+    /// A machine that is known only by its address. Its user root is mapped to user ID 65534.
     Anonymous,
 }
 
@@ -35,7 +35,7 @@ impl Client {
     }
 }
 
-/// What the gate knows of its server.
+/// The state that a server shares with its gate.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct State {
     pub lease: Lease,

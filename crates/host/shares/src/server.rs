@@ -25,7 +25,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the supervisor checks whether nfs-ganesha has started or exited, and whether it must stop.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What to serve.
+/// The device and the identity of a share.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// The block device, outside `/run`. Its direct reads must fail or wait once another device has the volume.

@@ -186,7 +186,7 @@ fn kernel_clients_keep_their_locks_and_writes_when_the_server_is_replaced() -> R
     let (server, settings) = share.fail_over(server, "n2", "n1")?;
     wait_for_progress(&mut guests)?;
 
-    // A server that is told again that the volume is new keeps its files.
+    // A second start with `Contents::New` must not format the volume again.
     share.runtime.block_on(server.stop())?;
     let server = share.serve(&Settings { contents: Contents::New, ..settings.clone() })?;
     wait_for_progress(&mut guests)?;
