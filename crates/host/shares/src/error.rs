@@ -17,7 +17,7 @@ pub enum Error {
     FileSystem(String),
     /// The block device has failed, for example because another host has taken the volume.
     #[error(
-        "its block device has failed: {0}. Run `blockctl volume show` to see where the volume is attached"
+        "its block device has failed: {0}. Run `blockctl volume show VOLUME` to see where the volume is attached"
     )]
     Device(String),
     /// nfs-ganesha has exited.
