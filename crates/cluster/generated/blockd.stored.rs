@@ -5714,6 +5714,260 @@ impl ::prost::Name for RecordHistory {
         "/blockd.stored.RecordHistory".into()
     }
 }
+/// Makes a volume a share.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Share {
+    /// The storage hosts that may mount it.
+    #[prost(message, required, tag = "1")]
+    pub nodes: ShareNodes,
+    /// The address for clients without blockd.
+    #[prost(message, optional, tag = "2")]
+    pub floating: ::core::option::Option<ShareAddress>,
+    /// The hosts of orchestrators that may mount it, in ascending order.
+    #[prost(message, repeated, tag = "3")]
+    pub attachments: ::prost::alloc::vec::Vec<ShareAttachment>,
+    /// Whether it may have files. The volume is then never formatted.
+    #[prost(bool, required, tag = "4")]
+    pub is_formatted: bool,
+    /// Whether an administrator has stopped it.
+    #[prost(bool, required, tag = "5")]
+    pub is_stopped: bool,
+    /// Why its file system did not mount. No host tries again until an administrator starts the share.
+    #[prost(string, optional, tag = "6")]
+    pub failure: ::core::option::Option<::prost::alloc::string::String>,
+    /// The node that the leader has chosen.
+    #[prost(message, optional, tag = "7")]
+    pub server: ::core::option::Option<ShareServer>,
+    /// The log index at which the row was created or `server` last changed.
+    #[prost(message, required, tag = "8")]
+    pub round: ::proto::LogIndex,
+}
+impl ::prost::Name for Share {
+    const NAME: &'static str = "Share";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.Share".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.Share".into()
+    }
+}
+/// A set of nodes.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ShareNodes {
+    /// Whether it has every node. `ids` is then empty.
+    #[prost(bool, required, tag = "1")]
+    pub all: bool,
+    /// The nodes, in ascending order.
+    #[prost(message, repeated, tag = "2")]
+    pub ids: ::prost::alloc::vec::Vec<::proto::NodeId>,
+}
+impl ::prost::Name for ShareNodes {
+    const NAME: &'static str = "ShareNodes";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.ShareNodes".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.ShareNodes".into()
+    }
+}
+/// A floating address.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct ShareAddress {
+    /// An IPv4 address.
+    #[prost(string, required, tag = "1")]
+    pub address: ::prost::alloc::string::String,
+    /// The networks that may connect, each in the form `ADDRESS/LENGTH`.
+    #[prost(string, repeated, tag = "2")]
+    pub networks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for ShareAddress {
+    const NAME: &'static str = "ShareAddress";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.ShareAddress".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.ShareAddress".into()
+    }
+}
+/// A host of an orchestrator.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct ShareAttachment {
+    /// Its name in the orchestrator.
+    #[prost(string, required, tag = "1")]
+    pub host: ::prost::alloc::string::String,
+    /// The user whose certificate it presents.
+    #[prost(string, required, tag = "2")]
+    pub user: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ShareAttachment {
+    const NAME: &'static str = "ShareAttachment";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.ShareAttachment".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.ShareAttachment".into()
+    }
+}
+/// The node that serves a share.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct ShareServer {
+    #[prost(message, required, tag = "1")]
+    pub node: ::proto::NodeId,
+    /// The `host:port` of its share daemon.
+    #[prost(string, required, tag = "2")]
+    pub address: ::prost::alloc::string::String,
+    /// The name of the host in the volume's publication. It is different in each round.
+    #[prost(string, required, tag = "3")]
+    pub published_to: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ShareServer {
+    const NAME: &'static str = "ShareServer";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.ShareServer".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.ShareServer".into()
+    }
+}
+/// Adds the row of a share.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ShareCreate {
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+    #[prost(message, required, tag = "2")]
+    pub nodes: ShareNodes,
+    #[prost(message, optional, tag = "3")]
+    pub floating: ::core::option::Option<ShareAddress>,
+    /// Accepts a volume whatever its contents.
+    #[prost(bool, required, tag = "4")]
+    pub existing: bool,
+}
+impl ::prost::Name for ShareCreate {
+    const NAME: &'static str = "ShareCreate";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.ShareCreate".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.ShareCreate".into()
+    }
+}
+/// Changes the settings of a share. An unset field keeps its value.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ShareSet {
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+    #[prost(message, optional, tag = "2")]
+    pub nodes: ::core::option::Option<ShareNodes>,
+    /// An empty address removes it.
+    #[prost(message, optional, tag = "3")]
+    pub floating: ::core::option::Option<ShareAddress>,
+    /// False also clears a failure.
+    #[prost(bool, optional, tag = "4")]
+    pub stopped: ::core::option::Option<bool>,
+}
+impl ::prost::Name for ShareSet {
+    const NAME: &'static str = "ShareSet";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.ShareSet".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.ShareSet".into()
+    }
+}
+/// Gives a share to a host of an orchestrator.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct ShareAttach {
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+    #[prost(message, required, tag = "2")]
+    pub attachment: ShareAttachment,
+}
+impl ::prost::Name for ShareAttach {
+    const NAME: &'static str = "ShareAttach";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.ShareAttach".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.ShareAttach".into()
+    }
+}
+/// Takes a share from the hosts of orchestrators.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct ShareDetach {
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+    /// Unset for all hosts.
+    #[prost(string, optional, tag = "2")]
+    pub host: ::core::option::Option<::prost::alloc::string::String>,
+    /// If set, the hosts of other users keep the share.
+    #[prost(string, optional, tag = "3")]
+    pub user: ::core::option::Option<::prost::alloc::string::String>,
+}
+impl ::prost::Name for ShareDetach {
+    const NAME: &'static str = "ShareDetach";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.ShareDetach".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.ShareDetach".into()
+    }
+}
+/// Fences the server of a share, and publishes the volume to its successor. It has no effect in another `round`.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct ShareAssign {
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+    #[prost(message, required, tag = "2")]
+    pub round: ::proto::LogIndex,
+    /// Unset if there is no successor.
+    #[prost(message, optional, tag = "3")]
+    pub node: ::core::option::Option<::proto::NodeId>,
+    /// The `host:port` of the successor's share daemon.
+    #[prost(string, required, tag = "4")]
+    pub address: ::prost::alloc::string::String,
+    /// Why the previous server loses the share, for the event log.
+    #[prost(string, required, tag = "5")]
+    pub reason: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ShareAssign {
+    const NAME: &'static str = "ShareAssign";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.ShareAssign".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.ShareAssign".into()
+    }
+}
+/// Records that the server of `round` has mounted the file system, or cannot.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct ShareMounted {
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+    #[prost(message, required, tag = "2")]
+    pub round: ::proto::LogIndex,
+    #[prost(string, optional, tag = "3")]
+    pub failure: ::core::option::Option<::prost::alloc::string::String>,
+}
+impl ::prost::Name for ShareMounted {
+    const NAME: &'static str = "ShareMounted";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.ShareMounted".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.ShareMounted".into()
+    }
+}
 /// The action of a schedule that takes a plan's snapshots. It has the plan's name, which is the prefix of the snapshots' names.
 #[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
 pub struct TakeSnapshots {

@@ -405,6 +405,11 @@ impl MetaState {
         publications::excluding_host(self, volume)
     }
 
+    /// Returns whether only the server of a share may open the volume.
+    pub(crate) fn is_share(&self, volume: VolumeId) -> bool {
+        crate::features::shares::is_share(self, volume)
+    }
+
     /// Ends the volume's publication or retirement.
     pub(crate) fn forget_usage(&mut self, volume: VolumeId) {
         publications::forget_usage(self, volume);

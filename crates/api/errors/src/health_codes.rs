@@ -400,6 +400,15 @@ health_codes! {
     /// that time. `blockctl volume show` gives the reason for each volume.
     REWIND_INTERRUPTED "Rewind history is not being recorded"
 
+    /// The share is served, but has the problem that the message names. For example, no other host could take it over,
+    /// another machine uses its floating address, or its file system has found damage and no longer accepts writes.
+    SHARE_IMPAIRED "A share works only in part"
+
+    /// No host has served the share for a minute, or its file system does not mount. Its clients wait, and continue
+    /// when it is served again. `blockctl share show NAME` gives the reason, and `journalctl -u blockd-share` on its
+    /// host has the details.
+    SHARE_UNAVAILABLE "A share is not served"
+
     /// The volume itself is readable, but these earlier states contain blocks of which no drive has a current,
     /// intact copy. A clone, rollback or backup of them cannot read those blocks. A snapshot cannot be repaired, so
     /// copy what you need and delete it. This is only a warning if blockd took the snapshots for its own purposes.

@@ -207,6 +207,26 @@ error_codes! {
     /// taint `node.kubernetes.io/out-of-service`.
     HOST_ALIVE = 2509, STATE, "Host may still be running"
 
+    /// A storage host mounts the volume of a share, so a client must not have chosen its contents. A share starts as
+    /// an empty volume, or as a clone of another share. An administrator of the cluster can share any other volume with
+    /// ext4 by adding `--existing` to `blockctl share create`.
+    CANNOT_BE_SHARE = 2520, STATE, "Volume cannot become a share"
+
+    /// The volume of a share is in use for as long as the share is served. Unmount it on its clients, and run
+    /// `blockctl share stop NAME`. You can then restore, rename, archive or delete the volume.
+    SHARE_IN_USE = 2521, STATE, "Share is in use"
+
+    /// Only the server of a share opens its volume for writing. Mount the share instead, or attach a clone of it.
+    VOLUME_IS_SHARE = 2522, STATE, "Volume is a share"
+
+    /// A floating address is an IPv4 address that no other share or machine has. It needs at least one network that may
+    /// connect, such as 10.0.0.0/24.
+    INVALID_FLOATING_ADDRESS = 2523, USAGE, "Invalid floating address"
+
+    /// Shares need the package `blockd-share` on at least one storage host, and on two for failover.
+    /// `blockctl share list` shows the hosts that have it, and their problems.
+    NO_SHARE_SERVER = 2524, PRECONDITION, "No host can serve shares"
+
     /// A metadata server serves the dashboard once it belongs to a cluster, unless its `metad.toml` has `web_address = "off"`
     /// or another program uses the port. `blockctl host list --versions` shows metadata servers that are too old to have one.
     NO_DASHBOARD = 2602, PRECONDITION, "Dashboard is not available"

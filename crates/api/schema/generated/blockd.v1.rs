@@ -1373,6 +1373,12 @@ pub enum EventKind {
     ProcedureEnded = 192,
     /// The recovery of a volume has ended. The event is a warning unless the job has succeeded.
     VolumeRecoveryEnded = 193,
+    /// A share was created, stopped or started, or other clients may connect to it.
+    ShareChanged = 900,
+    /// A share has got another server, or has lost its server.
+    ShareMoved = 901,
+    /// The file system of a share does not mount.
+    ShareFailed = 902,
 }
 impl EventKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1531,6 +1537,9 @@ impl EventKind {
             Self::ProcedureCancelled => "EVENT_KIND_PROCEDURE_CANCELLED",
             Self::ProcedureEnded => "EVENT_KIND_PROCEDURE_ENDED",
             Self::VolumeRecoveryEnded => "EVENT_KIND_VOLUME_RECOVERY_ENDED",
+            Self::ShareChanged => "EVENT_KIND_SHARE_CHANGED",
+            Self::ShareMoved => "EVENT_KIND_SHARE_MOVED",
+            Self::ShareFailed => "EVENT_KIND_SHARE_FAILED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1686,6 +1695,9 @@ impl EventKind {
             "EVENT_KIND_PROCEDURE_CANCELLED" => Some(Self::ProcedureCancelled),
             "EVENT_KIND_PROCEDURE_ENDED" => Some(Self::ProcedureEnded),
             "EVENT_KIND_VOLUME_RECOVERY_ENDED" => Some(Self::VolumeRecoveryEnded),
+            "EVENT_KIND_SHARE_CHANGED" => Some(Self::ShareChanged),
+            "EVENT_KIND_SHARE_MOVED" => Some(Self::ShareMoved),
+            "EVENT_KIND_SHARE_FAILED" => Some(Self::ShareFailed),
             _ => None,
         }
     }
@@ -6292,6 +6304,527 @@ impl ::prost::Name for MinuteRange {
         "/blockd.v1.MinuteRange".into()
     }
 }
+/// A share.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Share {
+    /// Name of its volume.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Id of its volume.
+    #[prost(uint64, tag = "2")]
+    pub id: u64,
+    /// Size of its volume in bytes.
+    #[prost(uint64, tag = "3")]
+    pub size: u64,
+    /// Its state.
+    #[prost(enumeration = "ShareState", tag = "4")]
+    pub state: i32,
+    /// Name of the host that serves it, or is about to. Empty if there is none.
+    #[prost(string, tag = "5")]
+    pub server: ::prost::alloc::string::String,
+    /// The storage hosts that may mount it.
+    #[prost(message, optional, tag = "6")]
+    pub hosts: ::core::option::Option<ShareHosts>,
+    /// Its floating address, if it has one.
+    #[prost(message, optional, tag = "7")]
+    pub floating: ::core::option::Option<FloatingAddress>,
+    /// The hosts of container orchestrators that may mount it.
+    #[prost(string, repeated, tag = "8")]
+    pub attached: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The names or addresses of the clients that are connected.
+    #[prost(string, repeated, tag = "9")]
+    pub clients: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Why it is not served, or what else is wrong with it. Empty if nothing is.
+    #[prost(string, tag = "10")]
+    pub problem: ::prost::alloc::string::String,
+    /// The bytes that its files can still use. Unset while it is not served.
+    #[prost(uint64, optional, tag = "11")]
+    pub available: ::core::option::Option<u64>,
+    /// Whether an administrator has stopped it.
+    #[prost(bool, tag = "12")]
+    pub stopped: bool,
+}
+impl ::prost::Name for Share {
+    const NAME: &'static str = "Share";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Share".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Share".into()
+    }
+}
+/// A set of storage hosts.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShareHosts {
+    /// Whether it has all hosts of the cluster, including future ones.
+    #[prost(bool, tag = "1")]
+    pub all: bool,
+    /// Otherwise the names of the hosts.
+    #[prost(string, repeated, tag = "2")]
+    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for ShareHosts {
+    const NAME: &'static str = "ShareHosts";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ShareHosts".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ShareHosts".into()
+    }
+}
+/// An address that moves with a share's server, for clients without blockd. Their traffic is not encrypted, and their
+/// user root has the rights of user ID 65534.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FloatingAddress {
+    /// An unused IPv4 address in a network of the storage hosts, such as `10.0.0.50`.
+    #[prost(string, tag = "1")]
+    pub address: ::prost::alloc::string::String,
+    /// The networks or single addresses that may connect, such as `10.0.0.0/24`. There are 1 to 64.
+    #[prost(string, repeated, tag = "2")]
+    pub networks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for FloatingAddress {
+    const NAME: &'static str = "FloatingAddress";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.FloatingAddress".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.FloatingAddress".into()
+    }
+}
+/// Request of the `ListShares` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListSharesRequest {}
+impl ::prost::Name for ListSharesRequest {
+    const NAME: &'static str = "ListSharesRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ListSharesRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ListSharesRequest".into()
+    }
+}
+/// Response of the `ListShares` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Shares {
+    /// The shares outside the trash, by name.
+    #[prost(message, repeated, tag = "1")]
+    pub shares: ::prost::alloc::vec::Vec<Share>,
+    /// The hosts whose share daemons are running, by name.
+    #[prost(message, repeated, tag = "2")]
+    pub servers: ::prost::alloc::vec::Vec<ShareHost>,
+}
+impl ::prost::Name for Shares {
+    const NAME: &'static str = "Shares";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Shares".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Shares".into()
+    }
+}
+/// A host with a share daemon.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShareHost {
+    /// Name of the host.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Why it cannot serve shares. Empty if it can.
+    #[prost(string, tag = "2")]
+    pub problem: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ShareHost {
+    const NAME: &'static str = "ShareHost";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ShareHost".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ShareHost".into()
+    }
+}
+/// Request of the `ShowShare` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShowShareRequest {
+    /// Name of the share.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ShowShareRequest {
+    const NAME: &'static str = "ShowShareRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ShowShareRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ShowShareRequest".into()
+    }
+}
+/// Request of the `CreateShare` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CreateShareRequest {
+    /// Name of the volume. If it is a share already, the call fails with error E1008.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The storage hosts that may mount it. By default, none may.
+    #[prost(message, optional, tag = "2")]
+    pub hosts: ::core::option::Option<ShareHosts>,
+    /// Its floating address. Only an administrator of the cluster may set one.
+    #[prost(message, optional, tag = "3")]
+    pub floating: ::core::option::Option<FloatingAddress>,
+    /// Accepts any volume that is not in use, such as a restored backup of a share, and never formats it. Only an
+    /// administrator of the cluster may set this, because a storage host will mount the volume.
+    #[prost(bool, tag = "4")]
+    pub existing: bool,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "5")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for CreateShareRequest {
+    const NAME: &'static str = "CreateShareRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.CreateShareRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.CreateShareRequest".into()
+    }
+}
+/// Request of the `SetShare` call. An unset field keeps its value.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetShareRequest {
+    /// Name of the share.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The storage hosts that may mount it.
+    #[prost(message, optional, tag = "2")]
+    pub hosts: ::core::option::Option<ShareHosts>,
+    /// Its floating address. An empty `address` removes it. Only an administrator of the cluster may set this field.
+    #[prost(message, optional, tag = "3")]
+    pub floating: ::core::option::Option<FloatingAddress>,
+    /// True stops the share, which fails with error E2521 while it has clients. False starts it, also after a failure.
+    #[prost(bool, optional, tag = "4")]
+    pub stopped: ::core::option::Option<bool>,
+    /// Stops the share although it has clients. They wait until it is started again.
+    #[prost(bool, tag = "5")]
+    pub force: bool,
+    /// Request id, 16 random bytes.
+    #[prost(bytes = "vec", tag = "6")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for SetShareRequest {
+    const NAME: &'static str = "SetShareRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SetShareRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SetShareRequest".into()
+    }
+}
+/// Request of the `AttachShare` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AttachShareRequest {
+    /// Name of the share.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Name of the host in its orchestrator, with 1 to 256 printable ASCII characters.
+    #[prost(string, tag = "2")]
+    pub host: ::prost::alloc::string::String,
+    /// Request id, 16 random bytes.
+    #[prost(bytes = "vec", tag = "3")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for AttachShareRequest {
+    const NAME: &'static str = "AttachShareRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.AttachShareRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.AttachShareRequest".into()
+    }
+}
+/// Request of the `DetachShare` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DetachShareRequest {
+    /// Name of the share.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Name of the host, or empty for all hosts.
+    #[prost(string, tag = "2")]
+    pub host: ::prost::alloc::string::String,
+    /// Request id, 16 random bytes.
+    #[prost(bytes = "vec", tag = "3")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for DetachShareRequest {
+    const NAME: &'static str = "DetachShareRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.DetachShareRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.DetachShareRequest".into()
+    }
+}
+/// Request of the `LocateShares` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LocateSharesRequest {
+    /// Ids of the shares' volumes.
+    #[prost(uint64, repeated, tag = "1")]
+    pub ids: ::prost::alloc::vec::Vec<u64>,
+}
+impl ::prost::Name for LocateSharesRequest {
+    const NAME: &'static str = "LocateSharesRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.LocateSharesRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.LocateSharesRequest".into()
+    }
+}
+/// Response of the `LocateShares` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ShareLocations {
+    /// The shares that have a server, among those that the caller may see.
+    #[prost(message, repeated, tag = "1")]
+    pub shares: ::prost::alloc::vec::Vec<ShareLocation>,
+}
+impl ::prost::Name for ShareLocations {
+    const NAME: &'static str = "ShareLocations";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ShareLocations".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ShareLocations".into()
+    }
+}
+/// The server of a share.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShareLocation {
+    /// Id of the share's volume.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// A number that changes with each move.
+    #[prost(uint64, tag = "2")]
+    pub round: u64,
+    /// The `host:port` of the server's share daemon.
+    #[prost(string, tag = "3")]
+    pub address: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ShareLocation {
+    const NAME: &'static str = "ShareLocation";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ShareLocation".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ShareLocation".into()
+    }
+}
+/// Request of the `ReportShares` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReportSharesRequest {
+    /// Id of the daemon's node.
+    #[prost(uint32, tag = "1")]
+    pub node: u32,
+    /// The `host:port` at which it accepts relays.
+    #[prost(string, tag = "2")]
+    pub address: ::prost::alloc::string::String,
+    /// Why it cannot serve any share. Empty if it can.
+    #[prost(string, tag = "3")]
+    pub problem: ::prost::alloc::string::String,
+    /// Whether it is about to exit because its host shuts down.
+    #[prost(bool, tag = "4")]
+    pub leaving: bool,
+    /// The shares whose volumes it has mapped, or is trying to map.
+    #[prost(message, repeated, tag = "5")]
+    pub shares: ::prost::alloc::vec::Vec<ShareReport>,
+}
+impl ::prost::Name for ReportSharesRequest {
+    const NAME: &'static str = "ReportSharesRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ReportSharesRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ReportSharesRequest".into()
+    }
+}
+/// The state of a share on its server.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShareReport {
+    /// Id of its volume.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// The `round` of its order.
+    #[prost(uint64, tag = "2")]
+    pub round: u64,
+    /// Whether clients get responses.
+    #[prost(bool, tag = "3")]
+    pub serving: bool,
+    /// The names or addresses of the connected clients.
+    #[prost(string, repeated, tag = "4")]
+    pub clients: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Why the host has repeatedly failed to serve it, so that another should try.
+    #[prost(string, tag = "5")]
+    pub host_failure: ::prost::alloc::string::String,
+    /// Why its file system does not mount, which no other host would change.
+    #[prost(string, tag = "6")]
+    pub file_system_failure: ::prost::alloc::string::String,
+    /// A problem that does not stop the server.
+    #[prost(string, tag = "7")]
+    pub warning: ::prost::alloc::string::String,
+    /// The bytes that its files can still use.
+    #[prost(uint64, optional, tag = "8")]
+    pub available: ::core::option::Option<u64>,
+}
+impl ::prost::Name for ShareReport {
+    const NAME: &'static str = "ShareReport";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ShareReport".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ShareReport".into()
+    }
+}
+/// Response of the `ReportShares` call. The daemon stops serving all other shares.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ShareOrders {
+    /// The shares to serve.
+    #[prost(message, repeated, tag = "1")]
+    pub orders: ::prost::alloc::vec::Vec<ShareOrder>,
+}
+impl ::prost::Name for ShareOrders {
+    const NAME: &'static str = "ShareOrders";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ShareOrders".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ShareOrders".into()
+    }
+}
+/// A share that a host must serve.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ShareOrder {
+    /// Id of its volume.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// Name of its volume.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// A number that changes with each move.
+    #[prost(uint64, tag = "3")]
+    pub round: u64,
+    /// The name of the host to which the volume is published.
+    #[prost(string, tag = "4")]
+    pub published_to: ::prost::alloc::string::String,
+    /// Whether the volume has never been served, and may be formatted.
+    #[prost(bool, tag = "5")]
+    pub is_new: bool,
+    /// Names the share to its clients, in 16 bytes. It differs for a clone, and after a rollback.
+    #[prost(bytes = "vec", tag = "6")]
+    pub identity: ::prost::alloc::vec::Vec<u8>,
+    /// The hosts that may connect through a relay.
+    #[prost(message, repeated, tag = "7")]
+    pub peers: ::prost::alloc::vec::Vec<SharePeer>,
+    /// Its floating address, if it has one.
+    #[prost(message, optional, tag = "8")]
+    pub floating: ::core::option::Option<FloatingAddress>,
+}
+impl ::prost::Name for ShareOrder {
+    const NAME: &'static str = "ShareOrder";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ShareOrder".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ShareOrder".into()
+    }
+}
+/// A host that may connect to a share through its relay.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SharePeer {
+    /// The id of the public key in its certificate, in 16 bytes.
+    #[prost(bytes = "vec", tag = "1")]
+    pub key: ::prost::alloc::vec::Vec<u8>,
+    /// Its name. The hosts of an orchestrator have one certificate, and state their names.
+    #[prost(string, tag = "2")]
+    pub host: ::prost::alloc::string::String,
+}
+impl ::prost::Name for SharePeer {
+    const NAME: &'static str = "SharePeer";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SharePeer".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SharePeer".into()
+    }
+}
+/// The state of a share.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ShareState {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// It is new, and has no file system yet.
+    Creating = 1,
+    /// It waits for a server. Its clients pause meanwhile.
+    Starting = 2,
+    /// Clients can use it.
+    Serving = 3,
+    /// Its server is about to let go of the volume.
+    Stopping = 4,
+    /// An administrator has stopped it.
+    Stopped = 5,
+    /// It needs no server, because it is given to no host or network.
+    Unused = 6,
+    /// Its file system does not mount. It stays so until it is started again.
+    Failed = 7,
+}
+impl ShareState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "SHARE_STATE_UNSPECIFIED",
+            Self::Creating => "SHARE_STATE_CREATING",
+            Self::Starting => "SHARE_STATE_STARTING",
+            Self::Serving => "SHARE_STATE_SERVING",
+            Self::Stopping => "SHARE_STATE_STOPPING",
+            Self::Stopped => "SHARE_STATE_STOPPED",
+            Self::Unused => "SHARE_STATE_UNUSED",
+            Self::Failed => "SHARE_STATE_FAILED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "SHARE_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "SHARE_STATE_CREATING" => Some(Self::Creating),
+            "SHARE_STATE_STARTING" => Some(Self::Starting),
+            "SHARE_STATE_SERVING" => Some(Self::Serving),
+            "SHARE_STATE_STOPPING" => Some(Self::Stopping),
+            "SHARE_STATE_STOPPED" => Some(Self::Stopped),
+            "SHARE_STATE_UNUSED" => Some(Self::Unused),
+            "SHARE_STATE_FAILED" => Some(Self::Failed),
+            _ => None,
+        }
+    }
+}
 /// Request of the `SetQuota` call.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetQuotaRequest {
@@ -6990,6 +7523,9 @@ pub struct Volume {
     /// How far its replicas have followed its guest. Unset without a guest or without the property `follow_after`.
     #[prost(message, optional, tag = "322")]
     pub locality: ::core::option::Option<Locality>,
+    /// Set if the volume is a share.
+    #[prost(message, optional, tag = "323")]
+    pub share: ::core::option::Option<Share>,
 }
 impl ::prost::Name for Volume {
     const NAME: &'static str = "Volume";
@@ -7148,6 +7684,9 @@ pub struct VolumeSummary {
     /// Name of its guest, as in `GuestSummary`. The volumes of a guest are captured at one instant.
     #[prost(string, tag = "205")]
     pub guest: ::prost::alloc::string::String,
+    /// Whether the volume is a share.
+    #[prost(bool, tag = "206")]
+    pub is_share: bool,
 }
 impl ::prost::Name for VolumeSummary {
     const NAME: &'static str = "VolumeSummary";
@@ -15571,6 +16110,7 @@ words!(LoginMethod);
 words!(RotationStep);
 words!(WriteMode);
 words!(FreezeState);
+words!(ShareState);
 words!(SessionKind);
 words!(SessionState);
 words!(VolumeState);

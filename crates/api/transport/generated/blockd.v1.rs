@@ -755,6 +755,63 @@ pub mod cluster_service_client {
         ) -> std::result::Result<tonic::Response<super::Storage>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.PublicationService/DescribeStorage", request.into_request()).await
         }
+        /// Lists the shares, and the hosts that can serve them.
+        pub async fn list_shares(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListSharesRequest>,
+        ) -> std::result::Result<tonic::Response<super::Shares>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ShareService/ListShares", request.into_request()).await
+        }
+        /// Describes a share.
+        pub async fn show_share(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ShowShareRequest>,
+        ) -> std::result::Result<tonic::Response<super::Share>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ShareService/ShowShare", request.into_request()).await
+        }
+        /// Makes a share of a volume that no client has opened yet. An empty volume is formatted, and a clone of a share keeps
+        /// its files. From then on, only the share's server can write to the volume.
+        pub async fn create_share(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CreateShareRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ShareService/CreateShare", request.into_request()).await
+        }
+        /// Changes who may connect to a share, or stops or starts it.
+        pub async fn set_share(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetShareRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ShareService/SetShare", request.into_request()).await
+        }
+        /// Lets a host of a container orchestrator connect to a share, with the credential of the caller.
+        pub async fn attach_share(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AttachShareRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ShareService/AttachShare", request.into_request()).await
+        }
+        /// Undoes `AttachShare`, and closes the host's connections.
+        pub async fn detach_share(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DetachShareRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ShareService/DetachShare", request.into_request()).await
+        }
+        /// Returns where shares are served. A host that has mounted any calls it every second.
+        pub async fn locate_shares(
+            &mut self,
+            request: impl tonic::IntoRequest<super::LocateSharesRequest>,
+        ) -> std::result::Result<tonic::Response<super::ShareLocations>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ShareService/LocateShares", request.into_request()).await
+        }
+        /// Reports the state of a host's share daemon, and returns the shares that it must serve. It is called every second.
+        pub async fn report_shares(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReportSharesRequest>,
+        ) -> std::result::Result<tonic::Response<super::ShareOrders>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ShareService/ReportShares", request.into_request()).await
+        }
         /// Limits the number of snapshots of a volume.
         pub async fn set_quota(
             &mut self,

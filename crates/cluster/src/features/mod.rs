@@ -11,6 +11,7 @@ pub mod plans;
 pub mod projects;
 pub mod publications;
 pub mod rewind;
+pub mod shares;
 pub mod snapshots;
 mod tiers;
 pub mod volumes;
@@ -60,6 +61,7 @@ features!(
     guests,
     backups,
     tiers,
+    shares,
     publications,
     hosts,
     health,

@@ -102,6 +102,8 @@ pub(crate) enum ProposalKey {
     HistoryExpiry,
     /// The removal of configurations of guests that nothing needs.
     GuestRecords,
+    /// A change of the server of a share, or the result of its mount.
+    Share(proto::VolumeId),
     /// Giving up a client of a failed node.
     Clients(NodeId),
     /// A plan of the housekeeping of backups.

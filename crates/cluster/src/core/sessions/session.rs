@@ -254,6 +254,9 @@ impl MetaState {
         if let Some(hold) = self.hold(row.volume) {
             return Err(MetaRefusal::Held { reason: hold.reason.clone() });
         }
+        if self.is_share(row.volume) {
+            return Err(MetaRefusal::Held { reason: "a share; mount it, or attach a clone of it".into() });
+        }
         let Some(host) = self.excluding_host(row.volume) else { return Ok(false) };
         let name = format!("{host}, to which it is published");
         Err(MetaRefusal::AttachedElsewhere {

@@ -4,7 +4,7 @@ use super::{Leader, conclude};
 use crate::core::commands::answer::{AdminResponse, Response};
 use crate::core::commands::command::Command;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
-use crate::features::projects;
+use crate::features::{projects, shares};
 use crate::registry::Registry;
 use crate::state::MetaState;
 use crate::stored::{Grant, User, VolumeGrant, VolumeRevoke};
@@ -150,6 +150,15 @@ fn effective_grants(state: &MetaState, user: &User, mut grants: Openable) -> Ope
     grants
 }
 
+/// Returns the key ID of the user's certificate, if the user may write to the volume from another machine.
+pub(crate) fn writer_key(state: &MetaState, name: &str, volume: VolumeId) -> Option<u128> {
+    let tables = state.access();
+    let user = tables.users.get(name)?;
+    let stored = tables.grants.get(&(volume, name.to_owned())).map(|grant| (volume, grant.read_only));
+    let grants = effective_grants(state, user, Openable::from_iter(stored));
+    (grants.get(&volume) == Some(&false)).then_some(user.key.0)
+}
+
 /// Returns the nodes and users whose connections a node accepts.
 pub fn access_list(state: &MetaState) -> AccessList {
     let tables = state.access();
@@ -158,6 +167,8 @@ pub fn access_list(state: &MetaState) -> AccessList {
         by_user.entry(user.as_str()).or_default().insert(*volume, grant.read_only);
     }
     let grant = |(volume, read_only): (VolumeId, bool)| {
+        // A storage host mounts the volume of a share, so no user may write to it, even with its ticket.
+        let read_only = read_only || shares::is_share(state, volume);
         Some(access::Grant { volume, name: state.volumes.get(&volume)?.name.clone(), read_only })
     };
     let user = |(name, user): (&String, &User)| {

@@ -5,7 +5,7 @@ use crate::core::calls::call::{Call, Reply, Result, non_empty};
 use crate::core::calls::finish;
 use crate::core::calls::lookup::find_volume;
 use crate::core::sessions::in_use::Part;
-use crate::features::snapshots;
+use crate::features::{shares, snapshots};
 use crate::registry::{Context, Registry};
 use crate::stored::{
     SnapshotRelease, VolumeClaim, VolumePublish, VolumeRetire, VolumeUnclaim, VolumeUnpublish,
@@ -72,11 +72,15 @@ fn fence_host(
 fn claim(
     _: &mut Leader,
     cx: &mut Context,
-    _: &Call,
+    call: &Call,
     request: v1::ClaimVolumeRequest,
 ) -> Result<Reply<v1::Done>> {
     let v1::ClaimVolumeRequest { name, host, mapping, ticket, resume, release, revision, .. } = request;
     let volume = find_volume(cx.state, &name)?;
+    // The name of a share's server is no secret, so any provisioner could claim the volume under that name.
+    if call.scope().is_some() {
+        shares::check_not_share(cx.state, volume)?;
+    }
     if release {
         return Ok(Reply::propose(VolumeUnclaim { volume, mapping }));
     }

@@ -4,7 +4,7 @@ use super::rows::HOST_MAX;
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::sessions::in_use::Part;
-use crate::features::{projects, snapshots, volumes};
+use crate::features::{projects, shares, snapshots, volumes};
 use crate::state::MetaState;
 use crate::stored::{
     Claim, Publication, Retired, SnapshotRelease, VolumeClaim, VolumePublish, VolumeRename, VolumeRetire,
@@ -78,8 +78,9 @@ pub(crate) fn excluding_host(state: &MetaState, volume: VolumeId) -> Option<Stri
     publication(state, volume)?.hosts.pop_first()
 }
 
-/// Refuses a volume that is published.
+/// Refuses a volume that is published, or is about to be published to the server of a share.
 pub(crate) fn check_unpublished(state: &MetaState, volume: VolumeId) -> Result<(), AdminRefusal> {
+    shares::check_unserved(state, volume)?;
     let Some(current) = publication(state, volume) else { return Ok(()) };
     Err(already_published(state.live_name(volume)?, current))
 }
@@ -123,6 +124,48 @@ fn check_revision(state: &MetaState, volume: VolumeId, seen: Option<LogIndex>) -
     Ok(())
 }
 
+/// Refuses a name that an orchestrator's host cannot have.
+pub(crate) fn check_host_name(host: &str) -> Result<(), AdminRefusal> {
+    let is_printable = host.bytes().all(|byte| (b' '..=b'~').contains(&byte));
+    if (1..=HOST_MAX).contains(&host.len()) && is_printable {
+        Ok(())
+    } else {
+        Err(ProvisioningRefusal::BadHost.into())
+    }
+}
+
+/// Ends the session of the live volume's guest, and makes the replicas reject it. A refusal changes nothing.
+fn fence_writer(state: &mut MetaState, at: u64, volume: VolumeId) -> Result<(), AdminRefusal> {
+    let branch = state.volumes[&volume].branch;
+    state.check_not_frozen(branch)?;
+    let row = &state.branches[&branch];
+    if row.guest().is_some() {
+        state.apply_release(at, branch, row.epoch);
+    }
+    state.invalidate_earlier_guests(branch);
+    state.supersede_current_epoch(branch);
+    Ok(())
+}
+
+/// Fences the writer of a live volume, and publishes the volume only to `host`, or to no host. A refusal changes
+/// nothing.
+pub(crate) fn replace_writer(
+    state: &mut MetaState,
+    at: u64,
+    volume: VolumeId,
+    host: Option<&str>,
+) -> Result<(), AdminRefusal> {
+    fence_writer(state, at, volume)?;
+    let mut publication = Publication::new(false, false, state.applied());
+    publication.hosts.extend(host.map(String::from));
+    set_publication(state, volume, publication);
+    match host {
+        Some(_) => projects::end_unintended_expiry(state, volume),
+        None => state.restart_age(volume),
+    }
+    Ok(())
+}
+
 impl Apply for VolumePublish {
     type Output = Decision;
 
@@ -134,9 +177,8 @@ impl Apply for VolumePublish {
         let VolumePublish { volume, ref host, read_only, .. } = *self;
         let migratable = self.migratable && !read_only;
         let name = state.live_name(volume)?;
-        if !(1..=HOST_MAX).contains(&host.len()) || !host.bytes().all(|byte| (b' '..=b'~').contains(&byte)) {
-            return Err(ProvisioningRefusal::BadHost.into());
-        }
+        check_host_name(host)?;
+        shares::check_not_share(state, volume)?;
         if retired_name(state, volume).is_some() {
             return Err(AdminRefusal::NotFound { noun: ObjectKind::Volume, name });
         }
@@ -186,20 +228,14 @@ impl Apply for VolumeUnpublish {
         let volume = self.volume;
         let host = self.host.as_ref();
         let name = state.live_name(volume)?;
+        shares::check_not_share(state, volume)?;
         check_revision(state, volume, self.revision)?;
         let Some(mut publication) = publication(state, volume) else { return Ok(AdminResponse::Done) };
         let is_writer = publication.writer().is_none_or(|writer| host.is_none_or(|host| host == writer));
         let removed =
             Vec::from_iter(publication.hosts.extract_if(.., |known| host.is_none_or(|host| host == known)));
         if is_writer && !publication.read_only && !removed.is_empty() {
-            let branch = state.volumes[&volume].branch;
-            state.check_not_frozen(branch)?;
-            let row = &state.branches[&branch];
-            if row.guest().is_some() {
-                state.apply_release(at, branch, row.epoch);
-            }
-            state.invalidate_earlier_guests(branch);
-            state.supersede_current_epoch(branch);
+            fence_writer(state, at, volume)?;
         }
         // This copy still has the claim of a migration's target, which has seen every write and continues.
         removed.iter().for_each(|host| publication.end_claim_of(host));

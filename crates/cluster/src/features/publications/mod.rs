@@ -26,7 +26,8 @@ pub(crate) mod status;
 mod tests;
 
 pub(crate) use commands::{
-    admit_target, check_unpublished, excluding_host, finish_retirement, forget_usage, resolve_ticket,
+    admit_target, check_host_name, check_unpublished, excluding_host, finish_retirement, forget_usage,
+    replace_writer, resolve_ticket,
 };
 pub use commands::{publication, retired_name};
 

@@ -11,7 +11,7 @@ use crate::core::recovery::status::frozen_faults;
 use crate::core::sessions::in_use::Part;
 use crate::core::sessions::status::session_view;
 use crate::features::publications::status::publication;
-use crate::features::{access, backups, keys, plans, projects, publications, rewind, snapshots};
+use crate::features::{shares, access, backups, keys, plans, projects, publications, rewind, snapshots};
 use crate::registry::View;
 use crate::state::MetaState;
 use crate::stored::{Branch, Phase};
@@ -134,6 +134,7 @@ pub(super) fn volume_view(view: &View, id: VolumeId) -> v1::Volume {
             .map(|(user, read_only)| v1::Grant { user, read_only })
             .collect(),
         publication: state.publication(id).map(publication),
+        share: shares::describe(view, id),
         retired_name: publications::retired_name(state, id).unwrap_or_default().into(),
         class: projects::class_of(state, id).unwrap_or_default().into(),
         labels: projects::catalog_entry(state, id).map(|entry| entry.labels.clone()).unwrap_or_default(),
@@ -256,6 +257,7 @@ pub(crate) fn volume_line(state: &MetaState, id: VolumeId) -> v1::VolumeSummary 
         hold: hold(state, id),
         pool: state.placement(id).pool,
         in_use: state.check_unused(id, Part::Contents).is_err(),
+        is_share: shares::is_share(state, id),
         guest: plans::guest_name(state, id),
         usage: Some(v1::VolumeUse {
             created_ms: volume.created_ms,

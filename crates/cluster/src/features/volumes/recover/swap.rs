@@ -9,7 +9,7 @@ use crate::core::commands::op::Apply;
 use crate::features::backups::recovery::{hand_over, release_restored};
 use crate::features::volumes::clone::commands::{Sources, sealed_point};
 use crate::features::volumes::clone::plan_like;
-use crate::features::{access, plans, projects, snapshots};
+use crate::features::{shares, access, plans, projects, snapshots};
 use crate::registry::Context;
 use crate::state::MetaState;
 use crate::stored::{
@@ -264,6 +264,7 @@ impl Restore {
                 .push(format!("Disk {name} begins a new series of backups, so check its standbys, if any")),
         }
         access::move_grants(state, old, new);
+        shares::move_share(state, old, new);
         if let Some(quota) = snapshots::quota(state, old) {
             let set = QuotaSet { volume: new, quota: Some(quota) }.apply(state, self.at);
             notes.extend(set.err().map(|refusal| {
