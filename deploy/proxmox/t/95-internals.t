@@ -45,6 +45,11 @@ subtest 'a change in Proxmox VE names the affected feature and the cause' => sub
         ["', PVE::Storage::path", "', target", 'restart without', 'path from an unknown function'],
         ['ms_2023', 'ms_2030', 'enroll', 'ensure_ms_2030_cert_enrolled'],
         ['pbs_live_restore', 'restore_live', 'serve live', 'pbs_live_restore is missing'],
+        ['sub print_drivedevice_full', 'sub drive_device', 'announce', 'print_drivedevice_full does not exist'],
+        ['{ print_drivedevice_full', '{ Device::print_drivedevice_full', 'announce', 'vm_deviceplug'],
+        ['$opt}, 1)', '$opt})', 'announce', 'check_drive_param'],
+        ['$hotplug, $vmid', '$vmid', 'announce', 'vmconfig_update_disk'],
+        ['snapshot => 0', '', 'announce', 'does not keep the options'],
         ["= 'migrate'", "= 'moving'", 'migrate running VMs$', 'phase1'],
         ['fuse { 0', 'fuse { 1', 'migrate running VMs with a TPM', 'qemu-storage-daemon'],
         ['shared => 1', '', 'provide', 'as shared'],
@@ -118,6 +123,13 @@ sub ensure_ms_2023_cert_enrolled { run('virt-fw-vars', get_path_and_format()) }
 sub finish_mirror { mon_cmd('job-complete') }
 sub pbs_live_restore { vm_start_nolock() }
 sub live_import_from_files { vm_start_nolock() }
+sub parse_drive { +{ shared => 0, snapshot => 0 } }
+sub print_drivedevice_full { $drive->{interface} and $device = 'virtio-blk-pci'; return $device; }
+sub config_to_command { print_drivedevice_full() }
+sub vm_deviceplug { print_drivedevice_full() }
+sub vmconfig_update_disk { my ($storecfg, $conf, $hotplug, $vmid, $opt, $value) = @_; die "skip\n" }
+package PVE::API2::Qemu;
+my $check_drive_param = sub { PVE::QemuServer::parse_drive($param->{$opt}, 1); $param->{$opt} = print_drive() };
 package PVE::QemuMigrate;
 sub phase1 { $config->{lock} = 'migrate'; PVE::QemuConfig->write_config() }
 sub phase3_cleanup { return if $self->{phase2errors}; move_config_to_node(); resume() }

@@ -5,6 +5,7 @@ import * as format from './format.js';
 import { card, segments } from './widgets.js';
 
 const SOCKET = '/run/blockd/nbd.sock';
+const BLOCK_SIZE_NOTE = 'Omit the physical block size if a guest has used the disk without it.';
 
 /**
  * For each kind of client: its label, and a function that returns an explanation and the text to copy.
@@ -21,20 +22,21 @@ const CLIENTS = {
   qemu: [
     'QEMU',
     ({ name, id }) => [
-      'Add these options on a host. They name the default socket.',
-      `-blockdev driver=nbd,node-name=blockd${id},server.type=unix,server.path=${SOCKET},export=${name},reconnect-delay=120,discard=unmap -device virtio-blk-pci,drive=blockd${id}`,
+      `Add these options on a host. They name the default socket. ${BLOCK_SIZE_NOTE}`,
+      `-blockdev driver=nbd,node-name=blockd${id},server.type=unix,server.path=${SOCKET},export=${name},reconnect-delay=120,discard=unmap -device virtio-blk-pci,drive=blockd${id},physical_block_size=4096`,
     ],
   ],
   libvirt: [
     'libvirt',
     ({ name }) => [
-      "Add this disk on a host with libvirt 9.2 or later. QEMU's user must be in the group blockd.",
+      `Add this disk on a host with libvirt 9.2 or later. QEMU's user must be in the group blockd. ${BLOCK_SIZE_NOTE}`,
       `<disk type='network' device='disk'>
   <driver name='qemu' type='raw' cache='none' discard='unmap'/>
   <source protocol='nbd' name='${name}'>
     <host transport='unix' socket='${SOCKET}'/>
     <reconnect delay='120'/>
   </source>
+  <blockio physical_block_size='4096'/>
   <target dev='vdb' bus='virtio'/>
 </disk>`,
     ],

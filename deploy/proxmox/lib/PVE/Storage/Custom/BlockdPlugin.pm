@@ -31,6 +31,7 @@ use POSIX qw(ceil);
 
 use PVE::Storage::Custom::Blockd::Access;
 use PVE::Storage::Custom::Blockd::Blockctl qw(blockctl is_outage local_node);
+use PVE::Storage::Custom::Blockd::BlockSize;
 use PVE::Storage::Custom::Blockd::Caller;
 use PVE::Storage::Custom::Blockd::Device;
 use PVE::Storage::Custom::Blockd::Guests;
@@ -292,6 +293,7 @@ sub on_update_hook_full($class, $storeid, $scfg, $changes, $deleted = undef, @) 
 # The storage
 
 sub activate_storage($class, $storeid, @) {
+    PVE::Storage::Custom::Blockd::BlockSize::install();
     # This precedes every status(), so it must not wait for the cluster.
     die "blockd: storage '$storeid' needs blockd on this host;"
         . " fix: run 'blockctl cluster join TOKEN', or 'systemctl start blockd'\n"

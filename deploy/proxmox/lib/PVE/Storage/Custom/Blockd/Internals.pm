@@ -94,6 +94,26 @@ our @NEEDS = (
         ],
     },
     {
+        feature => 'announce physical blocks of 4 KiB',
+        # The first entry only loads the module of check_drive_param.
+        calls => [qw(
+            PVE::API2::Qemu->register_method PVE::QemuServer::config_to_command
+            PVE::QemuServer::parse_drive PVE::QemuServer::print_drivedevice_full
+            PVE::QemuServer::vm_deviceplug PVE::QemuServer::vmconfig_update_disk
+        )],
+        contains => [
+            check_drive_param => qr/QemuServer::parse_drive\([^\n]*, 1\).*\$param->\{\$opt\} = [\w:]*print_drive\(/s,
+            print_drivedevice_full => qr/\$drive->\{interface\}.*virtio-blk-pci.*return \$device;/s,
+            (map { $_ => qr/(?<!:)print_drivedevice_full\(/ } qw(config_to_command vm_deviceplug)),
+            vmconfig_update_disk => qr/\(\$storecfg, \$conf, \$hotplug, \$vmid, \$opt, \$value\b.*die "skip\\n"/s,
+        ],
+        probe => sub($) {
+            my $drive = PVE::QemuServer::parse_drive('scsi0', 'probe:vm-100-disk-0,shared=0,snapshot=0');
+            die "a disk does not keep the options shared=0 and snapshot=0\n"
+                if any { !defined($drive->{$_}) } qw(shared snapshot);
+        },
+    },
+    {
         feature => 'export and import disks',
         calls => [qw(PVE::Storage::Plugin::read_common_header PVE::Storage::Plugin::write_common_header)],
     },

@@ -8,6 +8,7 @@ package PVE::Storage::Custom::Blockd::Labels;
 use v5.36;
 
 use PVE::Storage::Custom::Blockd::Blockctl qw(blockctl);
+use PVE::Storage::Custom::Blockd::BlockSize;
 use PVE::Storage::Custom::Blockd::Guests;
 use PVE::Storage::Custom::Blockd::Owner;
 
@@ -68,6 +69,9 @@ my sub plan($identity, $find, @guests) {
                 next;
             }
             $labels->@{qw(pve.guest pve.disk)} = ($guest->{id}, $key);
+            my $is_marked = PVE::Storage::Custom::Blockd::BlockSize::is_marked($config->{$key});
+            $labels->{ +PVE::Storage::Custom::Blockd::BlockSize::LABEL } =
+                $is_marked ? PVE::Storage::Custom::Blockd::BlockSize::PHYSICAL_BYTES : undef;
             # A metadata restore can lose a running VM's label. See Hibernation.pm.
             $labels->{'pve.branch'} = $shown->{branch} if $guest->{is_local} && !$config->{vmstate};
             push @members, $labels;
