@@ -8,6 +8,7 @@
 
 pub mod apply;
 pub mod doctor;
+pub mod shares;
 pub mod values;
 
 /// The result of an operation.

@@ -5,6 +5,7 @@
 
 use super::file::{File, Pool, Properties, SCHEMA, Text, Volume, size_text};
 use super::protection::PlanEntry;
+use super::shares::ShareEntry;
 use super::state::{DEFAULT_POOL, State, Values, VolumeState, location_of, pool_of};
 use super::volumes::is_encrypting;
 use api::v1;
@@ -71,6 +72,7 @@ fn volume(state: &State, old: &VolumeState, now_ms: u64) -> Volume {
             .then(|| Text::new(size_text(info.chunk_bytes))),
         write_through: flag("write_through", info.write_through),
         fail_when_degraded: flag("fail_when_degraded", !info.wait_when_degraded),
+        share: info.share.as_ref().map(ShareEntry::of),
     }
 }
 

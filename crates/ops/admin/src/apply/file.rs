@@ -2,6 +2,7 @@
 
 use super::protection::PlanEntry;
 use super::sections::{Cache, Lifecycle, Storage};
+use super::shares::ShareEntry;
 use errors::{ErrorCode, Failure};
 use proto::text::parse_size;
 use schema::properties::Property;
@@ -225,6 +226,8 @@ pub struct Volume {
     pub write_through: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fail_when_degraded: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub share: Option<ShareEntry>,
 }
 
 impl Volume {

@@ -9,6 +9,7 @@ mod file;
 mod plan;
 mod protection;
 mod sections;
+mod shares;
 mod state;
 mod volumes;
 
@@ -104,9 +105,13 @@ impl<'a> Plan<'a> {
         let mut report = v1::ConfigChanges::default();
         let run = dry_run_id();
         for (index, step) in steps.iter_mut().enumerate() {
+            // The calls for shares see the volume that the dry run would create, so their refusals are final.
+            let is_final = matches!(step.request, Request::Share(_) | Request::SetShare(_))
+                && index < DRY_RUN_MEMORY
+                && report.changes.iter().all(|change| change.checked || change.name != *step.name);
             let checked = match check_step(control, run, step).await {
                 Ok(()) => true,
-                Err(error) if step.is_dependent && may_pass_later(&error, index) => false,
+                Err(error) if step.is_dependent && !is_final && may_pass_later(&error, index) => false,
                 Err(error) => return Err(step.locate(error).in_file(source)),
             };
             report.changes.push(v1::ConfigChange { checked, ..step.to_api() });
@@ -127,7 +132,7 @@ impl<'a> Plan<'a> {
         (!steps.is_empty()).then(|| format!("reduce the protection of data:{steps}"))
     }
 
-    /// Makes the changes, and waits until new and grown volumes are ready.
+    /// Makes the changes, and waits until new and grown volumes and new shares are ready.
     ///
     /// # Errors
     ///
@@ -205,6 +210,13 @@ async fn send(control: &Control, run: Option<u128>, request: &Request) -> Result
             }
             send!(request, set_plan).and(None)
         }
+        Request::Share(request) => {
+            if send!(request, create_share).is_some() {
+                crate::shares::check_mounts(&crate::shares::settle(control, &request.name, |_| ()).await?)?;
+            }
+            None
+        }
+        Request::SetShare(request) => send!(request, set_share).and(None),
         Request::Class(request) => send!(request, set_class).and(None),
         Request::Project(request) => send!(request, set_project).and(None),
         Request::Set(request) => send!(request, set_volume).and(None),

@@ -24,6 +24,8 @@ pub enum Request {
     Set(v1::SetVolumeRequest),
     Move(v1::MoveVolumeRequest),
     Grow(v1::ResizeVolumeRequest),
+    Share(v1::CreateShareRequest),
+    SetShare(v1::SetShareRequest),
     Tier(v1::SetTierRequest),
     Rule(v1::SetLifecycleRuleRequest),
     Cache(v1::SetCacheRequest),

@@ -318,6 +318,56 @@ fn an_export_states_the_encryption_where_a_new_volume_would_differ() {
     assert_eq!(Vec::from_iter(plan(&file, &state).unwrap().iter().map(Step::to_string)), expected);
 }
 
+/// Returns a cluster whose only volume is the share `media`.
+fn cluster_with_share() -> State {
+    let (name, mut media) = volume("media", "", "");
+    media.info.share = Some(v1::Share {
+        hosts: Some(v1::ShareHosts { all: false, names: vec!["n1".into(), "n2".into()] }),
+        floating: Some(v1::FloatingAddress {
+            address: "10.0.0.50".into(),
+            networks: vec!["10.0.0.0/24".into(), "10.1.0.7/32".into()],
+        }),
+        ..Default::default()
+    });
+    State { volumes: [(name, media)].into(), ..State::default() }
+}
+
+#[test]
+fn a_share_gets_only_the_changes_of_its_clients() {
+    let state = cluster_with_share();
+    let steps = |fields: &str| {
+        plan(&File::parse(&format!("volumes: {{media: {{size: 1G{fields}}}}}")).unwrap(), &state).unwrap()
+    };
+    let address = "address: 10.0.0.50, allow: [10.1.0.7, 10.0.0.0/24]";
+    assert!(steps("").is_empty());
+    assert!(steps(&format!(", share: {{hosts: [n2, n1], {address}}}")).is_empty());
+
+    let opened = steps(&format!(", share: {{hosts: [all], {address}}}")).remove(0);
+    assert_eq!(opened.to_string(), "~ volume media: hosts n1,n2 -> all");
+    let hosts = Some(v1::ShareHosts { all: true, names: Vec::new() });
+    let request = v1::SetShareRequest { name: "media".into(), hosts, ..Default::default() };
+    assert_eq!(opened.request, Request::SetShare(request.clone()));
+
+    let closed = v1::SetShareRequest {
+        hosts: Some(v1::ShareHosts::default()),
+        floating: Some(v1::FloatingAddress::default()),
+        ..request
+    };
+    assert_eq!(steps(", share: {}")[0].request, Request::SetShare(closed));
+}
+
+#[test]
+fn an_export_reproduces_a_share() {
+    let state = cluster_with_share();
+    let file = File::parse(&export(&state, 0).to_yaml()).unwrap();
+    assert!(plan(&file, &state).unwrap().is_empty());
+    let expected = [
+        "+ volume media: 1GiB",
+        "~ volume media: share it, hosts=n1,n2, address=10.0.0.50, allow=10.0.0.0/24,10.1.0.7",
+    ];
+    assert_eq!(Vec::from_iter(plan(&file, &State::default()).unwrap().iter().map(Step::to_string)), expected);
+}
+
 #[test]
 fn the_example_in_the_guide_is_valid() {
     let guide = include_str!("../../../../../docs/guides/automation.md");

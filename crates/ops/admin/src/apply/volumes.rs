@@ -46,10 +46,12 @@ impl Planner<'_> {
         if let Some((old, media)) = old.zip(new.property("media")) {
             self.check_media(name, new.property("pool").map_or(old.value("pool"), |pool| &**pool), media)?;
         }
-        let steps = match old {
+        let mut steps = match old {
             Some(old) => Difference { name, old, new }.steps()?,
             None => vec![creation(name, new)?],
         };
+        let old_share = old.and_then(|old| old.info.share.as_ref());
+        steps.extend(new.share.as_ref().and_then(|share| share.step(name, old_share)));
         let keys = Arc::<[Text]>::from_iter(new.properties.iter().flat_map(|all| all.0.keys().cloned()));
         steps.into_iter().for_each(|step| self.push(Step { keys: keys.clone(), is_dependent, ..step }));
         Ok(())
