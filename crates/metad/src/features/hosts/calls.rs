@@ -137,7 +137,11 @@ async fn reboot(metad: &ClusterRpc, node: &v1::Node, facts: &Facts) -> Result<Dr
             false => "The host is in maintenance until it returns, for at most 20 minutes".into(),
         },
     ];
-    effects.extend(listing("Unless you migrate them first, the guests of these volumes stop", check.guests));
+    let shares = survey::shares(metad).await?;
+    let (served, guests): (Vec<_>, Vec<_>) =
+        check.guests.into_iter().partition(|volume| shares.iter().any(|share| share.name == *volume));
+    effects.extend(listing("Unless you migrate them first, the guests of these volumes stop", guests));
+    effects.extend(listing("The clients of these shares wait until another host serves them", served));
     effects.extend(listing("These volumes run on a single copy meanwhile", check.single_copy));
     Ok((ProcedureStart::of_nodes(JobKind::Reboot, format!("host {name}"), targets), effects))
 }
@@ -154,6 +158,9 @@ async fn shutdown(metad: &ClusterRpc, nodes: &[v1::Node], facts: &Facts) -> Resu
         format!("These hosts power off, with everything that runs on them: {}", list(&names(&targets))),
         "blockd cannot switch them on again. When you do, in any order, the cluster resumes by itself".into(),
     ];
+    let mounted = survey::shares(metad).await?.into_iter().filter(|share| !share.clients.is_empty());
+    let warning = "These shares are mounted, so stop the programs that write to them first";
+    effects.extend(listing(warning, mounted.map(|share| share.name)));
     let roster = metad.driver.roster();
     let metads = roster.access.metads().values().map(|enrolled| enrolled.name.clone());
     let hosts = nodes.iter().map(|node| node.name.clone()).chain(metads);

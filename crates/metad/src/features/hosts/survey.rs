@@ -80,6 +80,11 @@ pub async fn stop_check(metad: &ClusterRpc, node: u32) -> Result<v1::StopCheck, 
     check_stop(metad.clone(), request).await
 }
 
+/// Returns the shares outside the trash.
+pub async fn shares(metad: &ClusterRpc) -> Result<Vec<v1::Share>, Status> {
+    Ok(metad.members.call(rpc::ListShares, v1::ListSharesRequest {}).await?.shares)
+}
+
 /// Returns why the targets must not stop now, as a clause that can follow "because".
 pub async fn obstacle(
     metad: &ClusterRpc,
@@ -115,6 +120,10 @@ pub async fn obstacle(
         return Ok(None);
     }
     let volumes = metad.members.call(rpc::ListVolumes, v1::ListVolumesRequest {}).await?.volumes;
-    let used = Vec::from_iter(volumes.into_iter().filter(|volume| volume.in_use).map(|volume| volume.name));
+    let mut used =
+        Vec::from_iter(volumes.into_iter().filter(|volume| volume.in_use).map(|volume| volume.name));
+    // A share is always in use by its server, which stops with its host. Only the pods that use it count as guests.
+    let shares = shares(metad).await?;
+    used.retain(|name| !shares.iter().any(|share| share.name == *name && share.attached.is_empty()));
     Ok((!used.is_empty()).then(|| format!("guests still use these volumes: {}", abbreviate(&used))))
 }
