@@ -23,8 +23,8 @@ mod users;
 pub use daemons::{found, may_rejoin};
 pub use departure::{Host, find_host};
 pub(crate) use grants::grant_to_creator;
-pub(crate) use grants::{move_grants, writer_key};
 pub use grants::{access_list, grants_for};
+pub(crate) use grants::{move_grants, writer_key};
 pub use login::INVITATION_TTL_MS;
 pub(crate) use users::revoke_project_members;
 

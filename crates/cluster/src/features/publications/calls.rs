@@ -66,6 +66,9 @@ fn fence_host(
 ) -> Result<Reply<v1::Done>> {
     let volume = find_volume(cx.state, &request.name)?;
     leader.presence.check_dead(cx, call, volume, &request.host)?;
+    if shares::is_share(cx.state, volume) {
+        return Ok(Reply::propose(shares::detach_command(call, volume, Some(request.host))));
+    }
     Ok(Reply::propose(VolumeUnpublish { volume, host: Some(request.host), revision: None }))
 }
 

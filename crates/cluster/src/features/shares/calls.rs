@@ -71,7 +71,8 @@ fn parse_hosts(state: &MetaState, hosts: &v1::ShareHosts) -> Result<ShareNodes> 
     if hosts.all && !hosts.names.is_empty() {
         return Err(invalid("a share is given either to all hosts or to some"));
     }
-    let ids: BTreeSet<NodeId> = hosts.names.iter().map(|name| find_node(state, name)).collect::<Result<_>>()?;
+    let ids: BTreeSet<NodeId> =
+        hosts.names.iter().map(|name| find_node(state, name)).collect::<Result<_>>()?;
     Ok(ShareNodes { all: hosts.all, ids: ids.into_iter().collect() })
 }
 
@@ -92,9 +93,12 @@ fn parse_floating(state: &MetaState, floating: &v1::FloatingAddress) -> Result<S
     let refuse = |cause: String| {
         let message = format!("Cannot use {address:.40?} as a floating address");
         let failure = Failure::new(ErrorCode::INVALID_FLOATING_ADDRESS, message).cause(cause);
-        AdminRefusal::from(failure.fix("give an unused address such as 10.0.0.50, and a network such as 10.0.0.0/24"))
+        AdminRefusal::from(
+            failure.fix("give an unused address such as 10.0.0.50, and a network such as 10.0.0.0/24"),
+        )
     };
-    let is_usable = |ip: &Ipv4Addr| !(ip.is_unspecified() || ip.is_loopback() || ip.is_multicast() || ip.is_broadcast());
+    let is_usable =
+        |ip: &Ipv4Addr| !(ip.is_unspecified() || ip.is_loopback() || ip.is_multicast() || ip.is_broadcast());
     let ip = address.parse().ok().filter(is_usable);
     let ip = ip.ok_or_else(|| refuse("it is not the IPv4 address of a machine".into()))?;
     let has_it = |own: &str| own.rsplit_once(':').is_some_and(|(host, _)| host == address);
@@ -104,7 +108,9 @@ fn parse_floating(state: &MetaState, floating: &v1::FloatingAddress) -> Result<S
     if !(1..=NETWORKS_MAX).contains(&networks.len()) {
         return Err(refuse(format!("it needs 1 to {NETWORKS_MAX} networks that may connect")));
     }
-    let parse = |text: &String| parse_network(text).ok_or_else(|| refuse(format!("{text:.40} is not an IPv4 network")));
+    let parse = |text: &String| {
+        parse_network(text).ok_or_else(|| refuse(format!("{text:.40} is not an IPv4 network")))
+    };
     let networks: BTreeSet<String> = networks.iter().map(parse).collect::<Result<_>>()?;
     Ok(ShareAddress { address: ip.to_string(), networks: networks.into_iter().collect() })
 }
@@ -138,14 +144,22 @@ fn create(
 
 /// Refuses a new share if no host could format it.
 pub(super) fn check_servers(view: &View, volume: VolumeId) -> Result<()> {
-    if share(view.state, volume).is_some() || chooser(view).candidates(view.state, view.core.now).next().is_some() {
+    if share(view.state, volume).is_some()
+        || chooser(view).candidates(view.state, view.core.now).next().is_some()
+    {
         return Ok(());
     }
-    let failure = Failure::new(ErrorCode::NO_SHARE_SERVER, "No host can serve shares").cause(why_no_candidate(view));
+    let failure =
+        Failure::new(ErrorCode::NO_SHARE_SERVER, "No host can serve shares").cause(why_no_candidate(view));
     Err(failure.fix("run `apt install blockd-share` on the storage hosts").into())
 }
 
-fn set(leader: &mut Leader, cx: &mut Context, call: &Call, request: v1::SetShareRequest) -> Result<Reply<v1::Done>> {
+fn set(
+    leader: &mut Leader,
+    cx: &mut Context,
+    call: &Call,
+    request: v1::SetShareRequest,
+) -> Result<Reply<v1::Done>> {
     let state = cx.state;
     let now = cx.core.now;
     if request.floating.is_some() {
@@ -165,7 +179,8 @@ fn set(leader: &mut Leader, cx: &mut Context, call: &Call, request: v1::SetShare
         }
         let report = leader.chooser.report(state, now, volume);
         // A client that has just unmounted is still in the server's latest report.
-        if report.is_some_and(|report| !report.clients.is_empty()) && !Chooser::has_listened(call.since, now) {
+        if report.is_some_and(|report| !report.clients.is_empty()) && !Chooser::has_listened(call.since, now)
+        {
             return Ok(Reply::Wait(now + LISTEN_POLL));
         }
         check_no_clients(&name, row, report)?;
@@ -185,28 +200,44 @@ fn check_no_clients(name: &str, row: &Share, report: Option<&v1::ShareReport>) -
         return Ok(());
     };
     let failure = Failure::new(ErrorCode::SHARE_IN_USE, format!("Share {name} is in use")).cause(cause);
-    Err(failure.fix(format!("unmount it first, or run `blockctl share stop {name} --force`")).into())
+    Err(failure.fix(format!("unmount it first, or run `blockctl share stop {name} --disconnect`")).into())
 }
 
-fn attach(_: &mut Leader, cx: &mut Context, call: &Call, request: v1::AttachShareRequest) -> Result<Reply<v1::Done>> {
+fn attach(
+    _: &mut Leader,
+    cx: &mut Context,
+    call: &Call,
+    request: v1::AttachShareRequest,
+) -> Result<Reply<v1::Done>> {
     let volume = find_volume(cx.state, &request.name)?;
     let user = call.caller.as_ref().and_then(|caller| caller.identity.user());
     let Some(user) = user.filter(|user| access::writer_key(cx.state, user, volume).is_some()) else {
         let name = &request.name;
         let failure = Failure::new(ErrorCode::FORBIDDEN, format!("Cannot attach share {name}"));
-        let failure = failure.cause("the host connects with the caller's certificate, which needs a grant for writing");
+        let failure =
+            failure.cause("the host connects with the caller's certificate, which needs a grant for writing");
         return Err(failure.fix(format!("blockctl volume grant {name} USER")).into());
     };
     let attachment = ShareAttachment { host: request.host, user: user.into() };
     Ok(Reply::propose(ShareAttach { volume, attachment }))
 }
 
-fn detach(_: &mut Leader, cx: &mut Context, call: &Call, request: v1::DetachShareRequest) -> Result<Reply<v1::Done>> {
+fn detach(
+    _: &mut Leader,
+    cx: &mut Context,
+    call: &Call,
+    request: v1::DetachShareRequest,
+) -> Result<Reply<v1::Done>> {
     let volume = find_volume(cx.state, &request.name)?;
+    Ok(Reply::propose(detach_command(call, volume, non_empty(request.host))))
+}
+
+/// Returns the command with which the caller takes a share from one host of an orchestrator, or from all.
+pub(crate) fn detach_command(call: &Call, volume: VolumeId, host: Option<String>) -> ShareDetach {
     // Two orchestrators may give their hosts the same names.
     let caller = call.caller.as_ref().filter(|_| call.is_provisioner());
     let user = caller.and_then(|caller| caller.identity.user()).map(String::from);
-    Ok(Reply::propose(ShareDetach { volume, host: non_empty(request.host), user }))
+    ShareDetach { volume, host, user }
 }
 
 fn locate(view: &View, call: &Call, request: v1::LocateSharesRequest) -> Result<v1::ShareLocations> {
@@ -219,7 +250,9 @@ fn locate(view: &View, call: &Call, request: v1::LocateSharesRequest) -> Result<
         let address = daemon.map_or(&server.address, |daemon| &daemon.address).clone();
         Some(v1::ShareLocation { id, round: share(state, volume)?.round.0, address })
     };
-    Ok(v1::ShareLocations { shares: BTreeSet::from_iter(request.ids).into_iter().filter_map(location).collect() })
+    Ok(v1::ShareLocations {
+        shares: BTreeSet::from_iter(request.ids).into_iter().filter_map(location).collect(),
+    })
 }
 
 fn report(
@@ -254,7 +287,8 @@ fn order(state: &MetaState, volume: VolumeId, row: &Share, server: &ShareServer)
     let attached = row.attachments.iter().filter_map(|attachment| {
         Some((access::writer_key(state, &attachment.user, volume)?, attachment.host.clone()))
     });
-    let peers = nodes.chain(attached).map(|(key, host)| v1::SharePeer { key: key.to_be_bytes().into(), host });
+    let peers =
+        nodes.chain(attached).map(|(key, host)| v1::SharePeer { key: key.to_be_bytes().into(), host });
 
     // A rollback starts a new branch. Clients that have seen the old files must not continue as if nothing had happened.
     let live = &state.volumes()[&volume];

@@ -30,8 +30,10 @@ const RESTART_LIMIT: Span = Span::secs(20);
 const STOP_LIMIT: Span = Span::secs(60);
 /// How long a daemon may take to unmount a recalled share.
 const RECALL_LIMIT: Span = Span::secs(4);
-/// For how long a node that has failed to serve a share is the last choice for it.
-const AVOID_FOR: Span = Span::secs(600);
+/// How long a server that seems alive may leave its share unserved. It may be cut off from the replicas, for example.
+const STALL_LIMIT: Span = Span::secs(45);
+/// For how long a node that has failed to serve a share does not get it again, unless its server is dead or leaves.
+const AVOID_FOR: Span = Span::secs(60);
 
 /// The latest report of a node's share daemon.
 #[derive(Debug)]
@@ -44,6 +46,8 @@ struct Daemon {
 #[derive(Debug)]
 struct Progress {
     round: LogIndex,
+    /// When the leader first saw the round, or last saw its server's node down.
+    since: Time,
     /// Since when the share has been left out of its server's orders.
     recalled_at: Option<Time>,
 }
@@ -67,7 +71,7 @@ pub(super) struct Chooser {
     progress: BTreeMap<VolumeId, Progress>,
     /// Since when each share that needs a server has not been served.
     unserved_since: BTreeMap<VolumeId, Time>,
-    /// When a node last failed to serve a share.
+    /// When a node last failed to serve a share. Such a node is the last choice, until it has served that share again.
     failures: BTreeMap<(VolumeId, NodeId), Time>,
     /// `None` while there are no shares.
     next_check: Option<Time>,
@@ -152,8 +156,10 @@ impl Chooser {
 
     fn update_notes(&mut self, state: &MetaState, now: Time) {
         self.daemons.retain(|node, _| state.nodes().contains_key(node));
-        self.failures.retain(|_, at| now.since(*at) < AVOID_FOR);
-        self.progress.retain(|volume, own| super::share(state, *volume).is_some_and(|row| row.round == own.round));
+        self.failures
+            .retain(|(volume, node), _| needs_server(state, *volume) && state.nodes().contains_key(node));
+        self.progress
+            .retain(|volume, own| super::share(state, *volume).is_some_and(|row| row.round == own.round));
 
         let down = state.nodes().keys().filter(|node| state.node_down(**node));
         let down = down.map(|node| (*node, self.down_since.get(node).copied().unwrap_or(now)));
@@ -198,12 +204,9 @@ impl Chooser {
         let reason = match current {
             None => successor.map(|_| "its publication has ended")?,
             Some(node) => {
+                self.note_outcome(state, now, volume, node);
                 let verdict = self.judge(cx, volume, node, successor);
-                let reason = self.follow(state, now, volume, row.round, verdict)?;
-                if self.has_failed(state, now, volume, node) {
-                    self.failures.insert((volume, node), now);
-                }
-                reason
+                self.follow(state, now, volume, row.round, verdict)?
             }
         };
         if let Some(node) = successor {
@@ -212,6 +215,21 @@ impl Chooser {
         }
         let address = successor.map(|node| self.daemons[&node].report.address.clone()).unwrap_or_default();
         Some(ShareAssign { volume, round: row.round, node: successor, address, reason: reason.into() })
+    }
+
+    /// Records whether the share's server does its work.
+    fn note_outcome(&mut self, state: &MetaState, now: Time, volume: VolumeId, node: NodeId) {
+        // A node that is down has its own time limits, and a full period once it is back.
+        if let Some(progress) = self.progress.get_mut(&volume).filter(|_| state.node_down(node)) {
+            progress.since = now;
+        }
+        if self.has_failed(state, now, volume, node) {
+            self.failures.insert((volume, node), now);
+        } else if self.progress.get(&volume).is_some_and(|own| now.since(own.since) >= AVOID_FOR)
+            && self.unserved_since(volume).is_none()
+        {
+            self.failures.remove(&(volume, node));
+        }
     }
 
     /// Returns the reason if the verdict may be carried out now.
@@ -225,7 +243,8 @@ impl Chooser {
     ) -> Option<&'static str> {
         let daemon = server(state, volume).and_then(|server| self.daemon(now, server.node));
         let has_unmounted = daemon.is_some_and(|daemon| daemon.shares.iter().all(|own| own.id != volume.0));
-        let progress = self.progress.entry(volume).or_insert(Progress { round, recalled_at: None });
+        let progress =
+            self.progress.entry(volume).or_insert(Progress { round, since: now, recalled_at: None });
         match verdict {
             Verdict::Stay => {
                 progress.recalled_at = None;
@@ -258,8 +277,9 @@ impl Chooser {
         if self.daemons.get(&node).is_some_and(|daemon| daemon.report.leaving) {
             return Verdict::Recall("the host shuts down");
         }
-        // A fault that all hosts share must not pass the share around.
-        if self.failures.contains_key(&(volume, successor)) {
+        // A fault that all hosts have must not pass the share around, least of all while its clients can work.
+        let is_served = self.unserved_since(volume).is_none();
+        if self.failures.get(&(volume, successor)).is_some_and(|at| is_served || now.since(*at) < AVOID_FOR) {
             return Verdict::Stay;
         }
         if self.has_failed(state, now, volume, node) {
@@ -277,15 +297,28 @@ impl Chooser {
             Some(report) if !report.host_failure.is_empty() => true,
             // A fault that only affects new servers, such as a removed package, is no reason to stop one that works.
             Some(report) if report.serving => false,
-            _ => self.daemon(now, node).is_some_and(|daemon| !daemon.problem.is_empty()),
+            _ => {
+                let has_problem = self.daemon(now, node).is_some_and(|daemon| !daemon.problem.is_empty());
+                has_problem || self.has_stalled(state, now, volume)
+            }
         }
+    }
+
+    /// Returns whether the server has not served the share for long, although the volume is available.
+    fn has_stalled(&self, state: &MetaState, now: Time, volume: VolumeId) -> bool {
+        let Some((unserved, progress)) = self.unserved_since(volume).zip(self.progress.get(&volume)) else {
+            return false;
+        };
+        now.since(unserved.max(progress.since)) >= STALL_LIMIT
+            && state.survey(state.volumes()[&volume].branch).unavailable == 0
     }
 
     fn is_dead(&self, cx: &Context, volume: VolumeId, node: NodeId) -> bool {
         let state = cx.state;
         let core = &*cx.core;
         // If all replicas are cut off together with the server, no successor could open the volume.
-        if !core.has_listened_full_period(state) || state.may_serve_while_cut_off(state.volumes()[&volume].branch)
+        if !core.has_listened_full_period(state)
+            || state.may_serve_while_cut_off(state.volumes()[&volume].branch)
         {
             return false;
         }
@@ -310,9 +343,9 @@ impl Chooser {
         loads: &BTreeMap<NodeId, usize>,
     ) -> Option<NodeId> {
         self.candidates(state, now).filter(|node| Some(*node) != current).min_by_key(|node| {
-            let has_failed = self.failures.contains_key(&(volume, *node));
+            let failed_at = self.failures.get(&(volume, *node));
             let is_going = state.in_maintenance(*node) || state.nodes()[node].drain;
-            (has_failed, is_going, loads.get(node).copied().unwrap_or(0))
+            (failed_at, is_going, loads.get(node).copied().unwrap_or(0))
         })
     }
 }

@@ -202,7 +202,9 @@ impl Apply for ShareAttach {
         };
         if row.attachments.len() >= ATTACHMENTS_MAX {
             let message = format!("Share {name} is attached to {ATTACHMENTS_MAX} hosts");
-            return Err(Failure::new(ErrorCode::SHARE_IN_USE, message).fix("detach one of them first").into());
+            return Err(Failure::new(ErrorCode::SHARE_IN_USE, message)
+                .fix("detach one of them first")
+                .into());
         }
         let mut row = row.clone();
         row.attachments.insert(position, self.attachment.clone());
@@ -302,6 +304,12 @@ impl Apply for ShareMounted {
         match &self.failure {
             None => row.is_formatted = true,
             Some(failure) => {
+                // A new round makes the next start a new attempt, even on the same node.
+                if publications::replace_writer(state, at, self.volume, None).is_err() {
+                    return false;
+                }
+                row.server = None;
+                row.round = state.applied();
                 row.failure = Some(failure.clone());
                 let text = format!("Share {name} has stopped: {failure}");
                 state.log_event(at, NewEvent::warning(EventKind::ShareFailed, &text));

@@ -24,6 +24,7 @@ mod status;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use calls::detach_command;
 pub(crate) use commands::move_share;
 pub(crate) use status::describe;
 

@@ -110,7 +110,8 @@ pub(super) fn add_checks(view: &View, checks: &mut Vec<HealthCheck>) {
         let name = &state.volumes()[&volume].name;
         let problem = problem(view, volume, row);
         let is_serving = state_of(view, volume, row) == ShareState::Serving;
-        let is_overdue = chooser.unserved_since(volume).is_some_and(|since| now.since(since) >= UNSERVED_LIMIT);
+        let is_overdue =
+            chooser.unserved_since(volume).is_some_and(|since| now.since(since) >= UNSERVED_LIMIT);
         if row.failure.is_some() || is_overdue {
             let reason = problem.as_deref().unwrap_or("its server is waiting for the volume");
             let text = format!("Share {name} is not served: {reason}");
@@ -119,7 +120,9 @@ pub(super) fn add_checks(view: &View, checks: &mut Vec<HealthCheck>) {
                 None => format!("blockctl share show {name}"),
             };
             let check = HealthCheck::warning(health_codes::SHARE_UNAVAILABLE, text, action);
-            checks.push(HealthCheck { health: Health::Err.into(), ..check }.about(ProblemSubject::of_volume(name)));
+            checks.push(
+                HealthCheck { health: Health::Err.into(), ..check }.about(ProblemSubject::of_volume(name)),
+            );
         } else if let Some(problem) = problem.filter(|_| is_serving) {
             let text = format!("Share {name} works only in part: {problem}");
             let action = format!("blockctl share show {name}");
@@ -141,10 +144,12 @@ fn no_successor_check(view: &View, volume: VolumeId) -> Option<HealthCheck> {
     let has_successor = chooser(view).candidates(state, now).any(|other| other != node);
     let is_settled = |(id, row): (_, &crate::stored::Node)| {
         // The daemon of a host that has just come up may still be starting.
-        !state.node_down(id) && view.core.uptime_ms().saturating_sub(row.up_uptime_ms) >= UNSERVED_LIMIT.as_millis()
+        !state.node_down(id)
+            && view.core.uptime_ms().saturating_sub(row.up_uptime_ms) >= UNSERVED_LIMIT.as_millis()
     };
     let all_settled = state.nodes().iter().map(|(id, row)| (*id, row)).all(is_settled);
-    if has_successor || state.nodes().len() < 2 || !all_settled || now.since(view.core.since) < UNSERVED_LIMIT {
+    if has_successor || state.nodes().len() < 2 || !all_settled || now.since(view.core.since) < UNSERVED_LIMIT
+    {
         return None;
     }
     let text = format!("Only {} can serve shares, so they would stop with it", state.node_name(node));

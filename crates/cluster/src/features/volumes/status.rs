@@ -11,7 +11,7 @@ use crate::core::recovery::status::frozen_faults;
 use crate::core::sessions::in_use::Part;
 use crate::core::sessions::status::session_view;
 use crate::features::publications::status::publication;
-use crate::features::{shares, access, backups, keys, plans, projects, publications, rewind, snapshots};
+use crate::features::{access, backups, keys, plans, projects, publications, rewind, shares, snapshots};
 use crate::registry::View;
 use crate::state::MetaState;
 use crate::stored::{Branch, Phase};

@@ -9,7 +9,7 @@ use crate::core::commands::op::Apply;
 use crate::features::backups::recovery::{hand_over, release_restored};
 use crate::features::volumes::clone::commands::{Sources, sealed_point};
 use crate::features::volumes::clone::plan_like;
-use crate::features::{shares, access, plans, projects, snapshots};
+use crate::features::{access, plans, projects, shares, snapshots};
 use crate::registry::Context;
 use crate::state::MetaState;
 use crate::stored::{
