@@ -132,6 +132,8 @@ async fn next_state(stream: &mut Streaming<MappingState>) -> Result<MappingState
 pub struct Connector {
     volume: String,
     label: String,
+    /// Whether the connections pass through [`published::hold`].
+    holds_requests: bool,
     state: Mutex<ConnectorState>,
 }
 
@@ -147,8 +149,8 @@ struct ConnectorState {
 }
 
 impl Connector {
-    pub fn new(volume: &str, label: String) -> Connector {
-        Connector { volume: volume.into(), label, state: Mutex::default() }
+    pub fn new(volume: &str, label: String, holds_requests: bool) -> Connector {
+        Connector { volume: volume.into(), label, holds_requests, state: Mutex::default() }
     }
 
     fn state(&self) -> MutexGuard<'_, ConnectorState> {
@@ -185,7 +187,10 @@ impl Connector {
 
     /// Opens the volume over a new connection.
     pub fn connect(&self, settings: Settings) -> Result<Client> {
-        let socket = self.relay().map_or_else(|| self.dial(), |relay| relay.connect())?;
+        let mut socket = self.relay().map_or_else(|| self.dial(), |relay| relay.connect())?;
+        if self.holds_requests {
+            socket = published::hold::interpose(socket, &self.volume)?;
+        }
         {
             let mut state = self.state();
             ensure!(!state.aborted, "the device is being removed");

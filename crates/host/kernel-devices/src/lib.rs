@@ -18,7 +18,7 @@
 //! | `freeze` | the mapper, and `blockd-map --freeze` | freezes mounted file systems for snapshots |
 //! | `overlay` | the mapper | holds the writes to a snapshot, and those of a host that does not own the guest |
 //! | `keeper` | `blockd-map --keep` | holds a FUSE connection open while its mapper restarts |
-//! | [`host`] | `blockd-map serve`, and its clients | the mapping service for container orchestrators |
+//! | [`host`] | `blockd-map serve`, and its clients | the mapping service for container orchestrators, and the relays to shares |
 //! | `published` | the mapper | the mappings of that service: claims, and NBD over TLS with failover |
 #![warn(missing_docs)]
 
@@ -45,5 +45,5 @@ pub use freeze::freezer::{freeze, thaw};
 pub use keeper::keep;
 pub use launch::DEFAULT_SOCKET;
 pub use record::{DEFAULT_LINK_DIR, Device, Method, Options, Phase, Problem, Published, Record};
-pub use service::run;
+pub use service::{host_is_shutting_down, run};
 pub use usage::flush;

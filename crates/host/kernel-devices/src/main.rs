@@ -1,6 +1,10 @@
 //! `blockd-map`, the process behind one kernel block device.
 
+use anyhow::Context;
 use clap::{Parser, Subcommand};
+use kernel_devices::host::shares::is_reserved_option;
+use kernel_devices::host::{Client, RelayRequest};
+use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -44,36 +48,94 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Map volumes for the CSI driver on this host
+    /// Map volumes for the CSI driver on this host, and relay its mounts of shares
     ///
     /// This is the service blockd-mapd. It starts one process per device, so it can be restarted at any time. Where no
     /// blockd is running, those processes connect to the storage hosts with NBD over TLS.
-    Serve {
-        /// Path at which to listen [default: the socket that systemd passes]
-        #[arg(long, value_name = "PATH")]
-        socket: Option<PathBuf>,
-        /// Path of blockd's admin socket, beside which the mappings are recorded [default: /run/blockd/admin.sock, or
-        /// admin.sock in --state-dir if that is given]
-        #[arg(long, value_name = "PATH")]
-        admin_socket: Option<PathBuf>,
-        /// Directory for the driver's credential [default: /run/blockd-map]
-        #[arg(long, value_name = "DIR")]
-        state_dir: Option<PathBuf>,
-        /// Run as process 1 of a container: use only kernel NBD, continue the devices of the previous container, and
-        /// stand by while another service has the socket
-        #[arg(long, requires = "socket")]
-        container: bool,
-        /// Stay idle while another container holds the lock on this file, which the containers of one pod share
-        #[arg(long, value_name = "PATH", requires = "container")]
-        pod_lock: Option<PathBuf>,
-        /// Be the service that --container starts
-        #[arg(long, requires = "container", hide = true)]
-        supervised: bool,
-    },
+    Serve(Serve),
+    /// Mount a share on this storage host
+    ///
+    /// `mount -t blockd SHARE DIR` runs this command. Unmount the share with `umount DIR`.
+    Mount(Mount),
 }
 
-fn serve(command: Command) -> anyhow::Result<ExitCode> {
-    let Command::Serve { socket, admin_socket, state_dir, container, pod_lock, supervised } = command;
+#[derive(clap::Args)]
+struct Serve {
+    /// Path at which to listen [default: the socket that systemd passes]
+    #[arg(long, value_name = "PATH")]
+    socket: Option<PathBuf>,
+    /// Path of blockd's admin socket, beside which the mappings are recorded [default: /run/blockd/admin.sock, or
+    /// admin.sock in --state-dir if that is given]
+    #[arg(long, value_name = "PATH")]
+    admin_socket: Option<PathBuf>,
+    /// Directory for the driver's credential [default: /run/blockd-map]
+    #[arg(long, value_name = "DIR")]
+    state_dir: Option<PathBuf>,
+    /// Run as process 1 of a container: use only kernel NBD, continue the devices of the previous container, and
+    /// stand by while another service has the socket
+    #[arg(long, requires = "socket")]
+    container: bool,
+    /// Stay idle while another container holds the lock on this file, which the containers of one pod share
+    #[arg(long, value_name = "PATH", requires = "container")]
+    pod_lock: Option<PathBuf>,
+    /// Be the service that --container starts
+    #[arg(long, requires = "container", hide = true)]
+    supervised: bool,
+    /// Local socket of this host's metadata server, for the shares that the host mounts for itself
+    #[arg(long, value_name = "PATH", default_value = client::discovery::LOCAL_SOCKET)]
+    metad_socket: Vec<String>,
+    /// blockd's credential, with which the host connects to those shares
+    #[arg(long, value_name = "PATH", default_value = "/var/lib/blockd/credential.pem")]
+    credential: PathBuf,
+}
+
+/// The arguments that mount(8) passes to a helper.
+#[derive(clap::Args)]
+struct Mount {
+    /// Name of the share
+    share: String,
+    /// The mount point
+    dir: PathBuf,
+    /// Further options of mount(8) or nfs(5), with commas between them
+    #[arg(short, value_name = "OPTIONS", value_delimiter = ',')]
+    options: Vec<String>,
+    /// Only check that the share can be reached
+    #[arg(short = 'f')]
+    fake: bool,
+    /// Print the details of the mount
+    #[arg(short)]
+    verbose: bool,
+    /// Ignore unknown options
+    #[arg(short)]
+    sloppy: bool,
+    /// Do not record the mount in /run/mount/utab
+    #[arg(short)]
+    no_mtab: bool,
+    /// Path of the mapping service's socket
+    #[arg(long, value_name = "PATH", default_value = kernel_devices::host::DEFAULT_SOCKET)]
+    socket: PathBuf,
+}
+
+/// Replaces this process by mount(8), which knows the options that all file systems have.
+fn mount(arguments: Mount) -> anyhow::Result<ExitCode> {
+    let Mount { share, dir, mut options, fake, verbose, sloppy, no_mtab, socket } = arguments;
+    if let Some(option) = options.iter().find(|option| is_reserved_option(option)) {
+        anyhow::bail!(
+            "cannot mount share {share} with the option {option}, which would break its failover; remove it"
+        );
+    }
+    let relay = Client::new(&socket).relay(&RelayRequest { share, host: None })?;
+    options.push(relay.mount_options());
+    let mut mount = std::process::Command::new("mount");
+    mount.args(["--internal-only", "-t", "nfs4", "-o", &options.join(",")]);
+    let flags = [("-f", fake), ("-v", verbose), ("-s", sloppy), ("-n", no_mtab)];
+    mount.args(flags.into_iter().filter_map(|(flag, is_set)| is_set.then_some(flag)));
+    Err(mount.arg("--").arg(relay.source()).arg(dir).exec()).context("cannot run mount")
+}
+
+fn serve(arguments: Serve) -> anyhow::Result<ExitCode> {
+    let Serve { socket, admin_socket, state_dir, container, pod_lock, supervised, metad_socket, credential } =
+        arguments;
     let admin_socket = admin_socket.or_else(|| Some(state_dir.as_ref()?.join("admin.sock")));
     let link_dir = std::env::var_os("BLOCKD_LINK_DIR").unwrap_or(kernel_devices::DEFAULT_LINK_DIR.into());
     let server = kernel_devices::host::Server {
@@ -81,6 +143,8 @@ fn serve(command: Command) -> anyhow::Result<ExitCode> {
         state_dir: std::path::absolute(state_dir.unwrap_or("/run/blockd-map".into()))?,
         link_dir: std::path::absolute(link_dir)?,
         in_container: container,
+        metad_sockets: metad_socket,
+        host_credential: std::path::absolute(credential)?,
     };
     if let Some(socket) = socket.as_deref().filter(|_| container && !supervised) {
         let mut service = std::process::Command::new(std::env::current_exe()?);
@@ -101,8 +165,10 @@ fn main() -> ExitCode {
     }
     platform::abort_on_panic();
     platform::logging::start("info", platform::LogFormat::Logfmt);
-    if let Some(command) = command {
-        return platform::finish(serve(command));
+    match command {
+        Some(Command::Serve(arguments)) => return platform::finish(serve(arguments)),
+        Some(Command::Mount(arguments)) => return platform::finish(mount(arguments)),
+        None => {}
     }
     let name = name.unwrap_or_default();
     let result = match (freeze, thaw, keep) {

@@ -40,7 +40,7 @@ pub struct Options {
     pub no_scan: bool,
     /// The absolute path of the directory that gets the link to the device.
     pub link_dir: PathBuf,
-    /// Set if the mapping service has made the mapping.
+    /// Set if the mapping service or the share daemon has made the mapping.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub published: Option<Published>,
     /// The id of the volume or snapshot that had the mapping's name when it was mapped, if that is known. A device
@@ -59,6 +59,37 @@ pub struct Options {
 }
 
 impl Options {
+    /// Returns the options for the server of a share, to which the volume is published as `host`. The device holds its
+    /// requests while it is fenced or out of space, until it is removed.
+    #[must_use]
+    pub fn for_share(host: &str, metads: Vec<String>, link_dir: PathBuf) -> Options {
+        let credential = PathBuf::new();
+        let published =
+            Published { host: host.into(), credential, remote: false, snapshot: None, is_share: true };
+        Options {
+            method: None,
+            read_only: false,
+            no_scan: true,
+            link_dir,
+            published: Some(published),
+            target: None,
+            metads,
+            owner_file: None,
+            first_owner: false,
+        }
+    }
+
+    /// Returns whether [`Options::for_share`] has made the options.
+    #[must_use]
+    pub fn is_share(&self) -> bool {
+        self.published.as_ref().is_some_and(|published| published.is_share)
+    }
+
+    /// Returns the publication, if the mapping service has made the mapping.
+    pub(crate) fn of_orchestrator(&self) -> Option<&Published> {
+        self.published.as_ref().filter(|published| !published.is_share)
+    }
+
     pub(crate) fn is_remote(&self) -> bool {
         self.published.as_ref().is_some_and(|published| published.remote)
     }
@@ -85,6 +116,9 @@ pub struct Published {
     pub(crate) remote: bool,
     /// The snapshot that the device shows in place of the volume.
     pub(crate) snapshot: Option<Snapshot>,
+    /// Whether the device belongs to the server of a share. It then uses [`Options::metads`] instead of a credential.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_share: bool,
 }
 
 /// A snapshot of a mapping's volume. The id reveals if its name passes to another snapshot.

@@ -69,7 +69,7 @@ async fn serve(directory: &Directory) -> Result<()> {
     let (stop, stopping) = watch::channel(directory.unmap_requested());
     let export = published::export_name(&directory.name, &record);
     let id = record.id;
-    let connector = Arc::new(Connector::new(&export, record.label()));
+    let connector = Arc::new(Connector::new(&export, record.label(), record.options.is_share()));
     crate::freeze::start(directory, &record)?;
     let mut finished = start_supervisor(directory, record, connector.clone(), stopping.clone());
     let mut abort = Some(connector.clone());
@@ -160,7 +160,9 @@ fn prepare_removal(device: Device) -> Result<(), Obstacle> {
     usage::prepare_removal(device, Path::new("/proc/self/exe"), FLUSH_TIMEOUT)
 }
 
-fn host_is_shutting_down() -> bool {
+/// Returns whether systemd is stopping the host.
+#[must_use]
+pub fn host_is_shutting_down() -> bool {
     let state = program::output(Command::new("systemctl").arg("is-system-running"), FLUSH_TIMEOUT);
     state.is_ok_and(|state| state.stdout.starts_with(b"stopping"))
 }

@@ -129,8 +129,8 @@ impl Supervisor {
         if is_new {
             let options = &self.context.record.options;
             let mut methods = options.method.map_or(METHODS.to_vec(), |method| vec![method]);
-            // Only a local blockd can serve a ublk device.
-            methods.retain(|method| *method != Method::Ublk || !options.is_remote());
+            // Only a local blockd can serve a ublk device, and the mapper cannot hold its requests.
+            methods.retain(|method| *method != Method::Ublk || !(options.is_remote() || options.is_share()));
             let mut reasons = Vec::new();
             for method in methods {
                 let Err(error) = self.create_device(method, &volume) else { break };

@@ -178,7 +178,7 @@ impl Listener {
 
     /// Sends a report, and returns the round for which the leader wants a freeze, or 0.
     fn report(&mut self, round: u64, state: FreezeState) -> Result<u64> {
-        let control = match (self.control.take(), &self.options.published) {
+        let control = match (self.control.take(), self.options.of_orchestrator()) {
             (Some(control), _) => control,
             (None, Some(published)) => Store(published.credential.clone()).metad(CALL_TIMEOUT)?.control,
             (None, None) => Control::new(self.options.metads.clone(), CALL_TIMEOUT)?,

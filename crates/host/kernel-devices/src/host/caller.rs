@@ -1,6 +1,6 @@
 //! The client of the mapping service.
 
-use super::{Call, Device, Error, ErrorKind, Info, MapRequest};
+use super::{Call, Device, Error, ErrorKind, Info, MapRequest, Relay, RelayRequest};
 use client::discovery::{CONFIG_FILE, CREDENTIAL_FILES};
 use serde::de::DeserializeOwned;
 use std::io::{self, BufRead, BufReader, Write};
@@ -88,6 +88,16 @@ impl Client {
     /// Fails with [`ErrorKind::InUse`] if the device is mounted or open.
     pub fn unmap(&self, volume: &str, force: bool) -> Result<(), Error> {
         self.call(&Call::Unmap { volume: volume.into(), force })
+    }
+
+    /// Returns the address at which this host can mount a share, once the share's server has admitted the host. All
+    /// mounts of a share use one relay, which ends by itself ten minutes after the last unmount.
+    ///
+    /// # Errors
+    /// Fails with [`ErrorKind::NotPublished`] if the share does not exist or is not given to this host, and with
+    /// [`ErrorKind::Unavailable`] if it is stopped or has had no server for 30 seconds.
+    pub fn relay(&self, request: &RelayRequest) -> Result<Relay, Error> {
+        self.call(&Call::Relay(request.clone()))
     }
 
     fn call<T: DeserializeOwned>(&self, call: &Call) -> Result<T, Error> {

@@ -12,6 +12,7 @@
 //! - This process never opens a device, and no error ends it once it has started a child.
 
 use super::server::Server;
+use super::shares::recorded_greetings;
 use crate::commands::{self, Mapping};
 use crate::program::wait_until;
 use anyhow::{Context, Result};
@@ -36,7 +37,7 @@ const PRESENCE_FILE: &str = "containers";
 /// Keeps the mappers of `server` running, and runs `service` whenever nothing listens on `socket`.
 ///
 /// It first waits for the lock on the file `pod_lock`. After SIGTERM, it returns as soon as another pod is running or no
-/// device is left.
+/// device or relay is left.
 ///
 /// # Errors
 /// Fails if the state directory, udev's directory or `pod_lock` is inaccessible.
@@ -65,7 +66,7 @@ pub fn supervise(
             start_service(service, socket, &mut child);
         }
         let has_devices = revive_mappers(&server.admin_socket);
-        if presence.is_none() && !has_devices {
+        if presence.is_none() && !has_devices && recorded_greetings(&server.state_dir).is_empty() {
             break;
         }
         // Process 1 inherits the mappers of a service that has crashed.

@@ -1,9 +1,10 @@
 //! The mapping service, through which a container orchestrator maps volumes on a host.
 //!
 //! The orchestrator's plugin runs in a container that can be replaced at any time, so it must not own devices. It asks
-//! `blockd-map serve` on the host instead, with a [`Client`]. The service keeps no state in memory. Like `blockctl
+//! `blockd-map serve` on the host instead, with a [`Client`]. The service keeps its state in files. Like `blockctl
 //! volume attach --device`, it starts one mapper per device, and those outlive it.
 //! On a host without the package, the service has a container of its own: see [`supervise`].
+//! The service also runs the relays through which the host mounts [`shares`].
 //!
 //! Each call is one connection with one line of JSON in each direction. The plugin and the host's package are upgraded
 //! separately, so give new fields a default.
@@ -11,11 +12,13 @@
 mod caller;
 mod container;
 mod server;
+pub mod shares;
 
 pub use crate::record::Phase as State;
 pub use caller::Client;
 pub use container::supervise;
 pub use server::Server;
+pub use shares::{Relay, RelayRequest};
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -65,7 +68,7 @@ pub struct Device {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ErrorKind {
-    /// The volume is not published to this host for writing.
+    /// The volume is not published to this host for writing, or the share is not given to it.
     NotPublished,
     /// The device is mounted or open, or the volume is mapped in another way.
     InUse,
@@ -109,4 +112,5 @@ enum Call {
     Get { volume: String },
     Resize { volume: String, size: u64 },
     Unmap { volume: String, force: bool },
+    Relay(RelayRequest),
 }

@@ -1,5 +1,6 @@
 //! `blockd-map serve`, the server of the mapping service.
 
+use super::shares::{Relays, recorded_greetings};
 use super::{Call, Device, Error, ErrorKind, Info, MapRequest, State};
 use crate::commands::{self, Mapping, Status};
 use crate::directory::is_valid_name;
@@ -47,6 +48,10 @@ pub struct Server {
     /// Whether the mappers end with the service's container. Devices then use only kernel NBD, because a FUSE device
     /// fails once all its processes are gone.
     pub in_container: bool,
+    /// The local sockets of the metads. A storage host uses them to find the shares that it mounts for itself.
+    pub metad_sockets: Vec<String>,
+    /// blockd's credential, with which a storage host connects to those shares. It need not exist.
+    pub host_credential: PathBuf,
 }
 
 fn bind(path: &Path) -> anyhow::Result<UnixListener> {
@@ -81,12 +86,14 @@ impl Server {
         std::thread::Builder::new().name("report".into()).spawn(move || reporter.keep_reporting())?;
         let thawer = self.clone();
         std::thread::Builder::new().name("thaw".into()).spawn(move || thawer.keep_thawing())?;
+        let relays = Relays::start(self)?;
         platform::notify_ready();
         loop {
             let server = self.clone();
-            let started = listener
-                .accept()
-                .and_then(|(stream, _)| std::thread::Builder::new().spawn(move || server.respond(&stream)));
+            let relays = relays.clone();
+            let started = listener.accept().and_then(|(stream, _)| {
+                std::thread::Builder::new().spawn(move || server.respond(&stream, &relays))
+            });
             if let Err(error) = started {
                 tracing::warn!(%error, "cannot accept a call");
                 std::thread::sleep(ACCEPT_RETRY_INTERVAL);
@@ -118,8 +125,10 @@ impl Server {
     async fn report_host(&self) -> Result<(), Problem> {
         let mappings =
             commands::list(&self.admin_socket).map_err(|error| Problem::Other(error.to_string()))?;
-        let hosts = mappings.into_iter().filter_map(|status| Some(status.record.options.published?.host));
-        for host in BTreeSet::from_iter(hosts) {
+        let hosts =
+            mappings.iter().filter_map(|status| Some(status.record.options.of_orchestrator()?.host.clone()));
+        let relayed = recorded_greetings(&self.state_dir).into_iter().filter_map(|greeting| greeting.host);
+        for host in BTreeSet::from_iter(hosts.chain(relayed)) {
             let metad = self.store().metad(DEFAULT_TIMEOUT)?;
             metad.control.call(ReportHostRequest { host }, Rpc::report_host).await?;
             self.store().learn_metads(&metad).await;
@@ -127,7 +136,7 @@ impl Server {
         Ok(())
     }
 
-    fn respond(&self, mut stream: &UnixStream) -> io::Result<()> {
+    fn respond(&self, mut stream: &UnixStream, relays: &Relays) -> io::Result<()> {
         stream.set_read_timeout(Some(CLIENT_TIMEOUT))?;
         stream.set_write_timeout(Some(CLIENT_TIMEOUT))?;
         let mut line = String::new();
@@ -138,14 +147,14 @@ impl Server {
             let message = format!("the mapping service does not understand the call: {error}");
             Error::other(message + "; upgrade its pod, or the blockd package if this host has it")
         });
-        let result = call.and_then(|call| self.execute(call));
+        let result = call.and_then(|call| self.execute(call, relays));
         if let Err(error) = &result {
             tracing::warn!(%error, "a call has failed");
         }
         stream.write_all((serde_json::to_string(&result)? + "\n").as_bytes())
     }
 
-    fn execute(&self, call: Call) -> Result<Value> {
+    fn execute(&self, call: Call, relays: &Relays) -> Result<Value> {
         let failed = |verb: &'static str, volume: &str| {
             let prefix = format!("cannot {verb} {volume}");
             move |error: Error| Error { message: format!("{prefix}: {error}"), ..error }
@@ -166,10 +175,14 @@ impl Server {
             Call::Unmap { volume, force } => {
                 json!(self.unmap(&volume, force).map_err(failed("unmap", &volume))?)
             }
+            Call::Relay(request) => {
+                let failed = failed("mount share", &request.share);
+                json!(relays.open(request).map_err(failed)?)
+            }
         })
     }
 
-    fn store(&self) -> Store {
+    pub(super) fn store(&self) -> Store {
         Store(self.state_dir.join("credential"))
     }
 
@@ -204,7 +217,7 @@ impl Server {
     /// Returns the mapping's state, unless there is none or an administrator has made it with
     /// `blockctl volume attach --device`.
     fn own_status(&self, volume: &str) -> Result<Option<Status>> {
-        Ok(self.mapping(volume)?.status()?.filter(|status| status.record.options.published.is_some()))
+        Ok(self.mapping(volume)?.status()?.filter(|status| status.record.options.of_orchestrator().is_some()))
     }
 
     fn get(&self, volume: &str) -> Result<Option<Device>> {
@@ -235,8 +248,9 @@ impl Server {
                 let needs_fuse = has_overlay && read_only && !remote;
                 let method =
                     if needs_fuse { Some(Method::Fuse) } else { self.in_container.then_some(Method::Nbd) };
+                let credential = self.store().0;
                 let published =
-                    Some(Published { host: host.clone(), credential: self.store().0, remote, snapshot });
+                    Some(Published { host: host.clone(), credential, remote, snapshot, is_share: false });
                 let link_dir = self.link_dir.clone();
                 Options {
                     method,
@@ -279,7 +293,7 @@ impl Server {
         let mapping = self.mapping(volume)?;
         let mut claimant = None;
         if let Some(Status { record, .. }) = mapping.status()? {
-            let Some(published) = &record.options.published else { return Ok(()) };
+            let Some(published) = record.options.of_orchestrator() else { return Ok(()) };
             claimant = Some(Claimant::new(volume, &record, published));
         }
         let is_fenced =
@@ -314,7 +328,7 @@ fn check_name(name: &str, forbidden: &[char]) -> Result<()> {
 
 /// Asks metad about an existing device, which may be left over from an earlier publication without knowing it yet.
 fn check_not_fenced(mapping: &Mapping, Status { name, record, .. }: &Status) -> Result<()> {
-    let Some(published) = &record.options.published else { return Ok(()) };
+    let Some(published) = record.options.of_orchestrator() else { return Ok(()) };
     let claimant = Claimant::new(name, record, published);
     match block_on(async { claimant.standing(&claimant.metad(QUERY_TIMEOUT)?, 0).await }) {
         Err(problem) if claimant.is_fenced_by(&problem) => {
@@ -334,6 +348,7 @@ fn check_not_fenced(mapping: &Mapping, Status { name, record, .. }: &Status) -> 
 fn check_matches(request: &MapRequest, Status { record, .. }: &Status) -> Result<()> {
     let conflict = match &record.options.published {
         None => "by `blockctl volume attach --device`".into(),
+        Some(Published { is_share: true, .. }) => "for the server of a share".into(),
         Some(Published { snapshot: Some(own), .. }) if Some(&own.name) != request.snapshot.as_ref() => {
             format!("as its snapshot {}", own.name)
         }

@@ -3,7 +3,7 @@
 use super::credential::{Metad, Store};
 use crate::record::{Phase, Problem, Published, Record};
 use api::v1::{self, StorageNode};
-use client::control::{ControlError, Rpc, request_id};
+use client::control::{Control, ControlError, Rpc, request_id};
 use errors::ErrorCode;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
@@ -52,6 +52,8 @@ pub struct Claimant {
     volume: String,
     mapping: u64,
     published: Published,
+    /// The local sockets of the metads, which only the server of a share uses.
+    metads: Vec<String>,
     /// Whether the device may have cached data.
     pub resume: bool,
 }
@@ -59,7 +61,8 @@ pub struct Claimant {
 impl Claimant {
     pub fn new(volume: &str, record: &Record, published: &Published) -> Claimant {
         let resume = record.phase != Phase::Starting;
-        Claimant { volume: volume.into(), mapping: record.id, published: published.clone(), resume }
+        let metads = record.options.metads.clone();
+        Claimant { volume: volume.into(), mapping: record.id, published: published.clone(), metads, resume }
     }
 
     pub fn is_read_only(&self) -> bool {
@@ -85,6 +88,9 @@ impl Claimant {
     }
 
     pub fn metad(&self, timeout: Duration) -> Result<Metad, Problem> {
+        if self.published.is_share {
+            return Ok(Metad { control: Control::new(self.metads.clone(), timeout)? });
+        }
         Ok(self.store().metad(timeout)?)
     }
 

@@ -24,10 +24,9 @@ type Files = BTreeMap<String, String>;
 /// The directory with the credential. Only root can enter it.
 pub struct Store(pub PathBuf);
 
-/// A client of the metads, and the credential that it uses.
+/// A client of the metads.
 pub struct Metad {
     pub control: Control,
-    pub tls: Tls,
 }
 
 fn parse(files: &Files) -> Result<(Vec<String>, Tls)> {
@@ -60,18 +59,27 @@ impl Store {
         write().with_context(|| format!("cannot write to {}", self.0.display()))
     }
 
-    /// Reads the current credential, and returns a client that retries each call for `timeout`.
-    pub fn metad(&self, timeout: Duration) -> Result<Metad> {
+    fn load(&self) -> Result<(Vec<String>, Tls)> {
         let path = self.0.join(FILES);
         let text = files::read_optional(&path).with_context(|| format!("cannot read {}", path.display()))?;
         let text = text.context("the mapping service has not been given a credential")?;
-        let (configured, tls) = parse(&serde_json::from_str(&text)?)?;
+        parse(&serde_json::from_str(&text)?)
+    }
+
+    /// Reads the current credential.
+    pub fn tls(&self) -> Result<Tls> {
+        Ok(self.load()?.1)
+    }
+
+    /// Reads the current credential, and returns a client that retries each call for `timeout`.
+    pub fn metad(&self, timeout: Duration) -> Result<Metad> {
+        let (configured, tls) = self.load()?;
         let learned = fs::read_to_string(self.0.join(METADS)).unwrap_or_default();
         let mut endpoints: Vec<String> =
             learned.lines().filter(|line| control::is_endpoint(line)).map(String::from).collect();
         let others = Vec::from_iter(configured.into_iter().filter(|address| !endpoints.contains(address)));
         endpoints.extend(others);
-        Ok(Metad { control: Control::with_tls(endpoints, tls.clone(), timeout)?, tls })
+        Ok(Metad { control: Control::with_tls(endpoints, tls, timeout)? })
     }
 
     /// Records the current metads. A device can outlive all those that its credential names.

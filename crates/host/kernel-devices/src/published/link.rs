@@ -34,7 +34,7 @@ pub struct Link {
 }
 
 /// Sends and receives once. Returns whether any bytes have arrived.
-async fn exchange<S: AsyncRead + AsyncWrite + Unpin>(
+pub async fn exchange<S: AsyncRead + AsyncWrite + Unpin>(
     socket: &mut Duplex<S>,
     protocol: &mut Client,
 ) -> Result<bool> {
@@ -48,7 +48,7 @@ async fn exchange<S: AsyncRead + AsyncWrite + Unpin>(
 }
 
 /// Continues the handshake up to its next event.
-async fn negotiate<S: AsyncRead + AsyncWrite + Unpin>(
+pub async fn negotiate<S: AsyncRead + AsyncWrite + Unpin>(
     socket: &mut Duplex<S>,
     protocol: &mut Client,
 ) -> Result<Event> {
@@ -94,7 +94,8 @@ impl Link {
         failed.retain(|id| *id != node.id);
         failed.push(node.id);
         let place = format!("host {} at {}", node.name, node.nbd_address);
-        let dial = Link::dial(node, &metad.tls, claimant.export_name(ticket), ticket);
+        let tls = metad.control.tls().context("a remote mapping needs a credential")?;
+        let dial = Link::dial(node, tls, claimant.export_name(ticket), ticket);
         let mut link =
             within(CONNECT_TIMEOUT, dial).await.with_context(|| format!("cannot connect to {place}"))?;
         // Claiming only now spares metad a write for each attempt at a node that is unreachable.

@@ -3,15 +3,18 @@
 //! Such a volume opens only with a ticket, in the three steps of `ClaimVolume` in `publications.proto`. On a storage
 //! node, the mapper takes them once, and then continues like any other. On any other host, a [`Relay`] takes the place
 //! of the local blockd, and repeats the steps for every connection.
+//!
+//! The server of a share maps its volume in the same way, and its requests pass through [`hold`].
 
 mod claim;
 mod credential;
 mod duplex;
+pub mod hold;
 mod link;
 mod relay;
 
 pub use claim::{Claimant, find_snapshot};
-pub use credential::Store;
+pub use credential::{Metad, Store};
 pub use relay::{Relay, Status, next_state};
 
 use crate::blockd::Changes;

@@ -12,7 +12,7 @@
 //! - A fenced relay stays fenced, and fails every request that needs the volume.
 //! - A connection is given up for its silence only while metad responds, because no other could be made without it.
 
-mod device;
+pub mod device;
 mod session;
 
 use super::claim::Claimant;

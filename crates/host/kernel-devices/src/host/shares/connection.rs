@@ -1,0 +1,108 @@
+//! One connection of the kernel's NFS client through a relay.
+
+use super::{Admission, Greeting, receive_line, send_line, tune};
+use anyhow::{Context, Result, ensure};
+use api::pki::{Subject, Tls};
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+
+/// The limit for TCP, TLS and the greeting together.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+pub const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// The buffer for each direction. An NFS request of 1 MiB passes in four pieces.
+const BUFFER_BYTES: usize = 256 << 10;
+
+/// The server of a share.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Location {
+    /// Changes with each move.
+    pub round: u64,
+    pub address: String,
+}
+
+/// Connects to a share daemon. The stream is of use only if the daemon has admitted the host.
+pub async fn dial(
+    address: &str,
+    tls: &Tls,
+    greeting: &Greeting,
+) -> Result<(Admission, TlsStream<TcpStream>)> {
+    let attempt = async {
+        let tcp = TcpStream::connect(address).await?;
+        tune(&tcp)?;
+        let mut stream = TlsConnector::from(tls.client()).connect(api::pki::server_name(), tcp).await?;
+        let certificate = api::pki::peer(stream.get_ref().1);
+        let subject = certificate.and_then(|peer| peer.identity().map(|identity| identity.subject.clone()));
+        ensure!(matches!(subject, Some(Subject::Node(_))), "its certificate is not that of a storage host");
+        send_line(&mut stream, greeting).await?;
+        Ok((receive_line(&mut stream).await?, stream))
+    };
+    let result =
+        timeout(CONNECT_TIMEOUT, attempt).await.context("it does not respond").and_then(|result| result);
+    result.with_context(|| format!("cannot connect to the share daemon at {address}"))
+}
+
+/// Forwards the client's connection to the share's server, until either closes it or the share moves.
+///
+/// The connection waits while there is no server. If it were closed instead, the kernel would wait ever longer between
+/// its attempts.
+pub async fn forward(
+    mut client: TcpStream,
+    greeting: &Greeting,
+    mut location: watch::Receiver<Option<Location>>,
+    credential: impl Fn() -> Result<Tls>,
+) {
+    let mut has_warned = false;
+    let mut server = loop {
+        let current = location.borrow_and_update().clone();
+        let attempt = async {
+            let result = connect(current, greeting, &credential).await;
+            if result.is_err() {
+                sleep(RETRY_INTERVAL).await;
+            }
+            result
+        };
+        tokio::select! {
+            result = attempt => match result {
+                Ok(server) => break server,
+                Err(error) if !std::mem::replace(&mut has_warned, true) => {
+                    tracing::warn!(share = greeting.share, error = format!("{error:#}"), "waiting for a share");
+                }
+                Err(_) => {}
+            },
+            changed = location.changed() => if changed.is_err() {
+                return;
+            },
+        }
+        if has_closed(&client) {
+            return;
+        }
+    };
+    // A server that has died closes no connection, so only the news of the move makes the client reconnect.
+    tokio::select! {
+        _ = tokio::io::copy_bidirectional_with_sizes(&mut client, &mut server, BUFFER_BYTES, BUFFER_BYTES) => {}
+        _ = location.changed() => {}
+    }
+}
+
+async fn connect(
+    location: Option<Location>,
+    greeting: &Greeting,
+    credential: &impl Fn() -> Result<Tls>,
+) -> Result<TlsStream<TcpStream>> {
+    let address = location.context("it has no server")?.address;
+    let (admission, stream) = dial(&address, &credential()?, greeting).await?;
+    ensure!(admission != Admission::Refused, "it is no longer given to this host");
+    ensure!(admission == Admission::Admitted, "{address} does not serve it");
+    Ok(stream)
+}
+
+/// Returns whether the client has given the connection up, even if its requests are still unread.
+fn has_closed(client: &TcpStream) -> bool {
+    use rustix::event::{PollFd, PollFlags, Timespec, poll};
+    poll(&mut [PollFd::new(client, PollFlags::RDHUP)], Some(&Timespec::default())) == Ok(1)
+}
