@@ -5,11 +5,12 @@
 //! | `files/` | The exported directory |
 //! | `state/IDENTITY/` | nfs-ganesha's records of the clients that may reclaim their locks |
 //! | `epoch` | The epoch of the latest server, in decimal |
+//! | `commit` | An empty file whose sync commits the journal |
 
 use crate::error::{Error, run};
-use rustix::fs::IFlags;
 use rustix::io::Errno;
 use rustix::mount::MountFlags;
+use std::ffi::CString;
 use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::fs::{FileExt, PermissionsExt};
@@ -18,6 +19,11 @@ use std::process::Command;
 
 /// The first block of the device, which contains the primary superblock.
 const FIRST_BLOCK_BYTES: usize = 4096;
+/// The user and the group that may use the reserved blocks. nfs-ganesha has this group except while it acts for a
+/// client, so it can write its recovery records even when a client's root has filled the share.
+pub(crate) const RESERVE_ID: u32 = 4_294_967_000;
+/// The name of the file whose sync commits the journal.
+pub(crate) const COMMIT_FILE: &str = "commit";
 
 /// Whether the device may already contain files.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -43,7 +49,7 @@ pub(crate) fn format_if_new(device: &Path, contents: Contents) -> Result<(), Err
     }
     let mut mke2fs = Command::new("mke2fs");
     // The type `default` keeps the ratio of inodes that suits a share after it has grown, however small it starts.
-    mke2fs.args(["-q", "-t", "ext4", "-T", "default", "-b", "4096", "-m", "0"]);
+    mke2fs.args(["-q", "-t", "ext4", "-T", "default", "-b", "4096", "-m", "1"]);
     // A new volume reads as zeroes, so its inode tables and its journal need not be written.
     mke2fs.args(["-E", "nodiscard,assume_storage_prezeroed=1"]);
     run(mke2fs.arg(device), "e2fsprogs").map(drop)
@@ -52,10 +58,14 @@ pub(crate) fn format_if_new(device: &Path, contents: Contents) -> Result<(), Err
 /// Mounts the device at the directory `at`.
 pub(crate) fn mount(device: &Path, at: &Path) -> Result<(), Error> {
     // Clients create the files, so none of them may act on this host.
-    let flags = MountFlags::NODEV | MountFlags::NOSUID;
+    let inert = MountFlags::NODEV | MountFlags::NOSUID | MountFlags::NOSYMFOLLOW;
+    // NFS requires that a created, renamed or removed file is durable before the reply. nfs-ganesha syncs neither
+    // those nor its recovery records, whose loss in a crash would cost a client its locks.
+    let flags = inert | MountFlags::DIRSYNC;
     // With `discard`, a deleted file returns its space to the cluster.
-    rustix::mount::mount(device, at, "ext4", flags, c"discard,errors=remount-ro").map_err(|errno| match errno
-    {
+    let options = format!("discard,errors=remount-ro,resuid={RESERVE_ID},resgid={RESERVE_ID}");
+    let options = CString::new(options).expect("the text has no NUL");
+    rustix::mount::mount(device, at, "ext4", flags, &*options).map_err(|errno| match errno {
         Errno::INVAL | Errno::UCLEAN | Errno::BADMSG => {
             Error::FileSystem(format!("it does not mount as ext4 ({errno})"))
         }
@@ -84,6 +94,7 @@ pub(crate) fn prepare(root: &Path, identity: &str, wall_secs: u64) -> io::Result
         fs::set_permissions(&incomplete, Permissions::from_mode(0o777))?;
         fs::rename(incomplete, &files)?;
     }
+    File::options().create(true).append(true).open(root.join(COMMIT_FILE))?;
     let recovery = prepare_recovery(&root.join("state"), identity)?;
     let epoch = advance_epoch(root, wall_secs)?;
     rustix::fs::syncfs(File::open(root)?)?;
@@ -93,7 +104,7 @@ pub(crate) fn prepare(root: &Path, identity: &str, wall_secs: u64) -> io::Result
 /// Returns the directory for the recovery records of the share `identity`.
 fn prepare_recovery(state: &Path, identity: &str) -> io::Result<PathBuf> {
     let recovery = state.join(identity);
-    fs::create_dir_all(&recovery)?;
+    fs::create_dir_all(state)?;
     fs::set_permissions(state, Permissions::from_mode(0o700))?;
     // A clone or a restored volume has the records of its origin, whose clients are not its own.
     for entry in fs::read_dir(state)? {
@@ -102,6 +113,7 @@ fn prepare_recovery(state: &Path, identity: &str) -> io::Result<PathBuf> {
             fs::remove_dir_all(path)?;
         }
     }
+    fs::create_dir_all(&recovery)?;
     // nfs-ganesha moves the records to `v4old` for its grace period, and the next start deletes them there after reading
     // them. Without this step, two crashes during grace periods would cost all clients their locks.
     let interrupted = recovery.join("v4old");
@@ -123,24 +135,18 @@ fn move_into(source: &Path, target: &Path) -> io::Result<()> {
     fs::remove_dir(source)
 }
 
-/// Makes each change in the directory durable before it returns. Directories created in it later inherit that.
-///
-/// nfs-ganesha does not sync its recovery records. A client whose record is lost in a crash loses its locks.
-pub(crate) fn make_synchronous(directory: &Path) -> io::Result<()> {
-    let directory = File::open(directory)?;
-    let flags = rustix::fs::ioctl_getflags(&directory)?;
-    Ok(rustix::fs::ioctl_setflags(&directory, flags | IFlags::DIRSYNC)?)
-}
-
 /// Stores and returns the next epoch.
 ///
 /// A counter alone would repeat itself after a rollback, and the time alone with a wrong clock.
 fn advance_epoch(root: &Path, wall_secs: u64) -> io::Result<u32> {
-    let stored = platform::files::read_optional(&root.join("epoch"))?;
-    let previous = stored.map_or(Ok(0), |text| text.parse::<u64>());
+    let file =
+        File::options().read(true).write(true).create(true).truncate(false).open(root.join("epoch"))?;
+    let stored = io::read_to_string(&file)?;
+    let previous = if stored.is_empty() { Ok(0) } else { stored.parse::<u64>() };
     let previous = previous.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
     let next = previous.saturating_add(1).max(wall_secs);
-    platform::files::replace(root, "epoch", next.to_string())?;
+    // Overwriting one sector is atomic. Unlike a rename, it needs no free block or inode, so a full share still starts.
+    file.write_all_at(next.to_string().as_bytes(), 0)?;
     #[expect(clippy::cast_possible_truncation, reason = "nfs-ganesha uses 32 bits, and only compares them")]
     Ok(next as u32)
 }

@@ -1,7 +1,7 @@
 //! The versions, the configuration and the command line of nfs-ganesha.
 
 use crate::error::{Error, run};
-use crate::filesystem::Layout;
+use crate::filesystem::{Layout, RESERVE_ID};
 use crate::gate::Client;
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
@@ -17,11 +17,11 @@ pub(crate) const RUN_DIR: &str = "/run";
 /// Where nfs-ganesha listens, in its own network namespace.
 pub(crate) const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 2049);
 
-/// How long a silent client keeps its locks.
-const LEASE_SECS: u32 = 20;
+/// How long a silent client keeps its locks. Linux renews its lease after two thirds of this time.
+pub(crate) const LEASE_SECS: u32 = 30;
 /// How long a new server waits for clients to reclaim their locks, unless all have done so earlier. An idle client
 /// notices the new server within its lease, and the gate is closed for the first four seconds.
-const GRACE_SECS: u32 = 30;
+const GRACE_SECS: u32 = 40;
 
 /// Fails unless nfs-ganesha is installed, in a version without a known fault.
 pub(crate) fn check_installed() -> Result<(), Error> {
@@ -46,6 +46,7 @@ pub(crate) fn spawn(identity: &str, layout: &Layout) -> Result<Child, Error> {
     let config = run_dir.join("ganesha.conf");
     fs::write(&config, configuration(identity, layout)).map_err(Error::host("configure nfs-ganesha"))?;
     let mut command = Command::new("setpriv");
+    command.arg("--clear-groups").arg(format!("--regid={RESERVE_ID}"));
     command.args(["--pdeathsig", "KILL", PROGRAM, "-F", "-L", "STDERR"]);
     command.arg("-E").arg(layout.epoch.to_string());
     command.arg("-f").arg(config);
@@ -94,6 +95,9 @@ fn configuration(identity: &str, layout: &Layout) -> String {
     Enable_RQUOTA = false;
     Enable_UDP = false;
     Clustered = false;
+}}
+LOG {{
+    COMPONENTS {{ DBUS = FATAL; NFS_CB = FATAL; }}
 }}
 NFS_KRB5 {{
     Active_krb5 = false;

@@ -2,7 +2,9 @@
 
 use crate::Error;
 use crate::ganesha;
+use crate::keeper::CommitRequest;
 use crate::lease::{self, Lease};
+use crate::replies::Replies;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::mpsc;
@@ -43,6 +45,12 @@ pub(crate) struct State {
     pub is_closed: bool,
     /// The first failure, unless the server was stopped before it.
     pub failure: Option<Error>,
+    /// Whether nfs-ganesha accepts connections.
+    pub is_ready: bool,
+    /// The bytes that files can still use, once the file system is mounted.
+    pub available: Option<u64>,
+    /// A problem of the file system that does not stop the server.
+    pub warning: Option<String>,
 }
 
 impl State {
@@ -62,6 +70,7 @@ pub(crate) type SocketRequest = oneshot::Sender<io::Result<TcpSocket>>;
 pub struct Gate {
     pub(crate) state: watch::Receiver<State>,
     pub(crate) sockets: mpsc::Sender<SocketRequest>,
+    pub(crate) commits: mpsc::Sender<CommitRequest>,
 }
 
 impl Gate {
@@ -82,6 +91,13 @@ impl Gate {
         }
     }
 
+    /// Returns whether this is the share's only server, as far as its lease proves.
+    #[must_use]
+    pub fn is_open(&self) -> bool {
+        let state = self.state.borrow();
+        !state.is_closed && state.lease.is_valid(lease::now())
+    }
+
     async fn connect_and_copy(&self, stream: impl AsyncRead + AsyncWrite, client: Client) -> io::Result<()> {
         let (request, response) = oneshot::channel();
         // A request to a server that has ended is dropped, which fails the response.
@@ -95,21 +111,32 @@ impl Gate {
         let (from_server, to_server) = server.split();
         // NFS has no use for a half-closed connection.
         tokio::select! {
-            result = copy(from_client, to_server, self.state.clone()) => result,
-            result = copy(from_server, to_client, self.state.clone()) => result,
+            result = copy(from_client, to_server, self.state.clone(), None) => result,
+            result = copy(from_server, to_client, self.state.clone(), Some(&self.commits)) => result,
         }
     }
 }
 
-/// Copies until `from` ends or the server closes.
+/// Copies until `from` ends or the server closes. With `commits`, the data are replies, and those that report a change of
+/// attributes wait until it is durable.
 async fn copy(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
     mut state: watch::Receiver<State>,
+    commits: Option<&mpsc::Sender<CommitRequest>>,
 ) -> io::Result<()> {
     let mut buffer = vec![0; BUFFER_BYTES];
+    let mut replies = Replies::default();
     loop {
         let len = from.read(&mut buffer).await?;
+        if let Some(commits) = commits
+            && replies.needs_commit(&buffer[..len])
+        {
+            let (request, committed) = oneshot::channel();
+            let _ = commits.send(request);
+            // Without the reply, the client repeats its request to the next server.
+            committed.await.map_err(io::Error::other)?;
+        }
         // The check follows the read, so it proves that the data was produced before any successor responded. Such data
         // is correct even if this process is then frozen, and sends it much later.
         let decided = state.wait_for(|state| state.is_closed || state.lease.is_valid(lease::now()));
@@ -149,7 +176,7 @@ mod tests {
     fn data_waits_while_the_lease_has_expired_and_passes_after_its_renewal() {
         let (sender, state) = watch::channel(read_at(Duration::ZERO));
         let (to, mut client) = tokio::io::duplex(64);
-        let mut copying = pin!(copy(&b"reply"[..], to, state));
+        let mut copying = pin!(copy(&b"reply"[..], to, state, None));
         let mut received = [0; 5];
 
         assert!(poll(copying.as_mut()).is_pending());
@@ -167,7 +194,7 @@ mod tests {
         closed.close(Some(Error::Device("fenced".into())));
         let (_sender, state) = watch::channel(closed);
         let mut received = Vec::new();
-        assert!(poll(pin!(copy(&b"reply"[..], &mut received, state))).is_ready());
+        assert!(poll(pin!(copy(&b"reply"[..], &mut received, state, None))).is_ready());
         assert_eq!(received, b"");
     }
 }

@@ -29,6 +29,11 @@ impl Lease {
         self.valid_until = started + DURATION;
     }
 
+    /// Returns for how long the lease has been expired. That is zero before the first read.
+    pub fn expired_for(&self, now: Duration) -> Duration {
+        self.valid_from.map_or(Duration::ZERO, |_| now.saturating_sub(self.valid_until))
+    }
+
     pub fn is_valid(&self, now: Duration) -> bool {
         self.valid_from.is_some_and(|from| (from..self.valid_until).contains(&now))
     }

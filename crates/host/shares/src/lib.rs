@@ -1,29 +1,34 @@
-//! Serves the ext4 file system of a block device over NFS 4.1, with a supervised nfs-ganesha.
+//! `blockd-share`, which serves the ext4 file systems of volumes over NFS 4.1, each with a supervised nfs-ganesha.
 //!
 //! ```text
-//! client's connection -> Gate -> nfs-ganesha -> ext4 -> block device
-//!                                `- own mount and network namespaces -'
+//! relay or floating address -> Gate -> nfs-ganesha -> ext4 -> mapped volume
+//!                                      `- own namespaces -'
 //! ```
 //!
-//! A [`Server`] can be replaced by another one on any host, and its clients keep their open files and their locks. The
-//! caller maps the device, and decides who may connect. See `docs/decisions/0133-serving-a-share.md`.
+//! The leader decides which shares the [`daemon`] serves. A [`Server`] can be replaced by another one on any host, and its
+//! clients keep their open files and their locks. See `docs/decisions/0133-serving-a-share.md`.
 //!
 //! | module | purpose |
 //! | --- | --- |
+//! | [`daemon`] | the leader's orders, the devices, and who may connect |
 //! | `server` | the threads that supervise nfs-ganesha and probe the device |
 //! | `lease`, `gate` | when a server may respond, and the forwarder that enforces it |
-//! | `filesystem` | formatting and mounting, and the state that passes from one server to the next |
+//! | `replies` | which replies must wait for a commit of the journal |
+//! | `filesystem`, `keeper` | formatting and mounting, the state for the next server, commits and growth |
 //! | `ganesha` | the versions, configuration and command line of nfs-ganesha |
 #![warn(missing_docs)]
 
+pub mod daemon;
 mod error;
 mod filesystem;
 mod ganesha;
 mod gate;
+mod keeper;
 mod lease;
+mod replies;
 mod server;
 
 pub use error::Error;
 pub use filesystem::Contents;
 pub use gate::{Client, Gate};
-pub use server::{Server, Settings};
+pub use server::{Server, Settings, Status};

@@ -1,12 +1,14 @@
 //! One serving of a share, from the mount to the unmount.
 //!
-//! Two threads do the work that can block on the device. The *supervisor* lives in the server's namespaces, where it
-//! mounts the file system, runs nfs-ganesha and creates the gate's sockets. The *prober* renews the lease. The gate waits
-//! for neither in order to close, so a server ends even if its device hangs.
+//! Three threads do the work that can block on the device. The *supervisor* lives in the server's namespaces, where it
+//! mounts the file system, runs nfs-ganesha and creates the gate's sockets. The *prober* renews the lease, and the
+//! [`Keeper`] looks after the file system. The gate waits for none of them in order to close, so a server ends even if
+//! its device hangs.
 
 use crate::error::{Error, run};
 use crate::filesystem::{self, Contents};
 use crate::gate::{Gate, SocketRequest, State};
+use crate::keeper::{CommitRequest, Keeper};
 use crate::{ganesha, lease};
 use rustix::mount::{MountFlags, MountPropagationFlags, UnmountFlags};
 use std::fs::{self, File};
@@ -14,6 +16,7 @@ use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
+use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver};
 use std::thread;
 use std::time::Duration;
@@ -24,6 +27,22 @@ use tokio::sync::{oneshot, watch};
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the supervisor checks whether nfs-ganesha has started or exited, and whether it must stop.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long the gate may be paused before nfs-ganesha is restarted.
+///
+/// The clients cannot renew their leases meanwhile, and after a third of the lease time nfs-ganesha may take their locks
+/// away for good. A new process lets them reclaim their locks instead.
+const PAUSE_LIMIT: Duration = Duration::from_secs(ganesha::LEASE_SECS as u64 / 5);
+
+/// The state of a running [`Server`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Status {
+    /// Whether clients get responses.
+    pub is_serving: bool,
+    /// The bytes that files can still use.
+    pub available: Option<u64>,
+    /// A problem of the file system that does not stop the server.
+    pub warning: Option<String>,
+}
 
 /// The device and the identity of a share.
 #[derive(Clone, Debug)]
@@ -42,6 +61,7 @@ pub struct Settings {
 pub struct Server {
     state: watch::Sender<State>,
     sockets: mpsc::Sender<SocketRequest>,
+    commits: mpsc::Sender<CommitRequest>,
     unmounted: oneshot::Receiver<Result<(), Error>>,
 }
 
@@ -56,18 +76,20 @@ impl Server {
     pub async fn start(settings: Settings) -> Result<Server, Error> {
         let state = watch::Sender::new(State::default());
         let (sockets, requests) = mpsc::channel();
+        let (commits, commit_requests) = mpsc::channel();
         let (on_unmounted, unmounted) = oneshot::channel();
         let (on_started, started) = oneshot::channel();
-        let server = Server { state: state.clone(), sockets, unmounted };
+        let server = Server { state: state.clone(), sockets, commits, unmounted };
 
         let mut options = File::options();
         let device = options.read(true).custom_flags(libc::O_DIRECT).open(&settings.device);
-        let device = device.map_err(Error::device)?;
-        let probed = state.clone();
-        spawn("share-prober", move || probe(&device, &probed))?;
+        let device = Arc::new(device.map_err(Error::device)?);
+        let probed = device.clone();
+        let renewed = state.clone();
+        spawn("share-prober", move || probe(&probed, &renewed))?;
         spawn("share-supervisor", move || {
-            let supervisor = Supervisor { settings, state, requests };
-            let _ = on_unmounted.send(supervisor.run(on_started));
+            let supervisor = Supervisor { settings, device, state, requests };
+            let _ = on_unmounted.send(supervisor.run(on_started, commit_requests));
         })?;
 
         match started.await {
@@ -79,7 +101,19 @@ impl Server {
     /// Returns a handle that connects clients to this server.
     #[must_use]
     pub fn gate(&self) -> Gate {
-        Gate { state: self.state.subscribe(), sockets: self.sockets.clone() }
+        Gate { state: self.state.subscribe(), sockets: self.sockets.clone(), commits: self.commits.clone() }
+    }
+
+    /// Returns the server's present state.
+    #[must_use]
+    pub fn status(&self) -> Status {
+        let is_open = self.gate().is_open();
+        let state = self.state.borrow();
+        Status {
+            is_serving: is_open && state.is_ready,
+            available: state.available,
+            warning: state.warning.clone(),
+        }
     }
 
     /// Waits until the server has failed. Its gate is closed by then.
@@ -131,31 +165,52 @@ fn probe(device: &File, state: &watch::Sender<State>) {
 
 struct Supervisor {
     settings: Settings,
+    /// While the device is open, the kernel cannot give its name to another volume, which `mke2fs` would then format.
+    device: Arc<File>,
     state: watch::Sender<State>,
     requests: Receiver<SocketRequest>,
 }
 
 impl Supervisor {
     /// Serves until the server closes, and returns the result of the unmount.
-    fn run(&self, on_started: oneshot::Sender<()>) -> Result<(), Error> {
+    fn run(&self, on_started: oneshot::Sender<()>, commits: Receiver<CommitRequest>) -> Result<(), Error> {
         let root = Path::new(ganesha::RUN_DIR).join("volume");
         if let Err(error) = self.mount(&root) {
             self.fail(error);
             return Ok(());
         }
-        match self.launch(&root) {
-            Ok(mut ganesha) => {
-                if let Err(error) = self.serve(&mut ganesha, &root, on_started) {
+        let mut on_started = Some(on_started);
+        let keeper =
+            Keeper { device: &self.device, path: &self.settings.device, root: &root, state: &self.state };
+        thread::scope(|scope| {
+            scope.spawn(move || keeper.run(&commits));
+            while !self.is_closed() {
+                if self.is_paused_too_long() {
+                    thread::sleep(POLL_INTERVAL);
+                } else if let Err(error) = self.run_ganesha(&root, &mut on_started) {
                     self.fail(error);
                 }
-                // The gate is closed, so no client notices that the server ends as in a crash. One way to end is
-                // simpler than two.
-                let _ = ganesha.kill();
-                let _ = ganesha.wait();
             }
-            Err(error) => self.fail(error),
-        }
+            // An unmount can take long, and the caller of `start` must learn of a failure before that.
+            drop(on_started.take());
+        });
         rustix::mount::unmount(&root, UnmountFlags::empty()).map_err(Error::host("unmount the file system"))
+    }
+
+    /// Runs one process of nfs-ganesha, until the server closes or has been paused for too long.
+    fn run_ganesha(&self, root: &Path, on_started: &mut Option<oneshot::Sender<()>>) -> Result<(), Error> {
+        let mut ganesha = self.launch(root)?;
+        let result = self.serve(&mut ganesha, root, on_started);
+        self.state.send_modify(|state| state.is_ready = false);
+        // The gate is closed or paused, so no client notices that the process ends as in a crash. One way to end is
+        // simpler than two.
+        let _ = ganesha.kill();
+        let _ = ganesha.wait();
+        result
+    }
+
+    fn is_paused_too_long(&self) -> bool {
+        self.state.borrow().lease.expired_for(lease::now()) >= PAUSE_LIMIT
     }
 
     fn fail(&self, error: Error) {
@@ -178,30 +233,37 @@ impl Supervisor {
 
     fn launch(&self, root: &Path) -> Result<Child, Error> {
         let classify = |error: io::Error| match error.raw_os_error() {
-            Some(libc::EIO) => Error::device(error),
+            // An error of the device also makes the file system read-only.
+            Some(libc::EIO | libc::EROFS) => Error::device(error),
             _ => Error::FileSystem(format!("cannot update the server's state on it ({error})")),
         };
         let identity = format!("{:032x}", self.settings.identity);
         let layout = filesystem::prepare(root, &identity, platform::wall_ms() / 1000).map_err(classify)?;
-        filesystem::make_synchronous(&layout.recovery).map_err(classify)?;
         ganesha::spawn(&identity, &layout)
     }
 
-    /// Creates sockets for the gate, until the server closes or nfs-ganesha exits.
-    fn serve(&self, ganesha: &mut Child, root: &Path, on_started: oneshot::Sender<()>) -> Result<(), Error> {
-        let mut on_started = Some(on_started);
-        while !self.is_closed() {
+    /// Creates sockets for the gate, until the server closes or nfs-ganesha must end.
+    fn serve(
+        &self,
+        ganesha: &mut Child,
+        root: &Path,
+        on_started: &mut Option<oneshot::Sender<()>>,
+    ) -> Result<(), Error> {
+        let mut is_ready = false;
+        while !self.is_closed() && !self.is_paused_too_long() {
             if let Some(status) = ganesha.try_wait().map_err(Error::host("wait for nfs-ganesha"))? {
                 return Err(Error::Exited(status.to_string()));
             }
-            if on_started.is_some()
-                && ganesha::is_ready(ganesha, root)?
-                && let Some(started) = on_started.take()
-            {
-                let _ = started.send(());
-            }
-            if let Ok(request) = self.requests.recv_timeout(POLL_INTERVAL) {
-                let _ = request.send(TcpSocket::new_v4());
+            if is_ready {
+                if let Ok(request) = self.requests.recv_timeout(POLL_INTERVAL) {
+                    let _ = request.send(TcpSocket::new_v4());
+                }
+            } else if ganesha::is_ready(ganesha, root)? {
+                is_ready = true;
+                self.state.send_modify(|state| state.is_ready = true);
+                let _ = on_started.take().map(|started| started.send(()));
+            } else {
+                thread::sleep(POLL_INTERVAL);
             }
         }
         Ok(())

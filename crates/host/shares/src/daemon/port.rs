@@ -1,0 +1,109 @@
+//! The TLS port for the relays of other hosts.
+//!
+//! Every certificate of the cluster completes the handshake. A connection reaches a share only while the leader's order
+//! lists the certificate's key, so a revoked or detached host is cut off with the next order.
+
+use super::Daemon;
+use crate::Client;
+use api::pki::{Subject, Tls};
+use api::v1::ShareOrder;
+use kernel_devices::host::shares::{Admission, Greeting, receive_line, send_line, tune};
+use platform::locked;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::{sleep, timeout};
+use tokio_rustls::TlsAcceptor;
+
+/// The limit for the handshake and the greeting together.
+const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
+/// The pause after an error such as a lack of descriptors.
+pub const ACCEPT_RETRY: Duration = Duration::from_millis(100);
+
+pub(super) async fn serve(daemon: Arc<Daemon>, listener: TcpListener, tls: Tls) {
+    loop {
+        let Ok((stream, address)) = listener.accept().await else {
+            sleep(ACCEPT_RETRY).await;
+            continue;
+        };
+        let daemon = daemon.clone();
+        let acceptor = TlsAcceptor::from(tls.server());
+        tokio::spawn(async move {
+            if let Err(error) = connect(&daemon, stream, &acceptor).await {
+                tracing::debug!(%address, %error, "the connection of a relay has failed");
+            }
+        });
+    }
+}
+
+/// A host that has completed the handshake.
+struct Peer {
+    key: u128,
+    /// The name that it states. It is `None` for a storage host, whose key suffices.
+    host: Option<String>,
+}
+
+impl Peer {
+    /// Returns the host's name, if the order admits it.
+    fn admitted_by(&self, order: Option<&ShareOrder>) -> Option<String> {
+        let mut peers = order?.peers.iter().filter(|peer| peer.key == self.key.to_be_bytes());
+        let peer = peers.find(|peer| self.host.as_ref().is_none_or(|host| *host == peer.host))?;
+        Some(peer.host.clone())
+    }
+}
+
+async fn connect(daemon: &Daemon, stream: TcpStream, acceptor: &TlsAcceptor) -> io::Result<()> {
+    tune(&stream)?;
+    let greet = async {
+        let mut stream = acceptor.accept(stream).await?;
+        let greeting: Greeting = receive_line(&mut stream).await?;
+        io::Result::Ok((stream, greeting))
+    };
+    let (mut stream, greeting) = timeout(GREETING_TIMEOUT, greet).await??;
+    let certificate = api::pki::peer(stream.get_ref().1).ok_or(io::ErrorKind::PermissionDenied)?;
+    let is_node = certificate.identity().is_some_and(|identity| matches!(identity.subject, Subject::Node(_)));
+    let host = (!is_node).then(|| greeting.host.unwrap_or_default());
+    let peer = Peer { key: certificate.key_id(), host };
+
+    let serving = locked(&daemon.servings).get(&greeting.share).cloned();
+    let gate = serving.as_ref().and_then(|serving| locked(&serving.gate).clone());
+    let Some((serving, gate)) = serving.zip(gate) else {
+        return send_line(&mut stream, &Admission::NotServed).await;
+    };
+    let mut order = serving.order.subscribe();
+    let name = peer.admitted_by(order.borrow().as_ref());
+    let Some(name) = name else {
+        let has_ended = order.borrow().is_none();
+        return send_line(&mut stream, if has_ended { &Admission::NotServed } else { &Admission::Refused })
+            .await;
+    };
+
+    let _connected = serving.count_client(name);
+    send_line(&mut stream, &Admission::Admitted).await?;
+    let revoked = async { order.wait_for(|order| peer.admitted_by(order.as_ref()).is_none()).await.is_ok() };
+    tokio::select! {
+        result = gate.forward(stream, Client::Authenticated) => result,
+        _ = revoked => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use api::v1::SharePeer;
+
+    #[test]
+    fn an_orchestrator_needs_both_its_key_and_an_attached_name() {
+        let peer = |key: u128, host: &str| SharePeer { key: key.to_be_bytes().into(), host: host.into() };
+        let order = ShareOrder { peers: vec![peer(1, "n1"), peer(2, "worker")], ..ShareOrder::default() };
+        let admit =
+            |key, host: Option<&str>| Peer { key, host: host.map(String::from) }.admitted_by(Some(&order));
+        assert_eq!(admit(1, None).as_deref(), Some("n1"));
+        assert_eq!(admit(2, Some("worker")).as_deref(), Some("worker"));
+        assert_eq!(
+            [admit(2, Some("n1")), admit(2, Some("")), admit(3, Some("worker")), admit(3, None)],
+            [const { None }; 4]
+        );
+    }
+}
