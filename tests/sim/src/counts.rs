@@ -74,6 +74,7 @@ counted! {
         SectorsDestroyed = "sectors in flight destroyed by power loss",
         DoubtAfterPause = "all replicas in doubt after a pause in the writes",
         PackedPageCorrupted = "corruption of a page of compressed blocks",
+        ShareDaemon = "share daemon dead, frozen, leaving or failing",
     }
 }
 
@@ -121,6 +122,9 @@ counted! {
         Ticket = "TICKET",
         Claim = "CLAIM",
         Quiesced = "QUIESCED",
+        Replaced = "REPLACED",
+        Share = "SHARE",
+        New = "NEW",
     }
 }
 
@@ -138,6 +142,8 @@ counted! {
         Unanswered = "requests with unknown outcome",
         NoSpace = "requests failed for lack of space",
         Spared = "guests spared although all replicas were in doubt",
+        Intruder = "attempts to open a share without a ticket",
+        ReplacedProbe = "probes of a share after a successor had opened it",
     }
 }
 
@@ -180,6 +186,7 @@ counted! {
         Followed = "moves of replicas towards their guest",
         SessionMoved = "moves of sessions between shards",
         LowLatency = "balance jobs that found low-latency volumes on slow drives",
+        ShareAssigned = "changes of the server of a share",
     }
 }
 

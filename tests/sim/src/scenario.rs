@@ -23,6 +23,8 @@ pub const SURGE_BANDWIDTH: u64 = GIGABIT / 40;
 const REWIND_WINDOW: Span = Span::secs(8);
 /// One ordinary seed in this many has a large volume. Such a seed costs as much as several others.
 const LARGE_EVERY: u64 = 47;
+/// One of the other ordinary seeds in this many has shares.
+const SHARES_EVERY: u64 = 23;
 
 /// The parameters of one run.
 #[derive(Clone, Debug)]
@@ -113,6 +115,8 @@ pub struct Scenario {
     pub drive_growths: u64,
     /// The guests are Kubernetes pods, which open their volumes by ticket.
     pub publications: bool,
+    /// The volumes are shares, and their guests run wherever the leader orders.
+    pub shares: bool,
 }
 
 /// The parameters of a scenario with pools.
@@ -240,6 +244,8 @@ pub enum Focus {
     Pools,
     /// The volumes are published to Kubernetes hosts. There are no clones, shrinks or metadata restores.
     Publications,
+    /// The volumes are shares. There are no clones, shrinks or metadata restores.
+    Shares,
     /// The first volume has thousands of chunks and, unless the metadata can be lost, hundreds of rewind points.
     Large,
     /// The whole cluster loses power, and one host stays off. There are seven nodes by default.
@@ -251,7 +257,7 @@ impl Focus {
     fn adjust(self, small_drives: bool, snapshots: u64, clones: u64) -> (u64, u64) {
         // Small drives have no capacity for additional volumes.
         let clones = match (small_drives, snapshots) {
-            _ if matches!(self, Focus::Restores | Focus::Publications) => 0,
+            _ if matches!(self, Focus::Restores | Focus::Publications | Focus::Shares) => 0,
             (true, _) => 0,
             _ if self == Focus::Clones => 700,
             (_, 0) => 0,
@@ -264,6 +270,7 @@ impl Focus {
             | Focus::Full
             | Focus::Pools
             | Focus::Publications
+            | Focus::Shares
             | Focus::Blackouts => (snapshots, clones),
             Focus::Snapshots | Focus::Clones | Focus::Large => (snapshots.max(4), clones),
         }
@@ -274,7 +281,11 @@ impl Scenario {
     /// Draws a random scenario. With `shards`, its processes always have several shards.
     pub fn draw(seed: u64, nodes: Option<usize>, focus: Focus, shards: bool) -> Scenario {
         let is_ordinary = focus == Focus::Any;
-        let focus = if is_ordinary && seed.is_multiple_of(LARGE_EVERY) { Focus::Large } else { focus };
+        let focus = match focus {
+            Focus::Any if seed.is_multiple_of(LARGE_EVERY) => Focus::Large,
+            Focus::Any if seed.is_multiple_of(SHARES_EVERY) => Focus::Shares,
+            _ => focus,
+        };
         let nodes = nodes.or((focus == Focus::Blackouts).then_some(7));
         let bandwidths =
             [None, None, None, Some(GIGABIT), Some(GIGABIT), Some(GIGABIT / 10), Some(SURGE_BANDWIDTH)];
@@ -295,8 +306,10 @@ impl Scenario {
         scenario.add_map_limit();
         scenario.add_packing(focus);
         scenario.add_drive_growths();
-        if focus == Focus::Publications {
-            scenario.add_publications();
+        scenario.publications = focus == Focus::Publications;
+        scenario.shares = focus == Focus::Shares;
+        if scenario.publications || scenario.shares {
+            scenario.keep_claims();
         }
         if focus == Focus::Blackouts {
             scenario.add_blackout();
@@ -394,6 +407,7 @@ impl Scenario {
             strict_fill: None,
             drive_growths: 0,
             publications: false,
+            shares: false,
         }
     }
 
@@ -449,10 +463,9 @@ impl Scenario {
         }
     }
 
-    /// Hands the volumes to Kubernetes. metad refuses an operator's migration of such a volume, and both a shrink and a
-    /// metadata restore may end a claim that CLAIM expects to stand.
-    fn add_publications(&mut self) {
-        self.publications = true;
+    /// Removes what does not suit published volumes. metad refuses an operator's migration of such a volume, and both a
+    /// shrink and a metadata restore may end a claim that CLAIM expects to stand.
+    fn keep_claims(&mut self) {
         self.operator.migrations = 0;
         self.operator.resizes = 0;
         self.faults.retain(|(fault, _)| *fault != Fault::MetadRestored);
@@ -619,6 +632,7 @@ impl Scenario {
             strict_fill: None,
             drive_growths: 0,
             publications: false,
+            shares: false,
             operator: OperatorMix {
                 snapshots,
                 groups,

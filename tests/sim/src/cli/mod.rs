@@ -22,7 +22,7 @@ const SEEDS_DEFAULT: u64 = 200;
 /// Batches of at least this many seeds must exercise every coverage counter.
 const COVERAGE_SEEDS: u64 = 150;
 
-/// The counters that only `--publications` exercises.
+/// The counters that only `--publications` must exercise.
 const PUBLICATION_COUNTERS: [&str; 6] = [
     Property::Ticket.name(),
     Property::Claim.name(),
@@ -30,6 +30,17 @@ const PUBLICATION_COUNTERS: [&str; 6] = [
     Operator::HostFenced.name(),
     Operator::MigrationCancelled.name(),
     Operator::TwoWriters.name(),
+];
+
+/// The counters that `--shares` must exercise. Few other seeds have shares.
+const SHARE_COUNTERS: [&str; 7] = [
+    Fault::ShareDaemon.name(),
+    Property::Replaced.name(),
+    Property::Share.name(),
+    Property::New.name(),
+    Guest::Intruder.name(),
+    Guest::ReplacedProbe.name(),
+    Operator::ShareAssigned.name(),
 ];
 
 /// The counters that `--full` must exercise.
@@ -98,6 +109,9 @@ pub struct Cli {
     /// Publish the volumes to Kubernetes hosts, which fail over, migrate and freeze, in every scenario
     #[arg(long, group = "focus")]
     publications: bool,
+    /// Make the volumes shares, whose daemons fail and whose servers the leader chooses, in every scenario
+    #[arg(long, group = "focus")]
+    shares: bool,
     /// Give one volume thousands of chunks in every scenario, and up to 1,440 rewind points in most
     #[arg(long, group = "focus")]
     large: bool,
@@ -156,6 +170,7 @@ impl Cli {
             (self.full, Focus::Full),
             (self.pools, Focus::Pools),
             (self.publications, Focus::Publications),
+            (self.shares, Focus::Shares),
             (self.large, Focus::Large),
             (self.blackouts, Focus::Blackouts),
         ];
@@ -186,6 +201,7 @@ impl Cli {
             Focus::Full => " --full",
             Focus::Pools => " --pools",
             Focus::Publications => " --publications",
+            Focus::Shares => " --shares",
             Focus::Large => " --large",
             Focus::Blackouts => " --blackouts",
         };
@@ -314,6 +330,7 @@ impl Cli {
     fn check_coverage(&self, counts: &Counts, done: u64) -> bool {
         let mut zeroes = counts.zeroes();
         zeroes.retain(|z| PUBLICATION_COUNTERS.contains(z) == self.publications);
+        zeroes.retain(|z| SHARE_COUNTERS.contains(z) == self.shares);
         zeroes.retain(|z| (*z == Operator::Aged.name()) == self.large);
         zeroes.retain(|z| (*z == Property::Survivors.name()) == self.blackouts);
         // These scenarios exclude clones, so require only the event that they focus on.

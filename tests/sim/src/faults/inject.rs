@@ -574,6 +574,7 @@ impl World {
             self.schedule(Span::secs(1), Scheduled::Operator);
         }
         self.abandon_offline_ops();
+        self.end_share_faults();
         for volume in self.live_volumes() {
             self.schedule(Span(1), Scheduled::Guest { volume });
             self.schedule(Span(2), Scheduled::Attach { volume, host: None, force: true });

@@ -34,6 +34,11 @@ impl World {
         if let Some(claimed) = request.ticket.filter(|_| request.op.writes()) {
             self.check_ticket(volume, claimed, request.at);
         }
+        if let Some(claimed) = request.ticket.filter(|_| self.scenario.shares)
+            && !matches!(request.op, GuestOp::Flush)
+        {
+            self.check_not_replaced(volume, claimed, request.at);
+        }
         self.check_one(volume, &request);
         if matches!(request.op, GuestOp::Write { .. } | GuestOp::Discard { .. } | GuestOp::WriteZeroes { .. })
         {

@@ -21,7 +21,7 @@ impl World {
     /// Describes a condition that has not recovered yet, or returns `None` if the cluster has fully
     /// recovered.
     fn pending_recovery(&mut self) -> Option<String> {
-        if let Some(reason) = self.frozen_branch() {
+        if let Some(reason) = self.frozen_branch().or_else(|| self.pending_share()) {
             return Some(reason);
         }
         for v in self.volumes.iter().filter(|v| v.is_live()) {

@@ -22,6 +22,7 @@ mod min;
 mod one;
 mod placed;
 mod same;
+mod shares;
 mod space;
 mod stores;
 mod tickets;

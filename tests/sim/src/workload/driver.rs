@@ -208,11 +208,12 @@ impl World {
         }
     }
 
-    /// Attaches a volume's guest on `host`, or on a random host, unless it is attached or Kubernetes does that.
+    /// Attaches a volume's guest on `host`, or on a random host, unless it is attached or opens the volume by ticket.
     pub fn guest_attach(&mut self, volume: usize, host: Option<HostIndex>, force: bool) {
         let v = &self.volumes[volume];
         let is_running = v.current_client().is_some() || v.reconnects;
-        if is_running || !v.is_live() || v.keep_detached || self.scenario.publications {
+        let needs_ticket = self.scenario.publications || self.scenario.shares;
+        if is_running || !v.is_live() || v.keep_detached || needs_ticket {
             return;
         }
         // A migration in progress ends together with its source attachment.
@@ -257,6 +258,7 @@ impl World {
     }
 
     pub fn export_opened(&mut self, host: HostIndex, run_id: u64, export: ExportId, info: &ExportInfo) {
+        self.check_no_intruder(export);
         if self.reader_opened((host, run_id, export)) {
             return;
         }
@@ -265,7 +267,7 @@ impl World {
         self.check_owning_shard(v, host);
         self.export_sized((host, run_id, export), info.geometry);
         if self.device_opened(host, export, info.point) {
-            return;
+            return self.server_opened(export);
         }
         if self.replace_point((host, run_id, export), info.point).is_some() {
             // A client that resumes is the same guest to the checker.

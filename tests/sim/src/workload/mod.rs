@@ -3,7 +3,7 @@
 //! `guest` generates requests within the region that `layout` defines, and `driver` submits them and keeps the
 //! guests attached. `migration` moves guests between nodes. `operator`, `offline`, `rewind`, `follow` and `pools` issue admin requests,
 //! `lineage` follows the resulting clones and rollbacks, and `readers` reads snapshots. `publications` and `freeze` play
-//! Kubernetes and its hosts.
+//! Kubernetes and its hosts, and `shares` plays the share daemons.
 
 pub mod ageing;
 pub mod cipher;
@@ -24,3 +24,4 @@ mod pools;
 pub mod publications;
 pub mod readers;
 mod rewind;
+pub mod shares;

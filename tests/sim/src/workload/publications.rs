@@ -19,7 +19,7 @@ use proto::{ExportId, Span, Time};
 use schema::{rpc, v1};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Role {
+pub(super) enum Role {
     Guest,
     /// The target of a live migration. It only reads.
     Target,
@@ -35,7 +35,7 @@ enum Role {
 #[derive(Clone, Copy, Debug)]
 pub struct Device {
     volume: usize,
-    role: Role,
+    pub(super) role: Role,
     /// The first device of the same Kubernetes host.
     host: usize,
     /// The node of a local device.
@@ -43,9 +43,9 @@ pub struct Device {
     /// Counts the device's tickets.
     attempt: u64,
     /// The latest export that was opened with the current ticket.
-    export: Option<ExportId>,
+    pub(super) export: Option<ExportId>,
     /// Set once the device has been open, and may have cached data.
-    point: Option<ResumePoint>,
+    pub(super) point: Option<ResumePoint>,
     /// The checker's newest client while the device still had its claim.
     number: u32,
     /// When Kubernetes begins to take the volume from the host.
@@ -57,9 +57,17 @@ pub struct Device {
 /// The position of the mapping ID in a ticket. Later tickets of a volume are therefore higher.
 const MAPPING_SHIFT: u32 = 32;
 
+/// Returns the device that has a ticket.
+pub fn device_of(ticket: u64) -> usize {
+    (ticket >> MAPPING_SHIFT) as usize
+}
+
 impl World {
     fn host_name(&self, device: usize) -> String {
-        format!("k{}", self.devices[device].host)
+        match self.shares.servers.get(device) {
+            Some(server) => server.order.published_to.clone(),
+            None => format!("k{}", self.devices[device].host),
+        }
     }
 
     fn is_latest_of_its_host(&self, device: usize) -> bool {
@@ -90,11 +98,15 @@ impl World {
         }
     }
 
-    /// Lets Kubernetes and all its hosts act once.
-    pub fn publication_step(&mut self) {
+    pub(super) fn deliver_late_requests(&mut self) {
         for (_, request) in Vec::from_iter(self.late_requests.extract_if(.., |(due, _)| *due <= self.now)) {
             self.submit_admin(request);
         }
+    }
+
+    /// Lets Kubernetes and all its hosts act once.
+    pub fn publication_step(&mut self) {
+        self.deliver_late_requests();
         for device in 0..self.devices.len() {
             self.update_role(device);
             self.update_publication(device);
@@ -119,7 +131,7 @@ impl World {
     }
 
     fn is_migratable(&self, volume: usize) -> bool {
-        (self.scenario.seed ^ volume as u64).is_multiple_of(2)
+        !self.scenario.shares && (self.scenario.seed ^ volume as u64).is_multiple_of(2)
     }
 
     /// Returns whether metad would accept the ticket.
@@ -135,18 +147,23 @@ impl World {
         self.devices.iter().position(|device| (device.volume, device.role) == (volume, role))
     }
 
-    fn client_of(&mut self, device: usize) -> Option<&mut Client> {
+    pub(super) fn client_of(&mut self, device: usize) -> Option<&mut Client> {
         let Device { volume, export, .. } = self.devices[device];
         self.volumes[volume].clients.iter_mut().find(|client| client.alive() && Some(client.export) == export)
     }
 
     fn add_device(&mut self, volume: usize, role: Role) {
         let host = self.former_host(volume).filter(|_| self.rng.permille(700)).unwrap_or(self.devices.len());
+        let local = self.rng.permille(500).then(|| self.rng.index(self.hosts.len()));
+        self.push_device(volume, role, host, local);
+    }
+
+    pub(super) fn push_device(&mut self, volume: usize, role: Role, host: usize, local: Option<HostIndex>) {
         self.devices.push(Device {
             host,
             volume,
             role,
-            local: self.rng.permille(500).then(|| self.rng.index(self.hosts.len())),
+            local,
             attempt: 1,
             export: None,
             point: None,
@@ -165,7 +182,7 @@ impl World {
         }
     }
 
-    fn abandon_device(&mut self, device: usize, writes: bool) {
+    pub(super) fn abandon_device(&mut self, device: usize, writes: bool) {
         let until = self.now + Span::millis(self.rng.pick(&[1, 500, 4000, 11_000]));
         self.devices[device].unpublish_at = self.now + Span::millis(self.rng.pick(&[0, 0, 300, 2000]));
         // The guest may have to wait 30 seconds for a fence, which is most of a run.
@@ -173,7 +190,7 @@ impl World {
         self.set_role(device, Role::Abandoned { writes, until });
     }
 
-    fn remove_device(&mut self, device: usize) {
+    pub(super) fn remove_device(&mut self, device: usize) {
         let Device { volume, unpublish_at, .. } = self.devices[device];
         self.devices[device].unpublish_at = unpublish_at.min(self.now);
         self.set_role(device, Role::Removed);
@@ -201,15 +218,22 @@ impl World {
         }
     }
 
-    /// Reacts to a lost claim, and to the faults that displace a guest.
-    fn update_role(&mut self, device: usize) {
-        let Device { volume, role, local, point, .. } = self.devices[device];
+    /// Returns whether the device has its claim. If so, it is the checker's newest client.
+    pub(super) fn observe_claim(&mut self, device: usize) -> bool {
+        let volume = self.devices[device].volume;
         let has_claim = self
             .publication_of(volume)
             .is_some_and(|own| own.claims().any(|claim| claim.mapping == device as u64));
         if has_claim {
             self.devices[device].number = self.volumes[volume].newest_client();
         }
+        has_claim
+    }
+
+    /// Reacts to a lost claim, and to the faults that displace a guest.
+    fn update_role(&mut self, device: usize) {
+        let Device { volume, role, local, point, .. } = self.devices[device];
+        let has_claim = self.observe_claim(device);
         let is_displaced = self.client_of(device).map(|client| client.displaced);
         let has_faults = self.phase == Phase::Faults && !self.in_surge();
         match role {
@@ -284,7 +308,7 @@ impl World {
     }
 
     /// Takes the next step toward an open export: claiming a ticket, or presenting it to a node.
-    fn connect_device(&mut self, device: usize) {
+    pub(super) fn connect_device(&mut self, device: usize) {
         let Device { volume, role, local, point, export, .. } = self.devices[device];
         if role == Role::Removed || point == Some(ResumePoint::Fenced) || self.client_of(device).is_some() {
             return;
@@ -341,7 +365,7 @@ impl World {
 
     /// Handles metad's response to a claim. Repeating the request would not bring back a ticket that has ended since.
     pub fn claim_answered(&mut self, ticket: u64) {
-        let device = (ticket >> MAPPING_SHIFT) as usize;
+        let device = device_of(ticket);
         let Device { volume, export, .. } = self.devices[device];
         if export.is_none() && ticket == self.ticket_of(device) && !self.is_current_ticket(volume, ticket) {
             self.renew_ticket(device);

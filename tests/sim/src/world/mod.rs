@@ -30,6 +30,7 @@ use crate::workload::guest::Volume;
 use crate::workload::operator::Snapshots;
 use crate::workload::publications::Device;
 use crate::workload::readers::Readers;
+use crate::workload::shares::{ShareEvent, Shares};
 use crate::world::describe::Headline;
 use crate::world::queue::Queue;
 use crate::world::trace::Trace;
@@ -113,6 +114,7 @@ pub enum Scheduled {
     },
     /// Kubernetes and its hosts act.
     Publications,
+    Shares(ShareEvent),
     /// The script of a directed scenario continues, unless it has already left this position.
     Script {
         position: usize,
@@ -202,10 +204,11 @@ pub struct World {
     pub snapshots: Snapshots,
     pub ageing: Ageing,
     pub readers: Readers,
-    /// Every block device that a Kubernetes host has had in this run.
+    /// Every block device that a Kubernetes host or a share daemon has had in this run.
     pub devices: Vec<Device>,
     /// Requests of Kubernetes that a hung metad holds, each with the time at which it forwards them.
     pub late_requests: Vec<(Time, cluster::Request)>,
+    pub shares: Shares,
     pub counts: Counts,
     pub trace: Trace,
     pub phase: Phase,
@@ -269,6 +272,7 @@ impl World {
             readers: Readers::default(),
             devices: vec![],
             late_requests: vec![],
+            shares: Shares::default(),
             counts: Counts::default(),
             trace: Trace::new(print),
             phase: Phase::Setup,
@@ -381,6 +385,7 @@ impl World {
             Scheduled::OfflineOp { volume } => self.offline_op_step(volume),
             Scheduled::Migration { volume } => self.migration_step(volume),
             Scheduled::Publications => self.publication_step(),
+            Scheduled::Shares(event) => self.handle_share_event(event),
             Scheduled::Script { position } => self.continue_script(position),
             Scheduled::Fault => self.inject_fault(),
             Scheduled::FollowUpFault { host } => self.follow_up_fault(host),

@@ -167,6 +167,9 @@ impl World {
             if self.scenario.publications {
                 self.schedule(Span(1), Scheduled::Publications);
             }
+            if self.scenario.shares {
+                self.start_shares();
+            }
             self.start_script(after_surge(Span(0)));
             if self.scenario.operator.snapshots > 0 {
                 self.schedule(after_surge(Span::millis(20)), Scheduled::Operator);

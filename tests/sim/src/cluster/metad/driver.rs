@@ -282,6 +282,9 @@ impl World {
     /// Counts the operator's commands that took effect, and checks a finished move.
     fn note_outcome(&mut self, op: &Op, outcome: &cluster::Outcome) {
         let has_effect = outcome.response == Response::Internal(true);
+        if has_effect {
+            self.share_command_applied(op);
+        }
         if op.is::<stored::TrashEvict>() && has_effect {
             self.counts.operator(Operator::Evicted);
         }
@@ -591,7 +594,7 @@ impl World {
         self.admin(Request::new(rpc::DrainDrive, request));
     }
 
-    /// Submits a request of a Kubernetes host, if there is a leader. Repetitions of a claim have the same request ID.
+    /// Submits a request of a host, if there is a leader. Repetitions of a claim have the same request ID.
     pub fn call_from_host(&mut self, call: HostCall, request: Request) {
         if !self.metad.leader {
             return;
@@ -626,6 +629,10 @@ impl World {
             (Some(HostCall::AwaitFreeze { volume }), Some(Ok(answer))) => {
                 let order = answer.message(rpc::AwaitFreeze).expect("the leader sends an order");
                 self.volumes[volume].freezer.order = order.round;
+            }
+            (Some(HostCall::ReportShares { host, call }), Some(Ok(answer))) => {
+                let response = answer.message(rpc::ReportShares).expect("the leader sends the orders");
+                self.report_answered(host, call, response.orders);
             }
             _ => {}
         }

@@ -79,11 +79,12 @@ struct Requester {
     token: u64,
 }
 
-/// The purpose of a request from a Kubernetes host.
+/// The purpose of a request from a Kubernetes host or a share daemon.
 #[derive(Clone, Copy, Debug)]
 pub enum HostCall {
     Claim { ticket: u64 },
     AwaitFreeze { volume: usize },
+    ReportShares { host: HostIndex, call: u64 },
 }
 
 /// The state of one node's watch stream.
@@ -113,7 +114,7 @@ pub struct Metad {
     tokens: BTreeMap<Token, Requester>,
     /// Pending forced migrations, each with the volume and the host on which its guest waits to start.
     forced_starts: BTreeMap<Token, (usize, HostIndex)>,
-    /// Pending requests of Kubernetes hosts that need their response.
+    /// Pending requests of Kubernetes hosts and share daemons that need their response.
     host_calls: BTreeMap<Token, HostCall>,
     next_token: u64,
     /// Requests for which a node still awaits a response, as (host, run ID, token).
@@ -280,6 +281,21 @@ impl Metad {
     /// Describes a retention list that a drive has not acknowledged yet, if there is one.
     pub fn unacknowledged_list(&self) -> Option<String> {
         self.state.pending_retention_lists().next().map(|o| format!("{o:?}"))
+    }
+
+    /// Returns whether a call from the host would get a response.
+    pub fn is_reached_by(&self, host: HostIndex) -> bool {
+        self.leader
+            && !self.faults.drop_requests.contains(&host)
+            && !self.faults.drop_responses.contains(&host)
+    }
+    /// Draws the travel time of a request from the host, unless a partition drops it.
+    pub fn request_delay(&mut self, host: HostIndex) -> Option<Span> {
+        (!self.faults.drop_requests.contains(&host)).then(|| self.delay())
+    }
+    /// Draws the travel time of a response to the host, unless a partition drops it.
+    pub fn response_delay(&mut self, host: HostIndex) -> Option<Span> {
+        (!self.faults.drop_responses.contains(&host)).then(|| self.delay())
     }
 
     fn new_token(&mut self) -> Token {
