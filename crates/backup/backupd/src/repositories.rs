@@ -55,8 +55,21 @@ pub(crate) async fn access(daemon: &Daemon, name: &str) -> Result<(RepositoryCon
         let error = Error::new(ErrorCode::UNKNOWN_REPOSITORY, format!("repository {name} does not exist"));
         return Err(error.fix("blockctl repository list"));
     };
-    let (location, key) = repository::cluster::access(&config.value, &secret.value)?;
+    let (location, key) = locate(daemon, &config.value, &secret.value).await?;
     Ok((config.value, location, key))
+}
+
+/// Returns the location and the key for these settings. The location refuses changes if it is on a share of this cluster.
+pub(crate) async fn locate(
+    daemon: &Daemon,
+    config: &RepositoryConfig,
+    secret: &RepositorySecret,
+) -> Result<(Location, Key)> {
+    let (mut location, key) = repository::cluster::access(config, secret)?;
+    let shares = daemon.control.call(v1::ListSharesRequest {}, Rpc::list_shares).await?.shares;
+    let addresses = shares.into_iter().filter_map(|share| share.floating?.address.parse().ok());
+    location.floating_addresses = addresses.collect();
+    Ok((location, key))
 }
 
 /// Opens whichever repository is at `location`. It returns even if the file system hangs.

@@ -45,6 +45,7 @@ pub fn access(config: &RepositoryConfig, secret: &RepositorySecret) -> Result<(L
         lock_ms: config.lock_ms.filter(|_| !config.is_read_only()),
         awaits_take_over: config.recovered_from.is_some(),
         as_of_ms: config.as_of_ms,
+        floating_addresses: Vec::new(),
     };
     Ok((location, Key::new(&secret.key)?))
 }

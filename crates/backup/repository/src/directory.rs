@@ -8,6 +8,7 @@
 
 use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
+use std::net::IpAddr;
 use std::ops::Range;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -17,6 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use rustix::fs::OFlags;
 
+use crate::error::OWN_SHARE;
 use crate::nas::Mount;
 use crate::storage::Entry;
 use crate::workers::{Pulse, Workers};
@@ -45,12 +47,27 @@ pub(crate) struct Directory {
     workers: Arc<Workers>,
     /// The share that `root` leads to, if blockd has mounted it. Each call holds a copy, also while it hangs.
     mount: Option<Arc<Mount>>,
+    /// The floating addresses of the cluster's own shares.
+    floating_addresses: Arc<[IpAddr]>,
 }
 
 impl Directory {
     pub fn new(url: &str, root: PathBuf) -> Self {
         let workers = Arc::new(Workers::new(url, &root.to_string_lossy()));
-        Self { url: url.into(), root, file_system: FileSystem::Other, sentinels: None, workers, mount: None }
+        Self {
+            url: url.into(),
+            root,
+            file_system: FileSystem::Other,
+            sentinels: None,
+            workers,
+            mount: None,
+            floating_addresses: Arc::new([]),
+        }
+    }
+
+    /// Refuses changes whenever the directory is on an NFS mount of one of these addresses.
+    pub fn avoiding(self, floating_addresses: &[IpAddr]) -> Self {
+        Self { floating_addresses: floating_addresses.into(), ..self }
     }
 
     pub fn on_mount(url: &str, mount: Arc<Mount>) -> Self {
@@ -189,10 +206,14 @@ impl Directory {
         if is_present { Ok(()) } else { Err(self.missing()) }
     }
 
-    /// Refuses a missing or caching mount. Each change asks again, because a handle can outlive a mount.
+    /// Refuses a missing or caching mount, and a share of the cluster. Each change asks again, because a handle can outlive
+    /// a mount.
     fn check_changeable(&self) -> Result<()> {
         self.check_mounted()?;
-        let reason = match mount::objection(&self.root) {
+        if self.mount.as_ref().is_some_and(|mount| mount.is_own_share) {
+            return Err(self.failed("change", "the files", &OWN_SHARE));
+        }
+        let reason = match mount::objection(&self.root, &self.floating_addresses) {
             Ok(None) => return Ok(()),
             Ok(Some(reason)) => reason,
             Err(error) => format!("its mount cannot be examined: {error}"),

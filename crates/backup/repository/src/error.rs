@@ -126,6 +126,8 @@ impl Error {
 pub(crate) const CACHING_MOUNT: &str = "its mount lacks the options";
 /// How the reason of an [`Obstacle::Fuse`] begins.
 pub(crate) const FUSE_MOUNT: &str = "its mount uses FUSE";
+/// The reason of an [`Obstacle::OwnShare`].
+pub(crate) const OWN_SHARE: &str = "it is on a share of this cluster";
 
 /// The cause of an [`Error::Storage`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -133,6 +135,7 @@ pub(crate) enum Obstacle {
     Full,
     Caching,
     Fuse,
+    OwnShare,
     Certificate,
     Clock,
     Denied,
@@ -159,6 +162,8 @@ impl Obstacle {
             Self::Caching
         } else if has(&[FUSE_MOUNT]) {
             Self::Fuse
+        } else if has(&[OWN_SHARE]) {
+            Self::OwnShare
         } else if has(&["invalid peer certificate"]) {
             Self::Certificate
         } else if has(&["RequestTimeTooSkewed", "Date is too old"]) {
@@ -187,7 +192,7 @@ impl Obstacle {
         }
     }
 
-    fn advice(self) -> &'static str {
+    pub fn advice(self) -> &'static str {
         match self {
             Self::Full => "The storage is full, so enlarge it, or delete backups and prune",
             Self::Certificate => {
@@ -201,6 +206,9 @@ impl Obstacle {
             Self::Fuse => {
                 "If the mount caches listings, a prune can destroy another host's backups. Use S3, NFS or SMB, \
                  or accept that risk by creating the file on every host"
+            }
+            Self::OwnShare => {
+                "Choose storage outside the cluster, or the backups would be lost together with it"
             }
             Self::Clock => "Correct the clock of this host or of the server",
             Self::Denied => "Check the credentials and permissions, and that the storage is not read-only",
@@ -256,6 +264,7 @@ mod tests {
             (os(116), true, "reachable"),
             (format!("{CACHING_MOUNT} noac"), false, "unmount"),
             (FUSE_MOUNT.into(), false, "accept that risk"),
+            (OWN_SHARE.into(), false, "outside the cluster"),
             (untrusted, false, "--ca-file"),
             ("non-2xx status code: 503 Service Unavailable".into(), true, "reachable"),
             ("non-2xx status code: 400 Bad Request: RequestTimeout".into(), true, "reachable"),

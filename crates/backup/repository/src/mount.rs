@@ -1,31 +1,62 @@
-//! Recognizes the network mounts that hide the changes of other hosts.
+//! Recognizes the network mounts that hide the changes of other hosts, and the mounts of the cluster's own shares.
 //!
 //! A backup and a prune each announce themselves, and then list the other's announcements. With a cached listing, the
 //! prune could delete data that the backup reuses. Reading needs no such care, because all data is authenticated.
 
 use std::fs::{self, File};
 use std::io;
+use std::net::IpAddr;
 use std::os::fd::AsRawFd;
 use std::path::Path;
 
-use crate::error::{CACHING_MOUNT, FUSE_MOUNT};
+use crate::error::{CACHING_MOUNT, FUSE_MOUNT, OWN_SHARE};
 
 /// With this file, the administrator accepts the risk of the host's FUSE mounts.
 const FUSE_CONSENT: &str = "/etc/blockd/allow-fuse-repositories";
 
 /// Returns the reason why writing to the directory's mount is unsafe, if it is.
-pub(crate) fn objection(directory: &Path) -> io::Result<Option<String>> {
+pub(crate) fn objection(directory: &Path, floating_addresses: &[IpAddr]) -> io::Result<Option<String>> {
+    let Some(line) = mount_of(directory)? else { return Ok(None) };
+    if is_own_share(&line, floating_addresses) {
+        return Ok(Some(OWN_SHARE.into()));
+    }
+    if is_writable_fuse(&line) && !Path::new(FUSE_CONSENT).exists() {
+        return Ok(Some(format!("{FUSE_MOUNT}, and {FUSE_CONSENT} does not exist")));
+    }
+    Ok(missing_in(&line).map(|options| format!("{CACHING_MOUNT} {options}")))
+}
+
+/// Returns whether the directory is on a share of the cluster, or would be if it were created.
+pub(crate) fn is_on_own_share(directory: &Path, floating_addresses: &[IpAddr]) -> bool {
+    let line = directory.ancestors().find_map(|path| mount_of(path).ok()).flatten();
+    line.is_some_and(|line| is_own_share(&line, floating_addresses))
+}
+
+/// Returns whether an NFS server at `address` is a share of the cluster. The relays of shares listen in 127.64.0.0/10.
+pub(crate) fn is_own_server(address: IpAddr, floating_addresses: &[IpAddr]) -> bool {
+    let address = address.to_canonical();
+    let is_relay = matches!(address, IpAddr::V4(address) if matches!(address.octets(), [127, 64..=127, ..]));
+    is_relay || floating_addresses.contains(&address)
+}
+
+/// Returns the line of `/proc/self/mountinfo` that describes the directory's mount.
+fn mount_of(directory: &Path) -> io::Result<Option<String>> {
     // Unlike a comparison of paths, an open file accounts for symbolic links, automounts and stacked mounts.
     let file = File::open(directory)?;
     let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd()))?;
     let id = info.lines().find_map(|line| line.strip_prefix("mnt_id:")).map(str::trim);
     let table = fs::read("/proc/self/mountinfo")?;
-    let table = String::from_utf8_lossy(&table);
-    let Some(line) = table.lines().find(|line| line.split(' ').next() == id) else { return Ok(None) };
-    if is_writable_fuse(line) && !Path::new(FUSE_CONSENT).exists() {
-        return Ok(Some(format!("{FUSE_MOUNT}, and {FUSE_CONSENT} does not exist")));
-    }
-    Ok(missing_in(line).map(|options| format!("{CACHING_MOUNT} {options}")))
+    Ok(String::from_utf8_lossy(&table).lines().find(|line| line.split(' ').next() == id).map(String::from))
+}
+
+/// The source of an NFS mount may be any name. Its option `addr` is the address that the kernel connects to.
+fn is_own_share(line: &str, floating_addresses: &[IpAddr]) -> bool {
+    let Some((_, file_system)) = line.split_once(" - ") else { return false };
+    let mut fields = file_system.splitn(3, ' ');
+    let is_nfs = matches!(fields.next(), Some("nfs" | "nfs4"));
+    let mut options = fields.nth(1).unwrap_or_default().split(',');
+    let server = options.find_map(|option| option.strip_prefix("addr=")?.parse().ok());
+    is_nfs && server.is_some_and(|server| is_own_server(server, floating_addresses))
 }
 
 /// The options of a FUSE mount do not show whether its server caches. The type `fuseblk` is a local disk.
@@ -63,6 +94,28 @@ mod tests {
         assert!(["fuse", "fuse.sshfs", "virtiofs"].into_iter().all(|kind| needs_consent("rw", kind)));
         assert!(!needs_consent("ro", "fuse.sshfs"));
         assert!(!needs_consent("rw", "fuseblk"));
+    }
+
+    #[test]
+    fn a_share_of_the_cluster_is_recognized_by_its_relay_or_its_floating_address() {
+        let floating = [IpAddr::from([10, 0, 0, 50])];
+        for (file_system, expected) in [
+            (
+                "nfs4 127.64.0.7:/ rw,vers=4.1,port=7431,clientaddr=127.0.0.1,local_lock=none,addr=127.64.0.7",
+                true,
+            ),
+            ("nfs4 127.127.255.1:/ rw,noac,lookupcache=none,addr=127.127.255.1", true),
+            ("nfs4 files.lan:/ rw,clientaddr=10.0.0.1,addr=10.0.0.50", true),
+            ("nfs files.lan:/ rw,addr=::ffff:10.0.0.50", true),
+            ("nfs4 localhost:/ rw,addr=127.0.0.1", false),
+            ("nfs4 127.128.0.1:/ rw,addr=127.128.0.1", false),
+            // The server of a share may use the floating address as its own in other connections.
+            ("nfs4 nas:/b rw,clientaddr=10.0.0.50,addr=10.0.0.5", false),
+            ("cifs //nas/b rw,addr=10.0.0.50", false),
+        ] {
+            let line = format!("36 25 0:52 / /mnt/b rw,relatime shared:7 - {file_system}");
+            assert_eq!(is_own_share(&line, &floating), expected, "{line}");
+        }
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //! unmount it, and no local directory can take its place. The kernel removes it when the descriptor is closed.
 
 use std::io::{self, Read};
+use std::net::{IpAddr, ToSocketAddrs};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
@@ -15,6 +16,7 @@ use schema::backups::share::{Protocol, Share};
 
 use crate::directory::Directory;
 use crate::format::config;
+use crate::mount::is_own_server;
 use crate::threads::lock;
 use crate::workers::Workers;
 use crate::{Error, Location, Result};
@@ -47,6 +49,8 @@ static MOUNTS: Mutex<Vec<(Location, Weak<Mount>)>> = Mutex::new(Vec::new());
 pub(crate) struct Mount {
     /// The path of the repository, which is valid for as long as this value exists.
     pub root: PathBuf,
+    /// Whether its server was one of the cluster's own when it was mounted.
+    pub is_own_share: bool,
     descriptor: Option<OwnedFd>,
 }
 
@@ -92,6 +96,16 @@ async fn working_mount(location: &Location) -> Option<Arc<Mount>> {
     None
 }
 
+/// Returns whether any address of the share's server belongs to a share of the cluster. It may wait for DNS.
+pub(crate) fn is_own_share(share: &Share, floating_addresses: &[IpAddr]) -> bool {
+    let Some((server, _)) = share.source.split_once(":/").filter(|_| share.protocol == Protocol::Nfs) else {
+        return false;
+    };
+    // A name without an address cannot be mounted either.
+    let mut addresses = (server.trim_matches(['[', ']']), 0).to_socket_addrs().into_iter().flatten();
+    addresses.any(|address| is_own_server(address.ip(), floating_addresses))
+}
+
 fn mount_share(location: &Location, share: &Share) -> Result<Mount> {
     let failed = |reason: String, advice: &'static str| Error::Mount {
         location: location.url.clone(),
@@ -108,7 +122,8 @@ fn mount_share(location: &Location, share: &Share) -> Result<Mount> {
     })?;
     if let Some(descriptor) = descriptor {
         let root = format!("/proc/self/fd/{}/{FOLDER}", descriptor.as_raw_fd());
-        return Ok(Mount { root: root.into(), descriptor: Some(descriptor) });
+        let is_own_share = is_own_share(share, &location.floating_addresses);
+        return Ok(Mount { root: root.into(), is_own_share, descriptor: Some(descriptor) });
     }
     let reason = match output.status.code() {
         Some(KILLED) => "the server does not respond".to_owned(),

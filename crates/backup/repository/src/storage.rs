@@ -3,6 +3,7 @@
 //! A write or a deletion is durable when it returns.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -21,10 +22,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::bucket::{Bucket, Version};
 use crate::directory::Directory;
-use crate::error::Obstacle;
+use crate::error::{OWN_SHARE, Obstacle};
 use crate::loophole::{CONSENT, Loophole, refusal};
 use crate::threads::blocking;
-use crate::{Error, Result, nas};
+use crate::workers::{Pulse, Workers};
+use crate::{Error, Result, mount, nas};
 
 /// Long enough for the packs in flight to share an uplink of 1 Mbit/s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
@@ -60,12 +62,36 @@ pub struct Location {
     pub as_of_ms: Option<u64>,
     /// Refuses every change, because the site whose recovery kit has supplied this location may still be running.
     pub awaits_take_over: bool,
+    /// The floating addresses of the cluster's own shares. Every change is refused on a mount of one of them.
+    #[serde(skip)]
+    pub floating_addresses: Vec<IpAddr>,
 }
 
 impl Location {
     /// A location with no S3 settings.
     pub fn new(url: impl Into<String>) -> Self {
         Self { url: url.into(), ..Self::default() }
+    }
+
+    /// Refuses a location on a share of the cluster itself, without mounting it or creating anything.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Invalid`] for such a location, and [`Error::Unresponsive`] if its file system hangs. Other faults are
+    /// left to the attempt to open it.
+    pub async fn check_outside_cluster(&self) -> Result<()> {
+        let location = self.clone();
+        let examine = move |_: &Pulse| {
+            let floating = &location.floating_addresses;
+            Ok(match Share::parse(&location.url, "") {
+                Ok(Some(share)) => nas::is_own_share(&share, floating),
+                _ => location.directory().is_ok_and(|path| mount::is_on_own_share(&path, floating)),
+            })
+        };
+        if Workers::new(&self.url, &self.url).run(examine).await? {
+            return Err(self.invalid(format!("{OWN_SHARE}. {}", Obstacle::OwnShare.advice())));
+        }
+        Ok(())
     }
 
     fn invalid(&self, reason: impl std::fmt::Display) -> Error {
@@ -255,7 +281,9 @@ impl Storage {
             .map_err(|failure| Error::Invalid(format!("{}. {}", failure.message, failure.fix)))?;
         let directory = match share {
             Some(share) => Box::pin(nas::connect(&location, share)).await?,
-            None => Directory::new(&location.url, location.directory()?),
+            None => {
+                Directory::new(&location.url, location.directory()?).avoiding(&location.floating_addresses)
+            }
         };
         let directory = directory.open(create).await?;
         Ok(Self::on(Backend::Directory(Box::new(directory)), &location.url))

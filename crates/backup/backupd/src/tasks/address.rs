@@ -57,7 +57,8 @@ pub async fn change(job: &Job, name: &str, old: RepositoryConfig) -> Result<Outc
     let ProposedAccess { mut config, force, access_key_id, secret_access_key } = proposed;
     let mut secret = RepositorySecret { key, access_key_id, secret_access_key, proposed: None };
     proxmox_storages::resolve(daemon, &mut config, &mut secret).await?;
-    let (location, key) = repository::cluster::access(&config, &secret)?;
+    let (location, key) = repositories::locate(daemon, &config, &secret).await?;
+    location.check_outside_cluster().await?;
     let found = repositories::reach(location, key).await.map_err(|error| {
         error.cause(format!("host {} has tried the new settings, and the old ones remain", daemon.node))
     })?;

@@ -29,6 +29,7 @@ pub async fn connect(job: &Job, name: &str, create: bool) -> Result<Outcome> {
     if config.connected {
         return super::address::change(job, name, config).await;
     }
+    location.check_outside_cluster().await?;
     let created = create
         && match Repository::init(&location, &key).await {
             // An earlier attempt may have created it.
