@@ -15,6 +15,8 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 
+/// The port at which a share daemon accepts the relays of other hosts.
+const SHARE_PORT: u16 = 7430;
 const SET: &str = "blockd";
 const SET_IN_RULES: &str = "+dc/blockd";
 const CONFIG_FILE: &str = "/etc/pve/firewall/cluster.fw";
@@ -69,7 +71,7 @@ impl Firewall {
         let members = || cluster.metads.iter().chain(&cluster.nodes);
         let mut peers = BTreeSet::from_iter(members().map(|member| member.ip()).chain(others));
         peers.retain(|peer| !self.lists(*peer));
-        let tcp = members().map(|member| member.port()).chain([METAD_PORT, DATA_PORT]);
+        let tcp = members().map(|member| member.port()).chain([METAD_PORT, DATA_PORT, SHARE_PORT]);
         // Doctor tests the links with datagrams.
         let udp = cluster.nodes.iter().map(|node| node.port()).chain([DATA_PORT]);
         let ports = tcp.map(|port| ("tcp", port)).chain(udp.map(|port| ("udp", port)));
@@ -212,7 +214,7 @@ mod tests {
         let all = Firewall::default().missing(&cluster, []);
         assert_eq!(
             all.to_string(),
-            "rules for tcp/7400, tcp/7420, tcp/7500, udp/7420 and 10.5.0.1, fd00::9 in the IP set blockd"
+            "rules for tcp/7400, tcp/7420, tcp/7430, tcp/7500, udp/7420 and 10.5.0.1, fd00::9 in the IP set blockd"
         );
 
         let set = Some(vec![json!({"cidr": "10.5.0.0/24"}), json!({"cidr": "fd00:0::9"})]);
