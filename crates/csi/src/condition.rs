@@ -1,7 +1,7 @@
 //! The condition of a volume, which Kubernetes calls its health.
 
 use crate::v1::VolumeCondition;
-use api::v1::VolumeState;
+use api::v1::{Share, VolumeState};
 
 /// Describes the problem of a volume that has this state in the cluster, if it has one.
 pub fn of_cluster(volume: &str, state: VolumeState) -> Option<String> {
@@ -12,6 +12,16 @@ pub fn of_cluster(volume: &str, state: VolumeState) -> Option<String> {
         _ => return None,
     };
     Some(format!("volume {volume} is {problem}; `blockctl volume show {volume}` gives the reason"))
+}
+
+/// Describes the problem of a share, if it has one.
+pub fn of_share(share: &Share) -> Option<String> {
+    let Share { name, problem, .. } = share;
+    if share.stopped {
+        return Some(format!("share {name} is stopped; run `blockctl share start {name}`"));
+    }
+    (!problem.is_empty())
+        .then(|| format!("share {name} has a problem: {problem}; see `blockctl share show {name}`"))
 }
 
 /// Returns a condition that is abnormal if there are any problems.

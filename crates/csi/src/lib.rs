@@ -1,7 +1,8 @@
 //! The Container Storage Interface (CSI) driver, which provides blockd volumes to Kubernetes.
 //!
 //! One program has two roles. The *controller* turns calls into requests to metad. The *node plugin* runs on every host,
-//! asks the host's mapping service for block devices, and formats and mounts them. No data passes through either.
+//! asks the host's mapping service for block devices, and formats and mounts them. For a ReadWriteMany claim with a file
+//! system, the controller creates a *share*, and the node plugin mounts it over NFS. No data passes through either.
 //!
 //! The driver keeps no state. Each call compares its request with what metad, the mapping service and the mount table
 //! report, and does what is missing. It can therefore be repeated after the driver was killed at any point. See

@@ -26,6 +26,10 @@ pub const CREATED_EMPTY_KEY: &str = "createdEmpty";
 /// The entry of the publish context that says that no client had opened the volume before this publication. The
 /// publication keeps other clients out, so only this host can have written to it.
 pub const UNTOUCHED_KEY: &str = "untouched";
+/// The entry of the publish context that marks a share. Its value is [`SHARE_WRITABLE`] or [`SHARE_READ_ONLY`].
+pub const SHARE_KEY: &str = "share";
+pub const SHARE_WRITABLE: &str = "rw";
+pub const SHARE_READ_ONLY: &str = "ro";
 
 const TOPOLOGY_KEY: &str = "topology.blockd.io/node";
 /// The topology of hosts that are not storage nodes.

@@ -184,6 +184,33 @@ impl Cluster {
         self.0.call(request, Rpc::unpublish_volume).await.map(drop).map_err(status)
     }
 
+    pub async fn shares(&self) -> Result<meta::Shares> {
+        self.0.call(meta::ListSharesRequest {}, Rpc::list_shares).await.map_err(status)
+    }
+
+    pub async fn share(&self, name: &str) -> Result<meta::Share> {
+        self.0.call(meta::ShowShareRequest { name: name.into() }, Rpc::show_share).await.map_err(status)
+    }
+
+    pub async fn create_share(&self, name: &str) -> Result<()> {
+        let request =
+            meta::CreateShareRequest { name: name.into(), request_id: request_id(), ..Default::default() };
+        self.0.call(request, Rpc::create_share).await.map(drop).map_err(status)
+    }
+
+    pub async fn attach_share(&self, name: &str, host: &str) -> Result<()> {
+        let request =
+            meta::AttachShareRequest { name: name.into(), host: host.into(), request_id: request_id() };
+        self.0.call(request, Rpc::attach_share).await.map(drop).map_err(status)
+    }
+
+    /// Detaches a share from a host, or from all hosts if `host` is empty.
+    pub async fn detach_share(&self, name: &str, host: &str) -> Result<()> {
+        let request =
+            meta::DetachShareRequest { name: name.into(), host: host.into(), request_id: request_id() };
+        self.0.call(request, Rpc::detach_share).await.map(drop).map_err(status)
+    }
+
     /// Lists the snapshots of a volume, or of all volumes if `volume` is empty.
     pub async fn snapshots(&self, volume: &str) -> Result<Vec<meta::Snapshot>> {
         let request = meta::ListSnapshotsRequest { volume: volume.into(), include_cold: true };

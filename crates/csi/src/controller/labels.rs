@@ -13,10 +13,9 @@ use tonic::Status;
 /// The claims of a namespace that share a value of this label are one guest.
 const GUEST_LABEL: &str = "blockd.io/guest";
 const READ_WRITE_MANY: &str = "ReadWriteMany";
-const NOT_SHARED: &str =
-    "ReadWriteMany is not a shared disk: a second pod that writes takes the volume from the first";
+const NOT_SHARED: &str = "ReadWriteMany with volumeMode Block is not a shared disk: a second pod that writes takes the volume from the first";
 
-/// Returns the labels of a new volume. ReadWriteMany is refused unless the StorageClass allows `live_migration`.
+/// Returns the labels of a new volume. A raw device can be ReadWriteMany only with `live_migration`.
 pub fn of_volume(
     request: &v1::CreateVolumeRequest,
     live_migration: bool,
@@ -80,6 +79,7 @@ fn of_claim(request: &v1::CreateVolumeRequest) -> Result<BTreeMap<String, String
     };
     let access = match capability.and_then(|capability| capability.access_mode).map(|access| access.mode()) {
         Some(Mode::MultiNodeReaderOnly) => "ReadOnlyMany",
+        Some(Mode::MultiNodeMultiWriter) => READ_WRITE_MANY,
         Some(Mode::SingleNodeSingleWriter) => "ReadWriteOncePod",
         _ => "ReadWriteOnce",
     };

@@ -10,6 +10,7 @@ mod metadata;
 mod page;
 mod parameters;
 mod publications;
+mod shares;
 mod snapshots;
 mod volumes;
 

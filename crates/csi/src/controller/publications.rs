@@ -5,7 +5,7 @@
 //! the publication's round, so that a later publication cannot take a leftover snapshot for its own.
 
 use super::cluster::{Cluster, found};
-use super::{cold, labels};
+use super::{cold, labels, shares};
 use crate::access::Access;
 use crate::{Result, names, required, v1};
 use api::v1 as meta;
@@ -23,6 +23,10 @@ pub async fn publish(
         Status::not_found(format!("{node_id} is not the id of a node that runs blockd-csi"))
     })?;
     let volume = cold::local_volume(&cluster, name).await?;
+    access.check(name, volume.share.is_some())?;
+    if let Some(share) = &volume.share {
+        return shares::publish(&cluster, share, host, read_only).await;
+    }
     if access.migratable {
         labels::check_migratable(&volume)?;
     }
@@ -56,6 +60,9 @@ pub async fn unpublish(
 ) -> Result<v1::ControllerUnpublishVolumeResponse> {
     let name = required("volume_id", &request.volume_id)?;
     let Some(mut volume) = found(cluster.volume(name).await)? else { return Ok(Default::default()) };
+    if let Some(share) = &volume.share {
+        return shares::unpublish(&cluster, share, &request.node_id).await.map(|()| Default::default());
+    }
     let publication = volume.publication.clone().unwrap_or_default();
     for host in &publication.hosts {
         if request.node_id.is_empty() || names::host(&request.node_id) == Some(host) {

@@ -2,13 +2,14 @@
 
 use super::cluster::{Cluster, found, retry_on};
 use super::parameters::{Parameters, Properties, SizeRange, parse_mutable};
-use super::{cold, labels, page, publications, snapshots};
-use crate::access::Access;
+use super::{cold, labels, page, publications, shares, snapshots};
+use crate::access::{Access, NFS};
 use crate::failover::Kubernetes;
 use crate::v1::volume_content_source::Type as Source;
 use crate::{Result, condition, missing, names, required, signed, v1};
 use api::v1 as meta;
 use client::control::request_id;
+use schema::claim;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tonic::{Code, Status};
@@ -17,8 +18,7 @@ use tonic::{Code, Status};
 struct NewVolume {
     name: String,
     range: SizeRange,
-    /// The size that the file system needs.
-    minimum_size: u64,
+    accesses: Vec<Access>,
     parameters: Parameters,
     mutable: Properties,
     labels: BTreeMap<String, String>,
@@ -43,7 +43,7 @@ pub async fn create(
     let mut new = NewVolume {
         mutable: parse_mutable(&name, &request.mutable_parameters)?,
         name,
-        minimum_size: minimum_size(&request.volume_capabilities)?,
+        accesses: parse_capabilities(&request.volume_capabilities)?,
         range: SizeRange::parse(request.capacity_range)?,
         labels: labels::of_volume(&request, parameters.live_migration)?,
         parameters,
@@ -71,15 +71,18 @@ pub async fn create(
         }
     }
     let volume = cluster.ready_volume(&new.name).await?;
+    let is_share = new.is_share(&volume);
+    if is_share {
+        shares::complete(&cluster, &volume).await?;
+    }
+    let created_empty = (new.source.is_none() && new.is_mounted() && !is_share)
+        .then(|| (names::CREATED_EMPTY_KEY.into(), "true".into()));
     let confines_pods = |node: &&meta::StorageNode| {
         new.parameters.locality_required && volume.shares.iter().any(|share| share.node == node.id)
     };
     let accessible_topology =
         nodes.iter().filter(confines_pods).map(|node| names::topology(Some(&node.name))).collect();
     let context = new.parameters.mkfs_options.map(|options| (names::MKFS_OPTIONS_KEY.into(), options));
-    let is_mounted = |capability| Access::parse(Some(capability)).is_ok_and(|access| access.mount.is_some());
-    let created_empty = (new.source.is_none() && request.volume_capabilities.iter().all(is_mounted))
-        .then(|| (names::CREATED_EMPTY_KEY.into(), "true".into()));
     let volume = v1::Volume {
         capacity_bytes: signed(volume.size),
         volume_id: new.name,
@@ -103,13 +106,50 @@ fn explain_limits(volume: &str, error: Status) -> Status {
     }
 }
 
-/// Validates the capabilities, and returns the size that they need.
-fn minimum_size(capabilities: &[v1::VolumeCapability]) -> Result<u64> {
-    let sizes = capabilities.iter().map(|capability| Ok(Access::parse(Some(capability))?.minimum_size()));
-    sizes.collect::<Result<Vec<u64>>>()?.into_iter().max().ok_or_else(|| missing("volume_capabilities"))
+fn parse_capabilities(capabilities: &[v1::VolumeCapability]) -> Result<Vec<Access>> {
+    if capabilities.is_empty() {
+        return Err(missing("volume_capabilities"));
+    }
+    capabilities.iter().map(|capability| Access::parse(Some(capability))).collect()
+}
+
+/// Returns the size that the file system needs.
+fn minimum_size(accesses: &[Access]) -> u64 {
+    accesses.iter().map(Access::minimum_size).max().unwrap_or(0)
+}
+
+/// Fails unless `volume` allows all `accesses`.
+fn check_accesses(accesses: &[Access], volume: &str, is_share: bool) -> Result<()> {
+    accesses.iter().try_for_each(|access| access.check(volume, is_share))
 }
 
 impl NewVolume {
+    fn is_mounted(&self) -> bool {
+        self.accesses.iter().all(|access| access.mount.is_some())
+    }
+
+    /// Returns whether `volume` is a share, or was created to become one. A retry learns that from the label, because
+    /// the source may be gone by then.
+    fn is_share(&self, volume: &meta::Volume) -> bool {
+        let is_labelled = volume.labels.get(claim::CONTENTS).is_some_and(|contents| contents == NFS);
+        volume.share.is_some() || is_labelled && self.is_mounted()
+    }
+
+    /// Decides whether the volume becomes a share. A copy of a share does so with any access mode, because the files
+    /// are in a subdirectory of its file system, beside the server's state.
+    fn becomes_share(&self, source: Option<&meta::Volume>) -> Result<bool> {
+        let needs_share = self.accesses.iter().any(|access| access.needs_share);
+        match source {
+            Some(source) if source.share.is_some() => Ok(needs_share || self.is_mounted()),
+            Some(source) if needs_share => Err(Status::invalid_argument(format!(
+                "volume {} needs a share, but its source {} is not one; create an empty ReadWriteMany claim and \
+                 copy the files, or use ReadWriteOnce",
+                self.name, source.name
+            ))),
+            _ => Ok(needs_share),
+        }
+    }
+
     /// Returns the id of the node that should get a replica, or 0 for any.
     fn home_node(
         &self,
@@ -139,12 +179,25 @@ impl NewVolume {
         let request_id = request_id();
         let min_in_sync = self.parameters.min_in_sync.unwrap_or(0);
         let write_through = self.parameters.write_through.then_some(true);
-        let config =
-            Some(meta::VolumeConfig { labels: self.labels.clone(), ..self.parameters.config(&self.mutable) });
+        let minimum_size = minimum_size(&self.accesses);
         let origin = self.origin(cluster).await?;
-        let result = match &origin {
+        let source = match &origin {
+            Some(Origin { volume, .. }) => {
+                let renamed = || Status::aborted(format!("volume {volume} has just been deleted"));
+                Some(cluster.any_volume(volume).await?.ok_or_else(renamed)?)
+            }
+            None => None,
+        };
+        let mut labels = self.labels.clone();
+        if self.becomes_share(source.as_ref())? {
+            check_accesses(&self.accesses, &name, true)?;
+            shares::check_servers(cluster, &name).await?;
+            labels.insert(claim::CONTENTS.into(), NFS.into());
+        }
+        let config = Some(meta::VolumeConfig { labels, ..self.parameters.config(&self.mutable) });
+        let result = match origin.as_ref().zip(source) {
             None => {
-                let size = self.range.or_default().choose(self.minimum_size)?;
+                let size = self.range.or_default().choose(minimum_size)?;
                 let copies = self.parameters.copies.unwrap_or(0);
                 let request = meta::CreateVolumeRequest {
                     name,
@@ -159,14 +212,12 @@ impl NewVolume {
                 };
                 cluster.create(request).await
             }
-            Some(Origin { volume, snapshot, size }) => {
-                let renamed = || Status::aborted(format!("volume {volume} has just been deleted"));
-                let source = cluster.any_volume(volume).await?.ok_or_else(renamed)?;
+            Some((Origin { volume, snapshot, size }, source)) => {
                 let request = meta::CloneVolumeRequest {
                     source: volume.clone(),
                     snapshot: snapshot.clone(),
                     name,
-                    size: self.range.choose(self.minimum_size.max(*size))?,
+                    size: self.range.choose(minimum_size.max(*size))?,
                     copies: self.parameters.copies_of_clone(&source, nodes)?,
                     min_in_sync,
                     write_through,
@@ -205,8 +256,12 @@ impl NewVolume {
 
     /// Fails unless `existing` could be the result of this request.
     async fn check_existing(&self, cluster: &Cluster, existing: &meta::Volume) -> Result<()> {
-        let conflict = if !self.range.contains(existing.size) || existing.size < self.minimum_size {
+        let is_share = self.is_share(existing);
+        let conflict = if !self.range.contains(existing.size) || existing.size < minimum_size(&self.accesses)
+        {
             Some(format!("its size is {} bytes", existing.size))
+        } else if check_accesses(&self.accesses, &self.name, is_share).is_err() {
+            Some(if is_share { "it is a share" } else { "it is not a share" }.into())
         } else if !self.is_source_of(cluster, existing).await? {
             Some("it has another source".into())
         } else {
@@ -238,6 +293,9 @@ pub async fn delete(cluster: Cluster, request: v1::DeleteVolumeRequest) -> Resul
         if cold::may_have_snapshots(&volume) {
             return Err(cold::recall(&cluster, &volume.name).await);
         }
+        if let Some(share) = &volume.share {
+            shares::check_unused(share)?;
+        }
         // A leftover snapshot for readers would keep the retired volume forever.
         publications::release_unused_snapshots(&cluster, &volume).await?;
         found(cluster.retire(&volume.name).await)?;
@@ -252,6 +310,9 @@ pub async fn expand(
     let name = required("volume_id", &request.volume_id)?;
     let range = SizeRange::parse(Some(request.capacity_range.ok_or_else(|| missing("capacity_range"))?))?;
     let volume = cluster.volume(name).await?;
+    // A raw block device needs the node too, which waits until the kernel has the new size. A share's server grows its
+    // file system.
+    let node_expansion_required = volume.share.is_none();
     if volume.size < range.required {
         // The device of a migration's target would keep its size.
         if volume.publication.is_some_and(|publication| publication.target.is_some()) {
@@ -262,8 +323,7 @@ pub async fn expand(
         cluster.grow(name, range.choose(0)?).await?;
     }
     let capacity_bytes = signed(cluster.ready_volume(name).await?.size);
-    // A raw block device needs the node too, which waits until the kernel has the new size.
-    Ok(v1::ControllerExpandVolumeResponse { capacity_bytes, node_expansion_required: true })
+    Ok(v1::ControllerExpandVolumeResponse { capacity_bytes, node_expansion_required })
 }
 
 pub async fn modify(
@@ -290,7 +350,10 @@ pub async fn validate(
     let volume = cluster.volume(name).await?;
     let parsed =
         parse_mutable(name, &request.mutable_parameters).and_then(|_| Parameters::parse(&request.parameters));
-    let conflict = match (minimum_size(&request.volume_capabilities), parsed) {
+    let size = parse_capabilities(&request.volume_capabilities).and_then(|accesses| {
+        check_accesses(&accesses, name, volume.share.is_some()).map(|()| minimum_size(&accesses))
+    });
+    let conflict = match (size, parsed) {
         (Err(error), _) | (_, Err(error)) => Some(error.message().to_owned()),
         (Ok(size), _) if size > volume.size => Some(format!("the file system needs {size} bytes")),
         (_, Ok(parsed)) => parsed.conflict(&volume).filter(|_| !request.parameters.is_empty()),
@@ -309,18 +372,28 @@ pub async fn validate(
 
 pub async fn list(cluster: Cluster, request: v1::ListVolumesRequest) -> Result<v1::ListVolumesResponse> {
     use v1::list_volumes_response::{Entry, VolumeStatus};
+    let volumes = cluster.volumes().await?;
+    let mut shares = BTreeMap::new();
+    // A cluster of an earlier release does not know the call.
+    if volumes.iter().any(|volume| volume.is_share) {
+        shares.extend(cluster.shares().await?.shares.into_iter().map(|share| (share.name.clone(), share)));
+    }
     let entry = |volume: meta::VolumeSummary| {
-        let published_node_ids = volume.published_to.iter().map(|host| names::node_id(host)).collect();
+        let share = shares.get(&volume.name);
+        let hosts = share.map_or(&volume.published_to, |share| &share.attached);
+        let published_node_ids = hosts.iter().map(|host| names::node_id(host)).collect();
         let listed = v1::Volume {
             capacity_bytes: signed(volume.size),
             volume_id: volume.name.clone(),
             ..Default::default()
         };
-        let volume_condition = Some(condition::report(condition::of_cluster(&volume.name, volume.state())));
+        let of_cluster = condition::of_cluster(&volume.name, volume.state());
+        let problems = of_cluster.into_iter().chain(share.and_then(condition::of_share));
+        let volume_condition = Some(condition::report(problems));
         let status = Some(VolumeStatus { published_node_ids, volume_condition });
         (volume.name, Entry { volume: Some(listed), status })
     };
-    let volumes = cluster.volumes().await?.into_iter().filter(|volume| volume.retired_name.is_empty());
+    let volumes = volumes.into_iter().filter(|volume| volume.retired_name.is_empty());
     let (entries, next_token) =
         page::select(volumes.map(entry).collect(), &request.starting_token, request.max_entries)?;
     Ok(v1::ListVolumesResponse { entries, next_token })

@@ -2,7 +2,8 @@
 //!
 //! # Invariants
 //!
-//! - Only metad decides that a host is dead, in the request that fences it.
+//! - Only metad decides that a host is dead, in the request that fences it. For a share, that request disconnects the
+//!   host, and other hosts keep the share.
 //! - A pod is deleted by force, and a volume is released, only after all of the pod's volumes are fenced.
 //! - Every step can be repeated, so all replicas of the controller run them without electing a leader.
 

@@ -20,7 +20,8 @@ pub fn of_cluster(volume: &str, credential_dir: &Path) -> Option<String> {
     let shown = Handle::current().block_on(control.call(request, Rpc::show_volume)).ok()?.volume?;
     let may_lack_replicas = matches!(shown.state(), VolumeState::Degraded | VolumeState::Damaged);
     let do_writes_wait = may_lack_replicas && shown.lowest_in_sync < shown.min_in_force;
-    condition::of_cluster(volume, if do_writes_wait { VolumeState::Unavailable } else { shown.state() })
+    let state = if do_writes_wait { VolumeState::Unavailable } else { shown.state() };
+    shown.share.as_ref().and_then(condition::of_share).or_else(|| condition::of_cluster(volume, state))
 }
 
 pub fn of_device(volume: &str, device: &Device) -> Option<String> {
@@ -43,4 +44,15 @@ pub fn of_file_system(volume: &str, device: &Device, mount: &Mount) -> Option<St
         "volume {volume} has file system errors ({detail}); read the host's kernel log, and stop all its pods so \
          that it is mounted again"
     ))
+}
+
+pub fn of_silent_share(volume: &str) -> String {
+    format!(
+        "share {volume} does not respond, and its I/O waits; check `blockctl share show {volume}`, and this host's \
+         mapping pod"
+    )
+}
+
+pub fn of_failed_share(volume: &str, error: &anyhow::Error) -> String {
+    format!("the mount of share {volume} has failed ({error:#}); delete the pod to get a new mount")
 }

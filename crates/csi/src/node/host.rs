@@ -1,15 +1,16 @@
 //! Stages and publishes volumes on this host.
 //!
 //! Staging maps the volume and, unless it is a raw block device, mounts it at the staging path. Publishing binds that
-//! mount, or the device node, to a pod's target path.
+//! mount, or the device node, to a pod's target path. A share has no device: see `share.rs`.
 
 use super::file_system::{Formatting, LockedDevice, Unsuitable};
 use super::health;
 use super::mounts::{self, Mount};
+use super::share::{self, Usage};
 use crate::access::{Access, FileSystem, MountOptions};
 use crate::{Result, condition, credential, names, required, signed, v1};
 use anyhow::Context;
-use kernel_devices::host::{Client, Device, ErrorKind, MapRequest, State};
+use kernel_devices::host::{Client, Device, ErrorKind, MapRequest, RelayRequest, State};
 use std::collections::HashMap;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -46,6 +47,8 @@ struct Staging<'a> {
     access: Access,
     /// The snapshot that stands in for the volume if that is published read-only.
     snapshot: Option<&'a String>,
+    /// The value of [`names::SHARE_KEY`], if the volume is a share.
+    share: Option<&'a String>,
     formatting: Formatting<'a>,
 }
 
@@ -62,6 +65,7 @@ impl<'a> Staging<'a> {
             access: Access::parse(capability)?,
             path: absolute("staging_target_path", path)?,
             snapshot: publish_context.get(names::SNAPSHOT_KEY),
+            share: publish_context.get(names::SHARE_KEY),
             formatting: Formatting {
                 mkfs_options: volume_context.get(names::MKFS_OPTIONS_KEY).map_or("", String::as_str),
                 created_empty: volume_context.contains_key(names::CREATED_EMPTY_KEY)
@@ -71,7 +75,8 @@ impl<'a> Staging<'a> {
         if !names::is_volume(volume) {
             return Err(Status::not_found(format!("volume {volume} does not exist")));
         }
-        if staging.access.read_only && staging.snapshot.is_none() {
+        staging.access.check(volume, staging.share.is_some())?;
+        if staging.access.read_only && staging.snapshot.is_none() && staging.share.is_none() {
             return Err(Status::failed_precondition(format!("volume {volume} is not published read-only")));
         }
         Ok(staging)
@@ -80,6 +85,21 @@ impl<'a> Staging<'a> {
     /// Returns the mount of `device` at `path`.
     fn mount_of(&self, device: &Device, path: &Path) -> Result<Option<Mount>> {
         Ok(mounts::at(path).map_err(failure(self.volume))?.filter(|mount| mount.is_of(&device.path)))
+    }
+
+    /// Refuses another pod for a ReadWriteOncePod volume. `is_of_volume` recognizes the volume's mounts.
+    fn check_single_pod(&self, is_of_volume: impl Fn(&Mount) -> bool) -> Result<()> {
+        let volume = self.volume;
+        let is_of_a_pod = |mount: &Mount| is_of_volume(mount) && !mount.is_at(self.path);
+        if self.access.single_pod
+            && let Some(other) = mounts::all().map_err(failure(volume))?.into_iter().find(is_of_a_pod)
+        {
+            return Err(Status::failed_precondition(format!(
+                "volume {volume} is ReadWriteOncePod and is already published at {}",
+                other.path.display()
+            )));
+        }
+        Ok(())
     }
 
     /// Formats, mounts and grows the file system, as far as that has not been done.
@@ -150,12 +170,38 @@ impl Host {
             &request.publish_context,
             &request.volume_context,
         )?;
+        if staging.share.is_some() {
+            return self.stage_share(&staging).map(|_| v1::NodeStageVolumeResponse {});
+        }
         if staging.access.migratable {
             // The device belongs to its pod. See `map_for_pod`.
             return Ok(v1::NodeStageVolumeResponse {});
         }
         self.prepare(&staging, self.map(&staging)?)?;
         Ok(v1::NodeStageVolumeResponse {})
+    }
+
+    /// Returns a mount of the share at the staging path that has just responded.
+    fn stage_share(&self, staging: &Staging) -> Result<Mount> {
+        let volume = staging.volume;
+        let mut silent = None;
+        if let Some(mount) = share_at(volume, staging.path)? {
+            match share::usage(staging.path) {
+                Ok(Some(_)) => return Ok(mount),
+                Ok(None) => silent = Some(mount),
+                Err(error) => tracing::warn!(volume, cause = format!("{error:#}"), "replacing the mount"),
+            }
+        }
+        let request = RelayRequest { share: volume.into(), host: Some(self.name.clone()) };
+        self.mapper.set_credential(&self.credential).map_err(status)?;
+        let relay = self.mapper.relay(&request).map_err(status)?;
+        // The mount may have cached writes, and will reconnect to this relay by itself.
+        if silent.is_some_and(|mount| mount.source == relay.source()) {
+            return Err(Status::unavailable(health::of_silent_share(volume)));
+        }
+        share::mount(&relay, staging.path, &staging.access.share_flags()?).map_err(failure(volume))?;
+        share_at(volume, staging.path)?
+            .ok_or_else(|| Status::internal(format!("share {volume} is missing from the mount table")))
     }
 
     /// Returns a working device, after replacing one that is left from an earlier publication.
@@ -251,7 +297,11 @@ impl Host {
 
     pub fn unstage(&self, request: &v1::NodeUnstageVolumeRequest) -> Result<v1::NodeUnstageVolumeResponse> {
         let volume = required("volume_id", &request.volume_id)?;
-        self.release(volume, absolute("staging_target_path", &request.staging_target_path)?)?;
+        let path = absolute("staging_target_path", &request.staging_target_path)?;
+        match share_at(volume, path)? {
+            Some(mount) => unstage_share(volume, &mount)?,
+            None => self.release(volume, path)?,
+        }
         Ok(v1::NodeUnstageVolumeResponse {})
     }
 
@@ -293,6 +343,9 @@ impl Host {
             &request.publish_context,
             &request.volume_context,
         )?;
+        if staging.share.is_some() {
+            return self.publish_share(&staging, target, request.readonly).map(|()| Default::default());
+        }
         let volume = staging.volume;
         let is_block = staging.access.mount.is_none();
         // If a host was fenced and gets the volume back, its kubelet may believe that the volume is still staged.
@@ -313,26 +366,34 @@ impl Host {
         }
         if let Some(mount) = staging.mount_of(&device, target)? {
             if mount.read_only != read_only || mount.is_node(&device.path) != is_block {
-                let message =
-                    format!("volume {volume} is already published at {} in another way", target.display());
-                return Err(Status::already_exists(message));
+                return Err(published_in_another_way(volume, target));
             }
             return Ok(v1::NodePublishVolumeResponse {});
         }
-        let is_of_a_pod = |mount: &Mount| mount.is_of(&device.path) && !mount.is_at(staging.path);
-        if staging.access.single_pod
-            && let Some(other) = mounts::all().map_err(failure(volume))?.into_iter().find(is_of_a_pod)
-        {
-            return Err(Status::failed_precondition(format!(
-                "volume {volume} is ReadWriteOncePod and is already published at {}",
-                other.path.display()
-            )));
-        }
+        staging.check_single_pod(|mount| mount.is_of(&device.path))?;
         let source = if is_block { device.path.as_path() } else { staging.path };
         create_target(target, is_block)
             .and_then(|()| mounts::bind(source, target, read_only))
             .map_err(failure(volume))?;
         Ok(v1::NodePublishVolumeResponse {})
+    }
+
+    fn publish_share(&self, staging: &Staging, target: &Path, read_only: bool) -> Result<()> {
+        let volume = staging.volume;
+        let staged = self.stage_share(staging)?;
+        let is_for_readers = staging.share.is_some_and(|mode| mode == names::SHARE_READ_ONLY);
+        let read_only = read_only || is_for_readers || staged.read_only;
+        if let Some(mount) = share_at(volume, target)?.filter(|mount| mount.has_file_system_of(&staged)) {
+            return if mount.read_only == read_only {
+                Ok(())
+            } else {
+                Err(published_in_another_way(volume, target))
+            };
+        }
+        staging.check_single_pod(|mount| mount.has_file_system_of(&staged))?;
+        create_target(target, false)
+            .and_then(|()| mounts::bind(staging.path, target, read_only))
+            .map_err(failure(volume))
     }
 
     /// Returns the device of a volume and its mount at `path`, or NOT_FOUND.
@@ -348,7 +409,12 @@ impl Host {
 
     pub fn expand(&self, request: &v1::NodeExpandVolumeRequest) -> Result<v1::NodeExpandVolumeResponse> {
         use v1::volume_capability::AccessType;
-        let volume = &request.volume_id;
+        let volume = required("volume_id", &request.volume_id)?;
+        if share_at(volume, Path::new(&request.volume_path))?.is_some() {
+            // The share's server grows the file system.
+            let capacity_bytes = request.capacity_range.map_or(0, |range| range.required_bytes);
+            return Ok(v1::NodeExpandVolumeResponse { capacity_bytes });
+        }
         let access_type =
             request.volume_capability.as_ref().and_then(|capability| capability.access_type.as_ref());
         let wants_block =
@@ -385,7 +451,19 @@ impl Host {
             used: signed(used),
             available: signed(available),
         };
-        let volume = &request.volume_id;
+        let volume = required("volume_id", &request.volume_id)?;
+        let respond = |usage, local: Option<String>| {
+            let problems = local.into_iter().chain(health::of_cluster(volume, &self.credential));
+            Ok(v1::NodeGetVolumeStatsResponse { usage, volume_condition: Some(condition::report(problems)) })
+        };
+        if let Some(mount) = share_at(volume, Path::new(&request.volume_path))? {
+            let (Usage { bytes, inodes }, local) = match share::usage(&mount.path) {
+                Ok(Some(counts)) => (counts, None),
+                Ok(None) => (Usage::default(), Some(health::of_silent_share(volume))),
+                Err(error) => (Usage::default(), Some(health::of_failed_share(volume, &error))),
+            };
+            return respond(vec![usage(Unit::Bytes, bytes), usage(Unit::Inodes, inodes)], local);
+        }
         let (device, mount) = self.find(volume, &request.volume_path)?;
         let local =
             health::of_device(volume, &device).or_else(|| health::of_file_system(volume, &device, &mount));
@@ -400,9 +478,34 @@ impl Host {
             let bytes = blocks.map(|blocks| blocks.saturating_mul(counts.f_frsize));
             vec![usage(Unit::Bytes, bytes), usage(Unit::Inodes, inodes)]
         };
-        let problems = local.into_iter().chain(health::of_cluster(volume, &self.credential));
-        Ok(v1::NodeGetVolumeStatsResponse { usage, volume_condition: Some(condition::report(problems)) })
+        respond(usage, local)
     }
+}
+
+/// Returns the mount at `path` if it is that of a share. Some calls have no context that would tell.
+fn share_at(volume: &str, path: &Path) -> Result<Option<Mount>> {
+    Ok(mounts::at(path).map_err(failure(volume))?.filter(Mount::is_share))
+}
+
+fn unstage_share(volume: &str, staged: &Mount) -> Result<()> {
+    let is_of_a_pod = |mount: &Mount| mount.has_file_system_of(staged) && !mount.is_at(&staged.path);
+    if let Some(mount) = mounts::all().map_err(failure(volume))?.into_iter().find(is_of_a_pod) {
+        let message = format!("volume {volume} is still published at {}", mount.path.display());
+        return Err(Status::failed_precondition(message));
+    }
+    match share::flush_and_unmount(volume, staged).map_err(failure(volume))? {
+        true => Ok(()),
+        false => {
+            Err(Status::unavailable(format!("share {volume} is still receiving cached writes; try again")))
+        }
+    }
+}
+
+fn published_in_another_way(volume: &str, target: &Path) -> Status {
+    Status::already_exists(format!(
+        "volume {volume} is already published at {} in another way",
+        target.display()
+    ))
 }
 
 pub fn unpublish(request: &v1::NodeUnpublishVolumeRequest) -> Result<v1::NodeUnpublishVolumeResponse> {

@@ -5,6 +5,7 @@ mod health;
 mod host;
 mod mounts;
 mod program;
+mod share;
 
 pub use host::Host;
 

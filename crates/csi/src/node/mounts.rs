@@ -1,12 +1,13 @@
 //! The mount table, bind mounts and unmounting.
 //!
 //! Questions about a mount point are answered from the table, without accessing the mount point. On a fenced device,
-//! even `stat` can fail.
+//! even `stat` can fail, and on a share that is down it waits.
 
 use super::program;
 use anyhow::{Context, Result, ensure};
 use std::ffi::{CString, OsString};
 use std::io;
+use std::net::Ipv4Addr;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::MetadataExt;
@@ -17,6 +18,8 @@ use std::time::{Duration, Instant};
 /// How long a failed unmount is retried. A mount is busy while it is frozen for a snapshot.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// How long the unmount of a share may take.
+const DETACH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A line of `/proc/self/mountinfo`.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -28,6 +31,8 @@ pub struct Mount {
     pub path: PathBuf,
     pub read_only: bool,
     pub file_system: String,
+    /// The device, or the server and its path.
+    pub source: String,
 }
 
 impl Mount {
@@ -41,7 +46,18 @@ impl Mount {
             path: unescape(fields.get(4)?),
             read_only: fields.get(5)?.starts_with(b"ro"),
             file_system: String::from_utf8_lossy(fields.get(separator + 1)?).into(),
+            source: String::from_utf8_lossy(fields.get(separator + 2)?).into(),
         })
+    }
+
+    /// Returns whether this mounts a share, whose source is the loopback address of its relay.
+    pub fn is_share(&self) -> bool {
+        let address = self.source.split_once(":/").and_then(|(host, _)| host.parse::<Ipv4Addr>().ok());
+        address.is_some_and(|address| address.is_loopback())
+    }
+
+    pub fn has_file_system_of(&self, other: &Mount) -> bool {
+        self.device == other.device
     }
 
     /// Returns whether this mounts the file system on the block device `device`.
@@ -99,7 +115,10 @@ pub fn at(path: &Path) -> Result<Option<Mount>> {
 pub fn unmount(path: &Path) -> Result<()> {
     let start = Instant::now();
     while let Some(mount) = at(path)? {
-        let result = program::run(Command::new("umount").arg("--no-canonicalize").arg(&mount.path));
+        let result = match mount.is_share() {
+            true => detach(&mount, false),
+            false => program::run(Command::new("umount").arg("--no-canonicalize").arg(&mount.path)),
+        };
         // The umount of a driver that was killed may have been faster.
         if result.is_err() && at(path)?.is_some() {
             if start.elapsed() > BUSY_TIMEOUT {
@@ -108,6 +127,17 @@ pub fn unmount(path: &Path) -> Result<()> {
             std::thread::sleep(RETRY_INTERVAL);
         }
     }
+    Ok(())
+}
+
+/// Removes the mount of a share, even if a process is waiting for it. With `force`, the pending requests of all mounts
+/// of the share fail.
+pub fn detach(mount: &Mount, force: bool) -> Result<()> {
+    let mut umount = Command::new("umount");
+    umount.args(["--internal-only", "--no-canonicalize", "--lazy"]).args(force.then_some("--force"));
+    // After the last mount has left the table, umount still tries to end the session with the server.
+    let has_ended = program::run_within(umount.arg(&mount.path), DETACH_TIMEOUT)?.is_some();
+    ensure!(has_ended || at(&mount.path)?.as_ref() != Some(mount), "umount {} hangs", mount.path.display());
     Ok(())
 }
 
@@ -161,6 +191,8 @@ mod tests {
         let root = "/sub".into();
         let path = r"/a b\c".into();
         let device = rustix::fs::makedev(43, 64);
-        assert_eq!(mount, Some(Mount { device, root, path, read_only: true, file_system: "xfs".into() }));
+        let file_system = "xfs".into();
+        let source = "/dev/nbd64".into();
+        assert_eq!(mount, Some(Mount { device, root, path, read_only: true, file_system, source }));
     }
 }

@@ -1,8 +1,9 @@
 //! Nodes that Kubernetes reports as not ready, and the labels of claims. Both need a real API server.
 
-use crate::harness::{Plugin, Worker, can_mount, start_cluster};
+use crate::harness::{Plugin, Worker, start_cluster};
 use crate::kubernetes::Kubernetes;
 use crate::requests::Claim;
+use crate::shares;
 use anyhow::{Result, ensure};
 use csi::v1::volume_capability::access_mode::Mode;
 use e2e::{Cluster, Host, eventually, wait_until};
@@ -19,7 +20,7 @@ const NAME: &str = "/metadata/name";
 const WORKLOAD: [(&str, &str, &[&str]); 6] = [
     ("writer", "n1", &["written"]),
     ("reader", "n3", &["read"]),
-    ("database", "n2", &["moved"]),
+    ("database", "n2", &["moved", "files"]),
     ("bare", "n2", &["kept"]),
     ("mixed", "n2", &["beside", "foreign"]),
     ("stateless", "n2", &[]),
@@ -69,10 +70,10 @@ fn populate(kubernetes: &Kubernetes) -> Result<()> {
         kubernetes.set_status(NODES, &node, json!({"volumesInUse": in_use}))?;
     }
     wait_until("the claims to be bound", 120, || {
-        Ok(kubernetes.list(CLAIMS, "/status/phase")? == ["Bound"; 6])
+        Ok(kubernetes.list(CLAIMS, "/status/phase")? == ["Bound"; 7])
     })?;
     WORKLOAD.into_iter().try_for_each(|(name, node, claims)| create_pod(kubernetes, name, node, claims))?;
-    wait_until("the attachments", 240, || Ok(kubernetes.list(ATTACHMENTS, NAME)?.len() == 6))?;
+    wait_until("the attachments", 240, || Ok(kubernetes.list(ATTACHMENTS, NAME)?.len() == 7))?;
     let attachments = kubernetes.list(ATTACHMENTS, NAME)?;
     attachments
         .iter()
@@ -82,7 +83,7 @@ fn populate(kubernetes: &Kubernetes) -> Result<()> {
 #[test]
 #[ignore = "takes minutes and needs Kubernetes"]
 fn only_a_dead_node_loses_its_pods_and_one_that_is_cut_off_keeps_writing() -> Result<()> {
-    if !can_mount()? {
+    if !shares::can_serve()? {
         return Ok(());
     }
     let cluster = start_cluster(&Host::shared()?, "1GiB")?;
@@ -101,6 +102,10 @@ fn only_a_dead_node_loses_its_pods_and_one_that_is_cut_off_keeps_writing() -> Re
     let reader = claim("read").with_mode(Mode::MultiNodeReaderOnly).on(&n3)?.start(&controller)?;
     let database = claim("moved").on(&n2)?.start(&controller)?;
     database.write(1)?;
+    let files = shares::shared_claim("files");
+    let daemon = shares::serve(&cluster, &controller, &files)?;
+    controller.call(files.on(&n1)?.attach())?;
+    controller.call(files.on(&n2)?.attach())?;
 
     // Only its session shows that n1 is running, and only its reports show that of n3. n2 has neither.
     n1.stop_mapping_service();
@@ -124,8 +129,9 @@ fn only_a_dead_node_loses_its_pods_and_one_that_is_cut_off_keeps_writing() -> Re
     let replacement = eventually(60, || claim("moved").on(&n3)?.start(&controller))?;
     ensure!(database.write(9).is_err(), "the dead node can still write");
     assert_eq!([replacement.read()?, writer.read()?, reader.read()?], [1, 2, 0]);
+    assert_eq!(shares::status_of(&controller, "files")?.published_node_ids, ["blockd:n1"]);
     check_guests(&cluster, kubernetes, &controller)?;
-    drop((controller, n1, n2, n3));
+    drop((controller, n1, n2, n3, daemon));
     cluster.destroy()
 }
 

@@ -13,3 +13,4 @@ mod objects;
 mod projects;
 mod protection;
 mod requests;
+mod shares;

@@ -67,7 +67,6 @@ fn deletion_in_any_order(cluster: &Cluster, controller: &Plugin, worker: &Worker
 fn access_modes(cluster: &Cluster, controller: &Plugin, first: &Worker, second: &Worker) -> Result<()> {
     let claim = Claim::new("shared", "ext4");
     let many_writers = claim.with_mode(Mode::MultiNodeMultiWriter);
-    controller.refuses(many_writers.create(16), Code::InvalidArgument, "use ReadWriteOnce")?;
     controller.call(claim.create(16))?;
     let handwritten = Claim { kind: "block", ..many_writers };
     controller.refuses(handwritten.on(first)?.attach(), Code::InvalidArgument, "not a shared disk")?;
