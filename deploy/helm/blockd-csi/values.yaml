@@ -23,7 +23,7 @@ storageClasses:
   - name: blockd
     # Whether claims without a storageClassName get this class.
     default: false
-    # ext4 or xfs.
+    # ext4, xfs, or nfs to make every claim a share. ReadWriteMany claims become shares, and refuse xfs.
     fsType: ext4
     reclaimPolicy: Delete
     # WaitForFirstConsumer lets the driver place a replica on the pod's node.
@@ -108,7 +108,10 @@ node:
     requests: {cpu: 100m, memory: 64Mi}
   # The number of volumes that the scheduler allows on one node. 0 means no limit.
   maxVolumes: 0
-  hostNetwork: false
+  # ReadWriteMany file systems need the host's network, because an NFS mount keeps the network and the host name of
+  # the pod that has made it.
+  hostNetwork: true
+  # The port for /metrics and /healthz. With hostNetwork, it must be free on every host.
   httpPort: 9809
   priorityClassName: system-node-critical
   podAnnotations: {}

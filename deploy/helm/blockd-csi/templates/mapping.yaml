@@ -26,7 +26,8 @@ spec:
     spec:
       {{- include "blockd.podSpec" (dict "root" . "component" "node") | nindent 6 }}
       {{- if not $node.hostNetwork }}
-      # I/O must not depend on the pod network, and older kernels configure NBD only in the host's namespace.
+      # I/O must not depend on the pod network, and older kernels configure NBD only in the host's namespace. The relays
+      # of shares listen on the host's loopback interface.
       hostNetwork: true
       {{- end }}
       automountServiceAccountToken: false
