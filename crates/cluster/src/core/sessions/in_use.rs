@@ -28,6 +28,10 @@ impl MetaState {
     pub fn check_unused(&self, volume: VolumeId, part: Part) -> Result<(), AdminRefusal> {
         let Some(row) = self.any_volume(volume) else { return Ok(()) };
         if !matches!(part, Part::Snapshot(_)) {
+            // The guest of a share is its server, which no advice about guests would stop.
+            if self.is_share(volume) {
+                self.check_unused_by_features(volume)?;
+            }
             let branch = &self.branches[&row.branch];
             if let Some(node) = branch.in_use_on(self.uptime_ms()) {
                 let name = row.name.clone();

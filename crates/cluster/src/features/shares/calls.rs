@@ -35,6 +35,8 @@ const SHARE_EXISTING: Privilege =
 const NETWORKS_MAX: usize = 64;
 /// The pause before a call that needs the daemons' reports asks a new leader again.
 const LISTEN_POLL: Span = Span::millis(250);
+/// The time within which a running daemon reports.
+const REPORT_WAIT: Span = Span::millis(1500);
 
 pub(super) fn register(registry: &mut Registry<Leader>) {
     registry.read(rpc::ListShares, list);
@@ -133,7 +135,8 @@ fn create(
     let volume = find_volume(state, &request.name)?;
     let nodes = parse_hosts(state, &request.hosts.unwrap_or_default())?;
     let floating = floating.map(|floating| parse_floating(state, &floating)).transpose()?;
-    if leader.chooser.candidates(state, now).next().is_none() && !Chooser::has_listened(cx.core.since, now) {
+    // A new leader may not know the daemons yet.
+    if leader.chooser.candidates(state, now).next().is_none() && now.since(call.since) < REPORT_WAIT {
         return Ok(Reply::Wait(now + LISTEN_POLL));
     }
     if let Some(until) = cx.core.wait_for_clients(state, call, &[volume], Part::Contents) {
@@ -210,6 +213,7 @@ fn attach(
     request: v1::AttachShareRequest,
 ) -> Result<Reply<v1::Done>> {
     let volume = find_volume(cx.state, &request.name)?;
+    live_share(cx.state, volume)?;
     let user = call.caller.as_ref().and_then(|caller| caller.identity.user());
     let Some(user) = user.filter(|user| access::writer_key(cx.state, user, volume).is_some()) else {
         let name = &request.name;

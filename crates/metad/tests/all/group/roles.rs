@@ -31,7 +31,7 @@ const VOLUMES: [&str; 4] = ["lab/v", "lab2/v", "lab", "v"];
 
 /// The calls that name no object of a project, with their callers.
 const PLAIN_CALLS: &[(&str, &str)] = &[
-    (READERS, "Metad DescribeStorage ListVolumes"),
+    (READERS, "Metad DescribeStorage ListVolumes ListShares LocateShares"),
     (
         VIEWERS,
         "Status GetConfig ListNodes ShowNode ListTrash ListPlans ListJobs ListProjects ListClasses ListPools",
@@ -44,7 +44,7 @@ const PLAIN_CALLS: &[(&str, &str)] = &[
     (CREATORS, "ReportHost"),
     (ADMINS, "RotateKeys ExportKeys ImportKeys EraseKey"),
     ("root metad", "ReadBackupState ListBackupRows CommitBackupRows SubmitWork DeleteByRule"),
-    ("root metad", "ReportGuest ReadGuestRecord"),
+    ("root metad", "ReportGuest ReadGuestRecord ReportShares"),
     (VIEWERS, "ListBackups ShowCoverage ListGuests"),
     (CLUSTER_VIEWERS, "ListRepositories ListLatestBackups ListDrills ListBackupDaemons"),
     (CLUSTER_VIEWERS, "ListStandbys ListTiers ListVolumeTiers ListLifecycleRules"),
@@ -144,6 +144,14 @@ fn volume_calls(volume: &str) -> Vec<Case> {
         FenceHost CREATORS FenceHostRequest { name: volume }
         ReserveSpace CREATORS ReserveSpaceRequest { name: volume }
         ClaimVolume CREATORS ClaimVolumeRequest { name: volume }
+        ShowShare READERS ShowShareRequest { name: volume }
+        CreateShare CREATORS CreateShareRequest { name: volume }
+        CreateShare ADMINS CreateShareRequest { name: volume, existing: true }
+        AttachShare CREATORS AttachShareRequest { name: volume }
+        DetachShare CREATORS DetachShareRequest { name: volume }
+        SetShare OPERATORS SetShareRequest { name: volume }
+        SetShare ALL_ADMINS SetShareRequest { name: volume, force: true }
+        SetShare ADMINS SetShareRequest { name: volume, floating: v1::FloatingAddress::default() }
         RetireVolume CREATORS RetireVolumeRequest { name: volume }
         ReleaseSnapshot CREATORS ReleaseSnapshotRequest { volume: volume }
         ResizeVolume OPERATORS ResizeVolumeRequest { name: volume, shrink: true }

@@ -16,6 +16,7 @@ fn a_served_share_is_in_use_and_stops_only_without_clients() {
     site.outcomes
         .insert(node, v1::ShareReport { serving: true, clients: vec!["a".into()], ..Default::default() });
     site.run(20);
+    site.open_as_server(node);
     let identity = site.orders[&node][0].identity.clone();
     for request in [delete_request("s", false, false), rename_request("s", "t"), rollback_request("s", "one")]
     {

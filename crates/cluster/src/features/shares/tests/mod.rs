@@ -3,8 +3,9 @@
 mod access;
 mod moves;
 
-use crate::testing::fleet::Fleet;
-use proto::Span;
+use crate::testing::fleet::{Fleet, Purpose};
+use proto::control::{MetaRequest, SessionKind, VolumeRef};
+use proto::{NodeId, ProcessNumber, RequestId, Span};
 use schema::v1::{self, ShareState};
 use schema::{refusal::AdminRefusal, rpc};
 use std::collections::BTreeMap;
@@ -86,6 +87,28 @@ impl Site {
         super::server(&self.fleet.state, volume).map(|server| server.node.0)
     }
 
+    /// Claims and opens the volume of the share `s`, as the mapper on its server does.
+    fn open_as_server(&mut self, node: u32) {
+        let host = self.orders[&node][0].published_to.clone();
+        let claim =
+            v1::ClaimVolumeRequest { name: "s".into(), host, mapping: 1, ticket: 1, ..Default::default() };
+        self.fleet.call(rpc::ClaimVolume, claim).expect("the volume is published to the server");
+        let attach = MetaRequest::Attach {
+            keys: None,
+            shard: None,
+            request: RequestId(u128::MAX),
+            volume: VolumeRef::Name("s:1".into()),
+            node: NodeId(node),
+            process: ProcessNumber(self.fleet.node_mut(node).process),
+            kind: SessionKind::Guest,
+            force: false,
+            resume_epoch: None,
+        };
+        self.fleet.send(NodeId(node), Purpose::Attach, attach);
+        self.run(1);
+        assert!(self.fleet.show("s").session.is_some());
+    }
+
     fn set_stopped(&mut self, stopped: bool, force: bool) -> Result<(), AdminRefusal> {
         let request =
             v1::SetShareRequest { name: "s".into(), stopped: Some(stopped), force, ..Default::default() };
@@ -95,6 +118,6 @@ impl Site {
     }
 
     fn moves(&self) -> usize {
-        self.fleet.event_messages("share_moved").iter().filter(|text| text.starts_with("Moved")).count()
+        self.fleet.event_messages("ShareMoved").iter().filter(|text| text.starts_with("Moved")).count()
     }
 }
