@@ -23,12 +23,12 @@ pub(crate) const LEASE_SECS: u32 = 30;
 /// notices the new server within its lease, and the gate is closed for the first four seconds.
 const GRACE_SECS: u32 = 40;
 
-/// Fails unless nfs-ganesha is installed, in a version without a known fault.
-pub(crate) fn check_installed() -> Result<(), Error> {
+/// Returns the major version of nfs-ganesha. Fails unless it is installed, in a version without a known fault.
+pub(crate) fn check_installed() -> Result<u32, Error> {
     check_version(&run(Command::new(PROGRAM).arg("-v"), PACKAGES)?)
 }
 
-fn check_version(banner: &str) -> Result<(), Error> {
+fn check_version(banner: &str) -> Result<u32, Error> {
     let version = banner.lines().find_map(|line| line.strip_prefix("NFS-Ganesha Release = V"));
     match version.map(str::trim) {
         None => Err(Error::Host(format!("`{PROGRAM} -v` shows no version. Run `apt install {PACKAGES}`"))),
@@ -36,7 +36,7 @@ fn check_version(banner: &str) -> Result<(), Error> {
             "nfs-ganesha 6.5 gives an I/O error to applications that wait for a lock. Enable Debian's backports, and \
              run `apt install -t trixie-backports {PACKAGES}`"
         ))),
-        Some(_) => Ok(()),
+        Some(version) => Ok(version.split('.').next().and_then(|major| major.parse().ok()).unwrap_or(0)),
     }
 }
 
@@ -44,7 +44,8 @@ fn check_version(banner: &str) -> Result<(), Error> {
 pub(crate) fn spawn(identity: &str, layout: &Layout) -> Result<Child, Error> {
     let run_dir = Path::new(RUN_DIR);
     let config = run_dir.join("ganesha.conf");
-    fs::write(&config, configuration(identity, layout)).map_err(Error::host("configure nfs-ganesha"))?;
+    let text = configuration(identity, layout, check_installed()?);
+    fs::write(&config, text).map_err(Error::host("configure nfs-ganesha"))?;
     let mut command = Command::new("setpriv");
     command.arg("--clear-groups").arg(format!("--regid={RESERVE_ID}"));
     command.args(["--pdeathsig", "KILL", PROGRAM, "-F", "-L", "STDERR"]);
@@ -81,7 +82,9 @@ pub(crate) fn is_ready(ganesha: &Child, root: &Path) -> Result<bool, Error> {
 ///
 /// Only NFS 4.1 is served, because nfs-ganesha 4.3 returns wrong data over 4.2. The scope and the owner default to the
 /// host's name, and a client that sees them change gives up its locks.
-fn configuration(identity: &str, layout: &Layout) -> String {
+fn configuration(identity: &str, layout: &Layout, major_version: u32) -> String {
+    // Later versions would exit in a container that lacks `CAP_SYS_RESOURCE`. The daemon warns of that by itself.
+    let flusher = if major_version >= 6 { "Allow_Set_Io_Flusher_Fail = true;" } else { "" };
     let port = ADDRESS.port();
     let recovery = layout.recovery.display();
     let files = layout.files.display();
@@ -95,6 +98,7 @@ fn configuration(identity: &str, layout: &Layout) -> String {
     Enable_RQUOTA = false;
     Enable_UDP = false;
     Clustered = false;
+    {flusher}
 }}
 LOG {{
     COMPONENTS {{ DBUS = FATAL; NFS_CB = FATAL; }}
@@ -136,7 +140,7 @@ mod tests {
 
     #[test]
     fn a_version_with_a_known_fault_is_refused_with_the_remedy() {
-        assert_eq!(check_version("NFS-Ganesha Release = V4.3\n"), Ok(()));
+        assert_eq!(check_version("NFS-Ganesha Release = V4.3\n"), Ok(4));
         let refusal = check_version("NFS-Ganesha Release = V6.5\n").unwrap_err().to_string();
         assert!(refusal.contains("apt install -t trixie-backports nfs-ganesha"), "{refusal}");
         assert!(check_version("Usage: ...").is_err());
