@@ -19,7 +19,7 @@ pub const CLEAN_ROOM: &str = "clean-room";
 /// The distance between the first simulator seeds of two consecutive days.
 const SEEDS_PER_DAY: u64 = 1_000_000;
 /// The simulator's runs: the number of seeds, and the option that forces one kind of scenario.
-const SIMULATOR_RUNS: [(u32, &str); 10] = [
+const SIMULATOR_RUNS: [(u32, &str); 11] = [
     (1000, ""),
     (200, "--snapshots"),
     (200, "--pools"),
@@ -27,6 +27,7 @@ const SIMULATOR_RUNS: [(u32, &str); 10] = [
     (200, "--restores"),
     (200, "--full"),
     (200, "--publications"),
+    (200, "--shares"),
     (200, "--blackouts"),
     (50, "--large"),
     (200, "--schedules"),
