@@ -2,9 +2,13 @@
 //!
 //! Each run surveys the nodes (`site`, `disks`), derives the missing steps (`plan`) and runs them (`step`). It stores no
 //! progress, so the first run, a run after a failure and a run for a new node are the same operation.
+//!
+//! `blockctl proxmox add-share` works in the same way, with its own survey and plan (`share`, `mount`).
 
 mod disks;
+mod mount;
 mod plan;
+mod share;
 mod site;
 mod step;
 #[cfg(test)]
@@ -19,6 +23,7 @@ use std::process::{Child, Stdio};
 use step::Step;
 
 pub use plan::{Options, Plan};
+pub use share::ShareSetup;
 
 /// The state of all nodes, and the exclusive right to set them up.
 pub struct Setup {
@@ -58,18 +63,7 @@ impl Setup {
     ///
     /// Stops at the first failure. A new plan continues from there.
     pub fn run(mut self, plan: &Plan, report: impl Fn(&str)) -> Result<()> {
-        for (number, (node, step)) in (1..).zip(&plan.steps) {
-            if !self.lock.is_held() {
-                return Err(refusal("the connection that holds the lock was lost", "run the command again"));
-            }
-            report(&format!("[{number}/{}] {}: {step}", plan.steps.len(), node.name));
-            match step.run(node) {
-                // A custom filter may need an edit by hand. No later step depends on it, and doctor keeps reporting it.
-                Err(error) if *step == Step::FilterLvm => report(&format!("Warning: {}", error.cause)),
-                result => result?,
-            }
-        }
-        Ok(())
+        self.lock.run(plan, report)
     }
 }
 
@@ -90,8 +84,27 @@ impl Lock {
         if is_locked {
             Ok(lock)
         } else {
-            Err(refusal("another blockctl proxmox setup is running", "wait until it has ended"))
+            Err(refusal(
+                "another `blockctl proxmox setup` or `add-share` is running",
+                "wait until it has ended",
+            ))
         }
+    }
+
+    /// Runs the steps for as long as the lock is held.
+    fn run(&mut self, plan: &Plan, report: impl Fn(&str)) -> Result<()> {
+        for (number, (node, step)) in (1..).zip(&plan.steps) {
+            if !self.is_held() {
+                return Err(refusal("the connection that holds the lock was lost", "run the command again"));
+            }
+            report(&format!("[{number}/{}] {}: {step}", plan.steps.len(), node.name));
+            match step.run(node) {
+                // A custom filter may need an edit by hand. No later step depends on it, and doctor keeps reporting it.
+                Err(error) if *step == Step::FilterLvm => report(&format!("Warning: {}", error.cause)),
+                result => result?,
+            }
+        }
+        Ok(())
     }
 
     fn is_held(&mut self) -> bool {

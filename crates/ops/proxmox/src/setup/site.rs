@@ -32,12 +32,17 @@ pub struct Site {
     pub files: BTreeMap<String, PathBuf>,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
 pub struct Storage {
     pub storage: String,
     pub r#type: String,
     /// The nodes to which the storage is limited, separated by commas.
     pub nodes: Option<String>,
+    /// The directory of a storage that has one.
+    pub path: Option<String>,
+    /// The kinds of data that the storage accepts, separated by commas.
+    #[serde(default)]
+    pub content: String,
 }
 
 #[derive(Debug)]
@@ -66,6 +71,10 @@ impl Site {
             let name = path.display().to_string();
             let package =
                 local.run(&["dpkg-deb", "--show", "--showformat=${Package}=${Version}", "--", &name])?;
+            // A pattern such as `blockd*.deb` also matches this optional package.
+            if package.starts_with("blockd-share=") {
+                continue;
+            }
             if !package.split_once('=').is_some_and(|(package, _)| PACKAGES.contains(&package)) {
                 return Err(Failure::usage(
                     format!("{name} contains {package}"),

@@ -1,6 +1,7 @@
 //! The steps of a plan, and their execution.
 
 use super::disks::{self, Disk};
+use super::mount::Mount;
 use super::site::refusal;
 use crate::Result;
 use crate::doctor::LVM_FILTER;
@@ -59,6 +60,17 @@ pub enum Step {
         name: String,
         nodes: Option<String>,
     },
+    /// Lets all storage hosts mount the share with this name.
+    GiveShare(String),
+    Mount(Mount),
+    /// Adds a mounted share as storage.
+    AddDirectory {
+        name: String,
+        mount: Mount,
+        nodes: Option<String>,
+    },
+    RemoveStorage(String),
+    Unmount(Mount),
 }
 
 impl fmt::Display for Step {
@@ -72,9 +84,15 @@ impl fmt::Display for Step {
             Step::Create { storage, .. } => write!(f, "create the cluster, with storage address {storage}"),
             Step::Join { storage, .. } => write!(f, "join the cluster, with storage address {storage}"),
             Step::AddDrive(disk) => write!(f, "ERASE {disk} and add it as a drive"),
-            Step::AddStorage { name, nodes } => {
+            Step::AddStorage { name, nodes } | Step::AddDirectory { name, nodes, .. } => {
                 write!(f, "add the storage {name} for {}", nodes.as_deref().unwrap_or("all hosts"))
             }
+            Step::GiveShare(name) => write!(f, "give share {name} to all hosts"),
+            Step::Mount(mount) => {
+                write!(f, "mount share {} at {}, now and at boot", mount.share, mount.point())
+            }
+            Step::RemoveStorage(name) => write!(f, "remove the storage {name}"),
+            Step::Unmount(mount) => write!(f, "unmount share {}", mount.share),
         }
     }
 }
@@ -105,6 +123,11 @@ impl Step {
                 words.extend(nodes.iter().flat_map(|nodes| ["--nodes", nodes.as_str()]));
                 node.run(&words).map(drop)
             }
+            Step::GiveShare(name) => node.run(&["blockctl", "share", "set", name, "--hosts=all"]).map(drop),
+            Step::Mount(mount) => mount.install(node),
+            Step::AddDirectory { name, mount, nodes } => add_directory(node, name, mount, nodes.as_deref()),
+            Step::RemoveStorage(name) => node.run(&["pvesm", "remove", name]).map(drop),
+            Step::Unmount(mount) => mount.remove(node),
         }
     }
 }
@@ -145,6 +168,16 @@ fn enroll(node: &Node, verb: &[&str], address: Option<IpAddr>, storage: IpAddr, 
     let mut words = vec!["blockctl", "cluster"];
     words.extend(verb.iter().copied().chain(address.as_deref()).chain([storage.as_str()]));
     node.run_with_input(&words, token.as_bytes()).map(drop)
+}
+
+fn add_directory(node: &Node, name: &str, mount: &Mount, nodes: Option<&str>) -> Result<()> {
+    mount.make_directory(node)?;
+    let path = mount.directory();
+    let mut words = vec!["pvesm", "add", "dir", name, "--path", &path, "--shared", "1"];
+    // If Proxmox created the path, a node without the mount would store the files on its own disk.
+    words.extend(["--create-base-path", "0", "--content", "iso,vztmpl,snippets"]);
+    words.extend(nodes.into_iter().flat_map(|nodes| ["--nodes", nodes]));
+    node.run(&words).map(drop)
 }
 
 fn add_drive(node: &Node, disk: &Disk) -> Result<()> {

@@ -59,7 +59,7 @@ fn site(hosts: u8, enrolled: &[u8]) -> Site {
 }
 
 fn storage() -> Storage {
-    Storage { storage: "fast".into(), r#type: "blockd".into(), nodes: None }
+    Storage { storage: "fast".into(), r#type: "blockd".into(), ..Storage::default() }
 }
 
 fn plan(site: &Site) -> Plan {
