@@ -107,7 +107,10 @@ impl ClaimOptions {
 
     fn objects(&self, volume: &v1::Volume) -> Result<Value> {
         let name = &volume.name;
-        if volume.publication.is_some() || !volume.retired_name.is_empty() {
+        // A share is published to its server, whoever its clients are.
+        let is_used =
+            volume.share.as_ref().map_or(volume.publication.is_some(), |share| !share.attached.is_empty());
+        if is_used || !volume.retired_name.is_empty() {
             let message = format!("Kubernetes still uses volume {name} or its snapshots");
             return Err(Failure::new(ErrorCode::USAGE, message)
                 .with_exit(exit::STATE)
@@ -124,7 +127,8 @@ impl ClaimOptions {
             source["fsType"] = json!(contents);
         }
         let class = self.storage_class.as_deref().unwrap_or("blockd");
-        let access = [label(ACCESS).unwrap_or("ReadWriteOnce")];
+        let usual_access = if volume.share.is_some() { "ReadWriteMany" } else { "ReadWriteOnce" };
+        let access = [label(ACCESS).unwrap_or(usual_access)];
         let mode = if contents == BLOCK { "Block" } else { "Filesystem" };
         let size = json!({"storage": volume.size.to_string()});
         let object = object_name(name);
@@ -177,6 +181,9 @@ mod tests {
         assert_eq!(object_name("lab/pvc-1"), "pvc-1");
 
         let published = v1::Volume { publication: Some(Default::default()), ..volume };
+        let share = v1::Volume { share: Some(v1::Share::default()), ..published.clone() };
+        let list = ClaimOptions::default().objects(&share).unwrap();
+        assert_eq!(list["items"][1]["spec"]["accessModes"][0], "ReadWriteMany");
         for refused in [published, v1::Volume::default()] {
             assert!(ClaimOptions::default().objects(&refused).is_err());
         }

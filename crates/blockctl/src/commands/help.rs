@@ -9,7 +9,7 @@ pub type Group = (&'static str, &'static str);
 pub const COMMON: &[Group] = &[
     ("Watch the cluster", "status doctor df job alert dashboard"),
     ("Protect guests", "plan timeline restore repository kit"),
-    ("Manage volumes", "volume snapshot backup"),
+    ("Manage volumes", "volume share snapshot backup"),
     ("Set up and maintain", "cluster host drive proxmox user"),
     ("Try it out", "demo"),
 ];

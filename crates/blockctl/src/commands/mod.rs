@@ -31,6 +31,7 @@ mod proxmox;
 mod recovery;
 mod restore;
 mod retention;
+mod share;
 pub mod snapshot;
 pub mod tiers;
 mod timeline;
@@ -86,6 +87,9 @@ pub enum Command {
     /// Create, inspect, resize, clone and delete volumes.
     #[command(subcommand, after_help = examples!("volume create web --size 20GiB"))]
     Volume(volume::Command),
+    /// Create and manage shares: folders that many clients mount over NFS.
+    #[command(subcommand, after_help = examples!("share create media --size 500GiB --hosts all"))]
+    Share(share::Command),
     /// Protect guests with rewind, snapshots and backups.
     #[command(subcommand, after_help = examples!("plan set default --for cluster", "plan list"))]
     Plan(plan::Command),
@@ -209,6 +213,7 @@ impl Command {
             Command::Pool(command) => block_on(command.run(context)),
             Command::Plan(command) => block_on(command.run(context)),
             Command::Volume(command) => command.run(context),
+            Command::Share(command) => block_on(command.run(context)),
             Command::Snapshot(command) => command.run(context),
             Command::Standby(command) => block_on(command.run(context)),
             Command::Tier(command) => block_on(command.run(context)),

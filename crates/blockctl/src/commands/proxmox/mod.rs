@@ -2,6 +2,7 @@
 
 mod adopt;
 mod setup;
+mod share;
 
 use crate::prelude::*;
 
@@ -10,6 +11,7 @@ pub enum Command {
     Firewall(setup::Firewall),
     Setup(setup::Setup),
     Adopt(adopt::Adopt),
+    AddShare(share::AddShare),
 }
 
 impl Command {
@@ -18,6 +20,7 @@ impl Command {
             Command::Firewall(args) => args.run(context),
             Command::Setup(args) => args.run(context),
             Command::Adopt(args) => args.run(context),
+            Command::AddShare(args) => args.run(context),
         }
     }
 }

@@ -80,7 +80,7 @@ impl Firewall {
     }
 }
 
-fn require_this_host(context: &Context) -> Result<()> {
+pub(super) fn require_this_host(context: &Context) -> Result<()> {
     if context.names_cluster() {
         return Err(Failure::usage(
             "this command acts on the cluster of this host",

@@ -4,8 +4,10 @@
 
 mod minute;
 
-use super::job;
+pub use minute::parse_point;
+
 use super::key::export_reminder;
+use super::{job, share};
 use crate::claim;
 use crate::prelude::*;
 use std::io::IsTerminal;
@@ -66,6 +68,9 @@ impl Restore {
         } else {
             format!("restore {guest} to {point}, and keep any state that this replaces")
         };
+        if !copy {
+            check_not_served(&context.control()?, guest).await?;
+        }
         let change = context.risky_change(&action, guest, !copy)?;
         let control = change.control();
         if let Some(user) = &self.kubernetes {
@@ -117,6 +122,7 @@ impl Restore {
                 .map(|previous| format!("To undo this, run: blockctl restore {restored} {previous}")),
         );
         lines.extend(notes.iter().map(|note| note.replace(char::is_control, " ")));
+        lines.extend(share_reminder(control, guest, &result).await);
         let text = lines.join("\n") + &key_reminder(control, &result, copy).await;
         let output = Output::new(SCHEMA, json::of(&result), text);
         match &self.kubernetes {
@@ -124,6 +130,30 @@ impl Restore {
             None => Ok(output),
         }
     }
+}
+
+/// Refuses a share that is served. The job would refuse it too, but with the remedy for a running guest.
+async fn check_not_served(control: &Control, name: &str) -> Result<()> {
+    // A guest need not be a volume, and need not exist.
+    if !control.volume(name).await.is_ok_and(|volume| volume.share.as_ref().is_some_and(share::is_served)) {
+        return Ok(());
+    }
+    Err(Failure::new(ErrorCode::SHARE_IN_USE, format!("Share {name} is in use"))
+        .cause("it is being served")
+        .fix(format!("unmount it and run `blockctl share stop {name}`, or restore a copy with --copy")))
+}
+
+/// Says how to serve the result if `guest` is a share. A restore neither starts a share nor shares a copy.
+async fn share_reminder(control: &Control, guest: &str, result: &v1::GuestRestored) -> Option<String> {
+    let [disk] = &result.disks[..] else { return None };
+    let name = &disk.volume;
+    let restored = control.volume(name).await.ok()?;
+    if let Some(share) = restored.share {
+        return share.stopped.then(|| format!("To serve the share again, run: blockctl share start {name}"));
+    }
+    control.volume(guest).await.ok()?.share?;
+    let option = text_if(restored.parent.is_none(), " --existing");
+    Some(format!("To mount the copy, share it first: blockctl share create {name} --hosts all") + &option)
 }
 
 /// Returns the reminder for new keys. A volume that was rolled back or has only returned keeps its key.

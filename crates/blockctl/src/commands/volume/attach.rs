@@ -1,7 +1,7 @@
 //! `blockctl volume attach` and `detach`. The vhost-user-blk sockets are here, and the block devices in `map`.
 
 use super::grant::Unpublish;
-use super::map::{Map, Unmap};
+use super::map::{Map, Unmap, look_up};
 use crate::local;
 use crate::prelude::*;
 use crate::runtime::block_on;
@@ -46,6 +46,7 @@ impl Attach {
             let listed = blockd.list_vhost_user(v1::ListVhostUserRequest {}).await.map_err(local::failure)?;
             return Ok(format_list(&listed.get_ref().exports));
         };
+        look_up(context, &volume, self.target.read_only).await?;
         let action = format!("create a vhost-user-blk socket for volume {volume}");
         let request = v1::AttachVhostUserRequest {
             volume,

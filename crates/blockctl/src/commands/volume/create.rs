@@ -95,7 +95,7 @@ pub struct Create {
 
 /// Returns a line with the effects of a class, which its name does not reveal. The volume has been created or changed by
 /// now, so a failure to look them up must not fail the command.
-pub(super) async fn class_note(context: &Context, control: &Control, name: &str) -> String {
+pub async fn class_note(context: &Context, control: &Control, name: &str) -> String {
     if name.is_empty() || context.format != Format::Table {
         return String::new();
     }
@@ -185,8 +185,17 @@ pub struct CloneVolume {
 }
 
 /// Parses the source of a clone. The snapshot name is empty if the source is a volume.
-fn parse_source(text: &str) -> Result<SnapshotName, &'static str> {
+pub fn parse_source(text: &str) -> Result<SnapshotName, &'static str> {
     if text.contains('@') { text.parse() } else { Ok(SnapshotName::new(text, "")) }
+}
+
+/// Returns a line that warns of the plaintext that an encrypted clone inherits, if there is any.
+pub fn inheritance_note(clone: &v1::Volume) -> String {
+    let name = &clone.name;
+    text_if(
+        clone.inherits_plaintext,
+        format!("\nThe data that it inherits is not encrypted until you run: blockctl volume flatten {name}"),
+    )
 }
 
 impl CloneVolume {
@@ -217,15 +226,8 @@ impl CloneVolume {
         }
         let clone = change.control().volume(&name).await?;
         let json = json!({"name": name, "id": id, "source": source_name, "encrypted": !clone.key.is_empty()});
-        let flatten = format!(
-            "\nThe data that it inherits is not encrypted until you run: blockctl volume flatten {name}"
-        );
         let class = class_note(context, change.control(), &clone.class).await;
-        let text = format!(
-            "Created {volume}{class}{}{}",
-            export_reminder(&clone),
-            text_if(clone.inherits_plaintext, flatten)
-        );
+        let text = format!("Created {volume}{class}{}{}", export_reminder(&clone), inheritance_note(&clone));
         Ok(Output::new("volume.clone/1", json, text))
     }
 }

@@ -81,14 +81,18 @@ impl Unpublish {
     pub async fn run(self, context: &Context) -> Result<Output> {
         let object = format!("volume {} from all hosts", self.volume);
         let change = context.destructive_change(&format!("unpublish {object}"), &self.volume)?;
-        let revision = context.control()?.volume(&self.volume).await?.publication.map(|own| own.revision);
-        let request = v1::UnpublishVolumeRequest {
-            name: self.volume,
-            host: String::new(),
-            revision,
-            request_id: request_id(),
-        };
-        change.send(request, Rpc::unpublish_volume).await?;
+        let volume = change.control().volume(&self.volume).await?;
+        let name = self.volume;
+        let host = String::new();
+        let request_id = request_id();
+        if volume.share.is_some() {
+            change.send(v1::DetachShareRequest { name, host, request_id }, Rpc::detach_share).await?;
+        } else {
+            let revision = volume.publication.map(|own| own.revision);
+            change
+                .send(v1::UnpublishVolumeRequest { name, host, revision, request_id }, Rpc::unpublish_volume)
+                .await?;
+        }
         Ok(change.done("volume.unpublish/1", format!("Unpublished {object}")))
     }
 }

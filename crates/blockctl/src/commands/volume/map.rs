@@ -64,11 +64,11 @@ impl Map {
             // The mapper would wait for blockd, but a user should learn at once that it is not running.
             runtime()?.block_on(local::connect_socket(&socket))?;
         }
+        let target = runtime()?.block_on(look_up(context, name, self.read_only))?;
         if let Some(preview) = context.preview(&format!("map {name}")) {
             return Ok(preview);
         }
-        let status =
-            mapping.map(self.options(context, look_up(context, name))?, self.persistent).map_err(failed)?;
+        let status = mapping.map(self.options(context, target)?, self.persistent).map_err(failed)?;
         let text = format!(
             "Mapped {name} at {} ({}, {}, {}{})",
             link(&status).display(),
@@ -108,16 +108,24 @@ impl Map {
 
 /// Returns the id of the volume or snapshot that has this name now. Mapping must also work on a host without access
 /// to the admin API, so a failure only means that the id is unknown.
-fn look_up(context: &Context, name: &str) -> Option<String> {
-    let control = context.control().ok()?.with_timeout(LOOKUP_TIMEOUT);
-    runtime().ok()?.block_on(async {
-        let Some((volume, snapshot)) = name.split_once('@') else {
-            return Some(control.volume(name).await.ok()?.id.to_string());
-        };
+///
+/// It refuses to write to a share, which a vhost-user guest would otherwise learn only when it connects.
+pub async fn look_up(context: &Context, name: &str, read_only: bool) -> Result<Option<String>> {
+    let Ok(control) = context.control().map(|control| control.with_timeout(LOOKUP_TIMEOUT)) else {
+        return Ok(None);
+    };
+    if let Some((volume, snapshot)) = name.split_once('@') {
         let name = Some(v1::SnapshotName { volume: volume.into(), snapshot: snapshot.into() });
-        let found = control.call(v1::ShowSnapshotRequest { name }, Rpc::show_snapshot).await.ok()?;
-        Some(hex::encode(found.id))
-    })
+        let found = control.call(v1::ShowSnapshotRequest { name }, Rpc::show_snapshot).await;
+        return Ok(found.ok().map(|found| hex::encode(found.id)));
+    }
+    let Ok(volume) = control.volume(name).await else { return Ok(None) };
+    if volume.share.is_some() && !read_only {
+        return Err(Failure::new(ErrorCode::VOLUME_IS_SHARE, format!("Volume {name} is a share"))
+            .cause("only its server can use it as a disk")
+            .fix(format!("mount it as `blockctl share show {name}` describes, or attach a clone of it")));
+    }
+    Ok(Some(volume.id.to_string()))
 }
 
 fn link(status: &Status) -> PathBuf {

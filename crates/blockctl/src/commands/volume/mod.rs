@@ -16,8 +16,9 @@ mod trash;
 mod verify;
 mod wait;
 
-pub use create::ConfigOptions;
+pub use create::{ConfigOptions, class_note, inheritance_note, parse_source};
 pub use show::used_text;
+pub use trash::Deletion;
 pub use wait::{wait_for, wait_until_ready};
 
 use crate::prelude::*;

@@ -6,7 +6,7 @@ use super::set::Get;
 use super::space::Space;
 use super::{rewind, trash};
 use crate::commands::monitoring::volume::Metrics;
-use crate::commands::pool;
+use crate::commands::{pool, share};
 use crate::prelude::*;
 
 /// The number of lost ranges in the text output.
@@ -39,6 +39,7 @@ impl List {
         let has_classes = volumes.iter().any(|volume| !volume.class.is_empty());
         let has_encrypted = volumes.iter().any(|volume| volume.encrypted);
         let has_holds = volumes.iter().any(|volume| volume.hold.is_some());
+        let has_shares = volumes.iter().any(|volume| volume.is_share);
         let text = columns!(for volume in &volumes => {
             "NAME" => volume.name,
             "SIZE" => format_size(volume.size),
@@ -46,6 +47,7 @@ impl List {
             "COPIES" => volume.copies,
             "STATE" => volume.state(),
             "ATTACHED" => volume.attached,
+            "SHARE" if has_shares => if volume.is_share { "yes" } else { "no" },
             "HOLD" if has_holds => volume.hold.as_ref().map_or(String::new(), |hold| hold.kind().to_string()),
             "ENCRYPTED" if has_encrypted => if volume.encrypted { "yes" } else { "no" },
             "CLASS" if has_classes => volume.class,
@@ -199,9 +201,12 @@ fn to_text(volume: &v1::Volume) -> String {
     let blocked = volume.session.as_ref().map_or("", |session| &session.wait_reason);
     let older = volume.snapshots.len().saturating_sub(SNAPSHOTS_SHOWN);
     let quota = volume.snapshot_quota.map(|limit| quota_text(limit, volume.quota_manual_only));
+    // A share is published to its server, which the line about the share names.
+    let publication = volume.publication.as_ref().filter(|_| volume.share.is_none());
     details(&[
         ("Volume", volume.name.clone()),
         ("State", format!("{}{}", volume.state(), lasting(volume.unhealthy_since_ms))),
+        ("Share", volume.share.as_ref().map(share::summary).unwrap_or_default()),
         ("On hold", volume.hold.iter().map(|hold| format!("it is {}", hold.reason)).collect()),
         ("Unhealthy", text_if(unhealthy > 0, health)),
         ("Faults", volume.faults.iter().map(fault_text).collect::<Vec<_>>().join("\n")),
@@ -241,10 +246,7 @@ fn to_text(volume: &v1::Volume) -> String {
         ("Guest", text_if(volume.guest != volume.name, &volume.guest)),
         ("Plan", volume.plan.clone()),
         ("Quota", quota.unwrap_or_default()),
-        (
-            "Published to",
-            volume.publication.as_ref().map(|p| grant_text(&list(&p.hosts), p.read_only)).unwrap_or_default(),
-        ),
+        ("Published to", publication.map(|p| grant_text(&list(&p.hosts), p.read_only)).unwrap_or_default()),
         ("Retired", text_if(!volume.retired_name.is_empty(), "deleted, but kept for its snapshots")),
         ("Granted to", list(&Vec::from_iter(volume.grants.iter().map(|g| grant_text(&g.user, g.read_only))))),
         (

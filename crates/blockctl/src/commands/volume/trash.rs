@@ -19,6 +19,13 @@ pub struct Delete {
     /// Delete the volume even if it is attached. Its guest then gets I/O errors. The reason is logged.
     #[arg(long, value_name = "REASON")]
     force: Option<String>,
+    #[command(flatten)]
+    deletion: Deletion,
+}
+
+/// The options that `volume delete` and `share delete` have in common.
+#[derive(clap::Args, Debug)]
+pub struct Deletion {
     /// Also delete the volume's snapshots. A protected snapshot still prevents the deletion.
     #[arg(long)]
     with_snapshots: bool,
@@ -30,28 +37,43 @@ pub struct Delete {
     to_trash: bool,
 }
 
+impl Deletion {
+    /// Completes the sentence "Would ..." for `object`, which stands for this number of volumes.
+    pub fn action(&self, object: &str, volumes: usize) -> String {
+        let snapshots = if volumes == 1 { " and its snapshots" } else { " and their snapshots" };
+        format!(
+            "{}delete {object}{}",
+            text_if(self.now, "permanently "),
+            text_if(self.with_snapshots, snapshots)
+        )
+    }
+
+    pub fn request(&self, name: &str) -> v1::DeleteVolumeRequest {
+        v1::DeleteVolumeRequest {
+            name: name.into(),
+            request_id: request_id(),
+            with_snapshots: self.with_snapshots,
+            now: self.now,
+            despite_clones: self.to_trash,
+            ..Default::default()
+        }
+    }
+}
+
 impl Delete {
     pub async fn run(self, context: &Context) -> Result<Output> {
-        let Delete { volume, selection, force, with_snapshots, now, to_trash } = self;
+        let Delete { volume, selection, force, deletion } = self;
         let names = match &volume {
             Some(name) => vec![name.clone()],
             None => selection.names(context).await?,
         };
         let (object, confirmation) = describe(&names);
-        let snapshots = if names.len() == 1 { " and its snapshots" } else { " and their snapshots" };
-        let action =
-            format!("{}delete {object}{}", text_if(now, "permanently "), text_if(with_snapshots, snapshots));
-        let change = context.destructive_change(&action, &confirmation)?;
+        let change = context.destructive_change(&deletion.action(&object, names.len()), &confirmation)?;
         let mut results = Vec::new();
         for (index, name) in names.iter().enumerate() {
             let request = v1::DeleteVolumeRequest {
-                name: name.clone(),
                 force: force.clone().unwrap_or_default(),
-                request_id: request_id(),
-                with_snapshots,
-                now,
-                despite_clones: to_trash,
-                ..Default::default()
+                ..deletion.request(name)
             };
             let result = change.send(request, Rpc::delete_volume).await;
             let deleted = result.map_err(|error| change.failed_after(&names[..index], error))?;
