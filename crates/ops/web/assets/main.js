@@ -25,6 +25,7 @@ import * as plans from './pages/plans.js';
 import * as project from './pages/project.js';
 import * as projects from './pages/projects.js';
 import * as settings from './pages/settings.js';
+import * as shares from './pages/shares.js';
 import * as trash from './pages/trash.js';
 import * as volume from './pages/volume.js';
 import * as volumes from './pages/volumes.js';
@@ -35,6 +36,7 @@ const SECTIONS = {
   guests: 'Guests',
   plans: 'Plans',
   volumes: 'Volumes',
+  shares: 'Shares',
   backups: 'Backups',
   projects: ['Projects', h('span.wide', ' and pools')],
   hosts: ['Hosts', h('span.wide', ' and drives')],
@@ -45,7 +47,7 @@ const SECTIONS = {
   settings: 'Settings',
 };
 /** The sections for the members of a project. The others describe the whole cluster. */
-const PROJECT_SECTIONS = ['overview', 'guests', 'plans', 'volumes', 'backups', 'jobs', 'trash'];
+const PROJECT_SECTIONS = ['overview', 'guests', 'plans', 'volumes', 'shares', 'backups', 'jobs', 'trash'];
 /** @param {string} section */
 const isOffered = (section) => !ownProject() || PROJECT_SECTIONS.includes(section);
 /**
@@ -59,6 +61,7 @@ const PAGES = new Map(
     plans,
     volumes,
     'volumes/': volume,
+    shares,
     hosts: nodes,
     'hosts/': nodes,
     'drives/': nodes,

@@ -58,6 +58,7 @@ function pageFor({ code, repair }) {
   if (/^(PLAN_|POLICY_|BACKUP_UNCOVERED)/.test(code)) return pageButton('Show the plans', 'plans');
   if (code === 'GUEST_DISKS_UNPROTECTED') return pageButton('Show the guests', 'guests');
   if (/^(BACKUP|RESTORE_TEST|STANDBY|TIER)_/.test(code)) return pageButton('Show the backups', 'backups');
+  if (code.startsWith('SHARE_')) return pageButton('Show the shares', 'shares');
   if (repair?.volume) return pageButton('Show the volume', path`volumes/${repair.volume}`);
   if (repair?.drive) return pageButton('Show the drive', path`drives/${repair.drive}`);
   if (repair?.node) return pageButton('Show the host', path`hosts/${repair.node}`);

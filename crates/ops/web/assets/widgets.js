@@ -11,6 +11,7 @@ import * as format from './format.js';
 const ICONS = {
   overview: 'M3 12h4l3-7 4 14 3-7h4',
   volumes: 'M5 6a7 3 0 0 0 14 0A7 3 0 0 0 5 6v12a7 3 0 0 0 14 0V6M5 12a7 3 0 0 0 14 0',
+  shares: 'M5 3h5l2 2h7v9H5zM12 14v6M4 20h16',
   guests: 'M3 5h18v11H3zM8 20h8M12 16v4',
   hosts: 'M4 4h16v6.5H4zM4 13.5h16V20H4zM7.5 7.25h1M7.5 16.75h1',
   backups: 'M3 4h18v5H3zM5 9v11h14V9M10 13h4',
@@ -43,8 +44,19 @@ export const icon = (name) =>
  * @type {Record<string, string[]>}
  */
 const TONES = {
-  ok: ['HEALTH_OK', 'healthy', 'up', 'done', 'in sync', 'current', 'passed', 'protected', 'ok'],
-  busy: ['creating', 'growing', 'draining', 'running', 'restoring', 'importing', 'updating', 'promoting'],
+  ok: ['HEALTH_OK', 'healthy', 'up', 'done', 'in sync', 'current', 'passed', 'protected', 'serving', 'ok'],
+  busy: [
+    'creating',
+    'growing',
+    'draining',
+    'running',
+    'restoring',
+    'importing',
+    'updating',
+    'promoting',
+    'starting',
+    'stopping',
+  ],
   warn: [
     'HEALTH_WARN',
     'warn',

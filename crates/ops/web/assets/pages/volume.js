@@ -38,6 +38,7 @@ import {
   volumeLink,
 } from '../widgets.js';
 import { backupState, drillState } from './backups.js';
+import { shareCard } from './shares.js';
 
 /** @typedef {Awaited<ReturnType<typeof fetchBackups>>} Backups */
 /** @typedef {{ drives: Api.DriveSample[], volumes: (Api.VolumeSample | Api.VolumeMatch)[] }} Sample */
@@ -220,7 +221,7 @@ export function open({ name, reload }) {
       ),
       h('div.problems', problems(volume)),
       h('section.card.properties', properties(volume, settings, backups)),
-      !volume.hold && attachCard(volume, nodes, reload),
+      volume.share ? shareCard(volume.share) : !volume.hold && attachCard(volume, nodes, reload),
       h('div.subheading', h('h2', 'Guest I/O'), charts.rangePicker(reload)),
       charts.view(sample.volumes.find((active) => active.name === name)?.io ?? IDLE),
       h(
@@ -294,6 +295,7 @@ function problems(volume) {
   return [
     volume.lost_data && lostData(volume),
     hold && notice('warn', 'Guests cannot open this volume', `It is ${hold.reason}`),
+    volume.share?.problem && notice('warn', 'The share has a problem', format.sentence(volume.share.problem)),
     Boolean(session?.waiting) &&
       notice('error', `I/O is blocked: ${session.waiting}`, doctorLink(name, 'Find the cause')),
     faults.length > 0 && notice('warn', 'Some copies are not in sync', ...faults.map(fault), progress),
@@ -348,7 +350,7 @@ function properties(volume, settings, backups) {
     return source !== 'default' && value !== 'none' && [label, value, source !== 'local' && muted(` (${source})`)];
   };
   return facts(
-    ['Attached to', attachment],
+    !volume.share && ['Attached to', attachment],
     ['Size', format.bytes(volume.size_bytes)],
     ['Used, with snapshots', format.bytes(volume.used_bytes)],
     volume.saved_bytes > 0 && ['Saved by compression', format.saving(volume.used_bytes ?? 0, volume.saved_bytes)],
@@ -359,7 +361,7 @@ function properties(volume, settings, backups) {
     ['Guest', guestLink(guest)],
     ['Plan', h('a', { href: '#/plans' }, plan ?? 'None')],
     ...(volume.hold ? [] : backupFacts(backups)),
-    hosts.length > 0 && ['Published to', hosts.join(', ')],
+    !volume.share && hosts.length > 0 && ['Published to', hosts.join(', ')],
     ...Object.entries(SETTINGS).map(setting),
     Object.keys(volume.labels).length > 0 && ['Labels', format.pairs(volume.labels)],
   );

@@ -45,7 +45,8 @@ const COLUMNS = [
     sort: 'name',
     cell: (volume) => [
       h('div.marked', volumeLink(volume.name), volume.encrypted && lock()),
-      volume.class && h('small', volume.class),
+      (volume.is_share || volume.class) &&
+        h('small', [volume.is_share && 'Share', volume.class].filter(Boolean).join(', ')),
     ],
   },
   {

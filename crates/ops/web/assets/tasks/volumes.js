@@ -47,7 +47,7 @@ export function volumeNameField(label, value) {
  * @param {string} label
  * @param {number} bytes
  */
-function sizeField(label, bytes) {
+export function sizeField(label, bytes) {
   const unit = Object.keys(UNITS).findLast((name) => bytes % UNITS[name] === 0) ?? 'MiB';
   const number = textInput('size', { type: 'number', min: 0, step: 'any', value: Math.ceil(bytes / UNITS[unit]) });
   const units = select(
@@ -63,7 +63,7 @@ function sizeField(label, bytes) {
  * Rounds up to whole mebibytes, because a fraction such as 1.1 GiB is not a multiple of the block size.
  * @param {Values} values
  */
-const sizeOf = ({ size, unit }) => Math.ceil((Number(size) * UNITS[unit]) / UNITS.MiB) * UNITS.MiB;
+export const sizeOf = ({ size, unit }) => Math.ceil((Number(size) * UNITS[unit]) / UNITS.MiB) * UNITS.MiB;
 
 /** @param {string} name */
 export function showVolume(name) {
@@ -114,10 +114,13 @@ export async function createVolume() {
 }
 
 /** @param {Api.VolumeDetail} volume */
-export function growVolume({ name, size_bytes: size }) {
+export function growVolume({ name, share, size_bytes: size }) {
+  const effect = share
+    ? 'Its file system grows with it.'
+    : 'An attached NBD client sees the new size when it reconnects.';
   openDialog({
     title: `Grow ${name}`,
-    text: `The volume has ${format.bytes(size)}. An attached NBD client sees the new size when it reconnects.`,
+    text: `The volume has ${format.bytes(size)}. ${effect}`,
     fields: [sizeField('New size', size)],
     submit: 'Grow',
     async run(values) {

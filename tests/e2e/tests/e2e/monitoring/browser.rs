@@ -11,16 +11,16 @@ use client::backup_rows::Commit;
 use client::control::{Rpc, request_id};
 use client::nbd_client::{Client, Settings};
 use e2e::webdriver::{Browser, ENTER};
-use e2e::{Cluster, Host, Json, Run, eventually, prerequisites};
+use e2e::{Cluster, Host, Json, Run, ShareDaemon, eventually, prerequisites};
 use schema::rows::{GuestRecord, RecordedDisk, Standby};
 use schema::v1;
 use serde_json::json;
 use std::path::Path;
 
 const MARKUP: &str = "<img src=x onerror=window.injected=1><b>bold</b>";
-const SECTIONS: [&str; 12] = [
-    "overview", "guests", "plans", "volumes", "backups", "projects", "hosts", "jobs", "events", "trash",
-    "doctor", "settings",
+const SECTIONS: [&str; 13] = [
+    "overview", "guests", "plans", "volumes", "shares", "backups", "projects", "hosts", "jobs", "events",
+    "trash", "doctor", "settings",
 ];
 const GUEST_DISKS: [&str; 3] = ["vm-100-disk-0", "vm-100-disk-1", "vm-100-disk-2"];
 const IN_PLACE: &str = "//dialog//option[@value='in-place']";
@@ -107,6 +107,50 @@ fn the_guided_start_offers_compression_and_the_pages_show_the_saving() -> Result
     let errors = browser.console_errors()?;
     ensure!(errors.is_empty(), "the console shows {errors:#?}");
     drop(browser);
+    cluster.destroy()
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn a_browser_creates_a_share_and_stops_and_starts_it() -> Result<()> {
+    prerequisites::require(&["chromium", "chromedriver"])?;
+    prerequisites::require(prerequisites::SHARES)?;
+    let cluster = Host::exclusive()?.cluster(1).start()?;
+    let api = Https::new(&cluster)?;
+    let browser = Browser::start(&cluster)?;
+    browser.set_screen(1440, 900, "light")?;
+    browser.open(&format!("{}/#token={}", api.url, api.token.as_deref().context("no token")?))?;
+    browser.click("//nav/a[contains(., 'Shares')]")?;
+    browser.wait_for("//strong[.='No host can serve shares']")?;
+    let daemon = ShareDaemon::start(&cluster, "n1")?;
+
+    // A refused attempt leaves no volume that would block the next one.
+    browser.click("//button[.='Create share']")?;
+    browser.fill("//dialog//input[@name='name']", "media")?;
+    browser.click("//dialog//option[@value='MiB']")?;
+    browser.click("//dialog//option[@value='some']")?;
+    browser.fill("//dialog//input[@name='names']", &format!("n9{ENTER}"))?;
+    browser.wait_for("//dialog//*[@role='alert'][contains(., 'n9')]")?;
+    screenshot(&browser, "share-dialog")?;
+    submit(&browser, "names", "n1", "Created share media")?;
+    browser.wait_for("//section[header/h2='Share']//span[.='Serving']")?;
+    browser.wait_for("//code[contains(., 'mount -t blockd media /mnt/media')]")?;
+    ensure!(browser.evaluate("document.body.innerText.includes('How to attach it')")? == false);
+    tour(&browser, "share", &["volumes/media", "shares"])?;
+
+    for (button, state) in [("Stop", "Stopped"), ("Start", "Serving")] {
+        browser.click(&format!("//td//button[.='{button}']"))?;
+        browser.click(&format!("//dialog//button[.='{button}']"))?;
+        browser.wait_for(&format!("//td/span[.='{state}']"))?;
+    }
+    browser.click("//td//button[.='Access']")?;
+    browser.click("//dialog//option[@value='none']")?;
+    browser.click("//dialog//button[.='Save']")?;
+    browser.wait_for("//td/span[.='Unused']")?;
+    let mut errors = browser.console_errors()?;
+    errors.retain(|entry| entry["source"] != "network");
+    ensure!(errors.is_empty(), "the console shows {errors:#?}");
+    drop((browser, daemon));
     cluster.destroy()
 }
 
