@@ -8,4 +8,10 @@
 - name: Install version {{ blockd_package_version }}
   ansible.builtin.apt:
     deb: "{{ blockd_package_copy }}"
-  when: not ansible_check_mode
+  when: not ansible_check_mode and blockd_package_host.share_version | length == 0
+
+- name: Replace blockd together with the share package
+  ansible.builtin.import_tasks: share.yml
+  vars:
+    blockd_package_companions: ["{{ blockd_package_copy }}"]
+  when: blockd_package_host.share_version | length > 0
