@@ -68,7 +68,7 @@ jobs:
       - uses: actions/upload-artifact@v4
         with:
           name: arm64
-          path: target/package/blockd_*_arm64.deb
+          path: target/package/*_arm64.deb
 
   # An advisory can appear without any change to the source, so it must not fail a pull request.
   advisories:

@@ -4,6 +4,7 @@
 
 mod preinst;
 mod proxmox;
+mod share;
 
 use crate::manual;
 use crate::publisher::Publisher;
@@ -18,12 +19,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The options with which cargo selects the packages of the programs.
-pub const PACKAGES: &str = "-p blockd -p metad -p blockctl -p kernel-devices -p backupd";
+pub const PACKAGES: &str = "-p blockd -p metad -p blockctl -p kernel-devices -p backupd -p shares";
 /// Where metad reads the manual. A host may be configured not to install anything in `/usr/share/doc`.
 const MANUAL_DIR: &str = "usr/share/blockd/docs";
 
 /// The files of `deploy/debian` that are installed unchanged, each with its destination and mode.
-const FILES: [(&str, &str, u32); 23] = [
+const FILES: [(&str, &str, u32); 24] = [
     ("postinst", "DEBIAN/postinst", 0o755),
     ("prerm", "DEBIAN/prerm", 0o755),
     ("postrm", "DEBIAN/postrm", 0o755),
@@ -42,6 +43,7 @@ const FILES: [(&str, &str, u32); 23] = [
     ("blockd-map@.service", "lib/systemd/system/blockd-map@.service", 0o644),
     ("blockd-mapd.socket", "lib/systemd/system/blockd-mapd.socket", 0o644),
     ("blockd-mapd.service", "lib/systemd/system/blockd-mapd.service", 0o644),
+    ("mount.blockd", "usr/sbin/mount.blockd", 0o755),
     ("blockd.rules", "lib/udev/rules.d/55-blockd.rules", 0o644),
     ("sysusers.conf", "usr/lib/sysusers.d/blockd.conf", 0o644),
     ("tmpfiles.conf", "usr/lib/tmpfiles.d/blockd.conf", 0o644),
@@ -84,16 +86,26 @@ impl Options {
         self.version.clone().unwrap_or(env!("CARGO_PKG_VERSION").replace('-', "~"))
     }
 
+    fn bin_dir(&self) -> Result<PathBuf> {
+        self.bin_dir.clone().map_or_else(binaries::build_dist, Ok)
+    }
+
     fn output(&self) -> PathBuf {
         self.output.clone().unwrap_or_else(|| binaries::target_dir().join("package"))
     }
 }
 
-/// Builds the packages `blockd` and `blockd-pve`, and prints their paths.
+/// Builds the packages `blockd`, `blockd-pve` and `blockd-share`, and prints their paths.
 pub fn run(options: &Options) -> Result<()> {
     println!("{}", build(options)?.display());
     println!("{}", build_plugin(options)?.display());
+    println!("{}", build_share(options)?.display());
     Ok(())
+}
+
+/// Builds the package `blockd-share` and returns its path.
+pub fn build_share(options: &Options) -> Result<PathBuf> {
+    share::build(&options.bin_dir()?, &options.version(), &source_time()?, &options.output())
 }
 
 /// Builds the package `blockd-pve` and returns its path.
@@ -111,7 +123,7 @@ pub fn build(options: &Options) -> Result<PathBuf> {
     crate::tools::install("mdbook")?;
     let version = options.version();
     let architecture = architecture()?;
-    let bin_dir = options.bin_dir.clone().map_or_else(binaries::build_dist, Ok)?;
+    let bin_dir = options.bin_dir()?;
 
     // The package takes its permissions from the staged files.
     rustix::process::umask(0o022.into());
@@ -125,7 +137,9 @@ pub fn build(options: &Options) -> Result<PathBuf> {
         let content = fs::read(Path::new(dir).join(name))?;
         tree.write(&format!("usr/share/blockd/monitoring/{name}"), content, 0o644)?;
     }
-    tree.add_programs(&bin_dir)?;
+    tree.add_programs(&bin_dir, &binaries::PACKAGED)?;
+    tree.add_completions()?;
+    tree.directory("etc/blockd/hooks")?;
     let time = source_time()?;
     tree.add_documents(&version, &time)?;
     tree.add_control(scratch.path(), &version, &architecture)?;
@@ -178,21 +192,33 @@ impl Tree {
         shell
     }
 
-    /// Adds the programs, and the manual pages and completion scripts that they generate.
-    fn add_programs(&self, bin_dir: &Path) -> Result<()> {
+    /// Adds the programs, and the manual pages that they generate.
+    fn add_programs(&self, bin_dir: &Path, programs: &[&str]) -> Result<()> {
         let bin = self.directory("usr/bin")?;
         let manual = self.directory("usr/share/man/man1")?;
-        for program in binaries::PACKAGED {
+        for program in programs {
             let mut strip = Command::new("strip");
             strip.words("--strip-unneeded --remove-section=.comment -o").arg(bin.join(program));
             strip.arg(bin_dir.join(program)).run()?;
             Command::new(bin.join(program)).arg("--write-manual").arg(&manual).run()?;
         }
-        self.shell("gzip -9n usr/share/man/man1/*").run()?;
+        self.shell("gzip -9n usr/share/man/man1/*").run().map(drop)
+    }
+
+    fn add_completions(&self) -> Result<()> {
+        let blockctl = self.0.join("usr/bin/blockctl");
         for (shell, path) in COMPLETIONS {
-            self.write(path, Command::new(bin.join("blockctl")).args(["completion", shell]).run()?, 0o644)?;
+            self.write(path, Command::new(&blockctl).args(["completion", shell]).run()?, 0o644)?;
         }
-        self.directory("etc/blockd/hooks").map(drop)
+        Ok(())
+    }
+
+    /// Adds the changelog of an optional package, which refers to the main package's.
+    fn add_short_changelog(&self, package: &str, version: &str, time: &str) -> Result<()> {
+        let (name, text) = changelog(version, time)?;
+        let path = format!("usr/share/doc/{package}/{name}");
+        self.write(&path, text.replace("NEWS.gz", "/usr/share/doc/blockd/NEWS.gz"), 0o644)?;
+        self.shell(&format!("gzip -9n {path}")).run().map(drop)
     }
 
     fn add_documents(&self, version: &str, time: &str) -> Result<()> {
@@ -208,19 +234,25 @@ impl Tree {
         Ok(symlink("../../blockd/docs", self.0.join("usr/share/doc/blockd/docs"))?)
     }
 
-    /// Adds the package's metadata. `source` is the directory that contains the tree as `debian/blockd`.
-    fn add_control(&self, source: &Path, version: &str, architecture: &str) -> Result<()> {
+    /// Returns the dependencies of `programs` on libraries. `source` is the directory that contains the tree as
+    /// `debian/PACKAGE`.
+    fn libraries(&self, source: &Path, programs: &[&str]) -> Result<String> {
         // dpkg-shlibdeps runs only in something that looks like a source package.
         fs::write(source.join("debian/control"), "Source: blockd\n\nPackage: blockd\nArchitecture: any\n")?;
-        let programs = binaries::PACKAGED.map(|program| self.0.join("usr/bin").join(program));
+        let programs = programs.iter().map(|program| self.0.join("usr/bin").join(program));
         let libraries = Command::new("dpkg-shlibdeps").current_dir(source).arg("-O").args(programs).run()?;
+        Ok(libraries.trim().trim_start_matches("shlibs:Depends=").into())
+    }
+
+    /// Adds the main package's metadata. `source` is the directory that contains the tree as `debian/blockd`.
+    fn add_control(&self, source: &Path, version: &str, architecture: &str) -> Result<()> {
         let about = Command::new(self.0.join("usr/bin/blockd")).arg("--version").run()?;
         let levels = about.lines().find_map(|line| line.strip_prefix("feature levels: "));
         let control = fs::read_to_string("deploy/debian/control")?
             .replace("@FEATURE_LEVELS@", levels.context("blockd --version prints no feature levels")?)
             .replace("@VERSION@", version)
             .replace("@ARCHITECTURE@", architecture)
-            .replace("@LIBRARIES@", libraries.trim().trim_start_matches("shlibs:Depends="));
+            .replace("@LIBRARIES@", &self.libraries(source, &binaries::PACKAGED)?);
         self.write_control(&control)
     }
 

@@ -27,6 +27,8 @@ pub fn cargo(args: &str) -> Command {
 
 /// The programs of the Debian package.
 pub const PACKAGED: [&str; 5] = ["blockd", "metad", "blockctl", "blockd-map", "blockd-backup"];
+/// The program of the package `blockd-share`.
+pub const SHARE_DAEMON: &str = "blockd-share";
 /// The further programs that tests start.
 const TEST_TOOLS: [&str; 3] = ["blockd-csi", "forgetful", "jepsen-like"];
 
@@ -47,7 +49,8 @@ pub fn dev() -> Result<PathBuf> {
     prebuilt_or(|| {
         // Cargo compiles a library once per set of features. It picks the same sets as `cargo test` only if all
         // packages and at least one test target are selected.
-        let programs = PACKAGED.iter().chain(&TEST_TOOLS).map(|name| format!("--bin={name}"));
+        let programs =
+            PACKAGED.iter().chain(&[SHARE_DAEMON]).chain(&TEST_TOOLS).map(|name| format!("--bin={name}"));
         cargo("build --quiet --workspace --test e2e").args(programs).run_attached()?;
         Ok(target_dir().join("debug"))
     })
@@ -63,7 +66,9 @@ pub fn optimized_with_test_tools() -> Result<PathBuf> {
     prebuilt_or(|| {
         let dir = target_dir().join("long-tests");
         std::fs::create_dir_all(&dir)?;
-        link_programs(&PACKAGED, &build_dist()?, &dir)?;
+        let dist = build_dist()?;
+        link_programs(&PACKAGED, &dist, &dir)?;
+        link_programs(&[SHARE_DAEMON], &dist, &dir)?;
         link_programs(&TEST_TOOLS, &dev()?, &dir)?;
         Ok(dir)
     })
@@ -82,17 +87,18 @@ fn link_programs(names: &[&str], from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Builds the programs of the Debian package and returns their directory.
+/// Builds the programs of the Debian packages and returns their directory.
 pub fn build_dist() -> Result<PathBuf> {
-    build_for_installation(&PACKAGED)
+    build_for_installation(&[&PACKAGED[..], &[SHARE_DAEMON]].concat())
 }
 
 /// Builds `programs` in the `dist` profile and returns their directory.
 pub fn build_for_installation(programs: &[&str]) -> Result<PathBuf> {
     // The selected packages decide the libraries' features. A fixed selection lets all programs share one build of each
     // library. `--workspace` would also compile the simulator's seeded bugs into the daemons.
-    let mut build =
-        cargo("build --profile dist -p blockd -p metad -p blockctl -p kernel-devices -p backupd -p csi");
+    let mut build = cargo(
+        "build --profile dist -p blockd -p metad -p blockctl -p kernel-devices -p backupd -p shares -p csi",
+    );
     build.args(programs.iter().map(|name| format!("--bin={name}")));
     // Only blockd is on the data path, so only blockd gets link-time optimization. That step reads the libraries'
     // bitcode, while the other programs link their machine code.

@@ -1,4 +1,4 @@
-//! The script with which both packages refuse a state that their programs cannot read.
+//! The script with which all packages refuse a state that their programs cannot read.
 
 // A dependency on `platform` would have to be compiled before every task.
 #[path = "../../../host/platform/src/state_format.rs"]

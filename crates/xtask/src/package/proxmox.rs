@@ -1,6 +1,6 @@
 //! The package `blockd-pve`, which contains the Proxmox VE storage plugin of `deploy/proxmox`.
 
-use super::{Tree, changelog, preinst};
+use super::{Tree, preinst};
 use anyhow::Result;
 use e2e::Run;
 use std::fs;
@@ -48,10 +48,7 @@ pub fn build(version: &str, time: &str, output: &Path) -> Result<PathBuf> {
         let text = fs::read(source.join("templates").join(template))?;
         tree.write(&format!("usr/share/pve-manager/templates/default/{template}"), text, 0o644)?;
     }
-    let (name, text) = changelog(version, time)?;
-    let path = format!("usr/share/doc/blockd-pve/{name}");
-    tree.write(&path, text.replace("NEWS.gz", "/usr/share/doc/blockd/NEWS.gz"), 0o644)?;
-    tree.shell(&format!("gzip -9n {path}")).run()?;
+    tree.add_short_changelog("blockd-pve", version, time)?;
 
     let control = fs::read_to_string(source.join("debian/control"))?;
     tree.write_control(&control.replace("@VERSION@", version))?;

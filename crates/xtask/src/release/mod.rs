@@ -123,10 +123,11 @@ fn build_files(options: &Options, publisher: &Publisher, files: &Path, site: &Pa
         package::Options { bin_dir: options.bin_dir.clone(), version: None, output: Some(files.into()) };
     add_to_site(&package::build(&package)?, site)?;
     add_to_site(&package::build_plugin(&package)?, site)?;
+    add_to_site(&package::build_share(&package)?, site)?;
     // The packages for other architectures are part of this release, unlike those of earlier versions.
-    let prefix = format!("blockd_{}_", package.version());
+    let version = format!("_{}_", package.version());
     for file in &options.include {
-        if file.file_name().is_some_and(|name| name.to_string_lossy().starts_with(&prefix)) {
+        if file.file_name().is_some_and(|name| name.to_string_lossy().contains(&version)) {
             copy_into(file, files)?;
         }
     }

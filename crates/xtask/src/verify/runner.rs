@@ -268,6 +268,7 @@ fn provide(need: Need) -> Result<Variables> {
             vec![
                 ("BLOCKD_PACKAGE", package::build(&options)?.into()),
                 ("BLOCKD_PVE_PACKAGE", package::build_plugin(&options)?.into()),
+                ("BLOCKD_SHARE_PACKAGE", package::build_share(&options)?.into()),
             ]
         }
         Need::Release => {

@@ -10,10 +10,8 @@ use std::process::Command;
 #[ignore = "needs a package"]
 fn lintian_reports_no_errors() -> Result<()> {
     prerequisites::require(&["lintian"])?;
-    eprint!(
-        "{}",
-        Command::new("lintian").words("--allow-root --fail-on error").arg(hosts::package()?).run()?
-    );
+    let packages = [hosts::package()?, hosts::share_package()?];
+    eprint!("{}", Command::new("lintian").words("--allow-root --fail-on error").args(packages).run()?);
     Ok(())
 }
 
@@ -76,6 +74,58 @@ fn the_package_keeps_its_promises_on_debian_12_and_13() -> Result<()> {
         }
         Ok(())
     })
+}
+
+#[test]
+#[ignore = "boots hosts"]
+fn the_share_daemon_follows_the_membership_but_not_the_restarts_of_blockd() -> Result<()> {
+    let lab = Lab::new()?;
+    with_logs(boot(&lab, 1)?, |hosts| {
+        let host = &mut hosts[0];
+        host.install(&hosts::package()?)?;
+        host.upload(&hosts::share_package()?, "/root/share.deb")?;
+        // The lab cannot reach Debian's mirrors. Without nfs-ganesha, the daemon runs and reports that problem.
+        let install = "dpkg --install --force-depends /root/share.deb";
+        host.sh(install)?;
+        host.sh("systemd-analyze verify --man=no blockd-share.service blockd-mapd.service")?;
+        ensure!(main_pid(host, "blockd-share")? == "0", "the daemon runs outside a cluster");
+
+        host.sh(&format!("blockctl cluster init --address {}", host.address()))?;
+        let is_running = "systemctl is-active blockd-share";
+        eventually(60, || host.sh(is_running))?;
+        let first = main_pid(host, "blockd-share")?;
+        host.sh("systemctl restart blockd")?;
+        ensure!(main_pid(host, "blockd-share")? == first, "the daemon has restarted with blockd");
+        host.sh(install)?;
+        let is_new = "[ /proc/$(systemctl show --value --property MainPID blockd-share)/exe -ef /usr/bin/blockd-share ]";
+        eventually(60, || host.sh(&format!("{is_new}; {is_running}")))?;
+
+        host.sh("systemctl start blockd-mapd")?;
+        host.shut_down()?;
+        host.boot()?;
+        let log = host.sh("journalctl --boot -1 --output cat _PID=1 | grep ^Stop | tail -n 100")?;
+        for unit in ["blockd-share.service", "blockd-mapd.service"] {
+            let (stopping, stopped) = (format!("Stopping {unit}"), format!("Stopped {unit}"));
+            check_order(
+                &log,
+                &["Stopped target remote-fs-pre", &stopping, &stopped, "Stopping blockd.service"],
+            )?;
+        }
+
+        eventually(60, || host.sh(is_running))?;
+        host.sh("blockctl host reset --yes --abandon")?;
+        ensure!(main_pid(host, "blockd-share")? == "0", "the daemon has outlived the reset");
+        Ok(())
+    })
+}
+
+/// Fails unless `log` contains the `steps` in this order.
+fn check_order(log: &str, steps: &[&str]) -> Result<()> {
+    let mut rest = log;
+    for step in steps {
+        rest = rest.split_once(step).with_context(|| format!("`{step}` is out of order in:\n{log}"))?.1;
+    }
+    Ok(())
 }
 
 fn main_pid(host: &Host, unit: &str) -> Result<String> {
@@ -195,12 +245,8 @@ END
     host.boot()?;
     eventually(60, || read(host, "data", 3))?;
     let log = host.sh("journalctl --boot -1 --output cat _PID=1 | grep ^Stop | tail -n 100")?;
-    let order = ["Stopped pve-guests", "Stopping blockd.service", "Stopped blockd.service", "Stopping metad"];
-    let mut rest = log.as_str();
-    for step in order.into_iter().chain(["Stopped metad", "Stopping lab-network"]) {
-        rest = rest.split_once(step).with_context(|| format!("`{step}` is out of order in:\n{log}"))?.1;
-    }
-    Ok(())
+    check_order(&log, &["Stopped pve-guests", "Stopping blockd.service", "Stopped blockd.service"])?;
+    check_order(&log, &["Stopped blockd.service", "Stopping metad", "Stopped metad", "Stopping lab-network"])
 }
 
 fn check_purge(host: &Host) -> Result<()> {

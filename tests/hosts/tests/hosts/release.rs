@@ -45,7 +45,7 @@ fn the_readme_leads_from_apt_to_a_volume_and_the_dashboard_on_debian_12_and_13()
         let signed = lab.path("site/apt/dists/stable/InRelease");
         fs::write(&signed, fs::read_to_string(&signed)?.replace("Label: blockd", "Label: forged"))?;
         for host in hosts.iter() {
-            host.sh("apt-cache show blockd-pve; rm -r /var/lib/apt/lists/*")?;
+            host.sh("apt-cache show blockd-pve; apt-cache show blockd-share; rm -r /var/lib/apt/lists/*")?;
             host.shell("apt-get update").outcome()?.exit_code(100)?.mentions(&["is not signed"])?;
         }
         Ok(())
