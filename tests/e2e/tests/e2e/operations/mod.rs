@@ -22,5 +22,6 @@ mod procedures;
 mod released;
 mod restart;
 mod shards;
+mod share_commands;
 mod slices;
 mod upgrade;
