@@ -23,6 +23,8 @@ pub const PERL: &[&str] = &["prove"];
 pub const FAULT_INJECTION: &[&str] = &["ip", "tc", "nft", "mke2fs", "tcpdump"];
 /// The programs with which the CSI driver formats volumes, and with which tests map and mount them.
 pub const FILE_SYSTEMS: &[&str] = &["mke2fs", "mkfs.xfs", "mount", "losetup"];
+/// The programs with which `blockd-share` serves a share.
+pub const SHARES: &[&str] = &["ganesha.nfsd", "mke2fs", "resize2fs", "losetup", "ip", "setpriv", "arping"];
 
 /// The Debian packages that start a service of the same name.
 const SERVERS: &[&str] = &["nfs-ganesha", "nginx", "postgresql", "prometheus", "redis-server"];
@@ -39,7 +41,7 @@ fn package_of(program: &str) -> &str {
         "unshare" | "nsenter" | "setpriv" => "util-linux",
         "prove" => "perl",
         "nft" => "nftables",
-        "mke2fs" | "e2fsck" => "e2fsprogs",
+        "mke2fs" | "e2fsck" | "resize2fs" => "e2fsprogs",
         "mkfs.xfs" => "xfsprogs",
         // This package depends on the server, which is useless without it.
         "ganesha.nfsd" => "nfs-ganesha-vfs",
@@ -51,6 +53,7 @@ fn package_of(program: &str) -> &str {
         "dpkg-deb" => "dpkg",
         "dpkg-shlibdeps" => "dpkg-dev",
         "apt-ftparchive" => "apt-utils",
+        "arping" => "iputils-arping",
         "ping" => "iputils-ping",
         "pkill" => "procps",
         "xz" => "xz-utils",

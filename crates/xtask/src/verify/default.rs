@@ -93,8 +93,8 @@ impl Steps {
 
 /// Installs the programs that tests of many kinds use, if this process runs as root.
 pub fn install_common_programs() {
-    use prerequisites::{CLIENTS, FAULT_INJECTION, FILE_SYSTEMS, PERL};
-    prerequisites::install_if_root(&[CLIENTS, FAULT_INJECTION, FILE_SYSTEMS, PERL].concat());
+    use prerequisites::{CLIENTS, FAULT_INJECTION, FILE_SYSTEMS, PERL, SHARES};
+    prerequisites::install_if_root(&[CLIENTS, FAULT_INJECTION, FILE_SYSTEMS, PERL, SHARES].concat());
 }
 
 /// Runs all steps, even after one has failed, and prints a summary.

@@ -23,6 +23,7 @@ mod operations;
 mod partial;
 mod proxmox;
 mod safety;
+mod shares;
 mod site;
 mod upgrade;
 mod volumes;

@@ -1,0 +1,153 @@
+//! The share daemon and the relay, with a real nfs-ganesha. The suite `shares` adds the kernel's NFS client.
+
+use anyhow::{Result, ensure};
+use e2e::shares::{connect_privileged, start_relays};
+use e2e::{Cluster, Host, Json, Run, ShareDaemon, eventually, prerequisites, send_signal, wait_until};
+use kernel_devices::host::{Client, ErrorKind, RelayRequest};
+use rustix::process::Signal;
+use std::fs::{self, File};
+use std::io::{Read, Write};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::path::Path;
+use std::time::Duration;
+
+const TIMEOUT_SECS: u64 = 180;
+
+fn can_serve() -> Result<bool> {
+    let has_devices = ["/dev/fuse", "/dev/loop-control"].iter().all(|path| Path::new(path).exists());
+    if !rustix::process::geteuid().is_root() || !has_devices {
+        return prerequisites::skip("needs root, FUSE and loop devices").map(|()| false);
+    }
+    prerequisites::available(prerequisites::SHARES)
+}
+
+/// Calls the procedure NULL of NFS 4, and checks its reply (RFC 5531).
+fn ping(mut stream: &TcpStream) -> Result<()> {
+    let call = [0x8000_0028, 7, 0, 2, 100_003, 4, 0, 0, 0, 0, 0_u32];
+    stream.set_read_timeout(Some(Duration::from_secs(TIMEOUT_SECS)))?;
+    stream.write_all(call.map(u32::to_be_bytes).as_flattened())?;
+    let mut reply = [0; 28];
+    stream.read_exact(&mut reply)?;
+    ensure!(reply == [0x8000_0018, 7, 1, 0, 0, 0, 0_u32].map(u32::to_be_bytes).as_flattened(), "{reply:?}");
+    Ok(())
+}
+
+/// Returns a connection on which the server has responded.
+fn connect(relay: SocketAddr) -> Result<TcpStream> {
+    eventually(TIMEOUT_SECS, || {
+        let stream = connect_privileged(Ipv4Addr::LOCALHOST.into(), relay)?;
+        ping(&stream).map(|()| stream)
+    })
+}
+
+fn wait_until_served(cluster: &Cluster, node: &str) -> Result<()> {
+    eventually(TIMEOUT_SECS, || {
+        let share = cluster.json("share show media")?;
+        ensure!(share.string("state")? == "serving" && share.string("server")? == node, "{share}");
+        Ok(())
+    })
+}
+
+/// Opens the share's file behind the server. The path is briefly invalid when an overloaded host restarts nfs-ganesha.
+fn open_file(daemon: &ShareDaemon) -> Result<File> {
+    let mut options = File::options();
+    options.read(true).append(true).create(true);
+    eventually(TIMEOUT_SECS, || Ok(options.open(daemon.files()?.join("file"))?))
+}
+
+fn read_file(daemon: &ShareDaemon) -> Result<Vec<u8>> {
+    let mut data = Vec::new();
+    open_file(daemon)?.read_to_end(&mut data)?;
+    Ok(data)
+}
+
+fn write_durably(mut file: File, data: &[u8]) -> Result<()> {
+    file.write_all(data)?;
+    Ok(file.sync_all()?)
+}
+
+#[test]
+fn a_relay_admits_only_its_host_and_follows_the_share_to_another_server() -> Result<()> {
+    if !can_serve()? {
+        return Ok(());
+    }
+    let cluster = Host::shared()?.cluster(3).start()?;
+    let first = ShareDaemon::start(&cluster, "n1")?;
+    cluster.ctl("share create media --size 64MiB --hosts n3")?;
+    wait_until_served(&cluster, "n1")?;
+    write_durably(open_file(&first)?, b"data")?;
+
+    let request = RelayRequest { share: "media".into(), host: None };
+    let (_stranger, socket) = start_relays(&cluster, "n2")?;
+    eventually(TIMEOUT_SECS, || {
+        let refusal = Client::new(&socket).relay(&request).map_err(|error| error.kind);
+        ensure!(refusal == Err(ErrorKind::NotPublished), "{refusal:?}");
+        Ok(())
+    })?;
+    let (service, socket) = start_relays(&cluster, "n3")?;
+    let relay = eventually(TIMEOUT_SECS, || Ok(Client::new(&socket).relay(&request)?))?.address;
+    // Any user could open this connection, and claim to be root.
+    ensure!(ping(&TcpStream::connect(relay)?).is_err());
+    connect(relay)?;
+
+    // The next service continues the relay at its address.
+    drop(service);
+    let (_service, _) = start_relays(&cluster, "n3")?;
+    let old_connection = connect(relay)?;
+
+    // A frozen server closes no connection, so the relay has to.
+    let second = ShareDaemon::start(&cluster, "n2")?;
+    send_signal(first.id(), Signal::STOP)?;
+    cluster.kill("n1")?;
+    ensure!(ping(&old_connection).is_err());
+    wait_until_served(&cluster, "n2")?;
+    let connection = connect(relay)?;
+    ensure!(read_file(&second)? == b"data");
+
+    cluster.start("n1")?;
+    send_signal(first.id(), Signal::CONT)?;
+    wait_until("the replaced server to end", TIMEOUT_SECS, || Ok(first.ganesha().is_none()))?;
+
+    cluster.ctl("share set media --hosts n1")?;
+    wait_until("the host to be cut off", TIMEOUT_SECS, || Ok(ping(&connection).is_err()))?;
+    drop((first, second));
+    cluster.destroy()
+}
+
+#[test]
+fn a_write_to_a_share_waits_while_the_cluster_is_full() -> Result<()> {
+    if !can_serve()? || !prerequisites::available(&["qemu-io"])? {
+        return Ok(());
+    }
+    let cluster = Host::shared()?.cluster(1).drive_size("256MiB").start()?;
+    let daemon = ShareDaemon::start(&cluster, "n1")?;
+    cluster.ctl("share create media --size 64MiB --hosts all")?;
+    wait_until_served(&cluster, "n1")?;
+    let file = open_file(&daemon)?;
+    cluster.create_volume("filler", "512MiB")?;
+    let mut fill = cluster.program("qemu-io");
+    fill.args(["-f", "raw", "-c", "write -P 1 0 512M", &cluster.uri("n1", "filler")]);
+    ensure!(fill.outcome()?.text().contains("No space left"));
+
+    let data = crate::random_bytes(32 << 20);
+    let writer = std::thread::spawn({
+        let data = data.clone();
+        move || write_durably(file, &data)
+    });
+    let log = cluster.admin_socket("n1").with_file_name("map/media/log");
+    wait_until("the device to hold a write", TIMEOUT_SECS, || {
+        ensure!(!writer.is_finished(), "the write has not waited");
+        Ok(fs::read_to_string(&log)?.contains("holding the requests"))
+    })?;
+    cluster.wait("filler", "detached")?;
+    cluster.ctl("volume delete filler --now --yes")?;
+    writer.join().expect("the writer does not panic")?;
+
+    // The next server has nothing in its cache.
+    cluster.ctl("share stop media --disconnect --yes")?;
+    cluster.ctl("share start media")?;
+    wait_until_served(&cluster, "n1")?;
+    ensure!(read_file(&daemon)? == data);
+    drop(daemon);
+    cluster.destroy()
+}
