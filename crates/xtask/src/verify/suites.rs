@@ -72,7 +72,8 @@ pub enum Work {
 pub enum Need {
     /// The optimized programs, in the directory `BLOCKD_BIN_DIR`.
     Programs,
-    /// The Debian package of those programs, in the file `BLOCKD_PACKAGE`, and the plugin in `BLOCKD_PVE_PACKAGE`.
+    /// The Debian package of those programs, in the file `BLOCKD_PACKAGE`, and the optional ones in `BLOCKD_PVE_PACKAGE`
+    /// and `BLOCKD_SHARE_PACKAGE`.
     Package,
     /// A draft release of those programs, in the directory `BLOCKD_RELEASE`.
     Release,
@@ -250,6 +251,14 @@ pub const SUITES: &[Suite] = &[
         needs: &[Need::Programs, Need::Package],
         queue: Queue::Platforms,
         work: Work::Tests(&["guests::"]),
+    },
+    Suite {
+        name: "shares",
+        description: "Linux guests mount shares while their servers fail, and a host mounts its own share",
+        needs_root: true,
+        needs: &[Need::Programs, Need::Package],
+        queue: Queue::Exclusive,
+        work: Work::Tests(&["guests::shares::"]),
     },
     Suite {
         name: "adoption",
