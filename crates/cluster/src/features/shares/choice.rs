@@ -34,6 +34,8 @@ const RECALL_LIMIT: Span = Span::secs(4);
 const STALL_LIMIT: Span = Span::secs(45);
 /// For how long a node that has failed to serve a share does not get it again, unless its server is dead or leaves.
 const AVOID_FOR: Span = Span::secs(60);
+/// After this time, such a node is good enough to relieve a host in maintenance.
+const FORGIVE_AFTER: Span = Span::secs(600);
 
 /// The latest report of a node's share daemon.
 #[derive(Debug)]
@@ -278,14 +280,17 @@ impl Chooser {
             return Verdict::Recall("the host shuts down");
         }
         // A fault that all hosts have must not pass the share around, least of all while its clients can work.
+        let failed_ago = self.failures.get(&(volume, successor)).map(|at| now.since(*at));
         let is_served = self.unserved_since(volume).is_none();
-        if self.failures.get(&(volume, successor)).is_some_and(|at| is_served || now.since(*at) < AVOID_FOR) {
-            return Verdict::Stay;
-        }
-        if self.has_failed(state, now, volume, node) {
+        if self.has_failed(state, now, volume, node)
+            && failed_ago.is_none_or(|ago| !is_served && ago >= AVOID_FOR)
+        {
             return Verdict::Replace("the host cannot serve it");
         }
-        if is_being_emptied(state, node) && !is_being_emptied(state, successor) {
+        if is_being_emptied(state, node)
+            && !is_being_emptied(state, successor)
+            && failed_ago.is_none_or(|ago| ago >= FORGIVE_AFTER)
+        {
             return Verdict::Recall("the host is in maintenance or is being drained");
         }
         Verdict::Stay
