@@ -6,7 +6,8 @@ use crate::monitoring::{Cached, Observer, SHARED_FOR_MAX};
 use crate::rpc::members::Members;
 use admin::doctor::Evidence;
 use api::v1::{self, ClusterSample, ClusterStatus};
-use cluster::Inputs;
+use cluster::{Inputs, MetaState};
+use errors::health_codes;
 use platform::{locked, wall_ms};
 use schema::calls::Method;
 use schema::rpc;
@@ -20,6 +21,20 @@ const SHARED_FOR: Duration = Duration::from_secs(1);
 /// A sample is also shared for this multiple of the time that it took. In a very large cluster, sampling therefore
 /// becomes less frequent instead of occupying the leader.
 const COST_FACTOR: u32 = 20;
+
+/// Removes the errors about the replaced servers of shares. No client sees their errors, and they end by themselves.
+fn without_fenced_servers(state: &MetaState, mut checks: Vec<v1::HealthCheck>) -> Vec<v1::HealthCheck> {
+    let is_share = |name: &str| {
+        state
+            .volume_named(name)
+            .is_some_and(|(volume, _)| cluster::features::shares::share(state, volume).is_some())
+    };
+    checks.retain(|check| {
+        let volume = check.subject.as_ref().and_then(|subject| subject.volume.as_deref());
+        check.code != health_codes::GUEST_FENCED || !volume.is_some_and(is_share)
+    });
+    checks
+}
 
 /// Reads from the leader's service, without confirming the leadership with a quorum.
 async fn read<M: Method>(members: &Members, method: M) -> Result<M::Response, Status> {
@@ -103,6 +118,9 @@ impl Observer {
             Instant::now(),
             wall_ms(),
         ));
+        if checks.iter().any(|check| check.code == health_codes::GUEST_FENCED) {
+            checks = members.driver.read(move |state| without_fenced_servers(state, checks)).await?;
+        }
         checks.extend(members.issuer.health(&roster));
         checks.extend(backups);
         checks.extend(crate::features::alerts::warning(members));
