@@ -225,6 +225,10 @@ impl<'a> Worker<'a> {
         node.env("PATH", format!("{}/bin:{}", dir.display(), std::env::var("PATH")?));
         let plugin = Plugin(Service::start(node, socket)?);
         let mapper = Client::new(&mapping_socket);
+        // Like the kubelet's directory, this one propagates unmounts. Otherwise the mount namespace of a share's server,
+        // even that of another test, would keep the devices busy.
+        fs::create_dir_all(dir.join("volumes"))?;
+        cluster.program("mount").words("--make-shared -t tmpfs volumes").arg(dir.join("volumes")).run()?;
         Ok(Worker { name, plugin, mapper, dir, mapping_service, admin_socket, cluster })
     }
 
@@ -291,6 +295,7 @@ impl Drop for Worker<'_> {
         for path in self.mounts().unwrap_or_default().iter().rev().filter_map(|line| line.split(' ').nth(1)) {
             let _ = self.cluster.program("umount").args(["--lazy", "--no-canonicalize", path]).run();
         }
+        let _ = self.cluster.program("umount").arg("--lazy").arg(self.dir.join("volumes")).run();
         for volume in self.mapped() {
             if self.mapper.unmap(&volume, true).is_err() && self.restart_mapping_service().is_ok() {
                 let _ = self.mapper.unmap(&volume, true);
