@@ -5741,6 +5741,9 @@ pub struct Share {
     /// The log index at which the row was created or `server` last changed.
     #[prost(message, required, tag = "8")]
     pub round: ::proto::LogIndex,
+    /// The volumes that were this share until a restore replaced them, oldest first. Their backups are its own.
+    #[prost(message, repeated, tag = "9")]
+    pub predecessors: ::prost::alloc::vec::Vec<::proto::VolumeId>,
 }
 impl ::prost::Name for Share {
     const NAME: &'static str = "Share";

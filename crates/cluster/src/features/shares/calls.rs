@@ -176,7 +176,13 @@ fn set(
     let nodes = request.hosts.map(|hosts| parse_hosts(state, &hosts)).transpose()?;
     let floating = request.floating.map(|floating| parse_floating(state, &floating)).transpose()?;
 
-    if request.stopped == Some(true) && !request.force && needs_server(state, volume) {
+    // A share without clients loses its server too, and is then no longer in use.
+    let has_nodes = |nodes: &ShareNodes| nodes.all || !nodes.ids.is_empty();
+    let keeps_clients = has_nodes(nodes.as_ref().unwrap_or(&row.nodes))
+        || floating.as_ref().or(row.floating.as_ref()).is_some_and(|floating| !floating.address.is_empty())
+        || !row.attachments.is_empty();
+    let ends_serving = request.stopped == Some(true) || (row.has_audience() && !keeps_clients);
+    if ends_serving && !request.force && needs_server(state, volume) {
         if !Chooser::has_listened(cx.core.since, now) {
             return Ok(Reply::Wait(now + LISTEN_POLL));
         }

@@ -14,7 +14,7 @@ use crate::stored::{
 use errors::{ErrorCode, Failure};
 use proto::VolumeId;
 use schema::refusal::{AdminRefusal, ObjectKind};
-use schema::rows::NewEvent;
+use schema::rows::{CatalogEntry, NewEvent};
 use schema::v1::EventKind;
 
 /// The most hosts of orchestrators that one share can have. It is Kubernetes' limit on the nodes of a cluster.
@@ -45,13 +45,44 @@ fn store(state: &mut MetaState, volume: VolumeId, row: Share) {
     state.features.shares.shares.insert(volume, row);
 }
 
+/// Refuses to put the volume `new` in the place of the share `old`, unless only the server of a share has written its
+/// contents. `backup` is the backup from which `new` was restored, if any.
+pub(crate) fn check_replacement(
+    state: &MetaState,
+    old: VolumeId,
+    new: VolumeId,
+    backup: Option<&CatalogEntry>,
+) -> Result<(), AdminRefusal> {
+    let Some(row) = share(state, old) else { return Ok(()) };
+    let cluster = state.header().cluster.as_ref().map(|cluster| format!("{:032x}", cluster.id.0));
+    let is_trusted = match backup {
+        Some(backup) => {
+            let source = VolumeId(backup.volume_id);
+            cluster.as_ref() == Some(&backup.cluster_id)
+                && (share(state, source).is_some() || row.predecessors.contains(&source))
+        }
+        None => share(state, new).is_some(),
+    };
+    if is_trusted {
+        return Ok(());
+    }
+    let name = state.any_volume(old).map_or("", |volume| &volume.name);
+    let failure = Failure::new(ErrorCode::CANNOT_BE_SHARE, format!("Cannot restore share {name} in place"));
+    let failure = failure.cause("the volume was not a share of this cluster at that point");
+    Err(failure.fix("restore the point with --copy, and share that copy with --existing").into())
+}
+
 /// Passes the settings of a share to the volume that a restore has put in its place. Neither is in use.
 pub(crate) fn move_share(state: &mut MetaState, from: VolumeId, to: VolumeId) {
-    if let Some(row) = state.features.shares.shares.remove(&from) {
-        // The restored file system deserves another attempt, and must never be formatted.
-        let round = state.applied();
-        store(state, to, Share { is_formatted: true, failure: None, server: None, round, ..row });
-    }
+    let Some(mut row) = share(state, from).cloned() else { return };
+    let round = state.applied();
+    // The replaced volume can come back, so no client may write to it either.
+    store(state, from, Share { is_formatted: true, is_stopped: true, round, ..Share::default() });
+
+    row.predecessors.retain(|volume| *volume != from);
+    row.predecessors.push(from);
+    // The restored file system deserves another attempt, and must never be formatted.
+    store(state, to, Share { is_formatted: true, failure: None, server: None, round, ..row });
 }
 
 /// Refuses a floating address that another share has.

@@ -25,7 +25,7 @@ mod status;
 mod tests;
 
 pub(crate) use calls::detach_command;
-pub(crate) use commands::move_share;
+pub(crate) use commands::{check_replacement, move_share};
 pub(crate) use status::describe;
 
 use crate::core::hooks::{Fact, Hooks};

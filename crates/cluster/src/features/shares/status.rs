@@ -10,6 +10,8 @@ use schema::v1::{self, Health, HealthCheck, ProblemSubject, ShareState};
 
 /// For how long a share may be without a server before that is reported. A failover takes less.
 const UNSERVED_LIMIT: Span = Span::secs(60);
+/// After this time, a server that has reported no problem must be waiting for its volume.
+const START_LIMIT: Span = Span::secs(30);
 
 pub(super) fn chooser<'a>(view: &View<'a>) -> &'a Chooser {
     &view.features.shares.chooser
@@ -89,7 +91,10 @@ fn problem(view: &View, volume: VolumeId, row: &Share) -> Option<String> {
     let report = chooser.report(state, now, volume);
     let own = report.into_iter().flat_map(|report| [&report.host_failure, &report.warning]);
     let of_daemon = (!report.is_some_and(|report| report.serving)).then_some(&daemon.problem);
-    own.chain(of_daemon).find(|text| !text.is_empty()).map(|text| format!("on {host}, {text}"))
+    let reported =
+        own.chain(of_daemon).find(|text| !text.is_empty()).map(|text| format!("on {host}, {text}"));
+    let is_slow = chooser.unserved_since(volume).is_some_and(|since| now.since(since) >= START_LIMIT);
+    reported.or_else(|| is_slow.then(|| format!("its server on {host} is waiting for the volume")))
 }
 
 /// Explains why no host can start to serve a share.
@@ -113,7 +118,7 @@ pub(super) fn add_checks(view: &View, checks: &mut Vec<HealthCheck>) {
         let is_overdue =
             chooser.unserved_since(volume).is_some_and(|since| now.since(since) >= UNSERVED_LIMIT);
         if row.failure.is_some() || is_overdue {
-            let reason = problem.as_deref().unwrap_or("its server is waiting for the volume");
+            let reason = problem.as_deref().unwrap_or("it has no server yet");
             let text = format!("Share {name} is not served: {reason}");
             let action = match row.failure {
                 Some(_) => format!("restore the volume, and run `blockctl share start {name}`"),

@@ -21,6 +21,7 @@ use crate::core::commands::validate::check_size;
 use crate::state::MetaState;
 use crate::stored::branch_job::BranchWork;
 use crate::stored::{JobStarted, Phase, Shrink, Shrunk, VolumeShrink};
+use errors::{ErrorCode, Failure};
 use proto::BranchId;
 use proto::control::{MetaRefusal, MetaResponse};
 use schema::event::EventKind;
@@ -45,6 +46,11 @@ impl Apply for VolumeShrink {
         }
         if row.phase() != Phase::Ready {
             return Err(AdminRefusal::NotReady { name });
+        }
+        if state.is_share(volume) {
+            let failure = Failure::new(ErrorCode::VOLUME_IS_SHARE, format!("Share {name} cannot shrink"));
+            let failure = failure.cause("its file system would no longer mount");
+            return Err(failure.fix("copy its files to a smaller share").into());
         }
         state.check_not_frozen(branch)?;
         let work = BranchWork::Shrink(Shrink { from, to, discard });

@@ -1,11 +1,16 @@
 //! Who may reach a share and its volume.
 
 use super::Site;
+use crate::features::shares::{check_replacement, move_share};
 use crate::testing::fleet::user;
-use crate::testing::requests::{delete_request, rename_request, rollback_request, snapshot_request};
+use crate::testing::requests::{
+    delete_request, rename_request, rollback_request, shrink_request, snapshot_request,
+};
 use errors::ErrorCode;
+use proto::VolumeId;
 use proto::control::MetaRefusal;
 use schema::roles::Role;
+use schema::rows::CatalogEntry;
 use schema::rpc;
 use schema::v1::{self, ShareState};
 
@@ -28,9 +33,19 @@ fn a_served_share_is_in_use_and_stops_only_without_clients() {
     }
     assert_eq!(site.set_stopped(true, false).map_err(|refusal| refusal.code()), Err(ErrorCode::SHARE_IN_USE));
 
+    let no_hosts =
+        v1::SetShareRequest { name: "s".into(), hosts: Some(Default::default()), ..Default::default() };
+    let token = site.fleet.begin(1 << 100, crate::Request::new(rpc::SetShare, no_hosts));
+    assert_eq!(
+        site.fleet.response(token, 5).err().map(|refusal| refusal.code()),
+        Some(ErrorCode::SHARE_IN_USE)
+    );
+
     site.set_stopped(true, true).expect("an administrator may disconnect the clients");
     site.run(6);
     assert_eq!(site.show("s").state(), ShareState::Stopped);
+    let shrunk = site.fleet.admin_delayed(shrink_request("s", 1 << 20, true));
+    assert_eq!(shrunk.err().map(|refusal| refusal.code()), Some(ErrorCode::VOLUME_IS_SHARE));
     site.fleet.admin_delayed(rollback_request("s", "one")).expect("the share is stopped");
     site.set_stopped(false, false).expect("it may start");
     site.run(10);
@@ -121,4 +136,35 @@ fn a_floating_address_is_valid_and_belongs_to_one_share() {
         );
     }
     assert_eq!([set("s", "", ""), set("t", "10.0.0.50", "10.0.0.0/24")], [Ok(()), Ok(())]);
+}
+
+#[test]
+fn only_its_own_past_can_replace_a_share() {
+    let (mut site, _) = Site::serving();
+    site.set_stopped(true, true).expect("it may stop");
+    site.run(6);
+    let [first, second, plain] = ["s", "restored", "plain"].map(|name| {
+        if name != "s" {
+            site.fleet.ready(name, 16);
+        }
+        VolumeId(site.fleet.show(name).id)
+    });
+    let state = &mut site.fleet.state;
+    let cluster_id = format!("{:032x}", state.header().cluster.as_ref().unwrap().id.0);
+    let backup_of = |volume: VolumeId| CatalogEntry {
+        volume_id: volume.0,
+        cluster_id: cluster_id.clone(),
+        ..Default::default()
+    };
+    let foreign = CatalogEntry { cluster_id: "another".into(), ..backup_of(first) };
+    assert!(check_replacement(state, first, plain, None).is_err());
+    assert!(check_replacement(state, first, second, Some(&backup_of(plain))).is_err());
+    assert!(check_replacement(state, first, second, Some(&foreign)).is_err());
+    assert!(check_replacement(state, first, second, Some(&backup_of(first))).is_ok());
+
+    // The replaced volume stays closed to clients, and its backups stay valid after it is gone.
+    move_share(state, first, second);
+    assert!(check_replacement(state, second, first, None).is_ok());
+    state.features.shares.shares.remove(&first);
+    assert!(check_replacement(state, second, plain, Some(&backup_of(first))).is_ok());
 }

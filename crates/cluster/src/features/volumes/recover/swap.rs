@@ -131,6 +131,9 @@ impl Restore {
         let mut replaced = Vec::new();
         for (index, disk) in self.work.disks.iter().enumerate() {
             let Some(volume) = disk.volume.filter(|_| disk.route() == DiskRoute::Move) else { continue };
+            if let Some(old) = disk.occupant {
+                shares::check_replacement(state, old, volume, disk.backup.as_ref())?;
+            }
             if let Some(old) = disk.occupant.filter(|old| state.volumes().contains_key(old)) {
                 let row = self.replaced_row(state, old, &disk.name, index)?;
                 moves.push(Move {
@@ -243,7 +246,7 @@ impl Restore {
         }));
     }
 
-    /// Gives `new` the identity, the backups, the grants and the snapshot quota of `old`.
+    /// Gives `new` the identity, the backups, the grants, the share and the snapshot quota of `old`.
     fn inherit(&mut self, state: &mut MetaState, disk: &RecoverDisk, old: VolumeId, new: VolumeId) {
         let name = &disk.name;
         let notes = &mut self.progress.notes;
