@@ -132,8 +132,8 @@ async fn next_state(stream: &mut Streaming<MappingState>) -> Result<MappingState
 pub struct Connector {
     volume: String,
     label: String,
-    /// Whether the connections pass through [`published::hold`].
-    holds_requests: bool,
+    /// If set, the connections pass through [`published::hold`], which records its reads in this file.
+    proof: Option<PathBuf>,
     state: Mutex<ConnectorState>,
 }
 
@@ -149,8 +149,8 @@ struct ConnectorState {
 }
 
 impl Connector {
-    pub fn new(volume: &str, label: String, holds_requests: bool) -> Connector {
-        Connector { volume: volume.into(), label, holds_requests, state: Mutex::default() }
+    pub fn new(volume: &str, label: String, proof: Option<PathBuf>) -> Connector {
+        Connector { volume: volume.into(), label, proof, state: Mutex::default() }
     }
 
     fn state(&self) -> MutexGuard<'_, ConnectorState> {
@@ -188,8 +188,8 @@ impl Connector {
     /// Opens the volume over a new connection.
     pub fn connect(&self, settings: Settings) -> Result<Client> {
         let mut socket = self.relay().map_or_else(|| self.dial(), |relay| relay.connect())?;
-        if self.holds_requests {
-            socket = published::hold::interpose(socket, &self.volume)?;
+        if let Some(proof) = &self.proof {
+            socket = published::hold::interpose(socket, &self.volume, proof)?;
         }
         {
             let mut state = self.state();

@@ -120,6 +120,12 @@ impl Mapping {
         launch::is_persistent(&self.0)
     }
 
+    /// Returns the file in which the mapper of a share records its reads, for [`read_proof`](crate::read_proof).
+    #[must_use]
+    pub fn proof_file(&self) -> PathBuf {
+        self.0.proof()
+    }
+
     /// Returns `None` if the volume is not mapped.
     ///
     /// # Errors

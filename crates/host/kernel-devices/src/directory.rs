@@ -13,6 +13,7 @@
 //! | `frozen` | `blockd-map --freeze` | names the partitions that must be thawed |
 //! | `overlay`, `overlay.states` | the mapper | the writes that stay on this host |
 //! | `arrived` | the mapper | shows that a first owner has seen its owner file |
+//! | `proof` | the mapper | shows when the device of a share last had its volume |
 //! | `log` | the mapper | its log, unless systemd runs it |
 //!
 //! Commands for one name are serialized by a lock on the directory itself.
@@ -152,6 +153,10 @@ impl Directory {
 
     pub fn arrived(&self) -> PathBuf {
         self.path.join("arrived")
+    }
+
+    pub fn proof(&self) -> PathBuf {
+        self.path.join("proof")
     }
 
     pub fn log(&self) -> PathBuf {

@@ -44,6 +44,7 @@ pub use commands::{Error, Mapping, Status, list};
 pub use freeze::freezer::{freeze, thaw};
 pub use keeper::keep;
 pub use launch::DEFAULT_SOCKET;
+pub use published::hold::{boot_time, read_proof};
 pub use record::{DEFAULT_LINK_DIR, Device, Method, Options, Phase, Problem, Published, Record};
 pub use service::{host_is_shutting_down, run};
 pub use usage::flush;

@@ -69,7 +69,11 @@ async fn serve(directory: &Directory) -> Result<()> {
     let (stop, stopping) = watch::channel(directory.unmap_requested());
     let export = published::export_name(&directory.name, &record);
     let id = record.id;
-    let connector = Arc::new(Connector::new(&export, record.label(), record.options.is_share()));
+    let connector = Arc::new(Connector::new(
+        &export,
+        record.label(),
+        record.options.is_share().then(|| directory.proof()),
+    ));
     crate::freeze::start(directory, &record)?;
     let mut finished = start_supervisor(directory, record, connector.clone(), stopping.clone());
     let mut abort = Some(connector.clone());

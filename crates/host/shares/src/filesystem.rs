@@ -22,6 +22,8 @@ const FIRST_BLOCK_BYTES: usize = 4096;
 /// The user and the group that may use the reserved blocks. nfs-ganesha has this group except while it acts for a
 /// client, so it can write its recovery records even when a client's root has filled the share.
 pub(crate) const RESERVE_ID: u32 = 4_294_967_000;
+/// The length of the file `epoch`, which suffices for 64 bits.
+const EPOCH_DIGITS: usize = 20;
 /// The name of the file whose sync commits the journal.
 pub(crate) const COMMIT_FILE: &str = "commit";
 
@@ -87,6 +89,16 @@ pub(crate) struct Layout {
 /// Prepares the file system at `root` for a new server, durably. `wall_secs` is the Unix time.
 pub(crate) fn prepare(root: &Path, identity: &str, wall_secs: u64) -> io::Result<Layout> {
     let files = root.join("files");
+    // A client's root can reach these entries with a forged file handle, and must not keep the next server from starting.
+    for (name, is_directory) in
+        [("files", true), ("files.new", true), ("state", true), ("epoch", false), (COMMIT_FILE, false)]
+    {
+        let path = root.join(name);
+        match fs::symlink_metadata(&path) {
+            Ok(found) if (found.is_dir(), found.is_file()) != (is_directory, !is_directory) => remove(&path)?,
+            _ => {}
+        }
+    }
     if !files.try_exists()? {
         // The rename keeps a crash from leaving a directory to which only root can write.
         let incomplete = root.join("files.new");
@@ -95,10 +107,41 @@ pub(crate) fn prepare(root: &Path, identity: &str, wall_secs: u64) -> io::Result
         fs::rename(incomplete, &files)?;
     }
     File::options().create(true).append(true).open(root.join(COMMIT_FILE))?;
-    let recovery = prepare_recovery(&root.join("state"), identity)?;
+    let state = root.join("state");
+    let recovery = match prepare_recovery(&state, identity) {
+        Err(error)
+            if matches!(
+                error.raw_os_error(),
+                Some(libc::EEXIST | libc::ENOTDIR | libc::EISDIR | libc::ELOOP)
+            ) =>
+        {
+            remove(&state)?;
+            prepare_recovery(&state, identity)?
+        }
+        result => result?,
+    };
     let epoch = advance_epoch(root, wall_secs)?;
     rustix::fs::syncfs(File::open(root)?)?;
     Ok(Layout { files, recovery, epoch })
+}
+
+fn remove(path: &Path) -> io::Result<()> {
+    if fs::symlink_metadata(path)?.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }
+}
+
+/// Returns the directories in which nfs-ganesha has recorded its clients, on the file system at `root`.
+pub(crate) fn recovery_records(root: &Path) -> Vec<PathBuf> {
+    /// Far more than all hosts of a large Kubernetes cluster need.
+    const DIRECTORIES_MAX: usize = 20_000;
+    let mut found = vec![root.join("state")];
+    let mut next = 0;
+    while let Some(directory) = found.get(next).filter(|_| found.len() < DIRECTORIES_MAX) {
+        let entries = directory.read_dir().into_iter().flatten().flatten();
+        let directories = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+        found.extend(Vec::from_iter(directories.map(|entry| entry.path())));
+        next += 1;
+    }
+    found
 }
 
 /// Returns the directory for the recovery records of the share `identity`.
@@ -110,7 +153,7 @@ fn prepare_recovery(state: &Path, identity: &str) -> io::Result<PathBuf> {
     for entry in fs::read_dir(state)? {
         let path = entry?.path();
         if path != recovery {
-            fs::remove_dir_all(path)?;
+            remove(&path)?;
         }
     }
     fs::create_dir_all(&recovery)?;
@@ -141,12 +184,13 @@ fn move_into(source: &Path, target: &Path) -> io::Result<()> {
 fn advance_epoch(root: &Path, wall_secs: u64) -> io::Result<u32> {
     let file =
         File::options().read(true).write(true).create(true).truncate(false).open(root.join("epoch"))?;
-    let stored = io::read_to_string(&file)?;
-    let previous = if stored.is_empty() { Ok(0) } else { stored.parse::<u64>() };
-    let previous = previous.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+    let mut stored = [0; EPOCH_DIGITS];
+    let len = file.read_at(&mut stored, 0)?;
+    // The clock alone has to do if the file is new or damaged.
+    let previous: u64 = String::from_utf8_lossy(&stored[..len]).parse().unwrap_or(0);
     let next = previous.saturating_add(1).max(wall_secs);
     // Overwriting one sector is atomic. Unlike a rename, it needs no free block or inode, so a full share still starts.
-    file.write_all_at(next.to_string().as_bytes(), 0)?;
+    file.write_all_at(format!("{next:0EPOCH_DIGITS$}").as_bytes(), 0)?;
     #[expect(clippy::cast_possible_truncation, reason = "nfs-ganesha uses 32 bits, and only compares them")]
     Ok(next as u32)
 }
@@ -160,9 +204,22 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let epochs = [1000, 1000, 5, 2000].map(|secs| prepare(root.path(), "a", secs).unwrap().epoch);
         assert_eq!(epochs, [1000, 1001, 1002, 2000]);
+    }
 
-        fs::write(root.path().join("epoch"), "damaged").unwrap();
-        assert_eq!(prepare(root.path(), "a", 0).unwrap_err().kind(), io::ErrorKind::InvalidData);
+    #[test]
+    fn a_server_starts_whatever_a_client_has_done_to_its_state() {
+        let root = tempfile::tempdir().unwrap();
+        let first = prepare(root.path(), "a", 0).unwrap();
+        fs::write(first.files.join("file"), "data").unwrap();
+        fs::write(root.path().join("epoch"), "damaged".repeat(9)).unwrap();
+        fs::remove_file(root.path().join(COMMIT_FILE)).unwrap();
+        fs::create_dir(root.path().join(COMMIT_FILE)).unwrap();
+        fs::write(root.path().join("state/stray"), "").unwrap();
+        fs::write(first.recovery.join("v4old"), "").unwrap();
+        fs::create_dir(first.recovery.join("v4recov")).unwrap();
+
+        assert_eq!([7, 0].map(|secs| prepare(root.path(), "a", secs).unwrap().epoch), [7, 8]);
+        assert_eq!(fs::read_to_string(first.files.join("file")).unwrap(), "data");
     }
 
     #[test]

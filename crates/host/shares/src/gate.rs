@@ -1,13 +1,16 @@
 //! The only way to nfs-ganesha: a forwarder that passes data only while the server's [`Lease`] is valid.
 
 use crate::Error;
+use crate::clock::WallClock;
 use crate::ganesha;
 use crate::keeper::CommitRequest;
 use crate::lease::{self, Lease};
 use crate::replies::Replies;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
 use std::sync::mpsc;
+use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpSocket;
 use tokio::sync::{oneshot, watch};
@@ -47,6 +50,12 @@ pub(crate) struct State {
     pub failure: Option<Error>,
     /// Whether nfs-ganesha accepts connections.
     pub is_ready: bool,
+    /// The wall clock as nfs-ganesha knows it. Nothing passes between a jump and the restart of nfs-ganesha.
+    pub clock: WallClock,
+    /// The paths of the clients' recovery records, as they were before any such jump.
+    pub records: Vec<PathBuf>,
+    /// When the running commit of the journal began, on the clock of the lease.
+    pub committing_since: Option<Duration>,
     /// The bytes that files can still use, once the file system is mounted.
     pub available: Option<u64>,
     /// A problem of the file system that does not stop the server.
@@ -139,7 +148,9 @@ async fn copy(
         }
         // The check follows the read, so it proves that the data was produced before any successor responded. Such data
         // is correct even if this process is then frozen, and sends it much later.
-        let decided = state.wait_for(|state| state.is_closed || state.lease.is_valid(lease::now()));
+        let decided = state.wait_for(|state| {
+            state.is_closed || (state.lease.is_valid(lease::now()) && !state.clock.has_jumped())
+        });
         let is_open = decided.await.is_ok_and(|state| !state.is_closed);
         if len == 0 || !is_open {
             return Ok(());
@@ -154,7 +165,6 @@ mod tests {
     use super::*;
     use std::pin::pin;
     use std::task::{Context, Poll, Waker};
-    use std::time::Duration;
 
     /// Runs a future that does no real I/O for as long as it makes progress.
     fn poll<T>(future: std::pin::Pin<&mut impl Future<Output = T>>) -> Poll<T> {

@@ -3,6 +3,7 @@
 
 use crate::error::Error;
 use crate::gate::State;
+use crate::{filesystem, lease};
 use std::fs::{self, File};
 use std::io::{self, Seek, SeekFrom};
 use std::path::Path;
@@ -44,7 +45,11 @@ impl Keeper<'_> {
                 growth.advance(self.device, self.path);
                 let available = platform::files::space(self.root).map(|(available, _)| available);
                 let warning = self.damage().or_else(|| growth.failure.clone());
+                let records = filesystem::recovery_records(self.root);
                 self.state.send_modify(|state| {
+                    if state.is_ready && !state.clock.has_jumped() {
+                        state.records = records;
+                    }
                     state.available = available;
                     state.warning = warning;
                 });
@@ -58,7 +63,10 @@ impl Keeper<'_> {
     }
 
     fn answer(&self, requests: Vec<CommitRequest>) {
-        match self.commit() {
+        self.state.send_modify(|state| state.committing_since = Some(lease::now()));
+        let result = self.commit();
+        self.state.send_modify(|state| state.committing_since = None);
+        match result {
             // A file system that is read-only because of damage has refused the changes too.
             Err(error) if error.kind() != io::ErrorKind::ReadOnlyFilesystem => {
                 self.state.send_modify(|state| state.close(Some(Error::device(error))));
@@ -69,7 +77,7 @@ impl Keeper<'_> {
 
     /// Commits the journal. Unlike `syncfs`, this does not wait for the cached data of other files.
     fn commit(&self) -> io::Result<()> {
-        let marker = File::open(self.root.join(crate::filesystem::COMMIT_FILE))?;
+        let marker = File::open(self.root.join(filesystem::COMMIT_FILE))?;
         // ext4 commits its transactions in order, and this change is in the newest one.
         marker.set_modified(SystemTime::now())?;
         marker.sync_all()

@@ -6,6 +6,9 @@
 
 use std::time::Duration;
 
+/// The clock of a lease must keep running while the host is suspended.
+pub(crate) use kernel_devices::boot_time as now;
+
 /// How long a successful read permits responses, from its start. Only a device that stalls for that long pauses the
 /// clients.
 const DURATION: Duration = Duration::from_secs(3);
@@ -22,11 +25,11 @@ pub(crate) struct Lease {
 }
 
 impl Lease {
-    /// Records a successful direct read of the device.
+    /// Records a successful direct read of the device, or a read of its mapper.
     pub fn on_read(&mut self, started: Duration, completed: Duration) {
         // The device may have attached the volume only during its first read.
         self.valid_from.get_or_insert(completed + SUCCESSOR_DELAY);
-        self.valid_until = started + DURATION;
+        self.valid_until = self.valid_until.max(started + DURATION);
     }
 
     /// Returns for how long the lease has been expired. That is zero before the first read.
@@ -37,13 +40,6 @@ impl Lease {
     pub fn is_valid(&self, now: Duration) -> bool {
         self.valid_from.is_some_and(|from| (from..self.valid_until).contains(&now))
     }
-}
-
-/// Returns the time since the host booted. Unlike [`std::time::Instant`], it includes the time in which the host was
-/// suspended, during which a lease must expire.
-pub(crate) fn now() -> Duration {
-    let time = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
-    Duration::try_from(time).expect("the time since boot is not negative")
 }
 
 #[cfg(test)]

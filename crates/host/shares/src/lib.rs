@@ -13,11 +13,13 @@
 //! | [`daemon`] | the leader's orders, the devices, and who may connect |
 //! | `server` | the threads that supervise nfs-ganesha and probe the device |
 //! | `lease`, `gate` | when a server may respond, and the forwarder that enforces it |
+//! | `clock` | jumps of the date, by which nfs-ganesha would expire its clients |
 //! | `replies` | which replies must wait for a commit of the journal |
 //! | `filesystem`, `keeper` | formatting and mounting, the state for the next server, commits and growth |
 //! | `ganesha` | the versions, configuration and command line of nfs-ganesha |
 #![warn(missing_docs)]
 
+mod clock;
 pub mod daemon;
 mod error;
 mod filesystem;

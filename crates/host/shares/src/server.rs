@@ -1,10 +1,11 @@
 //! One serving of a share, from the mount to the unmount.
 //!
-//! Three threads do the work that can block on the device. The *supervisor* lives in the server's namespaces, where it
+//! Threads do the work that can block on the device. The *supervisor* lives in the server's namespaces, where it
 //! mounts the file system, runs nfs-ganesha and creates the gate's sockets. The *prober* renews the lease, and the
 //! [`Keeper`] looks after the file system. The gate waits for none of them in order to close, so a server ends even if
 //! its device hangs.
 
+use crate::clock::WallClock;
 use crate::error::{Error, run};
 use crate::filesystem::{self, Contents};
 use crate::gate::{Gate, SocketRequest, State};
@@ -49,6 +50,8 @@ pub struct Status {
 pub struct Settings {
     /// The block device, outside `/run`. Its direct reads must fail or wait once another device has the volume.
     pub device: PathBuf,
+    /// The file in which the device's mapper records its own reads of the volume.
+    pub proof: PathBuf,
     /// Whether the device may be formatted.
     pub contents: Contents,
     /// Names the share to its clients. It must be the same for each server of a share, and different for every other
@@ -87,6 +90,9 @@ impl Server {
         let probed = device.clone();
         let renewed = state.clone();
         spawn("share-prober", move || probe(&probed, &renewed))?;
+        let proof = settings.proof.clone();
+        let renewed = state.clone();
+        spawn("share-proofs", move || follow_proofs(&proof, &renewed))?;
         spawn("share-supervisor", move || {
             let supervisor = Supervisor { settings, device, state, requests };
             let _ = on_unmounted.send(supervisor.run(on_started, commit_requests));
@@ -163,6 +169,20 @@ fn probe(device: &File, state: &watch::Sender<State>) {
     }
 }
 
+/// Renews the lease with the mapper's reads, which do not wait behind the file system's writes.
+///
+/// The prober is still needed: its reads make a FUSE device reconnect after a restart of blockd.
+fn follow_proofs(path: &Path, state: &watch::Sender<State>) {
+    // An older proof may be that of an earlier device, and must not start the wait for the predecessor.
+    let since = lease::now();
+    while !state.borrow().is_closed {
+        if let Some(started) = kernel_devices::read_proof(path).filter(|started| *started >= since) {
+            state.send_modify(|state| state.lease.on_read(started, lease::now()));
+        }
+        thread::sleep(PROBE_INTERVAL / 2);
+    }
+}
+
 struct Supervisor {
     settings: Settings,
     /// While the device is open, the kernel cannot give its name to another volume, which `mke2fs` would then format.
@@ -201,16 +221,28 @@ impl Supervisor {
     fn run_ganesha(&self, root: &Path, on_started: &mut Option<oneshot::Sender<()>>) -> Result<(), Error> {
         let mut ganesha = self.launch(root)?;
         let result = self.serve(&mut ganesha, root, on_started);
+        let records = self.state.borrow().records.clone();
         self.state.send_modify(|state| state.is_ready = false);
         // The gate is closed or paused, so no client notices that the process ends as in a crash. One way to end is
         // simpler than two.
         let _ = ganesha.kill();
         let _ = ganesha.wait();
+        if self.state.borrow().clock.has_jumped() {
+            tracing::warn!(
+                "the clock has jumped; restarting nfs-ganesha, so that its clients keep their locks"
+            );
+            // It may have expired clients in the instant after the jump. The gate has hidden that from them.
+            records.iter().for_each(|record| drop(fs::create_dir_all(record)));
+        }
         result
     }
 
     fn is_paused_too_long(&self) -> bool {
-        self.state.borrow().lease.expired_for(lease::now()) >= PAUSE_LIMIT
+        let state = self.state.borrow();
+        let now = lease::now();
+        // All replies on a connection wait behind one that needs a commit.
+        let commit_time = state.committing_since.map_or(Duration::ZERO, |since| now.saturating_sub(since));
+        state.lease.expired_for(now).max(commit_time) >= PAUSE_LIMIT
     }
 
     fn fail(&self, error: Error) {
@@ -239,6 +271,7 @@ impl Supervisor {
         };
         let identity = format!("{:032x}", self.settings.identity);
         let layout = filesystem::prepare(root, &identity, platform::wall_ms() / 1000).map_err(classify)?;
+        self.state.send_modify(|state| state.clock = WallClock::read());
         ganesha::spawn(&identity, &layout)
     }
 
@@ -251,6 +284,11 @@ impl Supervisor {
     ) -> Result<(), Error> {
         let mut is_ready = false;
         while !self.is_closed() && !self.is_paused_too_long() {
+            let mut clock = self.state.borrow().clock;
+            if !clock.follow() {
+                break;
+            }
+            self.state.send_modify(|state| state.clock = clock);
             if let Some(status) = ganesha.try_wait().map_err(Error::host("wait for nfs-ganesha"))? {
                 return Err(Error::Exited(status.to_string()));
             }
@@ -283,6 +321,38 @@ fn enter_namespaces() -> io::Result<()> {
     }
     // The host's unmounts must still arrive here, or this namespace would keep the devices of other volumes busy.
     rustix::mount::mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?;
+    for path in unreachable_mounts(&fs::read_to_string("/proc/thread-self/mountinfo")?) {
+        // The mount may be gone together with its parent.
+        let _ = rustix::mount::unmount(path, UnmountFlags::DETACH);
+    }
     let flags = MountFlags::NODEV | MountFlags::NOSUID;
     Ok(rustix::mount::mount("tmpfs", ganesha::RUN_DIR, "tmpfs", flags, c"mode=700")?)
+}
+
+/// Returns the mount points of mapped volumes whose unmount on the host would not arrive in this namespace. That happens
+/// where the host's mounts are private, as in a container. The format is that of `proc_pid_mountinfo(5)`.
+fn unreachable_mounts(mountinfo: &str) -> Vec<String> {
+    let unreachable = |line: &str| {
+        let (mount, file_system) = line.split_once(" - ")?;
+        let path = mount.split(' ').nth(4)?;
+        let source = file_system.split(' ').nth(1)?;
+        let is_mapped = ["/dev/loop", "/dev/nbd", "/dev/ublkb"].iter().any(|kind| source.starts_with(kind));
+        let has_programs = ["/", "/usr"].contains(&path);
+        (is_mapped && !has_programs && !mount.contains(" master:")).then(|| path.replace("\\040", " "))
+    };
+    mountinfo.lines().filter_map(unreachable).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_private_mounts_of_mapped_volumes_are_dropped() {
+        let mountinfo = "1 0 7:0 / / rw - ext4 /dev/loop0 rw\n\
+                         2 1 8:1 / /var rw - ext4 /dev/sda1 rw\n\
+                         3 1 43:0 / /srv/a rw master:7 - xfs /dev/nbd64 rw\n\
+                         4 1 7:1 / /srv/b\\040c rw - ext4 /dev/loop1 rw\n";
+        assert_eq!(unreachable_mounts(mountinfo), ["/srv/b c"]);
+    }
 }

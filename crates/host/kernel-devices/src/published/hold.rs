@@ -5,6 +5,10 @@
 //! This NBD proxy therefore repeats a failed request until it succeeds, or until the device is removed. That costs an
 //! allocation and a copy per request.
 //!
+//! The proxy also reads one sector twice a second, and records in a file when its last successful read began. That proves
+//! that the device still had the volume. A read of the device would prove the same, but may wait for long behind the file
+//! system's writes. For the same reason, the proxy keeps only a few requests in flight.
+//!
 //! One proxy serves one connection. When blockd goes away, the proxy ends, and the device reconnects as usual.
 
 use super::duplex::Duplex;
@@ -14,7 +18,10 @@ use anyhow::{Context, Result, bail};
 use nbd::client::{Client, Command, Event, Goal, Options, Outcome};
 use nbd::{BLOCK_SIZES, Errno, RequestId};
 use std::collections::{BTreeMap, VecDeque};
+use std::fs::File;
+use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixStream;
+use std::path::Path;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -22,8 +29,35 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The size that the proxy announces. The volume may grow at any time, so only blockd checks the range of a request.
 const UNLIMITED: u64 = 1 << 62;
 
-/// Opens `export` over `upstream`, and returns a socket that leads to a proxy for it.
-pub fn interpose(upstream: UnixStream, export: &str) -> Result<UnixStream> {
+const PROOF_INTERVAL: Duration = Duration::from_millis(500);
+/// The limits on the requests in flight. Even at a volume's lowest I/O limits, they complete within a second.
+const WINDOW_REQUESTS: usize = 64;
+const WINDOW_BYTES: usize = 4 << 20;
+const FIRST_SECTOR: Command<'static> =
+    Command::Read { offset: 0, len: BLOCK_SIZES.min, dont_fragment: false };
+
+/// Returns the time since the host booted. Unlike [`std::time::Instant`], it includes the time in which the host was
+/// suspended.
+#[must_use]
+pub fn boot_time() -> Duration {
+    let time = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
+    Duration::try_from(time).expect("the time since boot is not negative")
+}
+
+/// Returns the [`boot_time`] at which the last successful read of a proxy began, given the path of its file.
+#[must_use]
+pub fn read_proof(path: &Path) -> Option<Duration> {
+    // The value is stored twice, which reveals a read that has overlapped with the write.
+    let bytes = std::fs::read(path).ok()?;
+    let ([first, second], []) = bytes.as_chunks::<8>() else { return None };
+    (first == second).then(|| Duration::from_micros(u64::from_le_bytes(*first)))
+}
+
+/// Opens `export` over `upstream`, and returns a socket that leads to a proxy for it. `proof` is the path of its file.
+pub fn interpose(upstream: UnixStream, export: &str, proof: &Path) -> Result<UnixStream> {
+    let mut options = File::options();
+    let proof =
+        options.write(true).create(true).truncate(false).open(proof).context("cannot record reads")?;
     let (theirs, ours) = UnixStream::pair()?;
     ours.set_nonblocking(true)?;
     upstream.set_nonblocking(true)?;
@@ -34,7 +68,11 @@ pub fn interpose(upstream: UnixStream, export: &str) -> Result<UnixStream> {
             device: Device::new(ours, UNLIMITED, false)?,
             socket: Duplex::new(tokio::net::UnixStream::from_std(upstream)?),
             protocol: Client::new(options),
+            proof,
+            next_proof: Some(Instant::now()),
+            waiting: VecDeque::new(),
             in_flight: BTreeMap::new(),
+            bytes_in_flight: 0,
             held: VecDeque::new(),
             is_holding: false,
         };
@@ -53,14 +91,22 @@ enum Purpose {
     Request(RequestId),
     /// Finds out whether this read has failed because its data is lost, or because the device is fenced.
     Probe(RequestId),
+    /// Proves that the device had the volume at this [`boot_time`].
+    Proof(Duration),
 }
 
 struct Proxy {
     device: Device,
     socket: Duplex<tokio::net::UnixStream>,
     protocol: Client,
+    proof: File,
+    /// `None` while a read for the proof is in flight.
+    next_proof: Option<Instant>,
+    /// The requests that do not fit into the window yet.
+    waiting: VecDeque<RequestId>,
     /// The requests to blockd, by cookie.
     in_flight: BTreeMap<u64, Purpose>,
+    bytes_in_flight: usize,
     /// The failed requests, in the order in which they are repeated.
     held: VecDeque<(Instant, RequestId)>,
     /// Whether the current series of failures has been logged.
@@ -73,10 +119,9 @@ impl Proxy {
             bail!("blockd has not opened the volume")
         };
         loop {
-            while let Some(id) = self.device.next_request() {
-                self.send(id);
-            }
-            let due = self.held.front().map(|(due, _)| *due);
+            self.waiting.extend(std::iter::from_fn(|| self.device.next_request()));
+            self.send_due();
+            let due = self.held.front().map(|(due, _)| *due).into_iter().chain(self.next_proof).min();
             tokio::select! {
                 is_open = self.device.transfer() => if !is_open {
                     return Ok(());
@@ -85,16 +130,34 @@ impl Proxy {
                     received?;
                     self.take_replies()?;
                 }
-                () = tokio::time::sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
-                    let (_, id) = self.held.pop_front().expect("a request is due");
-                    self.send(id);
-                }
+                () = tokio::time::sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
             }
         }
     }
 
-    fn send(&mut self, id: RequestId) {
-        self.in_flight.insert(self.protocol.submit(self.device.command(id)), Purpose::Request(id));
+    fn send_due(&mut self) {
+        let now = Instant::now();
+        if self.next_proof.take_if(|due| *due <= now).is_some() {
+            self.in_flight.insert(self.protocol.submit(FIRST_SECTOR), Purpose::Proof(boot_time()));
+        }
+        while let Some((_, id)) = self.held.pop_front_if(|(due, _)| *due <= now) {
+            self.waiting.push_back(id);
+        }
+        while self.in_flight.len() < WINDOW_REQUESTS
+            && self.bytes_in_flight < WINDOW_BYTES
+            && let Some(id) = self.waiting.pop_front()
+        {
+            self.bytes_in_flight += self.payload_bytes(id);
+            self.in_flight.insert(self.protocol.submit(self.device.command(id)), Purpose::Request(id));
+        }
+    }
+
+    fn payload_bytes(&self, id: RequestId) -> usize {
+        match self.device.command(id) {
+            Command::Read { len, .. } => len as usize,
+            Command::Write { data, .. } => data.len(),
+            _ => 0,
+        }
     }
 
     fn take_replies(&mut self) -> Result<()> {
@@ -104,6 +167,9 @@ impl Proxy {
             if result == Err(Errno::Shutdown) {
                 bail!("blockd has closed the volume");
             }
+            if let Purpose::Request(id) = purpose {
+                self.bytes_in_flight -= self.payload_bytes(id);
+            }
             self.on_reply(purpose, result);
         }
         Ok(())
@@ -111,11 +177,18 @@ impl Proxy {
 
     fn on_reply(&mut self, purpose: Purpose, result: Result<Outcome, Errno>) {
         match (purpose, result) {
+            (Purpose::Proof(started), result) => {
+                self.next_proof = Some(Instant::now() + PROOF_INTERVAL);
+                if result.is_ok() {
+                    let micros = u64::try_from(started.as_micros()).unwrap_or(0).to_le_bytes();
+                    // Without the file, the server relies on its own reads.
+                    let _ = self.proof.write_all_at([micros, micros].as_flattened(), 0);
+                }
+            }
             (Purpose::Request(id), Err(Errno::Io))
                 if matches!(self.device.command(id), Command::Read { .. }) =>
             {
-                let probe = Command::Read { offset: 0, len: BLOCK_SIZES.min, dont_fragment: false };
-                self.in_flight.insert(self.protocol.submit(probe), Purpose::Probe(id));
+                self.in_flight.insert(self.protocol.submit(FIRST_SECTOR), Purpose::Probe(id));
             }
             // A fenced device fails every request, so this read has met lost data. Waiting would not bring that back.
             (Purpose::Probe(id), Ok(_)) => self.device.complete(id, Err(Errno::Io)),

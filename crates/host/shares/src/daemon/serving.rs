@@ -10,6 +10,7 @@ use api::v1::{ShareOrder, ShareReport};
 use kernel_devices::{Mapping, Phase};
 use platform::locked;
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Mutex;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -195,7 +196,12 @@ impl Serving {
         let mapped =
             pending.as_mut().expect("the mapping has begun").await.expect("a panic aborts the process");
         *pending = None;
-        let settings = match mapped.map_err(device_error).and_then(|status| settings(order, &status)) {
+        let proof =
+            Mapping::new(&daemon.options.blockd_socket, &self.name).map(|mapping| mapping.proof_file());
+        let settings = match mapped
+            .map_err(device_error)
+            .and_then(|status| settings(order, &status, proof.map_err(device_error)?))
+        {
             Ok(settings) => settings,
             Err(error) => return error,
         };
@@ -253,13 +259,14 @@ fn device_error(error: kernel_devices::Error) -> Error {
     Error::Device(format!("cannot map the volume: {error}"))
 }
 
-fn settings(order: &ShareOrder, status: &kernel_devices::Status) -> Result<Settings, Error> {
+fn settings(order: &ShareOrder, status: &kernel_devices::Status, proof: PathBuf) -> Result<Settings, Error> {
     // An administrator's device of an earlier volume with this name is not the share.
     let device = status.record.device.filter(|_| status.record.options.is_share());
     let device = device.ok_or_else(|| Error::Host(format!("another device has the name {}", order.name)))?;
     let identity = order.identity.as_slice().try_into().map(u128::from_be_bytes);
     Ok(Settings {
         device: device.path(),
+        proof,
         contents: if order.is_new { Contents::New } else { Contents::Used },
         identity: identity.map_err(|_| Error::Host("the share's identity does not have 16 bytes".into()))?,
     })
