@@ -1,6 +1,6 @@
 //! A host mounts a share that it serves itself. The packages run inside the guest, as a cluster of one node.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use e2e::{eventually, wait_until};
 use guests::{Init, Machine, Vm};
 
@@ -9,7 +9,10 @@ const MEMORY_MIB: u32 = 512;
 const WRITE_TIMEOUT_SECS: u64 = 3600;
 
 fn wait_for(vm: &mut Vm, script: &str) -> Result<String> {
-    eventually(super::TIMEOUT_SECS, || vm.sh(script))
+    eventually(super::TIMEOUT_SECS, || vm.sh(script)).with_context(|| {
+        let logs = "blockctl share show s; journalctl -n 40 -u blockd-share -u 'blockd-map*'; dmesg | tail";
+        vm.run(logs).map_or_else(|error| format!("{error:#}"), |reply| reply.to_string())
+    })
 }
 
 #[test]
@@ -21,13 +24,18 @@ fn a_host_writes_four_times_its_memory_to_its_own_share_and_shuts_down() -> Resu
     let share = vm.upload(&hosts::share_package()?)?;
     let drive = vm.disk("drive")?;
     vm.sh(&format!("dpkg -i {main} {share}"))?;
-    vm.sh(&format!("blockctl cluster init --address 127.0.0.1; blockctl drive add {drive} --yes"))?;
-    wait_for(&mut vm, "blockctl share create s --size 1GiB --hosts all")?;
+    // Under emulation, a daemon can take longer to start than a command waits.
+    wait_for(&mut vm, "blockctl cluster init --address 127.0.0.1")?;
+    wait_for(&mut vm, &format!("blockctl drive add {drive} --yes"))?;
+    wait_for(&mut vm, "blockctl volume show s || blockctl volume create s --size 1GiB")?;
+    wait_for(&mut vm, "blockctl share show s || blockctl share create s --hosts all --no-wait")?;
     vm.sh("mkdir /srv/s; echo 's /srv/s blockd _netdev 0 0' >> /etc/fstab; systemctl daemon-reload")?;
     wait_for(&mut vm, "mount /srv/s")?;
+    println!("the share is mounted");
 
     vm.sh("blockctl volume resize s --size 3GiB")?;
     wait_for(&mut vm, "[ $(df --output=size -BM /srv/s | tr -dc 0-9) -gt 2800 ]")?;
+    println!("its file system has grown");
 
     let size = 4 * MEMORY_MIB;
     vm.sh(&format!(
