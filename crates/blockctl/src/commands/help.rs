@@ -9,7 +9,7 @@ pub type Group = (&'static str, &'static str);
 pub const COMMON: &[Group] = &[
     ("Watch the cluster", "status doctor df job alert dashboard"),
     ("Protect guests", "plan timeline restore repository kit"),
-    ("Manage volumes", "volume share snapshot backup"),
+    ("Manage volumes", "volume snapshot backup"),
     ("Set up and maintain", "cluster host drive proxmox user"),
     ("Try it out", "demo"),
 ];
@@ -17,7 +17,7 @@ pub const COMMON: &[Group] = &[
 /// The commands that `blockctl --help-all` adds.
 pub const FURTHER: &[Group] = &[
     ("Watch in detail", "top events"),
-    ("Organize storage", "pool class project tier lifecycle cache config apply"),
+    ("Organize storage", "share pool class project tier lifecycle cache config apply"),
     ("Control access", "token key audit"),
     ("Survive a disaster", "standby recovery"),
     ("Test and develop", "bench load dev"),
@@ -38,9 +38,11 @@ pub fn arrange(root: Command, all: bool) -> Command {
     let root = root.arg(option).mut_subcommand("volume", |volume| group(volume, VOLUME, ""));
     match all {
         true => group(root, &[COMMON, FURTHER].concat(), ""),
-        false => {
-            group(root, COMMON, "For pools, projects, keys, recovery and more, run: blockctl --help-all\n\n")
-        }
+        false => group(
+            root,
+            COMMON,
+            "For shares, pools, projects, keys, recovery and more, run: blockctl --help-all\n\n",
+        ),
     }
 }
 
