@@ -5,7 +5,7 @@
 //! costs the clients a pause, and never data, because it fences the previous server.
 //!
 //! A share whose server still responds moves in two steps. The leader first *recalls* it, by leaving it out of the
-//! orders. It publishes the volume anew once the daemon has unmounted it, or after [`RECALL_LIMIT`].
+//! orders. It publishes the volume again once the daemon has unmounted it, or after [`RECALL_LIMIT`].
 
 use super::{live_shares, needs_server, server};
 use crate::core::calls::ids::ProposalKey;

@@ -26,7 +26,7 @@ const LIFETIME: &str = "4";
 /// How many renewals are followed by an announcement. A single broadcast may be lost.
 const ANNOUNCEMENTS: u32 = 5;
 /// How long the address may be unusable before that is reported. The previous server may have it for a few seconds.
-const PATIENCE: Duration = Duration::from_secs(10);
+const REPORT_AFTER: Duration = Duration::from_secs(10);
 
 /// Why a share lacks its address.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -85,7 +85,7 @@ async fn keep_trying(serving: &Serving, gate: &Gate, address: Ipv4Addr) -> Infal
             }
             Err(problem) => problem,
         };
-        if failing_since.get_or_insert_with(Instant::now).elapsed() > PATIENCE {
+        if failing_since.get_or_insert_with(Instant::now).elapsed() > REPORT_AFTER {
             serving.note_address(Some(problem));
         }
         sleep(RENEW_INTERVAL).await;

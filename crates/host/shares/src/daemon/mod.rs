@@ -229,7 +229,7 @@ impl Daemon {
         }
     }
 
-    /// Follows changes of the host. It returns only if the daemon must start anew.
+    /// Follows changes of the host. It returns only if the daemon must restart.
     async fn keep_up(&self, tls: &Tls, started: &BlockdStatus) -> Result<()> {
         loop {
             sleep(UPKEEP_INTERVAL).await;
