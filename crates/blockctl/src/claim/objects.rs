@@ -107,7 +107,7 @@ impl ClaimOptions {
 
     fn objects(&self, volume: &v1::Volume) -> Result<Value> {
         let name = &volume.name;
-        // A share is published to its server, whoever its clients are.
+        // A share is published to its server, and never to its clients.
         let is_used =
             volume.share.as_ref().map_or(volume.publication.is_some(), |share| !share.attached.is_empty());
         if is_used || !volume.retired_name.is_empty() {

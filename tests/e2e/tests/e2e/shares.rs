@@ -78,7 +78,7 @@ fn a_relay_admits_only_its_host_and_follows_the_share_to_another_server() -> Res
     write_durably(open_file(&first)?, b"data")?;
 
     let request = RelayRequest { share: "media".into(), host: None };
-    let (_stranger, socket) = start_relays(&cluster, "n2")?;
+    let (_refused, socket) = start_relays(&cluster, "n2")?;
     eventually(TIMEOUT_SECS, || {
         let refusal = Client::new(&socket).relay(&request).map_err(|error| error.kind);
         ensure!(refusal == Err(ErrorKind::NotPublished), "{refusal:?}");

@@ -57,9 +57,9 @@ fn a_floating_address_admits_only_its_networks_and_leaves_a_frozen_host() -> Res
     let server: SocketAddr = format!("{address}:2049").parse()?;
     cluster.ctl(&format!("share set s --address {address} --allow {client}"))?;
     wait_until("the address", TIMEOUT_SECS, || has_address(1, &address))?;
-    let stranger = SWITCH.address(253);
-    Command::new("ip").words(&format!("address add {stranger}/24 dev br0")).run()?;
-    check_refused(connect_privileged(stranger.parse()?, server)?)?;
+    let unlisted = SWITCH.address(253);
+    Command::new("ip").words(&format!("address add {unlisted}/24 dev br0")).run()?;
+    check_refused(connect_privileged(unlisted.parse()?, server)?)?;
     check_refused(TcpStream::connect(server)?)?;
 
     let mut vm = boot(&machine, "client")?;
