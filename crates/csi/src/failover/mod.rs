@@ -14,10 +14,11 @@ pub use kubernetes::Kubernetes;
 
 use anyhow::{Context, Result};
 use api::v1::FenceHostRequest;
-use client::control::{Rpc, request_id};
+use client::control::{ControlError, Rpc, request_id};
+use errors::ErrorCode;
 use kubernetes::volume_in_use;
 use plan::{Detector, Node, Pod};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -72,17 +73,32 @@ impl Failover {
 
     fn evacuate(&mut self, node: &Node) -> Result<()> {
         let mut pods = self.kubernetes.pods(&node.name)?;
-        let mounted = node.in_use.iter().filter_map(|entry| volume_in_use(entry)).map(String::from);
-        let volumes = plan::select_volumes(&mut pods, mounted);
+        let in_use = node.in_use.iter().filter_map(|entry| volume_in_use(entry));
+        let mounted = Vec::from_iter(in_use.map(String::from));
+        let select = |pods: &mut [Pod], refused: &_| plan::select_volumes(pods, &mounted, refused);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let control = runtime.block_on(async { crate::credential::load(&self.credential) })?;
-        for volume in &volumes {
+        let mut fenced = BTreeSet::new();
+        let mut refused = BTreeSet::new();
+        // A refusal takes the other volumes of the same pods out of the selection.
+        while let Some(volume) = select(&mut pods, &refused).difference(&fenced).next().cloned() {
             let request =
                 FenceHostRequest { name: volume.clone(), host: node.name.clone(), request_id: request_id() };
-            runtime.block_on(control.call(request, Rpc::fence_host))?;
-            let users = pods.iter().filter(|pod| pod.volumes.contains(volume));
-            self.broken.extend(users.map(|pod| (pod.uid.clone(), pod.clone())));
+            match runtime.block_on(control.call(request, Rpc::fence_host)) {
+                Ok(_) => {
+                    let users = pods.iter().filter(|pod| pod.volumes.contains(&volume));
+                    self.broken.extend(users.map(|pod| (pod.uid.clone(), pod.clone())));
+                    fenced.insert(volume);
+                }
+                Err(error @ ControlError::Refused(_)) if !error.is(ErrorCode::HOST_ALIVE) => {
+                    tracing::warn!(node = node.name, volume, cause = %error, "cannot fence the volume");
+                    refused.insert(volume);
+                }
+                // The host may be running, or the cluster does not respond. Both concern all volumes.
+                Err(error) => return Err(error.into()),
+            }
         }
+        let volumes = select(&mut pods, &refused);
         for pod in &pods {
             let name = format!("{}/{}", pod.namespace, pod.name);
             if let Some(cause) = pod.obstacle {

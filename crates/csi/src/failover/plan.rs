@@ -54,15 +54,19 @@ impl Detector {
 }
 
 /// Returns the volumes to take from a dead node that has `pods` and the volumes `mounted`. A pod loses all its volumes
-/// or none, so a pod that shares one with a pod that stays gets an obstacle too.
-pub fn select_volumes(pods: &mut [Pod], mounted: impl Iterator<Item = String>) -> BTreeSet<String> {
+/// or none, so a pod that shares one with a pod that stays gets an obstacle too. So does one with a volume that metad
+/// has `refused` to fence.
+pub fn select_volumes(pods: &mut [Pod], mounted: &[String], refused: &BTreeSet<String>) -> BTreeSet<String> {
+    for pod in pods.iter_mut().filter(|pod| !pod.volumes.is_disjoint(refused)) {
+        pod.obstacle = Some("one of its volumes cannot be fenced");
+    }
     loop {
         let staying = pods.iter().filter(|pod| pod.obstacle.is_some());
         let kept = BTreeSet::from_iter(staying.flat_map(|pod| pod.volumes.clone()));
         let Some(pod) = pods.iter_mut().find(|pod| pod.obstacle.is_none() && !pod.volumes.is_disjoint(&kept))
         else {
-            let all = pods.iter().flat_map(|pod| pod.volumes.clone()).chain(mounted);
-            return all.filter(|volume| !kept.contains(volume)).collect();
+            let all = pods.iter().flat_map(|pod| pod.volumes.clone()).chain(mounted.iter().cloned());
+            return all.filter(|volume| !kept.contains(volume) && !refused.contains(volume)).collect();
         };
         pod.obstacle = Some("it shares a volume with a pod that stays");
     }
@@ -104,14 +108,25 @@ mod tests {
         }
     }
 
+    /// Returns a pod with one volume for each character.
+    fn pod(volumes: &str) -> Pod {
+        Pod { volumes: volumes.chars().map(String::from).collect(), ..Pod::default() }
+    }
+
     #[test]
     fn a_pod_that_stays_keeps_every_pod_that_is_linked_to_it() {
-        let pod =
-            |volumes: &str| Pod { volumes: volumes.chars().map(String::from).collect(), ..Pod::default() };
         let mut pods = ["cd", "bc", "ab", "e"].map(pod);
         pods[2].obstacle = Some("test");
-        let volumes = select_volumes(&mut pods, "af".chars().map(String::from));
+        let volumes = select_volumes(&mut pods, &["a", "f"].map(String::from), &BTreeSet::new());
         assert_eq!(Vec::from_iter(volumes), ["e", "f"]);
         assert_eq!(pods.map(|pod| pod.obstacle.is_some()), [true, true, true, false]);
+    }
+
+    #[test]
+    fn a_refused_fence_keeps_only_the_pods_of_that_volume() {
+        let mut pods = ["ab", "c"].map(pod);
+        let refused = BTreeSet::from(["a", "x"].map(String::from));
+        assert_eq!(Vec::from_iter(select_volumes(&mut pods, &["x".into()], &refused)), ["c"]);
+        assert_eq!(pods.map(|pod| pod.obstacle.is_some()), [true, false]);
     }
 }

@@ -17,12 +17,14 @@ const ATTACHMENTS: &str = "apis/storage.k8s.io/v1/volumeattachments";
 const NAME: &str = "/metadata/name";
 
 /// Each pod with its node and its volumes.
-const WORKLOAD: [(&str, &str, &[&str]); 6] = [
+const WORKLOAD: [(&str, &str, &[&str]); 7] = [
     ("writer", "n1", &["written"]),
     ("reader", "n3", &["read"]),
     ("database", "n2", &["moved", "files"]),
     ("bare", "n2", &["kept"]),
     ("mixed", "n2", &["beside", "foreign"]),
+    // blockd does not have this volume, and so refuses to fence it. That must not hold back the database.
+    ("orphan", "n2", &["absent"]),
     ("stateless", "n2", &[]),
 ];
 
@@ -70,10 +72,10 @@ fn populate(kubernetes: &Kubernetes) -> Result<()> {
         kubernetes.set_status(NODES, &node, json!({"volumesInUse": in_use}))?;
     }
     wait_until("the claims to be bound", 120, || {
-        Ok(kubernetes.list(CLAIMS, "/status/phase")? == ["Bound"; 7])
+        Ok(kubernetes.list(CLAIMS, "/status/phase")? == ["Bound"; 8])
     })?;
     WORKLOAD.into_iter().try_for_each(|(name, node, claims)| create_pod(kubernetes, name, node, claims))?;
-    wait_until("the attachments", 240, || Ok(kubernetes.list(ATTACHMENTS, NAME)?.len() == 7))?;
+    wait_until("the attachments", 240, || Ok(kubernetes.list(ATTACHMENTS, NAME)?.len() == 8))?;
     let attachments = kubernetes.list(ATTACHMENTS, NAME)?;
     attachments
         .iter()
@@ -170,7 +172,7 @@ fn fail_nodes(cluster: &Cluster, kubernetes: &Kubernetes, controller: &Plugin) -
     eventually(60, || create_pod(kubernetes, "database", "n5", &["moved"]))?;
     ensure!(!is_published("moved")?, "the pod was deleted before its volume was fenced");
     wait_until("Kubernetes to move only that attachment", 30, || {
-        Ok(kubernetes.list(ATTACHMENTS, "/spec/nodeName")? == ["n1", "n2", "n2", "n2", "n3", "n5"])
+        Ok(kubernetes.list(ATTACHMENTS, "/spec/nodeName")? == ["n1", "n2", "n2", "n2", "n2", "n3", "n5"])
     })?;
     controller.await_log("Host n1 keeps volume written", 2)?;
     controller.await_log("Host n3 keeps volume read", 1)?;
