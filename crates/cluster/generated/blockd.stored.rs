@@ -5804,6 +5804,9 @@ pub struct ShareAttachment {
     /// The user whose certificate it presents.
     #[prost(string, required, tag = "2")]
     pub user: ::prost::alloc::string::String,
+    /// Whether it may only read.
+    #[prost(bool, required, tag = "3")]
+    pub is_read_only: bool,
 }
 impl ::prost::Name for ShareAttachment {
     const NAME: &'static str = "ShareAttachment";

@@ -1,14 +1,16 @@
 //! The share daemon and the relays of a node, which a development cluster does not start because they need root.
 
 use crate::{Cluster, Json, Process, Run, send_signal, wait_until};
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use rustix::process::Signal;
 use std::fs::{self, File};
+use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 /// A running `blockd-share`. Dropping it stops the daemon, and removes its devices.
 pub struct ShareDaemon(Option<Process>);
@@ -17,12 +19,24 @@ impl ShareDaemon {
     /// Starts the daemon of `node`, and waits until the leader has its report. Its log is `share-NODE.log` in the
     /// cluster's work directory.
     pub fn start(cluster: &Cluster, node: &str) -> Result<ShareDaemon> {
-        ShareDaemon::start_with(cluster.host().command("blockd-share"), cluster, node)
+        ShareDaemon::start_with(
+            cluster.host().command("blockd-share"),
+            cluster,
+            node,
+            &metad_sockets(cluster),
+        )
     }
 
-    /// Like [`ShareDaemon::start`], with a command that runs `blockd-share`, for example in a network namespace.
-    pub fn start_with(mut command: Command, cluster: &Cluster, node: &str) -> Result<ShareDaemon> {
+    /// Like [`ShareDaemon::start`], with a command that runs `blockd-share`, for example in a network namespace, and
+    /// with the sockets through which it reaches the metads.
+    pub fn start_with(
+        mut command: Command,
+        cluster: &Cluster,
+        node: &str,
+        metads: &[PathBuf],
+    ) -> Result<ShareDaemon> {
         command.words("--port 0 --blockd-socket").arg(cluster.admin_socket(node));
+        command.args(metads.iter().flat_map(|socket| [Path::new("--metad-socket"), socket]));
         let daemon = ShareDaemon(Some(start_as_host(&mut command, cluster, node, "share")?));
         wait_until("the share daemon to report", 60, || {
             let listed = cluster.json("share list")?;
@@ -70,12 +84,14 @@ impl Drop for ShareDaemon {
     }
 }
 
+/// Returns the local sockets of the cluster's metads.
+pub fn metad_sockets(cluster: &Cluster) -> [PathBuf; 3] {
+    ["m1", "m2", "m3"].map(|metad| cluster.dir().join(metad).join("admin.sock"))
+}
+
 /// Starts a program with the credential of `node`. Its log is `LOG-NODE.log` in the cluster's work directory.
 fn start_as_host(command: &mut Command, cluster: &Cluster, node: &str, log: &str) -> Result<Process> {
     command.arg("--credential").arg(cluster.dir().join(node).join("state/credential.pem"));
-    for metad in ["m1", "m2", "m3"] {
-        command.arg("--metad-socket").arg(cluster.dir().join(metad).join("admin.sock"));
-    }
     let log = File::options().create(true).append(true).open(cluster.path(&format!("{log}-{node}.log")))?;
     command.stdout(log.try_clone()?).stderr(log).start_uncaptured()
 }
@@ -86,6 +102,9 @@ pub fn start_relays(cluster: &Cluster, node: &str) -> Result<(Process, PathBuf)>
     let socket = dir.join("service.sock");
     let mut command = cluster.host().command("blockd-map");
     command.arg("serve").arg("--state-dir").arg(&dir).arg("--socket").arg(&socket);
+    for metad in metad_sockets(cluster) {
+        command.arg("--metad-socket").arg(metad);
+    }
     let process = start_as_host(&mut command, cluster, node, "relays")?;
     wait_until("the mapping service to listen", 60, || Ok(UnixStream::connect(&socket).is_ok()))?;
     Ok((process, socket))
@@ -99,4 +118,17 @@ pub fn connect_privileged(from: IpAddr, to: SocketAddr) -> Result<TcpStream> {
     (665..1024).find(is_free).context("all privileged ports are in use")?;
     rustix::net::connect(&socket, &to).with_context(|| format!("cannot connect to {to}"))?;
     Ok(socket.into())
+}
+
+/// Calls the procedure NULL of NFS 4, and returns the reply's `accept_stat`, which is 0 for success (RFC 5531).
+pub fn call_null(mut stream: &TcpStream) -> Result<u32> {
+    const TIMEOUT: Duration = Duration::from_secs(180);
+    let call = [0x8000_0028, 7, 0, 2, 100_003, 4, 0, 0, 0, 0, 0_u32];
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.write_all(call.map(u32::to_be_bytes).as_flattened())?;
+    let mut reply = [[0; 4]; 7];
+    stream.read_exact(reply.as_flattened_mut())?;
+    let [header @ .., status] = reply.map(u32::from_be_bytes);
+    ensure!(header == [0x8000_0018, 7, 1, 0, 0, 0], "{reply:?}");
+    Ok(status)
 }

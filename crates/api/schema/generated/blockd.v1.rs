@@ -6539,6 +6539,9 @@ pub struct AttachShareRequest {
     /// Request id, 16 random bytes.
     #[prost(bytes = "vec", tag = "3")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,
+    /// Lets the host only read. To change the mode of a host, detach it first.
+    #[prost(bool, tag = "4")]
+    pub read_only: bool,
 }
 impl ::prost::Name for AttachShareRequest {
     const NAME: &'static str = "AttachShareRequest";
@@ -6579,6 +6582,9 @@ pub struct LocateSharesRequest {
     /// Ids of the shares' volumes.
     #[prost(uint64, repeated, tag = "1")]
     pub ids: ::prost::alloc::vec::Vec<u64>,
+    /// Name of the calling host in its orchestrator. Empty for a storage host.
+    #[prost(string, tag = "2")]
+    pub host: ::prost::alloc::string::String,
 }
 impl ::prost::Name for LocateSharesRequest {
     const NAME: &'static str = "LocateSharesRequest";
@@ -6596,6 +6602,9 @@ pub struct ShareLocations {
     /// The shares that have a server, among those that the caller may see.
     #[prost(message, repeated, tag = "1")]
     pub shares: ::prost::alloc::vec::Vec<ShareLocation>,
+    /// Ids of the shares that are not attached to the request's `host`, among those that the caller may see.
+    #[prost(uint64, repeated, tag = "2")]
+    pub detached: ::prost::alloc::vec::Vec<u64>,
 }
 impl ::prost::Name for ShareLocations {
     const NAME: &'static str = "ShareLocations";
@@ -6761,6 +6770,9 @@ pub struct SharePeer {
     /// Its name. The hosts of an orchestrator have one certificate, and state their names.
     #[prost(string, tag = "2")]
     pub host: ::prost::alloc::string::String,
+    /// Whether it may only read.
+    #[prost(bool, tag = "3")]
+    pub read_only: bool,
 }
 impl ::prost::Name for SharePeer {
     const NAME: &'static str = "SharePeer";

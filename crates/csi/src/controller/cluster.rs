@@ -198,10 +198,20 @@ impl Cluster {
         self.0.call(request, Rpc::create_share).await.map(drop).map_err(status)
     }
 
-    pub async fn attach_share(&self, name: &str, host: &str) -> Result<()> {
-        let request =
-            meta::AttachShareRequest { name: name.into(), host: host.into(), request_id: request_id() };
-        self.0.call(request, Rpc::attach_share).await.map(drop).map_err(status)
+    /// Returns ALREADY_EXISTS if the host has the share in the other mode.
+    pub async fn attach_share(&self, name: &str, host: &str, read_only: bool) -> Result<()> {
+        let request = meta::AttachShareRequest {
+            name: name.into(),
+            host: host.into(),
+            read_only,
+            request_id: request_id(),
+        };
+        match self.0.call(request, Rpc::attach_share).await {
+            Err(ControlError::Refused(detail)) if detail.error_code() == ErrorCode::PUBLISHED => {
+                Err(Status::already_exists(detail.message.clone()))
+            }
+            result => result.map(drop).map_err(status),
+        }
     }
 
     /// Detaches a share from a host, or from all hosts if `host` is empty.

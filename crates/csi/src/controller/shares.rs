@@ -61,7 +61,7 @@ pub async fn publish(
     read_only: bool,
 ) -> Result<v1::ControllerPublishVolumeResponse> {
     check_enabled(share)?;
-    cluster.attach_share(&share.name, host).await?;
+    cluster.attach_share(&share.name, host, read_only).await?;
     let mode = if read_only { names::SHARE_READ_ONLY } else { names::SHARE_WRITABLE };
     Ok(v1::ControllerPublishVolumeResponse {
         publish_context: [(names::SHARE_KEY.into(), mode.into())].into(),

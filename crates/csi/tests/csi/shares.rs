@@ -9,8 +9,10 @@ use crate::requests::{self, Claim, Use};
 use anyhow::{Context, Result, ensure};
 use csi::v1;
 use csi::v1::volume_capability::access_mode::Mode;
+use e2e::shares::{call_null, connect_privileged};
 use e2e::{Cluster, Host, Run, ShareDaemon, eventually, prerequisites};
 use std::fs::{self, File};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::process::Command;
 use tonic::Code;
@@ -75,6 +77,8 @@ fn a_claim_with_many_writers_is_a_share_and_so_are_its_copies() -> Result<()> {
     a_share_and_a_disk_are_not_confused(&controller, &claim)?;
 
     controller.call(attach(&claim, "a"))?;
+    let for_reading = v1::ControllerPublishVolumeRequest { readonly: true, ..attach(&claim, "a") };
+    controller.refuses(for_reading, Code::AlreadyExists, "for writing")?;
     controller.call(attach(&claim.with_mode(Mode::SingleNodeWriter), "b"))?;
     assert_eq!(status_of(&controller, "media")?.published_node_ids, ["blockd:a", "blockd:b"]);
     assert!(!controller.call(claim.expand(96))?.node_expansion_required);
@@ -158,6 +162,23 @@ fn a_host_mounts_a_share_through_its_relay_and_flushes_it_before_the_unmount() -
     node.call(reader.unpublish())?;
     assert!(pod.size()? > 0);
     health::wait_for(&worker, &pod, None)?;
+
+    // A host that was given up gets errors, because its old pods could otherwise never end.
+    let option = |key: &str| options.iter().find_map(|word| word.strip_prefix(key)).context("no such option");
+    let relay = SocketAddr::new(option("addr=")?.parse()?, option("port=")?.parse()?);
+    let wait_for_status = |expected: u32| {
+        eventually(120, || {
+            let status = call_null(&connect_privileged(Ipv4Addr::LOCALHOST.into(), relay)?)?;
+            ensure!(status == expected, "the status is {status}");
+            Ok(())
+        })
+    };
+    const SYSTEM_ERR: u32 = 5;
+    wait_for_status(0)?;
+    controller.call(detach(&claim, "blockd:vm1"))?;
+    wait_for_status(SYSTEM_ERR)?;
+    controller.call(pod.attach())?;
+    wait_for_status(0)?;
 
     node.refuses(pod.unstage(), Code::FailedPrecondition, "still published")?;
     let record = worker.dir.join("flushed");

@@ -1,7 +1,7 @@
 //! The share daemon and the relay, with a real nfs-ganesha. The suite `shares` adds the kernel's NFS client.
 
 use anyhow::{Result, ensure};
-use e2e::shares::{connect_privileged, start_relays};
+use e2e::shares::{call_null, connect_privileged, start_relays};
 use e2e::{Cluster, Host, Json, Run, ShareDaemon, eventually, prerequisites, send_signal, wait_until};
 use kernel_devices::host::{Client, ErrorKind, RelayRequest};
 use rustix::process::Signal;
@@ -9,7 +9,6 @@ use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::Path;
-use std::time::Duration;
 
 const TIMEOUT_SECS: u64 = 180;
 
@@ -21,14 +20,9 @@ fn can_serve() -> Result<bool> {
     prerequisites::available(prerequisites::SHARES)
 }
 
-/// Calls the procedure NULL of NFS 4, and checks its reply (RFC 5531).
-fn ping(mut stream: &TcpStream) -> Result<()> {
-    let call = [0x8000_0028, 7, 0, 2, 100_003, 4, 0, 0, 0, 0, 0_u32];
-    stream.set_read_timeout(Some(Duration::from_secs(TIMEOUT_SECS)))?;
-    stream.write_all(call.map(u32::to_be_bytes).as_flattened())?;
-    let mut reply = [0; 28];
-    stream.read_exact(&mut reply)?;
-    ensure!(reply == [0x8000_0018, 7, 1, 0, 0, 0, 0_u32].map(u32::to_be_bytes).as_flattened(), "{reply:?}");
+fn ping(stream: &TcpStream) -> Result<()> {
+    let status = call_null(stream)?;
+    ensure!(status == 0, "the call has failed with status {status}");
     Ok(())
 }
 

@@ -228,7 +228,8 @@ fn attach(
             failure.cause("the host connects with the caller's certificate, which needs a grant for writing");
         return Err(failure.fix(format!("blockctl volume grant {name} USER")).into());
     };
-    let attachment = ShareAttachment { host: request.host, user: user.into() };
+    let attachment =
+        ShareAttachment { host: request.host, user: user.into(), is_read_only: request.read_only };
     Ok(Reply::propose(ShareAttach { volume, attachment }))
 }
 
@@ -260,8 +261,17 @@ fn locate(view: &View, call: &Call, request: v1::LocateSharesRequest) -> Result<
         let address = daemon.map_or(&server.address, |daemon| &daemon.address).clone();
         Some(v1::ShareLocation { id, round: share(state, volume)?.round.0, address })
     };
+    let is_detached = |id: &u64| {
+        let volume = VolumeId(*id);
+        // An unknown share may still return with a recovery of the metadata, so its clients keep waiting.
+        let Some((row, named)) = share(state, volume).zip(state.any_volume(volume)) else { return false };
+        let is_attached = row.attachments.iter().any(|attachment| attachment.host == request.host);
+        !request.host.is_empty() && !is_attached && call.sees(state, &named.name)
+    };
+    let ids = BTreeSet::from_iter(request.ids.iter().copied());
     Ok(v1::ShareLocations {
-        shares: BTreeSet::from_iter(request.ids).into_iter().filter_map(location).collect(),
+        shares: ids.iter().copied().filter_map(location).collect(),
+        detached: ids.into_iter().filter(is_detached).collect(),
     })
 }
 
@@ -293,12 +303,16 @@ fn report(
 
 fn order(state: &MetaState, volume: VolumeId, row: &Share, server: &ShareServer) -> v1::ShareOrder {
     let nodes = state.nodes().iter().filter(|(id, _)| row.nodes.all || row.nodes.ids.contains(id));
-    let nodes = nodes.map(|(_, node)| (node.identity.0, node.name.clone()));
+    let peer = |key: u128, host: &str, read_only| v1::SharePeer {
+        key: key.to_be_bytes().into(),
+        host: host.into(),
+        read_only,
+    };
+    let nodes = nodes.map(|(_, node)| peer(node.identity.0, &node.name, false));
     let attached = row.attachments.iter().filter_map(|attachment| {
-        Some((access::writer_key(state, &attachment.user, volume)?, attachment.host.clone()))
+        let key = access::writer_key(state, &attachment.user, volume)?;
+        Some(peer(key, &attachment.host, attachment.is_read_only))
     });
-    let peers =
-        nodes.chain(attached).map(|(key, host)| v1::SharePeer { key: key.to_be_bytes().into(), host });
 
     // A rollback starts a new branch. Clients that have seen the old files must not continue as if nothing had happened.
     let live = &state.volumes()[&volume];
@@ -311,7 +325,7 @@ fn order(state: &MetaState, volume: VolumeId, row: &Share, server: &ShareServer)
         published_to: server.published_to.clone(),
         is_new: !row.is_formatted,
         identity: identity[..16].into(),
-        peers: peers.collect(),
+        peers: nodes.chain(attached).collect(),
         floating: row.floating.as_ref().map(floating_view),
     }
 }

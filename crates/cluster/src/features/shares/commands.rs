@@ -227,9 +227,14 @@ impl Apply for ShareAttach {
             return Err(AdminRefusal::NotFound { noun: ObjectKind::Volume, name });
         }
         let key = (host, &self.attachment.user);
-        let Err(position) = row.attachments.binary_search_by_key(&key, |known| (&known.host, &known.user))
-        else {
-            return Ok(AdminResponse::Done);
+        let position = match row.attachments.binary_search_by_key(&key, |known| (&known.host, &known.user)) {
+            Err(position) => position,
+            Ok(found) if row.attachments[found] == self.attachment => return Ok(AdminResponse::Done),
+            Ok(found) => {
+                let purpose = if row.attachments[found].is_read_only { "reading" } else { "writing" };
+                let message = format!("Share {name} is already attached to host {host} for {purpose}");
+                return Err(Failure::new(ErrorCode::PUBLISHED, message).fix("detach it first").into());
+            }
         };
         if row.attachments.len() >= ATTACHMENTS_MAX {
             let message = format!("Share {name} is attached to {ATTACHMENTS_MAX} hosts");

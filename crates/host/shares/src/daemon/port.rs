@@ -95,7 +95,11 @@ mod tests {
 
     #[test]
     fn an_orchestrator_needs_both_its_key_and_an_attached_name() {
-        let peer = |key: u128, host: &str| SharePeer { key: key.to_be_bytes().into(), host: host.into() };
+        let peer = |key: u128, host: &str| SharePeer {
+            key: key.to_be_bytes().into(),
+            host: host.into(),
+            read_only: false,
+        };
         let order = ShareOrder { peers: vec![peer(1, "n1"), peer(2, "worker")], ..ShareOrder::default() };
         let admit =
             |key, host: Option<&str>| Peer { key, host: host.map(String::from) }.admitted_by(Some(&order));

@@ -3,7 +3,7 @@
 use super::{COUNTER, TIMEOUT_SECS, boot, forward, mount, start, wait_for_progress, wait_for_server};
 use anyhow::{Result, ensure};
 use e2e::namespaces::{self, Switch};
-use e2e::shares::connect_privileged;
+use e2e::shares::{connect_privileged, metad_sockets};
 use e2e::{Host, Json, Run, ShareDaemon, eventually, prerequisites, send_signal, wait_until};
 use guests::{Init, Machine};
 use rustix::process::Signal;
@@ -40,7 +40,7 @@ fn a_floating_address_admits_only_its_networks_and_leaves_a_frozen_host() -> Res
     let start_daemon = |node: u32| {
         let mut command = namespaces::command_on(node);
         command.arg(host.bin_dir().join("blockd-share"));
-        ShareDaemon::start_with(command, &cluster, &format!("n{node}"))
+        ShareDaemon::start_with(command, &cluster, &format!("n{node}"), &metad_sockets(&cluster))
     };
     let first = start_daemon(1)?;
 

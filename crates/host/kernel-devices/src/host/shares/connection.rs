@@ -1,10 +1,11 @@
 //! One connection of the kernel's NFS client through a relay.
 
 use super::{Admission, Greeting, receive_line, send_line, tune};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use api::pki::{Subject, Tls};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -23,6 +24,16 @@ pub struct Location {
     /// Changes with each move.
     pub round: u64,
     pub address: String,
+}
+
+/// Where the connections of a relay lead.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Route {
+    /// The share has no known server, so its clients wait.
+    Unknown,
+    Server(Location),
+    /// The orchestrator has taken the share from this host, as it does when it gives the host up.
+    Detached,
 }
 
 /// Connects to a share daemon. The stream is of use only if the daemon has admitted the host.
@@ -49,16 +60,22 @@ pub async fn dial(
 /// Forwards the client's connection to the share's server, until either closes it or the share moves.
 ///
 /// The connection waits while there is no server. If it were closed instead, the kernel would wait ever longer between
-/// its attempts.
+/// its attempts. Only a host that has lost the share gets errors, so that its programs can end.
 pub async fn forward(
     mut client: TcpStream,
     greeting: &Greeting,
-    mut location: watch::Receiver<Option<Location>>,
+    mut route: watch::Receiver<Route>,
     credential: impl Fn() -> Result<Tls>,
 ) {
     let mut has_warned = false;
     let mut server = loop {
-        let current = location.borrow_and_update().clone();
+        let current = route.borrow_and_update().clone();
+        if current == Route::Detached {
+            tokio::select! {
+                _ = fail_calls(&mut client) => return,
+                _ = route.changed() => return,
+            }
+        }
         let attempt = async {
             let result = connect(current, greeting, &credential).await;
             if result.is_err() {
@@ -74,7 +91,7 @@ pub async fn forward(
                 }
                 Err(_) => {}
             },
-            changed = location.changed() => if changed.is_err() {
+            changed = route.changed() => if changed.is_err() {
                 return;
             },
         }
@@ -85,16 +102,33 @@ pub async fn forward(
     // A server that has died closes no connection, so only the news of the move makes the client reconnect.
     tokio::select! {
         _ = tokio::io::copy_bidirectional_with_sizes(&mut client, &mut server, BUFFER_BYTES, BUFFER_BYTES) => {}
-        _ = location.changed() => {}
+        _ = route.changed() => {}
+    }
+}
+
+/// Answers every call with the status `SYSTEM_ERR`, which Linux reports as an I/O error. The format is that of RFC 5531.
+async fn fail_calls(client: &mut TcpStream) -> std::io::Result<()> {
+    const LAST_FRAGMENT: u32 = 1 << 31;
+    const REPLY: u32 = 1;
+    const SYSTEM_ERR: u32 = 5;
+    loop {
+        // Linux sends each call as one fragment, which starts with its transaction ID.
+        let length = client.read_u32().await? & !LAST_FRAGMENT;
+        let transaction = client.read_u32().await?;
+        let mut rest = (&mut *client).take(length.saturating_sub(4).into());
+        tokio::io::copy(&mut rest, &mut tokio::io::sink()).await?;
+        // The zeroes are `MSG_ACCEPTED` and an empty verifier.
+        let reply = [LAST_FRAGMENT | 24, transaction, REPLY, 0, 0, 0, SYSTEM_ERR];
+        client.write_all(reply.map(u32::to_be_bytes).as_flattened()).await?;
     }
 }
 
 async fn connect(
-    location: Option<Location>,
+    route: Route,
     greeting: &Greeting,
     credential: &impl Fn() -> Result<Tls>,
 ) -> Result<TlsStream<TcpStream>> {
-    let address = location.context("it has no server")?.address;
+    let Route::Server(Location { address, .. }) = route else { bail!("it has no server") };
     let (admission, stream) = dial(&address, &credential()?, greeting).await?;
     ensure!(admission != Admission::Refused, "it is no longer given to this host");
     ensure!(admission == Admission::Admitted, "{address} does not serve it");

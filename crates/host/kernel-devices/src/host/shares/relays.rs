@@ -3,14 +3,14 @@
 //! Each relay has a file, from which the next service continues it at the same address. The kernel keeps a connection
 //! open for as long as a share is mounted anywhere on the host, so a relay without one is removed after a while.
 
-use super::connection::{self, Location, RETRY_INTERVAL};
+use super::connection::{self, Location, RETRY_INTERVAL, Route};
 use super::{Admission, FIRST_UNPRIVILEGED_PORT, Greeting, Relay, RelayRequest};
 use crate::host::{Error, ErrorKind};
 use crate::published::{Metad, Store};
 use crate::record::Problem;
 use anyhow::{Context, Result};
 use api::pki::{Credential, Tls};
-use api::v1::{LocateSharesRequest, ShareState, ShowShareRequest};
+use api::v1::{LocateSharesRequest, ShareLocations, ShareState, ShowShareRequest};
 use client::control::{Control, DEFAULT_TIMEOUT, Rpc};
 use serde::{Deserialize, Serialize};
 use std::cell::{Cell, RefCell};
@@ -94,7 +94,7 @@ struct Running {
     greeting: Greeting,
     address: SocketAddr,
     /// Each connection has a receiver.
-    location: watch::Sender<Option<Location>>,
+    route: watch::Sender<Route>,
     used_at: Cell<Instant>,
 }
 
@@ -125,7 +125,10 @@ impl Hub {
     }
 
     fn save(&self, relay: &Running) -> Result<()> {
-        let location = relay.location.borrow().clone();
+        let location = match relay.route.borrow().clone() {
+            Route::Server(location) => Some(location),
+            Route::Unknown | Route::Detached => None,
+        };
         let record = Record { greeting: relay.greeting.clone(), address: relay.address, location };
         let write = || {
             fs::create_dir_all(&self.directory)?;
@@ -152,8 +155,8 @@ impl Hub {
             }
         });
         let Record { greeting, address, location } = record;
-        let location = watch::Sender::new(location);
-        let relay = Rc::new(Running { greeting, address, location, used_at: Cell::new(Instant::now()) });
+        let route = watch::Sender::new(location.map_or(Route::Unknown, Route::Server));
+        let relay = Rc::new(Running { greeting, address, route, used_at: Cell::new(Instant::now()) });
         self.relays.borrow_mut().push(relay.clone());
         spawn_local(self.clone().accept(relay.clone(), listener));
         relay
@@ -190,14 +193,15 @@ impl Hub {
 
         // The kernel would retry a mount for ever, and could not say why it waits.
         let start = Instant::now();
-        let location = relay.location.subscribe();
+        let route = relay.route.subscribe();
         loop {
-            let current = location.borrow().clone();
+            let current = route.borrow().clone();
             let admission = match current {
-                Some(Location { address, .. }) => {
+                Route::Server(Location { address, .. }) => {
                     connection::dial(&address, &tls, &relay.greeting).await.map(|(admission, _)| admission)
                 }
-                None => Ok(Admission::NotServed),
+                Route::Unknown => Ok(Admission::NotServed),
+                Route::Detached => Ok(Admission::Refused),
             };
             if let Ok(Admission::Admitted) = admission {
                 return Ok(Relay { address: relay.address });
@@ -244,15 +248,15 @@ impl Hub {
                     let _ = client.set_nodelay(true);
                     let hub = self.clone();
                     let greeting = relay.greeting.clone();
-                    let location = relay.location.subscribe();
+                    let route = relay.route.subscribe();
                     spawn_local(async move {
-                        connection::forward(client, &greeting, location, || hub.credential(&greeting)).await;
+                        connection::forward(client, &greeting, route, || hub.credential(&greeting)).await;
                     });
                 }
                 Ok(Err(_)) => sleep(RETRY_INTERVAL).await,
                 Ok(Ok(_)) | Err(_) => {}
             }
-            if relay.location.receiver_count() > 0 {
+            if relay.route.receiver_count() > 0 {
                 relay.used_at.set(Instant::now());
             }
         }
@@ -282,20 +286,15 @@ impl Hub {
             return Ok(());
         }
         let control = cached.take().map_or_else(|| self.control(is_attached, LOCATE_TIMEOUT), Ok)?;
-        let ids = relays.iter().map(|relay| relay.greeting.share).collect();
-        let found = control.call(LocateSharesRequest { ids }, Rpc::locate_shares).await?.shares;
         let mut has_moved = false;
-        for relay in relays {
-            let Some(own) = found.iter().find(|found| found.id == relay.greeting.share) else { continue };
-            let location = Some(Location { round: own.round, address: own.address.clone() });
-            if *relay.location.borrow() == location {
-                continue;
-            }
-            has_moved = true;
-            tracing::info!(share = own.id, address = own.address, "a share has a new server");
-            relay.location.send_replace(location);
-            if let Err(error) = self.save(&relay) {
-                tracing::warn!(error = format!("{error:#}"), "cannot record the server of a share");
+        // All attached shares usually have the same name for this host.
+        relays.sort_by(|a, b| a.greeting.host.cmp(&b.greeting.host));
+        for relays in relays.chunk_by(|a, b| a.greeting.host == b.greeting.host) {
+            let ids = relays.iter().map(|relay| relay.greeting.share).collect();
+            let host = relays[0].greeting.host.clone().unwrap_or_default();
+            let found = control.call(LocateSharesRequest { ids, host }, Rpc::locate_shares).await?;
+            for relay in relays {
+                has_moved |= self.update_route(relay, &found);
             }
         }
         let metad = Metad { control };
@@ -305,6 +304,28 @@ impl Hub {
         }
         *cached = Some(metad.control);
         Ok(())
+    }
+
+    /// Applies the leader's response to a relay. Returns whether its route has changed.
+    fn update_route(&self, relay: &Running, found: &ShareLocations) -> bool {
+        let share = relay.greeting.share;
+        let previous = relay.route.borrow().clone();
+        let route = match found.shares.iter().find(|own| own.id == share) {
+            _ if found.detached.contains(&share) => Route::Detached,
+            Some(own) => Route::Server(Location { round: own.round, address: own.address.clone() }),
+            None if previous == Route::Detached => Route::Unknown,
+            // The last known server may still be running.
+            None => return false,
+        };
+        if route == previous {
+            return false;
+        }
+        tracing::info!(share, ?route, "the route to a share has changed");
+        relay.route.send_replace(route);
+        if let Err(error) = self.save(relay) {
+            tracing::warn!(error = format!("{error:#}"), "cannot record the server of a share");
+        }
+        true
     }
 }
 
