@@ -89,6 +89,7 @@ fn configuration(identity: &str, layout: &Layout, major_version: u32) -> String 
     let recovery = layout.recovery.display();
     let files = layout.files.display();
     let authenticated = Client::Authenticated.address();
+    let reader = Client::Reader.address();
     let anonymous = Client::Anonymous.address();
     format!(
         r#"NFS_CORE_PARAM {{
@@ -126,6 +127,7 @@ EXPORT {{
     Access_Type = None;
     FSAL {{ Name = VFS; }}
     CLIENT {{ Clients = {authenticated}; Protocols = 4; Access_Type = RW; Squash = no_root_squash; }}
+    CLIENT {{ Clients = {reader}; Protocols = 4; Access_Type = RO; Squash = no_root_squash; }}
     CLIENT {{ Clients = {anonymous}; Protocols = 4; Access_Type = RW; Squash = root_squash; }}
     Anonymous_Uid = 65534;
     Anonymous_Gid = 65534;

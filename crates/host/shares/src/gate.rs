@@ -6,14 +6,15 @@ use crate::ganesha;
 use crate::keeper::CommitRequest;
 use crate::lease::{self, Lease};
 use crate::replies::Replies;
+use crate::session::Session;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::mpsc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::TcpSocket;
-use tokio::sync::{oneshot, watch};
+use tokio::net::{TcpSocket, TcpStream};
+use tokio::sync::{broadcast, oneshot, watch};
 
 /// The buffer for each direction of a connection. An NFS request of 1 MiB passes in four pieces.
 const BUFFER_BYTES: usize = 256 << 10;
@@ -23,6 +24,8 @@ const BUFFER_BYTES: usize = 256 << 10;
 pub enum Client {
     /// A host that has presented its credential. Its user root is root in the share.
     Authenticated,
+    /// Such a host that may only read.
+    Reader,
     /// A machine that is known only by its address. Its user root is mapped to user ID 65534.
     Anonymous,
 }
@@ -36,6 +39,7 @@ impl Client {
         match self {
             Client::Authenticated => Ipv4Addr::new(127, 0, 0, 2),
             Client::Anonymous => Ipv4Addr::new(127, 0, 0, 3),
+            Client::Reader => Ipv4Addr::new(127, 0, 0, 4),
         }
     }
 }
@@ -80,6 +84,8 @@ pub struct Gate {
     pub(crate) state: watch::Receiver<State>,
     pub(crate) sockets: mpsc::Sender<SocketRequest>,
     pub(crate) commits: mpsc::Sender<CommitRequest>,
+    /// Announces each session that a connection begins to use.
+    pub(crate) arrivals: broadcast::Sender<Session>,
 }
 
 impl Gate {
@@ -88,15 +94,43 @@ impl Gate {
     /// The connection pauses while the device does not respond, and for the first four seconds of a server. The caller
     /// must close it when another server has taken over, so that the client reconnects.
     ///
+    /// Returns the session that the client has last used, if any.
+    ///
     /// # Errors
     ///
-    /// Fails if the client's connection or the one to nfs-ganesha fails.
-    pub async fn forward(&self, stream: impl AsyncRead + AsyncWrite, client: Client) -> io::Result<()> {
+    /// Fails if the client's host has gone silent, or if nfs-ganesha cannot be reached.
+    pub async fn forward(
+        &self,
+        stream: impl AsyncRead + AsyncWrite,
+        client: Client,
+    ) -> io::Result<Option<Session>> {
+        use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+
         let mut state = self.state.clone();
-        tokio::select! {
+        let mut replies = Replies::default();
+        let result = tokio::select! {
             biased;
-            _ = state.wait_for(|state| state.is_closed) => Ok(()),
-            result = self.connect_and_copy(stream, client) => result,
+            _ = state.wait_for(|state| state.is_closed) => return Ok(None),
+            result = self.connect_and_copy(stream, client, &mut replies) => result,
+        };
+        match result {
+            // These are the ways in which the connection of a killed process ends.
+            Err(error) if !matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof) => Err(error),
+            _ => Ok(replies.session()),
+        }
+    }
+
+    /// Keeps the locks of a client that has lost its connection, until it has connected again or its session has ended.
+    ///
+    /// # Errors
+    ///
+    /// Fails if nfs-ganesha has ended.
+    pub async fn keep_locks(&self, session: Session, client: Client) -> io::Result<()> {
+        let mut arrivals = self.arrivals.subscribe();
+        let returned = async { while arrivals.recv().await != Ok(session) {} };
+        tokio::select! {
+            () = returned => Ok(()),
+            result = async { session.keep_alive(self.connect(client).await?).await } => result,
         }
     }
 
@@ -107,44 +141,62 @@ impl Gate {
         !state.is_closed && state.lease.is_valid(lease::now())
     }
 
-    async fn connect_and_copy(&self, stream: impl AsyncRead + AsyncWrite, client: Client) -> io::Result<()> {
+    async fn connect(&self, client: Client) -> io::Result<TcpStream> {
         let (request, response) = oneshot::channel();
         // A request to a server that has ended is dropped, which fails the response.
         let _ = self.sockets.send(request);
         let socket = response.await.map_err(io::Error::other)??;
         socket.bind(SocketAddr::from((client.address(), 0)))?;
-        let mut server = socket.connect(ganesha::ADDRESS).await?;
+        let server = socket.connect(ganesha::ADDRESS).await?;
         server.set_nodelay(true)?;
+        Ok(server)
+    }
 
+    async fn connect_and_copy(
+        &self,
+        stream: impl AsyncRead + AsyncWrite,
+        client: Client,
+        replies: &mut Replies,
+    ) -> io::Result<()> {
+        let mut server = self.connect(client).await?;
         let (from_client, to_client) = tokio::io::split(stream);
         let (from_server, to_server) = server.split();
         // NFS has no use for a half-closed connection.
         tokio::select! {
             result = copy(from_client, to_server, self.state.clone(), None) => result,
-            result = copy(from_server, to_client, self.state.clone(), Some(&self.commits)) => result,
+            result = copy(from_server, to_client, self.state.clone(), Some((self, replies))) => result,
         }
+    }
+
+    /// Takes the next bytes from nfs-ganesha. Waits until any change of attributes that they report is durable.
+    async fn inspect(&self, replies: &mut Replies, bytes: &[u8]) -> io::Result<()> {
+        let previous = replies.session();
+        let needs_commit = replies.needs_commit(bytes);
+        if let Some(session) = replies.session().filter(|session| Some(*session) != previous) {
+            let _ = self.arrivals.send(session);
+        }
+        if needs_commit {
+            let (request, committed) = oneshot::channel();
+            let _ = self.commits.send(request);
+            // Without the reply, the client repeats its request to the next server.
+            committed.await.map_err(io::Error::other)?;
+        }
+        Ok(())
     }
 }
 
-/// Copies until `from` ends or the server closes. With `commits`, the data are replies, and those that report a change of
-/// attributes wait until it is durable.
+/// Copies until `from` ends or the server closes. With `replies`, the gate inspects the data first.
 async fn copy(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
     mut state: watch::Receiver<State>,
-    commits: Option<&mpsc::Sender<CommitRequest>>,
+    mut replies: Option<(&Gate, &mut Replies)>,
 ) -> io::Result<()> {
     let mut buffer = vec![0; BUFFER_BYTES];
-    let mut replies = Replies::default();
     loop {
         let len = from.read(&mut buffer).await?;
-        if let Some(commits) = commits
-            && replies.needs_commit(&buffer[..len])
-        {
-            let (request, committed) = oneshot::channel();
-            let _ = commits.send(request);
-            // Without the reply, the client repeats its request to the next server.
-            committed.await.map_err(io::Error::other)?;
+        if let Some((gate, replies)) = &mut replies {
+            gate.inspect(replies, &buffer[..len]).await?;
         }
         // The check follows the read, so it proves that the data was produced before any successor responded. Such data
         // is correct even if this process is then frozen, and sends it much later.

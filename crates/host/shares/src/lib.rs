@@ -15,6 +15,7 @@
 //! | `lease`, `gate` | when a server may respond, and the forwarder that enforces it |
 //! | `clock` | jumps of the date, by which nfs-ganesha would expire its clients |
 //! | `replies` | which replies must wait for a commit of the journal |
+//! | `session` | keeping a client's locks while its relay restarts |
 //! | `filesystem`, `keeper` | formatting and mounting, the state for the next server, commits and growth |
 //! | `ganesha` | the versions, configuration and command line of nfs-ganesha |
 #![warn(missing_docs)]
@@ -29,8 +30,10 @@ mod keeper;
 mod lease;
 mod replies;
 mod server;
+mod session;
 
 pub use error::Error;
 pub use filesystem::Contents;
 pub use gate::{Client, Gate};
 pub use server::{Server, Settings, Status};
+pub use session::Session;

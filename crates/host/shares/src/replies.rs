@@ -1,4 +1,4 @@
-//! Finds the replies of nfs-ganesha that report a change of a file's attributes.
+//! Finds the replies of nfs-ganesha that report a change of a file's attributes, and the session of a connection.
 //!
 //! NFS requires such a change to be durable before its reply, so a client sends no request for an `fsync` that follows a
 //! truncation. nfs-ganesha leaves the change in ext4's running transaction, which a crash would lose. The gate therefore
@@ -6,16 +6,19 @@
 //!
 //! The formats are those of RFC 5531 (records and RPC) and RFC 8881 (NFS 4.1). Anything else needs no commit.
 
+use crate::session::Session;
+
 /// The bytes at the start of a record that contain the result of interest. Linux sends no tag.
 const HEAD_BYTES: usize = 256;
-const LAST_FRAGMENT: u32 = 1 << 31;
+pub(crate) const LAST_FRAGMENT: u32 = 1 << 31;
 
 const OP_OPEN: u32 = 18;
 const OP_PUTFH: u32 = 22;
 const OP_SETATTR: u32 = 34;
-const OP_SEQUENCE: u32 = 53;
-/// The lengths in words of `SEQUENCE4resok`, and of the fields of `OPEN4resok` before `attrset`.
-const SEQUENCE_WORDS: usize = 9;
+pub(crate) const OP_SEQUENCE: u32 = 53;
+/// The length in words of `SEQUENCE4resok` after the session's ID.
+const SEQUENCE_WORDS: usize = 5;
+/// The length in words of `OPEN4resok` before `attrset`.
 const OPEN_WORDS: usize = 10;
 
 /// Follows the stream of one connection's replies.
@@ -28,9 +31,15 @@ pub(crate) struct Replies {
     is_last_fragment: bool,
     /// The start of the current record.
     head: Vec<u8>,
+    session: Option<Session>,
 }
 
 impl Replies {
+    /// Returns the session of the latest reply that had one.
+    pub fn session(&self) -> Option<Session> {
+        self.session
+    }
+
     /// Takes the next bytes of the stream. Returns whether they complete a reply that must wait for a commit.
     pub fn needs_commit(&mut self, mut bytes: &[u8]) -> bool {
         let mut needs_commit = false;
@@ -50,7 +59,7 @@ impl Replies {
             let room = HEAD_BYTES - self.head.len();
             self.head.extend_from_slice(&part[..part.len().min(room)]);
             if self.left == 0 && self.is_last_fragment {
-                needs_commit |= changes_attributes(&self.head) == Some(true);
+                needs_commit |= changes_attributes(&self.head, &mut self.session) == Some(true);
                 self.head.clear();
             }
         }
@@ -58,8 +67,8 @@ impl Replies {
     }
 }
 
-/// Returns `None` if the record is no reply with a change of attributes in its usual form.
-fn changes_attributes(record: &[u8]) -> Option<bool> {
+/// Returns `None` if the record is no reply with a change of attributes in its usual form. Stores its session in `session`.
+fn changes_attributes(record: &[u8], session: &mut Option<Session>) -> Option<bool> {
     let mut words = record.as_chunks().0.iter().map(|word| u32::from_be_bytes(*word));
     let skip = |words: &mut dyn Iterator<Item = u32>, count: usize| words.take(count).for_each(drop);
 
@@ -74,7 +83,10 @@ fn changes_attributes(record: &[u8]) -> Option<bool> {
     skip(&mut words, tag_bytes.div_ceil(4) as usize + 1);
     loop {
         match (words.next()?, words.next()?) {
-            (OP_SEQUENCE, 0) => skip(&mut words, SEQUENCE_WORDS),
+            (OP_SEQUENCE, 0) => {
+                *session = Some(Session([words.next()?, words.next()?, words.next()?, words.next()?]));
+                skip(&mut words, SEQUENCE_WORDS);
+            }
             (OP_PUTFH, 0) => {}
             (OP_SETATTR, 0) => return Some(true),
             // An open that truncates names the attributes that it has set.
@@ -114,6 +126,7 @@ mod tests {
         assert!(!replies.needs_commit(&open(&[2, 0, 0])));
         assert!(!replies.needs_commit(&open(&[0])));
         assert!(!replies.needs_commit(&reply(&[&[OP_READ, 0], &[OP_SETATTR, 0].repeat(1000)[..]].concat())));
+        assert_eq!(replies.session(), Some(Session([1, 2, 3, 4])));
     }
 
     #[test]

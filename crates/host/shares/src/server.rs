@@ -10,6 +10,7 @@ use crate::error::{Error, run};
 use crate::filesystem::{self, Contents};
 use crate::gate::{Gate, SocketRequest, State};
 use crate::keeper::{CommitRequest, Keeper};
+use crate::session::Session;
 use crate::{ganesha, lease};
 use rustix::mount::{MountFlags, MountPropagationFlags, UnmountFlags};
 use std::fs::{self, File};
@@ -22,7 +23,7 @@ use std::sync::mpsc::{self, Receiver};
 use std::thread;
 use std::time::Duration;
 use tokio::net::TcpSocket;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{broadcast, oneshot, watch};
 
 /// The pause between two reads of the device. A lease lasts for six of them.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
@@ -33,6 +34,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The clients cannot renew their leases meanwhile, and after a third of the lease time nfs-ganesha may take their locks
 /// away for good. A new process lets them reclaim their locks instead.
 const PAUSE_LIMIT: Duration = Duration::from_secs(ganesha::LEASE_SECS as u64 / 5);
+/// The new connections that can be announced at once. A client whose announcement is lost only keeps its locks longer.
+const ARRIVALS_MAX: usize = 256;
 
 /// The state of a running [`Server`].
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -65,6 +68,7 @@ pub struct Server {
     state: watch::Sender<State>,
     sockets: mpsc::Sender<SocketRequest>,
     commits: mpsc::Sender<CommitRequest>,
+    arrivals: broadcast::Sender<Session>,
     unmounted: oneshot::Receiver<Result<(), Error>>,
 }
 
@@ -82,7 +86,8 @@ impl Server {
         let (commits, commit_requests) = mpsc::channel();
         let (on_unmounted, unmounted) = oneshot::channel();
         let (on_started, started) = oneshot::channel();
-        let server = Server { state: state.clone(), sockets, commits, unmounted };
+        let arrivals = broadcast::Sender::new(ARRIVALS_MAX);
+        let server = Server { state: state.clone(), sockets, commits, arrivals, unmounted };
 
         let mut options = File::options();
         let device = options.read(true).custom_flags(libc::O_DIRECT).open(&settings.device);
@@ -107,7 +112,12 @@ impl Server {
     /// Returns a handle that connects clients to this server.
     #[must_use]
     pub fn gate(&self) -> Gate {
-        Gate { state: self.state.subscribe(), sockets: self.sockets.clone(), commits: self.commits.clone() }
+        Gate {
+            state: self.state.subscribe(),
+            sockets: self.sockets.clone(),
+            commits: self.commits.clone(),
+            arrivals: self.arrivals.clone(),
+        }
     }
 
     /// Returns the server's present state.

@@ -6,7 +6,7 @@
 use super::Daemon;
 use crate::Client;
 use api::pki::{Subject, Tls};
-use api::v1::ShareOrder;
+use api::v1::{ShareOrder, SharePeer};
 use kernel_devices::host::shares::{Admission, Greeting, receive_line, send_line, tune};
 use platform::locked;
 use std::io;
@@ -18,6 +18,9 @@ use tokio_rustls::TlsAcceptor;
 
 /// The limit for the handshake and the greeting together.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a host keeps its locks after its relay has closed the connection. That outlasts the replacement of a pod. A
+/// host that dies closes nothing, and loses its locks with its NFS lease.
+const RELAY_ABSENCE_MAX: Duration = Duration::from_secs(300);
 /// The pause after an error such as a lack of descriptors.
 pub const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
@@ -45,11 +48,10 @@ struct Peer {
 }
 
 impl Peer {
-    /// Returns the host's name, if the order admits it.
-    fn admitted_by(&self, order: Option<&ShareOrder>) -> Option<String> {
+    /// Returns the host's entry in the order, if that admits it.
+    fn admitted_by(&self, order: Option<&ShareOrder>) -> Option<SharePeer> {
         let mut peers = order?.peers.iter().filter(|peer| peer.key == self.key.to_be_bytes());
-        let peer = peers.find(|peer| self.host.as_ref().is_none_or(|host| *host == peer.host))?;
-        Some(peer.host.clone())
+        peers.find(|peer| self.host.as_ref().is_none_or(|host| *host == peer.host)).cloned()
     }
 }
 
@@ -72,26 +74,31 @@ async fn connect(daemon: &Daemon, stream: TcpStream, acceptor: &TlsAcceptor) -> 
         return send_line(&mut stream, &Admission::NotServed).await;
     };
     let mut order = serving.order.subscribe();
-    let name = peer.admitted_by(order.borrow().as_ref());
-    let Some(name) = name else {
+    let entry = peer.admitted_by(order.borrow().as_ref());
+    let Some(entry) = entry else {
         let has_ended = order.borrow().is_none();
         return send_line(&mut stream, if has_ended { &Admission::NotServed } else { &Admission::Refused })
             .await;
     };
 
-    let _connected = serving.count_client(name);
-    send_line(&mut stream, &Admission::Admitted).await?;
-    let revoked = async { order.wait_for(|order| peer.admitted_by(order.as_ref()).is_none()).await.is_ok() };
+    let client = if entry.read_only { Client::Reader } else { Client::Authenticated };
+    let serve = async {
+        let connected = serving.count_client(entry.host.clone());
+        send_line(&mut stream, &Admission::Admitted).await?;
+        let Some(session) = gate.forward(stream, client).await? else { return Ok(()) };
+        drop(connected);
+        timeout(RELAY_ABSENCE_MAX, gate.keep_locks(session, client)).await?
+    };
+    let is_revoked = |order: &Option<ShareOrder>| peer.admitted_by(order.as_ref()).as_ref() != Some(&entry);
     tokio::select! {
-        result = gate.forward(stream, Client::Authenticated) => result,
-        _ = revoked => Ok(()),
+        result = serve => result,
+        _ = async { order.wait_for(is_revoked).await.is_ok() } => Ok(()),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use api::v1::SharePeer;
 
     #[test]
     fn an_orchestrator_needs_both_its_key_and_an_attached_name() {
@@ -101,8 +108,9 @@ mod tests {
             read_only: false,
         };
         let order = ShareOrder { peers: vec![peer(1, "n1"), peer(2, "worker")], ..ShareOrder::default() };
-        let admit =
-            |key, host: Option<&str>| Peer { key, host: host.map(String::from) }.admitted_by(Some(&order));
+        let admit = |key, host: Option<&str>| {
+            Peer { key, host: host.map(String::from) }.admitted_by(Some(&order)).map(|peer| peer.host)
+        };
         assert_eq!(admit(1, None).as_deref(), Some("n1"));
         assert_eq!(admit(2, Some("worker")).as_deref(), Some("worker"));
         assert_eq!(
