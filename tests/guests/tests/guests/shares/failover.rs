@@ -1,17 +1,19 @@
 //! Two clients keep their locks and their writes through the faults of the serving host.
 
+use super::partition::Uplink;
 use super::{
     COUNTER, HOLDER, TIMEOUT_SECS, boot, forward, mount, size, start, wait_for_progress, wait_for_server,
 };
 use anyhow::{Context, Result, ensure};
 use e2e::shares::start_relays;
 use e2e::{
-    Cluster, Host, Process, Run, ShareDaemon, eventually, prerequisites, process_memory, send_signal,
-    wait_until,
+    Cluster, Host, Process, Run, ShareDaemon, eventually, namespaces, prerequisites, process_memory,
+    send_signal, wait_until,
 };
 use guests::{Init, Machine, Vm};
 use kernel_devices::host::{Client, RelayRequest};
 use rustix::process::Signal;
+use serde_json::json;
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
@@ -24,16 +26,23 @@ const OUTAGE: Duration = Duration::from_secs(300);
 const OPENER: &str =
     "(until [ -e stop ]; do touch /mnt/new; rm /mnt/new || exit; date +%s >> opened; sleep 0.5; done)";
 
+/// Likewise for durable writes to a file that stays open, with the times in `synced`.
+const SYNCER: &str = "(exec 3> /mnt/open; \
+    until [ -e stop ]; do dd conv=fsync status=none <<< x >&3 || exit; date +%s >> synced; sleep 0.5; done)";
+
 #[derive(Clone, Copy, Debug)]
 enum Fault {
     Kill,
     Freeze,
-    /// The host loses the other hosts, but its clients still reach its server.
+    /// The host keeps running, but reaches no other.
+    Partition,
+    /// Only its blockd hangs, so its clients still reach its server.
     LoseStorage,
 }
 
 struct Site<'a> {
     cluster: &'a Cluster,
+    uplinks: BTreeMap<String, Uplink>,
     daemons: BTreeMap<String, ShareDaemon>,
     guests: [Vm<'a>; 2],
     server: String,
@@ -51,7 +60,7 @@ impl Site<'_> {
 
     fn restart_daemon(&mut self, node: &str) -> Result<()> {
         self.daemons.remove(node).map(ShareDaemon::kill).unwrap_or_default();
-        self.daemons.insert(node.into(), ShareDaemon::start(self.cluster, node)?);
+        self.daemons.insert(node.into(), self.uplinks[node].start_share_daemon(self.cluster)?);
         Ok(())
     }
 
@@ -70,6 +79,7 @@ impl Site<'_> {
                 self.signal_server(&node, Signal::STOP)?;
                 self.cluster.signal(&node, "STOP")?;
             }
+            Fault::Partition => self.uplinks[&node].set_cut(true)?,
             Fault::LoseStorage => self.cluster.signal(&node, "STOP")?,
         }
         self.server = wait_for_server(self.cluster, &node)?;
@@ -77,9 +87,10 @@ impl Site<'_> {
         match fault {
             Fault::Kill => {
                 // A host that keeps failing is held down for longer than one attempt waits.
-                eventually(TIMEOUT_SECS, || self.cluster.start(&node))?;
+                eventually(TIMEOUT_SECS, || self.uplinks[&node].start_blockd(self.cluster))?;
                 self.restart_daemon(&node)
             }
+            Fault::Partition => self.uplinks[&node].set_cut(false),
             Fault::Freeze | Fault::LoseStorage => {
                 self.cluster.signal(&node, "CONT")?;
                 self.signal_server(&node, Signal::CONT)
@@ -87,16 +98,22 @@ impl Site<'_> {
         }
     }
 
-    /// Prints the longest pause of new opens since the last call.
+    /// Returns the longest pause in seconds since the last call, from a file of the second guest with times.
+    fn longest_pause(&mut self, file: &str) -> Result<u64> {
+        let guest = &mut self.guests[1];
+        let before = size(guest, file)?;
+        wait_until("the share to respond", TIMEOUT_SECS, || Ok(size(guest, file)? > before))?;
+        let times = guest.sh(&format!("cat {file}; date +%s > {file}"))?;
+        let times: Vec<u64> = times.lines().map(str::parse).collect::<Result<_, _>>()?;
+        Ok(times.windows(2).map(|pair| pair[1].saturating_sub(pair[0])).max().unwrap_or(0))
+    }
+
+    /// Waits until both clients work, and prints their longest pauses since the last call.
     fn print_pause(&mut self, event: &str) -> Result<()> {
         self.wait_for_clients()?;
-        let guest = &mut self.guests[1];
-        let before = size(guest, "opened")?;
-        wait_until("a file to be opened", TIMEOUT_SECS, || Ok(size(guest, "opened")? > before))?;
-        let times = guest.sh("cat opened; date +%s > opened")?;
-        let times: Vec<u64> = times.lines().map(str::parse).collect::<Result<_, _>>()?;
-        let pause = times.windows(2).map(|pair| pair[1].saturating_sub(pair[0])).max();
-        println!("{event}: new opens have paused for {} s", pause.unwrap_or(0));
+        let open_files = self.longest_pause("synced")?;
+        let new_opens = self.longest_pause("opened")?;
+        println!("{event}: open files have paused for {open_files} s, and new opens for {new_opens} s");
         Ok(())
     }
 
@@ -136,7 +153,7 @@ impl Site<'_> {
 
     /// Follows the two crashes of the earlier steps with all further faults.
     fn survive_faults(&mut self) -> Result<()> {
-        let faults = [Fault::Freeze, Fault::LoseStorage, Fault::Kill].into_iter().cycle();
+        let faults = [Fault::Partition, Fault::Freeze, Fault::LoseStorage, Fault::Kill].into_iter().cycle();
         for (number, fault) in (3..=FAULTS).zip(faults) {
             eventually(TIMEOUT_SECS, || self.cluster.wait("s", "healthy"))?;
             self.fail_over(fault)?;
@@ -161,7 +178,7 @@ impl Site<'_> {
 
         let node = self.server.clone();
         self.cluster.signal(&node, "TERM")?;
-        eventually(TIMEOUT_SECS, || self.cluster.start(&node))?;
+        eventually(TIMEOUT_SECS, || self.uplinks[&node].start_blockd(self.cluster))?;
         self.check_stays("a restart of blockd")?;
         self.restart_daemon(&node)?;
         self.check_stays("the death of the gate")
@@ -171,6 +188,9 @@ impl Site<'_> {
         self.cluster.kill("m1 m2")?;
         let since = Instant::now();
         *relays = None;
+        // The first client's lease would expire meanwhile, and the second one would get its lock.
+        self.guests[1].sh("sleep 50")?;
+        self.check_lock_is_held()?;
         *relays = Some(start_relays(self.cluster, "n1")?.0);
         while since.elapsed() < OUTAGE {
             self.wait_for_clients()?;
@@ -200,14 +220,29 @@ impl Site<'_> {
         Ok(())
     }
 
+    fn check_lock_is_held(&mut self) -> Result<()> {
+        let status = self.guests[1].sh("flock --nonblock /mnt/held true || echo $?")?;
+        ensure!(status == "1", "the lock is no longer held");
+        Ok(())
+    }
+
+    /// The first client dies together with the server, so the grace period cannot end early.
+    fn survive_death_of_client(&mut self) -> Result<()> {
+        self.guests[1].sh("rm stop opener.ended; date +%s > opened")?;
+        start(&mut self.guests[1], "opener", OPENER)?;
+        self.guests[0].monitor.execute("stop", &json!({}))?;
+        self.fail_over(Fault::Kill)?;
+        self.guests[1].sh("touch /mnt/after")?;
+        println!("a dead client: new opens have paused for {} s", self.longest_pause("opened")?);
+        self.guests[1].sh("touch stop; until [ -e opener.ended ]; do sleep 0.5; done")?;
+        self.guests[0].monitor.execute("cont", &json!({})).map(drop)
+    }
+
     fn check_results(&mut self) -> Result<()> {
+        self.check_lock_is_held()?;
         let [first, second] = &mut self.guests;
-        ensure!(
-            second.sh("flock --nonblock /mnt/held true || echo $?")? == "1",
-            "the lock is no longer held"
-        );
         first.sh("touch stop; until [ -e counter.ended -a -e holder.ended ]; do sleep 0.5; done")?;
-        second.sh("touch stop; until [ -e counter.ended -a -e opener.ended ]; do sleep 0.5; done")?;
+        second.sh("touch stop; until [ -e counter.ended -a -e opener.ended -a -e syncer.ended ]; do sleep 0.5; done")?;
         let expected = size(first, "raised")? + size(second, "raised")?;
         let counter: u64 = first.sh("flock /mnt/counter cat /mnt/counter")?.parse()?;
         ensure!(counter == expected, "the counter is {counter} after {expected} increments");
@@ -218,7 +253,10 @@ impl Site<'_> {
             "unsynced writes were lost"
         );
         ensure!(second.sh("cksum < /mnt/data")? == first.sh("cksum < data")?);
+        Ok(())
+    }
 
+    fn check_file_system(&mut self) -> Result<()> {
         self.cluster.refused("share stop s", "E2521")?;
         self.guests.iter_mut().try_for_each(|vm| vm.sh("umount /mnt").map(drop))?;
         self.cluster.ctl("share stop s")?;
@@ -232,11 +270,21 @@ impl Site<'_> {
 #[test]
 #[ignore = "boots two Linux guests"]
 fn kernel_clients_keep_their_locks_and_writes_through_every_fault() -> Result<()> {
-    prerequisites::require(&[prerequisites::SHARES, &["qemu-io"]].concat())?;
+    prerequisites::require(&[prerequisites::SHARES, &namespaces::TOOLS, &["qemu-io"]].concat())?;
     let machines = [Machine::new(Init::Shell)?.cpus(1), Machine::new(Init::Shell)?.cpus(1)];
-    let cluster = Host::shared()?.cluster(3).drive_size("512MiB").start()?;
-    let daemon = |node: String| Ok((node.clone(), ShareDaemon::start(&cluster, &node)?));
-    let daemons = cluster.nodes().into_iter().map(daemon).collect::<Result<BTreeMap<_, _>>>()?;
+    let host = Host::shared()?;
+    if !namespaces::is_inside() {
+        return namespaces::rerun_test(&host, &mut namespaces::sandbox());
+    }
+    namespaces::create_nodes(0, &[])?;
+    let cluster = host.cluster(3).drive_size("512MiB").start()?;
+    let mut uplinks = BTreeMap::new();
+    let mut daemons = BTreeMap::new();
+    for (number, node) in (1..).zip(cluster.nodes()) {
+        let uplink = Uplink::new(&cluster, number)?;
+        daemons.insert(node.clone(), uplink.start_share_daemon(&cluster)?);
+        uplinks.insert(node, uplink);
+    }
     cluster.ctl("share create s --size 256MiB --hosts n1,n2")?;
     let server = wait_for_server(&cluster, "")?;
     let ganesha = daemons[&server].ganesha().context("the share is served")?;
@@ -250,7 +298,7 @@ fn kernel_clients_keep_their_locks_and_writes_through_every_fault() -> Result<()
     let (mut first_relays, first_port) = open("n1")?;
     let (_second_relays, second_port) = open("n2")?;
     let guests = [boot(&machines[0], "first")?, boot(&machines[1], "second")?];
-    let mut site = Site { cluster: &cluster, daemons, guests, server };
+    let mut site = Site { cluster: &cluster, uplinks, daemons, guests, server };
     let [first, second] = &mut site.guests;
     ensure!(mount(first, first_port, "4.2").is_err() && mount(first, first_port, "4.0").is_err());
     mount(first, first_port, "4.1")?;
@@ -268,6 +316,7 @@ fn kernel_clients_keep_their_locks_and_writes_through_every_fault() -> Result<()
     start(second, "counter", COUNTER)?;
     site.survive_full_share()?;
     start(&mut site.guests[1], "opener", OPENER)?;
+    start(&mut site.guests[1], "syncer", SYNCER)?;
     site.print_pause("the start")?;
     site.survive_first_crash()?;
     site.survive_maintenance()?;
@@ -275,6 +324,8 @@ fn kernel_clients_keep_their_locks_and_writes_through_every_fault() -> Result<()
     site.survive_outage(&mut first_relays)?;
     site.survive_faults()?;
     site.check_results()?;
+    site.survive_death_of_client()?;
+    site.check_file_system()?;
     drop(site);
     cluster.destroy()
 }

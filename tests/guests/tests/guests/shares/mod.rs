@@ -5,6 +5,7 @@
 mod failover;
 mod floating;
 mod own_host;
+mod partition;
 
 use anyhow::{Result, ensure};
 use e2e::shares::connect_privileged;
