@@ -55,6 +55,7 @@ mod json;
 pub mod load;
 pub mod namespaces;
 mod network;
+pub mod nfs;
 pub mod prerequisites;
 pub mod qemu;
 pub mod restart;

@@ -1,16 +1,14 @@
 //! The share daemon and the relays of a node, which a development cluster does not start because they need root.
 
 use crate::{Cluster, Json, Process, Run, send_signal, wait_until};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use rustix::process::Signal;
 use std::fs::{self, File};
-use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 /// A running `blockd-share`. Dropping it stops the daemon, and removes its devices.
 pub struct ShareDaemon(Option<Process>);
@@ -118,17 +116,4 @@ pub fn connect_privileged(from: IpAddr, to: SocketAddr) -> Result<TcpStream> {
     (665..1024).find(is_free).context("all privileged ports are in use")?;
     rustix::net::connect(&socket, &to).with_context(|| format!("cannot connect to {to}"))?;
     Ok(socket.into())
-}
-
-/// Calls the procedure NULL of NFS 4, and returns the reply's `accept_stat`, which is 0 for success (RFC 5531).
-pub fn call_null(mut stream: &TcpStream) -> Result<u32> {
-    const TIMEOUT: Duration = Duration::from_secs(180);
-    let call = [0x8000_0028, 7, 0, 2, 100_003, 4, 0, 0, 0, 0, 0_u32];
-    stream.set_read_timeout(Some(TIMEOUT))?;
-    stream.write_all(call.map(u32::to_be_bytes).as_flattened())?;
-    let mut reply = [[0; 4]; 7];
-    stream.read_exact(reply.as_flattened_mut())?;
-    let [header @ .., status] = reply.map(u32::from_be_bytes);
-    ensure!(header == [0x8000_0018, 7, 1, 0, 0, 0], "{reply:?}");
-    Ok(status)
 }

@@ -9,7 +9,7 @@
 
 use crate::error::{Error, run};
 use rustix::io::Errno;
-use rustix::mount::MountFlags;
+use rustix::mount::{MountFlags, UnmountFlags};
 use std::ffi::CString;
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -74,6 +74,35 @@ pub(crate) fn mount(device: &Path, at: &Path) -> Result<(), Error> {
         Errno::IO => Error::device(errno.into()),
         _ => Error::host("mount ext4")(errno),
     })
+}
+
+/// A second mount of the file system on top of the first, which confines the clients to the volume.
+///
+/// A client can forge the file handle of the volume's top directory, and ask for its parent. nfs-ganesha would return
+/// that, and with it the host's own files. But it resolves all handles in the mount that it has opened at its start. Once
+/// that mount is detached, it has no parent, while paths still lead to the first mount.
+pub(crate) struct ExportMount(Option<PathBuf>);
+
+impl ExportMount {
+    /// Covers the mount at `root`. nfs-ganesha must start after this.
+    pub fn new(root: &Path) -> Result<ExportMount, Error> {
+        rustix::mount::mount_bind(root, root)
+            .map_err(Error::host("mount the file system for nfs-ganesha"))?;
+        Ok(ExportMount(Some(root.into())))
+    }
+
+    /// Detaches the mount, which then lasts for as long as nfs-ganesha has it open.
+    pub fn detach(&mut self) -> Result<(), Error> {
+        let Some(root) = self.0.take() else { return Ok(()) };
+        rustix::mount::unmount(root, UnmountFlags::DETACH).map_err(Error::host("confine nfs-ganesha"))
+    }
+}
+
+impl Drop for ExportMount {
+    fn drop(&mut self) {
+        // After a failed start, the mount would keep the device busy.
+        let _ = self.detach();
+    }
 }
 
 /// The directories and the epoch for one run of nfs-ganesha.

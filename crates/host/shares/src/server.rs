@@ -7,7 +7,7 @@
 
 use crate::clock::WallClock;
 use crate::error::{Error, run};
-use crate::filesystem::{self, Contents};
+use crate::filesystem::{self, Contents, ExportMount, Layout};
 use crate::gate::{Gate, SocketRequest, State};
 use crate::keeper::{CommitRequest, Keeper};
 use crate::session::Session;
@@ -229,8 +229,10 @@ impl Supervisor {
 
     /// Runs one process of nfs-ganesha, until the server closes or has been paused for too long.
     fn run_ganesha(&self, root: &Path, on_started: &mut Option<oneshot::Sender<()>>) -> Result<(), Error> {
-        let mut ganesha = self.launch(root)?;
-        let result = self.serve(&mut ganesha, root, on_started);
+        let layout = self.prepare(root)?;
+        let export = ExportMount::new(root)?;
+        let mut ganesha = ganesha::spawn(&self.identity(), &layout)?;
+        let result = self.serve(&mut ganesha, root, export, on_started);
         let records = self.state.borrow().records.clone();
         self.state.send_modify(|state| state.is_ready = false);
         // The gate is closed or paused, so no client notices that the process ends as in a crash. One way to end is
@@ -273,16 +275,20 @@ impl Supervisor {
         filesystem::mount(device, root)
     }
 
-    fn launch(&self, root: &Path) -> Result<Child, Error> {
+    fn identity(&self) -> String {
+        format!("{:032x}", self.settings.identity)
+    }
+
+    fn prepare(&self, root: &Path) -> Result<Layout, Error> {
         let classify = |error: io::Error| match error.raw_os_error() {
             // An error of the device also makes the file system read-only.
             Some(libc::EIO | libc::EROFS) => Error::device(error),
             _ => Error::FileSystem(format!("cannot update the server's state on it ({error})")),
         };
-        let identity = format!("{:032x}", self.settings.identity);
-        let layout = filesystem::prepare(root, &identity, platform::wall_ms() / 1000).map_err(classify)?;
+        let layout =
+            filesystem::prepare(root, &self.identity(), platform::wall_ms() / 1000).map_err(classify)?;
         self.state.send_modify(|state| state.clock = WallClock::read());
-        ganesha::spawn(&identity, &layout)
+        Ok(layout)
     }
 
     /// Creates sockets for the gate, until the server closes or nfs-ganesha must end.
@@ -290,6 +296,7 @@ impl Supervisor {
         &self,
         ganesha: &mut Child,
         root: &Path,
+        mut export: ExportMount,
         on_started: &mut Option<oneshot::Sender<()>>,
     ) -> Result<(), Error> {
         let mut is_ready = false;
@@ -307,6 +314,8 @@ impl Supervisor {
                     let _ = request.send(TcpSocket::new_v4());
                 }
             } else if ganesha::is_ready(ganesha, root)? {
+                // No client has a connection before this.
+                export.detach()?;
                 is_ready = true;
                 self.state.send_modify(|state| state.is_ready = true);
                 let _ = on_started.take().map(|started| started.send(()));

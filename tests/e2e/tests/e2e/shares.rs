@@ -1,7 +1,8 @@
 //! The share daemon and the relay, with a real nfs-ganesha. The suite `shares` adds the kernel's NFS client.
 
-use anyhow::{Result, ensure};
-use e2e::shares::{call_null, connect_privileged, start_relays};
+use anyhow::{Context, Result, ensure};
+use e2e::nfs::{Session, call_null};
+use e2e::shares::{connect_privileged, start_relays};
 use e2e::{Cluster, Host, Json, Run, ShareDaemon, eventually, prerequisites, send_signal, wait_until};
 use kernel_devices::host::{Client, ErrorKind, RelayRequest};
 use rustix::process::Signal;
@@ -105,6 +106,36 @@ fn a_relay_admits_only_its_host_and_follows_the_share_to_another_server() -> Res
     cluster.ctl("share set media --hosts n1")?;
     wait_until("the host to be cut off", TIMEOUT_SECS, || Ok(ping(&connection).is_err()))?;
     drop((first, second));
+    cluster.destroy()
+}
+
+#[test]
+fn a_forged_file_handle_does_not_lead_out_of_the_volume() -> Result<()> {
+    if !can_serve()? {
+        return Ok(());
+    }
+    let cluster = Host::shared()?.cluster(1).start()?;
+    let daemon = ShareDaemon::start(&cluster, "n1")?;
+    cluster.ctl("share create media --size 64MiB --hosts all")?;
+    let (_service, socket) = start_relays(&cluster, "n1")?;
+    let request = RelayRequest { share: "media".into(), host: None };
+    let relay = eventually(TIMEOUT_SECS, || Ok(Client::new(&socket).relay(&request)?))?.address;
+
+    // An overloaded host may restart nfs-ganesha, which ends the session.
+    let reached = eventually(TIMEOUT_SECS, || {
+        let mut session = Session::create(connect(relay)?)?;
+        let export = session.look_up(None, &[])?.context("the export has no handle")?;
+        // The handle ends with the inode and its generation. Inode 2 is the top of ext4, and 0 matches any generation.
+        let top = [&export[..export.len() - 8], &[2, 0, 0, 0, 0, 0, 0, 0]].concat();
+        let mut reached = Vec::new();
+        for path in [&["..", "ganesha.conf"][..], &["..", "..", "etc"], &["/etc"], &["files"]] {
+            reached.extend(session.look_up(Some(&top), path)?.map(|_| path.join("/")));
+        }
+        ensure!(reached.last().is_some_and(|path| path == "files"), "the forged handle is not valid");
+        Ok(reached)
+    })?;
+    assert_eq!(reached, ["files"]);
+    drop(daemon);
     cluster.destroy()
 }
 
