@@ -31,6 +31,7 @@ mod failure;
 pub mod follow;
 mod known_metads;
 pub mod memory_server;
+pub mod metadata_backup;
 pub mod nbd_client;
 mod nbd_tls;
 mod requests;

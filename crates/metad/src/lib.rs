@@ -34,6 +34,7 @@ pub mod host;
 mod metrics;
 mod monitoring;
 pub mod raft;
+pub mod rescue;
 mod rollback;
 mod rpc;
 mod server;

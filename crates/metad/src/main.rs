@@ -32,6 +32,9 @@ struct Arguments {
     /// Validate the configuration file and exit.
     #[arg(long)]
     check_config: bool,
+    /// Back up the metadata to a new file and exit. Use this if the metadata servers cannot run.
+    #[arg(long, value_name = "FILE", conflicts_with = "check_config")]
+    backup: Option<PathBuf>,
     /// Log format [default: log_format from the configuration file, or logfmt]
     #[arg(long)]
     log_format: Option<LogFormat>,
@@ -46,6 +49,16 @@ fn run() -> anyhow::Result<ExitCode> {
     let config = Config::load(&arguments.config).context("cannot load the configuration")?;
     if arguments.check_config {
         println!("{}: configuration is valid", arguments.config.display());
+        return Ok(ExitCode::SUCCESS);
+    }
+    if let Some(path) = &arguments.backup {
+        let header = metad::rescue::back_up(&config, path).context("cannot back up the metadata")?;
+        println!(
+            "Backed up cluster {} to {}, up to log entry {}",
+            header.name,
+            path.display(),
+            header.applied
+        );
         return Ok(ExitCode::SUCCESS);
     }
     platform::abort_on_panic();

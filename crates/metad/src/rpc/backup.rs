@@ -58,17 +58,19 @@ async fn back_up(metad: ClusterRpc, request: BackupRequest) -> Result<PartStream
         let action = "take a stale backup, except on the metadata server's host";
         return Err(gate::forbidden(&gate::peer()?.subject, action));
     }
-    let head = metad.driver.read(|state| {
-        let cluster = state.header().cluster.as_ref()?;
-        Some(BackupHead {
-            cluster: cluster.id.0.to_be_bytes().to_vec(),
-            name: cluster.name.clone(),
-            taken_ms: platform::wall_ms(),
-            applied: state.header().applied.0,
-        })
-    });
-    let head = head.await?.ok_or_else(|| refused(&AdminRefusal::NoCluster))?;
+    let head = metad.driver.read(head).await?.ok_or_else(|| refused(&AdminRefusal::NoCluster))?;
     Ok(metad.backups.backup(head))
+}
+
+/// Returns the first part of a backup, or `None` if the state belongs to no cluster yet.
+pub fn head(state: &MetaState) -> Option<BackupHead> {
+    let cluster = state.header().cluster.as_ref()?;
+    Some(BackupHead {
+        cluster: cluster.id.0.to_be_bytes().to_vec(),
+        name: cluster.name.clone(),
+        taken_ms: platform::wall_ms(),
+        applied: state.header().applied.0,
+    })
 }
 
 pub fn invalid_backup(cause: impl std::fmt::Display) -> Status {
@@ -155,7 +157,7 @@ fn load(file: &SnapshotFile) -> Result<MetaState, Status> {
 }
 
 /// Passes the file's chunks and then the tail to `put`.
-fn send(file: &SnapshotFile, put: impl Fn(Part) -> bool) -> std::io::Result<()> {
+pub fn send(file: &SnapshotFile, put: impl Fn(Part) -> bool) -> std::io::Result<()> {
     if let Some((length, crc32c)) = file.send_chunks(|chunk| put(Part::Chunk(chunk)))? {
         put(Part::Tail(BackupTail { length, crc32c }));
     }

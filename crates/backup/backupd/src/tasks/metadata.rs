@@ -3,15 +3,14 @@
 use super::upkeep::apply_retention;
 use crate::{Daemon, Error, Job, Outcome, Result, repositories};
 use api::v1;
-use api::v1::backup_part::Part;
 use client::backup_rows;
 use client::control::Rpc;
+use client::metadata_backup::Writer;
 use errors::{ErrorCode, Failure, exit};
 use repository::BackupRequest;
 use schedule::Retention;
 use schema::backups::METADATA_NAME;
 use schema::rows::{BackupResult, Incident, RepositoryConfig, RepositoryStatus};
-use serde_json::json;
 
 /// Old metadata is only of use if the newer copies hold a mistake, so it thins out quickly.
 const RETENTION: Retention = Retention { last: 7, hourly: 0, daily: 14, weekly: 4, monthly: 6, yearly: 0 };
@@ -41,7 +40,7 @@ pub async fn run(job: &Job, repository: &str, only_new_keys: bool) -> Result<Out
     };
     // The key comes first, so that the backup contains it and a restored cluster goes on using it.
     let key = repositories::metadata_key(daemon).await?;
-    let file = repository::metadata::seal(&key, &download(daemon, &repo.cluster).await?);
+    let file = repository::metadata::seal(&key, &download(daemon).await?);
     let manifest = repo.backup_blob(&request, file.into()).await?;
     let succeed = |status: &mut RepositoryStatus| {
         status.metadata_ms = now;
@@ -62,8 +61,8 @@ pub async fn run(job: &Job, repository: &str, only_new_keys: bool) -> Result<Out
     Ok(Outcome::new(message, &BackupResult { backups: vec![repository::cluster::entry(&manifest, false)] }))
 }
 
-/// Returns a header line, metad's state, the state's length, and the CRC-32C of the line and the state.
-async fn download(daemon: &Daemon, cluster: &str) -> Result<Vec<u8>> {
+/// Returns the contents of a backup file.
+async fn download(daemon: &Daemon) -> Result<Vec<u8>> {
     let failed = |cause: &str| {
         Error::new(ErrorCode::TIMEOUT, "cannot read the metadata")
             .with_exit(exit::FAILURE)
@@ -72,28 +71,13 @@ async fn download(daemon: &Daemon, cluster: &str) -> Result<Vec<u8>> {
     };
     let mut parts = daemon.control.call(v1::BackupRequest { allow_stale: false }, Rpc::backup).await?;
     let mut file = Vec::new();
-    let mut header_bytes = 0;
+    let mut writer = Writer::new(&mut file);
     loop {
         let message = parts.message().await.map_err(|status| failed(status.message()))?;
-        match message.and_then(|message| message.part) {
-            Some(Part::Head(v1::BackupHead { name, taken_ms, applied, .. })) if file.is_empty() => {
-                let header = json!({
-                    "blockd_backup": 1, "cluster": cluster, "name": name, "taken_ms": taken_ms, "applied": applied,
-                });
-                file = format!("{header}\n").into_bytes();
-                header_bytes = file.len();
-            }
-            Some(Part::Chunk(chunk)) if header_bytes > 0 => file.extend_from_slice(&chunk),
-            Some(Part::Tail(tail))
-                if header_bytes > 0
-                    && tail.length == (file.len() - header_bytes) as u64
-                    && tail.crc32c == crc32c::crc32c(&file[header_bytes..]) =>
-            {
-                let checksum = crc32c::crc32c(&file);
-                file.extend(tail.length.to_le_bytes().into_iter().chain(checksum.to_le_bytes()));
-                return Ok(file);
-            }
-            _ => return Err(failed("the transfer was incomplete or corrupt")),
+        let part =
+            message.and_then(|message| message.part).ok_or_else(|| failed("the transfer was incomplete"))?;
+        if writer.put(part).map_err(|error| failed(&error.to_string()))?.is_some() {
+            return Ok(file);
         }
     }
 }

@@ -1,11 +1,4 @@
-//! `blockctl cluster backup`, `recovery restore-metadata` and `rebuild-metadata`, and the format of backup files.
-//!
-//! A backup file consists of:
-//!
-//! 1. one line of JSON ([`Header`]),
-//! 2. metad's state exactly as metad sent it,
-//! 3. the length of the state (8 bytes) and the CRC-32C of the line and the state (4 bytes), both
-//!    little-endian.
+//! `blockctl cluster backup`, `recovery restore-metadata` and `rebuild-metadata`.
 //!
 //! The file is written under a temporary name and renamed after it is flushed, so it is never seen
 //! incomplete.
@@ -14,15 +7,14 @@ use crate::commands::key;
 use crate::prelude::*;
 use api::v1::backup_part::Part;
 use client::control::LocalRpc;
-use serde::{Deserialize, Serialize};
+use client::metadata_backup::{FORMAT_VERSION, Header, Writer};
 use std::fs::File;
-use std::io::{BufRead, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
+use std::io::{BufRead, BufReader, BufWriter, Read, Seek, SeekFrom};
 use std::os::unix::fs::OpenOptionsExt;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use transfer::check_creatable;
 
-const FORMAT_VERSION: u32 = 1;
 /// The number of state bytes in one gRPC message.
 const PART_BYTES: usize = 1 << 20;
 /// The size of the length and checksum at the end of the file.
@@ -31,20 +23,6 @@ const TRAILER_BYTES: u64 = 12;
 const HEADER_BYTES_MAX: u64 = 4096;
 /// The time that a metad may take to load the state and become the leader.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(300);
-
-/// The first line of a backup file.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-struct Header {
-    /// The format version. The key also identifies the file type.
-    blockd_backup: u32,
-    /// The cluster ID in hexadecimal.
-    cluster: String,
-    name: String,
-    /// The time of the backup in milliseconds since the Unix epoch.
-    taken_ms: u64,
-    /// The index of the last Raft log entry that the state includes.
-    applied: u64,
-}
 
 /// Back up the cluster's metadata to a file.
 ///
@@ -108,40 +86,21 @@ async fn download(path: &Path, parts: &mut tonic::Streaming<v1::BackupPart>) -> 
         Ok(None) => Err(failed("the cluster ended the transfer early")),
         Err(status) => Err(failed(status.message())),
     };
-    let Part::Head(head) = next().await? else { return Err(failed("the cluster sent no header")) };
-    let header = Header {
-        blockd_backup: FORMAT_VERSION,
-        cluster: hex::encode(&head.cluster),
-        name: head.name,
-        taken_ms: head.taken_ms,
-        applied: head.applied,
-    };
-    let line = serde_json::to_string(&header).expect("the header serializes") + "\n";
     // The state includes the authority's key. The mode only applies to a new file, so remove any leftover first.
     let _ = std::fs::remove_file(path);
     let file = File::options().write(true).create_new(true).mode(0o600).open(path);
-    let mut out = BufWriter::new(file.map_err(io_error)?);
-    out.write_all(line.as_bytes()).map_err(io_error)?;
-    let mut length = 0_u64;
-    let mut state_crc = 0;
-    let mut file_crc = crc32c::crc32c(line.as_bytes());
+    let file = file.map_err(io_error)?;
+    let mut writer = Writer::new(BufWriter::new(&file));
     loop {
-        match next().await? {
-            Part::Chunk(chunk) => {
-                length += chunk.len() as u64;
-                state_crc = crc32c::crc32c_append(state_crc, &chunk);
-                file_crc = crc32c::crc32c_append(file_crc, &chunk);
-                out.write_all(&chunk).map_err(io_error)?;
+        match writer.put(next().await?) {
+            Ok(None) => {}
+            Ok(Some(header)) => return file.sync_all().map(|()| header).map_err(io_error),
+            Err(error) if error.kind() == std::io::ErrorKind::InvalidData => {
+                return Err(failed(&error.to_string()));
             }
-            Part::Tail(tail) if tail.length == length && tail.crc32c == state_crc => break,
-            _ => return Err(failed("the data was corrupted in transit")),
+            Err(error) => return Err(io_error(error)),
         }
     }
-    out.write_all(&length.to_le_bytes()).map_err(io_error)?;
-    out.write_all(&file_crc.to_le_bytes()).map_err(io_error)?;
-    let file = out.into_inner().map_err(|error| io_error(error.into_error()))?;
-    file.sync_all().map_err(io_error)?;
-    Ok(header)
 }
 
 /// A backup file whose checksum has been verified.

@@ -77,3 +77,31 @@ fn rollback_under_a_running_guest_does_not_revive_a_stale_replica() -> Result<()
     cluster.verify("old")?;
     cluster.destroy()
 }
+
+#[test]
+fn metads_that_cannot_run_are_replaced_from_the_database_of_one() -> Result<()> {
+    let cluster = Host::shared()?.cluster(1).start()?;
+    cluster.ctl("volume create v --size 16MiB")?;
+    write_and_detach(&cluster, "n1", "v", "v.log")?;
+    let back_up = |metad: &str| {
+        let mut command = cluster.host().command("metad");
+        command.arg("--config").arg(cluster.dir().join(metad).join("metad.toml"));
+        command.arg("--backup").arg(cluster.path(&format!("{metad}.backup"))).run()
+    };
+    assert!(back_up("m1").is_err(), "a running metad has shared its database");
+
+    cluster.kill(METADS)?;
+    // The guide chooses the file with the highest log entry.
+    let mut entries = Vec::new();
+    for metad in METADS.split(' ') {
+        let entry: u64 = back_up(metad)?.trim().rsplit(' ').next().unwrap_or_default().parse()?;
+        entries.push((entry, metad));
+    }
+    assert!(back_up("m1").is_err(), "a backup was overwritten");
+    let (_, newest) = entries.into_iter().max().expect("there are three");
+    replace_all_metads(&cluster, "all", &format!("recovery restore-metadata {newest}.backup"))?;
+    cluster.start("all")?;
+    cluster.wait("v", "healthy")?;
+    cluster.check("n1", "v", "v.log")?;
+    cluster.destroy()
+}
