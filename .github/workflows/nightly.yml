@@ -51,11 +51,13 @@ jobs:
   arm64:
     runs-on: ubuntu-24.04-arm
     timeout-minutes: 90
+    # If this job fails, a release is published for amd64 alone.
+    continue-on-error: true
     # The demo needs io_uring.
     container:
       image: rust:1.95-bookworm
       options: --privileged --init
-    # There is no cache, because a release publishes this package.
+    # There is no cache, because a release publishes these files.
     steps:
       - uses: actions/checkout@v4
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
@@ -63,12 +65,13 @@ jobs:
       - run: cargo xtask package
       - name: Kill a node under load, with the packaged programs
         run: |
-          dpkg-deb --extract target/package/blockd_*_arm64.deb target/unpacked
-          BLOCKD_BIN_DIR=target/unpacked/usr/bin cargo xtask demo
+          tar -xf target/package/blockd_*_arm64.tar.gz -C /opt
+          cd /opt/blockd-*
+          ./blockctl demo
       - uses: actions/upload-artifact@v4
         with:
           name: arm64
-          path: target/package/*_arm64.deb
+          path: target/package/*_arm64.*
 
   # An advisory can appear without any change to the source, so it must not fail a pull request.
   advisories:

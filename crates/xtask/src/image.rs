@@ -148,10 +148,12 @@ fn write_metadata(dir: &Path, options: &Options, architecture: &str, time: &str)
 }
 
 /// Archives the `members` of `dir`, so that the result depends only on their contents and modes.
+///
+/// The archive is compressed if its name ends in `.gz`.
 pub fn pack(dir: &Path, members: &[&str], archive: &Path, time: &str) -> Result<()> {
     let mut tar = Command::new("tar");
     tar.words(&format!("--create --sort=name --owner=0 --group=0 --numeric-owner --mtime=@{time}"));
-    tar.arg("--file").arg(archive).arg("--directory").arg(dir).args(members).run().map(drop)
+    tar.words("--auto-compress --file").arg(archive).arg("--directory").arg(dir).args(members).run().map(drop)
 }
 
 #[cfg(test)]

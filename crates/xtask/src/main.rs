@@ -45,7 +45,7 @@ enum Task {
     Demo,
     /// Build optimized binaries for installation and print their directory
     Dist,
-    /// Build the packages for Debian 12 and 13, and print their paths
+    /// Build the packages for Debian 12 and 13 and a plain archive of the programs, and print their paths
     ///
     /// Build them on Debian 12, because programs that are built on Debian 13 may need its newer C library. The manual
     /// needs mdBook 0.5: unless it is on the PATH, micromamba or else cargo installs it in target/tools.
@@ -56,9 +56,9 @@ enum Task {
     Image(image::Options),
     /// Build everything that a release publishes, in target/publish
     ///
-    /// The directory `files` gets the packages, the image, the Helm chart, the Ansible collection, the bills of
-    /// materials, the notes and the signed checksums. The directory `site` gets the manual and the APT and Helm
-    /// repositories, as static files. Nothing is uploaded.
+    /// The directory `files` gets the packages, the plain archive, the image, the Helm chart, the Ansible collection,
+    /// the bills of materials, the notes and the checksums. If the release is signed, the directory `site` gets the
+    /// manual and the APT and Helm repositories, as static files. Nothing is uploaded.
     ///
     /// Run it as root on Debian 12. It installs its tools with apt-get, pip and micromamba.
     Release(release::Options),

@@ -2,6 +2,7 @@
 //!
 //! The programs need only the C library. A package that is built on Debian 12 therefore also installs on Debian 13.
 
+mod archive;
 mod preinst;
 mod proxmox;
 mod share;
@@ -20,6 +21,9 @@ use std::process::Command;
 
 /// The options with which cargo selects the packages of the programs.
 pub const PACKAGES: &str = "-p blockd -p metad -p blockctl -p kernel-devices -p backupd -p shares";
+/// Debian requires a maintainer with an email address, and the project has none. RFC 2606 reserves `.invalid`, so mail to
+/// this address is never delivered. The field `Homepage` of a published package leads to the repository instead.
+const MAINTAINER: &str = "The blockd authors <noreply@blockd.invalid>";
 /// Where metad reads the manual. A host may be configured not to install anything in `/usr/share/doc`.
 const MANUAL_DIR: &str = "usr/share/blockd/docs";
 
@@ -95,12 +99,19 @@ impl Options {
     }
 }
 
-/// Builds the packages `blockd`, `blockd-pve` and `blockd-share`, and prints their paths.
+/// Builds the packages and the plain archive, and prints their paths.
 pub fn run(options: &Options) -> Result<()> {
-    println!("{}", build(options)?.display());
-    println!("{}", build_plugin(options)?.display());
-    println!("{}", build_share(options)?.display());
+    for file in build_all(options)? {
+        println!("{}", file.display());
+    }
     Ok(())
+}
+
+/// Builds the packages `blockd`, `blockd-pve` and `blockd-share` and the plain archive, and returns their paths.
+pub fn build_all(options: &Options) -> Result<[PathBuf; 4]> {
+    let package = build(options)?;
+    let archive = archive::build(&package, &options.version(), &source_time()?)?;
+    Ok([package, build_plugin(options)?, build_share(options)?, archive])
 }
 
 /// Builds the package `blockd-share` and returns its path.
@@ -159,11 +170,9 @@ pub fn source_time() -> Result<String> {
 /// Returns the file name and the text of a package's changelog.
 fn changelog(version: &str, time: &str) -> Result<(&'static str, String)> {
     let date = Command::new("date").words(&format!("--utc --rfc-email --date=@{time}")).run()?;
-    let publisher = Publisher::load()?;
     let text = format!(
         "blockd ({version}) stable; urgency=medium\n\n  * NEWS.gz lists the changes in this version.\n\n \
-         -- {}  {date}",
-        publisher.maintainer()
+         -- {MAINTAINER}  {date}"
     );
     // Debian expects another name if the version has a revision.
     Ok((if version.contains('-') { "changelog.Debian" } else { "changelog" }, text))
@@ -230,7 +239,7 @@ impl Tree {
             self.write(&path, text, 0o644)?;
             self.shell(&format!("gzip -9n {path}")).run()?;
         }
-        manual::build(&self.directory(MANUAL_DIR)?, &Publisher::load()?)?;
+        manual::build(&self.directory(MANUAL_DIR)?, &Publisher::from_env())?;
         Ok(symlink("../../blockd/docs", self.0.join("usr/share/doc/blockd/docs"))?)
     }
 
@@ -259,7 +268,10 @@ impl Tree {
     /// Writes the control file and the checksums. The tree must be complete otherwise.
     fn write_control(&self, control: &str) -> Result<()> {
         let size = self.shell("du -sk --apparent-size --exclude=DEBIAN . | cut -f1").run()?;
-        let control = control.replace("@MAINTAINER@", Publisher::load()?.maintainer());
+        let mut control = control.replace("@MAINTAINER@", MAINTAINER);
+        if let Some(source) = Publisher::from_env().source {
+            control = control.replace("\nDescription:", &format!("\nHomepage: {source}\nDescription:"));
+        }
         self.write("DEBIAN/control", control.replace("@INSTALLED_SIZE@", size.trim()), 0o644)?;
         self.shell("find lib usr -type f | LC_ALL=C sort | xargs md5sum > DEBIAN/md5sums").run().map(drop)
     }

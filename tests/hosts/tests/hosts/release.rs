@@ -137,11 +137,13 @@ fn the_files_pass_the_checks_in_the_notes_and_fit_together() -> Result<()> {
         shell.env("GNUPGHOME", home.path()).env("ANSIBLE_HOME", home.path()).env("LC_ALL", "C.UTF-8");
         shell.current_dir(&files).stdin(Stdio::null()).args(["-ec", script]).run()
     };
-    let notes = fs::read_to_string(files.join("NOTES.md"))?;
-    let commands = notes.split("```").find_map(|block| block.strip_prefix("sh\n"));
-    let checked = sh(commands.context("the notes have no commands")?)?;
+    let checked = sh(&commands_in_notes("sha256sum")?)?;
     for name in sh("ls")?.lines().filter(|name| !name.starts_with("SHA256SUMS")) {
         ensure!(checked.contains(&format!("{name}: OK")), "{name} has no checksum");
+    }
+
+    for package in ["blockd_*_amd64", "blockd-pve_*_all", "blockd-share_*_amd64"] {
+        sh(&format!("dpkg-deb --info {package}.deb"))?;
     }
 
     let manifest: Value = serde_json::from_str(&sh("tar -xOf blockd-csi_*.tar manifest.json")?)?;
@@ -158,6 +160,30 @@ fn the_files_pass_the_checks_in_the_notes_and_fit_together() -> Result<()> {
     let packages = components(&files.join(format!("blockd-csi_{VERSION}_amd64.cdx.json")))?;
     ensure!(packages.contains("xfsprogs"), "{packages:?}");
     Ok(())
+}
+
+#[test]
+#[ignore = "needs a release"]
+fn the_plain_archive_runs_the_demo_without_root() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let mut copy = Command::new("sh");
+    copy.args(["-ec", r#"cp "$0"/files/blockd_*_amd64.tar.gz "$1"; chown -R nobody "$1""#]);
+    copy.arg(hosts::release_dir()?).arg(dir.path()).run()?;
+
+    let mut shell = Command::new("setpriv");
+    shell.current_dir(&dir).env_clear().env("PATH", "/usr/bin:/bin").env("TMPDIR", dir.path());
+    shell.stdin(Stdio::null()).words("--reuid=nobody --regid=nogroup --clear-groups sh -ec");
+    let printed = shell.arg(commands_in_notes("blockctl demo")?).run()?;
+    ensure!(printed.contains("Stopped the cluster and removed its files"), "{printed}");
+    Ok(())
+}
+
+/// Returns the block of shell commands in the release notes that contains `text`.
+fn commands_in_notes(text: &str) -> Result<String> {
+    let notes = fs::read_to_string(hosts::release_dir()?.join("files/NOTES.md"))?;
+    let mut blocks = notes.split("```").filter_map(|block| block.strip_prefix("sh\n"));
+    let commands = blocks.find(|block| block.contains(text));
+    commands.map(String::from).with_context(|| format!("the notes have no commands with `{text}`"))
 }
 
 /// Returns the names in a bill of materials.
