@@ -64,6 +64,7 @@ pub mod site;
 pub mod vhost_user;
 mod wait;
 pub mod webdriver;
+pub mod webhook;
 
 pub use cluster::{Cluster, ClusterBuilder};
 pub use command::{Outcome, Process, Run, io_counter, process_memory, send_signal};

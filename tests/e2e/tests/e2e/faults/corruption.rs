@@ -4,9 +4,9 @@
 
 use super::drive_file::{DriveFile, sole_replica, wait_until_idle};
 use crate::monitoring::status;
-use crate::monitoring::terminal::{SECRET_PATH, listen};
 use crate::{MIB, REPLICAS};
 use anyhow::{Context, Result, bail, ensure};
+use e2e::webhook::{SECRET_PATH, listen};
 use e2e::{Cluster, Host, Json, eventually, load, prerequisites, qemu, wait_until};
 
 /// The guest rewrites only this many bytes at the start of the volume `busy`.

@@ -1,8 +1,8 @@
 //! Alerts by e-mail, with aiosmtpd as the mail server, by webhook and as heartbeats.
 
 use super::http::Https;
-use super::terminal::{SECRET_PATH, listen};
 use anyhow::{Context, Result, ensure};
+use e2e::webhook::{SECRET_PATH, listen};
 use e2e::{Cluster, Host, Json, Process, Run, eventually, prerequisites, wait_until};
 use serde_json::{Value, json};
 use std::process::Command;

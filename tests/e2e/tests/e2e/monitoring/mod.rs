@@ -15,4 +15,4 @@ mod operations;
 mod prometheus;
 mod rules;
 pub mod status;
-pub mod terminal;
+mod terminal;

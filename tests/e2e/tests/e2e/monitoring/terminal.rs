@@ -1,18 +1,17 @@
 //! The monitoring commands of `blockctl` and the webhook, on a cluster that has a guest and loses daemons.
 
 use anyhow::{Context, Result, ensure};
+use e2e::webhook::{SECRET_PATH, listen};
 use e2e::{Cluster, Host, Json, Run, eventually, wait_until};
 use serde_json::Value;
 use std::fs::File;
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::sync::mpsc::{self, Receiver};
+use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
-pub const SECRET_PATH: &str = "/hooks/s3cr3t-path";
 const TIMEOUT_SECS: u64 = 90;
 
 /// A program whose output can be read while it runs. It is killed when dropped.
@@ -65,33 +64,6 @@ impl Drop for Background {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
-}
-
-/// Starts an HTTP server. Returns its origin, and the messages that are posted to [`SECRET_PATH`].
-pub fn listen() -> Result<(String, Receiver<Value>)> {
-    listen_on("127.0.0.1")
-}
-
-/// Like [`listen`], on another IP address.
-pub fn listen_on(ip: &str) -> Result<(String, Receiver<Value>)> {
-    let listener = TcpListener::bind((ip, 0))?;
-    let (sender, messages) = mpsc::channel();
-    let origin = format!("http://{}", listener.local_addr()?);
-    let serve = move |stream: TcpStream| -> Result<()> {
-        // A sender with a broken link must not hold up the others.
-        stream.set_read_timeout(Some(Duration::from_secs(5)))?;
-        let mut reader = BufReader::new(&stream);
-        let head: Vec<String> =
-            (&mut reader).lines().map_while(Result::ok).take_while(|l| !l.is_empty()).collect();
-        let length =
-            head.iter().find_map(|line| line.to_lowercase().strip_prefix("content-length: ")?.parse().ok());
-        let message = serde_json::from_reader(reader.take(length.context("no length")?))?;
-        let is_known = head[0].starts_with(&format!("POST {SECRET_PATH} "));
-        let status = if is_known { sender.send(message).map(|()| "200 OK")? } else { "404 Not Found" };
-        Ok(write!(&stream, "HTTP/1.1 {status}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n")?)
-    };
-    std::thread::spawn(move || listener.incoming().flatten().for_each(|stream| drop(serve(stream))));
-    Ok((origin, messages))
 }
 
 fn set_up_webhook(cluster: &Cluster) -> Result<Receiver<Value>> {

@@ -3,10 +3,10 @@
 
 use super::blame;
 use super::hosts::{CONTROL, HOSTS, Hosts, TIMEOUT_SECS};
-use crate::monitoring::terminal::{SECRET_PATH, listen_on};
 use crate::site::guest::{Guest, Layout, Record};
 use anyhow::{Result, bail};
 use e2e::site::Disk;
+use e2e::webhook::{SECRET_PATH, listen_on};
 use e2e::{Json, Run, wait_until};
 use oracle::VolumeNumber;
 use platform::locked;
