@@ -27,6 +27,11 @@ const EPOCH_DIGITS: usize = 20;
 /// The name of the file whose sync commits the journal.
 pub(crate) const COMMIT_FILE: &str = "commit";
 
+/// The empty file with which nfs-ganesha marks the record of a client that has finished reclaiming its locks.
+const RECLAIM_MARKER: &str = "reclaim_complete";
+/// Version 6 of nfs-ganesha has no such markers, and version 9 has them. Debian has no version in between.
+const FIRST_VERSION_WITH_MARKERS: u32 = 7;
+
 /// Whether the device may already contain files.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Contents {
@@ -158,11 +163,38 @@ fn remove(path: &Path) -> io::Result<()> {
     if fs::symlink_metadata(path)?.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }
 }
 
+/// Gives the clients' records the form in which this major version of nfs-ganesha lets them reclaim their locks.
+///
+/// Later versions refuse a record without a marker, and remove all markers when they start. A crash during the grace
+/// period would therefore cost the clients their locks. So would a move between hosts with different versions, because
+/// earlier ones write no marker, and ignore a record that has one.
+pub(crate) fn convert_records(recovery: &Path, major_version: u32) {
+    for record in directories(recovery.join("v4recov")).into_iter().skip(1) {
+        let marker = record.join(RECLAIM_MARKER);
+        let result = if major_version >= FIRST_VERSION_WITH_MARKERS {
+            File::create_new(marker).map(drop)
+        } else {
+            fs::remove_file(marker)
+        };
+        // A share without a free inode must still be served, so that a client can delete files.
+        if let Err(error) = result
+            && !matches!(error.kind(), io::ErrorKind::AlreadyExists | io::ErrorKind::NotFound)
+        {
+            tracing::warn!(%error, record = %record.display(), "a client cannot reclaim its locks");
+        }
+    }
+}
+
 /// Returns the directories in which nfs-ganesha has recorded its clients, on the file system at `root`.
 pub(crate) fn recovery_records(root: &Path) -> Vec<PathBuf> {
+    directories(root.join("state"))
+}
+
+/// Returns `top`, followed by the directories below it.
+fn directories(top: PathBuf) -> Vec<PathBuf> {
     /// Far more than all hosts of a large Kubernetes cluster need.
     const DIRECTORIES_MAX: usize = 20_000;
-    let mut found = vec![root.join("state")];
+    let mut found = vec![top];
     let mut next = 0;
     while let Some(directory) = found.get(next).filter(|_| found.len() < DIRECTORIES_MAX) {
         let entries = directory.read_dir().into_iter().flatten().flatten();
@@ -280,6 +312,18 @@ mod tests {
             assert!(recovery.join("v4recov").join(record).is_dir(), "{record}");
         }
         assert!(!recovery.join("v4old").exists());
+    }
+
+    #[test]
+    fn a_record_has_a_marker_exactly_for_the_versions_that_need_one() {
+        let root = tempfile::tempdir().unwrap();
+        let recovery = prepare(root.path(), "a", 0).unwrap().recovery;
+        fs::create_dir_all(recovery.join("v4old/waiting")).unwrap();
+        prepare(root.path(), "a", 0).unwrap();
+        for (version, is_marked) in [(15, true), (15, true), (4, false)] {
+            convert_records(&recovery, version);
+            assert_eq!(recovery.join("v4recov/waiting/reclaim_complete").is_file(), is_marked);
+        }
     }
 
     #[test]

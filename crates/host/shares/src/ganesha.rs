@@ -1,7 +1,7 @@
 //! The versions, the configuration and the command line of nfs-ganesha.
 
 use crate::error::{Error, run};
-use crate::filesystem::{Layout, RESERVE_ID};
+use crate::filesystem::{Layout, RESERVE_ID, convert_records};
 use crate::gate::Client;
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
@@ -44,7 +44,9 @@ fn check_version(banner: &str) -> Result<u32, Error> {
 pub(crate) fn spawn(identity: &str, layout: &Layout) -> Result<Child, Error> {
     let run_dir = Path::new(RUN_DIR);
     let config = run_dir.join("ganesha.conf");
-    let text = configuration(identity, layout, check_installed()?);
+    let major_version = check_installed()?;
+    convert_records(&layout.recovery, major_version);
+    let text = configuration(identity, layout, major_version);
     fs::write(&config, text).map_err(Error::host("configure nfs-ganesha"))?;
     let mut command = Command::new("setpriv");
     command.arg("--clear-groups").arg(format!("--regid={RESERVE_ID}"));

@@ -156,6 +156,11 @@ impl Site<'_> {
         let faults = [Fault::Partition, Fault::Freeze, Fault::LoseStorage, Fault::Kill].into_iter().cycle();
         for (number, fault) in (3..=FAULTS).zip(faults) {
             eventually(TIMEOUT_SECS, || self.cluster.wait("s", "healthy"))?;
+            // Once, the holder of the lock certainly misses the first successor.
+            let is_client_late = number == 5;
+            if is_client_late {
+                self.guests[0].monitor.execute("stop", &json!({}))?;
+            }
             self.fail_over(fault)?;
             if number % 5 == 0 {
                 // Its successor ends during its grace period.
@@ -163,6 +168,9 @@ impl Site<'_> {
                 self.restart_daemon(&node)?;
                 self.restart_daemon(&node)?;
                 self.server = wait_for_server(self.cluster, "")?;
+            }
+            if is_client_late {
+                self.guests[0].monitor.execute("cont", &json!({}))?;
             }
             self.print_pause(&format!("{fault:?}"))?;
         }
