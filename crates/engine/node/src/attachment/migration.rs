@@ -91,7 +91,7 @@ impl Attachment {
     }
 
     pub(super) fn become_remote(&mut self, cx: &mut Context, mut remote: Remote) {
-        remote.has_ticket = self.ticket().is_some();
+        remote.ticket_accepted_at = self.ticket().map(|_| cx.now);
         self.phase = Phase::Remote(remote);
         self.is_provisional = false;
         self.idle_since = None;

@@ -6,6 +6,7 @@
 //!
 //! metad is involved only when the holder releases the session or stops responding. In the latter case a writing
 //! guest takes the session by force, while a reading guest learns where the session is now, or gets a provisional one.
+//! A guest with a ticket also asks metad before it reads, because the holder does not know whether that ticket is current.
 
 use super::Context;
 use super::requests::{PendingRequest, Requests};
@@ -27,6 +28,9 @@ const HOLDER_TIMEOUT_WRITING: Span = Span::secs(5);
 const HOLDER_TIMEOUT_READING: Span = Span::secs(30);
 /// The same for a reading guest with a ticket. It can ask early, because metad never lets it displace the writer.
 const HOLDER_TIMEOUT_WITH_TICKET: Span = Span::secs(1);
+/// For how long a ticket admits new reads after metad has accepted it. That bounds the reads of an unpublished device,
+/// and costs one command per second while a migration's target is reading.
+const TICKET_VALIDITY: Span = Span::secs(1);
 /// How long a read is repeated that the holder refuses as invalid. Only a growth that the holder has not learned of yet
 /// can change that response.
 const INVALID_READ_TIMEOUT: Span = Span::secs(5);
@@ -45,6 +49,8 @@ pub(super) enum Departure {
     HandedOver,
     /// The holder has timed out, or runs a session that this attachment is not paired with.
     HolderLost,
+    /// A read is waiting, and metad must first accept the ticket again.
+    TicketExpired,
 }
 
 /// The purpose of a request to the holder.
@@ -74,8 +80,10 @@ pub(super) struct Remote {
     info: ExportInfo,
     /// Whether this node had the session and handed it over.
     handed_over: bool,
-    /// Whether the volume was opened as `NAME:TICKET`.
-    pub has_ticket: bool,
+    /// When metad last accepted the ticket, if the volume was opened as `NAME:TICKET`.
+    pub ticket_accepted_at: Option<Time>,
+    /// Whether a read is queued until metad has accepted the ticket again.
+    needs_ticket_check: bool,
     /// The holder's epoch, if the attachment has followed the holder into a later session.
     followed_epoch: Option<Epoch>,
     reads: BTreeMap<Ticket, Read>,
@@ -100,7 +108,8 @@ impl Remote {
             holder,
             info,
             handed_over: false,
-            has_ticket: false,
+            ticket_accepted_at: None,
+            needs_ticket_check: false,
             followed_epoch: None,
             reads: BTreeMap::new(),
             outstanding: BTreeMap::new(),
@@ -166,7 +175,7 @@ impl Remote {
     }
 
     fn holder_timeout(&self) -> Span {
-        match (self.needs_session, self.has_ticket) {
+        match (self.needs_session, self.ticket_accepted_at.is_some()) {
             (true, _) => HOLDER_TIMEOUT_WRITING,
             (false, true) => HOLDER_TIMEOUT_WITH_TICKET,
             (false, false) => HOLDER_TIMEOUT_READING,
@@ -192,9 +201,14 @@ impl Remote {
             request.op,
             GuestOp::Write { .. } | GuestOp::Discard { .. } | GuestOp::WriteZeroes { .. }
         );
+        let is_ticket_expired = self.ticket_accepted_at.is_some_and(|at| cx.now >= at + TICKET_VALIDITY);
         match request.op {
             // The holder would take an empty read for a protocol violation, and close the link.
             GuestOp::Read { len: 0, .. } => return cx.complete(&request, Err(GuestError::Invalid)),
+            GuestOp::Read { .. } if is_ticket_expired => {
+                self.needs_ticket_check = true;
+                requests.enqueue(request);
+            }
             GuestOp::Read { .. } if !self.needs_session => {
                 self.reads.insert(requests.start(request).ticket, Read::default());
             }
@@ -226,6 +240,10 @@ impl Remote {
             || elapsed(self.unavailable_since, self.holder_timeout())
         {
             return Some(Departure::HolderLost);
+        }
+        // Leaving repeats the forwarded reads, so slow ones would never complete if they did not finish first.
+        if self.needs_ticket_check && self.reads.is_empty() && !self.needs_session {
+            return Some(Departure::TicketExpired);
         }
         if self.paused_until.is_some_and(|until| now < until) {
             return None;
@@ -285,6 +303,7 @@ impl Remote {
         frame: &ReplyFrame,
     ) -> Option<Departure> {
         let purpose = self.outstanding.remove(&frame.token)?;
+        cx.outbox.needs_maintenance |= self.needs_ticket_check;
         if purpose == Purpose::Handover {
             self.handover_sent_at = None;
         }

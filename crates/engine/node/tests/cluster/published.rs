@@ -149,6 +149,33 @@ fn unpublished_target_cannot_write_and_the_source_continues() {
 }
 
 #[test]
+fn device_that_has_lost_its_claim_stops_reading_within_a_second() {
+    for (node, is_target) in [(2, true), (1, false)] {
+        let (mut cluster, _) = migrating();
+        if is_target {
+            unpublish(&mut cluster, "b");
+        } else {
+            cluster.write(2, 2, 0, &[2; 4096]);
+        }
+        cluster.run(Span::secs(1));
+        let read = cluster.execute(node, node.into(), GuestOp::Read { offset: 0, len: 4096 }, Span::secs(8));
+        assert!(matches!(read, Err(GuestError::Io)), "node {node}");
+    }
+}
+
+#[test]
+fn target_keeps_reading_without_disturbing_the_source() {
+    let (mut cluster, branch) = migrating();
+    let epoch = cluster.metad.epoch(branch);
+    for byte in 2..8 {
+        cluster.run(Span::millis(700));
+        cluster.write(1, 1, 0, &[byte; 4096]);
+        assert_eq!(cluster.read(2, 2, 0, 4096), [byte; 4096]);
+    }
+    assert_eq!(cluster.metad.epoch(branch), epoch);
+}
+
+#[test]
 fn two_devices_on_one_node_do_not_share_a_session() {
     let (mut cluster, _) = migrating();
     // The source fails over to the target's node.
