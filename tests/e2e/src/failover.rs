@@ -1,6 +1,6 @@
 //! Failure scenarios that both the tests and `cargo xtask bench failover` run.
 
-use crate::{Cluster, Host, fio, prerequisites, qemu, send_signal, wait_until};
+use crate::{Cluster, Host, fio, prerequisites, qemu, send_signal};
 use anyhow::Result;
 use rustix::process::Signal;
 use std::time::{Duration, Instant};
@@ -108,7 +108,7 @@ impl Scenarios {
         guest.wait_for_writes(self.writes)?;
         let start = Instant::now();
         cluster.signal(&format!("n1 {also}"), signal)?;
-        retry_open_timeouts(|| self.write_once("n2"))?;
+        self.write_once("n2")?;
         let takeover = start.elapsed();
         // The guest of a stopped node stays blocked until that node resumes.
         cluster.start("all")?;
@@ -126,7 +126,7 @@ impl Scenarios {
         guest.wait_for_writes(self.writes)?;
         let start = Instant::now();
         cluster.kill("n1")?;
-        retry_open_timeouts(|| qemu::io_read_only(&cluster.uri(&reader, VOLUME), &["read 0 4k"]))?;
+        qemu::io_read_only(&cluster.uri(&reader, VOLUME), &["read 0 4k"])?;
         let takeover = start.elapsed();
         guest.expect_disconnect()?;
         cluster.check(&reader, VOLUME, LOG)?;
@@ -211,14 +211,4 @@ impl Scenarios {
         self.recover_and_check("n1")?;
         Ok((progress.longest_gap, creation))
     }
-}
-
-/// Repeats `client` while the node refuses it because the volume could not be opened in time. Any other error is final.
-///
-/// An election, the detection of the dead node and the expiry of its lease can together outlast that limit.
-fn retry_open_timeouts(mut client: impl FnMut() -> Result<()>) -> Result<()> {
-    wait_until("the volume to be taken over", 30, || match client() {
-        Err(error) if format!("{error:#}").contains("could not be opened within") => Ok(false),
-        result => result.map(|()| true),
-    })
 }

@@ -293,7 +293,7 @@ pub enum ExportError {
     )]
     MetadUnavailable,
     /// The volume could not be served in time, for the given reason.
-    #[error("it could not be opened within 6 s: {0}. Retry, or run `blockctl volume show` for details")]
+    #[error("it could not be opened in time: {0}. Retry, or run `blockctl volume show` for details")]
     Timeout(String),
     /// The node is shutting down.
     #[error("blockd is shutting down on that host. Retry after it has restarted, or connect to another host")]

@@ -16,12 +16,15 @@ use crate::metad::{Purpose, RESEND_INTERVAL, RETRY_INTERVAL};
 use crate::status::{PendingAttachment, describe_refusal};
 use proto::bugs::Bug;
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, SessionKind, VolumeRef};
-use proto::limits::DISCONNECT_NOTICE_DELAY;
+use proto::limits::{DISCONNECT_NOTICE_DELAY, EXPORT_OPEN_TIMEOUT};
 use proto::{BranchId, Epoch, NodeId, RequestId, ShardId, Span, Time};
 
 /// The retry interval while a live session on another node may be closing, because its last client has just
 /// disconnected.
 const HOLDER_POLL_INTERVAL: Span = Span::millis(40);
+/// The longest that an export waits if the session's holder may be dead. That takes longer than other opens if the holder also
+/// ran the leader. Proxmox VE gives a starting VM 30 seconds.
+const TAKEOVER_TIMEOUT: Span = Span::secs(20);
 
 /// The state of an attachment that is waiting for metad.
 #[derive(Debug)]
@@ -251,6 +254,13 @@ impl Attachment {
     }
 }
 
+/// Returns whether the refusal names another node that may be dead. A new leader still calls such a node live.
+fn has_unreachable_holder(cx: &Context, refusal: &MetaRefusal) -> bool {
+    let MetaRefusal::AttachedElsewhere { node, .. } = refusal else { return false };
+    // A volume that is only published has no holder, for which metad sends the ID 0.
+    ![NodeId(0), cx.params.node].contains(node) && !cx.links.reachable_peers().contains(node)
+}
+
 /// Returns the branch to which metad has resolved the name in an attach request or snapshot lookup.
 ///
 /// metad checks the shard before it commits an attach, but the name may pass to another volume in between.
@@ -336,6 +346,11 @@ impl Attachments {
         }
         let Some(attachment) = self.all.get_mut(&id) else { return };
         let Phase::Attaching(attaching) = &mut attachment.phase else { return };
+        if has_unreachable_holder(cx, refusal) {
+            // The usual time for an open begins only when the holder has gone.
+            let deadline = (cx.now + EXPORT_OPEN_TIMEOUT).min(attaching.since + TAKEOVER_TIMEOUT);
+            attachment.exports.values_mut().for_each(|export| export.wait_until(deadline));
+        }
         match attaching.on_refused(cx, refusal) {
             AfterRefusal::ReturnToRemote(mut remote) => {
                 remote.resume(cx.now);

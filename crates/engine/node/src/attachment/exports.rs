@@ -31,6 +31,13 @@ impl Export {
         matches!(self, Export::Open { .. })
     }
 
+    /// Makes a waiting export wait at least until `time`.
+    pub fn wait_until(&mut self, time: Time) {
+        if let Export::Waiting { deadline, .. } = self {
+            *deadline = time.max(*deadline);
+        }
+    }
+
     /// Returns whether the client may have cached data of the volume, and must not continue if that has changed.
     pub fn has_seen_data(&self) -> bool {
         !matches!(self, Export::Waiting { resumes: None, .. })

@@ -318,3 +318,18 @@ fn a_long_inventory_is_sent_in_parts_and_its_repetition_has_a_higher_number() {
         assert_eq!(listed, Vec::from_iter(0..chunks));
     }
 }
+
+#[test]
+fn one_open_outlasts_a_takeover_that_needs_an_election() {
+    let (mut cluster, _) = with_written_block();
+    cluster.execute(1, 1, GuestOp::Flush, Span::secs(8)).unwrap();
+    cluster.kill(1);
+    cluster.metad.set_leader(false);
+    cluster.request_open(2, 2, "v");
+    cluster.run(Span::secs(4));
+    cluster.metad.set_leader(true);
+    cluster.run(Span::millis(2100));
+    assert!(!cluster.is_open(2) && !cluster.is_refused(2), "{}", cluster.diagnostics());
+    cluster.wait_for(Span::secs(10), |cluster| cluster.is_open(2));
+    assert_eq!(cluster.read(2, 2, 0, 4096), [1; 4096]);
+}
