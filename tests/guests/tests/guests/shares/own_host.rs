@@ -15,6 +15,18 @@ fn wait_for(vm: &mut Vm, script: &str) -> Result<String> {
     })
 }
 
+/// Follows the section "Get a deleted file back" of the guide.
+fn get_a_deleted_file_back(vm: &mut Vm) -> Result<()> {
+    vm.sh("blockctl plan set default --for cluster; cp /usr/bin/blockd-map /srv/s/debian.iso")?;
+    // The copy is complete before this minute begins.
+    let minute = vm.sh("date -d '+70 seconds' +%H:%M")?;
+    wait_for(vm, &format!("[ $(date -d '-20 seconds' +%H:%M) = {minute} ]"))?;
+    vm.sh("rm /srv/s/debian.iso")?;
+    vm.sh(&format!("blockctl share create old --from s@{minute} --hosts all; mkdir /mnt/old"))?;
+    vm.sh("mount -t blockd old /mnt/old; cp -a /mnt/old/debian.iso /srv/s/; umount /mnt/old")?;
+    vm.sh("blockctl share delete old --yes; cmp /usr/bin/blockd-map /srv/s/debian.iso").map(drop)
+}
+
 #[test]
 #[ignore = "boots a Linux guest"]
 fn a_host_writes_four_times_its_memory_to_its_own_share_and_shuts_down() -> Result<()> {
@@ -32,6 +44,9 @@ fn a_host_writes_four_times_its_memory_to_its_own_share_and_shuts_down() -> Resu
     vm.sh("mkdir /srv/s; echo 's /srv/s blockd _netdev 0 0' >> /etc/fstab; systemctl daemon-reload")?;
     wait_for(&mut vm, "mount /srv/s")?;
     println!("the share is mounted");
+
+    get_a_deleted_file_back(&mut vm)?;
+    println!("a deleted file is back");
 
     vm.sh("blockctl volume resize s --size 3GiB")?;
     wait_for(&mut vm, "[ $(df --output=size -BM /srv/s | tr -dc 0-9) -gt 2800 ]")?;
