@@ -253,3 +253,39 @@ fn ublk_and_nbd_devices_survive_restarts_and_reboots() -> Result<()> {
     }
     guest.vm.quit()
 }
+
+#[test]
+#[ignore = "boots a guest"]
+fn a_crash_of_blockd_during_the_resize_of_an_nbd_device_hangs_nothing() -> Result<()> {
+    let machine = Machine::new(Init::Systemd)?.memory_mib(MEMORY_MIB).scratch_disk("drive", 3 << 30)?;
+    let mut vm = machine.boot(&[])?;
+    let mut guest = Guest { package: vm.upload(&hosts::package()?)?, vm };
+    guest.install()?;
+    guest.sh("blockctl volume create nbd --size 256MiB --set iops=100; map nbd")?;
+    // With the volume's limit, the kernel waits half a second for this queue.
+    guest.sh(
+        "systemd-run --unit reader fio --name=reader --filename=/dev/blockd/nbd --ioengine=libaio --direct=1 \
+         --iodepth=50 --rw=randread --time_based --runtime=1h --continue_on_error=all",
+    )?;
+    let kill_during_resize = r#"
+        blockd=$(systemctl show --value -p MainPID blockd)
+        mapper=$(systemctl show --value -p MainPID blockd-map@nbd)
+        until grep -q nbd_genl_reconfigure /proc/$mapper/task/*/stack; do :; done
+        kill -9 $blockd
+        sleep 5
+        grep -q nbd_genl_reconfigure /proc/$mapper/task/*/stack && touch stuck"#;
+    // The crash can miss the moment, so the test repeats it until the kernel is stuck.
+    wait_until("a crash during a resize", 10 * TIMEOUT_SECS, || {
+        guest.wait_for("blockctl volume attach --device --list | grep -w connected")?;
+        guest.sh(&format!("rm -f ended; (timeout 60 bash -c '{kill_during_resize}' || :; touch ended) &"))?;
+        guest.vm.run("timeout 30 blockctl volume resize nbd --size +16MiB")?;
+        guest.wait_for("[ -e ended ]")?;
+        Ok(guest.vm.run("[ -e stuck ]")?.status == 0)
+    })?;
+    guest.wait_for("! grep -q nbd_genl_reconfigure /proc/[0-9]*/task/*/stack")?;
+    let size = guest.json("volume show nbd")?.uint("size_bytes")?;
+    guest.wait_for(&format!("[ $(blockdev --getsize64 /dev/blockd/nbd) = {size} ]"))?;
+    guest.wait_for("dd if=/dev/blockd/nbd of=/dev/null iflag=direct bs=1M skip=256")?;
+    guest.wait_for("grep -x 2000 /sys/block/$(basename $(realpath /dev/blockd/nbd))/queue/io_timeout")?;
+    guest.vm.quit()
+}

@@ -52,7 +52,10 @@ const ATTEMPTS_MAX: usize = 64;
 /// How long requests wait for a new socket, in seconds. Only an unmap should make them fail.
 const DEAD_CONN_TIMEOUT_SECS: u64 = 10 * 365 * 24 * 3600;
 /// The kernel resends a request that was in flight on a broken socket only when the request's timer expires.
-const RESEND_AFTER_MS: &str = "2000";
+const RESEND_AFTER: Duration = Duration::from_secs(2);
+/// How long a resize waits for a request, and then for a new socket, before the kernel fails that request. It is far
+/// longer than a failover.
+const RESIZE_TIMEOUT: Duration = Duration::from_secs(60);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long to wait for the kernel to destroy a disconnected device. It does not while the device is open.
 const DESTROY_TIMEOUT: Duration = Duration::from_millis(500);
@@ -67,6 +70,12 @@ fn attribute(kind: u16, value: impl Size + ToBytes) -> Result<Attribute> {
 fn socket_list(socket: RawFd) -> Result<Attribute> {
     let item = attribute(SOCK_ITEM, ())?.nest(&attribute(SOCK_FD, socket.cast_unsigned())?)?;
     Ok(attribute(ATTR_SOCKETS, ())?.nest(&item)?)
+}
+
+/// Returns the attributes with which requests wait for as long as it takes.
+fn no_timeouts() -> Result<[Attribute; 2]> {
+    // With a timeout, the kernel would drop a connection that is merely slow, and resend its writes.
+    Ok([attribute(ATTR_TIMEOUT, 0_u64)?, attribute(ATTR_DEAD_CONN_TIMEOUT, DEAD_CONN_TIMEOUT_SECS)?])
 }
 
 fn errno(error: &anyhow::Error) -> Option<i32> {
@@ -101,13 +110,14 @@ impl KernelNbd {
 
     /// Returns false if the kernel is still waiting for the requests in flight, as it does for any change to the queue.
     /// Those requests may need a new socket, so another thread does the waiting.
-    fn set_resend_timer(&mut self, device: Device) -> bool {
+    fn set_resend_timer(&mut self, device: Device, timer: Duration) -> bool {
         let write = move || {
             // SIGKILL does not end the wait. If this thread shared the mapper's descriptors, it would then hold the
             // mapper's lock and socket against the successor that must complete the requests.
             // SAFETY: other threads keep their descriptors, and this one uses no earlier one but standard error.
             unsafe { libc::syscall(libc::SYS_close_range, 3_u32, u32::MAX, libc::CLOSE_RANGE_UNSHARE) };
-            if let Err(error) = std::fs::write(device.sysfs().join("queue/io_timeout"), RESEND_AFTER_MS) {
+            let millis = timer.as_millis().to_string();
+            if let Err(error) = std::fs::write(device.sysfs().join("queue/io_timeout"), millis) {
                 tracing::warn!(%error, "requests will pause for 30 seconds when blockd restarts");
             }
         };
@@ -151,16 +161,14 @@ impl Driver for KernelNbd {
         let devices = (FIRST_INDEX..).map(|index| Device { method: Method::Nbd, index });
         for device in devices.filter(|device| !device.sysfs().exists()).take(ATTEMPTS_MAX) {
             context.claim(device)?;
-            let attributes = vec![
+            let mut attributes = vec![
                 attribute(ATTR_SIZE_BYTES, context.record.size)?,
                 attribute(ATTR_BLOCK_SIZE_BYTES, 512_u64)?,
-                // With a timeout, the kernel would drop a connection that is merely slow, and resend its writes.
-                attribute(ATTR_TIMEOUT, 0_u64)?,
-                attribute(ATTR_DEAD_CONN_TIMEOUT, DEAD_CONN_TIMEOUT_SECS)?,
                 attribute(ATTR_SERVER_FLAGS, u64::from(flags))?,
                 attribute(ATTR_CLIENT_FLAGS, CFLAG_DESTROY_ON_DISCONNECT)?,
                 socket_list(socket)?,
             ];
+            attributes.extend(no_timeouts()?);
             match self.execute(CMD_CONNECT, context, device, attributes) {
                 // Another program has just taken the number, or its previous device is still being destroyed.
                 Err(error) if matches!(errno(&error), Some(libc::EBUSY | libc::EEXIST | libc::EINVAL)) => {
@@ -168,7 +176,7 @@ impl Driver for KernelNbd {
                 }
                 connected => connected.context("cannot connect a device")?,
             }
-            self.set_resend_timer(device);
+            self.set_resend_timer(device, RESEND_AFTER);
             return Ok(device);
         }
         bail!("the kernel has refused {ATTEMPTS_MAX} device numbers; see dmesg")
@@ -191,8 +199,17 @@ impl Driver for KernelNbd {
     fn resize(&mut self, context: &Context, device: Device, size: u64) -> Result<()> {
         // Resizing also waits for the requests in flight, but under a lock that keeps out new sockets and disconnects.
         // First make sure that they complete.
-        ensure!(self.set_resend_timer(device), "its requests are not completing");
-        self.execute(CMD_RECONFIGURE, context, device, vec![attribute(ATTR_SIZE_BYTES, size)?])
+        ensure!(self.set_resend_timer(device, RESIZE_TIMEOUT), "its requests are not completing");
+        // If blockd dies now, its successor cannot connect. The lock is that of all generic netlink, so without timeouts
+        // much of the host would hang until a reboot. A mapper that dies here leaves the resize to its successor, which
+        // removes the timeouts again.
+        let secs = RESIZE_TIMEOUT.as_secs();
+        let timeouts = vec![attribute(ATTR_TIMEOUT, secs)?, attribute(ATTR_DEAD_CONN_TIMEOUT, secs)?];
+        self.execute(CMD_RECONFIGURE, context, device, timeouts)?;
+        let resized = self.execute(CMD_RECONFIGURE, context, device, vec![attribute(ATTR_SIZE_BYTES, size)?]);
+        self.execute(CMD_RECONFIGURE, context, device, no_timeouts()?.into())?;
+        self.set_resend_timer(device, RESEND_AFTER);
+        resized
     }
 
     fn remove(&mut self, context: &Context, device: Device) -> Result<()> {
