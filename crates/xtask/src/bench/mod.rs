@@ -15,6 +15,7 @@ mod results;
 mod revision;
 mod runner;
 mod scenario;
+mod shares;
 mod site;
 
 use anyhow::Result;
@@ -74,6 +75,8 @@ pub enum Benchmark {
     Simulator,
     /// Backup and restore of 1 GiB with a repository in a directory, beside nbdcopy
     Backups,
+    /// Throughput and small files in a share, beside nfs-ganesha on a local directory (needs root)
+    Shares,
     /// Drive bytes, space, memory, mounts and restarts with large volumes (16 GB of disk)
     Store(Options),
     /// Scattered overwrites on drives that are 85 % full, while snapshots come and go (30 minutes, 13 GB of disk)
@@ -112,6 +115,7 @@ impl Benchmark {
             Benchmark::LostNode { gib } => lost_node::run(gib),
             Benchmark::Simulator => latency::simulator(),
             Benchmark::Backups => backups::run(),
+            Benchmark::Shares => shares::run(),
             Benchmark::Store(options) => run("store", options),
             Benchmark::Churn(options) => run("churn", options),
             Benchmark::Site { rows, points } => site::run(&rows, points),
