@@ -13,7 +13,7 @@ const MISUSED: &str =
     "restore drill, backup drill, scheduled drill, latest drill, last drill, standby metadata";
 /// The terms of other products, and `metad` as the name of a program or a key.
 const ALLOWED: &str = "kubernetes node, pvecm node, start metad, restart metad, try-restart metad, status metad, \
-                       edit metad, -u metad, --unit metad, -p metad, metad =, nbd node";
+                       stop metad, edit metad, metad --backup, -u metad, --unit metad, -p metad, metad =, nbd node";
 const ROOTS: &str = "README.md docs/README.md docs/guides docs/reference/behaviour.md docs/reference/conventions.md \
                      docs/reference/limits.md deploy/proxmox/lib crates/api crates/backup/backupd crates/blockctl \
                      crates/blockd/src crates/client/src crates/cluster/src crates/metad/src crates/ops";
