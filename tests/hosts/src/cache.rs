@@ -15,6 +15,8 @@ const ANSIBLE_PACKAGES: &str = "ansible-core ansible-lint";
 pub enum Release {
     /// The base of Proxmox VE 8.
     Debian12,
+    /// The same with the packages that `blockd-share` depends on, because a host cannot reach Debian's mirrors.
+    Debian12WithNfsServer,
     /// The base of Proxmox VE 9.
     Debian13,
 }
@@ -40,13 +42,17 @@ pub fn cached(name: &str, recipe: &str, create: impl FnOnce(&Path) -> Result<()>
 
 /// Returns a pristine root file system. The caller must not modify it.
 pub(crate) fn root_file_system(release: Release) -> Result<PathBuf> {
-    let suite = match release {
-        Release::Debian12 => "bookworm",
-        Release::Debian13 => "trixie",
+    let (name, suite, more_packages) = match release {
+        Release::Debian12 => ("bookworm", "bookworm", ""),
+        Release::Debian12WithNfsServer => {
+            ("bookworm-nfs", "bookworm", ",nfs-ganesha-vfs,iputils-arping,e2fsprogs")
+        }
+        Release::Debian13 => ("trixie", "trixie", ""),
     };
-    cached(suite, HOST_PACKAGES, |dir| {
+    let packages = format!("{HOST_PACKAGES}{more_packages}");
+    cached(name, &packages, |dir| {
         prerequisites::require(&["mmdebstrap"])?;
-        let options = format!("--quiet --variant=apt --include={HOST_PACKAGES} {suite}");
+        let options = format!("--quiet --variant=apt --include={packages} {suite}");
         Command::new("mmdebstrap").words(&options).arg(dir).args(mirror("Debian")?).run().map(drop)
     })
 }

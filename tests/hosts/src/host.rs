@@ -114,6 +114,8 @@ impl<'lab> Host<'lab> {
         nspawn.args(["-ec", script, "sh", &self.cgroup()]).arg(self.dir().join("console"));
         nspawn.words("--boot --register=no --keep-unit --link-journal=no --resolv-conf=off --timezone=off");
         nspawn.words("--capability=CAP_IPC_LOCK --network-bridge=lab --machine").arg(self.name());
+        // nfs-ganesha resolves its file handles with this call.
+        nspawn.arg("--system-call-filter=open_by_handle_at");
         nspawn.arg("--directory").arg(self.dir().join("root"));
         nspawn.args(self.drives.iter().map(|drive| format!("--bind={}", drive.path)));
         nspawn.args(&self.shares);

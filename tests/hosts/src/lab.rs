@@ -5,8 +5,10 @@ use anyhow::{Context, Result, ensure};
 use e2e::{Run, eventually, prerequisites};
 use std::ffi::OsStr;
 use std::io::{BufRead, BufReader};
+use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::thread::JoinHandle;
 use tempfile::TempDir;
 
 /// Runs as process 1 of the lab. It exits when its standard input closes, which also happens if the test is killed.
@@ -65,6 +67,20 @@ impl Lab {
         ));
         command.arg("--").arg(program).stdin(Stdio::null());
         command
+    }
+
+    /// Runs `work` on a new thread, from which it can reach the hosts.
+    pub fn spawn<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T> + Send + 'static,
+    ) -> Result<JoinHandle<Result<T>>> {
+        let network = std::fs::File::open(format!("/proc/{}/ns/net", self.unshare.id()))?;
+        Ok(std::thread::spawn(move || {
+            // SAFETY: the call takes no pointer, and affects only this thread.
+            let status = unsafe { libc::setns(network.as_raw_fd(), libc::CLONE_NEWNET) };
+            ensure!(status == 0, "cannot enter the lab's network: {}", std::io::Error::last_os_error());
+            work()
+        }))
     }
 
     /// Returns a path in the lab's temporary directory.

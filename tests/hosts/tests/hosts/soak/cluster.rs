@@ -3,7 +3,7 @@
 use super::evidence::{self, note};
 use anyhow::{Context, Result, ensure};
 use e2e::{Json, Run, eventually};
-use hosts::{Host, Lab};
+use hosts::{Host, Lab, Release};
 use serde_json::Value;
 use std::fs;
 use std::io::Write;
@@ -36,7 +36,13 @@ pub fn boot(lab: &Lab) -> Result<Vec<Host<'_>>> {
     fs::create_dir(lab.path("nas"))?;
     let mut hosts = Vec::new();
     for number in 1..=u8::try_from(HOSTS)? {
-        let mut host = crate::prepare(lab, number)?;
+        let mut host = if super::share::SERVERS.contains(&usize::from(number - 1)) {
+            let mut host = lab.host(number, Release::Debian12WithNfsServer)?;
+            host.add_drive(&crate::serial(&host))?;
+            host
+        } else {
+            crate::prepare(lab, number)?
+        };
         let journal = evidence::journal_dir(&host);
         fs::create_dir_all(&journal)?;
         host.share(&journal, "/var/log/journal");
@@ -88,6 +94,11 @@ pub fn create_volumes(admin: &Host) -> Result<()> {
 
 pub fn set_plans(admin: &Host) -> Result<()> {
     ctl(admin, USUAL_SCRUB)?;
+    // Data is then compressed and overwritten again throughout the run. The test damages `archive` by its raw bytes.
+    ctl(admin, "config set settle_time=1m")?;
+    for volume in ["db", "template", "clone"] {
+        ctl(admin, &format!("volume set {volume} compression=on"))?;
+    }
     ctl(admin, "repository add nas /nas/repository")?;
     let snapshots = "--snapshots '* * * * *' --keep-snapshots last=2";
     ctl(admin, &format!("plan set local --for guest:plain --for guest:clone --for guest:pair {snapshots}"))?;

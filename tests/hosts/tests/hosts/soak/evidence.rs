@@ -76,7 +76,8 @@ pub fn check_disk(lab: &Lab) -> Result<()> {
 
 /// Fails if a daemon has ended without being killed. systemd restarts it so fast that no other check would notice.
 pub fn check_journal(host: &Host) -> Result<()> {
-    let journal = host.sh("journalctl --output short-unix -u blockd -u metad -u blockd-backup")?;
+    let journal =
+        host.sh("journalctl --output short-unix -u blockd -u metad -u blockd-backup -u blockd-share")?;
     ensure!(journal.contains("Started blockd"), "the journal of {} lacks systemd's messages", host.name());
     let is_crash = |line: &&str| line.contains("Main process exited") && !line.contains("status=9/KILL");
     let crashes = Vec::from_iter(journal.lines().filter(is_crash));

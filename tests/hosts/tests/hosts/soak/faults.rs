@@ -3,8 +3,9 @@
 use super::cluster::{self, ARCHIVE_BYTE, HOSTS, SPARED_HOSTS, ctl, patiently};
 use super::database::{self, Database};
 use super::evidence::note;
+use super::share;
 use anyhow::{Context, Result, ensure};
-use e2e::Json;
+use e2e::{Json, Run};
 use hosts::{Host, Lab};
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
@@ -14,11 +15,10 @@ use std::os::unix::fs::FileExt;
 use std::thread::sleep;
 use std::time::Duration;
 
-const ISOLATE: &str = "nft 'add table inet cut
-    add chain inet cut in { type filter hook input priority 0; }
-    add rule inet cut in iifname host0 drop
-    add chain inet cut out { type filter hook output priority 0; }
-    add rule inet cut out oifname host0 drop'";
+/// The number of kinds of faults.
+pub const KINDS: u64 = 14;
+/// For how long a link is half broken. That is enough for its diagnosis, and less than a guest's timeout.
+const PARTIAL_DURATION: Duration = Duration::from_secs(30);
 const THROTTLE: &str = "tc qdisc add dev host0 root tbf rate 10mbit burst 64kb latency 1s";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -34,6 +34,14 @@ pub enum Kind {
     Isolate,
     IsolateLeader,
     SlowLink,
+    /// The host's port loses 5 % of its packets.
+    LossyLink,
+    /// The host receives nothing.
+    OneWayLink,
+    /// The host's port loses large packets.
+    SmallMtu,
+    /// Kills the host that serves the share, once there is one.
+    KillShareServer,
     Corrupt,
 }
 
@@ -57,9 +65,11 @@ impl Plan {
             }
             self.deck = vec![KillBlockd, KillMetad, KillBackupDaemon, KillHost, LoseHost];
             self.deck.extend([Freeze, Isolate, IsolateLeader, SlowLink, Corrupt]);
+            self.deck.extend([LossyLink, OneWayLink, SmallMtu, KillShareServer]);
             self.deck.shuffle(&mut self.rng);
         };
-        let first_host = if matches!(kind, Freeze | Isolate | SlowLink) { 0 } else { SPARED_HOSTS };
+        let first_host =
+            if matches!(kind, Freeze | Isolate | SlowLink | LossyLink) { 0 } else { SPARED_HOSTS };
         self.corruptions += u64::from(kind == Corrupt);
         Fault {
             kind,
@@ -83,9 +93,14 @@ pub struct Fault {
 }
 
 impl Fault {
-    /// Injects the fault and ends it. Returns the index of the host if it has rebooted, and so has lost its guests.
-    pub fn inject(&self, lab: &Lab, hosts: &mut [Host], database: &mut Database) -> Result<Option<usize>> {
-        let index = self.target(hosts)?;
+    /// Injects the fault on the host `index`, and ends it. Returns whether that host has rebooted, and so has lost its guests.
+    pub fn inject(
+        &self,
+        lab: &Lab,
+        hosts: &mut [Host],
+        index: usize,
+        database: &mut Database,
+    ) -> Result<bool> {
         let host = &hosts[index];
         note(&format!("Fault: {:?} on {}", self.kind, host.name()))?;
         let signal =
@@ -95,15 +110,35 @@ impl Fault {
             sleep(self.duration);
             host.sh(end).map(drop)
         };
+        // The rules run in the bridge, because a host's own filter would tell TCP about each drop.
+        let filter = |sent: &str, received: &str, duration| {
+            let address = host.address();
+            let rules = format!("ip saddr {address} {sent}; ip daddr {address} {received};");
+            let table = format!(
+                "table bridge cut {{ chain out {{ type filter hook postrouting priority 0; {rules} }}; }}"
+            );
+            lab.command("nft").arg(table).run()?;
+            sleep(duration);
+            lab.command("nft").words("delete table bridge cut").run().map(drop)
+        };
         match self.kind {
             Kind::KillBlockd => drop(host.sh(&signal("KILL", "blockd"))?),
             Kind::KillMetad => drop(host.sh(&signal("KILL", "metad"))?),
             Kind::KillBackupDaemon => drop(host.sh(&signal("KILL", "blockd-backup"))?),
             Kind::Freeze => hold(&signal("STOP", "blockd metad"), &signal("CONT", "blockd metad"))?,
-            Kind::Isolate | Kind::IsolateLeader => hold(ISOLATE, "nft delete table inet cut")?,
+            Kind::Isolate | Kind::IsolateLeader => filter("drop", "drop", self.duration)?,
+            Kind::LossyLink => {
+                let lose = "numgen random mod 100 < 5 drop";
+                filter(lose, lose, PARTIAL_DURATION)?;
+            }
+            Kind::OneWayLink => filter("accept", "drop", PARTIAL_DURATION)?,
+            Kind::SmallMtu => {
+                let lose = "meta length > 1400 drop";
+                filter(lose, lose, PARTIAL_DURATION)?;
+            }
             Kind::SlowLink => hold(THROTTLE, "tc qdisc del dev host0 root")?,
             Kind::Corrupt => corrupt_archive(lab, host, self.first_block)?,
-            Kind::KillHost | Kind::LoseHost => {
+            Kind::KillHost | Kind::KillShareServer | Kind::LoseHost => {
                 if index == database::HOST {
                     database.crash(host)?;
                 }
@@ -111,11 +146,13 @@ impl Fault {
             }
         }
         note("The fault has ended")?;
-        Ok(matches!(self.kind, Kind::KillHost | Kind::LoseHost).then_some(index))
+        Ok(matches!(self.kind, Kind::KillHost | Kind::KillShareServer | Kind::LoseHost))
     }
 
-    fn target(&self, hosts: &[Host]) -> Result<usize> {
+    /// Returns the index of the host that the fault is to hit.
+    pub fn target(&self, hosts: &[Host], has_share: bool) -> Result<usize> {
         match self.kind {
+            Kind::KillShareServer if has_share => share::server(hosts),
             Kind::IsolateLeader => cluster::leader(hosts),
             Kind::KillMetad => {
                 let leader = cluster::leader(hosts)?;
@@ -133,7 +170,7 @@ impl Fault {
     fn kill_and_boot(&self, hosts: &mut [Host], index: usize) -> Result<()> {
         hosts[index].kill()?;
         sleep(self.duration);
-        if self.kind == Kind::KillHost {
+        if self.kind != Kind::LoseHost {
             return hosts[index].boot();
         }
         let admin = &hosts[0];
@@ -197,10 +234,10 @@ fn corrupt_archive(lab: &Lab, host: &Host, first_block: u64) -> Result<()> {
 }
 
 #[test]
-fn a_plan_has_every_kind_in_ten_minutes() {
+fn the_shortest_plan_has_every_kind() {
     for seed in 0..100 {
         let mut plan = Plan::new(seed);
-        let kinds = Vec::from_iter((0..10).map(|_| plan.draw().kind));
+        let kinds = Vec::from_iter((0..KINDS).map(|_| plan.draw().kind));
         assert!(kinds.iter().enumerate().all(|(index, kind)| !kinds[..index].contains(kind)), "{kinds:?}");
     }
 }

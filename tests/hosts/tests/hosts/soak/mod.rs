@@ -1,20 +1,24 @@
 //! Everything together on seven hosts, under a fault every minute (`docs/internals/testing.md#the-long-run`).
 
+mod alerts;
 mod cluster;
 mod copies;
 mod database;
 mod evidence;
 mod faults;
+mod share;
 mod trends;
 mod writers;
 
+use alerts::{Alerts, Episode};
 use anyhow::{Context, Result, ensure};
 use cluster::{HOSTS, ctl};
 use database::Database;
-use e2e::prerequisites;
+use e2e::{Json, prerequisites};
 use evidence::note;
-use faults::{Fault, Plan};
+use faults::{Fault, KINDS, Plan};
 use hosts::{Host, Lab};
+use share::Share;
 use std::time::{Duration, Instant};
 use trends::Trends;
 use writers::WRITERS;
@@ -27,27 +31,37 @@ struct Soak<'lab> {
     /// The hosts are dropped before the database, whose server cannot exit while its device has a request pending.
     hosts: Vec<Host<'lab>>,
     database: Database,
+    /// It is created after the upgrade.
+    share: Option<Share>,
+    episodes: Vec<Episode>,
     trends: Trends,
     /// The number of hosts that still have the previous package. They are the first ones.
     old_hosts: usize,
 }
 
 #[test]
-#[ignore = "boots seven hosts for at least ten minutes"]
+#[ignore = "boots seven hosts for at least a quarter of an hour"]
 fn seven_hosts_lose_nothing_under_an_upgrade_and_a_fault_every_minute() -> Result<()> {
-    let minutes = setting("BLOCKD_SOAK_MINUTES", 10)?;
+    let minutes = setting("BLOCKD_SOAK_MINUTES", KINDS)?;
     // The history of pgbench would eventually fill its volume.
-    ensure!((10..=480).contains(&minutes), "BLOCKD_SOAK_MINUTES is {minutes}; choose from 10 to 480");
+    ensure!((KINDS..=480).contains(&minutes), "BLOCKD_SOAK_MINUTES is {minutes}; choose from {KINDS} to 480");
     let seed = setting("BLOCKD_SOAK_SEED", evidence::now_ms()?)?;
-    prerequisites::require(&["pgbench", "mke2fs"])?;
+    prerequisites::require(&["pgbench", "mke2fs", "nft"])?;
     evidence::reset()?;
     let settings = format!("BLOCKD_SOAK_MINUTES={minutes} BLOCKD_SOAK_SEED={seed}");
     note(&settings)?;
 
     let lab = Lab::new()?;
     let hosts = cluster::boot(&lab)?;
-    let mut soak =
-        Soak { lab: &lab, hosts, database: Database::new()?, trends: Trends::default(), old_hosts: HOSTS };
+    let mut soak = Soak {
+        lab: &lab,
+        hosts,
+        database: Database::new()?,
+        share: None,
+        episodes: Vec::new(),
+        trends: Trends::default(),
+        old_hosts: HOSTS,
+    };
     let result = soak.run(minutes, seed);
     if let Err(error) = &result {
         evidence::collect(&lab, &mut soak.hosts, error);
@@ -68,6 +82,7 @@ impl Soak<'_> {
         WRITERS.iter().try_for_each(|writer| writer.start(&self.hosts[writer.host]))?;
         self.database.create(&self.hosts[database::HOST])?;
         cluster::set_plans(&self.hosts[0])?;
+        let alerts = Alerts::start(self.lab, &self.hosts[0])?;
 
         let mut plan = Plan::new(seed);
         let start = Instant::now();
@@ -83,6 +98,7 @@ impl Soak<'_> {
         let elapsed = start.elapsed().as_secs() / 60;
         note(&format!("{minutes} faults in {elapsed} minutes"))?;
         self.finish(minutes)?;
+        alerts.finish(&self.episodes)?;
         ensure!(
             elapsed <= minutes + 10,
             "the cluster recovered too slowly: {minutes} faults took {elapsed} minutes"
@@ -92,8 +108,15 @@ impl Soak<'_> {
 
     fn run_minute(&mut self, fault: &Fault, minute: u64, minutes: u64) -> Result<()> {
         self.check_guests()?;
-        let rebooted = fault.inject(self.lab, &mut self.hosts, &mut self.database)?;
+        let index = fault.target(&self.hosts, self.share.is_some())?;
+        let start_ms = evidence::now_ms()?;
+        let rebooted = fault.inject(self.lab, &mut self.hosts, index, &mut self.database)?.then_some(index);
+        if rebooted.is_some() {
+            self.hosts[index].create_fuse_and_loop_nodes()?;
+        }
         cluster::wait_for_recovery(&self.hosts[0])?;
+        let time = start_ms..evidence::now_ms()?;
+        self.episodes.push(Episode { kind: fault.kind, host: self.hosts[index].name(), time });
         note("The cluster has recovered")?;
         for writer in WRITERS.iter().filter(|writer| rebooted == Some(writer.host)) {
             writer.start(&self.hosts[writer.host])?;
@@ -112,6 +135,7 @@ impl Soak<'_> {
 
     fn check_guests(&mut self) -> Result<()> {
         WRITERS.iter().try_for_each(|writer| writer.check(&self.hosts[writer.host]))?;
+        self.share.iter_mut().try_for_each(Share::wait_for_writes)?;
         self.database.wait_for_commits()
     }
 
@@ -122,6 +146,7 @@ impl Soak<'_> {
             cluster::upgrade(&self.hosts[0], &self.hosts[self.old_hosts])?;
             if self.old_hosts == 0 {
                 cluster::finish_upgrade(&self.hosts[0])?;
+                self.share = Some(Share::start(self.lab, &self.hosts)?);
             }
         }
         Ok(())
@@ -150,10 +175,13 @@ impl Soak<'_> {
         WRITERS.iter().try_for_each(writers::Writer::request_stop)?;
         (0..4).try_for_each(|turn| self.audit(turn))?;
         WRITERS.iter().try_for_each(|writer| writer.finish(&self.hosts[writer.host]))?;
+        self.share.as_mut().context("the upgrade has not ended")?.finish()?;
         self.database.crash(&self.hosts[database::HOST])?;
 
         let admin = &self.hosts[0];
-        for volume in cluster::BUSY_VOLUMES.into_iter().chain(["template", "archive"]) {
+        let saved = ctl(admin, "volume show db")?.uint("saved_bytes")?;
+        ensure!(saved > 0, "nothing of the database is compressed");
+        for volume in cluster::BUSY_VOLUMES.into_iter().chain(["template", "archive", "files"]) {
             let report = ctl(admin, &format!("volume verify {volume}"))?;
             ensure!(report["clean"] == true, "the copies of {volume} differ: {report}");
         }
