@@ -14,7 +14,7 @@ pub struct FeatureLevel(pub u16);
 
 impl FeatureLevel {
     /// The oldest formats that this build knows. Lower numbers belong to builds that it cannot work with.
-    pub const FIRST: FeatureLevel = FeatureLevel(13);
+    pub const FIRST: FeatureLevel = FeatureLevel(14);
     /// The newest level that this release defines.
     pub const NEWEST: FeatureLevel = FeatureLevel::FIRST;
 }

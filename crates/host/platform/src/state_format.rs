@@ -6,7 +6,7 @@
 ///
 /// Raise it with each change after which one build would misread what another has stored there or on the drives. The
 /// daemons and the packages refuse every other number. A change that waits for a feature level does not raise it.
-pub const STATE_FORMAT: u8 = 15;
+pub const STATE_FORMAT: u8 = 16;
 
 /// What to do about a state of another format. A shell script quotes this text, so it must not contain `'`.
 pub const REMEDY: &str = "Keep using the build that wrote it. To change builds, back up or export the volumes with \

@@ -454,7 +454,8 @@ pub struct Fingerprint {
     pub hash: u64,
     /// The number of extents that the hash covers.
     pub extents: u64,
-    /// The newest version that this drive knows all in-sync replicas to have flushed.
+    /// The newest version that this drive knows all in-sync replicas to have flushed. This and `newest` are zero for a
+    /// replica that is [unpromoted](FenceReport::unpromoted).
     pub flushed: Version,
     /// The newest version that the drive knew of when it was mounted, or `flushed` if that is newer.
     pub newest: Version,
@@ -489,10 +490,13 @@ pub struct FenceReport {
     pub watermarks: Watermarks,
     /// The extents that were written, discarded or resynced above the durable watermark.
     pub runs: Vec<ReportedRun>,
-    /// Whether another part of the report follows. The fields other than `runs` and `chunks` are valid in the last part.
+    /// Whether another part of the report follows. The lists of all parts add up, and the last part has the other fields.
     pub more: bool,
     /// The branch's replicas on this drive. Each is listed in one part.
     pub chunks: Vec<(ChunkIndex, Incarnation)>,
+    /// The uncompared replicas among `chunks` that were stale by their own record when the drive was mounted. If metad
+    /// lists one as in-sync, the drive has no record of its promotion, and may have lost the data of its resync too.
+    pub unpromoted: Vec<ChunkIndex>,
     /// The number of extents on the drive that are free or about to be freed. A fence cancels all credits, so
     /// the session must request new ones.
     pub free_extents: u64,

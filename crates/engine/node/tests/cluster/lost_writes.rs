@@ -1,6 +1,7 @@
 //! Drives that lose flushed writes: the comparison after an unclean mount, and `volume verify`.
 
 use super::*;
+use cluster::stored::Class;
 use medium::Medium;
 use schema::rpc;
 use schema::v1::{self, Health};
@@ -134,6 +135,73 @@ fn the_newest_flushed_data_wins_after_a_power_loss_of_all_nodes() {
             assert_heals(&mut cluster, branch);
             assert_reads(&mut cluster, 1, 2, NEW);
         }
+    }
+}
+
+/// Returns a volume with two copies, whose `target` has just begun a resync. It has missed a write of 2 to the first
+/// extent long ago. It has also missed a recent write to the second extent, whose fill byte is returned.
+fn at_the_start_of_a_resync(target: u32) -> (Cluster, BranchId, u8) {
+    let mut cluster = Cluster::new(3);
+    cluster.run(Span::millis(300));
+    let class = Class { min_in_sync: 1, ..Class::of_copies(2) };
+    let branch = cluster.metad.create_with("v", 1 << 24, &[1, 2], class);
+    cluster.wait_for(Span::secs(5), |cluster| {
+        cluster.metad.is_ready(branch) && cluster.metad.holder(branch).is_none()
+    });
+    cluster.open(3, 1, "v");
+    cluster.write(3, 1, 0, &[1; 4096]);
+    flush(&mut cluster);
+    stop(&mut cluster, target);
+    cluster.write(3, 1, 0, &[2; 4096]);
+    flush(&mut cluster);
+    cluster.run(Span::secs(5));
+
+    cluster.start(target);
+    let has_begun = |cluster: &Cluster| {
+        let mut stores = cluster.node(target).stores();
+        stores.any(|(_, store)| store.is_serving() && store.attempt(branch, ChunkIndex(0)).is_some())
+    };
+    let fill = (3..=u8::MAX).find(|&fill| {
+        cluster.write(3, 1, EXTENT, &[fill; 4096]);
+        flush(&mut cluster);
+        cluster.run_until(Span::millis(200), has_begun)
+    });
+    (cluster, branch, fill.expect("the resync begins"))
+}
+
+/// The target stores the durable watermark before the data, and the source may not have stored that watermark yet.
+#[test]
+fn the_target_of_a_resync_does_not_win_by_its_watermark_if_it_has_lost_the_copied_data() {
+    for (target, honest_micros) in [1, 2].into_iter().flat_map(|node| [0, 500, 700, 900].map(|us| (node, us)))
+    {
+        let (mut cluster, branch, fill) = at_the_start_of_a_resync(target);
+        cluster.run(Span::micros(honest_micros));
+        ignore_flushes(&mut cluster, &[target]);
+        cluster.wait_for(Span::secs(5), |cluster| cluster.metad.is_healthy(branch));
+        cycle_power(&mut cluster, &[target]);
+
+        // Reconciliation decides about the second extent, and the comparison about the first.
+        cluster.open(3, 2, "v");
+        assert_reads(&mut cluster, 3, 2, [(EXTENT, fill), (0, 2), (2 * EXTENT, 0)]);
+        wait_compared(&mut cluster, &[1, 2]);
+        assert_replicas_equal(&mut cluster, branch, &[1, 2]);
+    }
+}
+
+#[test]
+fn the_target_of_a_resync_wins_as_soon_as_it_has_heard_of_its_promotion() {
+    for (source, target) in [(1, 2), (2, 1)] {
+        let (mut cluster, branch, fill) = at_the_start_of_a_resync(target);
+        ignore_flushes(&mut cluster, &[source]);
+        cluster.write(3, 1, 0, &[9; 4096]);
+        flush(&mut cluster);
+        cluster.wait_for(Span::secs(5), |cluster| cluster.metad.is_healthy(branch));
+        // This is enough for a flush, but far less than a drive waits before it flushes by itself.
+        cluster.run(Span::millis(5));
+        cycle_power(&mut cluster, &[source]);
+
+        cluster.open(3, 2, "v");
+        assert_reads(&mut cluster, 3, 2, [(EXTENT, fill), (0, 9), (2 * EXTENT, 0)]);
     }
 }
 

@@ -379,13 +379,20 @@ fn configure(
 ) -> Result<(), Refusal> {
     cx.disk().check_epoch(scope)?;
     let replica = cx.disk().check_replica(scope)?;
-    let has_changed = cx.disk_mut().records.replica_mut(replica).update_configuration(&configuration);
+    let stored = cx.disk_mut().records.replica_mut(replica);
+    let was_stale = stored.is_stale();
+    let has_changed = stored.update_configuration(&configuration);
+    let is_promoted = was_stale && !stored.is_stale();
     if to.token != 0 {
         let op = cx.slot_op(scope.branch, cx.disk().records.replica(replica).slot);
         cx.intake.push(Op { completion: Completion::Done { token: to.token }, source: to.source, ..op });
     } else if has_changed {
         cx.backlog.of(scope.branch).chunks.insert(scope.chunk);
         cx.advance_backlog();
+    }
+    // Until this record is flushed, the replica would lose a comparison, and the source of a move is about to be removed.
+    if is_promoted {
+        cx.respond_after_records(scope.branch, Deferred::Promoted);
     }
     Ok(())
 }
@@ -394,6 +401,7 @@ fn configure(
 pub(crate) fn respond(cx: &mut Context, reports: &mut FenceReports, response: Deferred) {
     match response {
         Deferred::Done(to) => cx.reply(to, Reply::Done),
+        Deferred::Promoted => {}
         Deferred::RetentionApplied { branch, index } => {
             // Replacing its only replica before the flush has recreated the branch without the list.
             if let Ok(branch) = branch_mut(cx, branch)

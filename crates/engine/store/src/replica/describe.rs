@@ -275,8 +275,13 @@ impl Step<'_> {
             self.partial.fingerprint = summary;
             return None;
         }
-        summary.flushed = summary.flushed.max(branch.record.watermarks.durable);
-        summary.newest = branch.newest_at_mount.max(summary.flushed);
+        if disk.records.replica(replica).is_unpromoted {
+            // The drive may have kept the watermark and the newest versions, and lost the older data of a resync.
+            summary.flushed = Version::ZERO;
+        } else {
+            summary.flushed = summary.flushed.max(branch.record.watermarks.durable);
+            summary.newest = branch.newest_at_mount.max(summary.flushed);
+        }
         Some(Reply::Fingerprint(summary))
     }
 

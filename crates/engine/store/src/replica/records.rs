@@ -120,6 +120,9 @@ pub struct Replica {
     /// recent writes.
     pub newest: Version,
     pub attempt: Option<AttemptState>,
+    /// True if the mount found the replica stale, and no resync has begun since. The branch's watermark then says
+    /// nothing about this replica, even if metad has promoted it.
+    pub is_unpromoted: bool,
     /// The levels that garbage collection still has to examine.
     pub gc_schedule: GcSchedule,
     /// The admitted zero markers, by generation and window number.
@@ -128,6 +131,12 @@ pub struct Replica {
     pub pending_marker_changes: u32,
 }
 impl Replica {
+    /// Returns true if the stored configuration lists this replica as stale.
+    pub fn is_stale(&self) -> bool {
+        let mut members = self.record.configuration.members.iter();
+        members.any(|member| member.location.incarnation == self.record.incarnation && !member.in_sync())
+    }
+
     /// Adopts a configuration if it is newer than the stored one. Returns whether the record has changed.
     pub fn update_configuration(&mut self, configuration: &Configuration) -> bool {
         let is_newer = self.record.configuration.number < configuration.number;
@@ -360,7 +369,9 @@ impl Records {
     /// Completes the mount of a replica whose layers and journal entries are all replayed, and returns its identity.
     pub fn on_replica_replayed(&mut self, index: ReplicaIndex) -> StoredReplica {
         Unit::Chunk.count(1);
-        let Replica { branch, newest, record, .. } = &mut self.replicas[index.index()];
+        let replica = &mut self.replicas[index.index()];
+        replica.is_unpromoted = replica.is_stale();
+        let Replica { branch, newest, record, .. } = replica;
         let branch = &mut self.branches[branch.index()];
         branch.newest_at_mount = branch.newest_at_mount.max(*newest);
         // A crash can leave the replica's record several lists ahead of the branch's.
@@ -372,7 +383,9 @@ impl Records {
     /// Makes a replica the target of a resync attempt, replacing any earlier attempt.
     pub fn begin_attempt(&mut self, replica: ReplicaIndex, attempt: AttemptState) {
         self.attempts.insert(replica);
-        self.replica_mut(replica).attempt = Some(attempt);
+        let replica = self.replica_mut(replica);
+        replica.attempt = Some(attempt);
+        replica.is_unpromoted = false;
     }
 
     /// Returns true if the replica exists and belongs to the branch.
@@ -473,6 +486,7 @@ impl Records {
             index: ExtentIndex::new(branch),
             newest: Version::ZERO,
             attempt: None,
+            is_unpromoted: false,
             gc_schedule: GcSchedule::default(),
             markers: BTreeMap::new(),
             pending_marker_changes: 0,

@@ -104,6 +104,9 @@ impl Report {
                 break;
             }
             part.chunks.push((chunk, replica.record.incarnation));
+            if branch.uncompared && replica.is_unpromoted {
+                part.unpromoted.push(chunk);
+            }
             *effort = effort.saturating_sub(1);
         }
         part

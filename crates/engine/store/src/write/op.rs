@@ -91,6 +91,8 @@ pub(crate) enum Deferred {
         replicas: Vec<(proto::ChunkIndex, proto::Incarnation)>,
     },
     DoubtEnded(ReplyTo),
+    /// A replica's promotion. No response is sent, but the entry is flushed at once.
+    Promoted,
     RetentionApplied {
         branch: BranchId,
         index: proto::CommitIndex,

@@ -330,8 +330,8 @@ fn judge(cx: &mut Context, chunk: ChunkIndex, fingerprints: &BTreeMap<Slot, Fing
 /// another one's flushed version are therefore behind, however many they are. Numbers decide only if the
 /// versions do not, as when a drive has lost a page of its table.
 ///
-/// If nothing else decides, the replica that was placed first wins. The other one got its watermark before the data of
-/// its resync, so it may have kept the one and lost the other.
+/// A replica whose drive has no record of its promotion claims no version, because it got its watermark before the data
+/// of its resync. A second crash can erase that evidence, so the replica that was placed first wins a tie.
 fn best_hash(candidates: &[(Incarnation, Fingerprint)]) -> Option<u64> {
     let fingerprints = || candidates.iter().map(|(_, fingerprint)| fingerprint);
     let flushed = fingerprints().map(|candidate| candidate.flushed).max()?;

@@ -32,6 +32,8 @@ pub(super) struct Fenced {
     pub report: Option<FenceReport>,
     /// The runs received so far. A long report arrives in several messages.
     runs: Vec<ReportedRun>,
+    /// The chunks received so far whose replicas are [unpromoted](FenceReport::unpromoted).
+    unpromoted: BTreeSet<ChunkIndex>,
     /// The replicas that the drive has, in order.
     present: BTreeSet<(ChunkIndex, Incarnation)>,
     /// The replicas received so far. They become `present` only when the report is complete.
@@ -94,6 +96,11 @@ impl Recovery {
         std::mem::take(&mut self.drives[drive].runs)
     }
 
+    /// Takes the chunks whose replicas the drive has reported as [unpromoted](FenceReport::unpromoted).
+    pub fn take_unpromoted(&mut self, drive: DriveIx) -> BTreeSet<ChunkIndex> {
+        std::mem::take(&mut self.drives[drive].unpromoted)
+    }
+
     /// Whether the drive has reported that it is not in doubt.
     pub fn reported_sound(&self, drive: DriveIx) -> bool {
         self.report(drive).is_some_and(|report| !report.in_doubt)
@@ -107,6 +114,7 @@ impl Recovery {
             // A lost connection may have left the first part of a report here. The drive sends all of it again.
             self.drives[drive].runs.clear();
             self.drives[drive].listed.clear();
+            self.drives[drive].unpromoted.clear();
 
             let number = self.restarts + 1;
             let holder = cx.local_node;
@@ -126,6 +134,7 @@ impl Recovery {
         self.drives[drive].runs.append(&mut report.runs);
         Unit::Chunk.count(report.chunks.len());
         self.drives[drive].listed.extend(std::mem::take(&mut report.chunks));
+        self.drives[drive].unpromoted.extend(std::mem::take(&mut report.unpromoted));
         if report.more {
             return false;
         }

@@ -7,7 +7,8 @@
 //! highest version.
 //!
 //! An uncompared replica may have lost flushed writes (see [`compare`](super::compare)). If it knows of
-//! nothing in an extent as new as another replica's durable watermark, it only replaces bad blocks there.
+//! nothing in an extent as new as another replica's durable watermark, it only replaces bad blocks there. The same holds
+//! for a replica in doubt whose drive has no record of its promotion.
 //!
 //! An extent is rewritten in its own generation, and generations are finished from the oldest to the newest,
 //! so that each rests on a settled base. Sealed generations are already identical. A generation whose seal
@@ -99,6 +100,8 @@ pub(crate) struct Reconciler {
     versions: BTreeMap<(ExtentKey, Slot), Version>,
     /// The durable watermark that each drive reported. The drive has all writes up to it.
     durable: Table<DriveIx, Version>,
+    /// For each drive in doubt, the chunks whose replicas it has no promotion for. Its watermark does not cover them.
+    unpromoted: Table<DriveIx, BTreeSet<ChunkIndex>>,
     /// No extent is started before this time, because a replica was unreachable or refused a read.
     paused_until: Time,
     rewritten: u64,
@@ -145,6 +148,10 @@ impl Reconciler {
         for drive in to_examine {
             plan.durable[drive] = recovery.report(drive).map_or(Version::ZERO, |r| r.watermarks.durable);
             plan.uncompared[drive] = cx.peers[drive].uncompared;
+            // A drive that is not in doubt has lost nothing, and may be the only one with an acknowledged write.
+            if cx.peers[drive].in_doubt {
+                plan.unpromoted[drive] = recovery.take_unpromoted(drive);
+            }
             plan.unplanned.push((drive, recovery.take_runs(drive)));
         }
         plan.disputes_from = any_uncompared.then_some(Bound::Unbounded);
@@ -226,10 +233,20 @@ impl Reconciler {
         self.versions.get(&(key, slot)).copied().unwrap_or(Version::ZERO)
     }
 
-    /// The highest durable watermark among the chunk's replicas. All of them report the extents above it.
+    /// The required replicas of the chunk that may have lost the data of their resync. If that is true of all, none
+    /// is worse than another, and the set is empty.
+    fn unpromoted(&self, cx: &Context, chunk: ChunkIndex) -> SlotSet {
+        let members = &cx.members[chunk];
+        let found =
+            members.select(members.required, |replica| self.unpromoted[replica.drive].contains(&chunk));
+        if found == members.required { SlotSet::EMPTY } else { found }
+    }
+
+    /// The highest durable watermark that covers one of the chunk's replicas. All of those report the extents above it.
     fn highest_durable(&self, cx: &Context, chunk: ChunkIndex) -> Version {
-        let chunk = &cx.members[chunk];
-        chunk.replicas(chunk.required).map(|replica| self.durable[replica.drive]).max().unwrap_or_default()
+        let members = &cx.members[chunk];
+        let covered = members.replicas(members.required - self.unpromoted(cx, chunk));
+        covered.map(|replica| self.durable[replica.drive]).max().unwrap_or_default()
     }
 
     /// Whether replicas that are all uncompared report different versions of a recent write. No watermark
@@ -244,6 +261,9 @@ impl Reconciler {
 
     /// Whether the replica may have lost flushed writes to the extent, and has none that the others lack.
     fn may_be_outdated(&self, cx: &Context, key: ExtentKey, slot: Slot) -> bool {
+        if self.unpromoted(cx, key.chunk).contains(slot) {
+            return true;
+        }
         let replica = &cx.members[key.chunk][slot];
         let durable = self.highest_durable(cx, key.chunk);
         cx.peers.is_uncompared(replica)

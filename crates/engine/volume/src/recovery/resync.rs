@@ -486,6 +486,8 @@ impl Resync {
         if provisioner.committed_growth(cx).is_none() {
             cx.peers.record_size(drive, parameters.size);
         }
+        // The target may not have heard that it was dropped. Its record must say so until it has all the data.
+        cx.send_configuration(chunk, attempt.target);
         let request = Request::ResyncBegin { attempt: parameters };
         cx.call_replica(chunk, attempt.target, Purpose::BeginResync(id), request);
     }

@@ -268,6 +268,7 @@ fn report() -> impl Strategy<Value = FenceReport> {
                 })
                 .collect(),
             chunks: vec![(ChunkIndex(fence), Incarnation(8))],
+            unpromoted: Vec::from_iter(in_doubt.then_some(ChunkIndex(fence))),
             free_extents: u64::from(fence),
         },
     )

@@ -243,6 +243,7 @@ impl Drive {
             runs,
             more: false,
             chunks,
+            unpromoted: Vec::new(),
             free_extents: 100,
         }
     }
