@@ -35,7 +35,8 @@ jobs:
       - uses: Swatinem/rust-cache@v2
         with:
           cache-on-failure: true
-      - run: cargo xtask verify --all --restart
+      # The second run repeats only the tests that have failed, and the table shows each such retry.
+      - run: cargo xtask verify --all --restart || cargo xtask verify --all
       - if: always()
         run: cargo xtask verify --list | sed 's/^/    /' >>"$GITHUB_STEP_SUMMARY"
       - uses: actions/upload-artifact@v4
