@@ -137,7 +137,7 @@ pub const SUITES: &[Suite] = &[
     },
     Suite {
         name: "simulator",
-        description: "2,400 simulator seeds that differ every day",
+        description: "2,850 simulator seeds that differ every day",
         needs_root: false,
         needs: &[],
         queue: Queue::Background,
