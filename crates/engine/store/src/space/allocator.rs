@@ -401,13 +401,12 @@ impl Allocator {
         let promised = self.committed(cx.now) + emergency_reserve(disk);
         let granted = request.wanted > 0 && disk.free_extents() > full_at.max(promised);
         if request.wanted > 0 && !granted {
-            // Overwrites in flight return their space, and so do the session's credits that they turn out not to need.
+            // Overwrites in flight return their space. So do credits, if their writes need none or their session is idle.
             let returning =
                 disk.free_extents() + disk.promised_pages.div_ceil(16) + cx.intake.large_count() as u64;
-            let own_credits = disk.records.branch(request.scope.branch).map_or(0, |branch| branch.credits);
             let space_pending = cx.now < self.borrowed_until
                 || gc_freeing
-                || (returning > full_at && returning + own_credits > promised);
+                || (returning > full_at && returning + self.credits > promised);
             let expects_space = (frees_older || space_pending) && !Bug::RefuseFreed.fires();
             if expects_space && cx.now < request.deadline {
                 self.waiting.push(request);

@@ -309,6 +309,29 @@ fn overwrites_do_not_take_the_credits_that_a_new_extent_needs() {
 }
 
 #[test]
+fn a_write_waits_for_the_unused_credits_of_another_volume() {
+    let mut bench = Bench::with_replica();
+    let other = Scope { branch: BranchId(BRANCH.0 + 1), incarnation: Incarnation(8), ..scope() };
+    let mut create = crate::common::create(Geometry { size: 16 << 20, chunk_shift: 24 }, None, 1, &[8]);
+    let Request::Create { info, .. } = &mut create else { unreachable!() };
+    info.branch = other.branch;
+    assert_eq!(bench.request(1, other, create), [Reply::Done]);
+    // The first volume takes everything but the emergency reserve, and then writes nothing.
+    for _ in 0..bench.store.usage().free_extents - 2 {
+        assert_eq!(credit(&mut bench, 1, Some(0)), (1, false));
+    }
+
+    let probe =
+        SpaceProbe { generation: Generation(1), range: BlockRange::new(0, 1), zero: false, optional: false };
+    let request = Request::Credit { wanted: 1, probe: Some(probe) };
+    assert_eq!(bench.request(9, other, request.clone()), []);
+    bench.pass(Span::secs(11));
+    let replies = bench.replies();
+    assert!(matches!(replies[..], [Reply::Refused { refusal: Refusal::SpacePending, .. }]), "{replies:?}");
+    assert_eq!(bench.request(10, other, request), [Reply::Credit { granted: 1, allocated: false }]);
+}
+
+#[test]
 fn credits_are_limited_by_space_and_revoked_when_the_connection_closes() {
     let mut bench = Bench::with_replica();
     let ask = |bench: &mut Bench, want, probe: bool| credit(bench, want, probe.then_some(0));
