@@ -184,7 +184,7 @@ fn the_target_of_a_resync_does_not_win_by_its_watermark_if_it_has_lost_the_copie
         cluster.open(3, 2, "v");
         assert_reads(&mut cluster, 3, 2, [(EXTENT, fill), (0, 2), (2 * EXTENT, 0)]);
         wait_compared(&mut cluster, &[1, 2]);
-        assert_replicas_equal(&mut cluster, branch, &[1, 2]);
+        assert_replicas_equal(&cluster, branch, &[1, 2]);
     }
 }
 
