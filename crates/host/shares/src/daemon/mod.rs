@@ -5,7 +5,7 @@
 //! # Invariants
 //!
 //! - A share is in the reports from its order until its device is removed.
-//! - A volume has at most one [`Serving`], so a new round waits until the previous one has ended.
+//! - A volume has at most one `Serving`, so a new round waits until the previous one has ended.
 
 mod floating;
 mod port;
