@@ -5,6 +5,9 @@ use errors::{ErrorCode, Failure, exit};
 use nbd::Errno;
 use std::{fmt, io};
 
+/// What a host knows if it gets no answer from metad's leader.
+const NO_CONTACT: &str = "has lost contact with the leader of the metadata servers";
+
 /// The result of a step of a task.
 pub type Result<T> = std::result::Result<T, Error>;
 
@@ -116,6 +119,14 @@ impl Error {
         self.kind == Kind::Lost
     }
 
+    /// Names the host that has lost contact with metad, because the error of a task is read on other hosts.
+    pub(crate) fn on_host(mut self, host: &str) -> Error {
+        if self.is_outage() && self.failure.code == ErrorCode::NO_LEADER {
+            self.failure.message = format!("host {host} {NO_CONTACT}");
+        }
+        self
+    }
+
     pub(crate) fn is_outage(&self) -> bool {
         self.kind == Kind::Outage
     }
@@ -187,16 +198,41 @@ fn kind_of_io(kind: io::ErrorKind) -> Kind {
 impl From<ControlError> for Error {
     fn from(error: ControlError) -> Error {
         let kind = if client::backup_rows::is_conflict(&error) { Kind::Conflict } else { Kind::Permanent };
-        match error {
-            ControlError::Refused(detail) => Error { kind, failure: Box::new(Failure::from(*detail)) },
-            other => Error::new(ErrorCode::NO_LEADER, other.to_string()).fix("blockctl status").outage(),
-        }
+        let cause = match error {
+            ControlError::Refused(detail) => {
+                return Error { kind, failure: Box::new(Failure::from(*detail)) };
+            }
+            // The servers that this host cannot reach may have a quorum among themselves.
+            ControlError::NoQuorum { unreachable, .. } => {
+                format!("it cannot reach {}", unreachable.join(", "))
+            }
+            other => other.to_string(),
+        };
+        Error::new(ErrorCode::NO_LEADER, format!("this host {NO_CONTACT}"))
+            .cause(cause)
+            .fix("blockctl status")
+            .outage()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_host_that_is_cut_off_does_not_report_that_the_cluster_has_no_quorum() {
+        let error = ControlError::NoQuorum {
+            reachable: vec!["m3".into()],
+            unreachable: vec!["m1".into(), "m2".into()],
+            outcome_unknown: false,
+        };
+        let error = Error::from(error).on_host("n3");
+        assert!(error.is_outage());
+        assert_eq!(
+            error.to_string(),
+            "host n3 has lost contact with the leader of the metadata servers: it cannot reach m1, m2"
+        );
+    }
 
     #[test]
     fn the_answer_of_blockd_decides_about_a_retry_whatever_its_text() {

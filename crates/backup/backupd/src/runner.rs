@@ -392,6 +392,7 @@ async fn attempt(job: &Job) -> Result<()> {
     };
     let has_progressed = job.task().attempts.done_bytes > done_bytes;
     let failures = if has_progressed { 1 } else { failures + 1 };
+    let error = error.on_host(&job.daemon.node);
     if error.is_lost() {
         tracing::info!(task = %job.id(), "another daemon has taken the task over");
         Ok(())
