@@ -38,6 +38,8 @@ impl Episode {
             "HOST_DOWN" | "HOST_FLAPPING" | "HOST_UNRESPONSIVE" | "HOST_UNREPORTED" => is_outage,
             // These name the volume or host that suffers, and make no claim about the cause.
             "VOLUME_DEGRADED" | "VOLUME_STALLED" | "COPY_UNCOMPARED" | "SHARE_IMPAIRED" => return is_outage,
+            // A job also waits for a volume that suffers. No fault of this run costs the cluster its quorum.
+            "BACKUP_JOB_WAITING" => return is_outage && !text.contains("no quorum"),
             _ => false,
         };
         has_the_effect && text.contains(&self.host)
