@@ -1,7 +1,7 @@
 //! The table of all jobs. Each is run by a session, the planner, metad or a backup daemon.
 //!
 //! This module numbers, updates, cancels, lists and finally forgets jobs. Everything else depends on the message in
-//! [`JobRow::work`], which implements [`JobType`] in the folder of its subject.
+//! [`JobRow::work`], which implements `JobType` in the folder of its subject.
 //!
 //! # Invariants
 //!
