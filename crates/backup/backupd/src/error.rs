@@ -5,7 +5,7 @@ use errors::{ErrorCode, Failure, exit};
 use nbd::Errno;
 use std::{fmt, io};
 
-/// What a host knows if it gets no answer from metad's leader.
+/// The message for a request that metad's leader has not answered. Its subject is a host.
 const NO_CONTACT: &str = "has lost contact with the leader of the metadata servers";
 
 /// The result of a step of a task.
