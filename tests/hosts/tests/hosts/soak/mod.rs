@@ -89,7 +89,7 @@ impl Soak<'_> {
         for minute in 0..minutes {
             let fault = plan.draw();
             // After a slow recovery, the next faults follow without a pause until the run has caught up.
-            std::thread::sleep((Duration::from_mins(minute) + fault.delay).saturating_sub(start.elapsed()));
+            self.trends.watch_until(&self.hosts, start + Duration::from_mins(minute) + fault.delay)?;
             note(&format!("Minute {minute} of {minutes}"))?;
             self.run_minute(&fault, minute, minutes)
                 .with_context(|| format!("in minute {minute}, with {:?}", fault.kind))?;

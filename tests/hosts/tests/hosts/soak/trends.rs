@@ -7,6 +7,7 @@ use e2e::{Json, eventually};
 use hosts::Host;
 use std::collections::BTreeMap;
 use std::io::Write;
+use std::time::{Duration, Instant};
 
 /// The figures that `usage.sh` prints, each with the growth that is allowed in addition to a tenth.
 const RESOURCES: [(&str, u64); 3] = [("memory", 4 << 20), ("descriptors", 2), ("threads", 2)];
@@ -14,6 +15,8 @@ const RESOURCES: [(&str, u64); 3] = [("memory", 4 << 20), ("descriptors", 2), ("
 const FOLLOWER_CONNECTIONS: u64 = HOSTS as u64;
 /// A metad may have had one of its roles too briefly to show a trend.
 const SAMPLES_MIN: usize = 15;
+/// The time between two readings of blockd's memory while the run waits for its next fault.
+const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 
 struct Series {
     samples: Vec<u64>,
@@ -38,15 +41,45 @@ impl Series {
 }
 
 #[derive(Default)]
-pub struct Trends(BTreeMap<String, Series>);
+pub struct Trends {
+    series: BTreeMap<String, Series>,
+    /// The least memory that blockd has had since the last sample, in bytes, by the index of its spared host.
+    least_memory: BTreeMap<usize, u64>,
+}
+
+/// Returns a daemon's figures, in the order of [`RESOURCES`].
+fn usage(host: &Host, daemon: &str) -> Result<Vec<u64>> {
+    let script =
+        format!("set -- $(systemctl show --value --property MainPID {daemon})\n{}", include_str!("usage.sh"));
+    // systemd may still be restarting a daemon that was killed.
+    let figures = eventually(60, || host.sh(&script))?;
+    figures.lines().map(|figure| Ok(figure.parse()?)).collect()
+}
 
 impl Trends {
+    /// Reads the memory of blockd on the spared hosts until `end`.
+    ///
+    /// blockd keeps the buffers of a resync or a backup for up to 20 seconds after their use, and they can double its
+    /// size. A sample follows directly on a recovery, so by itself it would mostly tell which fault came before it.
+    /// A leak raises every reading, and therefore also the least one.
+    pub fn watch_until(&mut self, hosts: &[Host], end: Instant) -> Result<()> {
+        loop {
+            for (index, host) in hosts[..SPARED_HOSTS].iter().enumerate() {
+                let memory = usage(host, "blockd")?[0];
+                let least = self.least_memory.entry(index).or_insert(memory);
+                *least = memory.min(*least);
+            }
+            let Some(left) = end.checked_duration_since(Instant::now()) else { return Ok(()) };
+            std::thread::sleep(left.min(WATCH_INTERVAL));
+        }
+    }
+
     /// Appends all figures to `usage.csv`. Once the run `is_warm`, the space and the spared hosts count for the trends.
     pub fn sample(&mut self, hosts: &[Host], minute: u64, is_warm: bool) -> Result<()> {
         let mut file = evidence::append_to("usage.csv")?;
         let mut record = |name: String, value: u64, slack: u64, counts: bool| {
             if is_warm && counts {
-                let series = self.0.entry(name.clone()).or_insert(Series { samples: Vec::new(), slack });
+                let series = self.series.entry(name.clone()).or_insert(Series { samples: Vec::new(), slack });
                 series.samples.push(value);
             }
             writeln!(file, "{minute},{name},{value}")
@@ -55,19 +88,20 @@ impl Trends {
         let leader = cluster::leader(hosts)?;
         for (index, host) in hosts.iter().enumerate() {
             for daemon in ["blockd", "metad", "blockd-backup"] {
-                let script = format!(
-                    "set -- $(systemctl show --value --property MainPID {daemon})\n{}",
-                    include_str!("usage.sh")
-                );
-                // systemd may still be restarting a daemon that was killed.
-                let figures = eventually(60, || host.sh(&script))?;
+                let mut figures = usage(host, daemon)?;
+                if daemon == "blockd"
+                    && let Some(least) = self.least_memory.remove(&index)
+                {
+                    record(format!("{} blockd memory after the fault", host.name()), figures[0], 0, false)?;
+                    figures[0] = figures[0].min(least);
+                }
                 // The leader has a connection from every daemon, so it is compared only with itself.
                 let role = if daemon == "metad" && index == leader { " (leader)" } else { "" };
-                for ((resource, slack), figure) in RESOURCES.into_iter().zip(figures.lines()) {
+                for ((resource, slack), figure) in RESOURCES.into_iter().zip(figures) {
                     let name = format!("{} {daemon}{role} {resource}", host.name());
                     let varies = daemon == "metad" && index != leader && resource == "descriptors";
                     let slack = if varies { slack + FOLLOWER_CONNECTIONS } else { slack };
-                    record(name, figure.parse()?, slack, index < SPARED_HOSTS)?;
+                    record(name, figure, slack, index < SPARED_HOSTS)?;
                 }
             }
         }
@@ -77,7 +111,7 @@ impl Trends {
     /// Prints the early and late level of each figure, and returns the lines of those that rise.
     pub fn report(&self) -> Result<Vec<String>> {
         let mut rising = Vec::new();
-        for (name, series) in &self.0 {
+        for (name, series) in &self.series {
             let [early, late] = series.levels();
             let line = format!("{name}: from {early} to {late} in {} samples", series.samples.len());
             evidence::note(&line)?;
