@@ -582,7 +582,7 @@ pub struct CapacitySummary {
     /// The node that `free_after_node_loss` assumes to be lost.
     #[prost(string, tag = "9")]
     pub critical_node: ::prost::alloc::string::String,
-    /// The growth of `stored` in bytes per day, over the last two weeks at most. Unset with less than an hour of
+    /// The growth of `stored` in bytes per day, over the last two weeks at most. Unset with less than a day of
     /// history.
     #[prost(double, optional, tag = "10")]
     pub growth_per_day: ::core::option::Option<f64>,
@@ -3350,7 +3350,7 @@ pub struct HistoryMemory {
     #[prost(uint64, tag = "4")]
     pub volume_bytes: u64,
     /// The days until 80 percent are in use, from which on rewind history is shortened. Only samples have it, and only
-    /// if the use has been recorded for an hour and is growing.
+    /// if the use has been recorded for a day and is growing.
     #[prost(double, optional, tag = "5")]
     pub days_until_short: ::core::option::Option<f64>,
 }

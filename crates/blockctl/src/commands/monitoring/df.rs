@@ -95,7 +95,7 @@ fn forecast_text(capacity: &CapacitySummary) -> String {
     let growth = size(capacity.growth_per_day());
     match (capacity.growth_per_day, capacity.days_until_full) {
         _ if capacity.usable_free == 0 => "full now; delete data or add drives".into(),
-        (None, _) => "none yet, because it needs an hour of history".into(),
+        (None, _) => "none yet, because it needs a day of history".into(),
         (Some(..=-1.0), _) => format!("the data is shrinking by {growth} per day"),
         (_, None) => "the data is not growing".into(),
         (_, Some(..1.0)) => format!("full in less than a day at {growth} per day"),
@@ -157,7 +157,7 @@ mod tests {
                 ..Default::default()
             })
         };
-        assert!(forecast(1, None, None).contains("an hour of history"));
+        assert!(forecast(1, None, None).contains("a day of history"));
         assert!(forecast(0, Some(0.0), None).starts_with("full now"));
         assert_eq!(forecast(1, Some(0.0), None), "the data is not growing");
         assert_eq!(forecast(1, Some(-2048.0), None), "the data is shrinking by 2 KiB per day");

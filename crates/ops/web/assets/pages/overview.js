@@ -177,7 +177,7 @@ function withForecast(history, bytesPerDay) {
 
 /** @param {Api.CapacitySummary} summary */
 function forecastFact({ days_until_full: days, growth_bytes_per_day: growth }) {
-  if (growth === null) return ['Forecast', muted('Needs an hour of history')];
+  if (growth === null) return ['Forecast', muted('Needs a day of history')];
   if (days === null) return ['Forecast', 'Not growing'];
   const left = days > 3650 ? 'over 10 years' : format.duration(days * 86400);
   return [`Growing ${format.bytes(growth)} a day`, `Full in ${left}`];

@@ -19,8 +19,9 @@ const VOLUMES_MAX: usize = 1000;
 const GAP_SLOTS: u32 = 3;
 /// The forecast uses this much history, in seconds.
 const FORECAST_SECS: u64 = 14 * 86_400;
-/// There is no forecast with less history than this, in seconds.
-const FORECAST_MIN_SECS: u64 = 3600;
+/// There is no forecast with less history than this, in seconds. In a shorter period, the first copy of the guests'
+/// data, or one busy part of the day, would pass for a trend.
+const FORECAST_MIN_SECS: u64 = 86_400;
 /// The forecast uses at most this many points, because its cost is quadratic.
 const FORECAST_POINTS: usize = 100;
 
@@ -154,10 +155,10 @@ impl<T: Default> Series<T> {
 
 /// The ranges for which I/O is recorded.
 const IO_RANGES: &[Range] = &[Range::Live, Range::Hour, Range::Day, Range::Month];
-/// The ranges that a forecast reads.
-const FORECAST_RANGES: &[Range] = &[Range::Day, Range::Month];
+/// The range that a forecast reads.
+const FORECAST_RANGE: Range = Range::Month;
 
-/// The trends from which the forecasts follow, in bytes per day. Each needs an hour of history.
+/// The trends from which the forecasts follow, in bytes per day. Each needs a day of history.
 #[derive(Clone, Debug, Default)]
 pub struct Growth {
     /// The growth of the stored data.
@@ -238,7 +239,7 @@ impl History {
                     *count += 1.0;
                     *sum += memory.used as f64;
                 };
-                self.history_memory.entry(drive.id).or_default().add(FORECAST_RANGES, secs, add);
+                self.history_memory.entry(drive.id).or_default().add(&[FORECAST_RANGE], secs, add);
             }
         }
         let limit = 1 + sample.nodes.len() + sample.drives.len() + VOLUMES_MAX;
@@ -329,22 +330,17 @@ impl History {
         }
     }
 
-    /// Returns the growth per day of the slots' `mean`, or `None` with less than an hour of history.
+    /// Returns the growth per day of the slots' `mean`, or `None` with less than a day of history.
     ///
     /// It is the median of the slopes between all pairs of points (the Theil-Sen estimator). Unlike a least-squares
     /// fit, it does not mistake yesterday's large import for a trend.
     fn growth_per_day<T: Default>(&self, series: &Series<T>, mean: impl Fn(&T) -> f64) -> Option<f64> {
-        let recent = |range| -> Vec<(u64, f64)> {
-            let points = series.points(range, self.last_secs, |_, sums| mean(sums));
-            let points = points.into_iter().filter_map(|(secs, point)| Some((secs, point?)));
-            points.filter(|(secs, _)| secs + FORECAST_SECS > self.last_secs).collect()
-        };
-        let span = |points: &[(u64, f64)]| Some(points.last()?.0 - points.first()?.0);
-        let mut points = recent(Range::Month);
-        if span(&points)? < Range::Day.secs() {
-            points = recent(Range::Day);
+        let points = series.points(FORECAST_RANGE, self.last_secs, |_, sums| mean(sums));
+        let points = points.into_iter().filter_map(|(secs, point)| Some((secs, point?)));
+        let points = Vec::from_iter(points.filter(|(secs, _)| secs + FORECAST_SECS > self.last_secs));
+        if points.last()?.0 - points.first()?.0 < FORECAST_MIN_SECS {
+            return None;
         }
-        span(&points).filter(|span| *span >= FORECAST_MIN_SECS)?;
         let points: Vec<_> = points.iter().step_by(points.len().div_ceil(FORECAST_POINTS)).collect();
         let mut slopes = Vec::new();
         for (index, (start, before)) in points.iter().enumerate() {
@@ -420,16 +416,27 @@ mod tests {
     }
 
     #[test]
-    fn the_forecast_needs_an_hour_and_ignores_a_single_import() {
+    fn the_forecast_needs_a_day_and_ignores_a_single_import() {
         let mut history = History::default();
-        (0..12).for_each(|step| history.record(&sample(step * 300, step, 0.0)));
+        (0..24).for_each(|hour| history.record(&sample(hour * 3600, hour * 10, 0.0)));
         assert_eq!(history.growth().stored, None);
-        history.record(&sample(3600, 12, 0.0));
-        assert_eq!(history.growth().stored.map(f64::round), Some(288.0));
+        history.record(&sample(24 * 3600, 240, 0.0));
+        assert_eq!(history.growth().stored.map(f64::round), Some(240.0));
 
         let import = |hour| if hour > 13 * 24 { 1_000_000 } else { 0 };
-        (2..14 * 24).for_each(|hour| history.record(&sample(hour * 3600, hour * 10 + import(hour), 0.0)));
+        (25..14 * 24).for_each(|hour| history.record(&sample(hour * 3600, hour * 10 + import(hour), 0.0)));
         assert_eq!(history.growth().stored.map(f64::round), Some(240.0));
+    }
+
+    #[test]
+    fn the_first_hours_of_filling_a_cluster_are_never_a_trend() {
+        let mut history = History::default();
+        for minute in (0..48 * 60).step_by(5) {
+            let stored = minute.min(4 * 60) << 30;
+            history.record(&sample(minute * 60, stored, 0.0));
+            let growth = history.growth().stored;
+            assert!(growth.is_none_or(|growth| growth == 0.0), "{growth:?} in minute {minute}");
+        }
     }
 
     #[test]
