@@ -260,7 +260,7 @@ impl Notifier {
             message.incidents.extend(incidents::reportable(log).cloned());
             message.omitted += log.omitted;
         } else {
-            message.incidents.extend(incidents::announced(log));
+            message.incidents.extend(incidents::announced(log, &self.problems));
         }
         if kind == Kind::Summary {
             message.figures = sample.and_then(|sample| figures(sample, log)).unwrap_or_default();

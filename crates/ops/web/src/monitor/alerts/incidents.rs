@@ -237,9 +237,18 @@ pub fn reportable(log: &IncidentLog) -> impl Iterator<Item = &AlertIncident> {
 }
 
 /// Returns the open incidents without their news, for a message from a metad that does not lead.
-pub fn announced(log: &IncidentLog) -> impl Iterator<Item = AlertIncident> {
+///
+/// That metad's copy of the log may be outdated. If it listed an incident that the leader has since resolved, no later
+/// message would resolve it again. So it lists only the incidents that the `tracker`'s latest poll confirms.
+pub fn announced(log: &IncidentLog, tracker: &Tracker) -> impl Iterator<Item = AlertIncident> {
+    let is_confirmed = |incident: &&AlertIncident| {
+        // A consequence such as degraded volumes may have another cause by now, so only the first problem counts.
+        let first = incident.problems.iter().find(|problem| !problem.is_over);
+        first.is_some_and(|first| tracker.present().iter().any(|problem| problem.is_same(first)))
+    };
     let open = log.incidents.iter().filter(|incident| incident.delivered > 0 && incident.closed_ms.is_none());
-    open.map(|incident| AlertIncident { version: incident.delivered, ..incident.clone() })
+    open.filter(is_confirmed)
+        .map(|incident| AlertIncident { version: incident.delivered, ..incident.clone() })
 }
 
 /// Presents the current problems as incidents without an ID and without news, for a test message.

@@ -254,6 +254,18 @@ fn an_outage_that_no_voter_could_deliver_is_reported_once() {
 }
 
 #[test]
+fn a_follower_with_an_outdated_log_does_not_reopen_a_resolved_incident() {
+    let mut leader = Scene::new();
+    leader.run(20, HOST_DOWN);
+    // The follower has no sample while it is cut off.
+    for (sample, listed) in [(HOST_DOWN, 1), ("", 0), ("HOST_DOWN/n3 >VOLUME_DEGRADED", 0)] {
+        let mut follower = Scene::new();
+        follower.run(1, sample);
+        assert_eq!(incidents::announced(&leader.stored, &follower.tracker).count(), listed, "{sample}");
+    }
+}
+
+#[test]
 fn the_incident_of_a_host_explains_only_its_own_brief_outages() {
     let explains =
         |scene: &Scene, host, secs| incidents::explains_outage(&scene.log, host, Duration::from_secs(secs));
