@@ -2,7 +2,8 @@
 //!
 //! Each *walk* performs random writes, discards, snapshots, resyncs and crashes. After every step it compares
 //! the store with a model of what the session was promised. At the end the store must become idle and survive
-//! one more power loss. Every fourth walk also cuts the power on a copy of the drive at each write.
+//! one more power loss. Every fourth walk also cuts the power on a copy of the drive at each write. Some
+//! walks begin with a fixed sequence that random steps would not produce.
 //!
 //! `WALK_SEEDS=n` and `WALK_FROM=seed` select the seeds, and `WALK_TRACE=1` prints every event and effect. A
 //! failure names its seed.
@@ -17,6 +18,7 @@ mod probe;
 mod world;
 
 use proto::bugs::{Bug, Component, Switches};
+use proto::work::ShortSteps;
 use world::World;
 
 const STEPS: u32 = 300;
@@ -27,6 +29,8 @@ fn env_number(name: &str, default: u64) -> u64 {
 
 /// Runs one walk and returns the first violation.
 fn walk(seed: u64) -> Result<(), String> {
+    // A batch normally has room for more large writes than a walk has extents, so none of them would ever wait.
+    let _short_steps = (seed % 7 == 6).then(ShortSteps::enable);
     let mut world = World::new(seed);
     for _ in 0..STEPS {
         world.step()?;
@@ -72,7 +76,11 @@ fn each_seeded_bug_is_found() {
         let switches = Switches::enable(bug);
         let seeds = env_number("WALK_BUG_SEEDS", 3000);
         match (1..=seeds).find_map(|seed| walk(seed).err().map(|e| (seed, e))) {
-            Some((seed, e)) => println!("{bug:?}: seed {seed}: {e}"),
+            Some((seed, e)) => {
+                println!("{bug:?}: seed {seed}: {e}");
+                drop(switches);
+                assert_eq!(walk(seed), Ok(()), "seed {seed} fails without {bug:?} too");
+            }
             None if switches.take_reached().contains(bug) => {
                 missed.push(format!("{bug:?} was reached but not detected"))
             }

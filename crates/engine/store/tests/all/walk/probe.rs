@@ -88,6 +88,9 @@ impl World {
 
         let real = (std::mem::replace(&mut self.store, store), std::mem::replace(&mut self.medium, medium));
         self.store.check();
+        if self.store.usage().skipped_merges > 0 {
+            return Err("the mount could not replay a merge".into());
+        }
         self.check_data_zone()?;
         self.check_views(true)?;
         let content = self.content(View::Head)?;

@@ -4,7 +4,7 @@ use super::model::{ABSENT, Model};
 pub use crate::common::BRANCH;
 use crate::common::{self, DRIVE, formatted, mount_params, pages};
 use medium::Medium;
-use proto::message::{BlockState, Reply, ReplyFrame, Request, RequestFrame, Run, Scope, View};
+use proto::message::{BlockState, Reply, ReplyFrame, ReportedRun, Request, RequestFrame, Run, Scope, View};
 use proto::*;
 use rand::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
@@ -40,6 +40,9 @@ pub struct PendingRead {
     pub oldest_allowed: Vec<usize>,
 }
 
+/// A sequence of operations that random steps practically never produce.
+type Opening = fn(&mut World) -> Result<(), String>;
+
 pub struct World {
     pub rng: Xoshiro256PlusPlus,
     pub medium: Medium,
@@ -71,6 +74,8 @@ pub struct World {
     compression: Option<bool>,
     /// Whether each write is followed by [`World::probe_crash`].
     probes: bool,
+    /// A sequence that precedes the random steps, until it has run.
+    opening: Option<Opening>,
     pub connection: Connection,
     pub session: SessionModel,
     pub snapshots: SnapshotModel,
@@ -88,6 +93,8 @@ pub struct Connection {
     attempt: Option<(u64, u32, Version, bool)>,
     /// The fetches in flight by token: chunk, extent, version, and the first version of their attempt.
     fetches: BTreeMap<u64, (u32, u32, Version, Version)>,
+    /// The runs in the parts of a fence report that have arrived so far.
+    reported_runs: Vec<ReportedRun>,
 }
 
 /// The state of the session that the test plays.
@@ -167,6 +174,12 @@ impl World {
             settle_time: [Span::millis(2), Span::millis(500), Span::secs(3600)][(seed / 2 % 3) as usize],
             compression: (seed % 5 < 3).then_some(true),
             probes: seed.is_multiple_of(4),
+            opening: match seed % 14 {
+                4 => Some(World::merge_a_thinned_layer),
+                // These seeds have short steps, so a batch takes only one large write.
+                6 => Some(World::fence_behind_large_writes),
+                _ => None,
+            },
             trace: std::env::var("WALK_TRACE").is_ok(),
             connection: Connection::default(),
             session: SessionModel { epoch: Epoch(1), fenced: true, ..SessionModel::default() },
@@ -333,7 +346,12 @@ impl World {
             }
             Reply::FlushBegun { .. } | Reply::FlushDone { .. } => self.broadcast(&frame.reply),
             Reply::Refused { refusal, version } => self.refused(refusal, version)?,
-            Reply::FenceReport(report) if frame.token == self.session.fence_token => {
+            Reply::FenceReport(mut report) if frame.token == self.session.fence_token => {
+                self.connection.reported_runs.append(&mut report.runs);
+                if report.more {
+                    return Ok(());
+                }
+                report.runs = std::mem::take(&mut self.connection.reported_runs);
                 self.session.fenced = true;
                 self.check_report(&report)?;
                 self.start_session()?;
@@ -400,6 +418,10 @@ impl World {
             self.complete_some()?;
         } else if self.store.is_serving() && !self.replicas.created {
             self.create()?;
+        } else if self.ready()
+            && let Some(opening) = self.opening.take()
+        {
+            opening(self)?;
         } else {
             match self.random(124) {
                 0..=21 => self.write_small()?,
@@ -473,6 +495,72 @@ impl World {
         })
     }
 
+    /// Deletes a snapshot just after one of its layers has been thinned, while the head's layer above it has a home.
+    fn merge_a_thinned_layer(&mut self) -> Result<(), String> {
+        // The snapshot gets a home with four blocks of data, which must not be thinned yet.
+        self.event(Event::SettleTime(Span::secs(3600)))?;
+        self.write(0, 0, 16)?;
+        self.rest()?;
+        self.discard(0, 4, 12)?;
+        self.rest()?;
+        self.flush()?;
+        self.rest()?;
+        self.seal();
+        self.deliver_list()?;
+
+        // The head lacks one of those blocks. It gets a home because there is no memory for a sparse layer.
+        self.write(0, 1, 15)?;
+        self.rest()?;
+        self.event(Event::HistoryLimit { bytes: 0 })?;
+        self.rest()?;
+
+        // The last checkpoint now has both homes. The thinning starts another, which a slow drive holds up.
+        self.event(Event::HistoryLimit { bytes: 1 << 20 })?;
+        self.event(Event::SettleTime(Span::millis(2)))?;
+        for _ in 0..5 {
+            self.now = self.now + Span::millis(3);
+            self.wake()?;
+        }
+        let delayed = std::mem::take(&mut self.queue);
+        self.snapshots.retained.clear();
+        self.issue_list();
+        self.deliver_list()?;
+        self.rest()?;
+        self.queue.extend(delayed);
+        self.configure()
+    }
+
+    /// Fences a session that has sent more large writes than fit into the batches before the fence's report.
+    fn fence_behind_large_writes(&mut self) -> Result<(), String> {
+        for (chunk, extent) in (0..CHUNKS).flat_map(|chunk| (0..EXTENTS).map(move |extent| (chunk, extent))) {
+            self.write(chunk, extent * 16, 16)?;
+        }
+        self.fence()?;
+        while !self.session.fenced && !self.queue.is_empty() {
+            self.complete(0)?;
+            // The parts of a report follow each other in timed steps.
+            for _ in 0..20 {
+                self.now = self.now + Span::micros(500);
+                self.wake()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Completes all I/O during 40 seconds, which is enough for a checkpoint.
+    fn rest(&mut self) -> Result<(), String> {
+        for _ in 0..40 {
+            self.event(Event::IterationEnd)?;
+            while !self.queue.is_empty() {
+                self.complete(0)?;
+                self.event(Event::IterationEnd)?;
+            }
+            self.now = self.now + Span::secs(1);
+            self.wake()?;
+        }
+        self.check()
+    }
+
     fn busy(&mut self) -> Result<(), String> {
         self.event(Event::IterationEnd)?;
         self.complete_some()
@@ -533,6 +621,9 @@ impl World {
             first = first / 16 * 16;
             count = 16;
         }
+        self.discard(chunk, first, count)
+    }
+    fn discard(&mut self, chunk: u32, first: u32, count: u32) -> Result<(), String> {
         if !self.ready() || self.is_busy(chunk, first, count) {
             return Ok(());
         }
