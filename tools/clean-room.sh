@@ -27,6 +27,8 @@ mmdebstrap --quiet --variant=apt --include=gcc,libc6-dev,ca-certificates bookwor
 git --git-dir="$repository/.git" archive --prefix=blockd/ HEAD | tar -x --no-same-permissions -C "$root_dir"
 mkdir -p "$root_dir"/opt/{rustup,bin,cargo} "$root_dir/usr/local/share/ca-certificates"
 cp -L /etc/resolv.conf /etc/hosts "$root_dir/etc/"
+# nfs-ganesha needs this link, which Debian creates at its first boot.
+ln -s ../proc/self/mounts "$root_dir/etc/mtab"
 chroot "$root_dir" useradd --create-home --uid 1000 user
 
 rustup=${RUSTUP_HOME:-$HOME/.rustup}
