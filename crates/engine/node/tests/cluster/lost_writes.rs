@@ -138,16 +138,37 @@ fn the_newest_flushed_data_wins_after_a_power_loss_of_all_nodes() {
     }
 }
 
-/// Returns a volume with two copies, whose `target` has just begun a resync. It has missed a write of 2 to the first
-/// extent long ago. It has also missed a recent write to the second extent, whose fill byte is returned.
-fn at_the_start_of_a_resync(target: u32) -> (Cluster, BranchId, u8) {
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Origin {
+    Created,
+    Cloned,
+}
+
+/// Returns an empty volume `v` with copies on the nodes 1 and 2, of which one suffices for writes.
+fn with_two_copies(origin: Origin) -> (Cluster, BranchId) {
+    let wait_until_free = |cluster: &mut Cluster, branch| {
+        cluster.wait_for(Span::secs(5), |cluster| {
+            cluster.metad.is_ready(branch) && cluster.metad.holder(branch).is_none()
+        });
+    };
     let mut cluster = Cluster::new(3);
     cluster.run(Span::millis(300));
     let class = Class { min_in_sync: 1, ..Class::of_copies(2) };
-    let branch = cluster.metad.create_with("v", 1 << 24, &[1, 2], class);
-    cluster.wait_for(Span::secs(5), |cluster| {
-        cluster.metad.is_ready(branch) && cluster.metad.holder(branch).is_none()
-    });
+    let name = if origin == Origin::Cloned { "parent" } else { "v" };
+    let mut branch = cluster.metad.create_with(name, 1 << 24, &[1, 2], class);
+    wait_until_free(&mut cluster, branch);
+    if origin == Origin::Cloned {
+        take_snapshot(&mut cluster, branch, "s");
+        branch = cluster.metad.create_clone_with(branch, "s", "v", 1 << 24, &[1, 2], class);
+        wait_until_free(&mut cluster, branch);
+    }
+    (cluster, branch)
+}
+
+/// Returns a volume with two copies, whose `target` has just begun a resync. It has missed a write of 2 to the first
+/// extent long ago. It has also missed a recent write to the second extent, whose fill byte is returned.
+fn at_the_start_of_a_resync(origin: Origin, target: u32) -> (Cluster, BranchId, u8) {
+    let (mut cluster, branch) = with_two_copies(origin);
     cluster.open(3, 1, "v");
     cluster.write(3, 1, 0, &[1; 4096]);
     flush(&mut cluster);
@@ -174,7 +195,7 @@ fn at_the_start_of_a_resync(target: u32) -> (Cluster, BranchId, u8) {
 fn the_target_of_a_resync_does_not_win_by_its_watermark_if_it_has_lost_the_copied_data() {
     for (target, honest_micros) in [1, 2].into_iter().flat_map(|node| [0, 500, 700, 900].map(|us| (node, us)))
     {
-        let (mut cluster, branch, fill) = at_the_start_of_a_resync(target);
+        let (mut cluster, branch, fill) = at_the_start_of_a_resync(Origin::Created, target);
         cluster.run(Span::micros(honest_micros));
         ignore_flushes(&mut cluster, &[target]);
         cluster.wait_for(Span::secs(5), |cluster| cluster.metad.is_healthy(branch));
@@ -191,7 +212,7 @@ fn the_target_of_a_resync_does_not_win_by_its_watermark_if_it_has_lost_the_copie
 #[test]
 fn the_target_of_a_resync_wins_as_soon_as_it_has_heard_of_its_promotion() {
     for (source, target) in [(1, 2), (2, 1)] {
-        let (mut cluster, branch, fill) = at_the_start_of_a_resync(target);
+        let (mut cluster, branch, fill) = at_the_start_of_a_resync(Origin::Created, target);
         ignore_flushes(&mut cluster, &[source]);
         cluster.write(3, 1, 0, &[9; 4096]);
         flush(&mut cluster);
@@ -202,6 +223,30 @@ fn the_target_of_a_resync_wins_as_soon_as_it_has_heard_of_its_promotion() {
 
         cluster.open(3, 2, "v");
         assert_reads(&mut cluster, 3, 2, [(EXTENT, fill), (0, 9), (2 * EXTENT, 0)]);
+    }
+}
+
+/// The power fails between a promotion and the target's record of it. No drive loses a flushed write.
+#[test]
+fn an_unflushed_write_that_only_the_target_of_a_resync_has_kept_is_undone() {
+    for origin in [Origin::Created, Origin::Cloned] {
+        let (mut cluster, branch, fill) = at_the_start_of_a_resync(origin, 2);
+        let last = (2..256).find(|extent| {
+            cluster.submit_write(3, 1, extent * EXTENT, &[9; 4096]);
+            cluster.run_until(Span::micros(100), |cluster| cluster.metad.is_healthy(branch))
+        });
+        let last = last.expect("the resync ends");
+        // The source loses its cache. The target happens to have written all of its own.
+        cluster.host(1).media[0].power_loss(&mut |_| 0);
+        cluster.host(2).media[0].power_loss(&mut |below| if below == 100 { 50 } else { below - 1 });
+        cycle_power(&mut cluster, &[]);
+
+        cluster.open(3, 2, "v");
+        assert_reads(&mut cluster, 3, 2, [(EXTENT, fill), (0, 2), (last * EXTENT, 0)]);
+        wait_compared(&mut cluster, &[1, 2]);
+        assert_replicas_equal(&mut cluster, branch, &[1, 2]);
+        let outdated = count_volume_notices(&cluster, |n| matches!(n, volume::Notice::Outdated { .. }));
+        assert_eq!(outdated, 0, "{origin:?}");
     }
 }
 

@@ -8,7 +8,7 @@
 //!
 //! An uncompared replica may have lost flushed writes (see [`compare`](super::compare)). If it knows of
 //! nothing in an extent as new as another replica's durable watermark, it only replaces bad blocks there. The same holds
-//! for a replica in doubt whose drive has no record of its promotion.
+//! for a replica in doubt whose drive has no record of its promotion. A write that only such a replica has is undone.
 //!
 //! An extent is rewritten in its own generation, and generations are finished from the oldest to the newest,
 //! so that each rests on a settled base. Sealed generations are already identical. A generation whose seal
@@ -57,6 +57,8 @@ struct Block {
     absent: u8,
     /// The number of replicas that have data for it in this generation, but may be outdated.
     outdated: u8,
+    /// A replica without a record of its promotion has the block in this generation.
+    on_unpromoted: bool,
 }
 
 impl Block {
@@ -71,7 +73,14 @@ impl Block {
         let discard_lost =
             (1..=self.absent).contains(&self.outdated) && matches!(self.older, Some(Content::Zero));
         // An unacknowledged write with no intact copy is undone. Otherwise the replicas would differ forever.
-        if self.bad || discard_lost { self.older } else { None }
+        // A copy on an unpromoted replica does not count, because it may be data from before the resync.
+        if self.bad || discard_lost || self.on_unpromoted { self.older } else { None }
+    }
+
+    /// Whether only an unpromoted replica has the block, and no write can undo that. In a clone, for example, no write
+    /// makes a block read from the parent again.
+    fn cannot_be_undone(&self) -> bool {
+        self.on_unpromoted && self.content.is_none() && self.older.is_none()
     }
 }
 
@@ -411,6 +420,7 @@ impl Reconciler {
         let in_doubt = |slot: Slot| cx.peers[chunk[slot].drive].in_doubt;
         let proves_absence = !in_doubt(slot) || chunk.required.iter().all(in_doubt);
         let only_for_bad_blocks = self.may_be_outdated(cx, key, slot);
+        let is_unpromoted = self.unpromoted(cx, key.chunk).contains(slot);
 
         let per_block = data.runs.iter().flat_map(|run| (0..run.count).map(move |_| run));
         let mut payloads = (0..data.payload.blocks()).map(|index| data.payload.slice(index, 1));
@@ -431,12 +441,20 @@ impl Reconciler {
             // Replicas are read from the best to the worst, so the first content that is found stays.
             if only_for_bad_blocks && !block.bad {
                 block.outdated += u8::from(in_this_generation && run.state == BlockState::Data);
+                block.on_unpromoted |= is_unpromoted && in_this_generation;
             } else if in_this_generation {
                 block.bad |= run.state == BlockState::Bad;
                 block.content = block.content.take().or(content);
             } else if proves_absence {
                 block.older = block.older.take().or(content);
             }
+        }
+
+        // The replicas must not differ once the session serves, so this one is dropped and resynced instead.
+        if reading.blocks.iter().any(Block::cannot_be_undone) {
+            cx.dirty |= cx.members.mark_lost_durable(key.chunk, slot);
+            self.reading.insert(key, reading);
+            return self.requeue(cx.now, key);
         }
 
         self.read_next(cx, window, key, reading);

@@ -203,9 +203,23 @@ impl Metad {
         size: u64,
         nodes: &[u32],
     ) -> BranchId {
+        self.create_clone_with(branch, snapshot, name, size, nodes, Class::default())
+    }
+
+    /// Like [`Metad::create_clone`], but with another number of copies.
+    pub fn create_clone_with(
+        &mut self,
+        branch: BranchId,
+        snapshot: &str,
+        name: &str,
+        size: u64,
+        nodes: &[u32],
+        class: Class,
+    ) -> BranchId {
         let ((_, generation), _) = self.state.snapshot_named(self.volume(branch), snapshot).unwrap();
         self.apply(stored::VolumeCreate {
             name: name.into(),
+            class,
             geometry: Geometry { size, chunk_shift: CHUNK_SHIFT },
             plan: plan(size, nodes),
             parent: Some((branch, generation).into()),
