@@ -141,10 +141,12 @@ fn the_newest_flushed_data_wins_after_a_power_loss_of_all_nodes() {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Origin {
     Created,
+    /// The first block of each extent holds the byte 7, and is in a snapshot.
+    Snapshotted,
     Cloned,
 }
 
-/// Returns an empty volume `v` with copies on the nodes 1 and 2, of which one suffices for writes.
+/// Returns a volume `v` with copies on the nodes 1 and 2, of which one suffices for writes.
 fn with_two_copies(origin: Origin) -> (Cluster, BranchId) {
     let wait_until_free = |cluster: &mut Cluster, branch| {
         cluster.wait_for(Span::secs(5), |cluster| {
@@ -157,6 +159,13 @@ fn with_two_copies(origin: Origin) -> (Cluster, BranchId) {
     let name = if origin == Origin::Cloned { "parent" } else { "v" };
     let mut branch = cluster.metad.create_with(name, 1 << 24, &[1, 2], class);
     wait_until_free(&mut cluster, branch);
+    if origin == Origin::Snapshotted {
+        cluster.open(3, 9, "v");
+        (0..256).for_each(|extent| cluster.write(3, 9, extent * EXTENT, &[7; 4096]));
+        take_snapshot(&mut cluster, branch, "s");
+        cluster.close(3, 9);
+        wait_until_free(&mut cluster, branch);
+    }
     if origin == Origin::Cloned {
         take_snapshot(&mut cluster, branch, "s");
         branch = cluster.metad.create_clone_with(branch, "s", "v", 1 << 24, &[1, 2], class);
@@ -229,7 +238,7 @@ fn the_target_of_a_resync_wins_as_soon_as_it_has_heard_of_its_promotion() {
 /// The power fails between a promotion and the target's record of it. No drive loses a flushed write.
 #[test]
 fn an_unflushed_write_that_only_the_target_of_a_resync_has_kept_is_undone() {
-    for origin in [Origin::Created, Origin::Cloned] {
+    for (origin, before) in [(Origin::Created, 0), (Origin::Snapshotted, 7), (Origin::Cloned, 0)] {
         let (mut cluster, branch, fill) = at_the_start_of_a_resync(origin, 2);
         let last = (2..256).find(|extent| {
             cluster.submit_write(3, 1, extent * EXTENT, &[9; 4096]);
@@ -242,7 +251,7 @@ fn an_unflushed_write_that_only_the_target_of_a_resync_has_kept_is_undone() {
         cycle_power(&mut cluster, &[]);
 
         cluster.open(3, 2, "v");
-        assert_reads(&mut cluster, 3, 2, [(EXTENT, fill), (0, 2), (last * EXTENT, 0)]);
+        assert_reads(&mut cluster, 3, 2, [(EXTENT, fill), (0, 2), (last * EXTENT, before)]);
         wait_compared(&mut cluster, &[1, 2]);
         assert_replicas_equal(&mut cluster, branch, &[1, 2]);
         let outdated = count_volume_notices(&cluster, |n| matches!(n, volume::Notice::Outdated { .. }));
