@@ -253,7 +253,7 @@ fn an_unflushed_write_that_only_the_target_of_a_resync_has_kept_is_undone() {
         cluster.open(3, 2, "v");
         assert_reads(&mut cluster, 3, 2, [(EXTENT, fill), (0, 2), (last * EXTENT, before)]);
         wait_compared(&mut cluster, &[1, 2]);
-        assert_replicas_equal(&mut cluster, branch, &[1, 2]);
+        assert_replicas_equal(&cluster, branch, &[1, 2]);
         let outdated = count_volume_notices(&cluster, |n| matches!(n, volume::Notice::Outdated { .. }));
         assert_eq!(outdated, 0, "{origin:?}");
     }
