@@ -97,12 +97,19 @@ impl Soak<'_> {
         std::thread::sleep(Duration::from_mins(minutes).saturating_sub(start.elapsed()));
         let elapsed = start.elapsed().as_secs() / 60;
         note(&format!("{minutes} faults in {elapsed} minutes"))?;
-        self.finish(minutes)?;
+        let rising = self.trends.report()?;
+        self.finish()?;
         alerts.finish(&self.episodes)?;
         ensure!(
             elapsed <= minutes + 10,
             "the cluster recovered too slowly: {minutes} faults took {elapsed} minutes"
         );
+        if minutes < MINUTES_FOR_TRENDS {
+            return note(&format!(
+                "The trends are not judged in a run of under {MINUTES_FOR_TRENDS} minutes"
+            ));
+        }
+        ensure!(rising.is_empty(), "these figures rise; see usage.csv: {rising:#?}");
         Ok(())
     }
 
@@ -168,8 +175,7 @@ impl Soak<'_> {
         }
     }
 
-    fn finish(&mut self, minutes: u64) -> Result<()> {
-        let rising = self.trends.report()?;
+    fn finish(&mut self) -> Result<()> {
         // This comes before `volume verify`, which repairs bad blocks.
         cluster::wait_for_health(&self.hosts[0])?;
         WRITERS.iter().try_for_each(writers::Writer::request_stop)?;
@@ -188,13 +194,6 @@ impl Soak<'_> {
         crate::read(admin, "archive", cluster::ARCHIVE_BYTE)?;
         let backups = ctl(admin, "backup verify")?;
         ensure!(backups["damaged_count"] == 0, "backups are damaged: {backups}");
-        self.hosts.iter().try_for_each(evidence::check_journal)?;
-        if minutes < MINUTES_FOR_TRENDS {
-            return note(&format!(
-                "The trends are not judged in a run of under {MINUTES_FOR_TRENDS} minutes"
-            ));
-        }
-        ensure!(rising.is_empty(), "these figures rise; see usage.csv: {rising:#?}");
-        Ok(())
+        self.hosts.iter().try_for_each(evidence::check_journal)
     }
 }
