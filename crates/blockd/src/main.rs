@@ -6,7 +6,7 @@ use anyhow::Context;
 use blockd::config::{Config, LogFormat};
 use blockd::startup;
 use clap::Parser;
-use platform::heap::{self, Heaps};
+use platform::heap::{self, Heaps, Slack};
 use platform::logging;
 use shard::StopOutcome;
 use shard::sys;
@@ -59,7 +59,8 @@ fn run() -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     platform::abort_on_panic();
-    heap::manage(Heaps::PerThread).context("cannot start the thread that releases free memory")?;
+    heap::manage(Heaps::PerThread, Slack::Large)
+        .context("cannot start the thread that releases free memory")?;
     let log = logging::start(&config.log, arguments.log_format.unwrap_or(config.log_format));
     if let Err(error) = platform::priority::become_io_flusher() {
         tracing::info!(%error, "without CAP_SYS_RESOURCE, kernel devices can hang when this host is short of memory");

@@ -4,7 +4,7 @@ use anyhow::Context;
 use clap::Parser;
 use metad::config::{Config, LogFormat};
 use metad::host::Host;
-use platform::heap::Heaps;
+use platform::heap::{Heaps, Slack};
 use platform::logging::FilterHandle;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -66,7 +66,8 @@ fn run() -> anyhow::Result<ExitCode> {
     platform::priority::raise();
     // Raft must not wait for a heap that a thread of normal priority has locked. The dashboard's threads therefore get
     // their own heaps, and the thread that releases memory inherits the raised priority.
-    platform::heap::manage(Heaps::PerThread).context("cannot start the thread that releases free memory")?;
+    platform::heap::manage(Heaps::PerThread, Slack::Small)
+        .context("cannot start the thread that releases free memory")?;
     disable_huge_pages();
     raise_file_limit();
     platform::logging::write_in_background().context("cannot start the thread that writes the log")?;

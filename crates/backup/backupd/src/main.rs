@@ -4,7 +4,7 @@ use anyhow::Context;
 use backupd::Options;
 use clap::Parser;
 use platform::LogFormat;
-use platform::heap::{self, Heaps};
+use platform::heap::{self, Heaps, Slack};
 use std::process::ExitCode;
 
 const EXAMPLES: &str = "Examples:
@@ -39,7 +39,7 @@ fn main() -> ExitCode {
 fn run() -> anyhow::Result<ExitCode> {
     let arguments = Arguments::parse();
     platform::abort_on_panic();
-    heap::manage(Heaps::Shared).context("cannot start the thread that releases free memory")?;
+    heap::manage(Heaps::Shared, Slack::Large).context("cannot start the thread that releases free memory")?;
     platform::logging::start(&arguments.log, arguments.log_format);
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let result = runtime.block_on(backupd::run(arguments.options));

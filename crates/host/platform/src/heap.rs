@@ -11,10 +11,6 @@ use std::time::Duration;
 /// The largest mmap threshold that glibc accepts, in bytes. With a lower one, every large request would map new memory,
 /// and the page faults would cost more than the request itself.
 const MMAP_THRESHOLD: libc::c_int = 32 << 20;
-/// The most free bytes at the end of a thread's heap. `malloc_trim` shortens only the main thread's heap.
-const TRIM_THRESHOLD: libc::c_int = 16 << 20;
-/// The bytes by which a heap grows at once.
-const TOP_PAD: libc::c_int = 4 << 20;
 /// The time between two releases. A thread that allocates during a release has to wait for it.
 const RELEASE_INTERVAL: Duration = Duration::from_secs(20);
 
@@ -27,16 +23,44 @@ pub enum Heaps {
     Shared,
 }
 
+/// How much free memory a heap keeps at its end. `malloc_trim` shortens only the main thread's heap, so the other
+/// threads keep this much for good.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Slack {
+    /// Up to 16 MiB, so that a stream of large buffers causes no page faults.
+    Large,
+    /// About 128 KiB, which is glibc's default.
+    Small,
+}
+
+impl Slack {
+    /// Returns the free bytes at which a heap is shortened.
+    fn trim_threshold(self) -> libc::c_int {
+        match self {
+            Slack::Large => 16 << 20,
+            Slack::Small => 128 << 10,
+        }
+    }
+
+    /// Returns the bytes by which a heap grows at once, and which remain when it is shortened.
+    fn top_pad(self) -> libc::c_int {
+        match self {
+            Slack::Large => 4 << 20,
+            Slack::Small => 128 << 10,
+        }
+    }
+}
+
 /// Configures the allocator, and starts a thread that releases free memory. Call it before starting other threads.
 ///
 /// # Errors
 /// Fails if the thread cannot be started.
-pub fn manage(heaps: Heaps) -> io::Result<()> {
+pub fn manage(heaps: Heaps, slack: Slack) -> io::Result<()> {
     // SAFETY: `mallopt` takes only integers, and no other thread is running yet.
     unsafe {
         libc::mallopt(libc::M_MMAP_THRESHOLD, MMAP_THRESHOLD);
-        libc::mallopt(libc::M_TRIM_THRESHOLD, TRIM_THRESHOLD);
-        libc::mallopt(libc::M_TOP_PAD, TOP_PAD);
+        libc::mallopt(libc::M_TRIM_THRESHOLD, slack.trim_threshold());
+        libc::mallopt(libc::M_TOP_PAD, slack.top_pad());
         if heaps == Heaps::Shared {
             libc::mallopt(libc::M_ARENA_MAX, 1);
         }
