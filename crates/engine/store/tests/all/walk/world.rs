@@ -514,7 +514,7 @@ impl World {
         self.event(Event::HistoryLimit { bytes: 0 })?;
         self.rest()?;
 
-        // The last checkpoint now has both homes. The thinning starts another, which a slow drive holds up.
+        // Each layer now has a home in the last checkpoint. The thinning starts another, which a slow drive holds up.
         self.event(Event::HistoryLimit { bytes: 1 << 20 })?;
         self.event(Event::SettleTime(Span::millis(2)))?;
         for _ in 0..5 {
