@@ -24,7 +24,7 @@ pub enum Heaps {
 }
 
 /// How much free memory a heap keeps at its end. `malloc_trim` shortens only the main thread's heap, so the other
-/// threads keep this much for good.
+/// heaps may keep this much until the process ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Slack {
     /// Up to 16 MiB, so that a stream of large buffers causes no page faults.

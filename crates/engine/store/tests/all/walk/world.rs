@@ -514,7 +514,8 @@ impl World {
         self.event(Event::HistoryLimit { bytes: 0 })?;
         self.rest()?;
 
-        // Each layer now has a home in the last checkpoint. The thinning starts another, which a slow drive holds up.
+        // Each layer now has a home in the last checkpoint. Thinning the snapshot's layer starts the next checkpoint.
+        // The drive delays that checkpoint's I/O until the snapshot has been deleted.
         self.event(Event::HistoryLimit { bytes: 1 << 20 })?;
         self.event(Event::SettleTime(Span::millis(2)))?;
         for _ in 0..5 {
