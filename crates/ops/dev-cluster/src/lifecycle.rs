@@ -71,7 +71,7 @@ async fn find_leader(cluster: &DevCluster) -> Result<Daemon> {
 }
 
 /// Sends `signal` to those of `daemons` that have a process, and returns them. After SIGKILL or SIGTERM,
-/// waits until they have exited.
+/// waits until they have exited. After SIGSTOP, waits up to 10 seconds until they have stopped.
 ///
 /// # Errors
 ///
@@ -84,6 +84,12 @@ pub fn kill(cluster: &DevCluster, daemons: &[Daemon], signal: Signal) -> Result<
     // Signal all of them before waiting for any, so that they fail at the same moment.
     for &(daemon, process) in &targets {
         process.signal(signal).map_err(io_error(cluster.daemon_dir(daemon)))?;
+    }
+    if signal == Signal::Stop {
+        // On a busy machine, the other threads go on until the thread that receives the signal is scheduled.
+        for (_, process) in &targets {
+            process.wait_until_stopped(KILL_TIMEOUT);
+        }
     }
     let timeout = match signal {
         Signal::Kill => Some(KILL_TIMEOUT),
@@ -116,10 +122,9 @@ async fn spawn_and_wait(cluster: &DevCluster, daemons: &[Daemon], spawned: &mut 
     for &daemon in daemons {
         match Process::find(cluster, daemon)? {
             None => spawned.push(Spawned::new(cluster, daemon)?),
-            Some(process) if process.state() == ProcessState::Stopped => {
-                process.signal(Signal::Cont).map_err(io_error(cluster.daemon_dir(daemon)))?;
-            }
-            Some(_) => {}
+            // A process that has not been scheduled since a SIGSTOP is still listed as running. SIGCONT cancels
+            // that pending signal, and has no effect on a process that really runs.
+            Some(process) => process.signal(Signal::Cont).map_err(io_error(cluster.daemon_dir(daemon)))?,
         }
     }
     wait_for_metads(cluster, spawned).await?;

@@ -135,8 +135,19 @@ impl Process {
 
     /// Waits for the process to exit. Returns `false` if it is still there after `timeout`.
     pub(super) fn wait(self, timeout: Duration) -> bool {
+        self.wait_for_state(timeout, |state| state == ProcessState::Dead)
+    }
+
+    /// Waits until the process has stopped or exited, for at most `timeout`.
+    ///
+    /// A timeout is no error: a process that waits for a drive stops as soon as that wait ends.
+    pub(super) fn wait_until_stopped(self, timeout: Duration) {
+        self.wait_for_state(timeout, |state| state != ProcessState::Running);
+    }
+
+    fn wait_for_state(self, timeout: Duration, is_expected: impl Fn(ProcessState) -> bool) -> bool {
         let deadline = Instant::now() + timeout;
-        while self.state() != ProcessState::Dead {
+        while !is_expected(self.state()) {
             if Instant::now() >= deadline {
                 return false;
             }
@@ -248,10 +259,8 @@ mod tests {
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
         let process = Process::with_pid(child.id()).unwrap();
         process.signal(Signal::Stop).unwrap();
-        let deadline = Instant::now() + Duration::from_secs(5);
-        while process.state() != ProcessState::Stopped {
-            assert!(Instant::now() < deadline);
-        }
+        process.wait_until_stopped(Duration::from_secs(60));
+        assert_eq!(process.state(), ProcessState::Stopped);
         process.signal(Signal::Kill).unwrap();
         assert!(process.wait(Duration::from_secs(5)));
         child.wait().unwrap();
