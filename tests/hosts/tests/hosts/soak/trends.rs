@@ -11,11 +11,13 @@ use std::time::{Duration, Instant};
 
 /// The figures that `usage.sh` prints, each with the growth that is allowed in addition to a tenth.
 const RESOURCES: [(&str, u64); 3] = [("memory", 4 << 20), ("descriptors", 2), ("threads", 2)];
+/// The indexes in [`RESOURCES`] of the figures that blockd keeps raised for some seconds after a burst of work.
+const LINGERING: [usize; 2] = [0, 2];
 /// Other hosts keep their connections to a follower that they have asked for the leader, so these come and go.
 const FOLLOWER_CONNECTIONS: u64 = HOSTS as u64;
 /// A metad may have had one of its roles too briefly to show a trend.
 const SAMPLES_MIN: usize = 15;
-/// The time between two readings of blockd's memory while the run waits for its next fault.
+/// The time between two readings of blockd's figures while the run waits for its next fault.
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 
 struct Series {
@@ -43,8 +45,8 @@ impl Series {
 #[derive(Default)]
 pub struct Trends {
     series: BTreeMap<String, Series>,
-    /// The least memory that blockd has had since the last sample, in bytes, by the index of its spared host.
-    least_memory: BTreeMap<usize, u64>,
+    /// The least readings of blockd since the last sample, by the indexes of its spared host and of the figure.
+    least: BTreeMap<(usize, usize), u64>,
 }
 
 /// Returns a daemon's figures, in the order of [`RESOURCES`].
@@ -57,17 +59,20 @@ fn usage(host: &Host, daemon: &str) -> Result<Vec<u64>> {
 }
 
 impl Trends {
-    /// Reads the memory of blockd on the spared hosts until `end`.
+    /// Reads the memory and the threads of blockd on the spared hosts until `end`.
     ///
     /// blockd keeps the buffers of a resync or a backup for up to 20 seconds after their use, and they can double its
-    /// size. A sample follows directly on a recovery, so by itself it would mostly tell which fault came before it.
+    /// size. Likewise, io_uring keeps an idle worker for 5 seconds, and Tokio for 10. A sample follows directly on a
+    /// recovery, so by itself it would mostly tell what blockd has just done.
     /// A leak raises every reading, and therefore also the least one.
     pub fn watch_until(&mut self, hosts: &[Host], end: Instant) -> Result<()> {
         loop {
             for (index, host) in hosts[..SPARED_HOSTS].iter().enumerate() {
-                let memory = usage(host, "blockd")?[0];
-                let least = self.least_memory.entry(index).or_insert(memory);
-                *least = memory.min(*least);
+                let figures = usage(host, "blockd")?;
+                for resource in LINGERING {
+                    let least = self.least.entry((index, resource)).or_insert(u64::MAX);
+                    *least = figures[resource].min(*least);
+                }
             }
             let Some(left) = end.checked_duration_since(Instant::now()) else { return Ok(()) };
             std::thread::sleep(left.min(WATCH_INTERVAL));
@@ -89,11 +94,15 @@ impl Trends {
         for (index, host) in hosts.iter().enumerate() {
             for daemon in ["blockd", "metad", "blockd-backup"] {
                 let mut figures = usage(host, daemon)?;
-                if daemon == "blockd"
-                    && let Some(least) = self.least_memory.remove(&index)
-                {
-                    record(format!("{} blockd memory after the fault", host.name()), figures[0], 0, false)?;
-                    figures[0] = figures[0].min(least);
+                for resource in LINGERING {
+                    if daemon == "blockd"
+                        && let Some(least) = self.least.remove(&(index, resource))
+                    {
+                        let name =
+                            format!("{} blockd {} after the fault", host.name(), RESOURCES[resource].0);
+                        record(name, figures[resource], 0, false)?;
+                        figures[resource] = figures[resource].min(least);
+                    }
                 }
                 // The leader has a connection from every daemon, so it is compared only with itself.
                 let role = if daemon == "metad" && index == leader { " (leader)" } else { "" };
