@@ -4,8 +4,8 @@
 
 /// The format of both daemons' state directories, of metad's database and of backups of the metadata.
 ///
-/// Raise it with each change after which one build would misread what another has stored there or on the drives. The
-/// daemons and the packages refuse every other number. A change that waits for a feature level does not raise it.
+/// The daemons and the packages refuse every other number, which identifies the state of an unpublished build. Raising
+/// it would make them refuse the state of every release. A new format waits for a feature level instead.
 pub const STATE_FORMAT: u8 = 16;
 
 /// What to do about a state of another format. A shell script quotes this text, so it must not contain `'`.
