@@ -206,7 +206,7 @@ impl Metad {
         self.create_clone_with(branch, snapshot, name, size, nodes, Class::default())
     }
 
-    /// Like [`Metad::create_clone`], but with another number of copies.
+    /// Like [`Metad::create_clone`], but the clone gets the given class instead of the default one.
     pub fn create_clone_with(
         &mut self,
         branch: BranchId,
