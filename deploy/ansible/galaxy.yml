@@ -1,7 +1,7 @@
 ---
 namespace: blockd
 name: cluster
-version: 0.3.0
+version: 0.4.0-dev
 readme: README.md
 authors:
   - The blockd authors
