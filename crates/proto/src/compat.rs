@@ -15,8 +15,10 @@ pub struct FeatureLevel(pub u16);
 impl FeatureLevel {
     /// The oldest formats that this build knows. Lower numbers belong to builds that it cannot work with.
     pub const FIRST: FeatureLevel = FeatureLevel(14);
+    /// The formats that version 0.4.0 adds. They may change until that version is released.
+    pub const V0_4: FeatureLevel = FeatureLevel(15);
     /// The newest level that this release defines.
-    pub const NEWEST: FeatureLevel = FeatureLevel::FIRST;
+    pub const NEWEST: FeatureLevel = FeatureLevel::V0_4;
 }
 
 impl fmt::Display for FeatureLevel {
