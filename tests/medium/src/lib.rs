@@ -314,6 +314,10 @@ impl Medium {
         let at = self.sector(offset, 1);
         self.unreadable.insert(at);
     }
+    /// Undoes [`Medium::make_unreadable`] for all sectors, which still have their contents.
+    pub fn make_all_readable(&mut self) {
+        self.unreadable.clear();
+    }
     /// Makes every I/O fail from now on.
     pub fn fail_all_io(&mut self) {
         self.broken = true;

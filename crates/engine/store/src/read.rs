@@ -29,9 +29,11 @@ use std::ops::Range;
 /// Maximum extents in one `Verify` request.
 const MAX_VERIFY_EXTENTS: u32 = 256;
 
+/// Linux's number for an I/O error.
+pub(crate) const EIO: i32 = 5;
 /// The errors that indicate an unreadable sector: `EIO`, `ENODATA`, `EILSEQ` and `EREMOTEIO`. Any other error
 /// implies nothing about the block, and stops the drive.
-pub(crate) const MEDIA_ERRORS: [i32; 4] = [5, 61, 84, 121];
+pub(crate) const MEDIA_ERRORS: [i32; 4] = [EIO, 61, 84, 121];
 
 /// A block as a view sees it.
 #[derive(Clone)]
@@ -428,6 +430,11 @@ impl ReadJob {
 
     pub fn purpose(&self) -> &Purpose {
         &self.purpose
+    }
+
+    /// Returns the page of a block that the device could not read, unlike one that has failed its checksum.
+    pub fn first_unreadable(&self) -> Option<Page> {
+        self.unreadable.iter().find_map(|index| self.blocks.get(*index)?.page)
     }
 
     pub fn blocks(&self) -> &[ResolvedBlock] {

@@ -24,7 +24,7 @@ use crate::format::checksums::Row;
 use crate::format::layout::Page;
 use crate::format::log::LooseBlock;
 use crate::ids::{Kind, LayerId};
-use crate::read::{Purpose, ReadJob, ResolvedBlock};
+use crate::read::{EIO, Purpose, ReadJob, ResolvedBlock};
 use crate::space::allocator::Allocator;
 use crate::state::Disk;
 use crate::table::rows::page_of;
@@ -46,9 +46,12 @@ const RETRY_INTERVAL: Span = Span::millis(1);
 const DOUBLINGS_MAX: u32 = 16;
 /// After this many such laps, the cleaner counts as stuck.
 const STUCK_LAPS: u32 = 6;
-/// If writes wait and nothing could be cleaned for this long, unreadable shadows are settled without their data. They stay
-/// bad until another replica repairs them, which needs the pages that they occupy.
+/// If writes wait and nothing could be cleaned for this long, corrupt shadows are settled without their data. They stay bad
+/// until another replica repairs them, which needs the pages that they occupy.
 const GIVE_UP_AFTER: Span = Span::secs(5);
+/// An unreadable shadow is never given up, because read errors can pass and it may be the block's only copy. If writes have
+/// waited for it this long, the drive fails instead, so that its replicas are rebuilt elsewhere.
+const FAIL_AFTER: Span = Span::secs(120);
 
 /// The work that the state of the drive calls for.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
@@ -129,7 +132,7 @@ pub(crate) struct Cleaner {
     last_kind: Kind,
     /// The writes that scans may cause.
     wear: WearBudget,
-    /// When a read first failed since the last progress.
+    /// When a read first failed since the last progress, and since writes began to wait.
     failing_since: Option<Time>,
     /// New homes without data, for the reclaimer.
     pub empty_homes: Vec<LayerId>,
@@ -254,6 +257,10 @@ impl Cleaner {
     pub fn advance(&mut self, cx: &mut Context, deps: &mut Deps<'_>, rewriter: &mut Rewriter) -> Awaits {
         self.progressed |= std::mem::take(&mut rewriter.has_cleaned);
         self.met_uncommitted |= std::mem::take(&mut rewriter.has_lacked_pages);
+
+        if !cx.intake.is_stalled() {
+            self.failing_since = None;
+        }
 
         // A shutdown cleans only if its last writes cannot be journaled otherwise.
         let is_active = cx.phase == Phase::Running || cx.intake.is_stalled();
@@ -551,8 +558,14 @@ impl Cleaner {
 
     /// Writes the copies of the blocks that were read and verified.
     pub fn on_read(&mut self, cx: &mut Context, key: usize, read: &ReadJob) {
-        let gives_up =
-            self.failing_since.is_some_and(|since| since + GIVE_UP_AFTER <= cx.now) && cx.intake.is_stalled();
+        let failing_since = self.failing_since.filter(|_| cx.intake.is_stalled());
+        let waited = failing_since.map_or(Span(0), |since| cx.now.since(since));
+        let unreadable = read.first_unreadable();
+        if let Some(page) = unreadable.filter(|_| waited >= FAIL_AFTER) {
+            return cx.fail(Failure::Io { errno: EIO, offset: cx.disk().layout.data(page) });
+        }
+
+        let gives_up = waited >= GIVE_UP_AFTER && unreadable.is_none();
         let job = &mut self.jobs[key];
         assert_eq!(job.writes_in_flight, 0, "a second read would lose count of the job's writes");
 

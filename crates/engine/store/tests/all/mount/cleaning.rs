@@ -4,7 +4,7 @@ use super::bench::{BRANCH, Bench, scope, write_record};
 use super::tools::{Damage, block_of, is_read, remount};
 use crate::common::{CHUNK, read};
 use proto::message::{Reply, Request, View};
-use proto::{Generation, Span};
+use proto::{Generation, Payload, Span};
 use store::event::Failure;
 use store::{Event, IoId, IoOp, IoResult};
 
@@ -146,27 +146,62 @@ fn a_bad_loose_block_stays_bad_and_repairable_when_its_neighbors_are_settled() {
     }
 }
 
-#[test]
-fn bad_blocks_that_fill_the_map_neither_stop_writes_nor_expose_older_data() {
-    for damage in Damage::ALL {
-        let mut bench = Bench::with_replica();
-        (0..4).for_each(|extent| bench.fill(extent * 16, 1, 16));
-        (0..3).for_each(|extent| bench.fill(extent * 16, 2, 15));
-        bench.rest();
-        for block in (0..48).filter(|block| block % 16 < 15) {
+/// Returns a store whose map is over its limit with 45 damaged shadows, and in which a write has begun to wait for that.
+fn stalled_by(damage: Damage) -> Bench {
+    let mut bench = Bench::with_replica();
+    let inflict = |bench: &mut Bench, extent: u32| {
+        for block in extent * 16..extent * 16 + 15 {
             let offset = bench.offset(block);
             damage.inflict(&mut bench.medium, offset);
         }
-        bench.event(Event::MapLimit { bytes: 512 });
-        bench.rest();
-        assert_eq!(bench.store.usage().loose_blocks, 45, "the blocks are kept while no write waits");
-        bench.fill(48, 3, 1);
-        bench.rest();
-        assert!(bench.store.usage().map_bytes <= bench.store.usage().map_limit);
-        let expected = Vec::from_iter((0..48).map(|block| (block % 16 == 15).then_some(1)));
+    };
+    (0..4).for_each(|extent| bench.fill(extent * 16, 1, 16));
+    (0..2).for_each(|extent| bench.fill(extent * 16, 2, 15));
+    bench.rest();
+    (0..2).for_each(|extent| inflict(&mut bench, extent));
+
+    // A lowered limit stays above the map's size, so further shadows must exceed it before the cleaner can read them.
+    bench.event(Event::MapLimit { bytes: 512 });
+    let payload = Payload::copy_of(&[2; 15 * 4096]);
+    let record = write_record(2, 32, &payload);
+    bench.submit(0, scope(), Request::Write { record, payload, has_credit: true });
+    let reads = bench.withhold(IDLE, is_read);
+    inflict(&mut bench, 2);
+    bench.release(reads);
+    bench.rest();
+    assert_eq!(bench.store.usage().loose_blocks, 45, "the blocks are kept while no write waits");
+
+    bench.write(3, 48, 3, 1);
+    bench.pass(Span::secs(4));
+    assert_eq!(bench.store.usage().waiting, 1, "{:?}", bench.store.usage());
+    bench
+}
+
+#[test]
+fn corrupt_blocks_that_fill_the_map_neither_stop_writes_nor_expose_older_data() {
+    let mut bench = stalled_by(Damage::Corrupt);
+    bench.rest();
+    assert_eq!(bench.fills(48, 1), [Some(3)]);
+    let expected = Vec::from_iter((0..48).map(|block| (block % 16 == 15).then_some(1)));
+    assert_eq!(remount(&bench.medium).fills(0, 48), expected);
+    repair(&mut bench, 1);
+    assert_eq!(bench.fills(0, 3), [None, Some(2), None]);
+}
+
+#[test]
+fn unreadable_blocks_that_fill_the_map_survive_until_they_read_again() {
+    for (seconds, fails) in [(60, false), (180, true)] {
+        let mut bench = stalled_by(Damage::Unreadable);
+        bench.pass(Span::secs(seconds));
+        assert_eq!(matches!(bench.failure(), Some(Failure::Io { .. })), fails);
+
+        bench.medium.make_all_readable();
+        if !fails {
+            bench.rest();
+            assert_eq!(bench.fills(48, 1), [Some(3)]);
+        }
+        let expected = Vec::from_iter((0..48).map(|block| Some(if block % 16 == 15 { 1 } else { 2 })));
         assert_eq!(remount(&bench.medium).fills(0, 48), expected);
-        repair(&mut bench, 1);
-        assert_eq!(bench.fills(0, 3), [None, Some(2), None]);
     }
 }
 
