@@ -8,6 +8,7 @@ use crate::background::bad_blocks::BadBlockReporter;
 use crate::background::merge::Merge;
 use crate::context::{Context, Job};
 use crate::event::{Failure, IoOp, IoResult};
+use crate::format::PLACEHOLDER_PAGE;
 use crate::format::checksums::mix;
 use crate::format::layout::Page;
 use crate::format::packing::{Codec, Frame};
@@ -52,6 +53,8 @@ pub(crate) struct ResolvedBlock {
     pub bytes: Option<Payload>,
     /// The layer or zero marker that provides the block.
     pub layer: LayerId,
+    /// A read has found [`PLACEHOLDER_PAGE`] in place of the data.
+    pub is_marked: bool,
 }
 
 impl ResolvedBlock {
@@ -64,6 +67,7 @@ impl ResolvedBlock {
         frame: None,
         bytes: None,
         layer: LayerId::NONE,
+        is_marked: false,
     };
 
     /// Returns true if the drive has bytes for the block, which may be corrupt.
@@ -73,6 +77,17 @@ impl ResolvedBlock {
 
     pub fn is_at_same_place(&self, other: &ResolvedBlock) -> bool {
         self.page == other.page && self.frame == other.frame
+    }
+
+    /// Returns true for a block that a resync has copied as bad. The drive has its checksum, but has never had its data.
+    /// Once the cleaner has settled such a block, only a read can tell.
+    pub fn is_placeholder(&self) -> bool {
+        self.state == BlockState::Bad && (!self.is_stored() || self.is_marked)
+    }
+
+    /// Returns true if this lookup has found the block that an earlier `read` has tried, at the same place.
+    pub fn is_same_as(&self, read: &ResolvedBlock) -> bool {
+        self.is_at_same_place(read) && (self.is_stored() || self.checksum == read.checksum)
     }
 
     /// Returns what must be pinned so that the block's bytes and its checksum stay where they are.
@@ -155,6 +170,7 @@ impl Disk {
             frame,
             bytes: None,
             layer,
+            is_marked: false,
         })
     }
 
@@ -362,14 +378,21 @@ impl Reader {
         let mut job = self.jobs.remove(key);
         job.decode_frames(cx.disk_mut(), &mut self.codec);
         job.verify(cx);
+        if !cx.disk().bad_blocks.is_empty() {
+            for (index, block) in (job.first..).zip(&job.blocks).filter(|(_, block)| block.bytes.is_some()) {
+                reporter.on_intact_read(cx, index % BLOCKS_PER_EXTENT, block);
+            }
+        }
+
         // metad asks only about blocks that were found earlier, so each mount would count them again.
         let is_known_loss = matches!(job.purpose, Purpose::Damage);
         for (index, block) in
             (job.first..).zip(&job.blocks).filter(|(_, block)| block.state == BlockState::Bad)
         {
             let is_new = reporter.on_bad_read(cx, index % BLOCKS_PER_EXTENT, block);
-            // A block without a page was already lost on the source of a resync, so this drive is not at fault.
-            let was_read = block.is_stored() && !job.unreadable.contains(&((index - job.first) as usize));
+            // A placeholder was already lost on the source of a resync, so this drive is not at fault.
+            let was_read =
+                !block.is_placeholder() && !job.unreadable.contains(&((index - job.first) as usize));
             cx.counts.checksum_errors += u64::from(is_new && was_read && !is_known_loss);
         }
         Some(job)
@@ -503,12 +526,11 @@ impl ReadJob {
     fn verify(&mut self, cx: &mut Context) {
         for block in &mut self.blocks {
             block.page.into_iter().for_each(|page| cx.disk_mut().space.unpin(page));
-            if block
-                .bytes
-                .take_if(|bytes| Some(Checksum::of(cx.cluster, bytes.bytes())) != block.checksum)
-                .is_some()
-            {
+            let is_wrong =
+                |bytes: &mut Payload| Some(Checksum::of(cx.cluster, bytes.bytes())) != block.checksum;
+            if let Some(bytes) = block.bytes.take_if(is_wrong) {
                 block.state = BlockState::Bad;
+                block.is_marked = bytes.bytes() == PLACEHOLDER_PAGE;
             }
         }
     }

@@ -5,6 +5,7 @@
 //! [`Disk`] performs no I/O and sends no messages. Queries that serve a single feature are in
 //! that feature's module.
 
+use crate::background::bad_blocks::KnownBad;
 use crate::checkpoint::log::LogWriter;
 use crate::format::checksums::{Row, digest};
 use crate::format::entry::ExtentKey;
@@ -23,7 +24,6 @@ use crate::table::{Allocation, Level, Table, TableEntry};
 use arrayvec::ArrayVec;
 use proto::bugs::Bug;
 use proto::message::Scope;
-use proto::record::Checksum;
 use proto::{BlockRange, DriveId, Generation, Map, Refusal, Version, VolumeLabel};
 use std::collections::BTreeMap;
 
@@ -43,7 +43,7 @@ pub(crate) struct Disk {
     pub journal: Journal,
     pub log: LogWriter,
     /// The blocks that are known to be corrupt, with the checksums that they should have.
-    pub bad_blocks: BTreeMap<BlockAddress, Checksum>,
+    pub bad_blocks: BTreeMap<BlockAddress, KnownBad>,
     /// The round that takes new changes, and the one that is being committed.
     pub round: Round,
     committing: Option<Round>,
@@ -368,8 +368,8 @@ impl Disk {
                 let moved = self.table.set_loose(old, block, None);
                 self.set_loose(new, block, moved);
             }
-            if let Some(checksum) = self.bad_blocks.remove(&(old, block)) {
-                self.bad_blocks.insert((new, block), checksum);
+            if let Some(known) = self.bad_blocks.remove(&(old, block)) {
+                self.bad_blocks.insert((new, block), known);
             }
         }
     }
@@ -435,8 +435,8 @@ impl Disk {
             let loose =
                 self.table.set_loose(sparse, block, None).expect("the data of a sparse layer is loose");
             self.put_data(into, loose);
-            if let Some(checksum) = self.bad_blocks.remove(&(sparse, block)) {
-                self.bad_blocks.insert((into, block), checksum);
+            if let Some(known) = self.bad_blocks.remove(&(sparse, block)) {
+                self.bad_blocks.insert((into, block), known);
             }
         }
         self.free_layer(sparse);

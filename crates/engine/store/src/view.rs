@@ -135,7 +135,7 @@ pub struct Usage {
     pub busy: bool,
     /// Operations that are waiting for a batch, a lock or a large write.
     pub waiting: usize,
-    /// Blocks currently known to be corrupt.
+    /// Blocks currently known to be corrupt, except for those that a resync has copied as bad.
     pub bad_blocks: usize,
     /// Corrupt blocks found since the mount.
     pub bad_blocks_found: u64,
@@ -529,7 +529,7 @@ impl Store {
             mount_read_bytes: self.mount_read_bytes,
             busy: self.has_background_work(disk),
             waiting: self.cx.intake.len(),
-            bad_blocks: disk.bad_blocks.len(),
+            bad_blocks: disk.bad_blocks.values().filter(|known| !known.is_placeholder).count(),
             bad_blocks_found: self.reporter.found(),
             blocks_repaired: self.cx.counts.repaired_blocks,
             scrubbed_bytes: self.scrubber.bytes_read(),

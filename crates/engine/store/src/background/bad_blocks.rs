@@ -3,7 +3,10 @@
 //! Every read compares a block with a checksum that is stored apart from it, which detects flipped bits, lost writes and
 //! misdirected writes alike. The store cannot repair a block itself. It reports the block to the branch's
 //! session, which rewrites it from another replica. The report is sent immediately and repeated with
-//! exponential backoff until the block is repaired, overwritten or freed.
+//! exponential backoff until the block is repaired, overwritten or freed, or until a read finds it intact.
+//!
+//! A *placeholder* is a block that a resync has copied as bad. It is reported and repaired like any other bad block, but
+//! it is not counted against this drive.
 //!
 //! A repair never changes content: it is admitted only for a block that is known to be bad, and only with data that
 //! matches the stored checksum. See `docs/internals/consistency.md#corruption-and-repair`.
@@ -64,6 +67,14 @@ pub(crate) struct BadBlockReporter {
     progress_at: Time,
 }
 
+/// A block that is known to be bad.
+#[derive(Clone, Copy)]
+pub(crate) struct KnownBad {
+    /// The checksum that its repair must have.
+    pub checksum: Checksum,
+    pub is_placeholder: bool,
+}
+
 impl Disk {
     /// Returns a view that reads this block of a layer, preferring the head. The head of an
     /// unnamed branch does not count, because its content may differ between replicas.
@@ -106,22 +117,32 @@ impl BadBlockReporter {
     /// Records a block that failed a read, unless it was overwritten or moved while the read was in flight. Returns
     /// true if the block is bad and was not being tracked.
     pub fn on_bad_read(&mut self, cx: &mut Context, block: u32, read: &ResolvedBlock) -> bool {
-        let unchanged = |now: &ResolvedBlock| {
-            now.is_at_same_place(read) && (now.is_stored() || now.checksum == read.checksum)
-        };
-        let current = cx.disk().lookup_in(read.layer, block).filter(unchanged).and(read.checksum);
-        current.is_some_and(|checksum| self.add(cx, read.layer, block, checksum))
+        let current = cx.disk().lookup_in(read.layer, block).filter(|now| now.is_same_as(read));
+        let Some(checksum) = current.and(read.checksum) else { return false };
+        self.add(cx, read.layer, block, KnownBad { checksum, is_placeholder: read.is_placeholder() })
+    }
+
+    /// Forgets a bad block that has been read intact. Read errors can pass, and the block would stay listed as lost.
+    pub fn on_intact_read(&self, cx: &mut Context, block: u32, read: &ResolvedBlock) {
+        let disk = cx.disk_mut();
+        let address = (read.layer, block);
+        // The block may have been overwritten during the read, and its successor may be the one that is bad.
+        if disk.bad_blocks.contains_key(&address)
+            && disk.lookup_in(read.layer, block).is_some_and(|now| now.is_same_as(read))
+        {
+            disk.bad_blocks.remove(&address);
+        }
     }
 
     /// Records a bad block and schedules its report. Returns false if it is already tracked, or its replica is deleted.
-    pub fn add(&mut self, cx: &mut Context, layer: LayerId, block: u32, checksum: Checksum) -> bool {
+    pub fn add(&mut self, cx: &mut Context, layer: LayerId, block: u32, bad: KnownBad) -> bool {
         if cx.disk().bad_blocks.len() < BACKLOG {
             self.progress_at = cx.now;
         }
         let disk = cx.disk_mut();
         let Some(&ReplicaRecord { branch, chunk, .. }) = disk.live_owner(layer) else { return false };
         if let Some(known) = disk.bad_blocks.get_mut(&(layer, block)) {
-            *known = checksum;
+            *known = bad;
             return false;
         }
         let is_full = disk.bad_blocks.len() >= MAX_TRACKED;
@@ -130,14 +151,17 @@ impl BadBlockReporter {
             self.untracked.add(disk, layer, block);
             return true;
         }
-        disk.bad_blocks.insert((layer, block), checksum);
-        self.found += 1;
+        disk.bad_blocks.insert((layer, block), bad);
         self.report_at((layer, block), cx.now);
         self.reminders.insert(
             branch,
             Reminder { due: cx.now + INITIAL_BACKOFF, backoff: INITIAL_BACKOFF, session_seen: false, excess },
         );
-        cx.notice(Notice::BadBlock { branch, chunk, block: cx.disk().table.get(layer).chunk_block(block) });
+        if !bad.is_placeholder {
+            self.found += 1;
+            let block = cx.disk().table.get(layer).chunk_block(block);
+            cx.notice(Notice::BadBlock { branch, chunk, block });
+        }
         true
     }
 
@@ -153,12 +177,16 @@ impl BadBlockReporter {
         checksum: Checksum,
         unchanged: bool,
     ) -> bool {
-        let Some(expected) = cx.disk().bad_blocks.get(&(layer, block)) else { return false };
+        // A resync can leave more placeholders than are tracked, and each has its checksum in the map.
+        let placeholder =
+            || cx.disk().lookup_in(layer, block).filter(ResolvedBlock::is_placeholder)?.checksum;
+        let tracked = cx.disk().bad_blocks.get(&(layer, block)).map(|known| known.checksum);
+        let Some(expected) = tracked.or_else(placeholder) else { return false };
         if !unchanged {
             self.report_at((layer, block), cx.now + REPAIR_RETRY_DELAY);
             return false;
         }
-        *expected == checksum
+        expected == checksum
     }
 
     /// Reports a branch's bad blocks to the session that has just fenced it.
@@ -172,8 +200,10 @@ impl BadBlockReporter {
     /// Returns the number of bad blocks per branch, and whether a session is needed to repair them.
     pub fn damage(&self, disk: &Disk) -> Vec<BadBlockCount> {
         let mut counts: BTreeMap<BranchId, u32> = BTreeMap::new();
-        for owner in disk.bad_blocks.keys().copied().filter_map(|(layer, _)| disk.live_owner(layer)) {
-            *counts.entry(owner.branch).or_default() += 1;
+        for (&(layer, _), known) in &disk.bad_blocks {
+            let Some(owner) = disk.live_owner(layer) else { continue };
+            // A branch that has only placeholders is listed too, because it needs a session for their repair.
+            *counts.entry(owner.branch).or_default() += u32::from(!known.is_placeholder);
         }
         let needs_session =
             |branch| self.reminders.get(&branch).is_some_and(|reminder| !reminder.session_seen);

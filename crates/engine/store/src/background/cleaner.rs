@@ -19,7 +19,8 @@ use crate::background::gc::Deps;
 use crate::background::rewrite::{Form, Rewriter, may_rewrite};
 use crate::background::wear::WearBudget;
 use crate::context::{Context, Job, Phase};
-
+use crate::event::Failure;
+use crate::format::PLACEHOLDER_PAGE;
 use crate::format::checksums::Row;
 use crate::format::layout::Page;
 use crate::format::log::LooseBlock;
@@ -32,7 +33,7 @@ use crate::table::{Allocation, DENSE_BLOCKS, Filter, TableEntry};
 use crate::write::intake::ExtentRange;
 use proto::bugs::Bug;
 use proto::limits::BLOCK;
-use proto::{Span, Time};
+use proto::{Payload, Span, Time};
 use slab::Slab;
 
 /// The layers examined per step, and the delay between steps that start no job.
@@ -573,8 +574,10 @@ impl Cleaner {
         for (original, copy) in &job.blocks {
             match &read.blocks()[original.block as usize].bytes {
                 Some(bytes) => copies.push((*copy, bytes.clone())),
+                // Without the marker, a placeholder in a home would pass for corruption on this drive.
+                None if original.page.is_none() => copies.push((*copy, Payload::copy_of(&PLACEHOLDER_PAGE))),
                 // A bad block stays loose until it is repaired.
-                None if original.page.is_some() && !gives_up => job.failed |= 1 << original.block,
+                None if !gives_up => job.failed |= 1 << original.block,
                 // Only the checksum moves, so reads still detect that the data is missing.
                 None => {}
             }

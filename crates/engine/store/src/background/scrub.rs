@@ -182,7 +182,8 @@ impl Scrubber {
 
     /// Counts the bad blocks of a slice. The reader has already reported them.
     pub fn on_slice_read(&mut self, cx: &mut Context, job: &ReadJob) {
-        let bad_blocks = job.blocks().iter().filter(|block| block.state == BlockState::Bad).count() as u64;
+        let is_finding = |block: &&ResolvedBlock| block.state == BlockState::Bad && !block.is_placeholder();
+        let bad_blocks = job.blocks().iter().filter(is_finding).count() as u64;
         cx.counts.scrub_findings += bad_blocks;
         if let Some(requested) = self.requested.as_mut().filter(|requested| !requested.has_ended) {
             requested.bad_blocks += bad_blocks;

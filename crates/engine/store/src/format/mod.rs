@@ -25,3 +25,11 @@ pub(crate) fn crc_without(bytes: &[u8], at: usize) -> u32 {
     let hole = crc32c::crc32c_append(head, &[0; 4]);
     crc32c::crc32c_append(hole, &bytes[at + 4..])
 }
+
+/// The contents of a home's page whose block a resync has copied as bad. It has this meaning only if it fails the block's
+/// checksum, so a guest may write the same bytes. To version 0.3.0, it is a corrupt block.
+pub static PLACEHOLDER_PAGE: [u8; proto::limits::BLOCK] = {
+    let mut page = [0; proto::limits::BLOCK];
+    page.split_at_mut(8).0.copy_from_slice(b"BLOCKDPH");
+    page
+};

@@ -267,7 +267,10 @@ impl Store {
         let cx = &mut self.cx;
         let layer =
             cx.disk().find(range.replica, range.first, record.generation).ok_or(Refusal::BlockChanged)?;
-        let unchanged = !cx.intake.conflicts(range)
+        // A resync would take the repair for a new write of the guest, and keep it in place of the source's block.
+        let is_resync_target = cx.disk().records.replica(range.replica).attempt.is_some();
+        let unchanged = !is_resync_target
+            && !cx.intake.conflicts(range)
             && !cx.intake.has_pending_write(layer)
             && cx.disk().version(layer) == failed;
         let block = record.range.first % BLOCKS_PER_EXTENT;

@@ -3,6 +3,7 @@
 //! [`crate::recovery::replay`] applies the same entries again after a crash. Applying an operation can also
 //! make older layers obsolete, so it schedules them for the garbage collector and the reclaimer.
 
+use crate::background::bad_blocks::KnownBad;
 use crate::format::entry::{self, FetchMasks, KIND_DROP, KIND_FETCH, KIND_MERGE, KIND_SLOT, version_of};
 use crate::format::layout::Page;
 use crate::format::log::LooseBlock;
@@ -199,7 +200,8 @@ impl Store {
         for block in blocks_in(masks.bad & !skipped) {
             let checksum = op.raw.checksums[block as usize].get();
             self.cx.disk_mut().put_data(op.layer, LooseBlock { block, checksum, page: None });
-            self.reporter.add(&mut self.cx, op.layer, block, Checksum(checksum));
+            let bad = KnownBad { checksum: Checksum(checksum), is_placeholder: true };
+            self.reporter.add(&mut self.cx, op.layer, block, bad);
         }
 
         self.reclaimer.add_if_empty(self.cx.disk(), op.layer);

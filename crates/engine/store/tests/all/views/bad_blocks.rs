@@ -280,10 +280,10 @@ fn a_resync_continues_past_a_block_that_is_corrupt_on_the_source() {
         assert!(bench.fetch(&mut source, 1, (View::Head, 0, 1), 0));
         let want: &[_] = if own { &GOOD } else { &lost };
         assert_eq!(states(&mut bench, View::Head), want);
-        assert_eq!(bench.store.usage().bad_blocks, usize::from(!own));
         bench.make_durable(2);
         bench.advance(Span::secs(40));
         assert_eq!(states(&mut bench, View::Head), want, "after a checkpoint");
+        assert_eq!(bench.store.usage().bad_blocks, 0, "the block is not counted against the target's drive");
         for power in [false, true] {
             bench.restart(power);
             ask_about_loss(&mut bench, 5);
