@@ -53,6 +53,9 @@ const RETRY_FULL: Span = Span::secs(5);
 /// attempt copies the block as bad. Otherwise one lost block would keep the whole chunk from getting another
 /// copy.
 const MAX_BAD_BLOCK_FAILURES: u8 = 5;
+/// A chunk that is only being moved has all its copies, so it also waits this long for a read error to pass. Guests
+/// cannot read a block that was copied as bad until it has been repaired from the old replica.
+const MOVE_PATIENCE: Span = Span::secs(20);
 /// An attempt fails if its target sends nothing for this long. Its first report follows the digests and a manifest,
 /// for each of which a drive may have to read many checksums.
 const TARGET_TIMEOUT: Span = Span::secs(60);
@@ -193,8 +196,8 @@ pub(crate) struct Resync {
     attempt_limit: usize,
     /// For each number of in-sync copies, where the round-robin scan of the degraded chunks continues.
     scan_from: BTreeMap<u32, ChunkIndex>,
-    /// The number of consecutive attempts per chunk that failed on a bad block.
-    bad_block_failures: BTreeMap<ChunkIndex, u8>,
+    /// The number of consecutive attempts per chunk that failed on a bad block, and when the first one did.
+    bad_block_failures: BTreeMap<ChunkIndex, (u8, Time)>,
     /// Bytes moved by the attempts that have ended.
     bytes_moved: u64,
     /// The copy rate in bytes per second, and the time and byte count of its last measurement.
@@ -458,8 +461,7 @@ impl Resync {
     /// created.
     pub fn send_begin(&mut self, cx: &mut Context, id: AttemptId, provisioner: &Provisioner) {
         let AttemptId { chunk, number } = id;
-        let accept_bad_blocks =
-            self.bad_block_failures.get(&chunk).is_some_and(|&failures| failures >= MAX_BAD_BLOCK_FAILURES);
+        let accept_bad_blocks = self.accepts_bad_blocks(cx, chunk);
         let Some(attempt) = self.touch(cx.now, id) else { return };
         let drive = attempt.target_drive(cx);
         let Some(target_process) = cx.peers.node_of(drive).process else { return };
@@ -490,6 +492,15 @@ impl Resync {
         cx.send_configuration(chunk, attempt.target);
         let request = Request::ResyncBegin { attempt: parameters };
         cx.call_replica(chunk, attempt.target, Purpose::BeginResync(id), request);
+    }
+
+    /// Whether the chunk's next attempt copies the source's bad blocks as bad, instead of failing on them. That loses
+    /// nothing, because metad erases no replica that may still have such a block.
+    fn accepts_bad_blocks(&self, cx: &Context, chunk: ChunkIndex) -> bool {
+        let Some(&(failures, since)) = self.bad_block_failures.get(&chunk) else { return false };
+        let members = &cx.members[chunk];
+        let lacks_copies = members.node_count(members.in_sync) < u32::from(cx.attached.settings.copies);
+        failures >= MAX_BAD_BLOCK_FAILURES && (lacks_copies || cx.now.since(since) >= MOVE_PATIENCE)
     }
 
     /// Finds an attempt that is still running, and restarts its timeout.
@@ -620,7 +631,7 @@ impl Resync {
     /// Records why an aborted attempt failed, and delays the next one accordingly.
     pub fn record_failure(&mut self, cx: &mut Context, chunk: ChunkIndex, target: Slot, refusal: Refusal) {
         if refusal == Refusal::BadBlock {
-            let failures = self.bad_block_failures.entry(chunk).or_default();
+            let (failures, _) = self.bad_block_failures.entry(chunk).or_insert((0, cx.now));
             *failures = failures.saturating_add(1);
         }
         let delay = if refusal == Refusal::NoSpace { RETRY_FULL } else { RETRY_FAILED };
