@@ -521,6 +521,9 @@ impl ::prost::Name for ReplicaId {
 pub struct GarbagePage {
     #[prost(message, required, tag = "1")]
     pub replicas: ::proto::SortedSet<crate::stored::ReplicaId>,
+    /// Those of them that may be erased although their chunk may need them. Only `KeptGiveUp` adds to the list.
+    #[prost(message, repeated, tag = "2")]
+    pub given_up: ::prost::alloc::vec::Vec<ReplicaId>,
 }
 impl ::prost::Name for GarbagePage {
     const NAME: &'static str = "GarbagePage";
@@ -2915,6 +2918,47 @@ impl ::prost::Name for Discard {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.stored.Discard".into()
+    }
+}
+/// Allows the erasure of removed replicas that may have the only intact version of a block.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct KeptGiveUp {
+    /// The whole drive.
+    #[prost(message, required, tag = "1")]
+    pub drive: ::proto::DriveId,
+    /// The replicas that were kept on each of its slices when the leader received the request.
+    #[prost(message, repeated, tag = "2")]
+    pub slices: ::prost::alloc::vec::Vec<DriveReplicas>,
+    /// The administrator's reason, for the log.
+    #[prost(string, required, tag = "3")]
+    pub reason: ::prost::alloc::string::String,
+}
+impl ::prost::Name for KeptGiveUp {
+    const NAME: &'static str = "KeptGiveUp";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.KeptGiveUp".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.KeptGiveUp".into()
+    }
+}
+/// Some replicas of one drive or slice.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DriveReplicas {
+    #[prost(message, required, tag = "1")]
+    pub drive: ::proto::DriveId,
+    #[prost(message, repeated, tag = "2")]
+    pub replicas: ::prost::alloc::vec::Vec<::proto::control::StoredReplica>,
+}
+impl ::prost::Name for DriveReplicas {
+    const NAME: &'static str = "DriveReplicas";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.DriveReplicas".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.DriveReplicas".into()
     }
 }
 /// Declares that a drive will never report its inventory, so recovery stops waiting for it.

@@ -102,6 +102,13 @@ health_codes! {
     /// replacing the drive. The error ends when a verification finds no difference.
     COPY_DIFFERS "A copy differs from the others"
 
+    /// A chunk has been moved or rebuilt, but some of its blocks cannot be read from the new copies. The old copy may have
+    /// them, so it is not erased, and a drain of its drive does not end. blockd repairs the blocks as soon as it can read
+    /// them there, and erases the old copy when they have been repaired, overwritten or deleted. Start the hosts that are
+    /// down. If the drive will never read them again, run `blockctl recovery give-up DRIVE --reason REASON`. See
+    /// `docs/guides/lost-copies.md#old-copies-that-are-kept`.
+    COPY_KEPT "An old copy is kept for its blocks"
+
     /// The drive was not shut down cleanly, so it may have lost writes that it had reported as flushed. Its
     /// copies are compared with their peers automatically, which normally takes seconds. Until then they
     /// are read only if no other copy is left. If the warning stays, start the hosts that are down, or

@@ -1174,7 +1174,7 @@ pub enum EventKind {
     Balanced = 51,
     /// "Volume NAME: ... found on drive DRIVE, REPAIRED repaired from other replicas".
     BadBlocks = 52,
-    /// "Volume NAME: no drive has an intact copy of ..., starting at byte FIRST; reads there fail until the data is
+    /// "Volume NAME: no in-sync copy could read ..., starting at byte FIRST; reads there fail until a copy can be read again or the data is
     /// overwritten".
     BlocksLost = 53,
     /// "Volume NAME: verification found that the replica on drive DRIVE differs".
@@ -4132,7 +4132,30 @@ impl ::prost::Name for LoseDriveRequest {
         "/blockd.v1.LoseDriveRequest".into()
     }
 }
-/// The replicas on one drive that no volume needs.
+/// Request of the `GiveUpKept` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GiveUpKeptRequest {
+    /// Drive id.
+    #[prost(uint64, tag = "1")]
+    pub drive: u64,
+    /// Reason, which is logged.
+    #[prost(string, tag = "2")]
+    pub reason: ::prost::alloc::string::String,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "3")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for GiveUpKeptRequest {
+    const NAME: &'static str = "GiveUpKeptRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.GiveUpKeptRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.GiveUpKeptRequest".into()
+    }
+}
+/// The replicas on one drive that belong to no chunk.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Orphans {
     /// Drive id.
@@ -4156,6 +4179,12 @@ pub struct Orphans {
     /// Number of replicas that this cluster never placed. They are left untouched.
     #[prost(uint32, tag = "7")]
     pub unknown: u32,
+    /// Number of old replicas that are kept, because they may have the only intact version of a block.
+    #[prost(uint64, tag = "8")]
+    pub kept: u64,
+    /// The estimated size of those replicas, in bytes.
+    #[prost(uint64, tag = "9")]
+    pub kept_bytes: u64,
 }
 impl ::prost::Name for Orphans {
     const NAME: &'static str = "Orphans";

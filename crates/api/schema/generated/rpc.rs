@@ -34,6 +34,7 @@ method!(Backup, BackupRequest, BackupPart);
 method!(AdoptVolume, AdoptVolumeRequest, VolumeCreated);
 method!(DiscardFound, DiscardFoundRequest, Done);
 method!(LoseDrive, LoseDriveRequest, Done);
+method!(GiveUpKept, GiveUpKeptRequest, Done);
 method!(ListOrphans, ListOrphansRequest, OrphanList);
 method!(AcceptLoss, AcceptLossRequest, Done);
 method!(AcceptAllLosses, AcceptAllLossesRequest, LossesAccepted);

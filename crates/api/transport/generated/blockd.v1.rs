@@ -412,7 +412,14 @@ pub mod cluster_service_client {
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.RecoveryService/LoseDrive", request.into_request()).await
         }
-        /// Lists replicas that no volume needs, by drive, and the volumes that a recovery found.
+        /// Erases the old replicas that a drive keeps because they may have the only intact version of a block.
+        pub async fn give_up_kept(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GiveUpKeptRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.RecoveryService/GiveUpKept", request.into_request()).await
+        }
+        /// Lists the replicas that belong to no chunk, by drive, and the volumes that a recovery found.
         pub async fn list_orphans(
             &mut self,
             request: impl tonic::IntoRequest<super::ListOrphansRequest>,

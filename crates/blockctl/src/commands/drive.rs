@@ -31,7 +31,8 @@ pub enum Command {
         /// List the copies that belong to no volume instead, and the volumes that a metadata recovery has found.
         ///
         /// TO ERASE counts copies of deleted volumes and moved chunks whose host has not yet confirmed erasing
-        /// them. UNKNOWN counts copies that this cluster has no record of; they are left untouched.
+        /// them. KEPT counts old copies that may have the only intact version of a block, with their size. UNKNOWN
+        /// counts copies that this cluster has no record of; they are left untouched.
         #[arg(long, conflicts_with_all = ["available", "node"])]
         orphans: bool,
     },

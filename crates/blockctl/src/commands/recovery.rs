@@ -1,7 +1,7 @@
 //! `blockctl recovery`: the tools for lost metadata and lost replicas, which are kept apart from the daily commands.
 
 use super::cluster::{self, backup, orphans};
-use super::volume;
+use super::{drive, volume};
 use crate::prelude::*;
 use crate::runtime::block_on;
 
@@ -18,6 +18,7 @@ pub enum Command {
     Resume(cluster::Resume),
     AcceptLoss(volume::AcceptLoss),
     AcceptStale(volume::stale::AcceptStale),
+    GiveUp(GiveUp),
     Salvage(volume::salvage::Salvage),
 }
 
@@ -33,6 +34,7 @@ impl Command {
             Command::Resume(args) => block_on(args.run(context)),
             Command::AcceptLoss(args) => block_on(args.run(context)),
             Command::AcceptStale(args) => block_on(args.run(context)),
+            Command::GiveUp(args) => block_on(args.run(context)),
             Command::Salvage(args) => args.run(context),
         }
     }
@@ -60,5 +62,33 @@ impl LoseDrive {
         let request = v1::LoseDriveRequest { drive: id, request_id: request_id() };
         change.send(request, Rpc::lose_drive).await?;
         Ok(change.done("drive.lost/1", format!("Marked drive {drive} as lost")))
+    }
+}
+
+/// Erase the old copies that a drive keeps for blocks which no other copy can read.
+///
+/// A drain or a rebuild keeps an old copy for as long as it may have the only intact version of a block.
+/// `drive list --orphans` shows such copies. Giving them up loses those blocks for good, and lets the drain end.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!("recovery give-up 3fa8 --reason \"the sectors are dead\""))]
+pub struct GiveUp {
+    /// ID of the drive, a unique prefix of it, or its path.
+    drive: String,
+    /// Why the blocks are given up. It is recorded in the event log.
+    #[arg(long)]
+    reason: String,
+}
+
+impl GiveUp {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        let GiveUp { drive: query, reason } = self;
+        let drive = drive::find(context, &query).await?.id;
+        let name = drive_id(drive);
+        let action = format!("permanently lose the blocks that only the old copies on drive {name} may have");
+        let change = context.destructive_change(&action, &query)?;
+        let request = v1::GiveUpKeptRequest { drive, reason, request_id: request_id() };
+        change.send(request, Rpc::give_up_kept).await?;
+        Ok(change
+            .done("drive.give-up/1", format!("Gave up the old copies on drive {name}; they will be erased")))
     }
 }

@@ -22,6 +22,7 @@ use crate::core::placement::pacing::Pacing;
 use crate::core::placement::planner::Planner;
 use crate::core::placement::reservations::Reservations;
 use crate::core::recovery::absence::Differences;
+use crate::core::recovery::erasure::Erasure;
 use crate::core::recovery::requests::InventoryRequests;
 use crate::core::recovery::verify::Verifications;
 use crate::core::schedules::scheduler::Scheduler;
@@ -124,6 +125,7 @@ pub(crate) struct Core {
     pub(super) verifications: Verifications,
     pub(super) differences: Differences,
     pub(super) next_damage_check: Time,
+    pub(super) erasure: Erasure,
     pub(crate) progress: Progress,
     pub(crate) inventory: InventoryRequests,
     pub(crate) backlog: BacklogTimer,
@@ -151,6 +153,7 @@ impl Core {
         self.clocks = Clocks::default();
         self.verifications = Verifications::default();
         self.differences = Differences::default();
+        self.erasure = Erasure::default();
         self.progress = Progress::default();
         self.inventory = InventoryRequests::default();
         self.watch.reset(state);
@@ -203,6 +206,7 @@ impl Core {
             self.mounts.next_wake(),
             self.inventory.next_wake(),
             self.backlog.next_wake(),
+            self.erasure.next_wake(),
         ];
         timers.into_iter().fold(Time::NEVER, Time::min)
     }

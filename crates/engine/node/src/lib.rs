@@ -31,7 +31,7 @@
 //! | --- | --- |
 //! | `node` | event dispatch, message routing and shutdown |
 //! | `attachment` | volumes in use on this node: exports, sessions, snapshot readers and live migration |
-//! | `replica` | local drives, the target side of resyncs, usage scans and corruption reports |
+//! | `replica` | local drives, the target side of resyncs, read-backs, usage scans and corruption reports |
 //! | `peer` | links to other nodes, their flow control, fair sharing, and read leases |
 //! | `read_cache` | blocks of sealed views that were read from other nodes |
 //! | `metad` | requests to metad, and heartbeats |

@@ -6,7 +6,8 @@
 //! | bit 63 | bits 62 to 48 | sender |
 //! | --- | --- | --- |
 //! | 0 | instance tag, not 0 | a session or snapshot reader; bits 47 to 0 are its own token |
-//! | 1 | bit 62 clear | a resync |
+//! | 1 | bits 62 and 61 clear | a resync |
+//! | 1 | bit 62 clear, bit 61 set | a read-back |
 //! | 1 | bit 62 set, bit 61 clear | the node: lease requests and remote attachments |
 //! | 1 | bits 62 and 61 set | the read cache |
 //!
@@ -14,6 +15,8 @@
 
 /// The first token of the resync range.
 pub(crate) const RESYNC_BASE: u64 = 1 << 63;
+/// The first token of the read-backs.
+pub(crate) const READ_BACK_BASE: u64 = RESYNC_BASE | 1 << 61;
 /// The first token of the node's own range.
 pub(crate) const NODE_BASE: u64 = RESYNC_BASE | 1 << 62;
 /// The first token of the read cache.

@@ -2,7 +2,7 @@
 
 use crate::format::layout::LayoutError;
 use proto::control::damage::DamageQuery;
-use proto::message::{DriveOwner, ReplyFrame, RequestFrame, Run};
+use proto::message::{DriveOwner, ReplyFrame, RequestFrame, Run, View};
 use proto::record::Checksum;
 use proto::{
     BranchId, ChunkIndex, CommitIndex, DriveId, Epoch, Generation, LogIndex, MountId, Payload, Refusal,
@@ -115,6 +115,22 @@ pub enum Event {
     /// The extent is journaled in order with all other writes. Blocks written since the resync attempt began
     /// are newer and are left out. See `docs/internals/consistency.md#resync`.
     ResyncFetch(FetchedExtent),
+    /// Reads the next 1 MiB or so of a replica, in all its generations. The result is [`Effect::ReadBack`].
+    ReadBack {
+        /// Chosen by the caller and returned in the result.
+        token: u64,
+        /// The replica to read.
+        replica: proto::control::StoredReplica,
+        /// The default position for the first step, and otherwise the previous step's [`ReadBackStep::next`].
+        from: ReadBackPosition,
+    },
+    /// A whole read-back has left no bad block in this chunk's replica.
+    Intact {
+        /// The replica's branch.
+        branch: BranchId,
+        /// The replica's chunk.
+        chunk: ChunkIndex,
+    },
     /// A connection has closed, or a newer connection from the same peer has replaced it.
     ///
     /// Its writes that are not yet part of a batch are cancelled, no more responses are sent to it, and the
@@ -221,6 +237,42 @@ pub struct FetchedExtent {
     pub checksums: Vec<Checksum>,
     /// The bytes of the `Data` blocks, in order.
     pub payload: Payload,
+}
+
+/// The place in a replica at which a read-back continues.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct ReadBackPosition {
+    pub(crate) extent: u32,
+    /// The oldest generation of that extent that has not been read.
+    pub(crate) generation: Generation,
+}
+
+/// The findings of one [`Event::ReadBack`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ReadBackStep {
+    /// The blocks that could not be read, and that a view contains.
+    pub bad: Vec<BadStoredBlock>,
+    /// The space that the examined layers take, in bytes.
+    pub bytes: u64,
+    /// The position of the next step, or `None` if the whole replica has been read.
+    pub next: Option<ReadBackPosition>,
+    /// Whether guests are using the drive.
+    pub has_guests: bool,
+}
+
+/// A bad block, with the information that is needed to find a good copy and to repair it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct BadStoredBlock {
+    /// The block's index within the chunk.
+    pub block: u32,
+    /// The oldest view that contains the block.
+    pub view: View,
+    /// The generation that contains the block on this drive.
+    pub generation: Generation,
+    /// The version of the block's layer. A repair is conditional on it.
+    pub version: Version,
+    /// The checksum that the block should have.
+    pub checksum: Checksum,
 }
 
 /// The result of mounting a drive. The node reports it to metad and uses it in handshakes.
@@ -352,6 +404,13 @@ pub enum Effect {
         token: u64,
         /// The number of blocks stored. Blocks written since the attempt began are not counted.
         result: Result<u32, Refusal>,
+    },
+    /// An [`Event::ReadBack`] has ended or was refused.
+    ReadBack {
+        /// The token of the step.
+        token: u64,
+        /// The findings.
+        result: Result<ReadBackStep, Refusal>,
     },
     /// The drive is mounted.
     Mounted(Box<MountInfo>),

@@ -31,7 +31,7 @@
 //! | `recovery/` | mounting and replay |
 //! | `table/` | the layers, the block map and the checksums |
 //! | `space/` | free pages, credits and zero markers |
-//! | `replica/` | records, fencing, retention lists and manifests |
+//! | `replica/` | records, fencing, retention lists, manifests and read-backs |
 //! | `background/` | cleaning, packing, garbage collection, scrubbing, bad blocks, discards and the I/O timeout |
 //! | `format/` | the bytes on the drive, specified in `docs/internals/disk-format.md` |
 #![forbid(unsafe_code)]

@@ -18,6 +18,7 @@ use crate::table::rows::page_of;
 use proto::Map;
 
 use crate::replica::manifest::newest_generation;
+use crate::replica::read_back::PendingStep;
 use crate::state::Disk;
 use crate::write::op::ReplyTo;
 use proto::checksum::{Checksum, xxh3};
@@ -218,6 +219,10 @@ pub(crate) enum Purpose {
     Read { to: ReplyTo, resync: bool },
     /// A `Verify` request. `next_stored` is the field of that name in its reply.
     Verify { to: ReplyTo, first_extent: u32, next_stored: Option<u32> },
+    /// A `Salvage` request.
+    Salvage(ReplyTo),
+    /// A step of a read-back, which reads whole layers.
+    ReadBack(Box<PendingStep>),
     /// The garbage collector is reading the blocks that a merge moves.
     Merge(Box<Merge>),
     /// The cleaner is reading the blocks of its job with this key.
@@ -395,6 +400,13 @@ impl Reader {
                 !block.is_placeholder() && !job.unreadable.contains(&((index - job.first) as usize));
             cx.counts.checksum_errors += u64::from(is_new && was_read && !is_known_loss);
         }
+
+        // A placeholder can never help. If it counted as a bad block, metad would keep this replica for it.
+        if matches!(job.purpose, Purpose::Salvage(_)) {
+            for block in job.blocks.iter_mut().filter(|block| block.is_placeholder()) {
+                *block = ResolvedBlock::ABSENT;
+            }
+        }
         Some(job)
     }
 }
@@ -449,6 +461,19 @@ impl ReadJob {
         }
         let blocks = disk.lookup_range(replica, range, view).collect();
         Ok(ReadJob::new(purpose, range.first, blocks))
+    }
+
+    /// Validates a `Salvage` request and resolves its blocks.
+    pub fn for_salvage(
+        disk: &Disk,
+        to: ReplyTo,
+        scope: &Scope,
+        (view, range): (View, BlockRange),
+    ) -> Result<ReadJob, Refusal> {
+        let replica = disk.check_replica(scope)?;
+        disk.check_range(replica, range)?;
+        let blocks = disk.lookup_range(replica, range, view).collect();
+        Ok(ReadJob::new(Purpose::Salvage(to), range.first, blocks))
     }
 
     pub fn purpose(&self) -> &Purpose {

@@ -143,6 +143,8 @@ impl Store {
             Event::Io { io, result } => self.on_io(io, result),
             Event::Request { source, frame } => self.on_request(source, frame),
             Event::ResyncFetch(fetched) => self.on_new_fetch(fetched),
+            Event::ReadBack { token, replica, from } => self.on_read_back(token, replica, from),
+            Event::Intact { branch, chunk } => self.reporter.untracked.forget(branch, chunk),
             Event::SourceClosed { source } => self.on_source_closed(source),
             Event::Confirmed => self.on_confirmed(),
             Event::Fail(failure) => self.cx.fail(failure),
@@ -461,6 +463,8 @@ impl Store {
                 let has_parent = branch.is_some_and(|branch| branch.record.parent.is_some());
                 self.cx.reply(*to, job.verify_reply(*first_extent, *next_stored, has_parent));
             }
+            Purpose::Salvage(to) => self.cx.reply(*to, job.read_reply(true)),
+            Purpose::ReadBack(step) => self.finish_read_back(step, job),
             Purpose::Merge(_) => self.collector.on_merge_read(&mut self.cx, job),
             Purpose::Clean(key) => self.cleaner.on_read(&mut self.cx, *key, job),
             Purpose::Rewrite(key) => self.rewriter.on_read(&mut self.cx, *key, job),

@@ -58,9 +58,9 @@ fn claim(request: &MetaRequest) -> Claim {
         | MetaRequest::Inventory { node, .. }
         | MetaRequest::Verification { node, .. }
         | MetaRequest::Measured { node, .. } => Claim::Node(*node),
-        MetaRequest::RetentionStored { drive, .. } | MetaRequest::Deleted { drive, .. } => {
-            Claim::OwnerOf(*drive)
-        }
+        MetaRequest::RetentionStored { drive, .. }
+        | MetaRequest::Deleted { drive, .. }
+        | MetaRequest::ReadBack { drive, .. } => Claim::OwnerOf(*drive),
         MetaRequest::Detach { branch, epoch, .. }
         | MetaRequest::HandOver { branch, epoch, .. }
         | MetaRequest::Propose { branch, epoch, .. }

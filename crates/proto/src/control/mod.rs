@@ -12,6 +12,7 @@ pub mod damage;
 pub mod drive_health;
 pub mod health;
 pub mod inventory;
+pub mod read_back;
 pub mod rebuild;
 pub mod space;
 pub mod verify;
@@ -187,7 +188,7 @@ pub struct ReplicaSpace {
 pub struct BadBlockCount {
     /// The affected branch.
     pub branch: BranchId,
-    /// The number of bad blocks.
+    /// The number of bad blocks. Those that a resync has copied as bad do not count, because the drive is not at fault.
     pub blocks: u32,
     /// Whether metad should assign a session to repair the blocks, because none has been active since the
     /// drive last reported them.
@@ -327,7 +328,7 @@ pub enum SessionState {
 }
 
 /// A replica that exists on a drive, as exchanged for garbage collection and recovery.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct StoredReplica {
     /// The replica's branch.
     pub branch: BranchId,
@@ -653,6 +654,14 @@ pub enum MetaRequest {
         epoch: Epoch,
         /// Whether the session has found that the remaining replicas differ in flushed data.
         survivors_differ: bool,
+    },
+    /// Reports the results of a [`WatchUpdate::ReadBack`]. The node sends it once, and metad repeats the orders if it is
+    /// lost. The response is [`MetaResponse::Ok`].
+    ReadBack {
+        /// The drive that has read the replicas.
+        drive: DriveId,
+        /// One result for each finished order.
+        results: Vec<read_back::ReadBackResult>,
     },
 }
 

@@ -2,7 +2,7 @@
 
 #[cfg(doc)]
 use super::MetaRequest;
-use super::{Attached, JobAssignment, NodeSummary, StoredReplica, access, damage, rebuild};
+use super::{Attached, JobAssignment, NodeSummary, StoredReplica, access, damage, read_back, rebuild};
 use crate::compat::FeatureLevel;
 use crate::ids::{BranchId, ChunkIndex, DriveId, Epoch, Generation, JobId, LogIndex, RequestId};
 use crate::space::MeasureRequest;
@@ -169,5 +169,12 @@ pub enum WatchUpdate {
         /// The capacity of each slice in bytes, to which its share is proportional. Slices that are not mounted are
         /// included, so that a share does not change during a restart.
         capacities: Vec<(DriveId, u64)>,
+    },
+    /// Orders a drive to read back replicas. metad repeats each order until [`MetaRequest::ReadBack`] has its result.
+    ReadBack {
+        /// The drive that stores the replicas.
+        drive: DriveId,
+        /// One order for each replica.
+        orders: Vec<read_back::ReadBackOrder>,
     },
 }

@@ -347,6 +347,11 @@ fn query(header: &Header, body: &[u8]) -> Result<Request, FrameError> {
             require(header, range.is_valid())?;
             Request::Map { view, range }
         }
+        Kind::Salvage => {
+            let (view, range): (_, BlockRange) = decode_body(header, body)?;
+            require(header, range.is_valid() && range.in_one_extent())?;
+            Request::Salvage { view, range }
+        }
         Kind::Verify => {
             let (view, first_extent, extents): (_, u32, u32) = decode_body(header, body)?;
             require(header, first_extent.checked_add(extents).is_some_and(|end| end <= EXTENTS_MAX))?;

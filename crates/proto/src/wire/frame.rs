@@ -96,7 +96,7 @@ kinds! {
     ResyncBegin = 22; ResyncFetch = 23; ResyncEnd = 24; ClearDoubt = 25; Read = 26; Manifest = 27;
     Repair = 29; Credit = 30; Map = 31; Verify = 32; Lease = 33; LeaseReturn = 34; Ping = 35;
     Changes = 36; FindAbsent = 37; GuestRead = 39; HandOver = 40; HandOverWhenIdle = 41;
-    Fingerprint = 44; MarkCompared = 45; Survey = 46;
+    Fingerprint = 44; MarkCompared = 45; Survey = 46; Salvage = 47;
     // Replies. See `Reply`. `FlushBegun` and `FlushDone` announce each flush of a drive, whatever caused it,
     // whereas `Flushed` completes one `Flush` request.
     Acks = 64; Refused = 65; FlushBegun = 66; FlushDone = 67; Flushed = 68; FenceReport = 69; Done = 70;
@@ -107,7 +107,10 @@ kinds! {
 impl Kind {
     /// Returns the feature level that introduced the kind.
     pub const fn level(self) -> FeatureLevel {
-        FeatureLevel::FIRST
+        match self {
+            Kind::Salvage => FeatureLevel::V0_4,
+            _ => FeatureLevel::FIRST,
+        }
     }
     /// Returns whether the frame belongs to the handshake, which all protocol versions understand.
     pub const fn is_handshake(self) -> bool {
@@ -547,6 +550,7 @@ pub(super) fn encode_request_head(out: &mut Vec<u8>, frame: &RequestFrame) {
         }
         Request::Credit { wanted, probe } => builder.postcard(Kind::Credit, (wanted, probe)),
         Request::Map { view, range } => builder.postcard(Kind::Map, (view, range)),
+        Request::Salvage { view, range } => builder.postcard(Kind::Salvage, (view, range)),
         Request::Verify { view, first_extent, extents } => {
             builder.postcard(Kind::Verify, (view, first_extent, extents))
         }

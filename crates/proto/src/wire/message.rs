@@ -352,6 +352,18 @@ pub enum Request {
     HandOver,
     /// Like [`Request::HandOver`], but the receiver first waits until its own clients have disconnected.
     HandOverWhenIdle,
+    /// Reads whatever the replica has in a view, even if it is stale, in doubt or no longer a member of its chunk
+    /// (`docs/internals/consistency.md#erasing-replicas`). The requester must therefore know the checksums that it
+    /// expects. The epoch is not checked.
+    ///
+    /// The reply is [`Reply::ReadDone`], as for a resync target. A block that was copied as bad is reported as absent,
+    /// because the drive has never had its data.
+    Salvage {
+        /// The view to read. It need not be retained.
+        view: View,
+        /// The blocks, relative to the start of the chunk. They lie in one extent.
+        range: BlockRange,
+    },
 }
 
 /// The acknowledgement of one write.

@@ -154,8 +154,8 @@ events! {
             counted(found, "bad block")
         ),
         BlocksLost { name: String, blocks: u64, first: u64 } => format!(
-            "Volume {name}: no drive has an intact copy of {}, starting at byte {first}; reads there fail \
-             until the data is overwritten",
+            "Volume {name}: no in-sync copy could read {}, starting at byte {first}; reads there fail \
+             until a copy can be read again or the data is overwritten",
             counted(blocks, "block")
         ),
         ReplicaDiffers { name: String, drive: DriveId } => {

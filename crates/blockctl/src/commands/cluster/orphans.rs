@@ -79,11 +79,15 @@ fn format_orphans(drives: &[v1::Orphans], found: &[v1::FoundVolume]) -> Output {
         let state = format!("{}{}", drive.state(), lasting(drive.down_since_ms));
         let to_erase = drive.to_erase.to_string();
         let unknown = drive.unknown.to_string();
-        [drive_id(drive.drive), drive.node_name.clone(), state, to_erase, unknown]
+        let kept = match drive.kept {
+            0 => "0".to_owned(),
+            copies => format!("{copies} ({})", format_size(drive.kept_bytes)),
+        };
+        [drive_id(drive.drive), drive.node_name.clone(), state, to_erase, kept, unknown]
     });
     let mut text = match drives {
         [] => "No orphaned copies".to_owned(),
-        _ => table(&["DRIVE", "HOST", "STATE", "TO ERASE", "UNKNOWN"], rows),
+        _ => table(&["DRIVE", "HOST", "STATE", "TO ERASE", "KEPT", "UNKNOWN"], rows),
     };
     if !found.is_empty() {
         let adoptable =
@@ -113,11 +117,14 @@ mod tests {
             state: v1::DriveState::Down.into(),
             down_since_ms: Some(951_782_400_000),
             to_erase: 7,
+            kept: 2,
+            kept_bytes: 3 << 20,
             ..Default::default()
         };
         let Output { text, json, .. } = format_orphans(&[drive], &[]);
         assert!(text.contains("00000000000000d1") && text.contains("down (for "), "{text}");
         assert_eq!(json["drives"][0]["to_erase"], 7);
+        assert!(text.contains("2 (3 MiB)"), "{text}");
     }
 
     #[test]

@@ -50,7 +50,7 @@ fn the_help_puts_every_command_into_one_group() {
 #[test]
 fn the_number_of_commands_does_not_grow_unnoticed() {
     let count = all_commands().iter().filter(|(_, command)| !command.is_subcommand_required_set()).count();
-    assert!(count <= 191, "there are {count} commands; prefer an option of an existing one");
+    assert!(count <= 192, "there are {count} commands; prefer an option of an existing one");
 }
 
 #[test]

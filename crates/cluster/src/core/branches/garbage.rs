@@ -1,6 +1,7 @@
 //! The queue of replicas to erase.
 //!
-//! A replica that leaves its chunk's configuration is recorded here until its node confirms the deletion.
+//! A replica that leaves its chunk's configuration is recorded here until its node confirms the deletion. The leader
+//! orders that deletion only once the chunk no longer needs the replica (`core/recovery/erasure`).
 //! Replicas are identified by their incarnation, which is never reused, so a delayed deletion cannot hit a
 //! live replica.
 //!
@@ -16,7 +17,7 @@ use crate::state::MetaState;
 use crate::stored::{GarbagePage, RemovedDrive, ReplicaId, ReplicasDeleted, Sweep, Unswept};
 use proto::control::StoredReplica;
 use proto::pages::PAGE_CHUNKS;
-use proto::{BranchId, ChunkIndex, DriveId, Incarnation, LogIndex, Member, ReplicaLocation};
+use proto::{BranchId, ChunkIndex, Configuration, DriveId, Incarnation, LogIndex, Member, ReplicaLocation};
 use std::collections::BTreeSet;
 
 /// The most pages that one command sweeps: 1,024 chunks.
@@ -141,23 +142,125 @@ impl MetaState {
         )
     }
 
-    /// Like [`MetaState::garbage`], but without the replicas that must wait for their successor.
+    /// Returns the branches of which the drive has garbage, beginning with `first`. Their pages are not visited.
+    fn garbage_branches(&self, drive: DriveId, first: BranchId) -> impl Iterator<Item = BranchId> {
+        let next = move |from: BranchId| {
+            let mut pages = self.garbage.range((drive, from, 0)..=(drive, BranchId(u64::MAX), u32::MAX));
+            pages.next().map(|(key, _)| key.1)
+        };
+        std::iter::successors(next(first), move |branch| next(BranchId(branch.0.checked_add(1)?)))
+    }
+
+    /// Returns the drive's garbage in one branch, from the page `first` on.
+    fn garbage_of(
+        &self,
+        drive: DriveId,
+        branch: BranchId,
+        first: u32,
+    ) -> impl Iterator<Item = StoredReplica> {
+        let pages = self.garbage.range((drive, branch, first)..=(drive, branch, u32::MAX));
+        let replicas = pages.flat_map(|(_, page)| page.iter());
+        replicas.map(move |(chunk, incarnation)| StoredReplica { branch, chunk, incarnation })
+    }
+
+    /// Returns the drive's garbage in branches that have been erased. Nothing can need those replicas.
+    pub(crate) fn garbage_of_erased_branches(&self, drive: DriveId) -> impl Iterator<Item = StoredReplica> {
+        let erased =
+            self.garbage_branches(drive, BranchId(0)).filter(|branch| !self.chunks.contains_key(branch));
+        erased.flat_map(move |branch| self.garbage_of(drive, branch, 0))
+    }
+
+    /// Returns the rest of the drive's garbage in order, as far as it follows `after`.
+    pub(crate) fn garbage_of_existing_branches(
+        &self,
+        drive: DriveId,
+        after: Option<StoredReplica>,
+    ) -> impl Iterator<Item = StoredReplica> {
+        let first_page = move |branch| match after {
+            Some(after) if after.branch == branch => page_of(after.chunk),
+            _ => 0,
+        };
+        self.garbage_branches(drive, after.map_or(BranchId(0), |after| after.branch))
+            .filter(|branch| self.chunks.contains_key(branch))
+            .flat_map(move |branch| self.garbage_of(drive, branch, first_page(branch)))
+            .filter(move |replica| Some(*replica) > after)
+    }
+
+    /// Returns the drive's garbage in chunks that have lost blocks.
+    pub(crate) fn garbage_of_damaged_chunks(&self, drive: DriveId) -> impl Iterator<Item = StoredReplica> {
+        let replicas = self.damage().keys().flat_map(move |branch| self.garbage_of(drive, *branch, 0));
+        replicas.filter(|replica| self.has_own_loss(replica.branch, replica.chunk))
+    }
+
+    /// Returns the replicas on the drive that have left the chunk and have not been erased.
+    pub(crate) fn removed_replicas(
+        &self,
+        drive: DriveId,
+        branch: BranchId,
+        chunk: ChunkIndex,
+    ) -> impl Iterator<Item = ReplicaLocation> {
+        let id = move |incarnation| ReplicaId { chunk, incarnation: Incarnation(incarnation) };
+        let node = self.drives.get(&drive).map(|row| row.node);
+        let page = self.garbage.get(&(drive, branch, page_of(chunk)));
+        let replicas = page.into_iter().flat_map(move |page| page.replicas.range(id(0)..=id(u64::MAX)));
+        replicas
+            .filter_map(move |id| Some(ReplicaLocation { node: node?, drive, incarnation: id.incarnation }))
+    }
+
+    /// Returns whether the drive still has a removed replica of the chunk. It must not get a new one then, because a
+    /// store deletes the older replica to make room for the newer.
+    pub(crate) fn has_removed_replica(&self, drive: DriveId, branch: BranchId, chunk: ChunkIndex) -> bool {
+        self.removed_replicas(drive, branch, chunk).next().is_some()
+    }
+
+    /// Returns the drives that cannot take a new replica of the chunk: those of its members and of its removed replicas.
+    pub(crate) fn drives_with_replica(
+        &self,
+        branch: BranchId,
+        chunk: ChunkIndex,
+        config: &Configuration,
+    ) -> Vec<DriveId> {
+        let mut drives = Vec::from_iter(config.members.iter().map(|member| member.location.drive));
+        let garbage_drives = self.garbage_drives().into_iter();
+        drives.extend(garbage_drives.filter(|drive| self.has_removed_replica(*drive, branch, chunk)));
+        drives
+    }
+
+    /// Returns whether an administrator has allowed the erasure of this removed replica, whatever is lost with it.
+    pub(crate) fn is_given_up(&self, drive: DriveId, replica: &StoredReplica) -> bool {
+        let page = self.garbage.get(&(drive, replica.branch, page_of(replica.chunk)));
+        page.is_some_and(|page| page.given_up.contains(&ReplicaId::from(replica)))
+    }
+
+    /// Returns whether this is a removed replica that may be erased only after a read-back.
+    pub(crate) fn is_protected(&self, drive: DriveId, replica: &StoredReplica) -> bool {
+        self.chunks.contains_key(&replica.branch)
+            && self.is_in_garbage(drive, replica)
+            && !self.is_given_up(drive, replica)
+    }
+
+    /// Marks those of the replicas as given up that are still protected.
+    pub(crate) fn give_up(&mut self, drive: DriveId, replicas: &[StoredReplica]) {
+        for replica in replicas {
+            if self.is_protected(drive, replica) {
+                let page = self.garbage.get_mut(&(drive, replica.branch, page_of(replica.chunk)));
+                page.expect("the page was just looked up").given_up.push(replica.into());
+            }
+        }
+    }
+
+    /// Returns whether a removed replica must wait for its successor.
     ///
     /// The new drive of a moved only copy has all its data, but learns of its snapshots from a retention list. It also may
     /// not have flushed the configuration in which it is in-sync. A recovery from the drives needs both, so the old
     /// replica stays until the new drive has flushed a list.
-    pub(crate) fn erasable(&self, drive: DriveId, max: usize) -> Vec<StoredReplica> {
-        let mut cursor = Cursor::default();
+    pub(crate) fn awaits_successor(&self, cursor: &mut Cursor, replica: &StoredReplica) -> bool {
+        let Some(config) = cursor.get(self, replica.branch, replica.chunk) else { return false };
         let lacks_list =
-            |member: &Member, branch| self.pending_lists.contains_key(&(member.location.drive, branch));
-        let mut must_wait = |replica: &StoredReplica| {
-            cursor.get(self, replica.branch, replica.chunk).is_some_and(|config| {
-                // The number of copies may have been raised since the move, before a second copy exists.
-                let is_only_copy = self.has_one_copy(replica.branch) || config.in_sync().count() == 1;
-                is_only_copy && config.in_sync().all(|member| lacks_list(member, replica.branch))
-            })
-        };
-        self.queued_replicas(drive).filter(|replica| !must_wait(replica)).take(max).collect()
+            |member: &Member| self.pending_lists.contains_key(&(member.location.drive, replica.branch));
+        // The number of copies may have been raised since the move, before a second copy exists.
+        let is_only_copy = self.has_one_copy(replica.branch) || config.in_sync().count() == 1;
+        is_only_copy && config.in_sync().all(lacks_list)
     }
 
     /// Returns whether the branch exists and is meant to have a single copy.
@@ -270,6 +373,7 @@ impl Apply for ReplicasDeleted {
             if !page.replicas.remove(&ReplicaId::from(r)) {
                 continue;
             }
+            page.given_up.retain(|id| *id != ReplicaId::from(r));
             if page.replicas.is_empty() {
                 state.garbage.remove(&key);
             }

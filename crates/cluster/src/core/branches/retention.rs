@@ -335,7 +335,7 @@ impl Apply for RetentionListsAcked {
             self.lists.iter().filter(|list| state.acks_pending_list(list.drive, list.branch, list.index));
         let keys = Vec::from_iter(current.map(|list| (list.drive, list.branch)));
         let has_cleared = !keys.is_empty();
-        // Replicas of these branches may have waited for the lists. See `MetaState::erasable`.
+        // Replicas of these branches may have waited for the lists. See `MetaState::awaits_successor`.
         for drive in state.garbage_drives() {
             if keys.iter().any(|(_, branch)| state.has_garbage_of(drive, *branch)) {
                 state.record_change(Change::Garbage(drive));

@@ -229,7 +229,7 @@ impl MetaState {
             self.changed_pages.insert((branch, page));
         }
         self.queue_lists_for_changed(branch, &moved);
-        // The removed replicas are erased when these lists are acknowledged. See `MetaState::erasable`.
+        // The removed replicas are erased when these lists are acknowledged. See `MetaState::awaits_successor`.
         for drive in successors {
             self.queue_retention_list(drive, branch);
         }

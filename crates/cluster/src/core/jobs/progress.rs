@@ -154,7 +154,9 @@ impl Core {
         let here = if kind == MoveKind::Balance(()) {
             state.header().last_incarnation
         } else {
-            state.replicas_to_move(kind)
+            // A drain also waits until its old replicas have been erased, so a replica counts twice until it has moved.
+            2 * state.replicas_to_move(kind)
+                + drives.iter().map(|drive| state.garbage_count(*drive)).sum::<u64>()
         };
         (self.bytes_to_move(state, kind), (here, left, moved))
     }

@@ -37,7 +37,9 @@ impl Core {
     }
     /// Returns whether a drive has bad blocks outside the branches that have lost data, which have their own checks.
     pub(crate) fn may_have_repairs(&self, state: &MetaState, id: DriveId) -> bool {
-        self.bad_blocks_on(state, id).iter().any(|bad| state.lost_runs(bad.branch).is_empty())
+        self.bad_blocks_on(state, id)
+            .iter()
+            .any(|bad| bad.blocks > 0 && state.lost_runs(bad.branch).is_empty())
     }
     /// Returns the number of bad blocks of a branch on all drives.
     pub(crate) fn bad_block_count(&self, state: &MetaState, branch: BranchId) -> u64 {

@@ -5,6 +5,7 @@ use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::membership::nodes::no_node;
 use crate::core::tables::changelog::Change;
+use crate::registry::View;
 use crate::state::MetaState;
 use crate::stored::move_job::MoveKind;
 use crate::stored::{
@@ -347,6 +348,10 @@ impl Apply for DriveRemove {
 
     fn hold(&self, _: &MetaState) -> HoldRule {
         HoldRule::Free
+    }
+
+    fn check_proposal(&self, view: &View) -> Result<(), AdminRefusal> {
+        view.core.check_unneeded(view.state, &view.state.known_slices(self.drive)?)
     }
 
     fn apply(&self, state: &mut MetaState, at: u64) -> Decision {

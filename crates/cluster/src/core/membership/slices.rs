@@ -66,6 +66,8 @@ pub(crate) fn merge_orphans(
         match merged.last_mut().filter(|last| last.drive == drive) {
             Some(last) => {
                 last.to_erase += view.to_erase;
+                last.kept += view.kept;
+                last.kept_bytes += view.kept_bytes;
                 last.unknown = last.unknown.saturating_add(view.unknown);
             }
             None => merged.push(v1::Orphans { drive, ..view }),

@@ -49,6 +49,10 @@ impl MetaState {
     pub fn running_move(&self, kind: MoveKind) -> Option<JobId> {
         self.index.moves.iter().find(|(_, other)| **other == kind).map(|(job, _)| *job)
     }
+    /// Returns whether a job is draining this whole drive.
+    pub fn is_being_drained(&self, drive: DriveId) -> bool {
+        self.running_move(MoveKind::DrainDrive(drive)).is_some()
+    }
     /// Returns the drives that the job empties. A balance job has none.
     pub fn drained_drives(&self, kind: MoveKind) -> Vec<DriveId> {
         match kind {

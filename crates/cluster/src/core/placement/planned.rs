@@ -9,6 +9,7 @@ use crate::core::commands::op::{Apply, HoldRule};
 use crate::core::tables::changelog::Change;
 use crate::state::MetaState;
 use crate::stored::{Assign, Place, Prune};
+use proto::compat::FeatureLevel;
 use proto::limits::MEMBERS_MAX;
 use proto::{BranchId, ChunkIndex, ConfigNumber, Configuration, Epoch, Member, MemberState};
 use schema::event::EventKind;
@@ -57,10 +58,15 @@ impl Apply for Place {
             let Some(mut config) = cursor.get(state, branch, item.chunk) else { continue };
             let usable = state.drives.get(&item.drive).is_some_and(|d| !d.rolled_back && !d.retired)
                 && (config.member(item.drive).is_some() || state.allows(&placement, item.drive));
+            // The new replica would take the place of one that the chunk may still need.
+            let displaces = state.level() >= FeatureLevel::V0_4
+                && config.member(item.drive).is_none()
+                && state.has_removed_replica(item.drive, branch, item.chunk);
             if config.number != item.from
                 || config.number == ConfigNumber(0)
                 || new.contains_key(&item.chunk)
                 || !usable
+                || displaces
             {
                 continue;
             }

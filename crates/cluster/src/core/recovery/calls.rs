@@ -13,6 +13,7 @@ pub(crate) fn register(registry: &mut Registry<()>) {
     registry.change(rpc::AdoptVolume, adopt, finish::created);
     registry.change(rpc::DiscardFound, discard, finish::done);
     registry.change(rpc::LoseDrive, lose_drive, finish::done);
+    registry.change(rpc::GiveUpKept, super::erasure::give_up, finish::done);
     registry.change(rpc::AcceptLoss, accept_loss, finish::done);
     registry.change(rpc::AcceptAllLosses, accept_all_losses, finish::result);
     registry.read(rpc::PlanAcceptStale, plan_accept_stale);

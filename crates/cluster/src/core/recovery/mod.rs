@@ -17,6 +17,7 @@ mod adopt;
 mod calls;
 pub mod damage;
 mod drops;
+pub(crate) mod erasure;
 mod examine;
 mod history;
 mod inventory;
@@ -39,7 +40,8 @@ use crate::core::branches::chunks::Cursor;
 use crate::registry::Registry;
 use crate::state::MetaState;
 use crate::stored::{
-    Adopt, DamageSet, Discard, DriveLost, IdRange, Inventory, NodeRejoin, Recovery, StaleAccept, Verified,
+    Adopt, DamageSet, Discard, DriveLost, IdRange, Inventory, KeptGiveUp, NodeRejoin, Recovery, StaleAccept,
+    Verified,
 };
 use proto::control::StoredReplica;
 use proto::inventory::{BranchInventory, ReplicaInventory};
@@ -57,6 +59,7 @@ pub(super) fn register(registry: &mut Registry<()>) {
     registry.command::<DamageSet>();
     registry.command::<Inventory>();
     registry.command::<DriveLost>();
+    registry.command::<KeptGiveUp>();
     registry.command::<NodeRejoin>();
     registry.command::<StaleAccept>();
     calls::register(registry);

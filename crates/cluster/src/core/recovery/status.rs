@@ -15,10 +15,11 @@ impl Core {
         let found = state.found_by_drive();
         let reported = |d: &DriveId| state.recovery().is_some_and(|r| r.reported.contains(d));
         let view = |(id, row): (&DriveId, &Drive)| {
-            let to_erase = state.garbage_count(*id);
+            let kept = self.kept_replicas(state, *id);
+            let to_erase = state.garbage_count(*id) - kept.len() as u64;
             let drive = self.drive_view(state, *id);
             let unknown = if reported(id) { found.get(id).copied().unwrap_or(0) } else { row.unknown };
-            (to_erase > 0 || unknown > 0).then_some(v1::Orphans {
+            (to_erase > 0 || unknown > 0 || !kept.is_empty()).then_some(v1::Orphans {
                 drive: id.0,
                 node: drive.node,
                 node_name: drive.node_name,
@@ -26,6 +27,8 @@ impl Core {
                 down_since_ms: drive.down_since_ms,
                 to_erase,
                 unknown,
+                kept: kept.len() as u64,
+                kept_bytes: kept.values().sum(),
             })
         };
         merge_orphans(state, state.drives().iter().filter_map(view))

@@ -213,6 +213,10 @@ impl Core {
                 self.verification_reported(state, node, request, status);
                 self.respond_to_node(token, MetaResponse::Ok);
             }
+            MetaRequest::ReadBack { drive, results } => {
+                self.read_back_reported(state, drive, &results);
+                self.respond_to_node(token, MetaResponse::Ok);
+            }
             MetaRequest::Measured { node, measured } => {
                 self.notices.push_back(Notice::Measured { token, from, node, measured });
             }

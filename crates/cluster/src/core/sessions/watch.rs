@@ -116,6 +116,11 @@ impl Watch {
     pub(crate) fn watcher(&self, node: NodeId) -> Option<ProcessNumber> {
         self.watchers.get(&node).copied()
     }
+    /// Makes the drive's next delete request due as soon as the pace allows.
+    pub(crate) fn hasten_delete(&mut self, drive: DriveId) {
+        let schedule = self.deletes.entry(drive).or_default();
+        schedule.due = schedule.earliest;
+    }
     /// Notes that a drive has stored the retention list with this index.
     pub(crate) fn list_stored(&mut self, now: Time, drive: DriveId, branch: BranchId, index: CommitIndex) {
         self.acks.insert((drive, branch), index);
@@ -271,8 +276,7 @@ impl Core {
             self.send_size(state, *branch);
         }
         for drive in &changed.garbage {
-            let schedule = self.watch.deletes.entry(*drive).or_default();
-            schedule.due = schedule.earliest;
+            self.watch.hasten_delete(*drive);
         }
         for branch in &changed.views {
             self.send_views(state, *branch);
@@ -499,11 +503,11 @@ impl Core {
                 self.watch.deletes.remove(&drive);
                 continue;
             };
-            // The drive stays scheduled while its replicas wait for their successors, because many commands can end that wait.
+            // The drive stays scheduled while its replicas wait, because many commands can end that wait.
             let now = self.now;
             let schedule = DeleteSchedule { due: now + DELETE_RETRY, earliest: now + DELETE_PACE };
             self.watch.deletes.insert(drive, schedule);
-            let replicas = state.erasable(drive, DELETE_BATCH);
+            let replicas = self.erasable(state, drive, DELETE_BATCH);
             if !replicas.is_empty() {
                 self.notify(row.node, WatchUpdate::Delete { drive, replicas, index: state.applied() });
             }

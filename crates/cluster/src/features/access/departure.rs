@@ -8,6 +8,7 @@ use super::NO_KEY;
 use crate::core::calls::lookup::find_node;
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
+use crate::registry::View;
 use crate::state::MetaState;
 use crate::stored::{Departure, HostRemove, NodeRemove};
 use proto::NodeId;
@@ -65,6 +66,11 @@ impl Apply for HostRemove {
 
     fn hold(&self, _: &MetaState) -> HoldRule {
         HoldRule::Free
+    }
+
+    fn check_proposal(&self, view: &View) -> Result<(), AdminRefusal> {
+        let drives = view.state.drives().iter().filter(|(_, drive)| Some(drive.node) == self.node);
+        view.core.check_unneeded(view.state, &Vec::from_iter(drives.map(|(id, _)| *id)))
     }
 
     fn apply(&self, state: &mut MetaState, at: u64) -> Decision {

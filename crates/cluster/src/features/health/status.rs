@@ -84,6 +84,7 @@ pub(super) fn cluster_view(view: &View) -> Result<v1::ClusterStatus, AdminRefusa
     growth_checks(core, state, &mut checks);
     report_checks(core, state, &mut checks);
     core.comparison_checks(state, &mut checks);
+    core.kept_checks(state, &mut checks);
     core.clock_check(&mut checks);
     checks.extend(core.versions_check());
     view.feature_checks(&mut checks);
@@ -292,7 +293,7 @@ fn error_check(core: &Core, state: &MetaState, drive: DriveId) -> Option<HealthC
     let node = state.node_name(state.drives()[&drive].node);
     let mut text =
         format!("Drive {drive} on host {node}{} has had errors: {errors}", state.hardware_note(drive));
-    if state.slices_of(drive).any(|slice| !core.bad_blocks_on(state, slice).is_empty()) {
+    if state.slices_of(drive).flat_map(|slice| core.bad_blocks_on(state, slice)).any(|bad| bad.blocks > 0) {
         text += "; some blocks are still bad";
     }
     let action = format!(

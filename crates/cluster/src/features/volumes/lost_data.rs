@@ -1,6 +1,7 @@
 //! Tells the administrator which data a volume has lost, and the best way back. `core/recovery/damage` finds the losses.
 
 use super::recover::timeline;
+use crate::core::recovery::verify::stores;
 use crate::registry::View;
 use crate::state::MetaState;
 use errors::health_codes;
@@ -48,7 +49,9 @@ pub(super) fn describe(view: &View, id: VolumeId) -> Option<LostData> {
         lost.advice =
             format!("scrub the volume's drives to confirm the loss; if it remains, {}", lost.advice);
     }
-    if branches.iter().flat_map(|branch| state.drives_of(*branch)).any(|(drive, _)| state.drive_down(drive)) {
+    let mut down = state.drives_down().into_iter();
+    let may_have_copy = |drive, branch| stores(state, drive, branch) || state.has_garbage_of(drive, branch);
+    if down.any(|drive| branches.iter().any(|branch| may_have_copy(drive, *branch))) {
         lost.advice =
             format!("start the hosts that are down, which may have a copy; otherwise {}", lost.advice);
     }

@@ -131,6 +131,10 @@ pub struct Fleet {
     pub moved: u64,
     /// While set, no stale replica is promoted.
     pub resync_stalled: bool,
+    /// The chunks whose read-backs leave bad blocks that every donor may have.
+    pub needs_donors: BTreeSet<(BranchId, ChunkIndex)>,
+    /// While set, orders to read back replicas are lost.
+    pub read_backs_stalled: bool,
     /// Bytes used on each node's drive. The default is 1 GiB of 1 TiB.
     pub used: BTreeMap<NodeId, u64>,
     /// The bytes by which the replicas of each drive would grow on another.

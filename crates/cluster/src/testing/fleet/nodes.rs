@@ -2,6 +2,7 @@
 
 use super::{FakeSession, Fleet, Purpose, drive};
 use crate::{ServiceEvent, Token};
+use proto::control::read_back::{ReadBackOrder, ReadBackResult};
 use proto::control::{
     Attached, ChangeCause, ChunkChange, DriveStatus, JobAssignment, JobStatus, JobWork, LARGEST_REPLICAS_MAX,
     MetaRequest, MetaResponse, ReplicaSize, SessionKind, SessionState, SessionStatus, WatchUpdate,
@@ -146,6 +147,11 @@ impl Fleet {
                     self.node_mut(id.0).erased += replicas.len();
                     self.send(id, Purpose::Other, MetaRequest::Deleted { drive, replicas });
                 }
+                WatchUpdate::ReadBack { .. } if self.read_backs_stalled => {}
+                WatchUpdate::ReadBack { drive, orders } => {
+                    let results = orders.iter().map(|order| self.read_back(order)).collect();
+                    self.send(id, Purpose::Other, MetaRequest::ReadBack { drive, results });
+                }
                 WatchUpdate::Views { branch, views } => {
                     let node = self.node_mut(id.0);
                     node.views += 1;
@@ -250,6 +256,14 @@ impl Fleet {
                 self.process_responses(true);
             }
         }
+    }
+
+    /// Finds the replica intact, unless its chunk is in `needs_donors`.
+    fn read_back(&self, order: &ReadBackOrder) -> ReadBackResult {
+        let is_intact = !self.needs_donors.contains(&(order.replica.branch, order.replica.chunk));
+        let donors = order.donors.iter().map(|donor| donor.incarnation);
+        let unneeded = if is_intact { donors.collect() } else { Vec::new() };
+        ReadBackResult { replica: order.replica, index: order.index, is_intact, unneeded, bytes: 1 << 20 }
     }
 
     /// Stores and acknowledges retention lists.

@@ -133,6 +133,11 @@ impl Node {
                     drive.send(outbox, store::Event::Damage(query));
                 }
             }
+            WatchUpdate::ReadBack { drive, orders } => {
+                if drives.serving_store(drive).is_some() {
+                    self.read_backs.add(drive, orders);
+                }
+            }
             WatchUpdate::Scrub { period } => drives.set_scrub_period(period, outbox),
             WatchUpdate::ScrubJob { drive, job } => {
                 if let Some(drive) = drives.mounted(drive) {

@@ -23,7 +23,7 @@ use crate::metad::MetadClient;
 use crate::outbox::{Outbox, Task};
 use crate::peer::{Endpoints, FairShare, Leases, Links};
 use crate::read_cache::{self, ReadCache};
-use crate::replica::{CorruptionReporter, Drives, Resyncs, UsageScans};
+use crate::replica::{CorruptionReporter, Drives, ReadBacks, Resyncs, UsageScans};
 use crate::status::{CacheStats, DriveView, LeaseStatus, LinkStatus, PendingAttachment};
 use proto::control::{DriveStatus, SessionStatus};
 use proto::handshake::Identity;
@@ -53,6 +53,7 @@ pub struct Node {
     read_cache: ReadCache,
     drives: Drives,
     resyncs: Resyncs,
+    read_backs: ReadBacks,
     usage_scans: UsageScans,
     corruption: CorruptionReporter,
     attachments: Attachments,
@@ -80,6 +81,7 @@ impl Node {
             read_cache: ReadCache::new(params.cluster),
             drives: Drives::new(params.host_memory),
             resyncs: Resyncs::default(),
+            read_backs: ReadBacks::default(),
             usage_scans: UsageScans::default(),
             corruption: CorruptionReporter::default(),
             attachments: Attachments::default(),
@@ -208,6 +210,7 @@ impl Node {
             self.links.earliest_wake(),
             self.read_cache.next_wake(),
             self.resyncs.next_wake(),
+            self.read_backs.next_wake(),
             self.metad.next_wake(),
             self.usage_scans.next_wake(),
             self.corruption.next_wake(),
@@ -304,13 +307,14 @@ impl Node {
         self.metad.send_releases(now, &mut self.outbox);
         self.send_heartbeat(now);
         self.resyncs.advance(now);
+        self.read_backs.advance(now);
         self.run_tasks(now);
         self.advance_shutdown(now);
         self.run_tasks(now);
         self.attachments.reset_timers();
     }
 
-    /// Runs queued tasks and routes the resyncs' output until neither is left.
+    /// Runs queued tasks and routes the output of resyncs and read-backs until nothing is left.
     fn run_tasks(&mut self, now: Time) {
         for _ in 0..TASKS_MAX {
             match self.outbox.tasks.pop_front() {
@@ -328,10 +332,9 @@ impl Node {
                     self.outbox.needs_maintenance = true;
                 }
                 Some(Task::Reply(source, frame)) => self.deliver(now, source, *frame),
-                None => match self.resyncs.poll() {
-                    Some(output) => self.route_resync_output(now, output),
-                    None => return,
-                },
+                None if let Some(output) = self.resyncs.poll() => self.route_resync_output(now, output),
+                None if let Some(output) = self.read_backs.poll() => self.route_read_back_output(now, output),
+                None => return,
             }
         }
         panic!("the sessions and stores of this host are exchanging messages in an infinite loop");

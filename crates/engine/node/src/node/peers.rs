@@ -134,6 +134,7 @@ impl Node {
         if dialled {
             self.leases.on_outgoing_link_down(peer);
             self.resyncs.on_source_lost(peer);
+            self.read_backs.on_node_lost(now, peer);
             if peer == self.params.node {
                 self.with_attachments(now, Attachments::on_siblings_lost);
             } else {
@@ -182,6 +183,11 @@ impl Node {
                     self.with_attachments(now, |attachments, cx| {
                         attachments.on_remote_reply(cx, node, &frame)
                     });
+                }
+            }
+            reply if frame.token >= token::READ_BACK_BASE => {
+                if self.read_backs.is_donor(node, frame.token) {
+                    self.on_read_back_reply(now, frame.token, reply);
                 }
             }
             reply if frame.token >= token::RESYNC_BASE => {

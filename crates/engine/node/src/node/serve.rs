@@ -8,7 +8,9 @@ use super::{Node, Shutdown};
 use crate::event::{Effect, Notice};
 use crate::outbox::Task;
 use crate::peer::{Endpoint, Endpoints, Fence};
-use crate::replica::{DriveIndex, ResyncOutput};
+use crate::replica::{DriveIndex, ReadBackOutput, ResyncOutput};
+use crate::token;
+use proto::control::MetaRequest;
 use proto::message::{Reply, ReplyFrame, Request, RequestFrame, Scope};
 use proto::{BranchId, DriveId, NodeId, Refusal, Time, Version};
 use store::Source;
@@ -192,6 +194,9 @@ impl Node {
             {
                 self.on_reply(now, self.params.node, frame);
             }
+            Some(Endpoint::Resync) if frame.token >= token::READ_BACK_BASE => {
+                self.on_read_back_reply(now, frame.token, frame.reply)
+            }
             Some(Endpoint::Resync) => self.resyncs.on_reply(now, frame.token, frame.reply),
             Some(Endpoint::Attachment(..)) | None => {}
         }
@@ -218,6 +223,42 @@ impl Node {
         }
     }
 
+    pub(super) fn route_read_back_output(&mut self, now: Time, output: ReadBackOutput) {
+        let me = self.params.node;
+        match output {
+            ReadBackOutput::Store { drive, event } => match self.drives.mounted(drive) {
+                Some(drive) => drive.send(&mut self.outbox, event),
+                None => self.read_backs.forget_drive(drive),
+            },
+            ReadBackOutput::Local(mut frame) => {
+                // A repair and a flush change no content, so they are valid under any session.
+                let store = self.drives.serving_store(frame.scope.drive);
+                if let Some(branch) = store.and_then(|store| store.branch(frame.scope.branch)) {
+                    frame.scope.epoch = branch.epoch;
+                }
+                self.serve(now, Endpoints::RESYNC, me, frame.into());
+            }
+            ReadBackOutput::Donor { node, frame }
+                if node != me || self.links.is_on_sibling(frame.scope.drive) =>
+            {
+                if !self.links.request(now, node, frame.into()) {
+                    self.read_backs.on_node_lost(now, node);
+                    self.outbox.needs_maintenance = true;
+                }
+            }
+            ReadBackOutput::Donor { frame, .. } => self.serve(now, Endpoints::RESYNC, me, frame.into()),
+            ReadBackOutput::Report { drive, results } => {
+                self.metad.notify(&mut self.outbox, MetaRequest::ReadBack { drive, results })
+            }
+        }
+    }
+
+    pub(super) fn on_read_back_reply(&mut self, now: Time, token: u64, reply: Reply) {
+        // The reply may have set the timer of the next step.
+        self.outbox.needs_maintenance = true;
+        self.read_backs.on_reply(now, token, reply);
+    }
+
     /// Handles all pending effects of a drive's store.
     pub(super) fn drain_store(&mut self, now: Time, index: DriveIndex) {
         use store::Effect::*;
@@ -232,10 +273,12 @@ impl Node {
                     drive.sources().into_iter().for_each(|source| self.deliver(now, source, frame.clone()));
                 }
                 FetchApplied { token, result } => self.resyncs.on_applied(now, token, result),
+                ReadBack { token, result } => self.read_backs.on_step(now, token, result),
                 Mounted(mount) => self.on_drive_mounted(now, index, *mount),
                 Failed(failure) => {
                     drive.on_failed(now, &mut self.outbox, failure);
                     self.resyncs.forget_drive(drive.id().unwrap_or(DriveId(0)));
+                    self.read_backs.forget_drive(drive.id().unwrap_or(DriveId(0)));
                     self.metad.expedite_heartbeat(now);
                 }
                 Grown(result) => {
@@ -263,6 +306,7 @@ impl Node {
             return;
         }
         self.resyncs.forget_drive(self.drives[index].id().unwrap_or(DriveId(0)));
+        self.read_backs.forget_drive(self.drives[index].id().unwrap_or(DriveId(0)));
         if self.shutdown.is_some_and(Shutdown::has_reached_drives) {
             return self.drives[index].send(&mut self.outbox, store::Event::Close);
         }

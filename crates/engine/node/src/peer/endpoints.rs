@@ -16,7 +16,7 @@ pub(crate) enum Endpoint {
     Link(LinkId),
     /// A session or snapshot reader on this node.
     Attachment(AttachmentId, Instance),
-    /// The resyncs on this node.
+    /// The resyncs and read-backs on this node.
     Resync,
 }
 
@@ -27,7 +27,7 @@ pub(crate) struct Endpoints {
 }
 
 impl Endpoints {
-    /// The source that resyncs use for requests to local stores. It is never closed.
+    /// The source that resyncs and read-backs use for requests to local stores. It is never closed.
     pub const RESYNC: Source = Source(0);
 
     pub fn new() -> Endpoints {

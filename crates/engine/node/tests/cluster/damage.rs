@@ -138,9 +138,10 @@ fn a_loss_that_is_too_large_to_track_is_named_in_full_until_a_scrub_finds_it_hea
         outside.chain(regions).map(|run| run.blocks.count).sum::<u32>() == LOST_MIB * 256
     });
 
-    (0..LOST_MIB).for_each(|mib| cluster.write(1, 1, u64::from(mib) * MIB, &data));
-    cluster.wait_for(Span::secs(30), |cluster| cluster.metad.state.lost_runs(branch).is_empty());
+    (0..LOST_MIB - 1).for_each(|mib| cluster.write(1, 1, u64::from(mib) * MIB, &data));
+    assert!(!cluster.run_until(Span::secs(30), |cluster| !cluster.metad.state.is_damaged(branch)));
     assert_eq!(errors(&mut cluster), ["VOLUME_DAMAGED"]);
+    cluster.write(1, 1, u64::from(LOST_MIB - 1) * MIB, &data);
     start_scrub(&mut cluster, 1);
     wait_damaged(&mut cluster, branch, false);
 }

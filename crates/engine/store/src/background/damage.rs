@@ -45,6 +45,14 @@ impl Untracked {
         }
     }
 
+    /// Drops the region of a replica whose blocks have all been read intact.
+    pub fn forget(&mut self, branch: BranchId, chunk: ChunkIndex) {
+        self.regions.remove(&(branch, chunk));
+        if let Some(in_pass) = &mut self.in_pass {
+            in_pass.remove(&(branch, chunk));
+        }
+    }
+
     pub fn on_pass_begun(&mut self) {
         self.in_pass = Some(BTreeMap::new());
     }

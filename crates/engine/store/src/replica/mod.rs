@@ -6,6 +6,7 @@ pub mod deletion;
 pub mod describe;
 pub mod inventory;
 pub mod manifest;
+pub mod read_back;
 pub mod records;
 pub mod report;
 pub mod retention;

@@ -125,6 +125,12 @@ impl Store {
                     self.finish_read(&job);
                 }
             }
+            Request::Salvage { view, range } => {
+                let job = ReadJob::for_salvage(cx.disk(), to, &scope, (view, range))?;
+                if let Some(job) = self.reader.start(cx, &mut self.reporter, job) {
+                    self.finish_read(&job);
+                }
+            }
             Request::Manifest(_)
             | Request::Fingerprint { .. }
             | Request::Map { .. }

@@ -100,7 +100,7 @@ async fn gather(metad: &ClusterRpc, procedure: &Procedure, attempt: &mut Attempt
         let read = metad.driver.read(move |state| {
             let is_draining = state.drives().get(&drive)?.retired;
             let replicas = state.slices_of(drive).map(|slice| state.replicas_on(slice)).sum();
-            Some(OldDrive { is_draining, replicas })
+            Some(OldDrive { is_draining, replicas, has_drain_job: state.is_being_drained(drive) })
         });
         return Ok(Facts { old_drive: read.await?, ..Facts::default() });
     }

@@ -212,6 +212,8 @@ fn request_of() -> impl Strategy<Value = Request> {
         }),
         (any::<u32>(), prop::option::of(probe)).prop_map(|(wanted, probe)| Request::Credit { wanted, probe }),
         (view(), range()).prop_map(|(view, range)| Request::Map { view, range }),
+        (view(), 0..9999u32)
+            .prop_map(|(view, e)| Request::Salvage { view, range: BlockRange::new(e * 16 + 3, 7) }),
         (view(), 0..9999u32).prop_map(|(view, e)| Request::Verify { view, first_extent: e, extents: 7 }),
         epochs().prop_map(|epochs| Request::Lease { epochs }),
         branches().prop_map(|branches| Request::LeaseReturn { branches }),
@@ -641,7 +643,7 @@ fn header_offsets_match_the_specification() {
         offsets,
         [
             (8, 17),
-            (10, PROTOCOL_VERSION.to_le_bytes()[0]),
+            (10, Kind::Flush.level().0.to_le_bytes()[0]),
             (24, 2),
             (25, 1),
             (32, 0x11),

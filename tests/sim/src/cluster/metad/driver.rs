@@ -368,10 +368,10 @@ impl World {
                     self.check_created(branch, &c);
                 }
                 self.permit_loss_if_all_damaged(v, branch, chunk, &c);
+                self.note_if_unreadable((branch, chunk));
                 self.metad.seen.insert((branch, chunk), c);
             }
         }
-        self.keep_corruption_survivable();
     }
 
     // Watch streams.

@@ -56,7 +56,7 @@ fn a_repeated_corruption_report_is_logged_once() {
         "{texts:?}"
     );
     assert!(
-        texts[1].starts_with("Volume v: no drive has an intact copy of 1 block, starting at byte 4096"),
+        texts[1].starts_with("Volume v: no in-sync copy could read 1 block, starting at byte 4096"),
         "{texts:?}"
     );
 }

@@ -17,9 +17,11 @@ use crate::core::leader::Core;
 use crate::core::placement::planner::DriveConditions;
 use crate::core::placement::planner::loads::Loads;
 use crate::core::placement::pools::rules::Placements;
+use crate::core::recovery::verify::stores;
 use crate::state::MetaState;
 use crate::stored::move_job::MoveKind;
 use crate::stored::{self, Branch, MoveFinished, Place, PlaceItem};
+use proto::control::BadBlockCount;
 use proto::limits::HEARTBEAT_INTERVAL;
 use proto::{BranchId, ChunkIndex, DriveId, JobId, MemberState, Span, Time};
 use schema::v1::JobState;
@@ -190,7 +192,12 @@ impl Core {
         for (&job, &kind) in &state.index().moves {
             let done = match kind {
                 MoveKind::Balance(()) => self.find_moves(state, conditions),
-                drain => state.replicas_to_move(drain) == 0,
+                // The drive may be pulled as soon as the job is done, so nothing may need its old replicas any more.
+                drain => {
+                    let is_needed = |drive| self.has_needed_replicas(state, drive);
+                    state.replicas_to_move(drain) == 0
+                        && !state.drained_drives(drain).into_iter().any(is_needed)
+                }
             };
             if done {
                 self.propose_internal(ProposalKey::Job(job), MoveFinished { job }.into());
@@ -206,6 +213,7 @@ impl Core {
         let paused = is_balancing_paused(state, conditions);
         let budget = if paused { 0 } else { (PER_NODE * up).saturating_sub(count) };
         let mut shrinking = state.garbage_drives();
+        shrinking.retain(|drive| self.is_erasing(state, *drive));
         let mut growing = BTreeSet::new();
         if budget == 0 {
             // There may be too many unhealthy chunks to examine each time.
@@ -315,6 +323,7 @@ impl Core {
             if is_healthy(&config, row.class.copies())
                 && config.member(from).is_some()
                 && config.member(to).is_none()
+                && !state.has_removed_replica(to, branch, chunk)
             {
                 items.push(PlaceItem { chunk, from: config.number, drive: to, replaces: Some(from) });
                 if balance.run.job.is_some() {
@@ -333,6 +342,21 @@ impl Core {
         }
     }
 
+    /// Describes the blocks that keep a drain from giving up a drive, if there are any.
+    fn unreadable_problem(&self, state: &MetaState, drive: DriveId) -> Option<String> {
+        let whole = state.whole_drive(drive);
+        if let Some((text, action)) = self.describe_kept(state, whole) {
+            return Some(format!("drive {whole} {text}; {action}"));
+        }
+        let is_lost = |bad: &&BadBlockCount| {
+            bad.blocks > 0 && state.damage().contains_key(&bad.branch) && stores(state, drive, bad.branch)
+        };
+        let volume = state.branch_name(self.bad_blocks_on(state, drive).iter().find(is_lost)?.branch);
+        Some(format!(
+            "drive {whole} cannot read some blocks of volume {volume}, so it keeps its copy for now"
+        ))
+    }
+
     /// Describes why the job is not progressing and what would help. The text is empty if it is progressing.
     pub(crate) fn move_problem(&self, state: &MetaState, id: JobId, kind: MoveKind) -> String {
         let conditions = self.conditions(state);
@@ -349,6 +373,9 @@ impl Core {
             return problem;
         }
         let drives: BTreeSet<DriveId> = state.drained_drives(kind).into_iter().collect();
+        if let Some(problem) = drives.iter().find_map(|drive| self.unreadable_problem(state, *drive)) {
+            return problem;
+        }
         let capacity = self.capacity_to_evacuate(state, &conditions, &drives, &Placements::of(state));
         if capacity.unplaceable > 0 {
             return format!(

@@ -343,6 +343,7 @@ impl<'a> Loads<'a> {
             && !avoided.contains(&from);
         let fits = |target: &Load| {
             config.member(target.drive).is_none()
+                && !state.has_removed_replica(target.drive, branch, chunk)
                 && state.pool_of(target.drive) == state.pool_of(from)
                 && state.allows(&placement, target.drive)
                 && (target.node == source.node || !stays_with_guest)

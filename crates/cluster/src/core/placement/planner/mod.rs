@@ -676,7 +676,7 @@ impl Core {
                         place.push(PlaceItem { chunk, from, drive, replaces });
                     }
                     Remedy::Grow if may_grow => {
-                        let item = place_one(state, chunk, &config, &assessed, copies, placer);
+                        let item = place_one(state, (branch, chunk), &config, &assessed, copies, placer);
                         resyncing += usize::from(item.is_some());
                         place.extend(item);
                     }
@@ -765,7 +765,7 @@ fn has_higher_limit(row: &Branch) -> bool {
 /// Chooses a drive for one more replica of a chunk.
 fn place_one(
     state: &MetaState,
-    chunk: ChunkIndex,
+    (branch, chunk): (BranchId, ChunkIndex),
     config: &Configuration,
     assessed: &ChunkAssessment,
     copies: u8,
@@ -776,8 +776,9 @@ fn place_one(
     zones.retain(|z| !z.is_empty());
     // Prefer a node without any member. Otherwise use a node whose member is about to be removed.
     let (every, _) = nodes_and_zones(state, &all);
-    let apart = placer.place_replica(copies, &every, &zones, &all);
-    let drive = apart.or_else(|| placer.place_replica(copies, &kept, &zones, &all))?;
+    let occupied = state.drives_with_replica(branch, chunk, config);
+    let apart = placer.place_replica(copies, &every, &zones, &occupied);
+    let drive = apart.or_else(|| placer.place_replica(copies, &kept, &zones, &occupied))?;
     // If the node already has an in-sync member, the new replica replaces that one.
     let node = state.drives().get(&drive)?.node;
     let colocated = config.members.iter().find(|m| m.state == MemberState::InSync && m.location.node == node);

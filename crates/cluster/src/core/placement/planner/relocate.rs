@@ -144,16 +144,17 @@ impl<'a> Relocation<'a> {
             if items.len() >= max {
                 break;
             }
-            let all: Vec<DriveId> = config.members.iter().map(|member| member.location.drive).collect();
+            let occupied = state.drives_with_replica(self.branch, chunk, &config);
             let moving = moving_members(&config);
             // Adjacent chunks that share their drives keep doing so, as in a new volume.
-            let group = (chunk.0 as usize / run, all);
+            let group = (chunk.0 as usize / run, occupied);
             if let Some(&last) = items.last().filter(|_| group == previous) {
                 placer.add_load(last.drive);
                 items.push(PlaceItem { chunk, from: config.number, ..last });
                 continue;
             }
-            let kept = Vec::from_iter(group.1.iter().copied().filter(|drive| !moving.contains(drive)));
+            let members = config.members.iter().map(|member| member.location.drive);
+            let kept = Vec::from_iter(members.filter(|drive| !moving.contains(drive)));
             let (nodes, zones) = nodes_and_zones(state, &kept);
             let Some(drive) = placer.place_towards_copyset(copies, &nodes, &zones, &group.1) else {
                 continue;

@@ -1,12 +1,14 @@
 //! The blocks of which no in-sync replica has an intact copy. The leader finds them (`core/recovery/damage/mod.rs`).
 //!
-//! The record only informs the administrator. No read, write or repair depends on it.
+//! The record informs the administrator, and makes the leader look for a good copy (`core/recovery/erasure`). No read or
+//! write depends on it.
 
+use super::in_chunk;
 use crate::core::commands::op::{Apply, HoldRule};
 use crate::state::MetaState;
 use crate::stored::{Damage, DamageSet};
 use proto::control::damage::BadRun;
-use proto::{BranchId, Generation};
+use proto::{BranchId, ChunkIndex, Generation};
 use std::collections::BTreeMap;
 
 impl MetaState {
@@ -23,6 +25,12 @@ impl MetaState {
     /// Returns the regions of the losses that are too large for [`MetaState::lost_runs`], in ascending order.
     pub fn lost_regions(&self, branch: BranchId) -> &[BadRun] {
         self.damage.get(&branch).map_or(&[], |damage| &damage.regions)
+    }
+
+    /// Returns whether a chunk has lost blocks in any view, other than those that it reads from its parent.
+    pub(crate) fn has_own_loss(&self, branch: BranchId, chunk: ChunkIndex) -> bool {
+        let runs = in_chunk(self.lost_runs(branch), chunk);
+        runs.iter().chain(in_chunk(self.lost_regions(branch), chunk)).any(|run| run.from != BadRun::INHERITED)
     }
 
     /// Returns whether the head of the branch has lost blocks.

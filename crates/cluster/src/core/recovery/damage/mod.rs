@@ -65,7 +65,11 @@ impl Core {
                         .push((row.node, WatchUpdate::Damage { drive: status.drive, query: query.clone() }));
                 }
             }
-            let record = next_record(state, branch, &evidence);
+            let mut record = next_record(state, branch, &evidence);
+            // A read-back has read the whole replica, so it disproves a region just as a scrub does.
+            record.regions.retain(|region| {
+                region.from == BadRun::INHERITED || !self.erasure.is_healed(branch, region.chunk)
+            });
             let differs =
                 record.runs != state.lost_runs(branch) || record.regions != state.lost_regions(branch);
             // The configurations of a frozen branch may be outdated.
@@ -184,7 +188,8 @@ fn lost_runs(state: &MetaState, branch: BranchId, evidence: &Evidence) -> Vec<Ba
     lost
 }
 
-fn in_chunk(sorted: &[BadRun], chunk: ChunkIndex) -> &[BadRun] {
+/// Returns the part of a sorted list that lies in one chunk.
+pub(super) fn in_chunk(sorted: &[BadRun], chunk: ChunkIndex) -> &[BadRun] {
     let rest = &sorted[sorted.partition_point(|run| run.chunk < chunk)..];
     &rest[..rest.partition_point(|run| run.chunk == chunk)]
 }

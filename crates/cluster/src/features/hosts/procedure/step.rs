@@ -73,6 +73,8 @@ pub struct OldDrive {
     pub is_draining: bool,
     /// The number of replicas on it.
     pub replicas: u64,
+    /// Whether its drain is still running. That job also waits until no chunk needs the drive's old replicas.
+    pub has_drain_job: bool,
 }
 
 /// A change that the leader makes for a procedure.
@@ -353,7 +355,7 @@ impl Procedure {
         match (self.stage(), old.is_draining) {
             (Stage::Prepare, false) => Some(Action::Drain(drive, true)),
             (Stage::Prepare, true) => self.enter(Stage::Drain),
-            (_, true) => (old.replicas == 0).then_some(Action::Remove(drive)),
+            (_, true) => (old.replicas == 0 && !old.has_drain_job).then_some(Action::Remove(drive)),
             // An administrator has undone the drain.
             (_, false) => {
                 self.job.cancel_requested = true;

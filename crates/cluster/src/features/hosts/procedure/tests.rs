@@ -223,7 +223,10 @@ fn a_drive_is_removed_only_when_it_is_empty_and_still_draining() {
         (false, 0, None),
         (false, 0, None),
     ] {
-        let facts = Facts { old_drive: Some(OldDrive { is_draining, replicas }), ..Facts::default() };
+        let facts = Facts {
+            old_drive: Some(OldDrive { is_draining, replicas, has_drain_job: false }),
+            ..Facts::default()
+        };
         let mut procedure = running(&state).next().unwrap();
         assert_eq!(procedure.step(&facts), action);
         apply(&mut state, &procedure.to_command()).unwrap();

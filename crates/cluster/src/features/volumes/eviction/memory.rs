@@ -14,6 +14,7 @@
 use super::choice::oldest_points;
 use super::{CHECK_INTERVAL, REST_IF_USELESS};
 use crate::core::calls::ids::ProposalKey;
+use crate::core::leader::Core;
 use crate::core::membership::reports::history_users;
 use crate::features::rewind;
 use crate::features::volumes::space::SpaceMeasurements;
@@ -121,7 +122,7 @@ impl Pressure {
         }
         let users = history_users(state, [report]);
         let &(volume, share) = users.first()?;
-        if is_freeing(state, drive, volume, report) {
+        if is_freeing(cx.core, state, drive, volume, report) {
             if now < self.rests_until + FREEING_MAX {
                 return None;
             }
@@ -160,9 +161,15 @@ impl Pressure {
 }
 
 /// Returns whether the drive is about to free memory without a further cut.
-fn is_freeing(state: &MetaState, drive: DriveId, volume: VolumeId, report: &HistoryMemory) -> bool {
+fn is_freeing(
+    core: &Core,
+    state: &MetaState,
+    drive: DriveId,
+    volume: VolumeId,
+    report: &HistoryMemory,
+) -> bool {
     let awaits_list = |branch| state.pending_lists().contains_key(&(drive, branch));
-    report.is_freeing || state.garbage_count(drive) > 0 || state.branches_of(volume).any(awaits_list)
+    report.is_freeing || core.is_erasing(state, drive) || state.branches_of(volume).any(awaits_list)
 }
 
 impl MemoryShortages {

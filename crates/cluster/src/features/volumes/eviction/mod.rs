@@ -162,7 +162,7 @@ impl Shortages {
             return Relief::Impossible;
         };
         let now = cx.core.now;
-        let is_freeing = state.garbage_count(drive) > 0 || cx.core.is_in_flight(ProposalKey::Evict);
+        let is_freeing = cx.core.is_erasing(state, drive) || cx.core.is_in_flight(ProposalKey::Evict);
         let has_history = !histories_on(state, drive).is_empty();
         let has_job = !cx.core.volumes_being_filled(state, drive).is_empty();
         let candidates = evictable_trash(state, cx.core.stamp_ms(), drive);
@@ -298,7 +298,7 @@ impl Shortages {
             self.drives.get(&drive).is_some_and(|shortage| now.since(shortage.last_request) < SHORTAGE_GAP);
         if need.excess == 0
             || has_waiting_write
-            || state.garbage_count(drive) > 0
+            || cx.core.is_erasing(state, drive)
             || cx.core.is_in_flight(ProposalKey::Evict)
         {
             return;

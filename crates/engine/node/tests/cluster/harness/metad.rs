@@ -56,6 +56,7 @@ impl Metad {
     pub fn new(now: Time, nodes: u32) -> Metad {
         let mut metad = Metad { now, ..Metad::default() };
         metad.apply(stored::ClusterInit { cluster: CLUSTER, name: "test".into() });
+        metad.apply(stored::LevelRaise { to: proto::compat::FeatureLevel::NEWEST });
         for node in 1..=nodes {
             let name = format!("n{node}");
             let address = format!("n{node}:1");

@@ -287,7 +287,7 @@ impl World {
                 Effect::RetentionApplied { index, .. } => {
                     self.snapshots.confirmed = self.snapshots.confirmed.max(index.0)
                 }
-                Effect::Closed | Effect::Grown(_) | Effect::Notice(_) => {}
+                Effect::Closed | Effect::Grown(_) | Effect::Notice(_) | Effect::ReadBack { .. } => {}
             }
         }
         if has_written && self.probes {

@@ -1,0 +1,498 @@
+//! Decides when a replica that has left its chunk may be erased (`docs/internals/consistency.md#erasing-replicas`).
+//!
+//! Whatever removes a replica from a configuration only queues it as garbage. Such a *removed* replica may still have the
+//! only intact version of a block: the replicas that stay can have a bad sector that nothing has read yet, or a block
+//! that a resync has copied as bad. [`Core::erasable`] is the only source of delete orders, and it lists a replica of an
+//! existing branch only after a *round* of read-backs has cleared it.
+//!
+//! In a round, in-sync replicas read all their blocks, and repair the bad ones from the chunk's other replicas, including
+//! the removed ones. A removed replica that may have a block which is still bad is *kept* (`kept.rs`), and the round is
+//! repeated later. Chunks with lost blocks get rounds too, because a stale replica may have the block, or a read error
+//! may have passed.
+//!
+//! All of this state is volatile. A new leader has cleared nothing, and so reads the replicas again.
+
+mod kept;
+#[cfg(test)]
+mod tests;
+
+pub(super) use kept::give_up;
+
+use crate::core::branches::chunks::Cursor;
+use crate::core::leader::Core;
+use crate::core::recovery::damage::in_chunk;
+use crate::state::MetaState;
+use proto::compat::FeatureLevel;
+use proto::control::damage::BadRun;
+use proto::control::read_back::{ReadBackOrder, ReadBackResult};
+use proto::control::{DriveStatus, StoredReplica, WatchUpdate};
+use proto::{BranchId, ChunkIndex, Configuration, DriveId, LogIndex, ReplicaLocation, Span, Time};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+
+/// The shortest interval between two passes over the removed replicas.
+const PASS_INTERVAL: Span = Span::millis(200);
+/// The most removed replicas, and the most chunks with lost blocks, that one pass examines.
+const CHUNKS_PER_PASS: usize = 1024;
+/// The most read-backs that one drive has been ordered and has not finished.
+const ORDERS_PER_DRIVE: usize = 256;
+/// The interval at which an order without a result is repeated.
+const RESEND_INTERVAL: Span = Span::secs(5);
+/// The delay after a chunk's first round that has left bad blocks. It doubles with each further one.
+const RETRY_MIN: Span = Span::secs(1);
+const RETRY_MAX: Span = Span::secs(3600);
+/// A chunk without a stale or removed replica gets this many rounds, which take about a quarter of an hour. Further reads
+/// of a bad sector would only raise the drive's error count, so they are left to the scrub.
+const ROUNDS_WITHOUT_DONOR: u32 = 10;
+/// Below the level of read-backs, a round waits this long for heartbeats that show the blocks which were copied as bad.
+const HEARTBEAT_WAIT: Span = Span::secs(2);
+/// For this long after a read-back has found a chunk intact, its lost region is withdrawn.
+const HEALED_LIFETIME: Span = Span::secs(5);
+
+type ChunkKey = (BranchId, ChunkIndex);
+/// The drives that serve, with their latest reports.
+type Serving<'a> = BTreeMap<DriveId, &'a DriveStatus>;
+
+/// The read-backs that decide about one chunk.
+#[derive(Debug)]
+struct Round {
+    index: LogIndex,
+    /// The in-sync replicas whose results are missing.
+    readers: Vec<ReplicaLocation>,
+    /// All replicas of the chunk, in the order in which they are asked for a bad block.
+    donors: Vec<ReplicaLocation>,
+    /// The removed replicas among them, each with whether a result has needed it.
+    removed: Vec<(ReplicaLocation, bool)>,
+    is_intact: bool,
+    /// The size of the largest replica that was read, in bytes.
+    bytes: u64,
+    began_at: Time,
+    send_at: Time,
+    circumstances: Circumstances,
+}
+
+/// The facts on which the outcome of a round depends. If they change, the next round need not wait for its backoff.
+#[derive(Clone, PartialEq, Eq, Debug)]
+struct Circumstances {
+    /// The chunk's replicas whose drives serve.
+    reachable: Vec<ReplicaLocation>,
+    /// The recorded losses of the chunk.
+    lost: Vec<BadRun>,
+}
+
+/// A chunk whose last round has left bad blocks.
+#[derive(Debug)]
+struct Retry {
+    ended_at: Time,
+    /// The number of rounds under these circumstances.
+    rounds: u32,
+    circumstances: Circumstances,
+}
+
+impl Retry {
+    fn is_due(&self, now: Time, circumstances: &Circumstances, has_donor: bool) -> bool {
+        let waited = now.since(self.ended_at);
+        if *circumstances != self.circumstances {
+            return waited >= RETRY_MIN;
+        }
+        let backoff = Span(RETRY_MIN.0 << (self.rounds - 1).min(16)).min(RETRY_MAX);
+        waited >= backoff && (has_donor || self.rounds < ROUNDS_WITHOUT_DONOR)
+    }
+}
+
+/// The leader's knowledge about removed replicas.
+#[derive(Debug, Default)]
+pub(crate) struct Erasure {
+    rounds: BTreeMap<ChunkKey, Round>,
+    retries: BTreeMap<ChunkKey, Retry>,
+    /// The removed replicas that may be erased. A drive loses its entry when it stops serving, so that its replicas are
+    /// not erased weeks after the read-back.
+    cleared: BTreeMap<DriveId, BTreeSet<StoredReplica>>,
+    /// The removed replicas that a round has needed, each with its estimated size in bytes.
+    kept: BTreeMap<DriveId, BTreeMap<StoredReplica, u64>>,
+    /// When a read-back last found each chunk with a lost region intact.
+    healed: BTreeMap<ChunkKey, Time>,
+    /// The last removed replica of each drive, and the last chunk with lost blocks, that an unfinished scan has examined.
+    scanned: BTreeMap<DriveId, StoredReplica>,
+    scanned_damage: Option<ChunkKey>,
+    next_pass: Time,
+}
+
+impl Erasure {
+    /// Returns the time of the next pass if one is needed soon. Otherwise the heartbeats cause the passes.
+    pub(crate) fn next_wake(&self) -> Time {
+        if self.rounds.is_empty() { Time::NEVER } else { self.next_pass }
+    }
+
+    /// Returns whether a read-back has just found every block of the chunk intact.
+    pub(super) fn is_healed(&self, branch: BranchId, chunk: ChunkIndex) -> bool {
+        self.healed.contains_key(&(branch, chunk))
+    }
+}
+
+/// The facts that all chunks of one pass share.
+struct Pass<'a> {
+    serving: Serving<'a>,
+    garbage_drives: BTreeSet<DriveId>,
+    /// The number of unfinished read-backs of each drive.
+    orders: BTreeMap<DriveId, usize>,
+    cursor: Cursor,
+}
+
+impl Core {
+    /// Returns up to `max` replicas that the drive may erase now.
+    pub(crate) fn erasable(&self, state: &MetaState, drive: DriveId, max: usize) -> Vec<StoredReplica> {
+        let mut cursor = Cursor::default();
+        let cleared = self.erasure.cleared.get(&drive).into_iter().flatten().copied().filter(|replica| {
+            state.is_in_garbage(drive, replica) && !state.awaits_successor(&mut cursor, replica)
+        });
+        cleared.chain(state.garbage_of_erased_branches(drive)).take(max).collect()
+    }
+
+    /// Begins the rounds that are due, and repeats the orders that have no result.
+    pub(crate) fn maintain_erasure(&mut self, state: &MetaState) {
+        if self.now < self.erasure.next_pass {
+            return;
+        }
+        let garbage_drives = state.garbage_drives();
+        let mut erasure = std::mem::take(&mut self.erasure);
+        if !garbage_drives.is_empty() || !state.damage().is_empty() || !erasure.rounds.is_empty() {
+            erasure.next_pass = self.now + PASS_INTERVAL;
+        }
+
+        let serving = self.serving_drives(state).filter(|status| !state.drive_down(status.drive));
+        let serving = Serving::from_iter(serving.map(|status| (status.drive, status)));
+        let mut pass = Pass { serving, garbage_drives, orders: BTreeMap::new(), cursor: Cursor::default() };
+        erasure.forget_obsolete(self.now, state, &mut pass);
+        let cleared_before = erasure.cleared_counts();
+
+        let mut chunks = erasure.scan_garbage(state, &mut pass);
+        chunks.extend(erasure.scan_damage(state));
+        for key in chunks {
+            erasure.begin_round_if_due(self.now, state, &mut pass, key);
+        }
+
+        let mut orders = BTreeMap::new();
+        if state.level() >= FeatureLevel::V0_4 {
+            orders = erasure.due_orders(self.now);
+        } else {
+            erasure.conclude_from_heartbeats(self.now, state, &pass.serving);
+        }
+
+        self.erasure = erasure;
+        self.hasten_deletes(&cleared_before);
+        for (drive, orders) in orders {
+            self.notify(state.drives()[&drive].node, WatchUpdate::ReadBack { drive, orders });
+        }
+    }
+
+    /// Handles a drive's results.
+    pub(crate) fn read_back_reported(
+        &mut self,
+        state: &MetaState,
+        drive: DriveId,
+        results: &[ReadBackResult],
+    ) {
+        let cleared_before = self.erasure.cleared_counts();
+        for result in results {
+            self.erasure.add_result(self.now, state, drive, result);
+        }
+        self.hasten_deletes(&cleared_before);
+    }
+
+    /// Makes a delete order due for each drive that has more cleared replicas than it had `before`.
+    fn hasten_deletes(&mut self, before: &BTreeMap<DriveId, usize>) {
+        for (drive, count) in self.erasure.cleared_counts() {
+            if count > before.get(&drive).copied().unwrap_or(0) {
+                self.watch.hasten_delete(drive);
+            }
+        }
+    }
+}
+
+impl Erasure {
+    fn cleared_counts(&self) -> BTreeMap<DriveId, usize> {
+        self.cleared.iter().map(|(drive, replicas)| (*drive, replicas.len())).collect()
+    }
+
+    fn is_cleared(&self, drive: DriveId, replica: &StoredReplica) -> bool {
+        self.cleared.get(&drive).is_some_and(|replicas| replicas.contains(replica))
+    }
+
+    fn clear(&mut self, drive: DriveId, replica: StoredReplica) {
+        self.cleared.entry(drive).or_default().insert(replica);
+        if let Some(kept) = self.kept.get_mut(&drive) {
+            kept.remove(&replica);
+        }
+    }
+
+    fn keep(&mut self, drive: DriveId, replica: StoredReplica, bytes: u64) {
+        if !self.is_cleared(drive, &replica) {
+            let known = self.kept.entry(drive).or_default().entry(replica).or_default();
+            *known = bytes.max(*known);
+        }
+    }
+
+    /// Forgets the replicas that are gone and the rounds that cannot end, and counts the orders of the other rounds.
+    fn forget_obsolete(&mut self, now: Time, state: &MetaState, pass: &mut Pass) {
+        let Pass { serving, garbage_drives, orders, cursor } = pass;
+        self.cleared.retain(|drive, replicas| {
+            replicas.retain(|replica| state.is_in_garbage(*drive, replica));
+            serving.contains_key(drive) && !replicas.is_empty()
+        });
+        self.kept.retain(|drive, replicas| {
+            // A drive that is down gets rounds only for lost blocks, so no round would end its entry after the loss.
+            replicas.retain(|replica, _| {
+                let has_rounds =
+                    serving.contains_key(drive) || state.has_own_loss(replica.branch, replica.chunk);
+                has_rounds && state.is_protected(*drive, replica)
+            });
+            !replicas.is_empty()
+        });
+        self.scanned.retain(|drive, _| garbage_drives.contains(drive));
+        self.healed.retain(|_, at| now.since(*at) < HEALED_LIFETIME);
+
+        self.rounds.retain(|&(branch, chunk), round| {
+            let Some(config) = cursor.get(state, branch, chunk) else { return false };
+            // A replica that has left the in-sync set says nothing about those that stay.
+            round.readers.iter().all(|reader| {
+                serving.contains_key(&reader.drive)
+                    && config.in_sync().any(|member| member.location == *reader)
+            })
+        });
+        for reader in self.rounds.values().flat_map(|round| &round.readers) {
+            *orders.entry(reader.drive).or_default() += 1;
+        }
+
+        let kept = &self.kept;
+        self.retries.retain(|&(branch, chunk), _| {
+            let has_kept =
+                kept.values().any(|replicas| replicas.range(of_chunk(branch, chunk)).next().is_some());
+            let is_reported = serving.values().any(|status| reports_damage(status, (branch, chunk)));
+            state.chunks(branch).is_some() && (has_kept || is_reported || state.has_own_loss(branch, chunk))
+        });
+    }
+
+    /// Examines the next removed replicas of each drive that serves. Clears those that need no round, and returns the
+    /// chunks of the others.
+    fn scan_garbage(&mut self, state: &MetaState, pass: &mut Pass) -> BTreeSet<ChunkKey> {
+        let drives = pass.garbage_drives.iter().copied().filter(|drive| pass.serving.contains_key(drive));
+        let drives = Vec::from_iter(drives);
+        let limit = (CHUNKS_PER_PASS / drives.len().max(1)).max(1);
+        let mut chunks = BTreeSet::new();
+        for drive in drives {
+            let after = self.scanned.remove(&drive);
+            let replicas = Vec::from_iter(state.garbage_of_existing_branches(drive, after).take(limit));
+            if replicas.len() == limit {
+                self.scanned.insert(drive, replicas[limit - 1]);
+            }
+
+            for replica in replicas {
+                // The configurations of a frozen branch may be outdated, and name replicas that no longer exist.
+                if state.is_frozen(replica.branch) || self.is_cleared(drive, &replica) {
+                    continue;
+                }
+                let config = pass.cursor.get(state, replica.branch, replica.chunk);
+                let was_never_written = config.is_none_or(|config| config.number.0 == 0);
+                if was_never_written || state.is_given_up(drive, &replica) {
+                    self.clear(drive, replica);
+                } else {
+                    chunks.insert((replica.branch, replica.chunk));
+                }
+            }
+        }
+        chunks
+    }
+
+    /// Returns the next chunks that have lost blocks, or in which an earlier round has left bad ones.
+    fn scan_damage(&mut self, state: &MetaState) -> Vec<ChunkKey> {
+        let after = self.scanned_damage.take().map_or(Bound::Unbounded, Bound::Excluded);
+        let mut chunks = BTreeSet::from_iter(self.retries.keys().copied());
+        for (&branch, damage) in state.damage() {
+            let own = damage.runs.iter().chain(&damage.regions).filter(|run| run.from != BadRun::INHERITED);
+            chunks.extend(own.map(|run| (branch, run.chunk)));
+        }
+
+        let next = Vec::from_iter(chunks.range((after, Bound::Unbounded)).copied().take(CHUNKS_PER_PASS));
+        if next.len() == CHUNKS_PER_PASS {
+            self.scanned_damage = next.last().copied();
+        }
+        next
+    }
+
+    fn begin_round_if_due(&mut self, now: Time, state: &MetaState, pass: &mut Pass, key: ChunkKey) {
+        let (branch, chunk) = key;
+        if self.rounds.contains_key(&key) || state.is_frozen(branch) {
+            return;
+        }
+        let Some(config) = pass.cursor.get(state, branch, chunk) else { return };
+        let readers = self.choose_readers(state, pass, key, &config);
+        if readers.iter().any(|reader| pass.orders.get(&reader.drive) >= Some(&ORDERS_PER_DRIVE)) {
+            return;
+        }
+
+        let removed = Vec::from_iter(
+            pass.garbage_drives.iter().flat_map(|drive| state.removed_replicas(*drive, branch, chunk)),
+        );
+        if readers.is_empty() {
+            // The removed replicas may be all that is left of the chunk. A short absence is not worth a warning.
+            if config.in_sync().all(|member| state.drive_down(member.location.drive)) {
+                for location in removed {
+                    self.keep(location.drive, stored(key, location), 0);
+                }
+            }
+            return;
+        }
+
+        // The in-sync replicas come first, because they most likely have the block.
+        let stale = config.members.iter().filter(|member| !member.in_sync());
+        let members = config.in_sync().chain(stale).map(|member| member.location);
+        let donors = Vec::from_iter(members.chain(removed.iter().copied()));
+        let circumstances = Circumstances {
+            reachable: donors
+                .iter()
+                .copied()
+                .filter(|donor| pass.serving.contains_key(&donor.drive))
+                .collect(),
+            lost: [in_chunk(state.lost_runs(branch), chunk), in_chunk(state.lost_regions(branch), chunk)]
+                .concat(),
+        };
+        let has_donor =
+            circumstances.reachable.iter().any(|donor| config.in_sync().all(|m| m.location != *donor));
+        if self.retries.get(&key).is_some_and(|retry| !retry.is_due(now, &circumstances, has_donor)) {
+            return;
+        }
+
+        for reader in &readers {
+            *pass.orders.entry(reader.drive).or_default() += 1;
+        }
+        let round = Round {
+            index: state.applied(),
+            readers,
+            donors,
+            removed: removed.into_iter().map(|location| (location, false)).collect(),
+            is_intact: true,
+            bytes: 0,
+            began_at: now,
+            send_at: now,
+            circumstances,
+        };
+        self.rounds.insert(key, round);
+    }
+
+    /// Chooses the in-sync replicas that a round reads. The result is empty if none of their drives serves.
+    fn choose_readers(
+        &self,
+        state: &MetaState,
+        pass: &Pass,
+        key: ChunkKey,
+        config: &Configuration,
+    ) -> Vec<ReplicaLocation> {
+        let in_sync = config.in_sync().map(|member| member.location);
+        let candidates = in_sync.filter(|location| pass.serving.contains_key(&location.drive));
+        let candidates = Vec::from_iter(candidates);
+
+        // If bad blocks are known, all replicas are repaired while the donors still exist.
+        let is_reported =
+            candidates.iter().any(|location| reports_damage(pass.serving[&location.drive], key));
+        if is_reported || state.has_own_loss(key.0, key.1) || self.retries.contains_key(&key) {
+            return candidates;
+        }
+
+        // One intact replica is proof enough. An uncompared one may have lost writes without knowing it. Among the
+        // others, the newest is the target of the move or rebuild, and nothing has read its data yet.
+        let rank = |location: &ReplicaLocation| {
+            let is_compared = pass.serving[&location.drive].uncompared.binary_search(&key.0).is_err();
+            (is_compared, location.incarnation)
+        };
+        candidates.into_iter().max_by_key(rank).into_iter().collect()
+    }
+
+    /// Returns the orders that are new, or that have been without a result for long.
+    fn due_orders(&mut self, now: Time) -> BTreeMap<DriveId, Vec<ReadBackOrder>> {
+        let mut orders: BTreeMap<DriveId, Vec<ReadBackOrder>> = BTreeMap::new();
+        for (key, round) in self.rounds.iter_mut().filter(|(_, round)| round.send_at <= now) {
+            round.send_at = now + RESEND_INTERVAL;
+            for reader in &round.readers {
+                let donors = round.donors.iter().copied().filter(|donor| donor != reader).collect();
+                let order = ReadBackOrder { replica: stored(*key, *reader), index: round.index, donors };
+                orders.entry(reader.drive).or_default().push(order);
+            }
+        }
+        orders
+    }
+
+    fn add_result(&mut self, now: Time, state: &MetaState, drive: DriveId, result: &ReadBackResult) {
+        let StoredReplica { branch, chunk, incarnation } = result.replica;
+        let key = (branch, chunk);
+        // The result of an earlier order describes a time when other replicas had been removed.
+        let Some(round) = self.rounds.get_mut(&key).filter(|round| round.index == result.index) else {
+            return;
+        };
+        let is_sender = |reader: &ReplicaLocation| (reader.drive, reader.incarnation) == (drive, incarnation);
+        let Some(position) = round.readers.iter().position(is_sender) else { return };
+
+        round.readers.remove(position);
+        round.is_intact &= result.is_intact;
+        round.bytes = round.bytes.max(result.bytes);
+        for (location, is_needed) in &mut round.removed {
+            *is_needed |= !result.unneeded.contains(&location.incarnation);
+        }
+        if result.is_intact && !in_chunk(state.lost_regions(branch), chunk).is_empty() {
+            self.healed.insert(key, now);
+        }
+        if round.readers.is_empty() {
+            self.end_round(now, key);
+        }
+    }
+
+    /// Ends the rounds without read-backs, which the nodes of feature level 14 do not know. The heartbeats show only the
+    /// bad blocks that something has read, but those include all that a resync has copied as bad.
+    fn conclude_from_heartbeats(&mut self, now: Time, state: &MetaState, serving: &Serving) {
+        let due = self.rounds.iter().filter(|(_, round)| now.since(round.began_at) >= HEARTBEAT_WAIT);
+        for key in Vec::from_iter(due.map(|(key, _)| *key)) {
+            let round = self.rounds.get_mut(&key).expect("the round was just listed");
+            let is_reported = round.readers.iter().any(|reader| reports_damage(serving[&reader.drive], key));
+            round.is_intact = !is_reported && !state.has_own_loss(key.0, key.1);
+            for (_, is_needed) in &mut round.removed {
+                *is_needed = !round.is_intact;
+            }
+            self.end_round(now, key);
+        }
+    }
+
+    fn end_round(&mut self, now: Time, key: ChunkKey) {
+        let round = self.rounds.remove(&key).expect("the caller has looked it up");
+        for (location, is_needed) in round.removed {
+            if is_needed {
+                self.keep(location.drive, stored(key, location), round.bytes);
+            } else if round.circumstances.reachable.contains(&location) {
+                self.clear(location.drive, stored(key, location));
+            }
+        }
+
+        // The record of a loss outlasts the repair by a heartbeat, and would start the next round at once.
+        let earlier = self.retries.remove(&key).filter(|retry| retry.circumstances == round.circumstances);
+        if !round.is_intact || !round.circumstances.lost.is_empty() {
+            let rounds = earlier.map_or(0, |retry| retry.rounds).saturating_add(1);
+            self.retries.insert(key, Retry { ended_at: now, rounds, circumstances: round.circumstances });
+        }
+    }
+}
+
+/// Returns whether a drive's heartbeat lists bad blocks of its own replica of the chunk.
+fn reports_damage(status: &DriveStatus, (branch, chunk): ChunkKey) -> bool {
+    let Some(report) = status.damage.get(&branch) else { return false };
+    let mut runs = in_chunk(&report.runs, chunk).iter().chain(in_chunk(&report.regions, chunk));
+    runs.any(|run| run.from != BadRun::INHERITED)
+}
+
+fn stored((branch, chunk): ChunkKey, location: ReplicaLocation) -> StoredReplica {
+    StoredReplica { branch, chunk, incarnation: location.incarnation }
+}
+
+/// Returns the range of all replicas of one chunk.
+fn of_chunk(branch: BranchId, chunk: ChunkIndex) -> std::ops::RangeInclusive<StoredReplica> {
+    let replica = |incarnation| StoredReplica { branch, chunk, incarnation: proto::Incarnation(incarnation) };
+    replica(0)..=replica(u64::MAX)
+}

@@ -1,0 +1,150 @@
+//! The store's side of a read-back, which reads every block of one replica
+//! (`docs/internals/consistency.md#erasing-replicas`).
+//!
+//! The node asks for one *step* at a time, and repairs the bad blocks that the step has found. The store keeps nothing
+//! between two steps.
+//!
+//! The layers of an extent are read from the oldest generation to the newest. A merge only moves blocks into newer
+//! generations, so it cannot move an unread block behind the position that the read-back has reached.
+
+use crate::event::{BadStoredBlock, Effect, ReadBackPosition, ReadBackStep};
+use crate::ids::{LayerId, ReplicaIndex};
+use crate::read::{Purpose, ReadJob, ResolvedBlock};
+use crate::state::Disk;
+use crate::store::Store;
+use proto::control::StoredReplica;
+use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
+use proto::message::{BlockState, View};
+use proto::{Generation, Refusal};
+
+/// A step ends with the layer that reaches this many blocks of data (1 MiB).
+const BLOCKS_PER_STEP: u32 = 256;
+/// The most layers that one step reads. Each takes 16 entries of the read job, however few blocks it has.
+const LAYERS_PER_STEP: usize = 64;
+/// A step ends with the extent that reaches this many visited layers, including those without data.
+const VISITS_PER_STEP: usize = 2048;
+
+/// A step whose blocks are being read.
+pub(crate) struct PendingStep {
+    token: u64,
+    replica: StoredReplica,
+    /// The extent of each layer in the read job.
+    extents: Vec<u32>,
+    pages: u64,
+    next: Option<ReadBackPosition>,
+}
+
+impl Store {
+    /// Starts the step that begins at `from`.
+    pub(crate) fn on_read_back(&mut self, token: u64, replica: StoredReplica, from: ReadBackPosition) {
+        let index = match self.check_serving().and_then(|()| self.cx.disk().find_stored(replica)) {
+            Ok(index) => index,
+            Err(refusal) => return self.cx.emit(Effect::ReadBack { token, result: Err(refusal) }),
+        };
+
+        let disk = self.cx.disk();
+        let (layers, next) = disk.layers_of_step(index, from);
+        let mut step = PendingStep { token, replica, extents: Vec::new(), pages: 0, next };
+        let mut blocks = Vec::new();
+        for layer in layers {
+            let entry = disk.table.get(layer);
+            step.extents.push(entry.extent.into());
+            step.pages += u64::from(disk.table.pages(layer, &entry));
+            for block in 0..BLOCKS_PER_EXTENT {
+                blocks.push(disk.lookup_in(layer, block).unwrap_or(ResolvedBlock::ABSENT));
+            }
+        }
+
+        let job = ReadJob::new(Purpose::ReadBack(Box::new(step)), 0, blocks);
+        if let Some(job) = self.reader.start(&mut self.cx, &mut self.reporter, job) {
+            self.finish_read(&job);
+        }
+    }
+
+    /// Reports a step whose blocks have been read.
+    pub(crate) fn finish_read_back(&mut self, step: &PendingStep, job: &ReadJob) {
+        let disk = self.cx.disk();
+        let result = disk.find_stored(step.replica).map(|replica| {
+            let mut bad = Vec::new();
+            for (extent, layer) in step.extents.iter().zip(job.blocks().chunks(BLOCKS_PER_EXTENT as usize)) {
+                for (block, read) in (extent * BLOCKS_PER_EXTENT..).zip(layer) {
+                    if read.state == BlockState::Bad {
+                        bad.extend(disk.describe_if_needed(replica, block, read));
+                    }
+                }
+            }
+            ReadBackStep {
+                bad,
+                bytes: step.pages * BLOCK as u64,
+                next: step.next,
+                has_guests: self.collector.are_guests_active(self.cx.now),
+            }
+        });
+        self.cx.emit(Effect::ReadBack { token: step.token, result });
+    }
+}
+
+impl Disk {
+    fn find_stored(&self, replica: StoredReplica) -> Result<ReplicaIndex, Refusal> {
+        let StoredReplica { branch, chunk, incarnation } = replica;
+        self.records.find_replica(branch, chunk, incarnation).ok_or(Refusal::UnknownReplica)
+    }
+
+    /// Returns the layers with data that a step reads, and the position of the next step unless this is the last one.
+    fn layers_of_step(
+        &self,
+        replica: ReplicaIndex,
+        from: ReadBackPosition,
+    ) -> (Vec<LayerId>, Option<ReadBackPosition>) {
+        let mut layers = Vec::new();
+        let mut blocks = 0;
+        let mut visits = 0;
+        for (extent, newest) in self.records.replica(replica).index.range(from.extent, u32::MAX) {
+            if visits >= VISITS_PER_STEP {
+                return (layers, Some(ReadBackPosition { extent, generation: Generation(0) }));
+            }
+            let oldest = if extent == from.extent { from.generation } else { Generation(0) };
+            let chain = self.table.walk(newest).take_while(|(_, entry)| entry.generation >= oldest);
+            let chain = Vec::from_iter(chain);
+            visits += chain.len();
+
+            for (layer, entry) in chain.into_iter().rev() {
+                if layer.is_marker() || !entry.states.any_data() {
+                    continue;
+                }
+                if blocks >= BLOCKS_PER_STEP || layers.len() == LAYERS_PER_STEP {
+                    return (layers, Some(ReadBackPosition { extent, generation: entry.generation }));
+                }
+                blocks += entry.states.data_mask().count_ones();
+                layers.push(layer);
+            }
+        }
+        (layers, None)
+    }
+
+    /// Describes a block that has failed its `read`. Returns `None` if no view contains it any more, for example because
+    /// the guest has overwritten it.
+    fn describe_if_needed(
+        &self,
+        replica: ReplicaIndex,
+        block: u32,
+        read: &ResolvedBlock,
+    ) -> Option<BadStoredBlock> {
+        let branch = self.records.branch_of(replica);
+        // A newer view reads the block only if the oldest one does.
+        let oldest = match branch.retained.at_or_above(read.generation) {
+            Some(generation) => Some(View::At(generation)),
+            None => branch.head_is_view().then_some(View::Head),
+        };
+        // An unsealed generation may be a snapshot of which this drive has not learned yet.
+        let is_unsealed = read.generation >= branch.record.retention.first_unsealed;
+        let unlisted = is_unsealed.then_some(View::At(read.generation));
+
+        oldest.into_iter().chain(unlisted).find_map(|view| {
+            let current = self.lookup(replica, block, view);
+            let ResolvedBlock { generation, version, .. } = current;
+            let checksum = read.checksum.expect("a finished read has the checksum of each data block");
+            current.is_same_as(read).then_some(BadStoredBlock { block, view, generation, version, checksum })
+        })
+    }
+}
