@@ -137,6 +137,7 @@ bugs! {
         OneDurableAckForAll = "skip the flushes of all drives because one of them is write-through",
     }
     Node {
+        EraseUnreadableDonor = "take a removed replica for unneeded although it could not be read",
         LeaseThroughRestart = "forget granted leases across a restart",
         FenceBeforeLease = "respond to a fence before the older lease has expired",
         OldConnection = "process frames from a superseded connection",
@@ -154,6 +155,7 @@ bugs! {
         CacheKeepsBadBlock = "cache a bad block as absent",
     }
     Meta {
+        EraseUnproven = "erase a removed replica without reading back the replicas that stay",
         ApplyOldConfiguration = "apply a proposal that is based on an old configuration",
         ApplyOldEpoch = "apply a command from a superseded session",
         SkipAbsenceWait = "go on without a host that may still be booting after a power failure",

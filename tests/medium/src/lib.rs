@@ -309,6 +309,10 @@ impl Medium {
         self.make_durable(at, bytes);
         true
     }
+    /// Returns whether no write to the sector at `offset` could still be undone by a power loss.
+    pub fn is_durable(&self, offset: u64) -> bool {
+        !self.unflushed.contains_key(&self.sector(offset, 1))
+    }
     /// Makes reads of the sector at `offset` fail until it is written again.
     pub fn make_unreadable(&mut self, offset: u64) {
         let at = self.sector(offset, 1);

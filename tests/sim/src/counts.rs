@@ -75,6 +75,8 @@ counted! {
         DoubtAfterPause = "all replicas in doubt after a pause in the writes",
         PackedPageCorrupted = "corruption of a page of compressed blocks",
         ShareDaemon = "share daemon dead, frozen, leaving or failing",
+        PassingReadErrors = "read errors that pass",
+        CorruptionStranded = "corruption, and the healthy peers off until they are replaced",
     }
 }
 
@@ -125,6 +127,7 @@ counted! {
         Replaced = "REPLACED",
         Share = "SHARE",
         New = "NEW",
+        Last = "LAST",
     }
 }
 

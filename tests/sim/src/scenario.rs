@@ -224,6 +224,7 @@ const COMMON_FAULTS: &[Fault] = &[
     Fault::Takeover,
     Fault::BadMetadataSector,
     Fault::DoubtAfterPause,
+    Fault::PassingReadErrors,
 ];
 
 /// A feature that every scenario must include, regardless of its seed.
@@ -581,6 +582,9 @@ impl Scenario {
         // Growth excludes snapshots, because a snapshot taken before it would not cover the whole region.
         let grows = snapshots == 0 && (restores || Rng::new(seed ^ 0x9407).permille(600));
         let drifting = rng.permille(700);
+        let down_out = rng.permille(300).then(|| Span::secs(rng.within(5, 12)));
+        // With fewer nodes, two that are down are a mass failure, and nothing is rebuilt.
+        let stranding = (down_out.is_some() && nodes >= 6).then_some((Fault::CorruptionStranded, 100));
         let drift = |r: &mut Rng| i64::try_from(r.below(4001)).expect("the value is small") - 2000;
         Scenario {
             seed,
@@ -596,6 +600,7 @@ impl Scenario {
             faults: common_fault_weights(&mut rng)
                 .into_iter()
                 .chain(rare_fault_weights(small_drives, drive_loss, restores, cuts))
+                .chain(stranding)
                 .collect(),
             fault_count: FAULTS_MIN + rng.below(15),
             follow_up_fault: rng.pick(&[0, 0, 0, 150, 500]),
@@ -613,7 +618,7 @@ impl Scenario {
             drive_loss,
             blackout: false,
             long_stops,
-            down_out: rng.permille(300).then(|| Span::secs(rng.within(5, 12))),
+            down_out,
             late_drives: Span::millis(rng.pick(&[0, 0, 20, 400, 6000])),
             slow_mounts: Span::millis(Rng::new(seed ^ 0x510e).pick(&[0, 0, 300, 1500, 8000])),
             scrub: Span::secs(feature_rng.pick(&[4, 10, 20])),

@@ -347,6 +347,29 @@ impl Store {
         let layer = Some(disk.lookup(replica, block, view).layer).filter(|layer| layer.is_some())?;
         disk.committed_offset(layer, block % BLOCKS_PER_EXTENT)
     }
+    /// Returns the blocks of a replica that are placeholders without a page, or that lie in a page whose byte offset
+    /// `is_suspect`. Each comes with a view that contains it. Scans the replica; used to check injected faults.
+    pub fn suspect_blocks(
+        &self,
+        branch: BranchId,
+        chunk: ChunkIndex,
+        is_suspect: impl Fn(u64) -> bool,
+    ) -> Vec<(u32, View)> {
+        let Some((disk, replica)) = self.locate(branch, chunk) else { return Vec::new() };
+        let chains = disk.records.replica(replica).index.range(0, u32::MAX);
+        let mut found = Vec::new();
+        for (layer, entry) in chains.flat_map(|(_, newest)| disk.table.walk(newest)) {
+            for block in blocks_in(entry.states.data_mask()) {
+                let stored = disk.lookup_in(layer, block).expect("the layer has the block");
+                if stored.is_placeholder()
+                    || stored_pages(&stored).any(|page| is_suspect(disk.layout.data(page)))
+                {
+                    found.extend(disk.view_of(layer, block).map(|view| (entry.chunk_block(block), view)));
+                }
+            }
+        }
+        found
+    }
     /// Returns the replica that owns the data-zone block at a byte offset, if any view references the block.
     /// The flag is true if reads go to that offset, and false if they go to a shadow. Scans the whole table.
     pub fn owner_at_offset(&self, offset: u64) -> Option<(BranchId, ChunkIndex, bool)> {

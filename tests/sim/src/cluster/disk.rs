@@ -8,6 +8,7 @@ use medium::Medium;
 use proto::limits::{BLOCK, EXTENT};
 use proto::record::Checksum;
 use proto::{BranchId, ChunkIndex, DriveId, MountId, Payload, Span, Time};
+use std::collections::BTreeSet;
 use store::view::{BlockView, ReadPage};
 use store::{IoId, IoOp};
 
@@ -62,6 +63,11 @@ pub struct Disk {
     pub flushes_from: Time,
     /// No read completes before this time.
     pub reads_from: Time,
+    /// Each read of the data zone that starts before this time fails.
+    pub reads_fail_until: Time,
+    /// The reads in flight that will fail for this reason, and when the last one did.
+    pub failing_reads: BTreeSet<IoId>,
+    pub last_failed_read: Time,
     /// Each write of an extent or more that starts before this time takes a second longer.
     pub large_writes_stall_until: Time,
     pub mount_id: MountId,
@@ -97,6 +103,9 @@ impl Disk {
             slow: None,
             flushes_from: Time::ZERO,
             reads_from: Time::ZERO,
+            reads_fail_until: Time::ZERO,
+            failing_reads: BTreeSet::new(),
+            last_failed_read: Time::ZERO,
             large_writes_stall_until: Time::ZERO,
             mount_id: MountId(0),
             handle: 0,

@@ -31,6 +31,11 @@ impl World {
         match effect {
             Effect::Io { handle, io, op } => {
                 let disk = disk_index(handle);
+                let fails = self.meets_read_error(host, disk, &op);
+                let machine = &mut self.hosts[host];
+                // An earlier process may have used the same id.
+                machine.disks[disk].failing_reads.remove(&io);
+                machine.disks[disk].failing_reads.extend(fails.then_some(io));
                 let at = machine.disks[disk].submit(now, io, op, &mut machine.rng);
                 self.queue.push(at, Scheduled::Io { host, run_id, disk, io });
             }
@@ -87,6 +92,9 @@ impl World {
             Effect::Notice(node::event::Notice::Store { notice, .. }) => match notice {
                 BadPage { .. } => self.counts.checked(Property::BadCopy, 1),
                 Repaired { .. } => self.counts.checked(Property::Repair, 1),
+                store::event::Notice::BadBlock { branch, chunk, .. } => {
+                    self.bad_block_seen(host, (branch, chunk))
+                }
                 _ => {}
             },
             Effect::Notice(SessionMoved { .. }) => self.counts.operator(Operator::SessionMoved),
@@ -211,7 +219,6 @@ impl World {
         self.schedule_transits(transits);
         self.end_clients_on(host);
         self.record_power_loss(host);
-        self.keep_corruption_survivable();
         self.schedule(downtime, Scheduled::Start { host });
     }
 }

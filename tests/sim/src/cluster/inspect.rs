@@ -10,6 +10,7 @@ use medium::Medium;
 use proto::message::View;
 use proto::record::Checksum;
 use proto::{BlockRange, BranchId, ChunkIndex, DriveId, Epoch, Payload, ReplicaLocation, Version};
+use store::format::PLACEHOLDER_PAGE;
 use store::view::BlockView;
 
 impl World {
@@ -131,7 +132,9 @@ impl World {
         let store = self.store(host, location.drive)?;
         store.location(branch, chunk, block, view)?;
         let disk = Uncorrupted(&self.hosts[host].disks[self.disk_of(location.drive)]);
-        Some(store.read_block(branch, chunk, block, view, &disk).expect("an intact frame can be decoded"))
+        let bytes =
+            store.read_block(branch, chunk, block, view, &disk).expect("an intact frame can be decoded");
+        (bytes.bytes() != PLACEHOLDER_PAGE).then_some(bytes)
     }
     pub fn in_doubt(&self, location: ReplicaLocation, branch: BranchId) -> bool {
         self.store(index_of(location.node), location.drive)
@@ -191,6 +194,9 @@ impl World {
         let (view, _) = store.block(branch, chunk, block, View::Head, self.medium(drive))?;
         let disk = Uncorrupted(&self.hosts[host].disks[self.disk_of(drive)]);
         let bytes = store.read_block(branch, chunk, block, View::Head, &disk);
+        if bytes.as_ref().is_some_and(|bytes| bytes.bytes() == PLACEHOLDER_PAGE) {
+            return None;
+        }
         let stored = bytes.map_or(Block::Absent, |bytes| Block::Data(Checksum::of(CLUSTER, bytes.bytes())));
         Some((self.block_of(branch, view), stored))
     }

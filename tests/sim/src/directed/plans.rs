@@ -61,6 +61,18 @@ impl Plan {
                 cold(&[Busy, FastScrub, SmallJournals]).then(&[Wait(100, 300), Corrupt(Guest)]).rounds(10)
             }
 
+            // The erasure of replicas. The peers return after the corrupt replica has been copied in their place.
+            Bug::EraseUnproven => warm(&[QuickRebuild, SmallJournals, Calm])
+                .then(&[Snapshot, NO_CHANGES, Wait(4000, 4500), Corrupt(Guest)])
+                .then(&[Kill(Peer, 18_000), Kill(OtherPeer, 18_000), Wait(21_000, 21_000)]),
+            // The drive still cannot read when its only copy has been moved.
+            Bug::EraseUnreadableDonor => warm(&[OneLocalCopy, Calm]).then(&[
+                NO_CHANGES,
+                FailReads(Guest, 27_000),
+                Drain(Guest),
+                Wait(28_000, 28_000),
+            ]),
+
             // The cleaner.
             Bug::SettleBeforeCheckpoint => {
                 power_loss_at_the_switch(&[BlockMap(1024), Extents(8), NoFlushes, Busy], 60).rounds(4)

@@ -40,6 +40,8 @@ pub enum Feature {
     TwoCopies,
     /// The cluster waits 15 seconds for a host that is down.
     ShortWait,
+    /// There are four further nodes, on which the replicas of a host are rebuilt after it has been down for 2 seconds.
+    QuickRebuild,
     /// There is a fourth node, without a replica, and the guest starts there.
     RemoteGuest,
     /// All volumes and clones are encrypted.
@@ -124,6 +126,14 @@ impl Feature {
                 scenario.guest_has_replica = Some(true);
             }
             Feature::ShortWait => scenario.down_out = Some(Span::secs(15)),
+            Feature::QuickRebuild => {
+                scenario.nodes += 4;
+                scenario.drift.extend([0; 4]);
+                scenario.no_cache.extend([false; 4]);
+                scenario.drives.extend([1; 4]);
+                scenario.guest_has_replica = Some(true);
+                scenario.down_out = Some(Span::secs(2));
+            }
             Feature::RemoteGuest => {
                 scenario.nodes += 1;
                 scenario.drift.push(0);

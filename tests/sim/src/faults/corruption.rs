@@ -1,27 +1,42 @@
-//! Silent corruption in a drive's data zone: bit flips, lost writes and misdirected writes.
+//! Faults of a drive's data zone: bit flips, lost writes, misdirected writes, and read errors that pass.
 //!
-//! A block is corrupted only while two other in-sync replicas of its chunk are healthy. If those are lost
-//! later, the corruption is undone, because the last copy would otherwise be bad. The REPAIR property
-//! requires the cluster to repair all remaining corruption without an operator.
+//! Corruption is never undone. A block is corrupted only while another in-sync replica has its chunk intact, and that
+//! replica may leave the in-sync set at any time afterwards. So an intact version always exists unless blockd destroys it,
+//! which the property LAST checks. REPAIR requires the cluster to find that version without an operator.
+//!
+//! Read errors that pass can hit any replica, also the only one.
 //!
 //! A page of a packed home holds several blocks, all of one chunk. Its corruption may spoil any number of them, or none
 //! if it hits only padding or the frames of overwritten blocks.
 
 use crate::cluster::bad_sectors::Mirrored;
-use crate::cluster::disk::{CorruptBlock, Uncorrupted, WriteFault};
+use crate::cluster::disk::{Disk, Uncorrupted, WriteFault};
 use crate::cluster::net::{HostIndex, index_of};
 use crate::counts::Fault;
+use crate::faults::FaultStep;
 use crate::world::World;
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
 use proto::message::View;
-use proto::{BranchId, ChunkIndex, DriveId, PageBuf, Payload};
+use proto::{BranchId, ChunkIndex, DriveId, PageBuf, Payload, ReplicaLocation, Span, Time};
 use std::collections::{BTreeMap, BTreeSet};
+use store::format::PLACEHOLDER_PAGE;
 use store::{IoId, IoOp};
 
-type ChunkKey = (BranchId, ChunkIndex);
+pub type ChunkKey = (BranchId, ChunkIndex);
 
 /// The maximum number of blocks that one fault corrupts.
 const CORRUPT_BLOCKS_MAX: u64 = 24;
+/// A chunk's readability is sampled at least this often.
+const SAMPLING_SLACK: Span = Span::millis(200);
+
+/// The effects of the injected faults on whole chunks.
+#[derive(Debug, Default)]
+pub struct Corruption {
+    /// The chunks that corruption or a read error has ever hit. Only these may have blocks that were copied as bad.
+    pub affected: BTreeSet<ChunkKey>,
+    /// When each chunk was last seen to have a fault on all its in-sync replicas.
+    unreadable_at: BTreeMap<ChunkKey, Time>,
+}
 
 impl World {
     fn drive_of(&self, host: HostIndex, disk: usize) -> DriveId {
@@ -34,26 +49,42 @@ impl World {
             self.store(host, self.drive_of(host, disk))?.owner_at_offset(offset)?;
         Some(((branch, chunk), is_current))
     }
-    /// Counts the healthy in-sync replicas of a chunk on other drives, or returns 0 if `drive` is not
-    /// in-sync. With `reachable`, a replica must also be running and not in doubt.
-    pub fn healthy_peers(&self, drive: DriveId, (branch, chunk): ChunkKey, reachable: bool) -> usize {
-        let Some(config) = self.metad.configuration(branch, chunk) else { return 0 };
+    /// Returns the healthy in-sync replicas of a chunk on other drives, or none if `drive` is not in-sync. A healthy
+    /// replica is running, is not in doubt, and has no unreadable block.
+    pub fn healthy_peers(&self, drive: DriveId, key: ChunkKey) -> Vec<ReplicaLocation> {
+        let (branch, chunk) = key;
+        let Some(config) = self.metad.configuration(branch, chunk) else { return Vec::new() };
         if !config.member(drive).is_some_and(proto::Member::in_sync) {
-            return 0;
+            return Vec::new();
         }
-        let usable = |location: proto::ReplicaLocation| {
-            let h = &self.hosts[index_of(location.node)];
-            let available = !reachable || (h.runs() && !h.stopped && !self.in_doubt(location, branch));
-            let healthy = h
-                .disks
-                .iter()
-                .all(|d| !d.failing && d.corrupt_blocks.iter().all(|r| r.chunk_key != (branch, chunk)));
+        let is_healthy = |location: &ReplicaLocation| {
+            let host = &self.hosts[index_of(location.node)];
             location.drive != drive
-                && available
-                && healthy
+                && host.runs()
+                && !host.stopped
+                && !self.in_doubt(*location, branch)
+                && host.disks.iter().all(|disk| !disk.failing)
                 && !self.damage.is_damaged(branch, chunk, location.drive)
+                && !self.has_unreadable_block(location.drive, key)
         };
-        config.in_sync().filter(|m| usable(m.location)).count()
+        config.in_sync().map(|member| member.location).filter(is_healthy).collect()
+    }
+
+    /// Makes sure that the chunk can survive corruption on `drive`. Returns false if it has no healthy peer.
+    ///
+    /// The peer writes its cache back, as a drive may at any time. Otherwise a power loss could destroy the last intact
+    /// version, and LAST would blame blockd.
+    fn secure_peer(&mut self, drive: DriveId, key: ChunkKey) -> bool {
+        let Some(peer) = self.healthy_peers(drive, key).first().copied() else { return false };
+        self.persist_drive(peer);
+        self.corruption.affected.insert(key);
+        true
+    }
+
+    /// Makes all writes durable that the drive of a replica has completed.
+    pub fn persist_drive(&mut self, location: ReplicaLocation) {
+        let disk = self.disk_of(location.drive);
+        self.hosts[index_of(location.node)].disks[disk].medium.persist_completed();
     }
 
     /// Returns the corrupt pages of a drive's packed layers, each with whether it spoils a block that a view reads.
@@ -114,7 +145,7 @@ impl World {
         let offsets = self.store(host, drive).map(store::Store::data_offsets).unwrap_or_default();
         let Some(&first) = offsets.get(self.rng.index(offsets.len().max(1))) else { return false };
         let Some((chunk_key, _)) = self.chunk_at_offset(host, disk, first) else { return false };
-        if self.healthy_peers(drive, chunk_key, true) < 2 {
+        if !self.secure_peer(drive, chunk_key) {
             return false;
         }
         let mut remaining = 1 + self.rng.below(CORRUPT_BLOCKS_MAX);
@@ -165,7 +196,7 @@ impl World {
         }
         let at = offset + (self.rng.index(pieces.len()) * BLOCK) as u64;
         let Some((chunk_key, _)) = self.chunk_at_offset(host, disk, at) else { return };
-        if self.healthy_peers(self.drive_of(host, disk), chunk_key, true) >= 2 {
+        if !self.healthy_peers(self.drive_of(host, disk), chunk_key).is_empty() {
             let d = &mut self.hosts[host].disks[disk];
             let before = d.medium.get(at, 1);
             d.write_fault = Some(WriteFault::InFlight { kind, io, at, before });
@@ -199,77 +230,159 @@ impl World {
     /// Corrupts one block if its chunk can survive that, and returns whether the block changed.
     fn corrupt_block(&mut self, host: HostIndex, disk: usize, at: u64, bytes: &Payload) -> bool {
         let Some((chunk_key, _)) = self.chunk_at_offset(host, disk, at) else { return false };
-        let usable = self.healthy_peers(self.drive_of(host, disk), chunk_key, true) >= 2;
-        usable && self.hosts[host].disks[disk].corrupt_block(chunk_key, at, bytes)
+        self.secure_peer(self.drive_of(host, disk), chunk_key)
+            && self.hosts[host].disks[disk].corrupt_block(chunk_key, at, bytes)
     }
 
-    /// Undoes the corruption of pages whose blocks a repair or a write has moved elsewhere, or that spoil no block, so that
-    /// their replicas count as healthy again. Forgetting it would not suffice, because a power loss can bring such a page
-    /// back into use.
-    fn restore_superseded(&mut self, host: HostIndex, disk: usize) {
-        let d = &self.hosts[host].disks[disk];
-        if d.corrupt_blocks.is_empty() {
-            return;
+    /// Makes all reads of a drive's data fail for a while.
+    pub fn fail_reads(&mut self, host: HostIndex, disk: usize, duration: Span) -> bool {
+        let until = self.now + duration;
+        let device = &mut self.hosts[host].disks[disk];
+        device.reads_fail_until = device.reads_fail_until.max(until);
+        self.record_fault(Fault::PassingReadErrors, host)
+    }
+
+    /// Injects read errors of a random duration. Half of the time, the operator drains the drive because of them.
+    pub fn inject_read_errors(&mut self, host: HostIndex) -> bool {
+        let disk = self.rng.index(self.hosts[host].disks.len());
+        let duration = Span::millis(self.rng.pick(&[20, 300, 2000, 8000, 30_000]));
+        if self.metad.has_leader() && self.rng.permille(500) {
+            let drive = self.drive_of(host, disk);
+            self.set_draining(drive, true);
+            self.schedule_step(Span(duration.0 + Span::secs(3).0), FaultStep::Undrain { drive });
         }
-        let Some(store) = self.store(host, d.id).filter(|store| store.is_mounted()) else { return };
-        // One scan of the table answers for most pages.
-        let current = store.data_offsets();
-        let packed = self.corrupt_packed_pages(host, disk);
-        let is_read = |at: u64| {
-            packed.get(&at) != Some(&false)
-                && (current.binary_search(&at).is_ok()
-                    || matches!(store.owner_at_offset(at), Some((_, _, true))))
+        self.fail_reads(host, disk, duration)
+    }
+
+    /// Corrupts a replica, and switches the hosts of its peers off until their replicas can have been rebuilt from it.
+    pub fn strand_corruption(&mut self, host: HostIndex) -> bool {
+        let Some(down_out) = self.scenario.down_out else { return false };
+        let known = BTreeSet::from_iter(self.corrupt_chunks(host));
+        if !self.inject_corruption(Fault::BitFlip, host) {
+            return false;
+        }
+        let new = self.corrupt_chunks(host).find(|key| !known.contains(key));
+        let Some(config) = new.and_then(|(branch, chunk)| self.metad.configuration(branch, chunk)) else {
+            return true;
         };
-        let superseded =
-            d.corrupt_blocks.iter().filter(|r| !is_read(r.at) && d.medium.get(r.at, 1) == r.corrupt);
-        let restored = Vec::from_iter(superseded.map(|r| (r.at, r.correct.clone())));
-        for (at, correct) in restored {
-            self.hosts[host].disks[disk].medium.replace(at, &correct);
-        }
-    }
-
-    /// Forgets corruption that has been overwritten, and undoes corruption on a chunk's last healthy replica.
-    pub fn keep_corruption_survivable(&mut self) {
-        for host in 0..self.hosts.len() {
-            for disk in 0..self.hosts[host].disks.len() {
-                let drive = self.drive_of(host, disk);
-                self.restore_superseded(host, disk);
-                let corrupt_blocks = std::mem::take(&mut self.hosts[host].disks[disk].corrupt_blocks);
-                for r in corrupt_blocks {
-                    let stored = self.hosts[host].disks[disk].medium.get(r.at, 1);
-                    if stored != r.corrupt {
-                        continue;
-                    }
-                    let member = self.metad.configuration(r.chunk_key.0, r.chunk_key.1);
-                    let in_sync =
-                        member.is_some_and(|config| config.member(drive).is_some_and(proto::Member::in_sync));
-                    let last = in_sync && self.healthy_peers(drive, r.chunk_key, false) == 0;
-                    let d = &mut self.hosts[host].disks[disk];
-                    if !(last && d.medium.replace(r.at, &r.correct)) {
-                        d.corrupt_blocks.push(r);
-                    }
-                }
+        for peer in config.in_sync().map(|member| index_of(member.location.node)) {
+            if peer != host && !self.is_spared(peer) {
+                let downtime = Span(down_out.0 + Span::secs(self.rng.within(6, 14)).0);
+                self.crash_for(peer, downtime);
             }
         }
+        self.record_fault(Fault::CorruptionStranded, host)
     }
 
-    /// Describes a readable block that is still corrupt, if there is one.
-    pub fn pending_repair(&mut self) -> Option<String> {
-        self.keep_corruption_survivable();
-        for host in 0..self.hosts.len() {
-            for disk in 0..self.hosts[host].disks.len() {
-                let bad =
-                    |r: &&CorruptBlock| self.chunk_at_offset(host, disk, r.at) == Some((r.chunk_key, true));
-                if let Some(r) = self.hosts[host].disks[disk].corrupt_blocks.iter().find(bad) {
+    fn corrupt_chunks(&self, host: HostIndex) -> impl Iterator<Item = ChunkKey> {
+        self.hosts[host].disks.iter().flat_map(|disk| &disk.corrupt_blocks).map(|page| page.chunk_key)
+    }
+
+    /// Returns whether an I/O that starts now is a read that will fail with a passing error.
+    pub fn meets_read_error(&self, host: HostIndex, disk: usize, op: &IoOp) -> bool {
+        let device = &self.hosts[host].disks[disk];
+        let IoOp::Read { offset, .. } = *op else { return false };
+        if self.now >= device.reads_fail_until {
+            return false;
+        }
+        let store = self.store(host, device.id).filter(|store| store.is_mounted());
+        store.and_then(store::Store::layout).is_some_and(|layout| layout.is_data(offset))
+    }
+
+    /// Notes that a store has found or repaired a bad block.
+    pub fn bad_block_seen(&mut self, host: HostIndex, key: ChunkKey) {
+        if self.hosts[host].disks.iter().any(|disk| self.had_read_errors(disk)) {
+            self.corruption.affected.insert(key);
+        }
+        self.note_if_unreadable(key);
+    }
+
+    fn had_read_errors(&self, disk: &Disk) -> bool {
+        disk.reads_fail_until > Time::ZERO && self.now <= disk.reads_fail_until.max(disk.last_failed_read)
+    }
+
+    /// Returns the blocks of a replica that are corrupt, or that were copied as bad, each with a view that contains it.
+    pub fn unreadable_blocks(&self, drive: DriveId, (branch, chunk): ChunkKey) -> Vec<(u32, View)> {
+        let Some((host, disk)) = self.find_disk(drive) else { return Vec::new() };
+        let Some(store) = self.store(host, drive) else { return Vec::new() };
+        let is_corrupt = |at| disk.corrupt_blocks.iter().any(|page| page.at == at);
+        let is_marked = |page: &Payload| page.bytes() == PLACEHOLDER_PAGE;
+        let mut blocks =
+            store.suspect_blocks(branch, chunk, |at| is_corrupt(at) || is_marked(&disk.medium.get(at, 1)));
+
+        // A corrupt page of a packed home need not spoil every block that it holds.
+        blocks.retain(|&(block, view)| {
+            let data = store.read_block(branch, chunk, block, view, &disk.medium);
+            data.as_ref().is_none_or(is_marked)
+                || data != store.read_block(branch, chunk, block, view, &Uncorrupted(disk))
+        });
+        blocks
+    }
+
+    fn find_disk(&self, drive: DriveId) -> Option<(HostIndex, &Disk)> {
+        let mut hosts = self.hosts.iter().enumerate();
+        hosts.find_map(|(index, host)| Some((index, host.disks.iter().find(|disk| disk.id == drive)?)))
+    }
+
+    /// Returns whether a replica has a block that is corrupt or was copied as bad.
+    pub fn has_unreadable_block(&self, drive: DriveId, key: ChunkKey) -> bool {
+        self.corruption.affected.contains(&key) && !self.unreadable_blocks(drive, key).is_empty()
+    }
+
+    /// Records the present time if the injected faults can make a read of the chunk fail on every in-sync replica.
+    pub fn note_if_unreadable(&mut self, key: ChunkKey) {
+        let Some(config) = self.metad.configuration(key.0, key.1) else { return };
+        let can_fail = |drive| {
+            self.find_disk(drive).is_some_and(|(_, disk)| self.had_read_errors(disk))
+                || self.has_unreadable_block(drive, key)
+        };
+        if self.corruption.affected.contains(&key) && config.in_sync().all(|m| can_fail(m.location.drive)) {
+            self.corruption.unreadable_at.insert(key, self.now);
+        }
+    }
+
+    /// Returns whether a read of these chunks, which began at `since`, may have failed on every in-sync replica of the
+    /// branch or of one of its ancestors.
+    pub fn may_be_unreadable(
+        &mut self,
+        branch: BranchId,
+        chunks: &BTreeSet<ChunkIndex>,
+        since: Time,
+    ) -> bool {
+        let state = &self.metad.state;
+        let parent = |branch: &BranchId| Some(state.branches().get(branch)?.parent?.branch);
+        let branches = Vec::from_iter(std::iter::successors(Some(branch), parent));
+        let mut keys =
+            branches.into_iter().flat_map(|branch| chunks.iter().map(move |chunk| (branch, *chunk)));
+        keys.any(|key| {
+            self.note_if_unreadable(key);
+            self.corruption.unreadable_at.get(&key).is_some_and(|at| *at + SAMPLING_SLACK >= since)
+        })
+    }
+
+    /// Forgets the corruption of pages that have been overwritten.
+    pub fn forget_overwritten_corruption(&mut self) {
+        for disk in self.hosts.iter_mut().flat_map(|host| &mut host.disks) {
+            // A power loss can still undo a write that has not been flushed.
+            let Disk { corrupt_blocks, medium, .. } = disk;
+            corrupt_blocks
+                .retain(|page| medium.get(page.at, 1) == page.corrupt || !medium.is_durable(page.at));
+        }
+    }
+
+    /// Describes a block that a view contains and that is still unreadable on some replica, if there is one.
+    pub fn pending_repair(&self) -> Option<String> {
+        for &key in &self.corruption.affected {
+            let Some(config) = self.metad.configuration(key.0, key.1) else { continue };
+            for drive in config.members.iter().map(|member| member.location.drive) {
+                if let Some((block, view)) = self.unreadable_blocks(drive, key).first() {
                     return Some(format!(
-                        "n{}: {:?} at {} has not been repaired",
-                        host + 1,
-                        r.chunk_key,
-                        r.at
+                        "{drive}: block {block} of {key:?} in {view:?} has not been repaired"
                     ));
                 }
             }
         }
-        None
+        let (branch, damage) = self.metad.state.damage().first_key_value()?;
+        Some(format!("{branch} is still listed with lost blocks: {damage:?}"))
     }
 }

@@ -128,22 +128,31 @@ impl World {
         self.metad.has_leader() && h.runs() && !h.stopped && !busy && !moved && self.is_redundant(drive)
     }
 
-    /// Returns whether every in-sync replica on `drive` has two healthy peers. In the recovery phase, a peer
-    /// that lost power counts as healthy once it is no longer in doubt.
+    /// Returns whether every in-sync replica on `drive` has two healthy peers, and no block depends on its other
+    /// replicas. In the recovery phase, a peer that lost power counts as healthy once it is no longer in doubt.
     fn is_redundant(&self, drive: DriveId) -> bool {
         let recovering = matches!(self.phase, Phase::Recovery { .. });
         let recovered = |chunk_key: (BranchId, ChunkIndex), c: &Configuration| {
-            let healthy =
-                |p: ReplicaLocation| self.hosts[index_of(p.node)].runs() && !self.in_doubt(p, chunk_key.0);
+            let healthy = |p: ReplicaLocation| {
+                self.hosts[index_of(p.node)].runs()
+                    && !self.in_doubt(p, chunk_key.0)
+                    && !self.has_unreadable_block(p.drive, chunk_key)
+            };
             recovering
                 && c.in_sync().filter(|m| m.location.drive != drive && healthy(m.location)).count() >= 2
         };
         let branches = self.metad.state.branches().keys();
         branches.flat_map(|b| self.metad.configurations(*b).into_iter().map(|c| (*b, c))).all(
             |(branch, (chunk, c))| {
-                let last = c.member(drive).is_some_and(proto::Member::in_sync);
                 let chunk_key = (branch, chunk);
-                !last || self.healthy_peers(drive, chunk_key, true) >= 2 || recovered(chunk_key, &c)
+                if c.member(drive).is_some_and(proto::Member::in_sync) {
+                    return self.healthy_peers(drive, chunk_key).len() >= 2 || recovered(chunk_key, &c);
+                }
+                // A stale or removed replica on the drive may have the last intact version of a block.
+                let is_intact = |p: ReplicaLocation| {
+                    !self.in_doubt(p, branch) && !self.has_unreadable_block(p.drive, chunk_key)
+                };
+                !self.corruption.affected.contains(&chunk_key) || c.in_sync().any(|m| is_intact(m.location))
             },
         )
     }

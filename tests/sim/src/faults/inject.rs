@@ -108,6 +108,8 @@ impl World {
             }
             Fault::Isolate => self.stall_flushes_then_partition(),
             Fault::BitFlip | Fault::LostWrite | Fault::Misdirected => self.inject_corruption(kind, host),
+            Fault::PassingReadErrors => self.inject_read_errors(host),
+            Fault::CorruptionStranded => self.strand_corruption(host),
             Fault::BadMetadataSector => {
                 let page = self.rng.pick(&[Mirrored::Superblock, Mirrored::LogPage, Mirrored::ChecksumPage]);
                 let done = self.damage_metadata(host, page);
@@ -190,7 +192,6 @@ impl World {
         disk.failing = true;
         disk.fault_passes = passes;
         self.mark_host_damaged(host);
-        self.keep_corruption_survivable();
         if !passes {
             let run_id = self.hosts[host].run_id;
             self.schedule_step(Span::secs(9), FaultStep::RepairDrive { host, run_id });
@@ -557,6 +558,7 @@ impl World {
             self.hosts[host].pending_failure = None;
             for d in &mut self.hosts[host].disks {
                 d.slow = None;
+                d.reads_fail_until = d.reads_fail_until.min(self.now);
             }
             self.resume(host);
             if !self.hosts[host].runs() {

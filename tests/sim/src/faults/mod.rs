@@ -5,7 +5,7 @@
 //! faults of the metad connection are in `cluster::metad`.
 
 pub mod blackout;
-mod corruption;
+pub mod corruption;
 pub mod damage;
 mod drive_loss;
 mod inject;

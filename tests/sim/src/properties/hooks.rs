@@ -68,7 +68,8 @@ impl World {
             self.check_older_leases(volume);
             self.check_predecessors(volume);
         }
-        self.keep_corruption_survivable();
+        self.forget_overwritten_corruption();
+        self.check_last_copies();
         self.check_invariant();
         self.check_same();
         self.complete_images();

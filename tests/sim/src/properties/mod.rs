@@ -16,6 +16,7 @@ mod flush;
 mod full;
 mod hooks;
 mod invariant;
+mod last;
 mod live;
 mod load;
 mod min;
@@ -75,6 +76,9 @@ impl PropertyState {
         self.ackset.record_request(volume, key, request);
         self.in_flight.insert((volume, request.ticket), a);
         self.times.insert((volume, request.ticket), (now, None));
+    }
+    pub fn request(&self, volume: usize, ticket: Ticket) -> Option<&IssuedRequest> {
+        self.in_flight.get(&(volume, ticket))
     }
     /// Returns whether `first` may have taken effect after `second` was issued.
     pub fn overlapped(&self, volume: usize, first: Ticket, second: Ticket) -> bool {

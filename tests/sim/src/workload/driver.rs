@@ -6,6 +6,7 @@
 use crate::cluster::host::Input;
 use crate::cluster::net::HostIndex;
 use crate::workload::guest::{Client, ClientState};
+use crate::workload::layout::{blocks_of, whole_blocks_of};
 use crate::world::{Phase, Scheduled, World};
 use node::{Event, ExportError, ExportInfo, ResumePoint};
 use oracle::OpId;
@@ -158,6 +159,9 @@ impl World {
         let flush_without_session =
             epoch_here.is_none() && self.volumes[v].is_flush((host, run_id, export), ticket);
         let result = if flush_without_session { &Err(GuestError::SessionClosed) } else { result };
+        // This excuses the one request, whereas a permission would cover all later ones too.
+        let is_excused = matches!(result, Err(GuestError::Io)) && self.has_met_unreadable_block(v, ticket);
+        let result = if is_excused { &Err(GuestError::SessionClosed) } else { result };
         self.check_completion(v, host, ticket, result);
         if matches!(result, Err(GuestError::Io)) && self.lacks_usable_replica(v) {
             let volume = self.volumes[v].number;
@@ -172,6 +176,19 @@ impl World {
             self.record(entry);
         }
         self.leave_if_idle(v);
+    }
+
+    /// Returns whether a request in flight may have needed a block that no in-sync replica could read.
+    fn has_met_unreadable_block(&mut self, v: usize, ticket: Ticket) -> bool {
+        let (Some(branch), Some(request)) = (self.branch_of(v), self.properties.request(v, ticket)) else {
+            return false;
+        };
+        // Only a read, and a change of part of a block, need the old data.
+        let is_read = matches!(request.op, GuestOp::Read { .. });
+        let is_partial =
+            request.op.writes() && blocks_of(&request.op).count() > whole_blocks_of(&request.op).count();
+        let chunks = blocks_of(&request.op).map(|(chunk, _)| chunk).collect();
+        (is_read || is_partial) && self.may_be_unreadable(branch, &chunks, request.at)
     }
 
     fn volume_of(&mut self, host: HostIndex, run_id: u64, export: ExportId) -> Option<usize> {

@@ -21,6 +21,7 @@ use crate::counts::{Counts, Property};
 use crate::directed::Script;
 use crate::faults::FaultStep;
 use crate::faults::blackout::Blackout;
+use crate::faults::corruption::Corruption;
 use crate::faults::damage::DamageTracker;
 use crate::properties::PropertyState;
 use crate::rng::Rng;
@@ -199,6 +200,7 @@ pub struct World {
     pub caches: Caches,
     pub checker: Checker,
     pub damage: DamageTracker,
+    pub corruption: Corruption,
     pub blackout: Blackout,
     pub properties: PropertyState,
     pub snapshots: Snapshots,
@@ -265,6 +267,7 @@ impl World {
             caches: Caches::default(),
             checker: Checker::default(),
             damage: DamageTracker::default(),
+            corruption: Corruption::default(),
             blackout: Blackout::default(),
             properties: PropertyState::default(),
             snapshots: Snapshots::default(),
@@ -643,7 +646,11 @@ impl World {
         }
         let d = &mut machine.disks[disk];
         let mut result = d.medium.complete(io);
-        if d.failing || d.bad_sectors.fails(io) {
+        let has_read_error = d.failing_reads.remove(&io);
+        if has_read_error {
+            d.last_failed_read = self.now;
+        }
+        if d.failing || has_read_error || d.bad_sectors.fails(io) {
             result = store::IoResult::Failed(5);
         }
         self.apply_write_fault(host, disk, io);

@@ -11,6 +11,7 @@
 //! - A result is reported only after a flush. Otherwise a power loss could undo a repair after the donor was erased.
 
 use crate::token;
+use proto::bugs::Bug;
 use proto::control::StoredReplica;
 use proto::control::read_back::{ReadBackOrder, ReadBackResult};
 use proto::limits::BLOCKS_PER_EXTENT;
@@ -299,7 +300,10 @@ impl ReadBacks {
 
         for suspect in reading.suspects.drain(..).filter(|suspect| !suspect.is_repaired) {
             reading.result.is_intact = false;
-            reading.result.unneeded.retain(|donor| suspect.denied_by.contains(donor));
+            reading
+                .result
+                .unneeded
+                .retain(|donor| suspect.denied_by.contains(donor) || Bug::EraseUnreadableDonor.fires());
         }
         work.wake_at = now + pause.max(PAUSE_MIN);
         if reading.next.is_some() {

@@ -335,6 +335,14 @@ impl Layout {
         (region.data_start + u64::from(page.physical - first) * EXTENT_PAGES + u64::from(page.index)) * PAGE
     }
 
+    /// Returns whether the byte at `offset` lies in a data zone.
+    pub fn is_data(&self, offset: u64) -> bool {
+        self.regions.iter().any(|region| {
+            let end = region.data_start + u64::from(region.extents) * EXTENT_PAGES;
+            (region.data_start..end).contains(&(offset / PAGE))
+        })
+    }
+
     /// Returns the number of extents from `physical` to the end of its region, which are adjacent on the drive.
     pub(crate) fn adjacent_extents(&self, physical: u32) -> u32 {
         let (first, region) = self.region_of(physical);

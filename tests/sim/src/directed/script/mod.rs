@@ -74,6 +74,10 @@ pub enum Step {
     FailDriveBriefly(Who),
     /// Flips bits in some blocks of a replica.
     Corrupt(Who),
+    /// Makes the reads of a drive's data fail for this time.
+    FailReads(Who, u64),
+    /// Drains a drive.
+    Drain(Who),
     /// Destroys one copy of the superblock.
     DamageSuperblock(Who),
     /// Makes the drive of `Guest` confirm flushes without performing them.

@@ -115,6 +115,8 @@ impl World {
             | Step::FailDrive(who)
             | Step::FailDriveBriefly(who)
             | Step::Corrupt(who)
+            | Step::FailReads(who, _)
+            | Step::Drain(who)
             | Step::Reconnect(who)
             | Step::DamageSuperblock(who)
             | Step::ReadSnapshot(who) => {
@@ -184,6 +186,8 @@ impl World {
             Step::FailDriveBriefly(_) => _ = self.fail_drive(Fault::PassingDiskError, host),
             Step::Reconnect(_) => self.reconnect(0, host),
             Step::Corrupt(_) => _ = self.inject_corruption(Fault::BitFlip, host),
+            Step::FailReads(_, time) => _ = self.fail_reads(host, 0, Span::millis(time)),
+            Step::Drain(_) => self.set_draining(self.hosts[host].disks[0].id, true),
             Step::DamageSuperblock(_) => _ = self.damage_metadata(host, Mirrored::Superblock),
             Step::ReadSnapshot(_) => {
                 if let Some(row) = self.visible_rows().iter().rfind(|row| row.sealed) {

@@ -40,6 +40,7 @@ impl World {
             in_flight: BTreeMap::new(),
             next: 0,
             since: self.now,
+            asked_at: self.now,
         };
         self.readers.open.insert((host, run_id, export), reader);
         self.input(host, run_id, Input::Event(Event::OpenExport { export, volume: name }));
@@ -77,6 +78,7 @@ impl World {
         let count = BLOCKS_PER_READ.min(layout.blocks - reader.next);
         reader.in_flight.insert(ticket, (first, count));
         reader.next += count;
+        reader.asked_at = self.now;
         let offset = first * BLOCK as u64;
         let len = count * BLOCK as u64;
         let op = match reader.kind {
@@ -113,6 +115,8 @@ impl World {
         let key = reader.key;
         let kind = reader.kind;
         let volume = reader.volume;
+        let asked_at = reader.asked_at;
+        let chunks = (first..first + count).map(|block| locate_block(block).0).collect();
         // Without a session, a reader may be served by a drive that lost flushed writes. This is a known
         // limit: see `docs/internals/consistency.md`.
         let trusted = !self.any_drive_lost_flushed();
@@ -143,6 +147,11 @@ impl World {
                 }
             }
             Err(GuestError::Io) if !trusted || self.branch_lacks_usable_replica(key.0) => {
+                self.close_reader(at)
+            }
+            Err(GuestError::Io)
+                if kind == ReadKind::Data && self.may_be_unreadable(key.0, &chunks, asked_at) =>
+            {
                 self.close_reader(at)
             }
             other => {

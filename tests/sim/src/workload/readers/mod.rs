@@ -33,6 +33,8 @@ struct Reader {
     /// The next block to request, relative to the region.
     next: u64,
     since: Time,
+    /// When the latest request was issued.
+    asked_at: Time,
 }
 
 #[derive(Debug, Default)]

@@ -22,6 +22,7 @@ use crate::core::branches::chunks::Cursor;
 use crate::core::leader::Core;
 use crate::core::recovery::damage::in_chunk;
 use crate::state::MetaState;
+use proto::bugs::Bug;
 use proto::compat::FeatureLevel;
 use proto::control::damage::BadRun;
 use proto::control::read_back::{ReadBackOrder, ReadBackResult};
@@ -294,7 +295,7 @@ impl Erasure {
                 }
                 let config = pass.cursor.get(state, replica.branch, replica.chunk);
                 let was_never_written = config.is_none_or(|config| config.number.0 == 0);
-                if was_never_written || state.is_given_up(drive, &replica) {
+                if was_never_written || state.is_given_up(drive, &replica) || Bug::EraseUnproven.fires() {
                     self.clear(drive, replica);
                 } else {
                     chunks.insert((replica.branch, replica.chunk));
