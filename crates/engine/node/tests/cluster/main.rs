@@ -16,6 +16,7 @@ mod failures;
 mod harness;
 mod health;
 mod history;
+mod last_copy;
 mod lending;
 mod lost_writes;
 mod membership_costs;

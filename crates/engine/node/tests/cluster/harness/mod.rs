@@ -210,10 +210,13 @@ impl Cluster {
         self.node(node).stores().next().unwrap().1
     }
 
+    pub fn medium(&self, node: u32) -> &Medium {
+        &self.hosts[&NodeId(node)].media[0]
+    }
+
     /// Returns the state of a block in the head of the node's replica.
     pub fn block(&self, node: u32, branch: BranchId, chunk: ChunkIndex, block: u32) -> BlockView {
-        let medium = &self.hosts[&NodeId(node)].media[0];
-        self.store(node).block(branch, chunk, block, View::Head, medium).unwrap().0
+        self.store(node).block(branch, chunk, block, View::Head, self.medium(node)).unwrap().0
     }
 
     fn next_id(&mut self) -> u64 {
