@@ -5,13 +5,14 @@
 //! - A listing is complete, or it fails. The directory store of `object_store` skips the files that it cannot examine,
 //!   which would let a prune delete the data of a backup.
 //! - Only [`Workers`] touch the file system, even to close a file.
+//! - No operation leaves the repository, because each one opens the root as a [`Folder`] and uses no path below it.
 
-use std::fs::{self, File, Metadata};
+use std::ffi::{OsStr, OsString};
+use std::fs::File;
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::net::IpAddr;
 use std::ops::Range;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,13 +20,16 @@ use bytes::Bytes;
 use rustix::fs::OFlags;
 
 use crate::error::OWN_SHARE;
-use crate::nas::Mount;
+use crate::folder::{Folder, Status, is_foreign};
+use crate::nas::{self, Mount};
 use crate::storage::Entry;
 use crate::workers::{Pulse, Workers};
 use crate::{Error, Result, mount, to_usize};
 
 /// Files are transferred in pieces of this size, so that a slow link does not look like a hung one.
 const PIECE_BYTES: u64 = 1 << 20;
+/// No object lies nearly this deep. Without a limit, a server could keep a scan descending for ever.
+const DEPTH_MAX: usize = 32;
 /// For one second, Linux remembers that a name on an SMB share does not exist. No mount option changes that.
 const SMB_ABSENCE_CACHE: Duration = Duration::from_millis(1100);
 
@@ -36,31 +40,64 @@ enum FileSystem {
     Other,
 }
 
+/// Where the directory of a repository is.
+#[derive(Clone)]
+enum Root {
+    Path(PathBuf),
+    /// The folder [`nas::FOLDER`] of a share that blockd has mounted. Each call holds a copy, also while it hangs.
+    Share(Arc<Mount>),
+}
+
+impl Root {
+    fn open(&self) -> io::Result<Folder> {
+        match self {
+            Self::Path(path) => Folder::open(path),
+            Self::Share(mount) => mount.top().child(nas::FOLDER.as_ref()),
+        }
+    }
+
+    fn create(&self) -> io::Result<()> {
+        match self {
+            Self::Path(path) => {
+                let (parent, name) = path.parent().zip(path.file_name()).ok_or(ErrorKind::NotFound)?;
+                Folder::open(parent)?.create_child(name)
+            }
+            Self::Share(mount) => mount.top().create_child(nas::FOLDER.as_ref()),
+        }
+    }
+}
+
 /// The directory of one repository.
 #[derive(Clone)]
 pub(crate) struct Directory {
     url: String,
-    root: PathBuf,
+    root: Root,
     file_system: FileSystem,
     /// The configuration and its copy, of which at least one exists while the directory is mounted.
-    sentinels: Option<[PathBuf; 2]>,
+    sentinels: Option<[String; 2]>,
     workers: Arc<Workers>,
-    /// The share that `root` leads to, if blockd has mounted it. Each call holds a copy, also while it hangs.
-    mount: Option<Arc<Mount>>,
     /// The floating addresses of the cluster's own shares.
     floating_addresses: Arc<[IpAddr]>,
 }
 
 impl Directory {
     pub fn new(url: &str, root: PathBuf) -> Self {
-        let workers = Arc::new(Workers::new(url, &root.to_string_lossy()));
+        let workers = Workers::new(url, &root.to_string_lossy());
+        Self::at(url, Root::Path(root), workers)
+    }
+
+    pub fn on_mount(url: &str, mount: Arc<Mount>) -> Self {
+        let workers = Workers::new(url, &mount.key);
+        Self::at(url, Root::Share(mount), workers)
+    }
+
+    fn at(url: &str, root: Root, workers: Workers) -> Self {
         Self {
             url: url.into(),
             root,
             file_system: FileSystem::Other,
             sentinels: None,
-            workers,
-            mount: None,
+            workers: Arc::new(workers),
             floating_addresses: Arc::new([]),
         }
     }
@@ -70,22 +107,21 @@ impl Directory {
         Self { floating_addresses: floating_addresses.into(), ..self }
     }
 
-    pub fn on_mount(url: &str, mount: Arc<Mount>) -> Self {
-        let directory = Self::new(url, mount.root.clone());
-        Self { mount: Some(mount), ..directory }
-    }
-
     /// With `create`, a missing directory is created. Its parents are not, because they may be a missing mount.
     pub async fn open(self, create: bool) -> Result<Self> {
-        self.run(move |this, _| {
-            if create && !this.root.exists() {
-                let created = fs::create_dir(&this.root).and_then(|()| sync(&this.root.join("..")));
-                created.map_err(|error| this.cannot_create(&error))?;
-            }
-            let status = if_present(rustix::fs::statfs(&this.root).map_err(io::Error::from));
-            let status = status.map_err(|error| this.failed("open", "the top level", &error))?;
+        if create {
+            let this = self.clone();
+            let create_root = move |_: &Pulse| match this.root.open() {
+                Err(error) if !is_foreign(&error) => {
+                    this.root.create().map_err(|error| this.cannot_create(&error))
+                }
+                _ => Ok(()),
+            };
+            self.workers.run(create_root).await?;
+        }
+        self.run(|this, root, _| {
             // The numbers are those of statfs(2).
-            let file_system = match status.ok_or_else(|| this.missing())?.f_type {
+            let file_system = match root.file_system().map_err(|error| this.failed("open", "", &error))? {
                 0x6969 => FileSystem::Nfs,
                 0xfe53_4d42 | 0xff53_4d42 => FileSystem::Smb,
                 _ => FileSystem::Other,
@@ -97,47 +133,55 @@ impl Directory {
 
     /// `names` are those of the configuration and of its copy.
     pub fn require_one_of(&mut self, names: [String; 2]) {
-        self.sentinels = Some(names.map(|name| self.path(&name)));
+        self.sentinels = Some(names);
     }
 
     /// The result is shorter than `range` if the file ends earlier.
     pub async fn read(&self, name: &str, range: Range<u64>) -> Result<Option<Bytes>> {
         let name = name.to_owned();
-        self.run(move |this, pulse| this.look_up("read", &name, |path| read_file(path, &range, pulse))).await
+        self.run(move |this, root, pulse| {
+            this.look_up(root, "read", &name, || read_file(root, &name, &range, pulse))
+        })
+        .await
     }
 
     pub async fn head(&self, name: &str) -> Result<Option<Entry>> {
         let name = name.to_owned();
-        let describe = |path: &Path| path.metadata().map(|metadata| entry(path, &metadata));
-        self.run(move |this, _| this.look_up("read", &name, describe)).await
+        self.run(move |this, root, _| this.look_up(root, "read", &name, || describe(root, &name))).await
     }
 
     pub async fn put(&self, name: &str, content: Bytes) -> Result<()> {
         let name = name.to_owned();
-        self.run(move |this, pulse| {
-            this.check_changeable()?;
-            let written = this.write_file(&this.path(&name), &content, pulse);
-            this.check_mounted()?;
+        self.run(move |this, root, pulse| {
+            this.check_changeable(root)?;
+            let written = this.write_file(root, &name, &content, pulse);
+            this.check_mounted(root)?;
             written.map_err(|error| this.failed("write", &name, &error))
         })
         .await
     }
 
     pub async fn delete_all(&self, names: Vec<String>) -> Result<()> {
-        self.run(move |this, pulse| {
-            this.check_changeable()?;
+        self.run(move |this, root, pulse| {
+            this.check_changeable(root)?;
             for name in names {
-                this.look_up("delete", &name, |path| fs::remove_file(path))?;
+                this.look_up(root, "delete", &name, || {
+                    let (folder, file) = locate(root, &name)?;
+                    folder.remove_file(&file)
+                })?;
                 pulse.beat();
             }
-            this.check_mounted()
+            this.check_mounted(root)
         })
         .await
     }
 
     pub async fn sync_folder(&self, folder: &str) -> Result<()> {
         let folder = folder.to_owned();
-        self.run(move |this, _| this.look_up("sync", &folder, sync).map(drop)).await
+        self.run(move |this, root, _| {
+            this.look_up(root, "sync", &folder, || descend(root, &components(&folder))?.sync()).map(drop)
+        })
+        .await
     }
 
     /// Returns the files and the folders in `folder` whose names start with `prefix`. The others are not examined,
@@ -145,10 +189,11 @@ impl Directory {
     pub async fn list(&self, folder: &str, prefix: &str) -> Result<Contents> {
         let folder = folder.to_owned();
         let prefix = prefix.to_owned();
-        self.run(move |this, pulse| {
-            this.check_mounted()?;
-            let contents = this.look_up("list", &folder, |path| list_folder(path, &prefix, pulse))?;
-            this.check_mounted()?;
+        self.run(move |this, root, pulse| {
+            this.check_mounted(root)?;
+            let list = || list_folder(&descend(root, &components(&folder))?, &prefix, pulse);
+            let contents = this.look_up(root, "list", &folder, list)?;
+            this.check_mounted(root)?;
             Ok(contents.unwrap_or_default())
         })
         .await
@@ -165,55 +210,75 @@ impl Directory {
         Ok(())
     }
 
+    /// Passes the open root to `work`, so that its checks and its changes concern the same directory. The root is closed
+    /// afterwards, because it would keep an administrator from unmounting the file system.
     async fn run<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Self, &Pulse) -> Result<T> + Send + 'static,
+        work: impl FnOnce(&Self, &Folder, &Pulse) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let this = self.clone();
-        self.workers.run(move |pulse| work(&this, pulse)).await
+        self.workers.run(move |pulse| work(&this, &this.open_root()?, pulse)).await
     }
 
-    /// The name is escaped as for S3, so it cannot lead out of the directory.
-    fn path(&self, name: &str) -> PathBuf {
-        self.root.join(String::from(object_store::path::Path::from(name)))
+    fn open_root(&self) -> Result<Folder> {
+        self.root.open().map_err(|error| {
+            if is_foreign(&error) {
+                let advice = "Remove it, or give the path of the real directory";
+                return Error::Invalid(format!(
+                    "cannot use {} as a backup repository: {error}. {advice}",
+                    self.url
+                ));
+            }
+            // The directory held a repository when it was opened, so any other failure is that of its mount.
+            if error.kind() == ErrorKind::NotFound || self.sentinels.is_some() {
+                return self.missing();
+            }
+            self.failed("open", "", &error)
+        })
     }
 
-    /// Applies `work` to the path of `name`. Returns `None` only if the repository is present and lacks that name.
+    /// Runs `work`, which accesses `name`. Returns `None` only if the repository is present and lacks that name.
     fn look_up<T>(
         &self,
+        root: &Folder,
         action: &'static str,
         name: &str,
-        work: impl Fn(&Path) -> io::Result<T>,
+        work: impl Fn() -> io::Result<T>,
     ) -> Result<Option<T>> {
         let failed = |error: io::Error| self.failed(action, name, &error);
-        let path = self.path(name);
-        let mut found = if_present(work(&path)).map_err(failed)?;
-        if found.is_none() && self.file_system == FileSystem::Smb && is_listed(&path).map_err(failed)? {
+        let mut found = if_present(work()).map_err(failed)?;
+        if found.is_none()
+            && self.file_system == FileSystem::Smb
+            && is_listed(root, &components(name)).map_err(failed)?
+        {
             std::thread::sleep(SMB_ABSENCE_CACHE);
-            found = if_present(work(&path)).map_err(failed)?;
+            found = if_present(work()).map_err(failed)?;
         }
         if found.is_none() {
-            self.check_mounted()?;
+            self.check_mounted(root)?;
         }
         Ok(found)
     }
 
-    fn check_mounted(&self) -> Result<()> {
+    fn check_mounted(&self, root: &Folder) -> Result<()> {
         let Some([config, copy]) = &self.sentinels else { return Ok(()) };
+        if describe(root, copy).is_ok() {
+            return Ok(());
+        }
         // Any other repository has a configuration too. The name of the copy is this one's ID.
-        let id = copy.file_name().unwrap_or_default().to_string_lossy();
-        let is_present = copy.exists() || fs::read_to_string(config).is_ok_and(|json| json.contains(&*id));
-        if is_present { Ok(()) } else { Err(self.missing()) }
+        let id = copy.rsplit('/').next().unwrap_or_default();
+        let json = open_file(root, config).and_then(|file| io::read_to_string(file.take(PIECE_BYTES)));
+        if json.is_ok_and(|json| json.contains(id)) { Ok(()) } else { Err(self.missing()) }
     }
 
     /// Refuses a missing or caching mount, and a share of the cluster. Each change asks again, because a handle can outlive
     /// a mount.
-    fn check_changeable(&self) -> Result<()> {
-        self.check_mounted()?;
-        if self.mount.as_ref().is_some_and(|mount| mount.is_own_share) {
+    fn check_changeable(&self, root: &Folder) -> Result<()> {
+        self.check_mounted(root)?;
+        if matches!(&self.root, Root::Share(mount) if mount.is_own_share) {
             return Err(self.failed("change", "the files", &OWN_SHARE));
         }
-        let reason = match mount::objection(&self.root, &self.floating_addresses) {
+        let reason = match mount::objection(root, &self.floating_addresses) {
             Ok(None) => return Ok(()),
             Ok(Some(reason)) => reason,
             Err(error) => format!("its mount cannot be examined: {error}"),
@@ -221,51 +286,37 @@ impl Directory {
         Err(self.failed("change", "the files", &reason))
     }
 
-    fn write_file(&self, path: &Path, content: &[u8], pulse: &Pulse) -> io::Result<()> {
-        let folder = path.parent().unwrap_or(&self.root);
-        let (mut file, temporary) = match if_present(self.create_temporary(path))? {
-            Some(created) => created,
-            None => self.create_folder(folder).and_then(|()| self.create_temporary(path))?,
+    fn write_file(&self, root: &Folder, name: &str, content: &[u8], pulse: &Pulse) -> io::Result<()> {
+        let (folder, target) = match if_present(locate(root, name))? {
+            Some(found) => found,
+            None => create_folders(root, name)?,
         };
+        let (mut file, temporary) = self.create_temporary(&folder, &target)?;
         let written = content
             .chunks(to_usize(PIECE_BYTES))
             .try_for_each(|piece| file.write_all(piece).map(|()| pulse.beat()))
             .and_then(|()| file.sync_all());
         // Some SMB servers do not rename an open file.
         drop(file);
-        if let Err(error) = written.and_then(|()| fs::rename(&temporary, path)) {
-            let _ = fs::remove_file(&temporary);
+        if let Err(error) = written.and_then(|()| folder.rename(&temporary, &target)) {
+            let _ = folder.remove_file(&temporary);
             return Err(error);
         }
-        sync(folder)
+        folder.sync()
     }
 
-    fn create_temporary(&self, path: &Path) -> io::Result<(File, PathBuf)> {
-        let mut options = File::options();
-        options.write(true).create_new(true);
-        if self.file_system == FileSystem::Nfs {
-            // Dirty pages for an absent server would block sync(2) on the whole host. They would also block the start
-            // of a thaw hook, which flushes this process's files as it closes them. NFS needs no alignment.
-            options.custom_flags(OFlags::DIRECT.bits().cast_signed());
-        }
+    fn create_temporary(&self, folder: &Folder, target: &OsStr) -> io::Result<(File, OsString)> {
+        // Dirty pages for an absent server would block sync(2) on the whole host. They would also block the start
+        // of a thaw hook, which flushes this process's files as it closes them. NFS needs no alignment.
+        let flags = if self.file_system == FileSystem::Nfs { OFlags::DIRECT } else { OFlags::empty() };
         let mut number = 1_u64;
         loop {
-            let mut name = path.as_os_str().to_owned();
+            let mut name = target.to_owned();
             name.push(format!("#{number}"));
-            match options.open(&name) {
+            match folder.create_file(&name, flags) {
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => number += 1,
-                result => return Ok((result?, name.into())),
+                result => return Ok((result?, name)),
             }
-        }
-    }
-
-    /// Creates a folder and its parents durably, but never the root.
-    fn create_folder(&self, folder: &Path) -> io::Result<()> {
-        let Some(parent) = folder.parent().filter(|_| folder != self.root) else { return Ok(()) };
-        self.create_folder(parent)?;
-        match fs::create_dir(folder) {
-            Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
-            _ => sync(parent),
         }
     }
 
@@ -274,7 +325,7 @@ impl Directory {
     }
 
     fn cannot_create(&self, error: &io::Error) -> Error {
-        let advice = if self.mount.is_some() {
+        let advice = if matches!(self.root, Root::Share(_)) {
             "On the NAS, allow writing to the share: for NFS to root on every host, and for SMB to the user"
         } else {
             "Check that its parent is mounted and writable"
@@ -307,18 +358,53 @@ fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-fn sync(folder: &Path) -> io::Result<()> {
-    File::open(folder)?.sync_all()
+/// Splits the name of an object or a folder. The components are escaped as for S3, so none is `..`.
+fn components(name: &str) -> Vec<OsString> {
+    object_store::path::Path::from(name).parts().map(|part| OsString::from(part.as_ref())).collect()
 }
 
-fn entry(path: &Path, metadata: &Metadata) -> Entry {
-    let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    let modified_ms = metadata.mtime().saturating_mul(1000).saturating_add(metadata.mtime_nsec() / 1_000_000);
-    Entry { name, size: metadata.len(), modified_ms }
+fn descend(root: &Folder, components: &[OsString]) -> io::Result<Folder> {
+    if components.len() > DEPTH_MAX {
+        return Err(rustix::io::Errno::NAMETOOLONG.into());
+    }
+    components.iter().try_fold(root.try_clone()?, |folder, name| folder.child(name))
 }
 
-fn read_file(path: &Path, range: &Range<u64>, pulse: &Pulse) -> io::Result<Bytes> {
-    let mut file = File::open(path)?;
+/// Returns the folder of an object, and the object's name in that folder.
+fn locate(root: &Folder, name: &str) -> io::Result<(Folder, OsString)> {
+    let mut components = components(name);
+    let file = components.pop().ok_or(ErrorKind::InvalidInput)?;
+    Ok((descend(root, &components)?, file))
+}
+
+/// Like [`locate`], but creates the folders durably.
+fn create_folders(root: &Folder, name: &str) -> io::Result<(Folder, OsString)> {
+    let mut components = components(name);
+    let file = components.pop().ok_or(ErrorKind::InvalidInput)?;
+    let mut folder = root.try_clone()?;
+    for name in &components {
+        folder.create_child(name)?;
+        folder = folder.child(name)?;
+    }
+    Ok((folder, file))
+}
+
+fn entry(name: &OsStr, status: &Status) -> Entry {
+    Entry { name: name.to_string_lossy().into_owned(), size: status.size, modified_ms: status.modified_ms }
+}
+
+fn describe(root: &Folder, name: &str) -> io::Result<Entry> {
+    let (folder, file) = locate(root, name)?;
+    Ok(entry(&file, &folder.status(&file)?))
+}
+
+fn open_file(root: &Folder, name: &str) -> io::Result<File> {
+    let (folder, file) = locate(root, name)?;
+    folder.open_file(&file)
+}
+
+fn read_file(root: &Folder, name: &str, range: &Range<u64>, pulse: &Pulse) -> io::Result<Bytes> {
+    let mut file = open_file(root, name)?;
     let length = range.end.min(file.metadata()?.len()).saturating_sub(range.start);
     let mut content = Vec::new();
     // The server chooses the length, so a failed allocation must not end the process.
@@ -339,20 +425,20 @@ fn is_temporary(name: &str) -> bool {
         || name.starts_with(".__smb")
 }
 
-fn list_folder(folder: &Path, prefix: &str, pulse: &Pulse) -> io::Result<Contents> {
+/// Fails at a link or a special file. If it skipped a link to a manifest, a prune would delete that backup's data.
+fn list_folder(folder: &Folder, prefix: &str, pulse: &Pulse) -> io::Result<Contents> {
     let mut contents = Contents::default();
-    for file in fs::read_dir(folder)? {
+    for file in folder.names()? {
         // The caller must not take a failure from here on for the absence of the folder.
         let file = file.map_err(io::Error::other)?;
         pulse.beat();
-        let name = file.file_name().to_string_lossy().into_owned();
+        let name = file.to_string_lossy().into_owned();
         if !name.starts_with(prefix) || is_temporary(&name) {
             continue;
         }
-        let path = file.path();
-        match if_present(path.metadata())? {
-            Some(metadata) if metadata.is_dir() => contents.folders.push(name),
-            Some(metadata) => contents.files.push(entry(&path, &metadata)),
+        match if_present(folder.status(&file))? {
+            Some(status) if status.is_folder => contents.folders.push(name),
+            Some(status) => contents.files.push(entry(&file, &status)),
             // Another process has just deleted it.
             None => {}
         }
@@ -360,12 +446,14 @@ fn list_folder(folder: &Path, prefix: &str, pulse: &Pulse) -> io::Result<Content
     Ok(contents)
 }
 
-/// Whether a listing shows the first component of `path` that seems to be absent.
-fn is_listed(path: &Path) -> io::Result<bool> {
-    let Some((parent, name)) = path.parent().zip(path.file_name()) else { return Ok(false) };
-    let Some(files) = if_present(fs::read_dir(parent))? else { return is_listed(parent) };
+/// Whether a listing shows the first of the components that seems to be absent.
+fn is_listed(root: &Folder, components: &[OsString]) -> io::Result<bool> {
+    let Some((name, parents)) = components.split_last() else { return Ok(false) };
+    let Some(files) = if_present(descend(root, parents).and_then(|parent| parent.names()))? else {
+        return is_listed(root, parents);
+    };
     for file in files {
-        if file?.file_name() == name {
+        if file? == *name {
             return Ok(true);
         }
     }
@@ -375,6 +463,7 @@ fn is_listed(path: &Path) -> io::Result<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::fs;
 
     #[tokio::test]
     async fn a_listing_skips_temporary_files_but_none_that_it_cannot_examine() {
@@ -396,9 +485,11 @@ mod tests {
         fs::write(root.path().join("new"), "").unwrap();
         for (name, expected) in [("new", Some(())), ("absent/file", None)] {
             let is_cached = std::cell::Cell::new(true);
-            let stale =
-                |_: &Path| if is_cached.take() { Err(io::Error::from(ErrorKind::NotFound)) } else { Ok(()) };
-            assert_eq!(directory.look_up("read", name, stale).unwrap(), expected);
+            let stale = || if is_cached.take() { Err(io::Error::from(ErrorKind::NotFound)) } else { Ok(()) };
+            assert_eq!(
+                directory.look_up(&directory.open_root().unwrap(), "read", name, stale).unwrap(),
+                expected
+            );
         }
     }
 }

@@ -128,6 +128,9 @@ pub(crate) const CACHING_MOUNT: &str = "its mount lacks the options";
 pub(crate) const FUSE_MOUNT: &str = "its mount uses FUSE";
 /// The reason of an [`Obstacle::OwnShare`].
 pub(crate) const OWN_SHARE: &str = "it is on a share of this cluster";
+/// How the reason of an [`Obstacle::Foreign`] ends.
+pub(crate) const FOREIGN_ENTRY: &str =
+    "is a symbolic link or a special file, which could lead to this host's own files";
 
 /// The cause of an [`Error::Storage`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -136,6 +139,7 @@ pub(crate) enum Obstacle {
     Caching,
     Fuse,
     OwnShare,
+    Foreign,
     Certificate,
     Clock,
     Denied,
@@ -148,6 +152,10 @@ impl Obstacle {
     /// cause counts as an outage, so that it never costs a job its progress.
     pub fn of(reason: &str) -> Self {
         let has = |signs: &[&str]| signs.iter().any(|sign| reason.contains(*sign));
+        // This reason comes first, because it includes a name that the server has chosen.
+        if has(&[FOREIGN_ENTRY]) {
+            return Self::Foreign;
+        }
         // The errors of the operating system are ENOSPC and EDQUOT, and below, EPERM, EACCES and EROFS.
         if has(&[
             "os error 28)",
@@ -210,6 +218,10 @@ impl Obstacle {
             Self::OwnShare => {
                 "Choose storage outside the cluster, or the backups would be lost together with it"
             }
+            Self::Foreign => {
+                "blockd creates no such entry, so find out who did, and remove it or put the real file or folder in \
+                 its place"
+            }
             Self::Clock => "Correct the clock of this host or of the server",
             Self::Denied => "Check the credentials and permissions, and that the storage is not read-only",
             Self::Rejected => "Check the endpoint, the region and the settings of the bucket",
@@ -265,6 +277,7 @@ mod tests {
             (format!("{CACHING_MOUNT} noac"), false, "unmount"),
             (FUSE_MOUNT.into(), false, "accept that risk"),
             (OWN_SHARE.into(), false, "outside the cluster"),
+            (format!("\"os error 28)\" {FOREIGN_ENTRY}"), false, "no such entry"),
             (untrusted, false, "--ca-file"),
             ("non-2xx status code: 503 Service Unavailable".into(), true, "reachable"),
             ("non-2xx status code: 400 Bad Request: RequestTimeout".into(), true, "reachable"),

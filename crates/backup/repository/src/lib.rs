@@ -23,6 +23,7 @@ mod compare;
 mod control;
 mod directory;
 mod error;
+mod folder;
 mod format;
 pub mod guest;
 mod loophole;

@@ -3,19 +3,19 @@
 //! A backup and a prune each announce themselves, and then list the other's announcements. With a cached listing, the
 //! prune could delete data that the backup reuses. Reading needs no such care, because all data is authenticated.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::net::IpAddr;
-use std::os::fd::AsRawFd;
 use std::path::Path;
 
 use crate::error::{CACHING_MOUNT, FUSE_MOUNT, OWN_SHARE};
+use crate::folder::Folder;
 
 /// With this file, the administrator accepts the risk of the host's FUSE mounts.
 const FUSE_CONSENT: &str = "/etc/blockd/allow-fuse-repositories";
 
 /// Returns the reason why writing to the directory's mount is unsafe, if it is.
-pub(crate) fn objection(directory: &Path, floating_addresses: &[IpAddr]) -> io::Result<Option<String>> {
+pub(crate) fn objection(directory: &Folder, floating_addresses: &[IpAddr]) -> io::Result<Option<String>> {
     let Some(line) = mount_of(directory)? else { return Ok(None) };
     if is_own_share(&line, floating_addresses) {
         return Ok(Some(OWN_SHARE.into()));
@@ -28,7 +28,7 @@ pub(crate) fn objection(directory: &Path, floating_addresses: &[IpAddr]) -> io::
 
 /// Returns whether the directory is on a share of the cluster, or would be if it were created.
 pub(crate) fn is_on_own_share(directory: &Path, floating_addresses: &[IpAddr]) -> bool {
-    let line = directory.ancestors().find_map(|path| mount_of(path).ok()).flatten();
+    let line = directory.ancestors().find_map(|path| mount_of(&Folder::open(path).ok()?).ok()).flatten();
     line.is_some_and(|line| is_own_share(&line, floating_addresses))
 }
 
@@ -40,13 +40,14 @@ pub(crate) fn is_own_server(address: IpAddr, floating_addresses: &[IpAddr]) -> b
 }
 
 /// Returns the line of `/proc/self/mountinfo` that describes the directory's mount.
-fn mount_of(directory: &Path) -> io::Result<Option<String>> {
-    // Unlike a comparison of paths, an open file accounts for symbolic links, automounts and stacked mounts.
-    let file = File::open(directory)?;
-    let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd()))?;
-    let id = info.lines().find_map(|line| line.strip_prefix("mnt_id:")).map(str::trim);
+fn mount_of(directory: &Folder) -> io::Result<Option<String>> {
+    // Unlike a comparison of paths, an open folder accounts for symbolic links, automounts and stacked mounts.
+    let id = directory.mount_id()?.to_string();
     let table = fs::read("/proc/self/mountinfo")?;
-    Ok(String::from_utf8_lossy(&table).lines().find(|line| line.split(' ').next() == id).map(String::from))
+    Ok(String::from_utf8_lossy(&table)
+        .lines()
+        .find(|line| line.split(' ').next() == Some(&id))
+        .map(String::from))
 }
 
 /// The source of an NFS mount may be any name. Its option `addr` is the address that the kernel connects to.

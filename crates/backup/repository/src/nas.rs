@@ -6,7 +6,6 @@
 use std::io::{self, Read};
 use std::net::{IpAddr, ToSocketAddrs};
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -15,6 +14,7 @@ use rustix::fs::{Mode, OFlags};
 use schema::backups::share::{Protocol, Share};
 
 use crate::directory::Directory;
+use crate::folder::Folder;
 use crate::format::config;
 use crate::mount::is_own_server;
 use crate::threads::lock;
@@ -22,13 +22,13 @@ use crate::workers::Workers;
 use crate::{Error, Location, Result};
 
 /// The folder in the share that holds the repository. The share may have other contents.
-const FOLDER: &str = "blockd";
+pub(crate) const FOLDER: &str = "blockd";
 /// `nosharecache` keeps the mount apart from Proxmox VE's own, and `nolock` avoids the need for `rpc.statd`.
 const NFS_OPTIONS: &str = "nosuid,nodev,noexec,hard,noac,lookupcache=none,nosharecache,nolock,retry=0";
 /// With `nosharesock`, each mount logs in by itself, so a test of the credentials cannot pass on an old session.
 const SMB_OPTIONS: &str = "nosuid,nodev,noexec,hard,actimeo=0,cache=none,nohandlecache,nolease,nosharesock";
 /// Runs the mount helper in its arguments, reports success with one byte, and waits for the end of its input.
-/// Without `nosymfollow`, the server could direct root's writes and deletions to this host's own files.
+/// [`Folder`] follows none of the server's links. With `nosymfollow`, the kernel would not either.
 const SCRIPT: &str = r#"timeout -s KILL 25 "$@" < /dev/null >&2
 mount -n -i -c -o remount,bind,nosuid,nodev,noexec,nosymfollow none /mnt >&2
 cd /mnt
@@ -47,18 +47,25 @@ static MOUNTS: Mutex<Vec<(Location, Weak<Mount>)>> = Mutex::new(Vec::new());
 
 /// A mounted share.
 pub(crate) struct Mount {
-    /// The path of the repository, which is valid for as long as this value exists.
-    pub root: PathBuf,
+    /// Differs from the key of every other mount that exists.
+    pub key: String,
     /// Whether its server was one of the cluster's own when it was mounted.
     pub is_own_share: bool,
-    descriptor: Option<OwnedFd>,
+    top: Option<Folder>,
+}
+
+impl Mount {
+    /// Returns the top level of the share.
+    pub fn top(&self) -> &Folder {
+        self.top.as_ref().expect("only a dropped mount has no folder")
+    }
 }
 
 impl Drop for Mount {
     fn drop(&mut self) {
         // Unmounting waits for the server.
-        let descriptor = self.descriptor.take();
-        drop(std::thread::Builder::new().name("unmount".into()).spawn(move || drop(descriptor)));
+        let top = self.top.take();
+        drop(std::thread::Builder::new().name("unmount".into()).spawn(move || drop(top)));
     }
 }
 
@@ -121,9 +128,9 @@ fn mount_share(location: &Location, share: &Share) -> Result<Mount> {
         failed(error.to_string(), "Check that unshare from util-linux works on this host")
     })?;
     if let Some(descriptor) = descriptor {
-        let root = format!("/proc/self/fd/{}/{FOLDER}", descriptor.as_raw_fd());
+        let key = format!("mount {}", descriptor.as_raw_fd());
         let is_own_share = is_own_share(share, &location.floating_addresses);
-        return Ok(Mount { root: root.into(), is_own_share, descriptor: Some(descriptor) });
+        return Ok(Mount { key, is_own_share, top: Some(descriptor.into()) });
     }
     let reason = match output.status.code() {
         Some(KILLED) => "the server does not respond".to_owned(),

@@ -2,6 +2,7 @@
 
 mod costs;
 mod damage;
+mod escapes;
 mod garage;
 mod operations;
 mod packs;

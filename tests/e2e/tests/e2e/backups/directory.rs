@@ -7,6 +7,22 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 #[test]
+fn a_link_in_a_repository_does_not_lead_a_prune_to_the_files_of_the_host() -> Result<()> {
+    let cluster = Host::shared()?.cluster(1).start()?;
+    cluster.ctl("dev up --backup")?;
+    add_repository(&cluster, &cluster.path("repo").display().to_string())?;
+    std::fs::create_dir(cluster.path("etc"))?;
+    std::fs::write(cluster.path("etc/passwd"), "root")?;
+    std::os::unix::fs::symlink(cluster.path("etc"), cluster.path("repo/waits"))?;
+    cluster.refused("backup prune", "E2823")?.mentions(&["waits", "symbolic link"])?;
+    ensure!(cluster.path("etc/passwd").exists(), "the prune has deleted a file of the host");
+
+    std::fs::remove_file(cluster.path("repo/waits"))?;
+    cluster.ctl("backup prune")?;
+    cluster.destroy()
+}
+
+#[test]
 #[ignore = "takes about two minutes"]
 fn backups_restore_exactly_and_their_damage_is_found() -> Result<()> {
     let cluster = Host::shared()?.cluster(3).start()?;
