@@ -186,6 +186,9 @@ impl ExportImage {
 ///
 /// Holes and zeroes take no space in the volume. The source must not change meanwhile. If the import fails or is
 /// interrupted, the volume is deleted. Formats other than raw need QEMU's tools.
+///
+/// The import refuses a part of a disk, such as a differencing VHD. It also refuses archives, compressed files, and
+/// files or pipes in which it finds no partition table or file system, unless you give --source-format raw.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!(
     "volume import debian-13-genericcloud-amd64.qcow2 template --size 20GiB",
@@ -207,7 +210,7 @@ pub struct ImportImage {
     copies: Option<u32>,
     #[command(flatten)]
     config: crate::commands::volume::ConfigOptions,
-    /// Format of the source [default: detected for regular files whose names do not end in .raw, and otherwise raw]
+    /// Format of the source. With raw, any source is copied byte for byte [default: detected]
     #[arg(long, value_parser = image_format(), value_name = "FORMAT")]
     source_format: Option<Format>,
     /// Also read the files that the image refers to, such as its backing file. Use this only for images that you

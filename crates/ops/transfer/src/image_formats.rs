@@ -6,14 +6,17 @@
 
 use crate::Result;
 use crate::image::unreadable;
+use crate::omissions;
+use crate::raw_disk::Ends;
 use crate::truncation::{self, Mapping};
 use client::nbd_client::{Client, Error, Settings};
 use client::uri::Uri;
 use errors::{ErrorCode, Failure};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use std::fs::File;
-use std::io::{self, Read, Seek};
+use std::ffi::OsString;
+use std::io::{self, Seek};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -23,6 +26,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 const START_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The exit statuses of `qemu-img check` for an intact image, for leaked space, and for a format without a check.
 const CHECK_PASSED: [i32; 3] = [0, 3, 63];
+const MAKE_WHOLE: &str =
+    "merge or export the whole disk with the program that made it, and import the result";
 
 /// The format of a disk image.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -49,20 +54,37 @@ const MAGIC: [(Format, usize, &[u8]); 7] = [
 ];
 
 /// The same for archives, compressed files and other containers that cannot be imported as images.
-const OTHER_MAGIC: [(&str, usize, &[u8]); 12] = [
+const OTHER_MAGIC: &[(&str, usize, &[u8])] = &[
     ("gzip", 0, b"\x1f\x8b\x08"),
     ("bzip2", 4, b"1AY&SY"),
     ("xz", 0, b"\xfd7zXZ\0"),
     ("zstd", 0, b"\x28\xb5\x2f\xfd"),
     ("lz4", 0, b"\x04\x22\x4d\x18"),
+    ("zstd", 0, b"\x50\x2a\x4d\x18"),
+    ("lz4", 0, b"\x02\x21\x4c\x18"),
+    ("lzip", 0, b"LZIP"),
     ("lzop", 0, b"\x89LZO"),
     ("zip", 0, b"PK\x03\x04"),
+    ("zip", 0, b"PK\x07\x08"),
+    ("RAR", 0, b"Rar!\x1a\x07"),
+    ("cpio", 0, b"07070"),
     ("7z", 0, b"7z\xbc\xaf"),
     ("tar or OVA", 257, b"ustar"),
     ("Proxmox VMA", 0, b"VMA\0"),
     ("VMDK delta", 0, b"COWD"),
+    ("VMDK delta", 0, b"\xbe\xba\xfe\xca\0\0\0\0"),
+    ("Parallels", 0, b"WithoutFreeSpace"),
+    ("Parallels", 0, b"WithouFreSpacExt"),
+    ("Bochs", 0, b"Bochs Virtual HD Image"),
+    ("Android sparse", 0, b"\x3a\xff\x26\xed"),
+    ("Expert Witness", 0, b"EVF\t\r\n"),
+    ("Partclone", 0, b"partclone-image"),
+    ("WIM", 0, b"MSWIM\0"),
     ("snapshot stream", 0, b"BLKDSTRM"),
 ];
+
+/// The same for the formats that only their last sector identifies. A fixed VHD is a raw disk with such a footer.
+const TAIL_MAGIC: [(&str, usize, &[u8]); 2] = [("vhd", 0, b"conectix"), ("Apple DMG", 0, b"koly\0\0\0\x04")];
 
 fn find_magic<T: Copy>(table: &[(T, usize, &[u8])], head: &[u8]) -> Option<T> {
     let found = table
@@ -71,9 +93,10 @@ fn find_magic<T: Copy>(table: &[(T, usize, &[u8])], head: &[u8]) -> Option<T> {
     found.map(|found| found.0)
 }
 
-/// Returns the name of the image format or archive format that begins with the bytes `head`.
-pub fn container_of(head: &[u8]) -> Option<&'static str> {
-    find_magic(&MAGIC, head).map(Format::name).or_else(|| find_magic(&OTHER_MAGIC, head))
+/// Returns the name of the image format or archive format that begins with `head`, or whose last sector is `tail`.
+pub fn container_of(head: &[u8], tail: &[u8]) -> Option<&'static str> {
+    let image = find_magic(&MAGIC, head).map(Format::name);
+    image.or_else(|| find_magic(OTHER_MAGIC, head)).or_else(|| find_magic(&TAIL_MAGIC, tail))
 }
 
 impl Format {
@@ -81,14 +104,10 @@ impl Format {
     pub const ALL: [Format; 7] =
         [Format::Raw, Format::Qcow2, Format::Qed, Format::Vdi, Format::Vhd, Format::Vhdx, Format::Vmdk];
 
-    /// Detects the format of the regular file `file`, which was opened at `path`.
-    pub fn detect(path: &Path, file: &File) -> io::Result<Format> {
-        if path.extension().is_some_and(|extension| extension == "raw") {
-            return Ok(Format::Raw);
-        }
-        let mut header = Vec::new();
-        file.take(512).read_to_end(&mut header)?;
-        Ok(find_magic(&MAGIC, &header).unwrap_or(Format::Raw))
+    /// Returns the format that the ends of a file show, unless it is raw or cannot be imported.
+    pub(crate) fn detect(ends: &Ends) -> Option<Format> {
+        let container = ends.container()?;
+        Format::ALL.into_iter().find(|format| format.name() == container)
     }
 
     /// Returns the usual file extension.
@@ -104,8 +123,12 @@ impl Format {
         }
     }
 
-    fn qemu_driver(self) -> &'static str {
-        if self == Format::Vhd { "vpc" } else { self.name() }
+    fn qemu_options(self) -> String {
+        match self {
+            // QEMU would otherwise cut off the disks of some programs at the end of their last whole cylinder.
+            Format::Vhd => "driver=vpc,force_size_calc=current_size".into(),
+            _ => format!("driver={}", self.name()),
+        }
     }
 }
 
@@ -134,16 +157,37 @@ impl Image {
         Ok(image)
     }
 
-    /// QEMU reads the missing part of a truncated image as zeroes, so an import would not notice the damage.
+    /// Returns the arguments with which QEMU's tools open the image.
+    fn arguments(&self) -> [OsString; 2] {
+        let mut options = format!("{},file.filename=", self.format.qemu_options()).into_bytes();
+        for &byte in self.path.as_os_str().as_bytes() {
+            options.push(byte);
+            // A single comma would start another option.
+            if byte == b',' {
+                options.push(byte);
+            }
+        }
+        ["--image-opts".into(), OsString::from_vec(options)]
+    }
+
+    /// QEMU reads the missing part of an incomplete image as zeroes, so an import would not notice the loss.
     fn check_consistency(&self) -> Result<()> {
         let damaged = |cause: String| {
             unreadable(&self.description(), &cause)
                 .fix("copy the image again; to accept it as it is, rewrite it with `qemu-img convert`")
         };
-        let chain: Vec<Value> = self.query(&["info", "--backing-chain"])?;
+        let mut chain: Vec<Value> = self.query(&["info", "--backing-chain"])?;
+        // QEMU reports a description in JSON as the name of a file that was opened with options.
+        let top = chain.first_mut().ok_or_else(|| self.rejected("QEMU does not describe it"))?;
+        top["filename"] = self.path.to_string_lossy().into();
         let map: Vec<Mapping> = self.query(&["map"])?;
         for (depth, info) in chain.iter().enumerate() {
             let [format, file] = ["format", "filename"].map(|key| info[key].as_str().unwrap_or_default());
+            if let Some(reason) = omissions::find(info).map_err(|error| damaged(error.to_string()))? {
+                return Err(Failure::new(ErrorCode::IMAGE_UNREADABLE, format!("{file} is not a whole disk"))
+                    .cause(reason)
+                    .fix(MAKE_WHOLE));
+            }
             let mut command = Command::new("qemu-img");
             command.args(["check", "-f", format, "--", file]);
             let output =
@@ -159,7 +203,7 @@ impl Image {
     /// Runs a command of `qemu-img` on the image, and parses its output.
     fn query<T: DeserializeOwned>(&self, arguments: &[&str]) -> Result<T> {
         let mut command = Command::new("qemu-img");
-        command.args(arguments).args(["--output=json", "-f", self.format.qemu_driver()]).arg(&self.path);
+        command.args(arguments).arg("--output=json").args(self.arguments());
         let output = command.stdin(Stdio::null()).output().map_err(|e| self.cannot_run("qemu-img", &e))?;
         if !output.status.success() {
             return Err(self.rejected(&String::from_utf8_lossy(&output.stderr)));
@@ -176,9 +220,7 @@ impl Image {
         let socket = std::path::absolute(dir.path().join("nbd")).map_err(temp_error)?;
         let mut log = tempfile::tempfile().map_err(temp_error)?;
         let mut command = Command::new("qemu-nbd");
-        command
-            .args(["--read-only", "--format", self.format.qemu_driver(), "--socket"])
-            .args([&socket, &self.path]);
+        command.args(["--read-only", "--socket"]).arg(&socket).args(self.arguments());
         // In a process group of its own, the server does not receive the terminal's Ctrl-C.
         command.process_group(0).stdin(Stdio::null()).stdout(Stdio::null());
         command.stderr(log.try_clone().map_err(temp_error)?);
@@ -210,14 +252,15 @@ impl Image {
 
     fn rejected(&self, messages: &str) -> Failure {
         unreadable(&self.description(), &messages.trim().replace('\n', "; "))
-            .fix("stop any guest that uses the image, and check the image and --source-format")
+            .fix(format!("stop any guest that uses the image, and check --source-format; if it is part of a disk, {MAKE_WHOLE}"))
     }
 }
 
 /// Returns whether the file's extension promises something other than a raw image.
 pub fn has_container_extension(path: &Path) -> bool {
-    const EXTENSIONS: [&str; 12] =
-        ["qcow2", "qed", "vdi", "vhd", "vhdx", "vmdk", "ova", "gz", "bz2", "xz", "zst", "zip"];
+    const EXTENSIONS: [&str; 14] = [
+        "qcow2", "qed", "vdi", "vhd", "vhdx", "avhd", "avhdx", "vmdk", "ova", "gz", "bz2", "xz", "zst", "zip",
+    ];
     path.extension().is_some_and(|found| EXTENSIONS.iter().any(|known| found.eq_ignore_ascii_case(known)))
 }
 

@@ -2,10 +2,10 @@
 
 use crate::cluster::{Cluster, local_nbd_error};
 use crate::image::{Copied, Reader, Source, unreadable};
-use crate::image_formats::{Format, Image, Server, container_of};
+use crate::image_formats::{Format, Image, Server, has_container_extension};
+use crate::raw_disk::{Ends, next_piece};
 use crate::reservation::Reservation;
 use crate::stream_import::{QUEUE_DEPTH, drain};
-use crate::truncation::{has_vhd_footer, partitioned_size};
 use crate::{Result, interrupt, staging};
 use api::v1;
 use client::control::{Rpc, request_id};
@@ -18,11 +18,8 @@ use proto::text::exact_size;
 use std::fs::File;
 use std::io::{Seek, SeekFrom};
 use std::os::fd::AsFd;
-use std::os::unix::fs::{FileExt, FileTypeExt};
+use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
-
-/// Covers the header of a GPT on a disk with 4 KiB sectors.
-const HEAD_BYTES: usize = 8192;
 
 /// The import of a disk image.
 pub struct ImageImport {
@@ -62,10 +59,12 @@ impl ImageImport {
     ///
     /// Fails if the volume cannot be created or filled. In the second case, it is deleted.
     pub fn run(&self, cluster: &Cluster, Located(place): Located) -> Result<Copied> {
+        // An NBD export or a block device is a whole disk by its nature, whatever it holds.
+        let mut is_disk = matches!(place, Place::Nbd(_));
         if let Place::Raw(Source { name, size, reader: Reader::Seekable(file) }) = &place {
-            let mut head = [0; HEAD_BYTES];
-            let len = file.read_at(&mut head, 0).map_err(|error| Failure::io(name, &error))?;
-            self.check_raw(cluster, &head[..len], *size, has_vhd_footer(file, *size))?;
+            let io_error = |error| Failure::io(name, &error);
+            is_disk = file.metadata().map_err(io_error)?.file_type().is_block_device();
+            self.check_raw(cluster, &Ends::read(file, *size).map_err(io_error)?, is_disk)?;
         }
         if cluster.dry_run {
             let request = self.volume_request(self.source_size(&place)?)?;
@@ -74,40 +73,72 @@ impl ImageImport {
         }
         let (source, server) = self.open(place)?;
         let request = self.volume_request(source.size)?;
-        // The first bytes of a pipe or an NBD export arrive only with the copy.
+        // The bytes of a pipe or an NBD export arrive only with the copy.
         let is_checked = server.is_some() || matches!(source.reader, Reader::Seekable(_));
-        let size = source.size;
-        let check_head =
-            |head: &[u8]| if is_checked { Ok(()) } else { self.check_raw(cluster, head, size, false) };
+        let check = |ends: &Ends, is_complete: bool| {
+            // The check of the first bytes only saves a pointless copy, and must not repeat a warning.
+            if is_checked || (!is_complete && self.source_format.is_some()) {
+                return Ok(());
+            }
+            self.check_raw(cluster, ends, is_disk)
+        };
         let data_bytes =
-            staging::create(cluster, request.clone(), |name| fill(cluster, name, source, check_head))?;
+            staging::create(cluster, request.clone(), |name| fill(cluster, name, source, check))?;
         Ok(Copied { size: request.size, data_bytes })
     }
 
-    /// Warns of a raw source that looks like a container, and refuses one that is evidently incomplete. `head` holds
-    /// its first bytes. A guest can write anything there, so an explicit format turns the refusal into a warning.
-    fn check_raw(&self, cluster: &Cluster, head: &[u8], size: u64, is_vhd: bool) -> Result<()> {
+    /// Refuses a source that may not be a whole raw disk. A guest can write anything to its disk, so with an explicit
+    /// format, it only warns.
+    fn check_raw(&self, cluster: &Cluster, ends: &Ends, is_disk: bool) -> Result<()> {
         let name = self.source_name();
-        if let Some(container) = container_of(head).or(is_vhd.then_some("vhd")) {
-            cluster.observer.warn(&format!(
-                "{name} looks like a {container} file, but is copied byte for byte as a raw disk; \
-                 if it is not one, unpack it, or import it from a file with --source-format"
-            ));
-        }
-        let cause = match partitioned_size(head) {
-            Some(needed) if needed > size => {
-                format!("it has {size} bytes, but its partition table needs {needed}")
-            }
-            _ if size == 0 => "it is empty".into(),
-            _ => return Ok(()),
-        };
         if self.source_format.is_some() {
-            cluster.observer.warn(&format!("{name} seems to be truncated: {cause}"));
+            if let Some(container) = ends.container() {
+                let warning = format!(
+                    "{name} looks like a {container} file, but is copied byte for byte as a raw disk"
+                );
+                cluster.observer.warn(&warning);
+            }
+            if let Some(cause) = ends.truncation() {
+                cluster.observer.warn(&format!("{name} seems to be truncated: {cause}"));
+            }
             return Ok(());
         }
-        Err(Failure::new(ErrorCode::IMAGE_UNREADABLE, format!("{name} is truncated"))
-            .cause(cause)
-            .fix("copy the image again; to accept it as it is, add --source-format raw"))
+
+        let doubt = |message: String, remedy: &str| {
+            Err(Failure::usage(
+                message,
+                format!("{remedy}; if it is a whole raw disk, add --source-format raw"),
+            ))
+        };
+        if let Some(container) = ends.container() {
+            let remedy = match Format::detect(ends) {
+                Some(format) => {
+                    format!("import it from a file or a device with --source-format {}", format.name())
+                }
+                None => "unpack or convert it, and import each disk in it".into(),
+            };
+            return doubt(format!("{name} looks like a {container} file, not like a raw disk"), &remedy);
+        }
+        if !is_disk && let Some(next) = next_piece(&self.source) {
+            return doubt(
+                format!("{name} seems to be one piece of a file that continues in {next}"),
+                "join the pieces",
+            );
+        }
+        if let Some(cause) = ends.truncation() {
+            return Err(Failure::new(ErrorCode::IMAGE_UNREADABLE, format!("{name} is truncated"))
+                .cause(cause)
+                .fix("copy the image again, or join its pieces; to accept it as it is, add --source-format raw"));
+        }
+        if !(is_disk || self.is_named_raw() || ends.begins_like_a_disk()) {
+            let message = format!("{name} has no known image format, partition table or file system");
+            return doubt(message, "unpack or convert it if it is a container, and join it if it is a piece");
+        }
+        Ok(())
+    }
+
+    fn is_named_raw(&self) -> bool {
+        self.source.extension().is_some_and(|extension| extension == "raw")
     }
 
     /// Returns the name of the source in messages.
@@ -160,21 +191,24 @@ impl ImageImport {
             let size = self.size.ok_or_else(missing)?;
             return Ok(Place::Raw(Source { name, size, reader: Reader::Stream(file) }));
         }
+        let size = file.seek(SeekFrom::End(0)).map_err(io_error)?;
         let format = match self.source_format {
             Some(format) => format,
-            None if kind.is_file() => Format::detect(&self.source, &file).map_err(io_error)?,
+            // A guest controls the bytes of a device or of its raw file, so those never select a format.
+            None if kind.is_file() && !self.is_named_raw() => {
+                Format::detect(&Ends::read(&file, size).map_err(io_error)?).unwrap_or(Format::Raw)
+            }
             None => Format::Raw,
         };
         if format != Format::Raw {
             return Image::inspect(&self.source, format, self.allow_backing_files).map(Place::Image);
         }
-        if self.source_format.is_none() && crate::image_formats::has_container_extension(&self.source) {
+        if self.source_format.is_none() && has_container_extension(&self.source) {
             return Err(Failure::usage(
                 format!("{name} has no known image format, but its name suggests that it is not a raw image"),
                 "unpack it first, or give its format with --source-format",
             ));
         }
-        let size = file.seek(SeekFrom::End(0)).map_err(io_error)?;
         Ok(Place::Raw(Source { name, size, reader: Reader::Seekable(file) }))
     }
 
@@ -223,20 +257,26 @@ impl ImageImport {
 }
 
 /// Copies the source into the new volume and flushes it. Returns the number of bytes of data.
+///
+/// `check` runs as soon as the first bytes of the source are known, and with `true` once all are.
 fn fill(
     cluster: &Cluster,
     volume: &str,
     source: Source,
-    check_head: impl Fn(&[u8]) -> Result<()>,
+    check: impl Fn(&Ends, bool) -> Result<()>,
 ) -> Result<u64> {
     let failed = local_nbd_error(volume);
     cluster.wait_until_ready(volume)?;
     let mut client = cluster.connect_locally(volume)?;
     // Only reading an image shows how much of it is zeroes.
     let mut space = Reservation::new(cluster, volume, 0);
+    let mut ends = Ends::new(source.size);
+    let mut has_head = false;
     let copied = source.copy(&*cluster.observer, |offset, data| {
-        if offset == 0 {
-            check_head(data)?;
+        ends.note(offset, data);
+        if !has_head && Ends::has_head_at(offset + data.len() as u64) {
+            has_head = true;
+            check(&ends, false)?;
         }
         space.take(data.len())?;
         let padded;
@@ -250,6 +290,7 @@ fn fill(
         drain(&mut client, QUEUE_DEPTH).map_err(failed)
     });
     let flushed = copied.and_then(|bytes| {
+        check(&ends, true)?;
         drain(&mut client, 0).and_then(|()| client.flush()).map_err(failed)?;
         space.release();
         interrupt::check().map(|()| bytes)

@@ -4,6 +4,7 @@
 //! that everything an image refers to must lie within its file. `qemu-img map` locates the plain data. It shows
 //! neither tables nor compressed data, and takes a missing table for an empty one, so this module locates those.
 
+use crate::raw_disk::Ends;
 use serde::Deserialize;
 use serde_json::Value;
 use std::fs::File;
@@ -19,11 +20,11 @@ const QCOW2_COMPRESSED: u64 = 1 << 62;
 const QCOW2_EXTENDED_L2: u64 = 1 << 4;
 const VHDX_REGION_TABLE: u64 = 192 << 10;
 
-fn big(bytes: &[u8]) -> u64 {
+pub fn big(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0, |number, byte| (number << 8) | u64::from(*byte))
 }
 
-fn little(bytes: &[u8]) -> u64 {
+pub fn little(bytes: &[u8]) -> u64 {
     bytes.iter().rev().fold(0, |number, byte| (number << 8) | u64::from(*byte))
 }
 
@@ -49,8 +50,8 @@ pub fn check(info: &Value, depth: usize, map: &[Mapping]) -> io::Result<()> {
         end = end.saturating_add(extent["virtual-size"].as_u64().unwrap_or(u64::MAX));
         let part = Part::open(&extent["filename"])?;
         match format {
-            // A raw backing file has no structure, and may be shorter than its overlay.
-            "raw" => continue,
+            // A raw backing file may be shorter than its overlay, so the map proves nothing.
+            "raw" => return part.check_raw(),
             "qcow2" => part.check_qcow2()?,
             "vhdx" => part.check_vhdx()?,
             "vpc" => part.check_vhd()?,
@@ -69,14 +70,14 @@ pub fn check(info: &Value, depth: usize, map: &[Mapping]) -> io::Result<()> {
 }
 
 /// One file of an image.
-struct Part {
+pub struct Part {
     name: String,
     file: File,
-    len: u64,
+    pub len: u64,
 }
 
 impl Part {
-    fn open(name: &Value) -> io::Result<Part> {
+    pub fn open(name: &Value) -> io::Result<Part> {
         let name = name.as_str().unwrap_or_default().to_owned();
         let mut file = File::open(&name).map_err(|error| io::Error::other(format!("{name}: {error}")))?;
         Ok(Part { len: file.seek(SeekFrom::End(0))?, name, file })
@@ -94,7 +95,7 @@ impl Part {
         Err(self.truncated(&format!("it has {} bytes, but needs at least {end}", self.len)))
     }
 
-    fn read(&self, offset: u64, len: u64) -> io::Result<Vec<u8>> {
+    pub fn read(&self, offset: u64, len: u64) -> io::Result<Vec<u8>> {
         self.require(offset, len)?;
         let len = usize::try_from(len).ok().filter(|len| *len <= TABLE_BYTES_MAX);
         let mut bytes = vec![0; len.ok_or(io::ErrorKind::InvalidData)?];
@@ -132,8 +133,14 @@ impl Part {
             .try_for_each(|region| self.require(little(&region[16..24]), little(&region[24..28])))
     }
 
+    fn check_raw(&self) -> io::Result<()> {
+        Ends::read(&self.file, self.len)?
+            .truncation()
+            .map_or(Ok(()), |evidence| Err(self.truncated(&evidence)))
+    }
+
     fn check_vhd(&self) -> io::Result<()> {
-        if has_vhd_footer(&self.file, self.len) {
+        if self.read(self.len.saturating_sub(1) / SECTOR * SECTOR, 8)? == b"conectix" {
             Ok(())
         } else {
             Err(self.truncated("its footer is missing"))
@@ -157,48 +164,5 @@ impl Part {
         let directory = self.read(directory.saturating_mul(SECTOR), tables.saturating_mul(4))?;
         let mut tables = directory.chunks(4).map(little).filter(|table| *table != 0);
         tables.try_for_each(|table| self.require(table * SECTOR, entries * 4))
-    }
-}
-
-/// Returns whether the last sector of a file of `len` bytes is the footer of a VHD.
-pub fn has_vhd_footer(file: &File, len: u64) -> bool {
-    let mut cookie = [0u8; 8];
-    file.read_exact_at(&mut cookie, len.saturating_sub(1) / SECTOR * SECTOR).is_ok() && cookie == *b"conectix"
-}
-
-/// Returns the size in bytes that a raw disk must have according to the GPT or MBR in its first bytes, if it has one.
-pub fn partitioned_size(head: &[u8]) -> Option<u64> {
-    let mbr = head.get(446..512).filter(|mbr| mbr.ends_with(&[0x55, 0xaa]))?;
-    let partitions = || mbr[..64].chunks(16);
-    if partitions().any(|entry| entry[4] == 0xee) {
-        return [512usize, 4096].into_iter().find_map(|sector| {
-            let gpt = head.get(sector..sector + 40).filter(|gpt| gpt.starts_with(b"EFI PART"))?;
-            Some(little(&gpt[32..]).saturating_add(1).saturating_mul(sector as u64))
-        });
-    }
-    // The boot sector of a file system has the same signature, but code or text in place of the boot flags.
-    let is_table = partitions().all(|entry| matches!(entry[0], 0 | 0x80));
-    let used = partitions().filter(|entry| is_table && entry[4] != 0);
-    used.map(|entry| (little(&entry[8..12]) + little(&entry[12..])) * SECTOR).max()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_partition_table_gives_the_least_size_of_its_disk() {
-        let mut head = [0u8; 1024];
-        head[450] = 0x83;
-        head[454] = 8;
-        head[458] = 100;
-        assert_eq!(partitioned_size(&head), None);
-        head[510] = 0x55;
-        head[511] = 0xaa;
-        assert_eq!(partitioned_size(&head), Some(108 * SECTOR));
-        head[512..520].copy_from_slice(b"EFI PART");
-        head[450] = 0xee;
-        head[544] = 199;
-        assert_eq!(partitioned_size(&head), Some(200 * SECTOR));
     }
 }

@@ -8,9 +8,11 @@ use std::os::unix::fs::FileExt;
 
 /// The description of a drive with a superblock of any format, even a damaged one.
 pub const BLOCKD: &str = "a blockd drive";
+/// The description of a drive that has only the two bytes with which a boot sector ends.
+pub const BOOT_SECTOR: &str = "an MBR partition table or boot sector";
 
 /// All known signatures lie within this many bytes of the start.
-const HEAD_BYTES: usize = 256 << 10;
+pub const HEAD_BYTES: usize = 256 << 10;
 /// Any nonzero byte within this many bytes of either end counts as data, even without a known signature. The range
 /// covers all four labels of ZFS, and the start of blockd's journal.
 const EDGE_BYTES: usize = 1 << 20;
@@ -46,7 +48,7 @@ const MAGICS: &[(&str, usize, &[u8])] = &[
     ("a qcow2 image", 0, b"QFI\xfb"),
     ("a GPT partition table", 512, b"EFI PART"),
     ("a GPT partition table", 4096, b"EFI PART"),
-    ("an MBR partition table or boot sector", 510, &[0x55, 0xaa]),
+    (BOOT_SECTOR, 510, &[0x55, 0xaa]),
 ];
 
 /// Describes the data on the drive, or returns `None` if it looks empty. `size` is in bytes and must be a
@@ -76,7 +78,9 @@ pub fn find_known_at(file: &File, offset: u64) -> io::Result<Option<&'static str
     Ok(known(head.bytes()))
 }
 
-fn known(head: &[u8]) -> Option<&'static str> {
+/// Names the known format of a drive that begins with the bytes `head`, if any.
+#[must_use]
+pub fn known(head: &[u8]) -> Option<&'static str> {
     let found = MAGICS.iter().find(|(_, at, bytes)| head.get(*at..at + bytes.len()) == Some(*bytes));
     found.map(|(name, ..)| *name)
 }

@@ -60,8 +60,9 @@ fn truncated_images_of_every_format_are_refused() -> Result<()> {
     }
     assert_eq!(cluster.volumes()?.len(), formats.len());
     cluster.program("qemu-img").words("convert -f raw -O qcow2 source disguised.raw").run()?;
+    cluster.command("volume import disguised.raw raw").outcome()?.exit_code(2)?;
     cluster
-        .command("volume import disguised.raw raw")
+        .command("volume import disguised.raw raw --source-format raw")
         .outcome()?
         .success()?
         .mentions(&["looks like a qcow2"])?;

@@ -14,10 +14,12 @@ use std::process::Stdio;
 const IMAGE_BYTES: u64 = 24 * MIB + 100;
 const VOLUME_BYTES: u64 = 24 * MIB + 512;
 
-/// Writes `disk.img`, which has 2 MiB of data, written zeroes, holes and a partial last sector.
+/// Writes `disk.img`, which has a partition table, 2 MiB of data, written zeroes, holes and a partial last sector.
 fn create_image(cluster: &Cluster) -> Result<()> {
     let file = File::create(cluster.path("disk.img"))?;
     let data: Vec<u8> = (0..=250).cycle().take(2 << 20).collect();
+    file.write_all_at(&[0x83, 0, 0, 0, 8, 0, 0, 0, 8], 450)?;
+    file.write_all_at(&[0x55, 0xaa], 510)?;
     file.write_all_at(&data, MIB + 5000)?;
     file.write_all_at(&vec![0; 8 << 20], 8 * MIB)?;
     Ok(file.write_all_at(&[7; 100], IMAGE_BYTES - 100)?)
@@ -77,7 +79,10 @@ fn failed_imports_leave_nothing(cluster: &Cluster) -> Result<()> {
 
     // The pipe stays open, so the import waits for more data when the signal arrives.
     let (reader, mut writer) = std::io::pipe()?;
-    let mut import = cluster.command("volume import - interrupted --size 8MiB").stdin(reader).start()?;
+    let mut import = cluster
+        .command("volume import - interrupted --size 8MiB --source-format raw")
+        .stdin(reader)
+        .start()?;
     writer.write_all(&vec![1; 2 << 20])?;
     import.signal(Signal::TERM)?;
     import.wait()?.exit_code(130)?.mentions(&["was deleted"])?;
@@ -87,7 +92,8 @@ fn failed_imports_leave_nothing(cluster: &Cluster) -> Result<()> {
 
 fn killed_import_leaves_its_name_unused(cluster: &Cluster) -> Result<()> {
     let (reader, mut writer) = std::io::pipe()?;
-    let mut import = cluster.command("volume import - killed --size 8MiB").stdin(reader).start()?;
+    let mut import =
+        cluster.command("volume import - killed --size 8MiB --source-format raw").stdin(reader).start()?;
     writer.write_all(&vec![1; 2 << 20])?;
     import.signal(Signal::KILL)?;
     drop(import);
@@ -151,7 +157,9 @@ fn copy_through_block_device(cluster: &Cluster) -> Result<()> {
 
     // A guest controls the first bytes of a device, so they never select a format.
     cluster.ctl(&format!("volume export bytes {} --overwrite", device.0))?;
-    assert_eq!(cluster.json(&format!("volume import {} disguised", device.0))?["format"], "raw");
+    let disguised = format!("volume import {} disguised", device.0);
+    cluster.command(&disguised).outcome()?.exit_code(2)?.mentions(&["looks like a qcow2"])?;
+    assert_eq!(cluster.json(&format!("{disguised} --source-format raw"))?["format"], "raw");
     Ok(())
 }
 

@@ -11,6 +11,7 @@ mod mapping;
 mod mapping_service;
 mod migration;
 mod names_and_sizes;
+mod partial_images;
 mod plans;
 mod projects;
 mod qos;

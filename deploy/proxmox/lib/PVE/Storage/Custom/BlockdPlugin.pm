@@ -674,7 +674,9 @@ sub volume_import(
     check_stream_format($volname, $format, $base, $with);
     my $vmid = ($class->parse_volname($volname))[2];
     my $size = PVE::Storage::Plugin::read_common_header($fh);
-    my @options = ("--size=$size", volume_options($scfg));
+
+    # The stream is a raw disk by its format, whatever the guest has written to it.
+    my @options = ("--size=$size", '--source-format=raw', volume_options($scfg));
     push @options, PVE::Storage::Custom::Blockd::Labels::options($vmid, $volname);
 
     # blockctl creates the volume before it reads any data, so another name can still be tried.
