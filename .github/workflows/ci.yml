@@ -31,6 +31,11 @@ jobs:
         with:
           save-if: ${{ github.ref == 'refs/heads/main' }}
       - run: .ci/run
+      - if: failure() || cancelled()
+        uses: actions/upload-artifact@v4
+        with:
+          name: logs-${{ github.run_attempt }}
+          path: target/verify
 
   lints:
     runs-on: ubuntu-24.04

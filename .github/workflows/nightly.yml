@@ -35,18 +35,19 @@ jobs:
       - uses: Swatinem/rust-cache@v2
         with:
           cache-on-failure: true
-      # The second run repeats only the tests that have failed, and the table shows each such retry.
-      - run: cargo xtask verify --all --restart || cargo xtask verify --all
+      # A rare failure of a fault test may be a rare loss of data, so nothing is repeated.
+      - run: cargo xtask verify --all --restart
       - if: always()
         run: cargo xtask verify --list | sed 's/^/    /' >>"$GITHUB_STEP_SUMMARY"
       - uses: actions/upload-artifact@v4
         with:
           name: results
           path: target/verify/results.json
-      - if: failure()
+      # A run that is cancelled or out of time needs its logs too, and a later attempt must not replace them.
+      - if: always()
         uses: actions/upload-artifact@v4
         with:
-          name: logs
+          name: logs-${{ github.run_attempt }}
           path: target/verify
 
   arm64:

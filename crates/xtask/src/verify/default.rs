@@ -6,7 +6,7 @@
 
 use super::harness::{self, TestProgram};
 use super::suites;
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use e2e::binaries::{self, cargo};
 use e2e::{Run, prerequisites};
 use std::fs::File;
@@ -81,13 +81,17 @@ impl Steps {
         }
         println!("{:<30}{:>5} s", "total", total.as_secs());
         let failures = verdicts.iter().filter(|verdict| verdict.error.is_some()).count();
-        ensure!(
-            failures == 0,
+        if failures == 0 {
+            return Ok(());
+        }
+        // The next run overwrites the log.
+        let (mut kept, path) = super::results::create_log("default")?;
+        std::io::copy(&mut File::open(log_path())?, &mut kept)?;
+        bail!(
             "{failures} of {} steps failed. The errors and the tests' output are kept in {}",
             verdicts.len(),
-            log_path().display()
-        );
-        Ok(())
+            path.display()
+        )
     }
 }
 

@@ -17,10 +17,10 @@ use suites::SUITES;
 #[derive(clap::Args)]
 #[command(group(clap::ArgGroup::new("level").args(["all", "suite", "list"])))]
 pub struct Options {
-    /// Run every suite (needs root). What has passed on the same source is not run again
+    /// Run every suite (needs root). What has passed or failed on the same source is not run again
     #[arg(long)]
     all: bool,
-    /// With --all, forget the results of earlier runs first
+    /// With --all, run every test again. A failure on the same source still counts
     #[arg(long, conflicts_with_all = ["suite", "list"], requires = "all")]
     restart: bool,
     /// Run these suites, separated by commas, even if they have passed

@@ -1,5 +1,9 @@
 //! The results of the suites, saved after each test so that an interrupted run can resume.
+//!
+//! A rare failure of a fault test may be a rare loss of data. A test that has failed on a source therefore stays failed on
+//! that source, however often it passes afterwards, and no run overwrites the log of another.
 
+use super::runner::BUILD;
 use super::suites::{CLEAN_ROOM, DEFAULT, SUITES};
 use anyhow::{Context, Result};
 use e2e::{Run, binaries};
@@ -9,11 +13,20 @@ use std::fmt::Write as _;
 use std::fs::File;
 use std::path::PathBuf;
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Returns the directory of the saved results and of the tests' logs.
 pub fn directory() -> PathBuf {
     binaries::target_dir().join("verify")
+}
+
+/// Creates the log of one attempt at a test. Its name ends with the time in milliseconds since 1970.
+pub fn create_log(test: &str) -> Result<(File, PathBuf)> {
+    let logs = directory().join("logs");
+    std::fs::create_dir_all(&logs)?;
+    let now_ms = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis();
+    let path = logs.join(format!("{}.{now_ms}.log", test.replace("::", ".")));
+    Ok((File::create_new(&path)?, path))
 }
 
 /// Keeps other runs out until the returned file is closed. They would disturb each other's tests and results.
@@ -61,6 +74,12 @@ struct Attempts {
     duration: Duration,
 }
 
+impl Attempts {
+    fn is_clean_pass(&self) -> bool {
+        self.passed && self.failures == 0
+    }
+}
+
 /// What is known about one suite on one source.
 #[derive(Serialize, Deserialize)]
 struct SuiteResult {
@@ -72,15 +91,14 @@ struct SuiteResult {
 impl SuiteResult {
     fn summary(&self) -> String {
         let total = self.tests.len();
-        let passed = self.tests.values().filter(|test| test.passed).count();
-        let failed = self.tests.values().filter(|test| !test.passed && test.failures > 0).count();
-        // A test that passes only when it is repeated is unreliable, which the table must not hide.
-        let retried = self.tests.values().filter(|test| test.passed && test.failures > 0).count();
-        match (failed, retried) {
-            (0, _) if passed < total => format!("interrupted ({passed} of {total})"),
-            (0, 0) => "passed".into(),
-            (0, _) => format!("passed ({retried} on a retry)"),
-            _ => format!("FAILED ({failed} of {total})"),
+        let passed = self.tests.values().filter(|test| test.is_clean_pass()).count();
+        let failed = self.tests.values().filter(|test| test.failures > 0).count();
+        if failed > 0 {
+            format!("FAILED ({failed} of {total})")
+        } else if passed < total {
+            format!("interrupted ({passed} of {total})")
+        } else {
+            "passed".into()
         }
     }
 }
@@ -117,10 +135,10 @@ impl Results {
         }
     }
 
-    /// Adds a test to a suite that has begun, which therefore has not passed until that test has.
-    pub fn expect(&mut self, suite: &str, test: &str) {
-        if let Some(result) = self.suites.get_mut(suite) {
-            result.tests.entry(test.into()).or_default();
+    /// Adds a build, which counts as outstanding until it has succeeded. Unlike a test, a failed build may be repeated.
+    pub fn expect_build(&mut self, build: &str) {
+        if let Some(result) = self.suites.get_mut(BUILD) {
+            result.tests.entry(build.into()).or_default().failures = 0;
         }
     }
 
@@ -140,9 +158,18 @@ impl Results {
         }
     }
 
-    /// Returns whether a test of a suite that has begun has passed.
+    fn attempts(&self, suite: &str, test: &str) -> Option<&Attempts> {
+        self.suites.get(suite)?.tests.get(test)
+    }
+
+    /// Returns whether a test of a suite that has begun has passed, and has never failed.
     pub fn test_has_passed(&self, suite: &str, test: &str) -> bool {
-        self.suites.get(suite).and_then(|result| result.tests.get(test)).is_some_and(|test| test.passed)
+        self.attempts(suite, test).is_some_and(Attempts::is_clean_pass)
+    }
+
+    /// Returns whether any attempt at a test of a suite that has begun has failed.
+    pub fn test_has_failed(&self, suite: &str, test: &str) -> bool {
+        self.attempts(suite, test).is_some_and(|test| test.failures > 0)
     }
 
     /// Returns whether a suite has begun on `source`, whatever its result.
@@ -153,7 +180,9 @@ impl Results {
     /// Returns whether the whole suite has passed on `source`.
     pub fn has_passed(&self, suite: &str, source: &str) -> bool {
         let result = self.suites.get(suite);
-        result.is_some_and(|result| result.source == source && result.tests.values().all(|test| test.passed))
+        result.is_some_and(|result| {
+            result.source == source && result.tests.values().all(Attempts::is_clean_pass)
+        })
     }
 
     /// Returns whether the suite `default` has not run by itself on `source`, but has passed in the clean room.
@@ -177,7 +206,7 @@ impl Results {
             writeln!(table, "{}", line.trim_end()).expect("writing to a string");
         };
         row("SUITE", "RESULT", "DURATION", "COMMIT");
-        for name in std::iter::once(super::runner::BUILD).chain(SUITES.iter().map(|suite| suite.name)) {
+        for name in std::iter::once(BUILD).chain(SUITES.iter().map(|suite| suite.name)) {
             match self.suites.get(name) {
                 _ if name == DEFAULT && self.clean_room_covers_default(source) => {
                     row(name, "passed in clean-room", "", source);
@@ -244,7 +273,8 @@ mod tests {
             results.table(source).contains("passed in clean-room")
         };
         assert!(!run(CLEAN_ROOM, "one+changes", true));
-        assert!(!run(CLEAN_ROOM, "one", false));
+        assert!(!run(CLEAN_ROOM, "failing", false));
+        assert!(!run(CLEAN_ROOM, "failing", true));
         assert!(run(CLEAN_ROOM, "one", true));
         assert!(!run(DEFAULT, "one", false));
     }
@@ -261,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_shows_failures_and_retries() {
+    fn a_failed_test_stays_failed_until_the_source_changes() {
         let mut results = Results::default();
         assert_eq!(row(&results), "faults not run");
         begin(&mut results, "one");
@@ -272,6 +302,10 @@ mod tests {
         assert!(!results.test_has_passed("faults", "b"));
         results.record("faults", "a", true, MINUTE);
         results.record("faults", "b", true, MINUTE);
-        assert_eq!(row(&results), "faults passed (1 on a retry) 0:02:00 one");
+        assert_eq!(row(&results), "faults FAILED (1 of 2) 0:02:00 one");
+        assert!(results.test_has_failed("faults", "a") && results.outstanding("one").contains(&"faults"));
+
+        begin(&mut results, "two");
+        assert!(!results.test_has_failed("faults", "a"));
     }
 }

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use e2e::{Run, binaries};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
-use std::fs::File;
+use std::io::Write;
 use std::process::{Command, Stdio};
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -25,11 +25,11 @@ const LOG_TAIL_LINES: usize = 40;
 /// Which tests of the chosen suites run.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Mode<'a> {
-    /// Those that have not yet passed on the current source.
+    /// Those that have neither passed nor failed on the current source.
     Resume,
-    /// All of them. Their earlier failures on the current source stay on record.
+    /// All of them. A test that has failed on the current source still counts as failed.
     Repeat,
-    /// All of them, after all earlier results have been discarded.
+    /// The same for a run of every suite.
     Restart,
     /// Those whose names contain this text.
     Only(&'a str),
@@ -54,9 +54,8 @@ pub fn run(chosen: &[&Suite], mode: Mode) -> Result<()> {
     let _lock = results::lock()?;
     let saves_results = !matches!(mode, Mode::Only(_)) && std::env::var_os("BLOCKD_BIN_DIR").is_none();
     let start = Instant::now();
-    let mut results =
-        if saves_results && mode != Mode::Restart { Results::load()? } else { Results::default() };
-    if mode == Mode::Repeat {
+    let mut results = if saves_results { Results::load()? } else { Results::default() };
+    if matches!(mode, Mode::Repeat | Mode::Restart) {
         chosen.iter().for_each(|suite| results.repeat(suite.name));
     }
     let mut runner = Runner {
@@ -85,8 +84,10 @@ pub fn run(chosen: &[&Suite], mode: Mode) -> Result<()> {
         Vec::from_iter(pending.iter().filter(|suite| !runner.has_passed(suite)).map(|suite| suite.name));
     ensure!(
         failed.is_empty(),
-        "these suites have failed; to repeat them, pass `--suite {}`",
-        failed.join(",")
+        "these suites have not passed: {}. The logs are in {}. A test that has failed stays failed until the source \
+         changes, so find its cause",
+        failed.join(", "),
+        results::directory().join("logs").display()
     );
     Ok(())
 }
@@ -126,7 +127,7 @@ impl Runner<'_> {
     /// Runs and records one build, whose own result is the inner one. The record keeps the duration of the first
     /// build, because a resumed run finds everything up to date.
     fn build<T>(&self, name: &str, build: impl FnOnce() -> Result<T>) -> Result<Result<T>> {
-        self.results().expect(BUILD, name);
+        self.results().expect_build(name);
         self.save()?;
         let start = Instant::now();
         let result = build();
@@ -192,13 +193,24 @@ impl Runner<'_> {
         );
         self.results().begin(suite.name, &self.source, names.iter().cloned());
         names.retain(|name| !self.results().test_has_passed(suite.name, name));
+        if self.mode == Mode::Resume {
+            names.retain(|name| !self.results().test_has_failed(suite.name, name));
+        }
+        // Tests that could not start have not failed, and stay outstanding.
+        let variables = match self.variables(suite) {
+            Ok(variables) => variables,
+            Err(error) => {
+                eprintln!("{error:#}");
+                return self.save();
+            }
+        };
         for name in names {
             eprintln!("running          {name}");
             let start = Instant::now();
-            let result = self.variables(suite).and_then(|variables| match suite.work {
-                Work::Check(check) => check(),
-                Work::Tests(_) => self.run_test(suite, &name, variables),
-            });
+            let result = match suite.work {
+                Work::Check(check) => run_check(&name, check),
+                Work::Tests(_) => self.run_test(suite, &name, variables.clone()),
+            };
             let duration = start.elapsed();
             eprintln!(
                 "{}  {}  {name}",
@@ -225,10 +237,7 @@ impl Runner<'_> {
     /// Runs one test in a process of its own, with its output in a log file.
     fn run_test(&self, suite: &Suite, full_name: &str, variables: Variables) -> Result<()> {
         let test = self.tests.iter().find(|test| test.full_name() == full_name).context("no such test")?;
-        let logs = results::directory().join("logs");
-        std::fs::create_dir_all(&logs)?;
-        let path = logs.join(format!("{}.log", full_name.replace("::", ".")));
-        let log = File::create(&path)?;
+        let (log, path) = results::create_log(full_name)?;
 
         // The test also ends if this process is killed.
         let mut command = Command::new("setpriv");
@@ -252,6 +261,15 @@ impl Runner<'_> {
         ensure!(status.success(), "{tail}\nThe test {cause}. Its whole output is in {}", path.display());
         Ok(())
     }
+}
+
+/// Runs a suite that is a single check, and keeps its error in a log.
+fn run_check(name: &str, check: impl FnOnce() -> Result<()>) -> Result<()> {
+    let result = check();
+    if let Err(error) = &result {
+        writeln!(results::create_log(name)?.0, "{error:#}")?;
+    }
+    result
 }
 
 /// Returns the time limit of a test. The long run gets its chosen duration in addition, and itself refuses a bad one.

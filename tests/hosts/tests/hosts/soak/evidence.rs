@@ -40,9 +40,14 @@ pub fn journal_dir(host: &Host) -> PathBuf {
     path("journals").join(host.name())
 }
 
-/// Deletes the files of the previous run.
+/// Moves the logs of the previous run aside, because they may explain a rare failure. Its drives are deleted.
 pub fn reset() -> Result<()> {
-    Command::new("rm").arg("-rf").arg(path("")).arg(state_dir()).run()?;
+    if path("").exists() {
+        let logs = binaries::target_dir().join("verify/logs");
+        fs::create_dir_all(&logs)?;
+        fs::rename(path(""), logs.join(format!("soak.{}", now_ms()?)))?;
+    }
+    Command::new("rm").arg("-rf").arg(state_dir()).run()?;
     Ok(fs::create_dir_all(path(""))?)
 }
 
