@@ -57,6 +57,7 @@ fn clone(
         check_leftovers(&BackupContext::new(cx.core, state, Some(call)), &name)?;
     }
     let clone = NewClone {
+        source_id: state.volume_named(&request.source).map(|(id, _)| id),
         source: request.source,
         snapshot: non_empty(request.snapshot),
         name,

@@ -53,6 +53,8 @@ enum Fork {
 #[derive(Debug)]
 struct NewClone {
     source: String,
+    /// The volume that had this name when the caller's rights were checked.
+    source_id: Option<VolumeId>,
     /// A snapshot or a minute of the source. `None` stands for its current contents.
     snapshot: Option<String>,
     name: String,
@@ -183,6 +185,10 @@ impl Attempt {
         }
         projects::check_new_name(state, name)?;
         let source = find_volume(state, &clone.source)?;
+        // While the request waited, a restore or a rename may have given the name to data that the caller may not read.
+        if Some(source) != clone.source_id {
+            return Err(AdminRefusal::Changed { name: clone.source.clone() });
+        }
         let resolved = projects::resolve_new(state, name, &clone.config, clone.class, Some(source))?;
 
         let (branch, generation) = match &clone.snapshot {
