@@ -5799,6 +5799,26 @@ impl ::prost::Name for Share {
         "/blockd.stored.Share".into()
     }
 }
+/// Says that a storage host may mount the contents of a branch. It outlasts the branch, for the sake of its backups.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct TrustedContents {
+    /// The branch's volume, which may have been erased.
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+    /// The oldest generation for which this holds. It also holds for all later ones.
+    #[prost(message, required, tag = "2")]
+    pub since: ::proto::Generation,
+}
+impl ::prost::Name for TrustedContents {
+    const NAME: &'static str = "TrustedContents";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.TrustedContents".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.TrustedContents".into()
+    }
+}
 /// A set of nodes.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ShareNodes {
@@ -5920,6 +5940,9 @@ pub struct ShareSet {
     /// False also clears a failure.
     #[prost(bool, optional, tag = "4")]
     pub stopped: ::core::option::Option<bool>,
+    /// True confirms that a host may mount the present contents.
+    #[prost(bool, optional, tag = "5")]
+    pub trust: ::core::option::Option<bool>,
 }
 impl ::prost::Name for ShareSet {
     const NAME: &'static str = "ShareSet";
@@ -6264,7 +6287,7 @@ impl ::prost::Name for ReplacedDisk {
         "/blockd.stored.ReplacedDisk".into()
     }
 }
-/// Shared by the volumes that have been the same disk, one after the other.
+/// Shared by the volumes that restores have exchanged. It orders a guest's timeline, and never passes a right.
 #[derive(Clone, PartialEq, Eq, ::prost::Message)]
 pub struct DiskIdentity {
     /// As in `rows.CatalogEntry`, for the first of them.
@@ -6279,6 +6302,23 @@ impl ::prost::Name for DiskIdentity {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.stored.DiskIdentity".into()
+    }
+}
+/// The volumes of this cluster that were the same disk as the row's volume. Only their data may get its rights.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DiskPredecessors {
+    /// In ascending order. They may have been erased.
+    #[prost(message, repeated, tag = "1")]
+    pub volumes: ::prost::alloc::vec::Vec<::proto::VolumeId>,
+}
+impl ::prost::Name for DiskPredecessors {
+    const NAME: &'static str = "DiskPredecessors";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.DiskPredecessors".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.DiskPredecessors".into()
     }
 }
 /// The `JobRow.work` of a restore. Its steps keep it current. The result is a `v1.GuestRestored`.

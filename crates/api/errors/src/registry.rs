@@ -209,7 +209,8 @@ error_codes! {
 
     /// A storage host mounts the volume of a share, so a client must not have chosen its contents. A share starts as
     /// an empty volume, or as a clone of another share. An administrator of the cluster can share any other volume with
-    /// ext4 by adding `--existing` to `blockctl share create`.
+    /// ext4 by adding `--existing` to `blockctl share create`. If a share has got such contents, for example from a snapshot
+    /// that is older than the share, that administrator confirms them with `blockctl share start NAME --trust`.
     CANNOT_BE_SHARE = 2520, STATE, "Volume cannot become a share"
 
     /// The volume of a share is in use for as long as the share is served. Unmount it on its clients, and run

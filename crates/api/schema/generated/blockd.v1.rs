@@ -6545,6 +6545,10 @@ pub struct SetShareRequest {
     /// Request id, 16 random bytes.
     #[prost(bytes = "vec", tag = "6")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,
+    /// Confirms that a storage host may mount the present contents, although they are not recorded as written only by the
+    /// share's server. Only an administrator of the cluster may set this.
+    #[prost(bool, tag = "7")]
+    pub trust: bool,
 }
 impl ::prost::Name for SetShareRequest {
     const NAME: &'static str = "SetShareRequest";
@@ -6831,7 +6835,7 @@ pub enum ShareState {
     Stopped = 5,
     /// It needs no server, because it is given to no host or network.
     Unused = 6,
-    /// Its file system does not mount. It stays so until it is started again.
+    /// Its file system does not mount, or is not trusted. It stays so until it is started again.
     Failed = 7,
 }
 impl ShareState {

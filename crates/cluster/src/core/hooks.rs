@@ -5,9 +5,10 @@
 use crate::registry::REGISTERED;
 use crate::state::MetaState;
 use crate::stored::RunOrigin;
+use proto::compat::FeatureLevel;
 use proto::{BranchId, Generation, NodeId, VolumeId};
 use schema::refusal::AdminRefusal;
-use schema::v1::SnapshotPurpose;
+use schema::v1::{HoldKind, SnapshotPurpose};
 
 /// Something that the current command has done. `at` is its timestamp in Unix milliseconds.
 #[derive(Clone, Copy, Debug)]
@@ -20,11 +21,23 @@ pub(crate) enum Fact<'a> {
     },
     /// A backup of the metadata is being restored, so the rows may be outdated.
     MetadataRestored,
+    /// The feature level has risen. A feature now derives the rows that the lower level could not store.
+    LevelRaised {
+        from: FeatureLevel,
+    },
     NodeRenamed {
         from: &'a str,
         to: &'a str,
     },
     NodeRemoved(NodeId),
+    /// A guest has got the branch's session, and may write anything.
+    GuestAttached(BranchId),
+    /// A volume has got a hold of a kind that it did not have.
+    HoldPlaced {
+        at: u64,
+        volume: VolumeId,
+        kind: HoldKind,
+    },
     /// No earlier guest of the branch may resume, because the contents may change behind it.
     GuestsInvalidated(BranchId),
     /// A volume was added, renamed, removed or undeleted, or its labels or properties have changed.
@@ -40,6 +53,8 @@ pub(crate) enum Fact<'a> {
     },
     /// A volume is gone for good. A feature now removes its rows for that volume.
     VolumeErased(VolumeId),
+    /// A branch was created. It is empty, or equals its parent. Adopting a branch from the drives does not count.
+    BranchAdded(BranchId),
     BranchRemoved(BranchId),
     /// A snapshot or a rewind point has been sealed.
     Sealed((BranchId, Generation)),

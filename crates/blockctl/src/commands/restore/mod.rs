@@ -149,11 +149,12 @@ async fn share_reminder(control: &Control, guest: &str, result: &v1::GuestRestor
     let name = &disk.volume;
     let restored = control.volume(name).await.ok()?;
     if let Some(share) = restored.share {
-        return share.stopped.then(|| format!("To serve the share again, run: blockctl share start {name}"));
+        // If the share needs a confirmation first, the job's notes say so.
+        let may_start = share.stopped && share.problem.is_empty();
+        return may_start.then(|| format!("To serve the share again, run: blockctl share start {name}"));
     }
     control.volume(guest).await.ok()?.share?;
-    let option = text_if(restored.parent.is_none(), " --existing");
-    Some(format!("To mount the copy, share it first: blockctl share create {name} --hosts all") + &option)
+    Some(format!("To mount the copy, share it first: blockctl share create {name} --hosts all"))
 }
 
 /// Returns the reminder for new keys. A volume that was rolled back or has only returned keeps its key.

@@ -36,9 +36,9 @@ pub struct Create {
     /// 14:32 or "20 minutes ago". No data is copied.
     #[arg(long, value_name = "SHARE[@POINT]", value_parser = parse_origin)]
     from: Option<SnapshotName>,
-    /// Share a volume that has been used, such as a restored backup of a share. It is not formatted. A storage host
-    /// mounts its ext4 file system, so you must trust everyone who could write to it.
-    #[arg(long, conflicts_with_all = ["new", "settings"])]
+    /// Share a volume that has been used, such as a restored backup of a share, or accept any point in `--from`. It is
+    /// not formatted. A storage host mounts its ext4 file system, so you must trust everyone who could write to it.
+    #[arg(long, conflicts_with = "size")]
     existing: bool,
     #[command(flatten)]
     access: Access,
@@ -161,7 +161,13 @@ impl Create {
             existing: self.existing,
             request_id: request_id(),
         };
-        change.send(request, Rpc::create_share).await.map(drop)
+        let result = change.send(request, Rpc::create_share).await.map(drop);
+        result.map_err(|error| match error.code {
+            // The usual remedy names the clone, which does not outlast the refusal.
+            ErrorCode::CANNOT_BE_SHARE if self.from.is_some() => error
+                .fix("if an administrator of the cluster trusts that point's file system, repeat the command with --existing"),
+            _ => error,
+        })
     }
 }
 

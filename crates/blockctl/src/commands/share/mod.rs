@@ -27,10 +27,14 @@ pub enum Command {
     },
     Set(Set),
     /// Serve a share again after `share stop` or a failure.
-    #[command(after_help = examples!("share start media"))]
+    #[command(after_help = examples!("share start media", "share start media --trust"))]
     Start {
         /// Name of the share.
         share: String,
+        /// Serve contents that are not recorded as written only by the share's server, such as those of a promoted
+        /// standby. A storage host mounts their ext4 file system, so you must trust everyone who could write to it.
+        #[arg(long)]
+        trust: bool,
     },
     Stop(Stop),
     #[command(visible_alias = "rm")]
@@ -49,7 +53,7 @@ impl Command {
                 Ok(Output::new("share.show/1", json::of(&share), show::to_text(&share)))
             }
             Command::Set(args) => args.run(context).await,
-            Command::Start { share } => start(context, &share).await,
+            Command::Start { share, trust } => start(context, &share, trust).await,
             Command::Stop(args) => args.run(context).await,
             Command::Delete(args) => args.run(context).await,
         }
@@ -117,9 +121,9 @@ impl Set {
     }
 }
 
-async fn start(context: &Context, name: &str) -> Result<Output> {
+async fn start(context: &Context, name: &str, trust: bool) -> Result<Output> {
     let change = context.change(&format!("start share {name}"))?;
-    if change.send(switch(name, false), Rpc::set_share).await?.is_none() {
+    if change.send(v1::SetShareRequest { trust, ..switch(name, false) }, Rpc::set_share).await?.is_none() {
         return Ok(change.preview());
     }
     let share = settle(change.control(), name).await?;
@@ -201,7 +205,7 @@ impl Delete {
         let retained_until = match result {
             Ok(deleted) => deleted.and_then(|deleted| deleted.retained_until_ms),
             Err(error) if is_served => {
-                return Err(match start(context, &name).await {
+                return Err(match start(context, &name, false).await {
                     Ok(_) => error,
                     Err(_) => {
                         error.cause(format!("the share is not served; run `blockctl share start {name}`"))

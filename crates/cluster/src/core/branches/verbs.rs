@@ -128,6 +128,7 @@ impl MetaState {
         if let Some(level) = parent {
             self.index.forks.entry((level.branch, level.generation)).or_default().insert(branch);
         }
+        self.announce(Fact::BranchAdded(branch));
         branch
     }
 
@@ -297,6 +298,9 @@ impl MetaState {
             |session: Option<Session>| session.is_some_and(|session| session.kind == SessionKind::Guest);
         if is_guest(old) || is_guest(session) {
             self.note_activity(volume, is_guest(session));
+        }
+        if is_guest(session) {
+            self.announce(Fact::GuestAttached(branch));
         }
         if let Some(old) = old {
             index::remove(&mut self.index.sessions, old.node, branch);

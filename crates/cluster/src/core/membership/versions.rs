@@ -5,6 +5,7 @@
 
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
+use crate::core::hooks::Fact;
 use crate::core::tables::changelog::Change;
 use crate::state::MetaState;
 use crate::stored::{LevelRaise, NodeBuild};
@@ -75,9 +76,11 @@ impl Apply for LevelRaise {
         if !is_allowed || !builds.all(|build| build.levels.contains(to)) {
             return false;
         }
-        if let Some(from) = state.header.level.replace(to) {
+        let from = state.level();
+        if state.header.level.replace(to).is_some() {
             state.log_event(at, EventKind::LevelRaised { from, to });
         }
+        state.announce(Fact::LevelRaised { from });
         state.record_change(Change::Settings);
         true
     }

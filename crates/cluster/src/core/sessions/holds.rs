@@ -2,6 +2,7 @@
 
 use crate::core::commands::command::Command;
 use crate::core::commands::op::HoldRule;
+use crate::core::hooks::Fact;
 use crate::core::tables::changelog::Change;
 use crate::state::MetaState;
 use crate::stored::Hold;
@@ -32,10 +33,16 @@ impl MetaState {
             }
             self.invalidate_earlier_guests(branch);
         }
-        match hold {
+        let kind = hold.as_ref().map(Hold::kind);
+        let previous = match hold {
             Some(hold) => self.holds.insert(volume, hold),
             None => self.holds.remove(&volume),
         };
+        if let Some(kind) = kind
+            && previous.is_none_or(|previous| previous.kind() != kind)
+        {
+            self.announce(Fact::HoldPlaced { at, volume, kind });
+        }
         self.record_change(Change::Schedules);
     }
 

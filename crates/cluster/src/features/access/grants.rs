@@ -8,11 +8,14 @@ use crate::features::{projects, shares};
 use crate::registry::Registry;
 use crate::state::MetaState;
 use crate::stored::{Grant, User, VolumeGrant, VolumeRevoke};
+use errors::{ErrorCode, Failure};
 use proto::VolumeId;
 use proto::access::{self, AccessList, UserAccess};
+use proto::compat::FeatureLevel;
 use proto::names::project_of;
 use proto::text::text_if;
 use schema::access::{AccessEvent, AccessRefusal};
+use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
 use schema::roles::privileges::Privilege;
 use schema::roles::{Callers, Role};
@@ -116,6 +119,32 @@ pub(super) fn forget_grants(state: &mut MetaState, volume: VolumeId) {
     for (user, _) in grants_for(state, volume) {
         state.features.access.grants.remove(&(volume, user));
     }
+}
+
+/// Revokes the grants of a volume that has become a standby. It gets the data of another cluster, which has only the
+/// volume's name and its own word to show that the data is the same.
+pub(super) fn revoke_from_standby(state: &mut MetaState, at: u64, id: VolumeId) {
+    if state.level() < FeatureLevel::V0_4 {
+        return;
+    }
+    let volume = state.any_volume(id).map(|row| row.name.clone()).unwrap_or_default();
+    for (user, _) in grants_for(state, id) {
+        state.log_event(at, EventKind::Access(AccessEvent::Revoked { volume: volume.clone(), user }));
+    }
+    forget_grants(state, id);
+}
+
+/// Refuses a volume that would keep its grants as a standby, as it does at level 14.
+pub(crate) fn check_may_become_standby(state: &MetaState, volume: VolumeId) -> Result<(), AdminRefusal> {
+    if state.level() >= FeatureLevel::V0_4 {
+        return Ok(());
+    }
+    let Some((user, _)) = grants_for(state, volume).pop() else { return Ok(()) };
+    let name = state.live_name(volume)?;
+    let message = format!("Volume {name} cannot become a standby before the upgrade is finished");
+    let failure = Failure::new(ErrorCode::FEATURE_LEVEL_TOO_LOW, message)
+        .cause(format!("user {user} could read the other cluster's data"));
+    Err(failure.fix(format!("finish the upgrade, or run `blockctl volume revoke {name} {user}`")).into())
 }
 
 /// Passes the grants of a volume to the volume that has replaced it.

@@ -24,7 +24,7 @@ pub use daemons::{found, may_rejoin};
 pub use departure::{Host, find_host};
 pub(crate) use grants::grant_to_creator;
 pub use grants::{access_list, grants_for};
-pub(crate) use grants::{move_grants, writer_key};
+pub(crate) use grants::{check_may_become_standby, move_grants, writer_key};
 pub use login::INVITATION_TTL_MS;
 pub(crate) use users::revoke_project_members;
 
@@ -40,6 +40,7 @@ use schema::access::AccessEvent;
 use schema::event::EventKind;
 use schema::rows::{Account, Site};
 use schema::table::{Single, Table};
+use schema::v1::HoldKind;
 
 /// The key ID of a user without a certificate. Finding a key with this digest is infeasible.
 pub const NO_KEY: PublicKeyId = PublicKeyId(0);
@@ -90,6 +91,9 @@ impl Hooks for Reactions {
                 for metad in access.metads.values_mut().filter(|metad| metad.name == from) {
                     metad.name = to.into();
                 }
+            }
+            Fact::HoldPlaced { at, volume, kind: HoldKind::Standby } => {
+                grants::revoke_from_standby(state, at, volume)
             }
             Fact::VolumeErased(volume) => grants::forget_grants(state, volume),
             _ => {}

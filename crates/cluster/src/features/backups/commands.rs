@@ -6,7 +6,7 @@ use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::schedules::action::WHOLE_CLUSTER;
 use crate::core::sessions::in_use::Part;
-use crate::features::{projects, publications};
+use crate::features::{access, projects, publications, shares};
 use crate::registry::View;
 use crate::state::MetaState;
 use crate::stored::{BackupChange, Hold};
@@ -44,7 +44,10 @@ impl Apply for BackupChange {
         Ok(AdminResponse::of(&self.write(state, at)))
     }
 
-    fn check_proposal(&self, _: &View) -> Result<()> {
+    fn check_proposal(&self, view: &View) -> Result<()> {
+        for hold in self.commit.holds.iter().filter(|hold| !hold.reason.is_empty()) {
+            check_may_hold(view.state, VolumeId(hold.volume), hold.kind())?;
+        }
         self.validate()
     }
 
@@ -275,6 +278,21 @@ pub(super) fn reset_cold_volumes(state: &mut MetaState) {
             put_row(state, cold.value.to_row(&cold.name));
         }
     }
+}
+
+/// Refuses a new hold whose holder brings data from elsewhere, while the feature level cannot keep that data from the
+/// volume's users or from a host's kernel.
+pub(crate) fn check_may_hold(state: &MetaState, volume: VolumeId, kind: HoldKind) -> Result<()> {
+    if state.hold(volume).is_some_and(|hold| hold.kind() == kind) {
+        return Ok(());
+    }
+    if kind == HoldKind::Standby {
+        access::check_may_become_standby(state, volume)?;
+    }
+    if kind != HoldKind::Cold {
+        shares::check_may_rewrite(state, volume)?;
+    }
+    Ok(())
 }
 
 /// Checks that the volume's hold may change now.

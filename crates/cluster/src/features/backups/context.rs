@@ -90,8 +90,7 @@ impl<'a> BackupContext<'a> {
 
     /// Returns whether this cluster has made the backup.
     pub fn is_own(&self, backup: &CatalogEntry) -> bool {
-        let cluster = self.state.header().cluster.as_ref();
-        cluster.is_some_and(|cluster| u128::from_str_radix(&backup.cluster_id, 16) == Ok(cluster.id.0))
+        super::recovery::is_own(self.state, backup)
     }
 
     /// Returns the volume that continues the backup's lineage, if one is recorded.

@@ -41,7 +41,7 @@ mod upkeep;
 
 pub use self::activity::activity;
 pub(crate) use self::activity::{note_activity, restart_age};
-pub(crate) use self::commands::set_hold;
+pub(crate) use self::commands::{check_may_hold, set_hold};
 pub use self::schedules::{affects_shared_schedules, shared_schedules};
 pub(crate) use repositories::check_writable;
 

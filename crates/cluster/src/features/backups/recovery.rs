@@ -29,6 +29,17 @@ pub(crate) fn holder(cx: &BackupContext, backup: &CatalogEntry) -> Option<Volume
     live.or_else(|| Some(cx.origin_or_successor(backup)?.0))
 }
 
+/// Returns whether this cluster has made the backup.
+pub(super) fn is_own(state: &MetaState, backup: &CatalogEntry) -> bool {
+    let cluster = state.header().cluster.as_ref();
+    cluster.is_some_and(|cluster| u128::from_str_radix(&backup.cluster_id, 16) == Ok(cluster.id.0))
+}
+
+/// Returns the volume that this cluster has backed up, which may be erased. Another cluster's IDs mean nothing here.
+pub(crate) fn own_volume(state: &MetaState, backup: &CatalogEntry) -> Option<VolumeId> {
+    (is_own(state, backup) && backup.volume_id != 0).then_some(VolumeId(backup.volume_id))
+}
+
 /// Returns the lineage that the volume's next backup would have.
 pub(crate) fn lineage_of(state: &MetaState, volume: VolumeId) -> Lineage {
     state.backups().value::<Lineage>(&volume.0.to_string()).unwrap_or_else(|| {

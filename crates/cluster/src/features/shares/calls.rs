@@ -168,6 +168,9 @@ fn set(
     if request.floating.is_some() {
         call.require(SET_ADDRESS)?;
     }
+    if request.trust {
+        call.require(SHARE_EXISTING)?;
+    }
     if request.force {
         call.require(FORCE)?;
     }
@@ -194,7 +197,8 @@ fn set(
         }
         check_no_clients(&name, row, report)?;
     }
-    Ok(Reply::propose(ShareSet { volume, nodes, floating, stopped: request.stopped }))
+    let trust = request.trust.then_some(true);
+    Ok(Reply::propose(ShareSet { volume, nodes, floating, stopped: request.stopped, trust }))
 }
 
 /// Refuses a share that may be mounted. Only a working server knows its clients.

@@ -1,6 +1,6 @@
 //! The commands in `state.proto`.
 
-use super::{Leader, needs_server, share};
+use super::{Leader, needs_server, share, trust};
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::sessions::in_use::Part;
@@ -13,6 +13,7 @@ use crate::stored::{
 };
 use errors::{ErrorCode, Failure};
 use proto::VolumeId;
+use proto::compat::FeatureLevel;
 use schema::refusal::{AdminRefusal, ObjectKind};
 use schema::rows::{CatalogEntry, NewEvent};
 use schema::v1::EventKind;
@@ -45,8 +46,8 @@ fn store(state: &mut MetaState, volume: VolumeId, row: Share) {
     state.features.shares.shares.insert(volume, row);
 }
 
-/// Refuses to put the volume `new` in the place of the share `old`, unless only the server of a share has written its
-/// contents. `backup` is the backup from which `new` was restored, if any.
+/// Refuses to put the volume `new` in the place of the share `old`, unless it is from a share of this cluster. `backup`
+/// is the backup from which `new` was restored, if any. Whether a host may mount the result is up to [`trust`].
 pub(crate) fn check_replacement(
     state: &MetaState,
     old: VolumeId,
@@ -55,7 +56,7 @@ pub(crate) fn check_replacement(
 ) -> Result<(), AdminRefusal> {
     let Some(row) = share(state, old) else { return Ok(()) };
     let cluster = state.header().cluster.as_ref().map(|cluster| format!("{:032x}", cluster.id.0));
-    let is_trusted = match backup {
+    let was_share = match backup {
         Some(backup) => {
             let source = VolumeId(backup.volume_id);
             cluster.as_ref() == Some(&backup.cluster_id)
@@ -63,7 +64,7 @@ pub(crate) fn check_replacement(
         }
         None => share(state, new).is_some(),
     };
-    if is_trusted {
+    if was_share {
         return Ok(());
     }
     let name = state.any_volume(old).map_or("", |volume| &volume.name);
@@ -112,6 +113,20 @@ fn existing_nodes(state: &MetaState, nodes: &ShareNodes) -> ShareNodes {
 
 /// Returns whether a volume that may become a share has a file system. Fails if a client may have written to it.
 fn has_trusted_file_system(state: &MetaState, volume: VolumeId, name: &str) -> Result<bool, AdminRefusal> {
+    if trust::is_trusted(state, volume) {
+        return Ok(true);
+    }
+    let branch = &state.branches()[&state.volumes()[&volume].branch];
+    match (branch.latest_guest, branch.parent) {
+        (None, None) => Ok(false),
+        (Some(_), _) => Err(untrusted_volume(name, "a client has opened it")),
+        (None, Some(_)) => Err(untrusted_volume(name, trust::UNTRUSTED)),
+    }
+}
+
+/// The frozen form of [`has_trusted_file_system`] for level 14. It goes by a parent link, which a consolidation can
+/// change, so the leader proposes no clone at that level.
+fn has_file_system_by_lineage(state: &MetaState, volume: VolumeId, name: &str) -> Result<bool, AdminRefusal> {
     let branch = &state.branches()[&state.volumes()[&volume].branch];
     let source = branch.parent.and_then(|parent| state.branches().get(&parent.branch));
     let source_share = source.and_then(|source| share(state, source.volume));
@@ -122,11 +137,15 @@ fn has_trusted_file_system(state: &MetaState, volume: VolumeId, name: &str) -> R
         Some(_) => "it is a clone of a share that has no file system yet",
         None => "it is a clone of a volume that is not a share",
     };
+    Err(untrusted_volume(name, cause))
+}
+
+fn untrusted_volume(name: &str, cause: &str) -> AdminRefusal {
     let failure = Failure::new(ErrorCode::CANNOT_BE_SHARE, format!("Volume {name} cannot become a share"));
     let fix = format!(
-        "choose another name. If you trust its ext4 file system, run `blockctl share create {name} --existing`"
+        "if an administrator of the cluster trusts its ext4 file system, run `blockctl share create {name} --existing`"
     );
-    Err(failure.cause(cause).fix(fix).into())
+    failure.cause(cause).fix(fix).into()
 }
 
 impl Apply for ShareCreate {
@@ -149,11 +168,18 @@ impl Apply for ShareCreate {
         let branch = state.volumes()[&volume].branch;
         // Restored metadata does not know which clients have opened the volume since its backup.
         state.check_not_frozen(branch)?;
-        let is_formatted = self.existing || has_trusted_file_system(state, volume, &name)?;
+        let has_file_system =
+            if trust::is_recorded(state) { has_trusted_file_system } else { has_file_system_by_lineage };
+        let is_formatted = self.existing || has_file_system(state, volume, &name)?;
         state.check_unused(volume, Part::Contents)?;
         check_address_free(state, volume, self.floating.as_ref())?;
 
         state.invalidate_earlier_guests(branch);
+        if trust::is_recorded(state) {
+            // From now on, every guest counts as the share's server.
+            state.supersede_current_epoch(branch);
+            trust::trust(state, volume);
+        }
         let row = Share {
             nodes: existing_nodes(state, &self.nodes),
             floating: self.floating.clone(),
@@ -167,7 +193,13 @@ impl Apply for ShareCreate {
     }
 
     fn check_proposal(&self, view: &View) -> Result<(), AdminRefusal> {
-        super::calls::check_servers(view, self.volume)
+        let state = view.state;
+        super::calls::check_servers(view, self.volume)?;
+        // Level 14 would trust a clone by its lineage. No volume has the record there, so this admits only empty ones.
+        if !trust::is_recorded(state) && !self.existing && share(state, self.volume).is_none() {
+            has_trusted_file_system(state, self.volume, &state.live_name(self.volume)?)?;
+        }
+        Ok(())
     }
 }
 
@@ -194,17 +226,34 @@ impl Apply for ShareSet {
             state.check_not_held(self.volume)?;
             row.failure = None;
         }
-        if row == *before {
+        let is_untrusted = !trust::may_mount(state, self.volume);
+        if is_untrusted && self.trust() {
+            // A holder could still change the contents that the administrator confirms.
+            state.check_not_held(self.volume)?;
+        } else if is_untrusted && self.stopped == Some(false) {
+            let failure = Failure::new(ErrorCode::CANNOT_BE_SHARE, format!("Cannot start share {name}"));
+            return Err(failure.cause(trust::UNTRUSTED).fix(trust::advice(&name)).into());
+        }
+        let confirms = is_untrusted && self.trust();
+        if row == *before && !confirms {
             return Ok(AdminResponse::Done);
         }
         let verb = match self.stopped {
+            _ if confirms => "Confirmed the contents of",
             Some(true) if !before.is_stopped => "Stopped",
             Some(false) if before.is_stopped || before.failure.is_some() => "Started",
             _ => "Changed the clients of",
         };
         store(state, self.volume, row);
+        if confirms {
+            trust::trust(state, self.volume);
+        }
         state.log_event(at, NewEvent::info(EventKind::ShareChanged, &format!("{verb} share {name}")));
         Ok(AdminResponse::Done)
+    }
+
+    fn level(&self) -> FeatureLevel {
+        if self.trust.is_some() { FeatureLevel::V0_4 } else { FeatureLevel::FIRST }
     }
 
     fn request_text(&self, _: &MetaState) -> Option<String> {

@@ -8,12 +8,13 @@
 //! | --- | --- |
 //! | `commands` | the changes of the rows |
 //! | `choice` | which node serves each share, and when a share moves |
+//! | `trust` | the record of the contents that a host may mount |
 //! | `calls`, `status` | the handlers of `shares.proto`, the views and the health checks |
 //!
 //! # Invariants
 //!
 //! - The volume of a share is published only to its server, and no other guest can open it. A storage host mounts the
-//!   volume, so its contents must not come from a client.
+//!   volume, so a share gets a server only while its contents are recorded as trusted.
 //! - A share that needs a server, or has one, is in use.
 //! - No two shares have the same floating address, including those in the trash.
 
@@ -23,19 +24,21 @@ mod commands;
 mod status;
 #[cfg(test)]
 mod tests;
+mod trust;
 
 pub(crate) use calls::detach_command;
 pub(crate) use commands::{check_replacement, move_share};
 pub(crate) use status::describe;
+pub(crate) use trust::{check_may_rewrite, mount_warning, note_restored};
 
 use crate::core::hooks::{Fact, Hooks};
 use crate::core::leader::Notice;
 use crate::features::publications;
 use crate::registry::{Context, Feature, Phase, Registry, View};
 use crate::state::MetaState;
-use crate::stored::{Share, ShareServer};
+use crate::stored::{Share, ShareServer, TrustedContents};
 use errors::{ErrorCode, Failure};
-use proto::{Time, VolumeId};
+use proto::{BranchId, Time, VolumeId};
 use schema::refusal::AdminRefusal;
 use schema::table::Table;
 use schema::v1;
@@ -44,6 +47,7 @@ schema::tables! {
     /// This feature's part of the replicated state.
     pub(crate) struct Tables in "shares" {
         shares: Table<VolumeId, Share>,
+        trusted: Table<BranchId, TrustedContents>,
     }
 }
 
@@ -122,6 +126,7 @@ impl Share {
 pub fn needs_server(state: &MetaState, volume: VolumeId) -> bool {
     share(state, volume).is_some_and(Share::is_enabled)
         && state.volumes().contains_key(&volume)
+        && trust::may_mount(state, volume)
         && state.hold(volume).is_none()
         && publications::retired_name(state, volume).is_none()
 }
@@ -169,5 +174,6 @@ impl Hooks for Reactions {
             }
             _ => {}
         }
+        trust::follow(state, fact);
     }
 }

@@ -1,7 +1,7 @@
 //! The view of a share, and its health checks.
 
 use super::choice::Chooser;
-use super::{live_shares, needs_server, server, share};
+use super::{live_shares, needs_server, server, share, trust};
 use crate::registry::View;
 use crate::stored::{Share, ShareAddress};
 use errors::health_codes;
@@ -60,7 +60,7 @@ fn state_of(view: &View, volume: VolumeId, row: &Share) -> ShareState {
         ShareState::Stopping
     } else if row.is_stopped || state.hold(volume).is_some() {
         ShareState::Stopped
-    } else if row.failure.is_some() {
+    } else if row.failure.is_some() || !trust::may_mount(state, volume) {
         ShareState::Failed
     } else {
         ShareState::Unused
@@ -77,6 +77,9 @@ fn problem(view: &View, volume: VolumeId, row: &Share) -> Option<String> {
     }
     if let Some(hold) = state.hold(volume) {
         return Some(format!("its volume is {}", hold.reason));
+    }
+    if !trust::may_mount(state, volume) {
+        return Some(format!("{}; {}", trust::UNTRUSTED, trust::advice(&state.volumes().get(&volume)?.name)));
     }
     if !needs_server(state, volume) || !Chooser::has_listened(view.core.since, now) {
         return None;
@@ -114,10 +117,11 @@ pub(super) fn add_checks(view: &View, checks: &mut Vec<HealthCheck>) {
     for (volume, row) in live_shares(state).filter(|(_, row)| !row.is_stopped) {
         let name = &state.volumes()[&volume].name;
         let problem = problem(view, volume, row);
-        let is_serving = state_of(view, volume, row) == ShareState::Serving;
+        let condition = state_of(view, volume, row);
+        let is_serving = condition == ShareState::Serving;
         let is_overdue =
             chooser.unserved_since(volume).is_some_and(|since| now.since(since) >= UNSERVED_LIMIT);
-        if row.failure.is_some() || is_overdue {
+        if row.failure.is_some() || condition == ShareState::Failed || is_overdue {
             let reason = problem.as_deref().unwrap_or("it has no server yet");
             let text = format!("Share {name} is not served: {reason}");
             let action = match row.failure {

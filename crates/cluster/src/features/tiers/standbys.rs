@@ -4,6 +4,7 @@ use super::Leader;
 use crate::core::calls::call::{Call, Reply, Result};
 use crate::core::calls::lookup::find_volume;
 use crate::core::sessions::in_use::Part;
+use crate::features::backups::check_may_hold;
 use crate::features::backups::context::{BackupContext, invalid};
 use crate::features::backups::plan::Plan;
 use crate::registry::Context;
@@ -103,7 +104,11 @@ fn plan_standbys<'a>(cx: &'a BackupContext, request: v1::AddStandbysRequest) -> 
                 .fix(fix)
                 .into())
         };
-        let standby = match (cx.tables.value::<Standby>(name), find_volume(cx.state, name).ok()) {
+        let volume = find_volume(cx.state, name).ok();
+        if let Some(volume) = volume {
+            check_may_hold(cx.state, volume, v1::HoldKind::Standby)?;
+        }
+        let standby = match (cx.tables.value::<Standby>(name), volume) {
             (Some(old), _) if old.repository == repository => old,
             (Some(old), _) => {
                 return refuse(

@@ -46,6 +46,7 @@ schema::tables! {
     pub(crate) struct Tables in "volumes" {
         replaced: Table<VolumeId, stored::ReplacedDisk>,
         identities: Table<VolumeId, stored::DiskIdentity>,
+        predecessors: Table<VolumeId, stored::DiskPredecessors>,
     }
 }
 

@@ -6,7 +6,7 @@
 
 mod nodes;
 
-use crate::stored::{Branch, Class, ClusterInit, NodeAdd, Place, Tick};
+use crate::stored::{Branch, Class, ClusterInit, LevelRaise, NodeAdd, Place, Tick};
 use crate::testing::requests::{create_request, setting_request};
 use crate::testing::{AdminResult, message_of};
 use crate::{
@@ -401,6 +401,12 @@ impl Fleet {
         let at_ms = self.wall_ms();
         let uptime_ms = self.state.uptime_ms();
         self.commit(Proposal(0), &Command { at_ms, uptime_ms, request: None, caller: None, op: op.into() });
+    }
+
+    /// Raises the feature level from the first, at which a fleet starts, to the newest.
+    pub fn raise_level(&mut self) {
+        self.apply(LevelRaise { to: proto::compat::FeatureLevel::NEWEST });
+        self.event(ServiceEvent::StateChanged);
     }
 
     /// Commits the proposals that have waited so far.

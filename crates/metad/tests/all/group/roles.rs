@@ -151,6 +151,7 @@ fn volume_calls(volume: &str) -> Vec<Case> {
         DetachShare CREATORS DetachShareRequest { name: volume }
         SetShare OPERATORS SetShareRequest { name: volume }
         SetShare ALL_ADMINS SetShareRequest { name: volume, force: true }
+        SetShare ADMINS SetShareRequest { name: volume, trust: true }
         SetShare ADMINS SetShareRequest { name: volume, floating: v1::FloatingAddress::default() }
         RetireVolume CREATORS RetireVolumeRequest { name: volume }
         ReleaseSnapshot CREATORS ReleaseSnapshotRequest { volume: volume }

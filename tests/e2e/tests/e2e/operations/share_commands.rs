@@ -1,6 +1,7 @@
 //! `blockctl share`, and shares in the file for `apply`. These tests mount no share, so they need no NFS client.
 
 use anyhow::Result;
+use client::nbd_client::{Client, Settings};
 use e2e::{Host, Json, ShareDaemon, prerequisites};
 
 #[test]
@@ -44,6 +45,37 @@ fn a_share_is_created_cloned_stopped_and_deleted() -> Result<()> {
     cluster.ctl("share delete media --with-snapshots --yes")?;
     cluster.ctl("volume undelete media")?;
     assert_eq!(state("media")?, "stopped");
+    drop(daemon);
+    cluster.destroy()
+}
+
+#[test]
+fn a_point_from_before_a_volume_was_shared_is_served_only_after_a_confirmation() -> Result<()> {
+    if !prerequisites::available(prerequisites::SHARES)? {
+        return Ok(());
+    }
+    let cluster = Host::shared()?.cluster(3).start()?;
+    let daemon = ShareDaemon::start(&cluster, "n1")?;
+    cluster.ctl("share create media --size 64MiB")?;
+    // A clone that a guest has opened has a file system that mounts, but that no record vouches for.
+    cluster.ctl("volume clone media disk")?;
+    cluster.wait("disk", "ready")?;
+    Client::connect(&cluster.uri("n1", "disk").parse()?, Settings::default())?.disconnect();
+    cluster.wait("disk", "detached")?;
+    cluster.ctl("snapshot create disk@image")?;
+    cluster.refused("share create disk", "E2520")?;
+    cluster.ctl("share create disk --existing --hosts all")?;
+
+    cluster.refused("share create old --from disk@image", "repeat the command with --existing")?;
+    assert_eq!(
+        cluster.json("share create old --from disk@image --existing --hosts all")?.string("state")?,
+        "serving"
+    );
+
+    cluster.ctl("share stop disk")?;
+    assert!(cluster.ctl("restore disk @image --yes")?.contains("blockctl share start disk --trust"));
+    cluster.refused("share start disk", "E2520")?;
+    assert_eq!(cluster.json("share start disk --trust")?.string("state")?, "serving");
     drop(daemon);
     cluster.destroy()
 }

@@ -1,11 +1,9 @@
 //! When the leader erases removed replicas, and what it refuses while it keeps them.
 
-use crate::stored::LevelRaise;
 use crate::testing::fleet::{Fleet, Purpose, drive};
 use crate::testing::requests::{copies_request, delete_request, drain_node_request, remove_node_request};
-use crate::{AdminRefusal, Request, ServiceEvent};
+use crate::{AdminRefusal, Request};
 use errors::ErrorCode;
-use proto::compat::FeatureLevel;
 use proto::control::read_back::ReadBackResult;
 use proto::control::{MetaRequest, StoredReplica};
 use proto::{BranchId, ChunkIndex, LogIndex, NodeId, Span};
@@ -15,8 +13,7 @@ use schema::v1::{self, JobState};
 /// Returns a cluster with a volume `v` of one chunk, whose read-backs leave a bad block, and a node with one of its replicas.
 fn with_bad_block(nodes: u32) -> (Fleet, BranchId, u32) {
     let (mut fleet, branch) = Fleet::with_volume(nodes, 16);
-    fleet.apply(LevelRaise { to: FeatureLevel::NEWEST });
-    fleet.event(ServiceEvent::StateChanged);
+    fleet.raise_level();
     fleet.needs_donors.insert((branch, ChunkIndex(0)));
     let source = (1..=nodes).find(|n| fleet.replicas_on_node(branch, *n) > 0).expect("some host has a copy");
     (fleet, branch, source)

@@ -2,6 +2,7 @@
 
 mod access;
 mod moves;
+mod trust;
 
 use crate::testing::fleet::{Fleet, Purpose};
 use proto::control::{MetaRequest, SessionKind, VolumeRef};
@@ -26,6 +27,12 @@ fn all_hosts() -> Option<v1::ShareHosts> {
 
 impl Site {
     fn new() -> Site {
+        let mut site = Site::at_first_level();
+        site.fleet.raise_level();
+        site
+    }
+
+    fn at_first_level() -> Site {
         let daemon =
             |node| v1::ReportSharesRequest { node, address: format!("h{node}:1"), ..Default::default() };
         let daemons = (1..=3).map(|node| (node, daemon(node))).collect();

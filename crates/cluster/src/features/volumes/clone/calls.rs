@@ -9,9 +9,9 @@ use crate::core::commands::answer::AdminResponse;
 use crate::core::sessions::in_use::Part;
 use crate::features::backups::context::BackupContext;
 use crate::features::backups::quota::check_leftovers;
-use crate::features::projects;
 use crate::features::volumes::Leader;
 use crate::features::volumes::settings::{class_of_new, config_of_new};
+use crate::features::{projects, shares};
 use crate::registry::{Context, Registry, View};
 use crate::state::MetaState;
 use crate::stored::SnapshotsStarted;
@@ -77,18 +77,24 @@ fn rolled_back(view: &View, call: &Call, output: &AdminResponse) -> Result<Optio
     if *output == AdminResponse::Done {
         let name = call.message(rpc::RollbackVolume).ok().and_then(|request| request.name);
         let name = name.filter(|name| call.sees(state, &name.volume));
-        response.warnings.extend(name.and_then(|name| inherited_damage(state, &name.volume)));
+        response.warnings.extend(name.iter().flat_map(|name| warnings(state, &name.volume)));
         return Ok(Some(response));
     }
     for id in output.get::<SnapshotsStarted>()?.views {
         // By the time of a retry, the snapshot may be gone, or its volume may have left the caller's project.
         let volume = state.snapshots().get(&id.key()).and_then(|row| state.volumes().get(&row.volume));
         if let Some(volume) = volume.filter(|volume| call.sees(state, &volume.name)) {
-            response.warnings.extend(inherited_damage(state, &volume.name));
+            response.warnings.extend(warnings(state, &volume.name));
             response.safety_snapshots.push(state.snapshot_name(id.branch, id.generation));
         }
     }
     Ok(Some(response))
+}
+
+/// Returns the warnings about the state to which a volume has just returned.
+fn warnings(state: &MetaState, name: &str) -> impl Iterator<Item = String> {
+    let unmountable = state.volume_named(name).and_then(|(volume, _)| shares::mount_warning(state, volume));
+    inherited_damage(state, name).into_iter().chain(unmountable)
 }
 
 /// Returns a warning if the state to which a volume has just returned has lost data.
@@ -109,6 +115,10 @@ fn roll_back(
     }
     let to = required_name(request.name)?;
     let volume = find_volume(cx.state, &to.volume)?;
+    // An update of a standby or an import that has begun must be able to end.
+    if cx.state.hold(volume).is_none() {
+        shares::check_may_rewrite(cx.state, volume)?;
+    }
     if let Some(until) = cx.core.wait_for_guests(cx.state, call, &[volume], Part::Contents) {
         return Ok(Reply::Wait(until));
     }

@@ -19,8 +19,10 @@
 //! - A volume is replaced only if no guest has opened it, or another disk of its guest, since the start.
 //! - A restored backup stays on hold until the switch or the job's failure, and no longer.
 //! - A volume has at most one pending restore.
+//! - Grants and shares pass only to an earlier state of the same disk, as `rights.rs` records it.
 
 mod points;
+mod rights;
 mod runner;
 mod start;
 mod steps;
@@ -50,6 +52,7 @@ use crate::stored::{
     RecoverStep,
 };
 use errors::{ErrorCode, Failure};
+use proto::compat::FeatureLevel;
 use proto::{JobId, VolumeId};
 use schema::refusal::{AdminRefusal, ObjectKind};
 use schema::roles::Callers;
@@ -80,7 +83,8 @@ struct Reactions;
 impl Hooks for Reactions {
     fn verify(&self, state: &MetaState) -> Result<(), &'static str> {
         let tables = &state.features.volumes;
-        let mut volumes = tables.replaced.keys().chain(tables.identities.keys());
+        let mut volumes =
+            tables.replaced.keys().chain(tables.identities.keys()).chain(tables.predecessors.keys());
         if volumes.all(|volume| state.any_volume(*volume).is_some()) {
             Ok(())
         } else {
@@ -89,9 +93,15 @@ impl Hooks for Reactions {
     }
 
     fn on(&self, state: &mut MetaState, fact: Fact) {
-        if let Fact::VolumeErased(volume) = fact {
-            state.features.volumes.replaced.remove(&volume);
-            state.features.volumes.identities.remove(&volume);
+        match fact {
+            Fact::VolumeErased(volume) => {
+                state.features.volumes.replaced.remove(&volume);
+                state.features.volumes.identities.remove(&volume);
+                state.features.volumes.predecessors.remove(&volume);
+            }
+            Fact::GuestAttached(branch) => rights::note_guest(state, state.branches()[&branch].volume),
+            Fact::LevelRaised { from } if from < FeatureLevel::V0_4 => rights::record_earlier_restores(state),
+            _ => {}
         }
     }
 }

@@ -178,6 +178,8 @@ impl Run {
     fn prepare_change(&self, cx: &Context) -> Result<Next> {
         let state = cx.state;
         self.work.check(state)?;
+        // The volume may have got a grant since the start, or an older leader may have started the job.
+        self.work.check_level(state)?;
         // The core aborts a seal that takes too long, so this wait needs no timeout.
         let is_sealing = |branch: BranchId| {
             state.branches()[&branch].sealing.is_some() || cx.core.is_recording(state, branch)

@@ -90,6 +90,7 @@ pub(super) fn restore(
     draft.involve_proxmox(&backups, request, is_configured)?;
     let Draft { mut work, notes, .. } = draft;
     check_alone(state, &work)?;
+    work.check_level(state)?;
     if copy && backups.is_confined() {
         check_leftovers(&backups, &work.name)?;
     }
@@ -203,8 +204,11 @@ impl Draft<'_> {
                 }
             }
             let model = occupant.or(subject.present().next());
-            disk.keeps_labels = model.is_none();
-            for (key, from) in [(LABEL, model), (PVE_OWNER, model), (PVE_GUEST, model), (PVE_DISK, occupant)]
+            // A volume that has merely joined a group by its name or its label must not choose the disk's owner.
+            let is_group = !subject.is_disk && subject.key.owner.is_none();
+            let owned = model.filter(|member| !is_group || disk.is_past_of(state, member.volume));
+            disk.keeps_labels = owned.is_none();
+            for (key, from) in [(LABEL, model), (PVE_OWNER, owned), (PVE_GUEST, owned), (PVE_DISK, occupant)]
             {
                 let value = from.and_then(|member| label(state, member.volume, key));
                 disk.labels.extend(value.map(|value| (key.to_owned(), value.clone())));

@@ -7,6 +7,7 @@ use crate::core::calls::call::{Result, invalid};
 use crate::core::commands::op::{Apply, HoldRule};
 use crate::core::placement::plan::Plan;
 use crate::features::backups::recovery::{cancel_task, queue_task, release_restored};
+use crate::features::shares;
 use crate::features::volumes::clone::commands::hidden_name;
 use crate::features::volumes::clone::safety_name;
 use crate::state::MetaState;
@@ -344,7 +345,8 @@ impl Restore {
 
     fn succeed(&self, state: &mut MetaState) {
         let RecoverJob { name, source, point, copy, disks, .. } = &self.work;
-        let RecoverProgress { previous, notes, .. } = self.progress.clone();
+        let RecoverProgress { previous, mut notes, .. } = self.progress.clone();
+        notes.extend(disks.iter().filter_map(|disk| shares::mount_warning(state, disk.volume?)));
         let mut message = if *copy {
             format!("Restored {point} of {source} as {name}")
         } else {

@@ -9,7 +9,7 @@ use crate::core::commands::op::Apply;
 use crate::features::backups::recovery::{hand_over, release_restored};
 use crate::features::volumes::clone::commands::{Sources, sealed_point};
 use crate::features::volumes::clone::plan_like;
-use crate::features::{access, plans, projects, shares, snapshots};
+use crate::features::{plans, projects, shares, snapshots};
 use crate::registry::Context;
 use crate::state::MetaState;
 use crate::stored::{
@@ -228,6 +228,12 @@ impl Restore {
             }
             self.inherit(state, disk, old, volume);
         }
+        if !self.work.copy {
+            disk.record_predecessors(state, volume);
+        }
+        if let Some(backup) = &disk.backup {
+            shares::note_restored(state, volume, backup);
+        }
     }
 
     fn relabel(
@@ -246,7 +252,7 @@ impl Restore {
         }));
     }
 
-    /// Gives `new` the identity, the backups, the grants, the share and the snapshot quota of `old`.
+    /// Gives `new` the identity and the snapshot quota of `old`, and if they are one disk, its backups and rights.
     fn inherit(&mut self, state: &mut MetaState, disk: &RecoverDisk, old: VolumeId, new: VolumeId) {
         let name = &disk.name;
         let notes = &mut self.progress.notes;
@@ -266,8 +272,7 @@ impl Restore {
             None => notes
                 .push(format!("Disk {name} begins a new series of backups, so check its standbys, if any")),
         }
-        access::move_grants(state, old, new);
-        shares::move_share(state, old, new);
+        notes.extend(disk.pass_rights(state, old, new));
         if let Some(quota) = snapshots::quota(state, old) {
             let set = QuotaSet { volume: new, quota: Some(quota) }.apply(state, self.at);
             notes.extend(set.err().map(|refusal| {

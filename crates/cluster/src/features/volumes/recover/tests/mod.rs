@@ -4,6 +4,7 @@ mod guests;
 mod jobs;
 mod points;
 mod proxmox;
+mod rights;
 
 use crate::stored::RecoverJob;
 use crate::testing::MIB;
