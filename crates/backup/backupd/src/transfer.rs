@@ -90,7 +90,11 @@ async fn is_unchanged(daemon: &Daemon, snapshot: &v1::Snapshot) -> Result<bool> 
     let (volume, name) = volumes::names(snapshot);
     match volumes::snapshot(daemon, volume, name).await {
         Err(error) if error.is_not_found() => Ok(false),
-        current => Ok(current?.id == snapshot.id),
+        // A tenant can choose the ID of a snapshot, but not the position by which a share's backup is trusted.
+        current => {
+            let v1::Snapshot { id, branch, generation, .. } = current?;
+            Ok(id == snapshot.id && (branch, generation) == (snapshot.branch, snapshot.generation))
+        }
     }
 }
 
