@@ -2,6 +2,9 @@
 //!
 //! A backup never refers to an object that was condemned when it began, not even through its base. It stores the
 //! same content under the next generation, or in a new pack, instead.
+//!
+//! Nor does it refer to an object that it has not seen with its full length, even where the volume has not changed.
+//! Otherwise every later backup would inherit the loss of one pack.
 
 use std::collections::{BTreeMap, HashSet};
 use std::io;
@@ -11,7 +14,7 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use tokio::sync::{OnceCell, Semaphore};
+use tokio::sync::Semaphore;
 
 use crate::error::split_damage;
 use crate::format::index::{Counted, Ref, encode_counted, encode_page, page_at};
@@ -22,6 +25,7 @@ use crate::format::seal::Domain;
 use crate::format::{DAMAGED, DATA, PACKS, path};
 use crate::object_lock::{NewIndex, expiry_ms};
 use crate::packer::Packer;
+use crate::presence::Presence;
 use crate::run::Run;
 use crate::{
     BoxFuture, CONCURRENCY, Control, Error, Format, Kind, Manifest, Repository, Result, blocking, lock,
@@ -170,8 +174,8 @@ struct Upload<'a> {
     /// The highest [`Manifest::sequence()`] that the backup must exceed.
     after: u64,
     condemned: Condemned,
-    /// The packs, which are listed only if a chunk must be looked up, and only after `condemned` was read.
-    packs: OnceCell<Arc<Packs>>,
+    /// Its listings are made after `condemned` was read.
+    presence: Presence<'a>,
     packer: Packer<'a>,
     /// Whether a chunk was added to a pack. The index is then new too, so it is not looked for.
     has_new_chunks: AtomicBool,
@@ -209,7 +213,7 @@ impl<'a> Upload<'a> {
             newest_root: Vec::new(),
             after: earlier.iter().map(Manifest::sequence).fold(request.after, u64::max),
             condemned,
-            packs: OnceCell::new(),
+            presence: Presence::new(repository),
             packer: Packer::new(repository, control),
             has_new_chunks: AtomicBool::new(false),
             bytes_omitted: AtomicU64::new(0),
@@ -225,9 +229,6 @@ impl<'a> Upload<'a> {
             && let Some(newest) = earlier.last()
         {
             upload.newest_root = upload.load_root(newest).await?.unwrap_or_default();
-        }
-        if upload.condemned.has_packs {
-            upload.packs().await?;
         }
         Ok(upload)
     }
@@ -248,7 +249,7 @@ impl<'a> Upload<'a> {
     async fn load_root(&self, manifest: &Manifest) -> Result<Option<Vec<Counted>>> {
         let root = split_damage(self.repository.load_root(manifest, &Control::default()).await)?;
         if root.is_err() {
-            lock(&self.damaged).insert(manifest.root_ref()?);
+            self.note_loss(manifest.root_ref()?);
         }
         Ok(root.ok())
     }
@@ -305,7 +306,7 @@ impl<'a> Upload<'a> {
             self.repository.list_packs().await?;
         }
         // The storage may run full before the next prune has enlarged the reserve.
-        if let Some(packs) = self.packs.get() {
+        if let Some(packs) = self.presence.listed_packs() {
             let packed = packs.size() + self.control.progress().transferred;
             if self.repository.is_large(packed) {
                 self.repository.fill_reserve(packed).await?;
@@ -333,18 +334,24 @@ impl<'a> Upload<'a> {
     }
 
     async fn packs(&self) -> Result<&Arc<Packs>> {
-        self.packs.get_or_try_init(|| self.repository.list_packs()).await
+        self.presence.packs().await
     }
 
     fn has_safe_copy(&self, packs: &Packs, chunk: Ref) -> bool {
-        packs.places(chunk).iter().any(|place| !self.condemned.contains(place.pack))
+        packs.places(chunk).iter().any(|place| self.condemned.spares(place))
     }
 
-    /// Whether the backup may refer to an object of its base without looking at it.
+    /// Has an object stored again, if the volume still has its content. That also repairs the earlier backups.
+    fn note_loss(&self, object: Ref) {
+        if lock(&self.damaged).insert(object) {
+            self.control.update(|progress| progress.lost_objects += 1);
+        }
+    }
+
+    /// Whether the backup may refer to an object of a page that [`Upload::page`] has loaded and checked.
     fn can_inherit(&self, object: Ref) -> bool {
         let is_safe = if object.is_packed() {
-            !self.condemned.has_packs
-                || self.packs.get().is_some_and(|packs| self.has_safe_copy(packs, object))
+            self.presence.listed_packs().is_some_and(|packs| self.has_safe_copy(packs, object))
         } else {
             !self.condemned.contains(object)
         };
@@ -362,9 +369,7 @@ impl<'a> Upload<'a> {
         let range = start..(start + geometry.page_span()).min(self.request.size);
         let old = self.base.as_ref().map_or(Counted::ZERO, |base| page_at(&base.root, number));
         let changes = self.changes(range.clone()).await?;
-        let inherit_all =
-            old.object.is_zero() || (self.condemned.is_empty() && lock(&self.damaged).is_empty());
-        if inherit_all && changes.is_empty() {
+        if old.object.is_zero() && changes.is_empty() {
             self.control.update(|progress| progress.done += range.end - range.start);
             return Ok(old);
         }
@@ -375,8 +380,13 @@ impl<'a> Upload<'a> {
         match split_damage(self.repository.load_page(earlier.object, &Control::default()).await)? {
             Ok(inherited) => entries[..changed.len()].clone_from_slice(&inherited[..changed.len()]),
             Err(_) => {
-                lock(&self.damaged).insert(earlier.object);
+                self.note_loss(earlier.object);
                 changed.fill(Mask::ALL);
+            }
+        }
+        if self.base.is_some() {
+            for (object, _) in self.presence.lost(&entries, &Control::default()).await? {
+                self.note_loss(object);
             }
         }
         self.refresh(range, &changed, &mut entries).await?;
@@ -577,14 +587,15 @@ impl<'a> Upload<'a> {
         }
         let name = object.name();
         let damaged = self.is_damaged(object);
+        let sealed = repository.seal(&name, content).await?;
+        // An object of another length may be truncated. If it was only compressed differently, replacing it is harmless.
         if !damaged
             && !self.has_new_chunks.load(Ordering::Relaxed)
-            && repository.storage.exists(&name).await?
+            && repository.storage.head(&name).await?.is_some_and(|found| found.size == sealed.len() as u64)
         {
             lock(&self.unsynced).insert(object.folder());
             return Ok(object);
         }
-        let sealed = repository.seal(&name, content).await?;
         self.control.transfer(sealed.len()).await;
         repository.storage.put(&name, sealed).await?;
         if damaged {

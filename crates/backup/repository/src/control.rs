@@ -27,6 +27,9 @@ pub struct Progress {
     pub processed: u64,
     /// Uploaded to or downloaded from the repository, after compression.
     pub transferred: u64,
+    /// The number of objects that a backup could not reuse, because it found them missing, truncated or corrupt.
+    /// Earlier backups may be damaged if this is not 0.
+    pub lost_objects: u64,
 }
 
 /// A handle on one operation. Pass it to the operation, and keep a clone to watch or cancel it.

@@ -11,6 +11,7 @@
 //! - [`Repository::backup`] writes a backup and returns its [`Manifest`]. [`Repository::list`] finds it again.
 //! - [`Repository::restore`], [`Repository::restore_to_file`] and [`Repository::reader`] read it.
 //! - [`Repository::verify`], [`Repository::prune`], [`Repository::pin`] and [`Repository::promote`] maintain it.
+//! - [`Repository::incomplete`] is the check that must precede any deletion in favour of a backup.
 //! - A [`Control`] limits the bandwidth of an operation, reports its progress and cancels it.
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
@@ -33,6 +34,7 @@ mod nas;
 mod object_lock;
 mod owner;
 mod packer;
+mod presence;
 mod prune;
 mod reader;
 mod renewal;

@@ -65,7 +65,7 @@ impl Repository {
                     None => packs.insert(self.list_packs().await?),
                 };
                 let mut places = packs.places(chunk);
-                places.retain(|place| !index.condemned.contains(place.pack));
+                places.retain(|place| index.condemned.spares(place));
                 if places.is_empty() {
                     return Err(Error::missing(&chunk.name()));
                 }

@@ -328,21 +328,21 @@ impl Prune<'_> {
         let repository = self.repository;
         let mut live = Vec::from_iter(pack.chunks().map(|(chunk, _)| chunk));
         live.retain(|&chunk| self.is_live(chunk) && !copied.contains(&chunk.short_name()));
-        let places = |chunk: Ref, is_condemned: bool| {
+        let places = |chunk: Ref, is_reliable: bool| {
             let mut places = packs.places(chunk);
-            places.retain(|place| condemned.contains(place.pack) == is_condemned);
+            places.retain(|place| condemned.spares(place) == is_reliable);
             (chunk, places)
         };
         let mut is_complete = true;
         for group in live.chunks(repository.group_length(self.control)) {
-            let staying = Vec::from_iter(group.iter().map(|&chunk| places(chunk, false)));
+            let staying = Vec::from_iter(group.iter().map(|&chunk| places(chunk, true)));
             let found = repository.load_copies(&staying, self.control).await?;
             let moving = Vec::from_iter(
                 group
                     .iter()
                     .zip(found)
                     .filter(|(_, found)| found.is_err())
-                    .map(|(&chunk, _)| places(chunk, true)),
+                    .map(|(&chunk, _)| places(chunk, false)),
             );
             for ((chunk, _), found) in moving.iter().zip(repository.load_copies(&moving, self.control).await?)
             {

@@ -136,7 +136,7 @@ impl Repository {
         version: usize,
         control: &Control,
     ) -> Result<Vec<(usize, Found)>> {
-        let Place { pack, range } = &span[0].place;
+        let Place { pack, range, .. } = &span[0].place;
         let range = range.start..span[span.len() - 1].place.range.end;
         let Some(bytes) = self.storage.get_range(&pack.name(), version, range.clone()).await? else {
             return Ok(Vec::new());

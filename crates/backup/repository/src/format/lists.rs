@@ -8,6 +8,7 @@ use std::collections::HashSet;
 use bytes::Bytes;
 
 use super::index::{Counted, Ref, decode_counted, encode_counted};
+use super::pack::Place;
 use super::{BATCHES, GARBAGE, RESERVE, is_hex, path, unique};
 use crate::error::split_damage;
 use crate::{Error, Repository, Result, to_usize};
@@ -35,7 +36,6 @@ fn entry_name(list: &str, entry: &Counted) -> String {
 #[derive(Default)]
 pub struct Condemned {
     fingerprints: HashSet<u64>,
-    pub has_packs: bool,
 }
 
 impl Condemned {
@@ -43,13 +43,13 @@ impl Condemned {
         self.fingerprints.contains(&object.fingerprint())
     }
 
-    pub fn is_empty(&self) -> bool {
-        self.fingerprints.is_empty()
+    /// Whether a backup may rely on this copy of a chunk: its pack has its full length, and is not condemned.
+    pub fn spares(&self, place: &Place) -> bool {
+        !place.is_truncated && !self.contains(place.pack)
     }
 
     pub fn extend(&mut self, entries: &[Counted]) {
         self.fingerprints.extend(entries.iter().map(|entry| entry.object.fingerprint()));
-        self.has_packs |= entries.iter().any(|entry| entry.object.is_pack());
     }
 }
 

@@ -1,7 +1,7 @@
 //! Packs, which hold many chunks in one object, and the map from a chunk to its copies.
 //!
 //! A pack never changes, and its name is never used again. Its table may therefore be cached anywhere and for any
-//! time. Only a listing or a read shows that the pack still exists.
+//! time. Only a listing or a read shows that the pack still exists, and has its full length.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::index::Ref;
-use super::seal::random;
+use super::seal::{TRAILER, random};
 use super::{PACKS, TABLES};
 use crate::error::split_damage;
 use crate::storage::Entry;
@@ -63,6 +63,8 @@ impl NewPack {
 pub struct Place {
     pub pack: Ref,
     pub range: Range<u64>,
+    /// Whether the pack has lost its end. Only a cached table then leads to this copy, so nothing may rely on it.
+    pub is_truncated: bool,
 }
 
 /// A pack whose table is known.
@@ -71,6 +73,7 @@ pub struct Pack {
     pub size: u64,
     pub modified_ms: i64,
     table: Bytes,
+    is_truncated: bool,
 }
 
 impl Pack {
@@ -78,7 +81,8 @@ impl Pack {
         let bytes = &self.table[row * ROW_SIZE..][..ROW_SIZE];
         let start = if row == 0 { 0 } else { last_word(&self.table[..row * ROW_SIZE]) };
         let chunk = Ref::packed(*bytes.first_chunk().expect("a row begins with an ID"));
-        (chunk, Place { pack: self.object, range: start.into()..last_word(bytes).into() })
+        let range = start.into()..last_word(bytes).into();
+        (chunk, Place { pack: self.object, range, is_truncated: self.is_truncated })
     }
 
     pub fn chunks(&self) -> impl Iterator<Item = (Ref, Place)> {
@@ -94,7 +98,7 @@ impl Pack {
 /// The packs that one listing has found. It takes 48 bytes of memory for each chunk.
 #[derive(Default)]
 pub struct Packs {
-    /// The newest comes first, because a second copy of a chunk is written to replace the first.
+    /// The newest comes first, because a second copy of a chunk is written to replace the first. Truncated packs come last.
     pub all: Vec<Pack>,
     /// For each copy of a chunk: a part of its ID, its pack and its row. Sorted.
     rows: Vec<[u32; 3]>,
@@ -105,7 +109,7 @@ pub struct Packs {
 impl Packs {
     /// Takes over the sorted rows of `old`, because each backup lists the packs and finds only a few new ones.
     fn new(mut all: Vec<Pack>, unsaved: [usize; SHARDS], old: &Self) -> Self {
-        all.sort_by_key(|pack| (std::cmp::Reverse(pack.modified_ms), pack.object));
+        all.sort_by_key(|pack| (pack.is_truncated, std::cmp::Reverse(pack.modified_ms), pack.object));
         // The versions of a pack share its name, so only the address shows that a table is the same.
         let key = |pack: &Pack| (pack.object, pack.size, pack.table.as_ptr());
         let mut added: HashMap<_, _> =
@@ -224,6 +228,8 @@ impl Repository {
         self.storage.scan(PACKS, visit).await?;
         let old = self.tables.latest();
         let mut known: HashMap<_, _> = old.all.iter().map(|pack| (pack.object, pack.table.clone())).collect();
+        let examined: HashMap<_, _> =
+            old.all.iter().map(|pack| ((pack.object, pack.size), pack.is_truncated)).collect();
         let mut unsaved = old.unsaved;
         let mut all = Vec::new();
         for (shard, listed) in shards.into_iter().enumerate() {
@@ -237,7 +243,10 @@ impl Repository {
                 unsaved[shard] = listed.len() - common + saved.len().saturating_sub(common);
                 known.extend(saved);
             }
-            let load = |(object, entry): (Ref, Entry)| self.load_pack(object, entry, known.remove(&object));
+            let load = |(object, entry): (Ref, Entry)| {
+                let was_truncated = examined.get(&(object, entry.size)).copied();
+                self.load_pack(object, entry, known.remove(&object), was_truncated)
+            };
             let packs: Vec<_> = stream::iter(listed).map(load).buffered(CONCURRENCY).try_collect().await?;
             let packs: Vec<Pack> = packs.into_iter().flatten().collect();
             if may_write && unsaved[shard] >= SHARD_MIN.max(packs.len() / 64) {
@@ -253,25 +262,46 @@ impl Repository {
         Ok(packs)
     }
 
+    /// Describes a listed pack. `table` is a cached copy of its table, and `was_truncated` is the result of an earlier
+    /// call for the same size.
+    async fn load_pack(
+        &self,
+        object: Ref,
+        entry: Entry,
+        table: Option<Bytes>,
+        was_truncated: Option<bool>,
+    ) -> Result<Vec<Pack>> {
+        let has_one_version = self.storage.versions(&object.name()).len() == 1;
+        let table = match table {
+            Some(table) if has_one_version => table,
+            _ => return self.read_tables(object, &entry).await,
+        };
+        // A table consists mostly of hashes, so it is rarely compressed. Only then does its length take a request.
+        let uncompressed_size = u64::from(last_word(&object.id)) + (table.len() + TRAILER) as u64;
+        let is_truncated = match was_truncated {
+            Some(is_truncated) => is_truncated,
+            None if entry.size == uncompressed_size => false,
+            None => self.read_tables(object, &entry).await?.is_empty(),
+        };
+        Ok(vec![Pack { object, size: entry.size, modified_ms: entry.modified_ms, table, is_truncated }])
+    }
+
     /// Returns nothing if the table is unreadable. No backup then relies on the pack, and no prune deletes it.
     ///
     /// Each version with a readable table counts as a pack, because only reading the chunks shows which is genuine.
-    async fn load_pack(&self, object: Ref, entry: Entry, table: Option<Bytes>) -> Result<Vec<Pack>> {
+    async fn read_tables(&self, object: Ref, entry: &Entry) -> Result<Vec<Pack>> {
         let name = object.name();
         let versions = self.storage.versions(&name);
         let modified_ms = entry.modified_ms;
-        if let Some(table) = table
-            && versions.len() == 1
-        {
-            return Ok(vec![Pack { object, size: entry.size, modified_ms, table }]);
-        }
         let mut packs = Vec::new();
         for version in versions {
             let size = self.storage.past_version(&name, version).map_or(entry.size, |found| found.size);
             let range = last_word(&object.id).into()..size;
             let Some(sealed) = self.storage.get_range(&name, version, range).await? else { continue };
             match split_damage(self.unseal(&name, sealed).await)? {
-                Ok(table) if is_table(&table) => packs.push(Pack { object, size, modified_ms, table }),
+                Ok(table) if is_table(&table) => {
+                    packs.push(Pack { object, size, modified_ms, table, is_truncated: false });
+                }
                 _ => tracing::warn!(pack = %name, "the table of a pack is corrupt"),
             }
         }

@@ -10,8 +10,8 @@ use zstd::bulk::{Compressor, Decompressor};
 const RAW: u8 = 0;
 const ZSTD: u8 = 1;
 const ZSTD_LEVEL: i32 = 1;
-/// The encoding byte, the authentication tag and the nonce.
-const TRAILER: usize = 1 + 16 + NONCE_LEN;
+/// The encoding byte, the authentication tag and the nonce. A sealed object exceeds its content by at most this.
+pub const TRAILER: usize = 1 + 16 + NONCE_LEN;
 
 thread_local! {
     // The contexts are reused because setting one up costs as much as compressing a small object.

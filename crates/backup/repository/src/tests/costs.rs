@@ -8,6 +8,7 @@ use object_store::memory::InMemory;
 use super::stepper::{complete, count_requests, single_stepped};
 use super::*;
 use crate::format::index::{Counted, Ref, encode_counted, encode_page};
+use crate::format::pack::NewPack;
 use crate::format::patch::PageEntry;
 use crate::format::seal::Domain;
 
@@ -103,7 +104,8 @@ impl Site {
         self.requests(async move |repository| assert!(restored(&repository, &backup).await.unwrap() == image))
     }
 
-    /// Gives the first backup the index of a full volume, by replacing its zero references with random ones.
+    /// Gives the first backup the index of a full volume. Its pages get random references in place of the zero ones, and
+    /// each absent page becomes a distinct one. A pack lists the new references, with one byte for each.
     fn fill_index(&mut self) {
         let repository = &self.repository;
         let control = Control::default();
@@ -112,20 +114,20 @@ impl Site {
             complete(repository.put_sealed(&object.name(), content)).unwrap();
             object
         };
-        let mut random_id = || <[u8; 32]>::try_from(self.rng.bytes(32)).unwrap();
+        let mut pack = NewPack::default();
         let backup = &mut self.backups[0];
         let mut root = complete(repository.load_root(backup, &control)).unwrap();
         for page in &mut root {
-            let mut object = Ref { id: random_id(), generation: 0 };
-            if !page.object.is_zero() {
-                let mut entries = complete(repository.load_page(page.object, &control)).unwrap();
-                for entry in entries.iter_mut().filter(|entry| entry.is_zero()) {
-                    *entry = PageEntry::whole(Ref::packed(random_id()));
-                }
-                object = put(Domain::Page, encode_page(&entries));
+            let mut entries = complete(repository.load_page(page.object, &control)).unwrap();
+            let added = if page.object.is_zero() { 1 } else { entries.len() };
+            for entry in entries.iter_mut().filter(|entry| entry.is_zero()).take(added) {
+                *entry = PageEntry::whole(Ref::packed(self.rng.bytes(32).try_into().unwrap()));
+                pack.push(entry.chunk, &[0]);
             }
-            *page = Counted { object, count: 1024 };
+            *page = Counted { object: put(Domain::Page, encode_page(&entries)), count: 1024 };
         }
+        let (object, bytes) = complete(repository.seal_pack(pack)).unwrap();
+        complete(repository.storage.put(&object.name(), bytes)).unwrap();
         backup.root = put(Domain::Root, encode_counted(&root)).file_name();
         complete(repository.put_json(&format::path(format::MANIFESTS, &backup.id), backup)).unwrap();
     }

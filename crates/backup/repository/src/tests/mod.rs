@@ -4,6 +4,7 @@ mod costs;
 mod damage;
 mod escapes;
 mod garage;
+mod losses;
 mod operations;
 mod packs;
 mod patches;

@@ -33,7 +33,8 @@ fn requests_do_not_grow_with_the_chunks_or_the_backups() {
             })
         };
         let counts = Vec::from_iter((0..12).map(|_| run()));
-        assert!(counts[0] <= 30 && counts[3] <= 28 && counts[11] == counts[3], "{counts:?}");
+        // Six of them check the base: its page, the listing of the packs, and the tables that a new process lacks.
+        assert!(counts[0] <= 30 && counts[3] <= 34 && counts[11] == counts[3], "{counts:?}");
         let restore = count_requests(&repository, &memory, async move |repository| {
             let backup = repository.latest("v").await.unwrap().unwrap();
             assert!(restored(&repository, &backup).await.unwrap() == data());
