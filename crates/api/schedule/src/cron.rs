@@ -13,6 +13,7 @@
 //! Every metad must be able to parse the schedules in the Raft log. So the extensions of `croner` are refused, and
 //! the time zones are compiled in.
 
+use crate::zone::Zone;
 use chrono::DateTime;
 use chrono_tz::Tz;
 use croner::Cron;
@@ -120,6 +121,12 @@ impl Schedule {
     #[must_use]
     pub fn has_zone(&self) -> bool {
         self.zone.is_some()
+    }
+
+    /// Returns the time zone in which the schedule is due, and in which its retention counts.
+    #[must_use]
+    pub fn zone(&self) -> Zone {
+        self.zone.map_or(Zone::UTC, Zone::named)
     }
 
     fn local(&self, unix_ms: u64) -> Option<DateTime<Tz>> {

@@ -1,10 +1,11 @@
 //! Schedules and retention rules.
 //!
 //! A [`Schedule`] determines when recurring work is due, and a [`Retention`] which snapshots or backups to keep.
-//! All times are Unix milliseconds. The days and months of a retention are those of UTC.
+//! All times are Unix milliseconds. A retention counts its periods in the [`Zone`] of its schedule.
 //!
 //! The crate never reads a clock. metad's replicated state machine applies retentions with times from the Raft log,
-//! so their results must be identical on every member and in every version.
+//! so their results must be identical on every member and in every version. The rules of time zones change between
+//! versions, so each point records its local time in a [`Taken`], and the state machine uses only those records.
 //!
 //! # Example
 //!
@@ -26,7 +27,9 @@
 pub mod calendar;
 pub mod cron;
 pub mod retain;
+pub mod zone;
 
 pub use calendar::Moment;
 pub use cron::{Schedule, ScheduleError, jitter};
 pub use retain::{Retention, max_retained};
+pub use zone::{Taken, Zone};
