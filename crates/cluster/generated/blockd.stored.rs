@@ -37,6 +37,9 @@ pub struct RunOrigin {
     /// The scheduled time of the run.
     #[prost(uint64, required, tag = "3")]
     pub slot_ms: u64,
+    /// That time on the clocks of the schedule's time zone. Unset if the schedule named none. From level 15.
+    #[prost(uint64, optional, tag = "4")]
+    pub local_ms: ::core::option::Option<u64>,
 }
 impl ::prost::Name for RunOrigin {
     const NAME: &'static str = "RunOrigin";
@@ -6191,6 +6194,9 @@ pub struct PolicyRun {
     pub items: ::prost::alloc::vec::Vec<SnapshotItem>,
     #[prost(uint64, required, tag = "3")]
     pub slot_ms: u64,
+    /// See `RunOrigin`. The leader computes it, because the rules of time zones differ between releases. From level 15.
+    #[prost(uint64, optional, tag = "4")]
+    pub local_ms: ::core::option::Option<u64>,
 }
 impl ::prost::Name for PolicyRun {
     const NAME: &'static str = "PolicyRun";

@@ -24,14 +24,16 @@ health_codes! {
     /// Bring the host back then. If it is lost for good, run `blockctl recovery accept-loss --all`.
     AWAITING_ABSENT_HOST "Volumes are waiting for a host after a power failure"
 
-    /// A verification or a restore test has found that an object in the repository is missing or corrupt, so these backups
-    /// cannot be restored completely. `blockctl backup verify` names them all. Back the volumes up again with `--full`,
-    /// and verify again. The warning ends when each of the backups has passed a verification or has been deleted.
+    /// A verification, a restore test or a later backup has found that an object in the repository is missing or corrupt,
+    /// so these backups cannot be restored completely. `blockctl backup verify` names them all. Back the volumes up again
+    /// with `--full`, and verify again.
+    /// The warning ends when each of the backups has passed a verification or has been deleted.
     BACKUP_DAMAGED "Backups are damaged"
 
     /// The latest backup of a volume or of the metadata has failed after all its retries. Earlier backups are not
     /// affected. `blockctl job list` shows all failures. The warning ends with the next successful backup of that
-    /// volume to that repository, or when the volume or the repository is removed.
+    /// volume to that repository, or when the volume or the repository is removed. A plan's backup also counts as
+    /// failed if it cannot be shown to be complete. No older backup then expires.
     BACKUP_FAILED "A backup has failed"
 
     /// A job cannot reach its repository or its volume. It keeps its progress, and continues by itself however long the

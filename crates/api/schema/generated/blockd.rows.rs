@@ -807,6 +807,12 @@ pub struct CatalogEntry {
     /// Shared by the backups of one cluster that show the same instant. Unset if the volume was captured alone.
     #[prost(string, optional, tag = "601")]
     pub instant: ::core::option::Option<::prost::alloc::string::String>,
+    /// Set if the policy's run was started by hand. From level 15.
+    #[prost(bool, optional, tag = "19")]
+    pub is_extra: ::core::option::Option<bool>,
+    /// `taken_ms` on the clocks of its plan's time zone. Unset if the plan named none. From level 15.
+    #[prost(uint64, optional, tag = "20")]
+    pub local_ms: ::core::option::Option<u64>,
 }
 impl ::prost::Name for CatalogEntry {
     const NAME: &'static str = "CatalogEntry";
@@ -989,6 +995,9 @@ pub struct PolicyStatus {
     /// How many of them, counting from the end, still need a task. One Raft command holds only so many.
     #[prost(uint64, required, tag = "3")]
     pub unsubmitted: u64,
+    /// Set while those belong to a run that was started by hand. From level 15.
+    #[prost(bool, optional, tag = "4")]
+    pub is_extra: ::core::option::Option<bool>,
 }
 impl ::prost::Name for PolicyStatus {
     const NAME: &'static str = "PolicyStatus";
@@ -1690,7 +1699,7 @@ pub struct BackupWork {
     /// The name of an existing snapshot to back up, instead of a new one.
     #[prost(string, optional, tag = "3")]
     pub snapshot: ::core::option::Option<::prost::alloc::string::String>,
-    /// The policy whose retention applies.
+    /// The policy whose schedule has started the backup.
     #[prost(string, optional, tag = "4")]
     pub policy: ::core::option::Option<::prost::alloc::string::String>,
     /// The hooks that run around the snapshot.
@@ -1705,6 +1714,10 @@ pub struct BackupWork {
     /// The limit on the bytes per second. The repository's limit applies too.
     #[prost(uint64, optional, tag = "8")]
     pub bwlimit: ::core::option::Option<u64>,
+    /// The policy, if its run was started by hand. `policy` is then unset, so that a daemon of 0.3.0 makes a manual backup,
+    /// which displaces no other. From level 15.
+    #[prost(string, optional, tag = "9")]
+    pub extra_run_of: ::core::option::Option<::prost::alloc::string::String>,
 }
 impl ::prost::Name for BackupWork {
     const NAME: &'static str = "BackupWork";

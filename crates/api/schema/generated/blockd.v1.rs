@@ -11065,6 +11065,13 @@ pub struct TimelinePoint {
     /// Why it cannot be restored as a whole, for example because a disk is missing or damaged.
     #[prost(string, tag = "10")]
     pub problem: ::prost::alloc::string::String,
+    /// For a plan's backup that was started by hand: the time after which the plan's next run deletes it. Unset if the
+    /// plan keeps only its `last` backups, or no longer protects the volume.
+    #[prost(uint64, optional, tag = "11")]
+    pub expires_ms: ::core::option::Option<u64>,
+    /// For such a backup: how many more backups the plan must make before it expires. Unset if none are needed.
+    #[prost(uint32, optional, tag = "12")]
+    pub expires_after_backups: ::core::option::Option<u32>,
 }
 impl ::prost::Name for TimelinePoint {
     const NAME: &'static str = "TimelinePoint";
@@ -11441,6 +11448,9 @@ pub struct BackupState {
     /// The schedules of backups, drills and upkeep.
     #[prost(message, repeated, tag = "7")]
     pub schedules: ::prost::alloc::vec::Vec<super::rows::BackupSchedule>,
+    /// The cluster's feature level. A metadata server of 0.3.0 leaves it at 0.
+    #[prost(uint32, tag = "8")]
+    pub level: u32,
     /// A number that changes whenever one of the fields above does.
     #[prost(uint64, tag = "5")]
     pub revision: u64,
@@ -11999,7 +12009,7 @@ pub struct VolumeBackup {
     /// Whether the volume was encrypted. The backup always is.
     #[prost(bool, tag = "8")]
     pub encrypted: bool,
-    /// Whether a verification or a drill has found it damaged.
+    /// Whether a verification, a drill or a later backup has found it damaged.
     #[prost(bool, tag = "9")]
     pub damaged: bool,
     /// The name that the volume had.
@@ -12023,6 +12033,19 @@ pub struct VolumeBackup {
     /// The Kubernetes claim that the volume had, as `NAMESPACE/NAME`. Empty if it had none.
     #[prost(string, tag = "25")]
     pub claim: ::prost::alloc::string::String,
+    /// Whether a plan made it in a run that was started by hand. It then takes the place of no scheduled backup.
+    #[prost(bool, tag = "16")]
+    pub extra_run: bool,
+    /// For a plan's backup that was started by hand: the time after which the plan's next run deletes it. Unset if the
+    /// plan keeps only its `last` backups, or no longer protects the volume.
+    #[prost(uint64, optional, tag = "17")]
+    pub expires_ms: ::core::option::Option<u64>,
+    /// For such a backup: how many more backups the plan must make before it expires. Unset if none are needed.
+    #[prost(uint32, optional, tag = "18")]
+    pub expires_after_backups: ::core::option::Option<u32>,
+    /// `taken_ms` on the clocks of its plan's time zone, by which retention counts. Unset if it counts in UTC.
+    #[prost(uint64, optional, tag = "19")]
+    pub local_ms: ::core::option::Option<u64>,
 }
 impl ::prost::Name for VolumeBackup {
     const NAME: &'static str = "VolumeBackup";

@@ -2,7 +2,7 @@
 
 use crate::Any;
 use crate::rows::ScheduleRow;
-use schedule::{Retention, Schedule};
+use schedule::{Retention, Schedule, Zone};
 
 impl ScheduleRow {
     /// Returns a schedule that has no jitter, and keeps all results.
@@ -15,6 +15,12 @@ impl ScheduleRow {
             action: Any::of(action),
             created_ms,
         }
+    }
+
+    /// Returns the time zone in which `keep` counts.
+    #[must_use]
+    pub fn zone(&self) -> Zone {
+        self.times.first().map_or(Zone::UTC, Schedule::zone)
     }
 
     /// Returns the first slot strictly after `unix_ms`, without the jitter.

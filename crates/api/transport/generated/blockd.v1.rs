@@ -1725,7 +1725,7 @@ pub mod cluster_service_client {
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.PlanService/DeletePlan", request.into_request()).await
         }
-        /// Starts the backups of a plan now, with its hooks and its retention.
+        /// Starts the backups of a plan now, with its hooks. They have their own expiry, and displace no scheduled backup.
         pub async fn run_plan(
             &mut self,
             request: impl tonic::IntoRequest<super::NameRequest>,

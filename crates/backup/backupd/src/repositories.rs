@@ -6,7 +6,7 @@ use client::backup_rows::{self, Commit};
 use client::control::Rpc;
 use errors::ErrorCode;
 use prost::Message;
-use repository::{Key, Location, Repository};
+use repository::{DamagedBackup, Key, Location, Manifest, Repository};
 use schema::backups::state::BackupState;
 use schema::backups::volume_record_name;
 use schema::rows::{
@@ -148,6 +148,37 @@ impl Repo {
         })
     }
 
+    /// Describes a backup with the fields that the cluster can store at its feature level.
+    pub(crate) fn entry(&self, manifest: &Manifest) -> CatalogEntry {
+        repository::cluster::entry(manifest, false).at_level(self.state.borrow().level)
+    }
+
+    /// Returns those of the backups `ids` that have lost an object, and records them as damaged.
+    pub(crate) async fn find_incomplete(
+        &self,
+        daemon: &Daemon,
+        ids: &[String],
+    ) -> Result<Vec<DamagedBackup>> {
+        let incomplete = self.incomplete(ids, &self.control(None)).await?;
+        let damaged = Vec::from_iter(incomplete.iter().map(|damaged| damaged.backup.clone()));
+        self.note_damage(daemon, &damaged, &[]).await?;
+        Ok(incomplete)
+    }
+
+    /// Returns whether every object of a backup exists with its full length, so that it need not be made again.
+    pub(crate) async fn is_complete(&self, daemon: &Daemon, backup: &Manifest) -> Result<bool> {
+        Ok(self.find_incomplete(daemon, std::slice::from_ref(&backup.id)).await?.is_empty())
+    }
+
+    /// Fails unless every object of the backups `ids` exists with its full length. Call this just before deleting
+    /// anything in their favour.
+    pub(crate) async fn require_complete(&self, daemon: &Daemon, ids: &[String]) -> Result<()> {
+        let Some(damaged) = self.find_incomplete(daemon, ids).await?.pop() else { return Ok(()) };
+        let problem = damaged.damage.first().map(ToString::to_string).unwrap_or_default();
+        Err(Error::new(ErrorCode::BACKUP_DAMAGED, format!("backup {} is damaged: {problem}", damaged.backup))
+            .fix("check the storage of the repository, and make a new backup"))
+    }
+
     /// Copies the list of one volume's backups, or of all, into the catalog, and returns it. Call this after adding,
     /// deleting or pinning a backup.
     ///
@@ -160,6 +191,8 @@ impl Repo {
         let stored = backup_rows::list_prefixed::<Catalog>(&daemon.control, &prefix).await?;
         let stored = BTreeMap::from_iter(stored.into_iter().map(|row| (row.name.clone(), row)));
         let (entries, unreadable) = repository::cluster::entries(self, volume).await?;
+        let level = self.state.borrow().level;
+        let entries = Vec::from_iter(entries.into_iter().map(|entry| entry.at_level(level)));
         let mut commits = Vec::new();
         for backups in entries.chunk_by(|a, b| a.volume == b.volume) {
             let volume = backups[0].volume.clone();

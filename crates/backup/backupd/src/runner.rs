@@ -38,7 +38,7 @@ const FROZEN_PAUSE: Duration = Duration::from_secs(10);
 /// Returns whether no user is waiting for the work.
 fn is_background(work: &Work) -> bool {
     match work {
-        Work::Backup(work) => work.policy.is_some(),
+        Work::Backup(work) => work.made_by().is_some(),
         Work::Drill(_) | Work::Prune(_) | Work::Verify(_) => true,
         _ => false,
     }
@@ -58,7 +58,7 @@ fn is_short(task: &Task) -> bool {
 fn failures_max(work: &Work) -> u32 {
     match work {
         Work::Connect(_) => 1,
-        Work::Backup(work) if work.policy.is_some() => 10,
+        Work::Backup(work) if work.made_by().is_some() => 10,
         _ => 5,
     }
 }

@@ -7,15 +7,20 @@ use crate::repositories::Repo;
 use crate::space::{self, Reservation};
 use crate::volumes::{self, HeldVolume, wait_until_detached};
 use crate::{Daemon, Error, Job, Result};
-use api::v1::{self, SnapshotPurpose};
+use api::v1::{self, EventKind, SnapshotPurpose};
 use bytes::Bytes;
+use client::backup_rows::Commit;
 use client::control::Rpc;
 use errors::{ErrorCode, exit};
 use nbd::wire::{allocation, changed};
-use repository::cluster::{CLUSTER_NAME, ENCRYPTED, POSITION, VOLUME_ID, VOLUME_SPEC};
+use proto::compat::FeatureLevel;
+use proto::text::count;
+use repository::cluster::{
+    CLUSTER_NAME, ENCRYPTED, EXTRA_RUN_OF, LOCAL_TIME, POSITION, VOLUME_ID, VOLUME_SPEC,
+};
 use repository::guest::{self, GUEST, INSTANT};
 use repository::{BackupRequest, BoxFuture, Control, Manifest, RestoreOptions, Sink, Source};
-use schema::rows::{Position, Restored, Start};
+use schema::rows::{Position, Restored, Start, StartBackups};
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
@@ -43,8 +48,10 @@ pub async fn with_progress<T>(job: &Job, control: &Control, operation: impl Futu
 /// The options of [`back_up`].
 #[derive(Clone, Debug, Default)]
 pub struct BackupOptions {
-    /// The policy whose retention applies to the backup.
+    /// The policy whose schedule has started the backup.
     pub policy: Option<String>,
+    /// The policy whose extra run has started it.
+    pub extra_run_of: Option<String>,
     /// Whether to read all data, and to make a new backup even if the snapshot already has one.
     pub full: bool,
     /// The limit on the bytes per second. The repository's limit applies too.
@@ -119,7 +126,7 @@ async fn is_outdated(
 }
 
 /// Backs up a sealed snapshot, and marks it as equal to the backup. Only the changes are read if an earlier snapshot
-/// has such a mark. If the snapshot already has a backup, that is returned.
+/// has such a mark. If the snapshot already has a backup that is still complete, that is returned.
 ///
 /// The caller should then call [`Repo::refresh_catalog`].
 ///
@@ -136,6 +143,7 @@ pub async fn back_up(
     let (volume, name) = volumes::names(snapshot);
     if !options.full
         && let Some(manifest) = backup_of(repo, snapshot).await?
+        && repo.is_complete(daemon, &manifest).await?
     {
         return Ok(manifest);
     }
@@ -159,6 +167,7 @@ pub async fn back_up(
     properties.extend(options.is_only_copy.then(|| (ARCHIVED.to_owned(), "true".to_owned())));
     properties.extend(guest_properties(daemon, snapshot).await?);
     let time = snapshot.created_ms / 1000;
+    properties.extend(retention_properties(daemon, options, time));
     let request = BackupRequest {
         volume: volume.into(),
         size: snapshot.size,
@@ -182,7 +191,46 @@ pub async fn back_up(
         Err(error) if !error.is_temporary() => tracing::warn!(%error, "the snapshot cannot serve as a base"),
         result => result?,
     }
+    let lost = control.progress().lost_objects;
+    if lost > 0 {
+        report_loss(job, repo, &manifest, &history.backups, lost).await?;
+    }
     Ok(manifest)
+}
+
+/// Logs that the backup `new` has missed `lost` objects, and records which of the `earlier` backups it could not repair.
+async fn report_loss(job: &Job, repo: &Repo, new: &Manifest, earlier: &[Manifest], lost: u64) -> Result<()> {
+    let text = format!(
+        "Repository {} has lost {} of volume {}, so backup {} has read that data from the volume again",
+        repo.name,
+        count(lost, "object"),
+        new.volume,
+        new.id
+    );
+    job.commit(Commit::new().warning(EventKind::BackupDamaged, &text)).await?;
+    let ids = Vec::from_iter(earlier.iter().map(|backup| backup.id.clone()));
+    match repo.find_incomplete(&job.daemon, &ids).await {
+        // An administrator has deleted one of them meanwhile, which must not fail the new backup.
+        Err(error) if error.failure().code == ErrorCode::BACKUP_NOT_FOUND => Ok(()),
+        result => result.map(drop),
+    }
+}
+
+/// Returns what a plan's backup records for the retention. `time` is that of its snapshot in Unix seconds.
+fn retention_properties(daemon: &Daemon, options: &BackupOptions, time: u64) -> BTreeMap<String, String> {
+    let mut properties = BTreeMap::new();
+    if let Some(policy) = &options.extra_run_of {
+        properties.insert(EXTRA_RUN_OF.to_owned(), policy.clone());
+    }
+    let state = daemon.state();
+    if state.level >= FeatureLevel::V0_4
+        && let Some(policy) = options.policy.as_ref().or(options.extra_run_of.as_ref())
+        && let Some(schedule) = state.schedule::<StartBackups>(policy)
+        && let Some(local_ms) = schedule.row.zone().stamp(time * 1000).local_ms
+    {
+        properties.insert(LOCAL_TIME.to_owned(), (local_ms / 1000).to_string());
+    }
+    properties
 }
 
 /// Returns what a backup records about the guest. Each disk has all of it, so that no backup depends on another.

@@ -23,6 +23,10 @@ pub const POSITION: &str = "position";
 pub const ENCRYPTED: &str = "encrypted";
 /// The key in [`Manifest::properties`] of the volume's settings and labels, in JSON.
 pub const VOLUME_SPEC: &str = "volume";
+/// The key in [`Manifest::properties`] of the policy whose extra run made the backup. [`Manifest::policy`] is then unset.
+pub const EXTRA_RUN_OF: &str = "extra_run_of";
+/// The key in [`Manifest::properties`] of [`Manifest::time`] on the clocks of the plan's time zone, in seconds.
+pub const LOCAL_TIME: &str = "local_time";
 /// The most damaged backups that a [`Verification`] lists. It must fit into the row of a job.
 pub const DAMAGED_MAX: usize = 200;
 
@@ -116,13 +120,17 @@ fn claim(manifest: &Manifest) -> Option<String> {
 /// Describes a backup.
 #[must_use]
 pub fn entry(manifest: &Manifest, pinned: bool) -> CatalogEntry {
+    let extra_run_of = manifest.properties.get(EXTRA_RUN_OF);
+    let local_time = manifest.properties.get(LOCAL_TIME).and_then(|seconds| seconds.parse::<u64>().ok());
     CatalogEntry {
         id: manifest.id.clone(),
         volume: manifest.volume.clone(),
         snapshot: manifest.snapshot.clone(),
         claim: claim(manifest).unwrap_or_default(),
         cluster: manifest.properties.get(CLUSTER_NAME).unwrap_or(&manifest.cluster).clone(),
-        policy: manifest.policy.clone().unwrap_or_default(),
+        policy: manifest.policy.as_ref().or(extra_run_of).cloned().unwrap_or_default(),
+        is_extra: extra_run_of.is_some().then_some(true),
+        local_ms: local_time.map(|seconds| seconds.saturating_mul(1000)),
         taken_ms: manifest.time.saturating_mul(1000),
         size: manifest.size,
         read_bytes: manifest.bytes_read,

@@ -2,6 +2,7 @@
 
 use crate::prelude::*;
 use proto::text::format_minute;
+use schema::backups::retention::Expiry;
 
 /// List the guests, or every point to which one of them can return.
 ///
@@ -60,6 +61,7 @@ fn point_row(point: &v1::TimelinePoint) -> [String; 5] {
             notes.push(note.into());
         }
     }
+    notes.extend(Expiry { at_ms: point.expires_ms, after_backups: point.expires_after_backups }.describe());
     [point.id.clone(), point.kind().to_string(), taken, point.disks.len().to_string(), list(&notes)]
 }
 

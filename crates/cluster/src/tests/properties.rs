@@ -180,8 +180,13 @@ impl CommandBuilder<'_> {
                 let branch = self.state.volumes().get(&volume).map_or(self.branch(), |v| v.branch);
                 let name = format!("p{}", self.n[3]);
                 let item = SnapshotItem { volume, branch, name, id: SnapshotId(self.n[4].into()) };
-                PolicyRun { policy, items: vec![item], slot_ms: 2_000_000 + u64::from(self.n[2]) * 1000 }
-                    .into()
+                PolicyRun {
+                    policy,
+                    items: vec![item],
+                    slot_ms: 2_000_000 + u64::from(self.n[2]) * 1000,
+                    local_ms: None,
+                }
+                .into()
             }
         }
     }

@@ -60,6 +60,7 @@ fn revision(state: &MetaState) -> u64 {
     numbers.extend(timeline.past.iter().flat_map(|period| [period.start_ms, period.end_ms]));
     numbers.push(timeline.start_ms);
     numbers.push(state.is_paused().into());
+    numbers.push(state.level().0.into());
     numbers.iter().fold(0, |hash, number| proto::checksum::xxh3(hash, &number.to_le_bytes()))
 }
 

@@ -78,10 +78,11 @@ impl Daemon {
             cluster.state.backups().value(POLICY).expect("the policy is never deleted");
         expire_snapshots(cluster, name, &policy);
         let state = backup_state(&cluster.state);
-        let keep = state.retention(POLICY, REPOSITORY).expect("the policy never loses its schedule");
-        if state.may_expire(cluster_time(cluster)) {
-            let dates = Vec::from_iter(backups.iter().map(|(_, date)| *date));
-            for index in expired_backups(&dates, &keep).into_iter().rev() {
+        let now_ms = cluster_time(cluster);
+        let plan = state.retention(POLICY, REPOSITORY, now_ms).expect("the policy never loses its schedule");
+        if state.may_expire(now_ms) {
+            let times = Vec::from_iter(backups.iter().map(|(_, date)| plan.zone.stamp(*date)));
+            for index in expired_backups(&times, &plan.keep, plan.zone).into_iter().rev() {
                 cluster.truth.check_expired_backup(branch, backups.remove(index).0);
             }
         }

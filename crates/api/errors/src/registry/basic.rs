@@ -304,7 +304,7 @@ error_codes! {
 
     /// While a volume is being shrunk, it cannot be attached, grown or snapshotted. A shrink also
     /// cannot start while another job is running on the volume. Use `blockctl job wait` or
-    /// `blockctl job cancel`.
+    /// `blockctl job cancel`. A plan cannot be run by hand while its previous run is still starting its jobs.
     JOB_RUNNING = 1506, STATE, "A job is running on the volume"
 
     /// A clone, like a volume that was rolled back, would still read its parent's data beyond the new

@@ -81,7 +81,7 @@ impl crate::rows::RepositoryStatus {
 }
 
 impl CatalogEntry {
-    /// Returns the backup in the API. `damaged` lists the damaged backups of its repository.
+    /// Returns the backup in the API, without its expiry. `damaged` lists the damaged backups of its repository.
     #[must_use]
     pub fn to_api(&self, damaged: &[String]) -> v1::VolumeBackup {
         v1::VolumeBackup {
@@ -101,6 +101,10 @@ impl CatalogEntry {
             predecessor: false,
             lineage: self.lineage.clone(),
             damaged: damaged.contains(&self.id),
+            extra_run: self.is_extra(),
+            expires_ms: None,
+            expires_after_backups: None,
+            local_ms: self.local_ms,
         }
     }
 }

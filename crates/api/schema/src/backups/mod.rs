@@ -20,7 +20,7 @@ mod task;
 
 pub use pattern::check_pattern;
 pub use policy::{is_valid_name, matches_pattern, plan_of_policy, policy_name};
-pub use schedule::{Retention, Schedule};
+pub use schedule::{Retention, Schedule, Taken};
 pub use status::volume_record_name;
 pub use task::volume_lock;
 

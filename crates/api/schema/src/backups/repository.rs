@@ -1,7 +1,10 @@
 //! The names by which the backups in a repository are found.
 
 use crate::backups::METADATA_NAME;
+use crate::backups::retention::GroupBackup;
 use crate::rows::{Catalog, CatalogEntry, Lineage};
+use proto::compat::FeatureLevel;
+use schedule::Taken;
 
 impl Catalog {
     /// Returns whether it lists the backups of a cluster's metadata instead of a volume's.
@@ -12,6 +15,33 @@ impl Catalog {
 }
 
 impl CatalogEntry {
+    /// Describes the backup for a retention. See [`GroupBackup::instant`].
+    #[must_use]
+    pub fn for_retention<'a>(&self, instant: &'a str) -> GroupBackup<'a> {
+        let taken = Taken { unix_ms: self.taken_ms, local_ms: self.local_ms };
+        GroupBackup { taken, is_extra: self.is_extra(), instant }
+    }
+
+    /// Returns the lowest feature level at which the entry may be stored.
+    #[must_use]
+    pub fn level(&self) -> FeatureLevel {
+        if self.is_extra.is_some() || self.local_ms.is_some() {
+            FeatureLevel::V0_4
+        } else {
+            FeatureLevel::FIRST
+        }
+    }
+
+    /// Leaves out the fields that a cluster at `level` cannot store. The backup of an extra run then counts as manual.
+    #[must_use]
+    pub fn at_level(self, level: FeatureLevel) -> CatalogEntry {
+        if level >= FeatureLevel::V0_4 {
+            return self;
+        }
+        let policy = if self.is_extra() { String::new() } else { self.policy };
+        CatalogEntry { policy, is_extra: None, local_ms: None, ..self }
+    }
+
     /// Returns whether `name` is the backup's ID, its `VOLUME` or `VOLUME@SNAPSHOT`, or `.metadata` for a backup of any
     /// cluster's metadata.
     #[must_use]

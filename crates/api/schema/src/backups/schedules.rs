@@ -1,8 +1,8 @@
 //! Queries of the schedules, for the daemons and the health checks. The leader's scheduler runs the schedules.
 
+use crate::backups::retention::PlanRetention;
 use crate::backups::state::BackupState;
 use crate::rows::{BackupPolicy, BackupSchedule, RepositoryStatus, StartBackups, StartUpkeep};
-use schedule::Retention;
 
 impl BackupState {
     /// Returns the schedule with this name and the action `A`.
@@ -14,11 +14,12 @@ impl BackupState {
     /// Returns which of a policy's backups in `repository` are retained. `None` means that none may expire, because the
     /// policy or its schedule is missing, or the policy now uses another repository.
     #[must_use]
-    pub fn retention(&self, policy: &str, repository: &str) -> Option<Retention> {
+    pub fn retention(&self, policy: &str, repository: &str, now_ms: u64) -> Option<PlanRetention> {
         if self.find::<BackupPolicy>(policy)?.repository != repository {
             return None;
         }
-        Some(self.schedule::<StartBackups>(policy)?.row.keep)
+        let row = &self.schedule::<StartBackups>(policy)?.row;
+        Some(PlanRetention { keep: row.keep, zone: row.zone(), timeline: self.timeline.clone(), now_ms })
     }
 
     /// Returns whether the repository's upkeep has been started, and no prune has succeeded since it was due.
@@ -36,6 +37,7 @@ mod tests {
     use super::*;
     use crate::backups::state::SharedRow;
     use crate::rows::{ScheduleRow, StartDrills};
+    use schedule::Retention;
 
     #[test]
     fn backups_expire_only_by_the_schedule_of_their_own_policy() {
@@ -46,11 +48,11 @@ mod tests {
         state.tables.put(&policy.to_row("p")).unwrap();
         state.schedules.push(schedule(ScheduleRow::new("p", Vec::new(), &StartDrills {}, 0)));
         state.schedules.push(schedule(ScheduleRow::new("deleted", Vec::new(), &StartBackups {}, 0)));
-        assert_eq!(state.retention("p", "r"), None);
-        assert_eq!(state.retention("deleted", "r"), None);
+        assert!(state.retention("p", "r", 0).is_none());
+        assert!(state.retention("deleted", "r", 0).is_none());
 
         state.schedules.push(schedule(ScheduleRow::new("p", Vec::new(), &StartBackups {}, 0)));
-        assert_eq!(state.retention("p", "r"), Some(keep));
-        assert_eq!(state.retention("p", "former"), None);
+        assert_eq!(state.retention("p", "r", 0).unwrap().keep, keep);
+        assert!(state.retention("p", "former", 0).is_none());
     }
 }

@@ -9,6 +9,7 @@ use crate::table::{Table, Value};
 use crate::{Any, v1};
 use prost::{Message, Name};
 use proto::JobId;
+use proto::compat::FeatureLevel;
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
 
@@ -260,6 +261,8 @@ pub struct BackupState {
     pub timeline: Timeline,
     /// Whether automatic deletions and overwrites wait for a review, because the metadata was restored.
     pub is_paused: bool,
+    /// The cluster's feature level. It is 0 if the leader is of version 0.3.0.
+    pub level: FeatureLevel,
 }
 
 impl Deref for BackupState {
@@ -286,6 +289,7 @@ impl BackupState {
             schedules: self.schedules.clone(),
             timeline: Some(self.timeline.clone()),
             is_paused: self.is_paused,
+            level: self.level.0.into(),
             ..v1::BackupState::default()
         }
     }
@@ -300,6 +304,7 @@ impl BackupState {
             schedules: message.schedules.clone(),
             timeline: message.timeline.clone().unwrap_or_default(),
             is_paused: message.is_paused,
+            level: FeatureLevel(u16::try_from(message.level).unwrap_or(u16::MAX)),
             ..BackupState::default()
         };
         for row in &message.rows {

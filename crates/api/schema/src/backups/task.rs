@@ -5,7 +5,7 @@
 
 use crate::backups::state::{BackupState, Task};
 use crate::rows::task_work::Work;
-use crate::rows::{ArchiveWork, GuestStep, JobRow, TaskWork};
+use crate::rows::{ArchiveWork, BackupWork, GuestStep, JobRow, TaskWork};
 use crate::v1::{JobKind, JobState};
 use errors::{ErrorCode, Failure};
 use proto::JobId;
@@ -15,6 +15,14 @@ use std::slice;
 #[must_use]
 pub fn volume_lock(volume: &str) -> String {
     format!("volume {volume}")
+}
+
+impl BackupWork {
+    /// Returns the policy for which the backup is made, whether on its schedule or in an extra run.
+    #[must_use]
+    pub fn made_by(&self) -> Option<&str> {
+        self.policy.as_deref().or(self.extra_run_of.as_deref())
+    }
 }
 
 impl Work {

@@ -9,6 +9,7 @@ use api::v1::{self, EventKind, Marks, SnapshotPurpose};
 use client::backup_rows;
 use errors::{ErrorCode, Failure};
 use proto::text::format_size;
+use schema::backups::retention::GroupBackup;
 use schema::backups::volume_record_name;
 use schema::rows::{BackupPolicy, BackupResult, BackupWork, CatalogEntry, Incident, VolumeStatus};
 use std::collections::BTreeSet;
@@ -17,7 +18,7 @@ use std::time::Instant;
 pub async fn run(job: &Job, work: &BackupWork) -> Result<Outcome> {
     let daemon = &*job.daemon;
     let mut names = work.volumes.clone();
-    if work.policy.is_some() {
+    if work.made_by().is_some() {
         // A volume may have been deleted or put on hold while the task was queued.
         let volumes = volumes::list(daemon).await?;
         names.retain(|name| volumes.iter().any(|volume| volume.name == *name && volume.hold.is_none()));
@@ -26,7 +27,7 @@ pub async fn run(job: &Job, work: &BackupWork) -> Result<Outcome> {
     }
     // Waiting for an absent repository would block a restore under the same name from another one.
     if names.is_empty() {
-        return Ok(outcome(work, &[]));
+        return Ok(outcome(daemon, work, &[]));
     }
     let snapshots = take_snapshots(job, work, &names).await?;
     let repo = repositories::open(daemon, &work.repository).await?;
@@ -41,7 +42,7 @@ pub async fn run(job: &Job, work: &BackupWork) -> Result<Outcome> {
                 // The other volumes of a group are still worth a backup, for example if this one has a bad block.
                 Err(error) => {
                     // A policy does not need the backup of a volume that has been deleted meanwhile.
-                    if work.policy.is_none() || volumes::find(daemon, volume).await?.is_some() {
+                    if work.made_by().is_none() || volumes::find(daemon, volume).await?.is_some() {
                         errors.push(error);
                     }
                     continue;
@@ -58,7 +59,7 @@ pub async fn run(job: &Job, work: &BackupWork) -> Result<Outcome> {
         return Err(error);
     }
     expire_backups(daemon, &repo, work, &names).await?;
-    Ok(outcome(work, &complete))
+    Ok(outcome(daemon, work, &complete))
 }
 
 fn snapshot_name(job: &Job) -> String {
@@ -99,11 +100,21 @@ async fn joined_disks(job: &Job, names: &[String], all: &[v1::VolumeSummary]) ->
 
 /// Applies the retention of the job's policy, if it has one.
 async fn expire_backups(daemon: &Daemon, repo: &Repo, work: &BackupWork, names: &[String]) -> Result<()> {
-    let Some(name) = work.policy.as_deref() else { return Ok(()) };
-    let Some(keep) = daemon.state().retention(name, &work.repository) else { return Ok(()) };
+    let Some(name) = work.made_by() else { return Ok(()) };
+    let Some(retention) = daemon.state().retention(name, &work.repository, daemon.now_ms()) else {
+        return Ok(());
+    };
+    let select = |backups: &[GroupBackup]| {
+        let mut expired = retention.expired(backups);
+        // Only a scheduled backup may replace a scheduled one, even if the plan has been shortened since its last run.
+        if work.extra_run_of.is_some() {
+            expired.retain(|index| backups[*index].is_extra);
+        }
+        expired
+    };
     if daemon.may_expire().await? {
         let group = Vec::from_iter(names.iter().map(String::as_str));
-        apply_retention(daemon, repo, &group, Some(name), &keep).await?;
+        apply_retention(daemon, repo, &group, Some(name), select).await?;
         for volume in group {
             repo.refresh_catalog(daemon, Some(volume)).await?;
         }
@@ -111,7 +122,7 @@ async fn expire_backups(daemon: &Daemon, repo: &Repo, work: &BackupWork, names: 
     Ok(())
 }
 
-fn outcome(work: &BackupWork, complete: &[CatalogEntry]) -> Outcome {
+fn outcome(daemon: &Daemon, work: &BackupWork, complete: &[CatalogEntry]) -> Outcome {
     let what = match complete {
         [] => return Outcome::new("The volumes no longer need a backup", &BackupResult::default()),
         [entry] => format!("{} to {} as {}", entry.volume, work.repository, entry.id),
@@ -120,10 +131,16 @@ fn outcome(work: &BackupWork, complete: &[CatalogEntry]) -> Outcome {
     let sum = |bytes: fn(&CatalogEntry) -> u64| format_size(complete.iter().map(bytes).sum());
     let read = sum(|entry| entry.read_bytes);
     let uploaded = sum(|entry| entry.uploaded_bytes);
-    let message = format!("Backed up {what} (read {read}, uploaded {uploaded})");
+    let mut message = format!("Backed up {what} (read {read}, uploaded {uploaded})");
+    if let Some(policy) = &work.extra_run_of
+        && let Some(retention) = daemon.state().retention(policy, &work.repository, daemon.now_ms())
+        && let Some(expiry) = retention.expiry_of_extra(complete[0].taken_ms, 0).describe()
+    {
+        message += &format!("; this extra backup {expiry}");
+    }
     let outcome = Outcome::new(message, &BackupResult { backups: complete.to_vec() });
     // Scheduled backups would crowd everything else out of the event log.
-    if work.policy.is_none() { outcome.logged(EventKind::BackupCreated) } else { outcome }
+    if work.made_by().is_none() { outcome.logged(EventKind::BackupCreated) } else { outcome }
 }
 
 /// Returns the snapshots to back up, and creates them unless an earlier attempt has.
@@ -139,7 +156,7 @@ async fn take_snapshots(job: &Job, work: &BackupWork, names: &[String]) -> Resul
             Ok(snapshot) => snapshots.push(snapshot),
             Err(error) if error.is_not_found() && may_create && snapshots.is_empty() => {
                 job.step("taking the snapshot");
-                let policy = work.policy.clone();
+                let policy = work.made_by().map(String::from);
                 let marks = Marks { policy, repository: Some(work.repository.clone()), ..Marks::default() };
                 let create = volumes::create_snapshots(daemon, names, &name, SnapshotPurpose::Backup, marks);
                 return match &work.hooks {
@@ -176,6 +193,7 @@ async fn back_up(
     }
     let options = BackupOptions {
         policy: work.policy.clone(),
+        extra_run_of: work.extra_run_of.clone(),
         members: members.to_vec(),
         full: work.full,
         bwlimit: work.bwlimit,
@@ -183,7 +201,7 @@ async fn back_up(
         is_only_copy: false,
     };
     let manifest = transfer::back_up(job, repo, snapshot, &options).await?;
-    let entry = repository::cluster::entry(&manifest, false);
+    let entry = repo.entry(&manifest);
     if manifest.is_historical() {
         return Ok(entry);
     }
@@ -222,10 +240,14 @@ pub async fn clean_up(job: &Job, work: &BackupWork, failure: Option<&Failure>) -
     volumes.retain(|volume| {
         (work.volumes.contains(&volume.name) || joined.contains(&volume.id)) && volume.hold.is_none()
     });
+    let is_backed_up = |volume: &str| complete.iter().any(|entry| entry.volume == volume);
+    // If all have a backup, the retention has failed. No other warning would say that the repository keeps growing.
+    let has_retention_failed =
+        work.made_by().is_some() && volumes.iter().all(|volume| is_backed_up(&volume.name));
     for v1::VolumeSummary { name: volume, .. } in &volumes {
         if let Some(failure) = failure
             && work.snapshot.is_none()
-            && complete.iter().all(|entry| entry.volume != *volume)
+            && (has_retention_failed || !is_backed_up(volume))
         {
             let incident = Incident { time_ms: daemon.now_ms(), message: failure.summary() };
             let fail = |status: &mut VolumeStatus| {

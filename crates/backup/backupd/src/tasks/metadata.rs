@@ -10,6 +10,7 @@ use errors::{ErrorCode, Failure, exit};
 use repository::BackupRequest;
 use schedule::Retention;
 use schema::backups::METADATA_NAME;
+use schema::backups::retention::pruned_backups;
 use schema::rows::{BackupResult, Incident, RepositoryConfig, RepositoryStatus};
 
 /// Old metadata is only of use if the newer copies hold a mistake, so it thins out quickly.
@@ -22,14 +23,19 @@ pub async fn run(job: &Job, repository: &str, only_new_keys: bool) -> Result<Out
     let keys = RepositoryStatus::digest_of(&keys);
     let status =
         backup_rows::get::<RepositoryStatus>(&daemon.control, repository).await?.map(|status| status.value);
+    // If the backup of that time is gone, the latest one in the repository may lack a key.
+    let recorded_ms = status.as_ref().map_or(0, |status| status.metadata_ms);
+    let repo = repositories::open(daemon, repository).await?;
+    let name = format!("{METADATA_NAME}-{}", &repo.cluster[..repo.cluster.len().min(8)]);
     if only_new_keys
         && status.is_some_and(|status| status.metadata_keys == keys && status.metadata_failure.is_none())
+        && let Some(latest) = repo.latest(&name).await?
+        && latest.time >= recorded_ms / 1000
+        && repo.is_complete(daemon, &latest).await?
     {
         return Ok(Outcome::new("The backup of the metadata has all keys", &BackupResult::default()));
     }
-    let repo = repositories::open(daemon, repository).await?;
     let now = daemon.now_ms();
-    let name = format!("{METADATA_NAME}-{}", &repo.cluster[..repo.cluster.len().min(8)]);
     let request = BackupRequest {
         volume: name.clone(),
         time: now / 1000,
@@ -54,11 +60,11 @@ pub async fn run(job: &Job, repository: &str, only_new_keys: bool) -> Result<Out
             .await?;
     }
     if daemon.may_expire().await? {
-        apply_retention(daemon, &repo, &[&name], None, &RETENTION).await?;
+        apply_retention(daemon, &repo, &[&name], None, |backups| pruned_backups(backups, &RETENTION)).await?;
     }
     repo.refresh_catalog(daemon, Some(&name)).await?;
     let message = format!("Backed up the cluster's metadata to {repository} as {}", manifest.id);
-    Ok(Outcome::new(message, &BackupResult { backups: vec![repository::cluster::entry(&manifest, false)] }))
+    Ok(Outcome::new(message, &BackupResult { backups: vec![repo.entry(&manifest)] }))
 }
 
 /// Returns the contents of a backup file.

@@ -29,7 +29,7 @@ async fn for_same_volumes(job: &Job, work: &Work) -> Result<Work> {
         |name: &String| Some(volumes.iter().find(|volume| ids.get(name) == Some(&volume.id))?.name.clone());
     let names = Vec::from_iter(work.volumes().iter().filter_map(current));
     match work {
-        Work::Backup(backup) if backup.policy.is_some() || names.len() == backup.volumes.len() => {
+        Work::Backup(backup) if backup.made_by().is_some() || names.len() == backup.volumes.len() => {
             Ok(Work::Backup(BackupWork { volumes: names, ..backup.clone() }))
         }
         _ if names == work.volumes() => Ok(work.clone()),

@@ -11,8 +11,7 @@ use errors::ErrorCode;
 use proto::text::{count, format_size};
 use repository::cluster::lineage;
 use repository::{Manifest, PruneOptions, Repository};
-use schedule::Retention;
-use schema::backups::retention::{GroupBackup, expired_in_group};
+use schema::backups::retention::{GroupBackup, expired_in_group, pruned_backups};
 use schema::rows::{
     PruneResult, PruneWork, RepositoryConfig, RepositoryResult, RepositorySecret, RepositoryStatus,
     VerifyWork,
@@ -129,41 +128,54 @@ async fn expirable_backups(
         _ => Vec::new(),
     };
     backups.retain(|backup| {
-        (policy.is_none() || backup.policy.as_deref() == policy) && !backup.properties.contains_key(ARCHIVED)
+        policy.is_none_or(|policy| repo.entry(backup).policy == policy)
+            && !backup.properties.contains_key(ARCHIVED)
     });
     backups.sort_by_cached_key(lineage);
     Ok(backups.chunk_by(|a, b| lineage(a) == lineage(b)).map(<[_]>::to_vec).collect())
 }
 
-fn group_backup(backup: &Manifest) -> GroupBackup<'_> {
+fn group_backup<'a>(repo: &Repo, backup: &'a Manifest) -> GroupBackup<'a> {
     // Only a job for several volumes gives its snapshots a unique name.
     let group = backup.group.as_ref().filter(|_| backup.properties.contains_key(GROUP_MEMBERS));
-    GroupBackup { date: backup.time.saturating_mul(1000), instant: group.unwrap_or(&backup.id) }
+    repo.entry(backup).for_retention(group.unwrap_or(&backup.id))
 }
 
-/// Deletes those backups of a group of volumes that `keep` does not retain, and returns their IDs. With a `policy`, only
-/// its backups count. Pinned backups, archived snapshots and all backups of a held volume are left. If no volume has a
-/// name, `keep` applies separately to each one that has had it.
+/// Deletes the expired backups of a group of volumes, and returns their IDs. See [`expired_in_group`] for `select`. With a
+/// `policy`, only its backups count. Pinned backups, archived snapshots and all backups of a held volume are left. If no
+/// volume has a name, `select` applies separately to each one that has had it.
+///
+/// Every expiry of a backup goes through here. It fails and deletes nothing unless the newest backup of each volume is
+/// seen to be complete, because the expired ones may otherwise be the last that can be restored.
 pub async fn apply_retention(
     daemon: &Daemon,
     repo: &Repo,
     group: &[&str],
     policy: Option<&str>,
-    keep: &Retention,
+    select: impl Fn(&[GroupBackup]) -> Vec<usize>,
 ) -> Result<Vec<String>> {
-    if keep.keeps_all() {
-        return Ok(Vec::new());
-    }
     let mut histories = Vec::new();
     for volume in group {
         histories.extend(expirable_backups(daemon, repo, volume, policy).await?);
     }
-    let dated =
-        Vec::from_iter(histories.iter().map(|backups| Vec::from_iter(backups.iter().map(group_backup))));
+    let mut dated = Vec::new();
+    for backups in &histories {
+        dated.push(Vec::from_iter(backups.iter().map(|backup| group_backup(repo, backup))));
+    }
+    let expired = expired_in_group(&dated, select);
+    if expired.iter().all(Vec::is_empty) {
+        return Ok(Vec::new());
+    }
+    let newest = Vec::from_iter(histories.iter().filter_map(|backups| Some(backups.last()?.id.clone())));
+    let checked = repo.require_complete(daemon, &newest).await;
+    checked
+        .map_err(|error| error.cause("no older backup expires until the newest is known to be complete"))?;
+
     let mut deleted = Vec::new();
     let mut former_names = BTreeSet::new();
-    for (backups, expired) in histories.iter().zip(expired_in_group(&dated, keep)) {
+    for (backups, expired) in histories.iter().zip(expired) {
         for index in expired {
+            assert!(index + 1 < backups.len(), "every retention keeps the newest backup");
             let backup = &backups[index];
             match repo.delete(&backup.id).await {
                 Err(repository::Error::Pinned { .. } | repository::Error::NoSuchBackup { .. }) => {}
@@ -198,7 +210,9 @@ pub async fn prune(job: &Job, work: &PruneWork) -> Result<Outcome> {
             .cause(format!("it is {}", hold.reason))
             .fix("delete single backups with `blockctl backup delete`"));
         }
-        deleted = apply_retention(daemon, &repo, &[volume], None, &work.keep).await?;
+        deleted =
+            apply_retention(daemon, &repo, &[volume], None, |backups| pruned_backups(backups, &work.keep))
+                .await?;
     }
     repo.refresh_catalog(daemon, None).await?;
     job.step("removing unused data");

@@ -3,6 +3,7 @@
 use super::access::{Choice, Source};
 use crate::prelude::*;
 use schema::backups::plan_of_policy;
+use schema::backups::retention::Expiry;
 
 /// Returns the repository's name, and its newest backup with this name.
 async fn find(control: &Control, choice: &Choice, name: &str) -> Result<(String, v1::VolumeBackup)> {
@@ -13,11 +14,14 @@ async fn find(control: &Control, choice: &Choice, name: &str) -> Result<(String,
 }
 
 fn notes(backup: &v1::VolumeBackup) -> String {
+    let expiry = Expiry { at_ms: backup.expires_ms, after_backups: backup.expires_after_backups }.describe();
     let notes = [
         (backup.damaged, "DAMAGED"),
         (backup.predecessor, "earlier volume"),
         (backup.pinned, "pinned"),
         (backup.encrypted, "encrypted"),
+        (backup.extra_run, "extra run"),
+        (expiry.is_some(), expiry.as_deref().unwrap_or_default()),
     ];
     list(&Vec::from_iter(notes.into_iter().filter_map(|(applies, note)| applies.then_some(note))))
 }

@@ -4,6 +4,8 @@ use super::access::{Choice, Source};
 use super::{Keep, Limit, with_progress};
 use crate::commands::job::{self, Waiting};
 use crate::prelude::*;
+use schema::backups::Taken;
+use schema::backups::retention::{GroupBackup, pruned_backups};
 use schema::rows::Verification;
 
 /// Check that backups are complete and undamaged.
@@ -86,7 +88,8 @@ fn report(found: &Verification) -> Output {
 /// Free the space that no backup uses, and optionally expire a volume's backups first.
 ///
 /// The space is also freed once a day. Pruning is safe while backups are running, on any cluster. The `--keep-*`
-/// options apply to all backups of the volume, including those of plans. Pinned backups are kept.
+/// options apply to all backups of the volume, including those of plans. Pinned backups are kept. No backup
+/// is deleted unless the volume's newest one is complete.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!("backup prune", "backup prune web --keep-last 3 --keep-monthly 6 --dry-run"))]
 pub struct Prune {
@@ -117,10 +120,12 @@ impl Prune {
                 catalog.backups.retain(|backup| !backup.predecessor);
                 catalog.backups.sort_by(|a, b| a.lineage.cmp(&b.lineage));
                 let expired = catalog.backups.chunk_by(|a, b| a.lineage == b.lineage).flat_map(|backups| {
-                    let dates = Vec::from_iter(backups.iter().map(|backup| backup.taken_ms));
-                    schema::backups::retention::expired_backups(&dates, &keep)
-                        .into_iter()
-                        .map(|index| &backups[index])
+                    let dated = Vec::from_iter(backups.iter().map(|backup| GroupBackup {
+                        taken: Taken { unix_ms: backup.taken_ms, local_ms: backup.local_ms },
+                        is_extra: backup.extra_run,
+                        instant: &backup.id,
+                    }));
+                    pruned_backups(&dated, &keep).into_iter().map(|index| &backups[index])
                 });
                 let ids = Vec::from_iter(expired.filter(|backup| !backup.pinned).map(|backup| &backup.id));
                 let which = text_if(!ids.is_empty(), format!(" ({})", list(&ids)))

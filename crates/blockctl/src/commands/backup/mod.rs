@@ -87,7 +87,8 @@ pub struct Create {
     /// Continue the backups that another cluster has made under the same names. That cluster can then add no more.
     #[arg(long)]
     take_over: bool,
-    /// Make the backups of this plan now instead, with its hooks and its retention.
+    /// Make the backups of this plan now instead, with its hooks. They displace no scheduled backup, and stay for as
+    /// long as the plan's first rule reaches, such as 14 days for `daily=14,weekly=8`.
     #[arg(long, value_name = "NAME", conflicts_with_all = ["volumes", "selection", "metadata", "group"])]
     #[arg(conflicts_with_all = ["full", "take_over", "repository", "bwlimit"])]
     plan: Option<String>,

@@ -12,12 +12,15 @@ use crate::state::MetaState;
 use crate::stored::{BackupChange, Hold};
 use errors::{ErrorCode, Failure};
 use prost::Message;
+use proto::compat::FeatureLevel;
 use proto::{JobId, VolumeId};
+use schema::Any;
 use schema::backups::state::{BackupTables, SharedRow, Task};
 use schema::refusal::{AdminRefusal, ObjectKind, RecordRefusal};
 use schema::rows::task_work::Work;
 use schema::rows::{
-    BackupPolicy, Checkpoint, ColdState, ColdVolume, NewEvent, ReadCache, Rule, StartBackups, TaskWork,
+    BackupPolicy, BackupResult, Catalog, CatalogEntry, Checkpoint, ColdState, ColdVolume, NewEvent,
+    PolicyStatus, ReadCache, Rule, StartBackups, TaskWork, VolumeStatus,
 };
 use schema::v1::{self, HoldKind, JobState};
 use std::collections::BTreeMap;
@@ -32,6 +35,21 @@ pub(super) fn malformed(problem: &str) -> AdminRefusal {
     RecordRefusal::Invalid { problem: problem.into() }.into()
 }
 
+/// Returns the lowest feature level that knows all fields of a row or of a part of a task.
+fn level_of(value: &Any) -> FeatureLevel {
+    let work = value.get::<TaskWork>().and_then(|task| task.work);
+    if matches!(work, Some(Work::Backup(work)) if work.extra_run_of.is_some())
+        || value.get::<PolicyStatus>().is_some_and(|run| run.is_extra.is_some())
+    {
+        return FeatureLevel::V0_4;
+    }
+    let mut entries = Vec::from_iter(value.get::<VolumeStatus>().and_then(|status| status.last));
+    entries.extend(value.get::<Catalog>().unwrap_or_default().backups);
+    entries.extend(value.get::<Checkpoint>().unwrap_or_default().complete_backups);
+    entries.extend(value.get::<BackupResult>().unwrap_or_default().backups);
+    entries.iter().map(CatalogEntry::level).max().unwrap_or(FeatureLevel::FIRST)
+}
+
 impl Apply for BackupChange {
     type Output = Decision;
 
@@ -42,6 +60,13 @@ impl Apply for BackupChange {
     fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
         self.check(state, at)?;
         Ok(AdminResponse::of(&self.write(state, at)))
+    }
+
+    fn level(&self) -> FeatureLevel {
+        let rows = self.commit.put.iter().filter_map(|row| row.value.as_ref());
+        let tasks = self.commit.task.iter().chain(&self.start);
+        let parts = tasks.flat_map(|task| task.checkpoint.iter().chain(&task.result).chain([&task.work]));
+        rows.chain(parts).map(level_of).max().unwrap_or(FeatureLevel::FIRST)
     }
 
     fn check_proposal(&self, view: &View) -> Result<()> {

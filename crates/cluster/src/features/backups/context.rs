@@ -7,14 +7,18 @@ use crate::features::{plans, volumes};
 use crate::state::MetaState;
 use errors::{ErrorCode, Failure, exit};
 use proto::VolumeId;
+use schema::backups::retention::{Expiry, PlanRetention};
 use schema::backups::state::{BackupState, BackupTables};
+use schema::backups::{plan_of_policy, volume_record_name};
 use schema::refusal::AdminRefusal;
 use schema::roles::privileges::Privilege;
-use schema::rows::{Catalog, CatalogEntry, Lineage, RepositoryConfig, RepositoryStatus, VolumeStatus};
+use schema::rows::{
+    Catalog, CatalogEntry, Lineage, RepositoryConfig, RepositoryStatus, StartBackups, VolumeStatus,
+};
 use schema::tiers::plan::Inventory;
 use schema::v1;
 use std::cell::OnceCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Read-only access to the state, the clock and the caller, for the duration of one decision.
 pub struct BackupContext<'a> {
@@ -135,15 +139,55 @@ impl<'a> BackupContext<'a> {
         self.contains(name).then_some(name)
     }
 
+    /// Returns whether the plan that made the backup still backs its volume up to `repository`. Otherwise
+    /// the backup no longer expires.
+    pub fn is_retained_by(&self, backup: &CatalogEntry, repository: &str) -> bool {
+        let volume = self.owner(backup).and_then(|name| self.state.volume_named(name));
+        volume.and_then(|(id, _)| plans::plan_of(self.state, id)).is_some_and(|plan| {
+            plan.name == plan_of_policy(&backup.policy)
+                && plan.backups.iter().any(|entry| entry.repository == repository)
+        })
+    }
+
+    /// Returns when the backup of an extra run expires. The result is empty for every other backup.
+    pub fn expiry(&self, repository: &str, backup: &CatalogEntry) -> Expiry {
+        if !backup.is_extra() || !self.is_retained_by(backup, repository) {
+            return Expiry::default();
+        }
+        let Some((_, row)) = self.state.schedule_named::<StartBackups>(&backup.policy) else {
+            return Expiry::default();
+        };
+        // A volume that was renamed has its newer backups in another catalog.
+        let names = BTreeSet::from_iter(self.owner(backup).into_iter().chain([backup.volume.as_str()]));
+        let catalogs = names
+            .into_iter()
+            .filter_map(|name| self.tables.find::<Catalog>(&volume_record_name(repository, name)));
+        let newer = catalogs.flat_map(|catalog| &catalog.backups).filter(|other| {
+            other.sequence > backup.sequence
+                && other.lineage == backup.lineage
+                && other.policy == backup.policy
+        });
+        let retention = PlanRetention {
+            keep: row.keep,
+            zone: row.zone(),
+            timeline: self.state.timeline(),
+            now_ms: self.now_ms,
+        };
+        retention.expiry_of_extra(backup.taken_ms, newer.count())
+    }
+
     /// Describes a backup under the current name of its volume.
-    pub fn describe(&self, backup: &CatalogEntry, damaged: &[String]) -> v1::VolumeBackup {
+    pub fn describe(&self, repository: &str, backup: &CatalogEntry) -> v1::VolumeBackup {
+        let expiry = self.expiry(repository, backup);
         let owner = self.owner(backup);
         let predecessor =
             owner.is_none() && backup.volume_id != 0 && self.state.volume_named(&backup.volume).is_some();
         v1::VolumeBackup {
             volume: owner.unwrap_or(&backup.volume).into(),
             predecessor,
-            ..backup.to_api(damaged)
+            expires_ms: expiry.at_ms,
+            expires_after_backups: expiry.after_backups,
+            ..backup.to_api(self.damaged(repository))
         }
     }
 

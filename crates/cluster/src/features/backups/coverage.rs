@@ -16,7 +16,7 @@ fn row(cx: &BackupContext, volume: &str, state: CoverageState, newest: Option<Fo
         state: state.into(),
         policies: Vec::new(),
         repository: newest.map(|found| found.repository.into()),
-        backup: newest.map(|found| cx.describe(found.backup, &[])),
+        backup: newest.map(|found| cx.describe(found.repository, found.backup)),
     }
 }
 

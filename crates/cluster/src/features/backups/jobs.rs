@@ -36,7 +36,7 @@ const PENDING_MAX: usize = 256;
 pub fn start<'a>(cx: &'a BackupContext, works: Vec<Work>) -> Result<Plan<'a>> {
     fn project(work: &Work) -> Option<&str> {
         let volume = match work {
-            Work::Backup(BackupWork { volumes, policy: None, .. }) => volumes.first()?,
+            Work::Backup(BackupWork { volumes, policy: None, extra_run_of: None, .. }) => volumes.first()?,
             Work::Restore(work) => &work.volume,
             _ => return None,
         };

@@ -80,6 +80,7 @@ pub fn backup_state(state: &MetaState) -> BackupState {
         schedules: shared_schedules(state),
         timeline: state.timeline(),
         is_paused: state.is_paused(),
+        level: state.level(),
     }
 }
 

@@ -6,9 +6,12 @@ use super::context::BackupContext;
 use super::plan::Plan;
 use super::schedules::WAIT_INTERVAL;
 use crate::core::branches::seal::commands::GROUP_MAX;
+use crate::core::calls::call::Result;
 use crate::core::schedules::action::{Action, Run, Slot, WHOLE_CLUSTER};
 use crate::features::plans;
 use crate::registry::Context;
+use errors::{ErrorCode, Failure};
+use proto::compat::FeatureLevel;
 use schedule::calendar::{HOUR, MINUTE};
 use schema::backups::guard::is_in_future;
 use schema::backups::state::Task;
@@ -92,16 +95,28 @@ pub fn replace<'a>(cx: &'a BackupContext, owner: &str, entries: &[v1::PlanBackup
     plan
 }
 
-/// Starts all policies of a protection plan. Every backup gets a task that the caller can follow, even if an equal one
-/// is queued. The runs claim no slots.
-pub fn run_now<'a>(cx: &'a BackupContext, spec: &v1::PlanSpec) -> Plan<'a> {
+/// Starts an extra run of all policies of a protection plan. Every backup gets a task that the caller can follow, even if
+/// an equal one is queued. The runs claim no slots.
+pub fn run_now<'a>(cx: &'a BackupContext, spec: &v1::PlanSpec) -> Result<Plan<'a>> {
     let mut plan = Plan::new(cx);
-    for entry in &spec.backups {
-        if let Some(policy) = Policy::named(cx, &policy_name(&spec.name, &entry.repository)) {
-            plan = backups(cx, plan, &policy, new_run(cx, &policy), &[], TASKS_MAX / spec.backups.len());
-        }
+    if cx.state.level() < FeatureLevel::V0_4 {
+        plan = plan.respond(
+            "Until the cluster's upgrade is complete, these are manual backups, which never expire"
+                .to_owned(),
+        );
     }
-    plan
+    for entry in &spec.backups {
+        let Some(policy) = Policy::named(cx, &policy_name(&spec.name, &entry.repository)) else { continue };
+        // A new run would replace the list of the volumes that the previous one has not reached.
+        if cx.tables.find::<PolicyStatus>(policy.name).is_some_and(|run| run.unsubmitted > 0) {
+            let message = format!("Plan {} is still starting the backups of its previous run", spec.name);
+            let failure = Failure::new(ErrorCode::JOB_RUNNING, message);
+            return Err(failure.fix("repeat the request in a few seconds").into());
+        }
+        let run = PolicyStatus { is_extra: Some(true), ..new_run(cx, &policy) };
+        plan = backups(cx, plan, &policy, run, &[], TASKS_MAX / spec.backups.len());
+    }
+    Ok(plan)
 }
 
 fn new_run(cx: &BackupContext, policy: &Policy) -> PolicyStatus {
@@ -112,7 +127,7 @@ fn new_run(cx: &BackupContext, policy: &Policy) -> PolicyStatus {
             volumes.push(name.clone());
         }
     }
-    PolicyStatus { unsubmitted: volumes.len() as u64, volumes }
+    PolicyStatus { unsubmitted: volumes.len() as u64, volumes, is_extra: None }
 }
 
 /// Adds the next backups of a run to `plan`, except for those that are `queued`. It adds no guest after `room` volumes.
@@ -126,11 +141,15 @@ fn backups<'a>(
 ) -> Plan<'a> {
     let name = policy.name;
     let policy = policy.settings;
+    let is_extra = run.is_extra();
+    // A cluster that cannot record an extra run makes manual backups, because those displace no scheduled one either.
+    let records_extra = is_extra && cx.state.level() >= FeatureLevel::V0_4;
     let backup = |volumes: &[String]| {
         Work::Backup(BackupWork {
             repository: policy.repository.clone(),
             volumes: volumes.to_vec(),
-            policy: Some(name.into()),
+            policy: (!is_extra).then(|| name.into()),
+            extra_run_of: records_extra.then(|| name.into()),
             hooks: policy.hooks.clone(),
             ..BackupWork::default()
         })
@@ -161,7 +180,8 @@ fn backups<'a>(
             "The backups of {unsubmitted} more volumes follow; blockctl job list shows them"
         ));
     }
-    plan.put(name, &PolicyStatus { unsubmitted, ..run })
+    let is_extra = (is_extra && unsubmitted > 0).then_some(true);
+    plan.put(name, &PolicyStatus { unsubmitted, is_extra, ..run })
 }
 
 /// Returns the work that no daemon has begun. A run does not repeat it, so that runs do not pile up behind a slow backup.
@@ -228,8 +248,7 @@ fn start_drills(cx: &BackupContext, slot: &Slot) -> Run {
         status.is_some_and(|status| status.last.is_some() && !cx.is_misplaced(status))
     });
     // Drills wait for the backups that started at the same time, which may be a volume's first.
-    let is_own =
-        |task: &Task| matches!(&task.work, Work::Backup(work) if work.policy.as_deref() == Some(name));
+    let is_own = |task: &Task| matches!(&task.work, Work::Backup(work) if work.made_by() == Some(name));
     if tested.len() < run.volumes.len() && cx.backups().pending_tasks().any(is_own) {
         return Run::Wait { retry: WAIT_INTERVAL, reason: None };
     }

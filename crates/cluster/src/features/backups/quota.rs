@@ -9,12 +9,11 @@
 use super::context::BackupContext;
 use crate::core::calls::call::Result;
 use crate::core::commands::total;
-use crate::features::{plans, projects};
+use crate::features::projects;
 use errors::{ErrorCode, Failure};
 use proto::VolumeId;
 use proto::names::project_of;
 use proto::text::format_size;
-use schema::backups::plan_of_policy;
 use schema::rows::task_work::Work;
 use schema::rows::{BackupWork, CatalogEntry, RepositoryConfig};
 use std::collections::BTreeMap;
@@ -35,11 +34,7 @@ fn is_leftover(cx: &BackupContext, repository: &str, backup: &CatalogEntry) -> b
     if backup.policy.is_empty() || backup.pinned || !cx.is_own(backup) {
         return false;
     }
-    let volume = cx.owner(backup).and_then(|name| cx.state.volume_named(name));
-    volume.and_then(|(id, _)| plans::plan_of(cx.state, id)).is_none_or(|plan| {
-        plan.name != plan_of_policy(&backup.policy)
-            || plan.backups.iter().all(|entry| entry.repository != repository)
-    })
+    !cx.is_retained_by(backup, repository)
 }
 
 fn leftover_bytes(cx: &BackupContext, repository: &str, project: &str, share: u64) -> u64 {
@@ -99,7 +94,7 @@ pub(super) fn check_share(cx: &BackupContext, repository: &str, project: &str) -
         sizes.extend(manual.map(|backup| backup.uploaded_bytes));
     }
     for task in cx.backups().pending_tasks().filter(|task| task.work.repository() == Some(repository)) {
-        if matches!(task.work, Work::Backup(BackupWork { policy: None, .. })) {
+        if matches!(task.work, Work::Backup(BackupWork { policy: None, extra_run_of: None, .. })) {
             let own = task.volume_ids.iter().filter(|(name, _)| cx.contains(name));
             sizes.extend(own.map(|(_, id)| cx.state.size_of(VolumeId(*id))));
         }

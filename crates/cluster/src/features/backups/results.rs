@@ -40,7 +40,7 @@ pub fn list_latest_backups(
             v1::LatestBackup {
                 repository: key.0.into(),
                 volume: key.1.into(),
-                backup: last.map(|(entry, _)| entry.to_api(cx.damaged(key.0))),
+                backup: last.map(|(entry, _)| cx.describe(key.0, entry)),
                 duration_ms: last.map(|(_, duration_ms)| duration_ms),
                 failure: failed.get(&key).and_then(|failure| Some(failure.as_ref()?.message.clone())),
                 overdue_since_ms: overdue.get(&key).copied(),
@@ -70,7 +70,7 @@ pub fn list_backups(cx: &BackupContext, request: v1::ListBackupsRequest) -> Resu
     if request.name.is_some() && backups.windows(2).any(|pair| pair[0].volume != pair[1].volume) {
         backups.sort_by_key(|backup| backup.sequence);
     }
-    let backups = Vec::from_iter(backups.iter().map(|backup| cx.describe(backup, damaged)));
+    let backups = Vec::from_iter(backups.iter().map(|backup| cx.describe(&repository, backup)));
     let lists_all = request.name.is_none() && !cx.is_confined();
     let unreadable = damaged
         .iter()

@@ -26,9 +26,10 @@ pub(super) fn cancel_if_pending(state: &mut MetaState, at: u64, job: JobId) {
 impl JobType for TaskWork {
     fn check_cancel(&self, call: &Call) -> Result<()> {
         match &self.work {
-            Some(Work::Restore(_) | Work::Backup(BackupWork { policy: None, take_over: false, .. })) => {
-                Ok(())
-            }
+            Some(
+                Work::Restore(_)
+                | Work::Backup(BackupWork { policy: None, extra_run_of: None, take_over: false, .. }),
+            ) => Ok(()),
             _ => call.require(CANCEL_CLUSTER_JOB),
         }
     }

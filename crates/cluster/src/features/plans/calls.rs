@@ -113,5 +113,5 @@ fn run<'a>(cx: &'a BackupContext, request: v1::NameRequest) -> Result<Plan<'a>> 
             .fix(fix)
             .into());
     }
-    Ok(policies::run_now(cx, spec))
+    policies::run_now(cx, spec)
 }

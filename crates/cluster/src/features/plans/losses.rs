@@ -3,13 +3,13 @@
 use super::members::guest_name;
 use super::spec::Series;
 use crate::features::backups::context::BackupContext;
-use crate::features::snapshots::policy::commands::expired_snapshots;
+use crate::features::snapshots::policy::commands::{expired_snapshots, stamp_slot};
 use crate::state::MetaState;
 use crate::stored::TakeSnapshots;
 use proto::VolumeId;
 use schedule::calendar::MINUTE;
 use schema::backups::policy_name;
-use schema::backups::retention::{GroupBackup, expired_in_group};
+use schema::backups::retention::{GroupBackup, PlanRetention, expired_in_group};
 use schema::guests::key_of;
 use schema::rows::CatalogEntry;
 use schema::v1::{PlanBackups, PlanLoss, PlanSpec};
@@ -44,20 +44,29 @@ fn instant(backup: &CatalogEntry) -> &str {
 
 impl<'a> Backups<'a> {
     /// Returns the instants that expire, each with its time. A pin only postpones that, so it is ignored.
-    fn expired(&self, series: &Series, upcoming: &[u64]) -> BTreeMap<&'a str, u64> {
+    fn expired(&self, cx: &BackupContext, series: &Series, upcoming: &[u64]) -> BTreeMap<&'a str, u64> {
+        let zone = series.zone();
+        let retention =
+            PlanRetention { keep: series.keep, zone, timeline: cx.state.timeline(), now_ms: cx.now_ms };
         let mut disks: Vec<Vec<GroupBackup<'a>>> = Vec::new();
         for mut backups in self.by_lineage.values().cloned() {
             backups.sort_by_key(|backup| (backup.sequence, backup.taken_ms));
-            let made = backups
-                .into_iter()
-                .map(|backup| GroupBackup { date: backup.taken_ms, instant: instant(backup) });
+            let made = backups.into_iter().map(|backup| backup.for_retention(instant(backup)));
             // The future runs share one instant, which the last of them retains.
-            let future = upcoming.iter().map(|date| GroupBackup { date: *date, instant: "" });
+            let future = upcoming.iter().map(|date| GroupBackup {
+                taken: stamp_slot(cx.state, zone, *date),
+                is_extra: false,
+                instant: "",
+            });
             disks.push(made.chain(future).collect());
         }
         let mut expired = BTreeMap::new();
-        for (backups, indexes) in disks.iter().zip(expired_in_group(&disks, &series.keep)) {
-            expired.extend(indexes.into_iter().map(|index| (backups[index].instant, backups[index].date)));
+        for (backups, indexes) in
+            disks.iter().zip(expired_in_group(&disks, |backups| retention.expired(backups)))
+        {
+            expired.extend(
+                indexes.into_iter().map(|index| (backups[index].instant, backups[index].taken.unix_ms)),
+            );
         }
         expired
     }
@@ -123,7 +132,11 @@ impl Losses {
         for ((guest, _), disks) in &groups {
             // A protection or a clone only postpones a deletion, so nothing is spared here.
             let expired = |series: &Series, runs: &[u64]| {
-                BTreeSet::from_iter(expired_snapshots(state, disks, &series.keep, runs, u64::MAX, |_| false))
+                let stamp = |slot_ms| stamp_slot(state, series.zone(), slot_ms);
+                let runs = Vec::from_iter(runs.iter().copied().map(stamp));
+                let keys =
+                    expired_snapshots(state, disks, &series.keep, stamp(now_ms), &runs, u64::MAX, |_| false);
+                BTreeSet::from_iter(keys)
             };
             let keys = &expired(&new, &new_runs) - &expired(&old, &old_runs);
             lost.extend(keys.iter().map(|key| (guest, state.snapshots[key].created_ms)));
@@ -150,8 +163,8 @@ impl Losses {
                 .as_ref()
                 .is_none_or(|old| new.counts().into_iter().zip(old.counts()).any(|(new, old)| new < old));
         for ((guest, _), backups) in backups_by_guest(cx, plan, &entry.repository) {
-            let anyway = old.as_ref().map(|old| backups.expired(old, &old_runs)).unwrap_or_default();
-            for (instant, time_ms) in backups.expired(&new, &new_runs) {
+            let anyway = old.as_ref().map(|old| backups.expired(cx, old, &old_runs)).unwrap_or_default();
+            for (instant, time_ms) in backups.expired(cx, &new, &new_runs) {
                 if !anyway.contains_key(instant) {
                     self.at(&guest, time_ms).backups += 1;
                 }

@@ -8,7 +8,7 @@ use crate::state::MetaState;
 use crate::stored::TakeSnapshots;
 use errors::{ErrorCode, Failure};
 use schedule::calendar::{HOUR, MINUTE};
-use schedule::{Retention, Schedule, max_retained};
+use schedule::{Retention, Schedule, Zone, max_retained};
 use schema::backups::is_valid_name;
 use schema::refusal::AdminRefusal;
 use schema::rows::{RepositoryConfig, ScheduleRow};
@@ -47,6 +47,10 @@ impl Series {
 
     pub fn of_snapshots(spec: &PlanSpec) -> Option<Series> {
         spec.snapshots.as_ref().map(|snapshots| Series::new(&snapshots.schedule, snapshots.keep))
+    }
+
+    pub fn zone(&self) -> Zone {
+        self.times.as_ref().map_or(Zone::UTC, Schedule::zone)
     }
 
     /// Returns the times of the runs after `unix_ms`, without an end.

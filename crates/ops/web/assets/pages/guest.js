@@ -50,6 +50,8 @@ function describePoint(name, point) {
     point.has_configuration && 'with configuration',
     point.frozen && 'file systems frozen',
     point.other_guest && 'of an earlier guest with this name',
+    point.expires_ms && `expires ${format.timestamp(point.expires_ms)}`,
+    point.expires_after_backups && `kept for ${format.count(point.expires_after_backups, 'more backup')}`,
   ];
   const disks = point.disks.filter(({ volume }) => volume !== name).map(({ volume }) => [' ', guestLink(volume)]);
   return [

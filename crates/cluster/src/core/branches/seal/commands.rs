@@ -40,7 +40,7 @@ pub(crate) enum SnapshotOwner<'a> {
     /// A hidden snapshot for a clone. Its name is one that administrators cannot use.
     ForkPoint,
     /// The run of a policy that is attached to all of the volumes.
-    Policy { policy: ScheduleId, slot_ms: u64 },
+    Policy { policy: ScheduleId, slot_ms: u64, local_ms: Option<u64> },
     /// The rewind point of the minute that starts at this time.
     History(u64),
 }
@@ -122,9 +122,9 @@ impl MetaState {
                 created_ms: at,
                 purpose: owner.purpose().into(),
                 policy: match owner {
-                    SnapshotOwner::Policy { policy, slot_ms } => {
+                    SnapshotOwner::Policy { policy, slot_ms, local_ms } => {
                         let binding = self.schedule_runs[&(item.volume, policy)].attached;
-                        Some(RunOrigin { schedule: policy, binding, slot_ms })
+                        Some(RunOrigin { schedule: policy, binding, slot_ms, local_ms })
                     }
                     _ => None,
                 },

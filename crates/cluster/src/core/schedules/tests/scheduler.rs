@@ -82,7 +82,7 @@ fn a_slot_that_is_done_is_repeated_only_by_a_new_leader_or_a_clock_that_went_bac
 fn a_slot_waits_for_its_command_and_reports_the_refusal() {
     let mut bench = Bench::new([hourly("a")]);
     let propose = |policy: ScheduleId| {
-        let run = PolicyRun { policy, items: Vec::new(), slot_ms: HOUR };
+        let run = PolicyRun { policy, items: Vec::new(), slot_ms: HOUR, local_ms: None };
         Run::Propose { op: run.into(), retry: Span::millis(100) }
     };
     assert_eq!(bench.after(0, propose), [(A, HOUR)]);

@@ -106,7 +106,7 @@ fn a_run_that_exceeds_one_command_is_continued_by_the_next_leader() {
     let mut fleet = fleet();
     change(&mut fleet, 1, policy("yearly")).unwrap();
     let volumes = (0..1700).map(|number| format!("v{number}")).collect();
-    let run = PolicyStatus { volumes, unsubmitted: 1700 };
+    let run = PolicyStatus { volumes, unsubmitted: 1700, is_extra: None };
     fleet.admin(row_request("p.r", &run)).unwrap();
     fleet.until("the first tasks", 10, |fleet| !pending(fleet).is_empty());
     fleet.change_leader();
@@ -173,7 +173,7 @@ fn a_run_that_exceeds_one_command_divides_no_guest() {
         fleet.ready(disk, 1);
         volumes[position] = disk.into();
     }
-    let run = PolicyStatus { volumes, unsubmitted: 700 };
+    let run = PolicyStatus { volumes, unsubmitted: 700, is_extra: None };
     fleet.admin(row_request("p.r", &run)).unwrap();
     fleet.run(Span::secs(10));
     let groups = pending_groups(&fleet);

@@ -157,7 +157,7 @@ fn the_schedules_follow_their_plan() {
     let full = spec("p", "daily Europe/Berlin", Some("weekly"));
     fleet.set_plan(full.clone());
     assert_eq!(fleet.read(rpc::ListPlans).plans[0].spec, Some(full));
-    assert_eq!(backup_state(&fleet.state).retention("p.r", "r").unwrap().last, 30);
+    assert_eq!(backup_state(&fleet.state).retention("p.r", "r", 0).unwrap().keep.last, 30);
     assert!(MetaState::load(fleet.state.rows()).unwrap() == fleet.state);
 
     fleet.set_plan(spec("p", "daily", None));

@@ -5,7 +5,8 @@
 //! snapshots, and spares an instant of a guest while one of its snapshots is protected, in use or has clones.
 //!
 //! Slots are dates, so a jump of the wall clock affects them. Retention ignores snapshots that are dated in the future,
-//! and pauses after a jump.
+//! and pauses after a jump. It counts in the local times that the leader has given the runs. The rules of time zones
+//! differ between releases, so no command may consult them.
 //!
 //! A quota reserves space for the snapshots that the policy will eventually retain, unless it is `manual_only`. Setting
 //! a plan or taking a manual snapshot is refused if it would break that reservation. A guest that gets its plan in
@@ -20,8 +21,9 @@ use crate::core::sessions::in_use::Part;
 use crate::features::{plans, projects};
 use crate::state::MetaState;
 use crate::stored::{PolicyRun, Quota, QuotaSet, RunOrigin, Snapshot, SnapshotState, TakeSnapshots};
+use proto::compat::FeatureLevel;
 use proto::{BranchId, Generation, ScheduleId, VolumeId};
-use schedule::{Moment, Retention};
+use schedule::{Moment, Retention, Taken, Zone};
 use schema::catalog::CatalogRefusal;
 use schema::event::EventKind;
 use schema::properties::Property;
@@ -202,8 +204,12 @@ impl Apply for PolicyRun {
         held.map_or(HoldRule::Free, |item| HoldRule::Never(item.volume))
     }
 
+    fn level(&self) -> FeatureLevel {
+        if self.local_ms.is_some() { FeatureLevel::V0_4 } else { FeatureLevel::FIRST }
+    }
+
     fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
-        let PolicyRun { policy: id, ref items, slot_ms } = *self;
+        let PolicyRun { policy: id, ref items, slot_ms, local_ms } = *self;
         let volumes = Vec::from_iter(items.iter().map(|item| item.volume));
         let first = volumes.first().copied().unwrap_or(VolumeId(0));
         // A disk that has joined the guest since the slot began is not due by itself, but belongs to the instant.
@@ -215,13 +221,22 @@ impl Apply for PolicyRun {
         for item in items {
             check_name(&item.name)?;
         }
-        let owner = SnapshotOwner::Policy { policy: id, slot_ms };
+        let owner = SnapshotOwner::Policy { policy: id, slot_ms, local_ms };
         let response = state.begin_seal(at, items, &BTreeMap::new(), 0, owner)?;
         for item in items {
             state.claim_slot(id, item.volume, slot_ms);
         }
         Ok(response)
     }
+}
+
+/// Returns the time that the leader records for a slot in `zone`. Older metads count in UTC, so all do until the level rises.
+pub(crate) fn stamp_slot(state: &MetaState, zone: Zone, slot_ms: u64) -> Taken {
+    if state.level() >= FeatureLevel::V0_4 { zone.stamp(slot_ms) } else { Zone::UTC.stamp(slot_ms) }
+}
+
+fn time_of(run: RunOrigin) -> Taken {
+    Taken { unix_ms: run.slot_ms, local_ms: run.local_ms }
 }
 
 /// Records a run whose snapshot has been sealed, and deletes the snapshots that this has made expire.
@@ -235,26 +250,29 @@ pub(crate) fn on_run_sealed(state: &mut MetaState, at: u64, volume: VolumeId, or
 /// Returns the snapshots of a guest's `disks` that expire if their policy retains `keep`. An instant that one disk
 /// retains, or of which a snapshot `is_spared`, is retained for all.
 ///
-/// The slots in `upcoming` count as if they had been run. Snapshots that are dated after `until_ms` are ignored.
+/// The slots in `upcoming` count as if they had been run. Snapshots that are dated after `until_ms` are ignored. Those
+/// without a local time count with the offset of the run `latest`.
 pub(crate) fn expired_snapshots(
     state: &MetaState,
     disks: &[VolumeId],
     keep: &Retention,
-    upcoming: &[u64],
+    latest: Taken,
+    upcoming: &[Taken],
     until_ms: u64,
     is_spared: impl Fn((BranchId, Generation)) -> bool,
 ) -> Vec<(BranchId, Generation)> {
     let slot_of = |s: &Snapshot| {
-        let slot_ms = s.policy?.slot_ms;
-        (slot_ms <= until_ms && s.state() == SnapshotState::Sealed && !is_manual(state, s)).then_some(slot_ms)
+        let slot = time_of(s.policy?);
+        (slot.unix_ms <= until_ms && s.state() == SnapshotState::Sealed && !is_manual(state, s))
+            .then_some(slot)
     };
     let mut expired = Vec::new();
     let mut retained_groups = BTreeSet::new();
     for &disk in disks {
-        let (keys, mut slots): (Vec<(BranchId, Generation)>, Vec<u64>) =
+        let (keys, mut slots): (Vec<(BranchId, Generation)>, Vec<Taken>) =
             state.snapshots_of(disk).filter_map(|(key, s)| Some((key, slot_of(s)?))).unzip();
         slots.extend(upcoming);
-        let mut kept = keep.retained(&slots);
+        let mut kept = keep.retained_in(Zone::fixed_at(latest), &slots);
         // After the clock was set back, the snapshots that were taken last do not have the latest slots.
         kept.extend((0..slots.len()).rev().take(keep.last as usize));
         for (index, key) in keys.into_iter().enumerate() {
@@ -288,7 +306,8 @@ fn apply_retention(state: &mut MetaState, at: u64, volume: VolumeId, newest: Run
     };
     // A snapshot that is dated after the newest one would take the place of a current one for as long as its
     // date is ahead. It is not deleted either, because the present clock may be the wrong one.
-    let expired = expired_snapshots(state, &disks, &policy.keep, &[], newest.slot_ms, is_spared);
+    let expired =
+        expired_snapshots(state, &disks, &policy.keep, time_of(newest), &[], newest.slot_ms, is_spared);
     let mut names = Vec::new();
     for key in expired {
         names.push(state.snapshot_name(key.0, key.1));

@@ -14,7 +14,7 @@ use crate::features::plans;
 use crate::registry::{Context, View};
 use crate::state::MetaState;
 use crate::stored::{Phase, PolicyRun, SnapshotItem, TakeSnapshots};
-use commands::{check_leftovers, check_room, policy_row, scheduled_snapshot_name};
+use commands::{check_leftovers, check_room, policy_row, scheduled_snapshot_name, stamp_slot};
 use errors::health_codes;
 use proto::text::count as counted;
 use proto::{BranchId, DriveId, ScheduleId, SnapshotId, Span, VolumeId};
@@ -72,7 +72,8 @@ impl Action for TakeSnapshots {
                 reason: Some("a host is freezing its file system".into()),
             };
         }
-        Run::Propose { op: PolicyRun { policy, items, slot_ms }.into(), retry: RETRY_INTERVAL }
+        let local_ms = stamp_slot(state, state.schedules[&policy].zone(), slot_ms).local_ms;
+        Run::Propose { op: PolicyRun { policy, items, slot_ms, local_ms }.into(), retry: RETRY_INTERVAL }
     }
 
     fn proposed(cx: &mut Context, op: &Op) {

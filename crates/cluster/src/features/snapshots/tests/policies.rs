@@ -49,7 +49,7 @@ fn run_slot(world: &World, volume: VolumeId, slot_ms: u64) -> Op {
     let branch = world.state.volumes()[&volume].branch;
     let item =
         SnapshotItem { volume, branch, name: format!("run-{slot_ms}"), id: SnapshotId(slot_ms.into()) };
-    PolicyRun { policy: POLICY, items: vec![item], slot_ms }.into()
+    PolicyRun { policy: POLICY, items: vec![item], slot_ms, local_ms: None }.into()
 }
 
 #[test]
@@ -314,4 +314,36 @@ proptest! {
         }
         prop_assert_eq!(world.state.retained(b).count(), world.state.snapshots_of(v).count() as u64);
     }
+}
+
+#[test]
+fn monthly_snapshots_count_in_the_local_times_of_their_runs() {
+    let london = Schedule::parse("monthly Europe/London").unwrap();
+    // The first two runs are from before an upgrade. Without one, the run of 1 April still deletes that of 1 March.
+    for (is_upgraded, expected) in [(false, 3), (true, 4)] {
+        let (mut world, volume, _) = World::with_volume(3, SIZE);
+        apply_to(&mut world, "guest:v", Retention { monthly: 12, ..Retention::default() });
+        world.at_ms = proto::text::parse_date("2027-01-31").unwrap();
+        for month in 0..4 {
+            world.at_ms = london.next_after(world.at_ms).unwrap();
+            let mut run = run_slot(&world, volume, world.at_ms).get::<PolicyRun>().unwrap().clone();
+            if is_upgraded && month >= 2 {
+                run.local_ms = london.zone().stamp(run.slot_ms).local_ms;
+            }
+            world.admin(run).expect("sealed at once");
+        }
+        assert_eq!(world.snapshot_names(volume).len(), expected);
+    }
+}
+
+#[test]
+fn a_run_records_its_local_time_only_once_every_metad_knows_that() {
+    let (mut fleet, _) = Fleet::with_volume(3, 16);
+    fleet.set_plan(snapshot_plan("p", "cluster", "* * * * * Asia/Kolkata", 9));
+    fleet.until("the first snapshot", 130, |fleet| fleet.state.snapshots().len() == 1);
+    fleet.raise_level();
+    fleet.until("the second snapshot", 130, |fleet| fleet.state.snapshots().len() == 2);
+    let runs = fleet.state.snapshots().values().map(|snapshot| snapshot.policy.unwrap());
+    let offsets = Vec::from_iter(runs.map(|run| run.local_ms.map(|local_ms| local_ms - run.slot_ms)));
+    assert_eq!(offsets, [None, Some(330 * 60_000)]);
 }

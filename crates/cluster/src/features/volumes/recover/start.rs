@@ -28,7 +28,7 @@ use schema::guests::{LABEL, key_of};
 use schema::refusal::{AdminRefusal, ObjectKind};
 use schema::roles::privileges::COPY_OUT;
 use schema::rows::task_work::Work;
-use schema::rows::{GuestWork, RecordedDisk, RestoreWork};
+use schema::rows::{CatalogEntry, GuestWork, RecordedDisk, RestoreWork};
 use schema::selector::{PVE_DISK, PVE_GUEST, PVE_OWNER};
 use schema::v1::{self, JobKind};
 use std::collections::BTreeSet;
@@ -390,7 +390,8 @@ impl Apply for RecoverStart {
     }
 
     fn level(&self) -> FeatureLevel {
-        self.clones.iter().map(Apply::level).max().unwrap_or(FeatureLevel::FIRST)
+        let backups = self.work.disks.iter().filter_map(|disk| disk.backup.as_ref()).map(CatalogEntry::level);
+        self.clones.iter().map(Apply::level).chain(backups).max().unwrap_or(FeatureLevel::FIRST)
     }
 
     fn request_text(&self, _: &MetaState) -> Option<String> {

@@ -27,7 +27,7 @@ pub(super) fn show(view: &View, call: &Call, request: v1::ShowTimelineRequest) -
     let cx = BackupContext::new(view.core, state, Some(call));
     let subject = Subject::find(&cx, &request.name)?;
     check_known(&subject)?;
-    let points = describe(points::collect(&cx, &subject));
+    let points = describe(&cx, points::collect(&cx, &subject));
 
     let existing = subject.present().find_map(|member| plans::guest_of(state, member.volume));
     let mut guest = match existing {
@@ -73,7 +73,7 @@ fn check_known(subject: &Subject) -> Result<()> {
 }
 
 /// Converts the points, and joins the consecutive minutes that look alike.
-fn describe(points: Vec<Point>) -> Vec<v1::TimelinePoint> {
+fn describe(cx: &BackupContext, points: Vec<Point>) -> Vec<v1::TimelinePoint> {
     let mut all: Vec<v1::TimelinePoint> = Vec::new();
     // The position of the oldest range so far, by its first volume.
     let mut ranges = BTreeMap::<String, usize>::new();
@@ -86,7 +86,15 @@ fn describe(points: Vec<Point>) -> Vec<v1::TimelinePoint> {
         };
         let problem = point.problem.map(|problem| format!("{}; {}", problem.cause, problem.fix));
         let disks = point.disks.iter().map(disk).collect();
-        let shown = v1::TimelinePoint { disks, problem: problem.unwrap_or_default(), ..point.shown };
+        let backup = point.disks.iter().find_map(Disk::backup);
+        let expiry = backup.map(|found| cx.expiry(found.repository, found.backup)).unwrap_or_default();
+        let shown = v1::TimelinePoint {
+            disks,
+            problem: problem.unwrap_or_default(),
+            expires_ms: expiry.at_ms,
+            expires_after_backups: expiry.after_backups,
+            ..point.shown
+        };
         if shown.kind() == PointKind::Minute {
             if let Some(&index) = ranges.get(&volume)
                 && continues(&all[index], &shown)

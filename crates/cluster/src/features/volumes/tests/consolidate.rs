@@ -74,7 +74,7 @@ fn only_snapshots_that_expire_let_a_consolidation_start() {
     let retention = Retention { last: 2, ..Retention::default() };
     let create = daily_plan_op(&world.state, "cluster", retention);
     let item = SnapshotItem { volume, branch: new, name: "auto".into(), id: SnapshotId(9) };
-    let run = PolicyRun { policy, items: vec![item], slot_ms: world.at_ms + 86_400_000 };
+    let run = PolicyRun { policy, items: vec![item], slot_ms: world.at_ms + 86_400_000, local_ms: None };
     for op in [Op::from(create), run.into()] {
         world.admin(op).expect("accepted");
     }
