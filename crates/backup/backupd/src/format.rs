@@ -136,6 +136,11 @@ pub struct ColdCopy {
 }
 
 impl ColdCopy {
+    /// Returns the IDs of all its backups.
+    pub fn backups(&self) -> Vec<String> {
+        self.snapshots.iter().map(|snapshot| &snapshot.backup).chain([&self.contents]).cloned().collect()
+    }
+
     /// Returns the volume's row as the metadata stores it.
     pub fn row(&self) -> rows::ColdVolume {
         let mut row = rows::ColdVolume::from(self.record.clone());

@@ -149,9 +149,13 @@ pub async fn volume(job: &Job, name: &str, rule: Option<&str>) -> Result<Outcome
         None if row.state() == ColdState::Archiving => make_copy(job, &repo, &held, row).await?,
         None => return Err(super::recall::missing_copy(name, &repo)),
     };
+    // The verification may have been hours ago, or before an interruption of any length.
+    let ids = copy.backups();
+    let checked = repo.require_complete(daemon, &ids).await;
+    checked.map_err(|error| {
+        error.cause(format!("the local data of {name} stays until its cold copy is known to be complete"))
+    })?;
     // The copy may reuse backups whose locks have expired, and its pins have none yet.
-    let mut ids = Vec::from_iter(copy.snapshots.iter().map(|snapshot| snapshot.backup.clone()));
-    ids.push(copy.contents.clone());
     repo.renew_locks(Some(&ids)).await?;
     let mut commit = with_state(volume.id, &copy.row(), ColdState::Freeing);
     // A cold volume is not backed up, so the results of its backups must not raise an alert.

@@ -57,7 +57,7 @@ pub async fn run(job: &Job, name: &str, tier: Option<Tier>, skip_damaged: bool) 
     }
     let mut progress = match job.checkpoint().recall {
         Some(progress) => progress,
-        None => begin(job, &held, &volume, &row, &copy).await?,
+        None => begin(job, &repo, &held, &volume, &row, &copy).await?,
     };
     for snapshot in copy.snapshots.iter().skip(progress.done as usize) {
         restore_snapshot(job, &repo, &held, snapshot, skip_damaged, &mut progress).await?;
@@ -121,6 +121,7 @@ async fn move_to(job: &Job, volume: &v1::VolumeSummary, tier: Tier, bytes: u64) 
 
 async fn begin(
     job: &Job,
+    repo: &Repo,
     held: &HeldVolume,
     volume: &v1::VolumeSummary,
     row: &ColdVolume,
@@ -129,7 +130,13 @@ async fn begin(
     let is_empty = held::is_empty(&job.daemon, held).await?;
     // In the other states, the contents are the remains of an interrupted task.
     let is_untouched = matches!(row.state(), ColdState::Cold | ColdState::Conflict);
-    if !is_empty && (is_untouched || volume.branch != copy.record.branch) {
+    let mut must_preserve = is_untouched || volume.branch != copy.record.branch;
+    // The data that an interrupted move has not freed yet may be all that is left of it.
+    if !is_empty && !must_preserve && row.state() == ColdState::Freeing {
+        must_preserve =
+            !repo.find_incomplete(&job.daemon, std::slice::from_ref(&copy.contents)).await?.is_empty();
+    }
+    if !is_empty && must_preserve {
         held::preserve(job, held, "before-recall").await?;
     }
     let start = if is_empty { Start::zeroes() } else { UNKNOWN_CONTENTS };
