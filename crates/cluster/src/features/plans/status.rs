@@ -280,8 +280,8 @@ fn remarks(
         {
             remarks.insert("The snapshots of its former plan stay until you delete them".to_owned());
         }
-        let mut policies = backups.get(name).into_iter().flatten().filter_map(|(_, backup)| backup.made_by());
-        if policies.any(|policy| current.iter().all(|own| own != policy)) {
+        let mut policies = backups.get(name).into_iter().flatten().map(|(_, backup)| &backup.policy);
+        if policies.any(|policy| !policy.is_empty() && !current.contains(policy)) {
             remarks.insert("The backups of its former plan stay until you delete them".to_owned());
         }
     }

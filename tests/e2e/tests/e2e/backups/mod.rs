@@ -8,6 +8,7 @@ mod memory;
 mod nas;
 mod proxmox;
 mod restorable;
+mod retention;
 pub mod s3;
 mod standby;
 mod tiers;
