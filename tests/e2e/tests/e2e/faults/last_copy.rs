@@ -114,6 +114,8 @@ fn a_drain_keeps_an_unreadable_copy_until_it_reads_again() -> Result<()> {
     disk.repair()?;
     cluster.wait("v", "healthy")?;
     wait_until_all_erased(&cluster)?;
+    // The drain of a host leaves its drives in service, and only a drained drive can be removed.
+    cluster.ctl(&format!("drive drain {drive}"))?;
     cluster.ctl(&format!("drive remove {drive} --yes"))?;
     qemu::io(&cluster.uri("n2", "v"), &["read -P 1 0 4M"])?;
     cluster.destroy()
