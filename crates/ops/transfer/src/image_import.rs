@@ -130,13 +130,14 @@ impl ImageImport {
                 .cause(cause)
                 .fix("copy the image again, or join its pieces; to accept it as it is, add --source-format raw"));
         }
-        if !(is_disk || self.is_named_raw() || ends.begins_like_a_disk()) {
+        if !(is_disk || ends.begins_like_a_disk()) {
             let message = format!("{name} has no known image format, partition table or file system");
             return doubt(message, "unpack or convert it if it is a container, and join it if it is a piece");
         }
         Ok(())
     }
 
+    /// The name only prevents the detection of a format. It is no evidence of a whole disk: a piece can have it too.
     fn is_named_raw(&self) -> bool {
         self.source.extension().is_some_and(|extension| extension == "raw")
     }

@@ -102,7 +102,7 @@ fn copy(cluster: &Cluster, contents: &Contents) -> Result<()> {
     cluster.ctl("snapshot import full received --encrypt")?;
     cluster.ctl("snapshot import changes received")?;
     contents.check(cluster, "n2", "received@t")?;
-    cluster.ctl("volume import v.raw imported --encrypt")?;
+    cluster.ctl("volume import v.raw imported --encrypt --source-format raw")?;
     contents.check(cluster, "n1", "imported")
 }
 

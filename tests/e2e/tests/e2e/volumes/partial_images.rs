@@ -183,7 +183,8 @@ fn a_container_or_a_piece_is_taken_for_a_raw_disk_only_on_request() -> Result<()
     let from_nbd = format!("volume import {} refused", cluster.uri("n1", "requested"));
     cluster.command(&from_nbd).outcome()?.exit_code(2)?.mentions(&["looks like a vhd"])?;
     fs::write(cluster.path("random.raw"), &disk[4096..])?;
-    cluster.ctl("volume import random.raw named")?;
+    cluster.command("volume import random.raw refused").outcome()?.exit_code(2)?.mentions(&[ASKS])?;
+    cluster.ctl(&format!("volume import random.raw named {ASKS}"))?;
     assert_eq!(cluster.volumes()?, ["files", "named", "partitioned", "piped", "requested"]);
     cluster.destroy()
 }
