@@ -130,11 +130,19 @@ impl ImageImport {
                 .cause(cause)
                 .fix("copy the image again, or join its pieces; to accept it as it is, add --source-format raw"));
         }
-        if !(is_disk || ends.begins_like_a_disk()) {
-            let message = format!("{name} has no known image format, partition table or file system");
-            return doubt(message, "unpack or convert it if it is a container, and join it if it is a piece");
+        if is_disk || ends.records_its_length() {
+            return Ok(());
         }
-        Ok(())
+        match ends.disk_header() {
+            Some(header) => doubt(
+                format!("{name} begins like {header}, but its header does not show whether it is complete"),
+                "compare its length with the original, and join it if it is a piece",
+            ),
+            None => doubt(
+                format!("{name} has no known image format, partition table or file system"),
+                "unpack or convert it if it is a container, and join it if it is a piece",
+            ),
+        }
     }
 
     /// The name only prevents the detection of a format. It is no evidence of a whole disk: a piece can have it too.

@@ -1,8 +1,8 @@
 //! Judges from its two ends whether a source is a whole raw disk.
 //!
 //! Any bytes are a valid raw disk, so the absence of a known container proves nothing: the source may be an unknown
-//! container, or one piece of a split file. A partition table or a file system is evidence for a disk, and most of them
-//! also record how long that disk is.
+//! container, or one piece of a split file. A partition table or a file system is evidence for a disk. It is evidence for
+//! a whole disk only if it records how long that disk is.
 
 use crate::image_formats::container_of;
 use crate::truncation::{big, little};
@@ -65,12 +65,26 @@ impl Ends {
         container_of(&self.head, &self.tail)
     }
 
-    /// Returns whether the source begins like a disk, for example with a partition table or a file system.
-    pub fn begins_like_a_disk(&self) -> bool {
+    /// Describes the partition table, file system or volume header with which the source begins, if it has one.
+    pub fn disk_header(&self) -> Option<&'static str> {
         match signature::known(&self.head) {
             // Two bytes match one piece in 65,536 by chance.
-            Some(signature::BOOT_SECTOR) => partitioned_size(&self.head).is_some(),
-            found => found.is_some(),
+            Some(signature::BOOT_SECTOR) if partitioned_size(&self.head).is_none() => None,
+            found => found,
+        }
+    }
+
+    /// Returns whether the source records the length of its disk. Otherwise a first piece looks like the whole disk.
+    pub fn records_its_length(&self) -> bool {
+        self.recorded_size().is_some_and(|(_, bytes)| bytes > 0)
+    }
+
+    /// Returns the structure that records the least size of the disk, and that size in bytes.
+    fn recorded_size(&self) -> Option<(&'static str, u64)> {
+        // A partition table comes first, because the superblock of an earlier file system may have survived behind it.
+        match partitioned_size(&self.head) {
+            Some(bytes) => Some(("partition table", bytes)),
+            None => Some(("file system or volume header", formatted_size(&self.head)?)),
         }
     }
 
@@ -79,11 +93,7 @@ impl Ends {
         if self.size == 0 {
             return Some("it is empty".into());
         }
-        // A partition table comes first, because the superblock of an earlier file system may have survived behind it.
-        let (owner, needed) = match partitioned_size(&self.head) {
-            Some(needed) => ("partition table", needed),
-            None => ("file system or volume header", formatted_size(&self.head)?),
-        };
+        let (owner, needed) = self.recorded_size()?;
         (needed > self.size).then(|| format!("it has {} bytes, but its {owner} needs {needed}", self.size))
     }
 }
@@ -110,6 +120,10 @@ fn formatted_size(head: &[u8]) -> Option<u64> {
     const EXT4_64BIT: u64 = 0x80;
     let has = |offset: usize, magic: &[u8]| head[offset..].starts_with(magic);
     let number = |offset: usize, len: usize| little(&head[offset..offset + len]);
+    // LUKS records no length. A superblock behind its header is a remnant, or key material that matches by chance.
+    if has(0, b"LUKS") {
+        return None;
+    }
     let (units, unit_bytes) = if has(0, b"XFSB") {
         (big(&head[8..16]), big(&head[4..8]))
     } else if has(0, b"hsqs") {
@@ -129,7 +143,7 @@ fn formatted_size(head: &[u8]) -> Option<u64> {
     } else if has(0x1_0040, b"_BHRfS_M") {
         // The size of this device. The file system may have others.
         (number(0x1_00d1, 8), 1)
-    } else if has(1080, &[0x53, 0xef]) && !has(0, b"LUKS") {
+    } else if has(1080, &[0x53, 0xef]) {
         let high = if number(1120, 4) & EXT4_64BIT == 0 { 0 } else { number(1360, 4) };
         ((high << 32) | number(1028, 4), 1024 << number(1048, 4).min(16))
     } else {
@@ -140,7 +154,7 @@ fn formatted_size(head: &[u8]) -> Option<u64> {
 
 /// Returns the name of the next piece if `path` is named like a piece of a split file, and that piece lies beside it.
 ///
-/// The first piece begins like a disk, and some disks, such as LUKS containers, do not record their length.
+/// An MBR records only where its partitions end, so the first piece of a disk can be long enough for it.
 pub fn next_piece(path: &Path) -> Option<String> {
     let name = path.file_name()?.to_str()?;
     let extension = name.rsplit_once('.').map_or("", |(_, extension)| extension);
@@ -180,7 +194,7 @@ mod tests {
     fn the_ends_are_collected_from_scattered_parts() {
         let mut ends = Ends::new((1 << 20) + 512);
         ends.note(0x1_0000, &[&[0; 0x40][..], &b"_BHRfS_M"[..]].concat());
-        assert!(ends.begins_like_a_disk() && ends.container().is_none());
+        assert!(ends.disk_header().is_some() && ends.container().is_none());
         ends.note((1 << 20) - 4096, &[&[1; 4096][..], &b"conectix"[..]].concat());
         assert_eq!(ends.container(), Some("vhd"));
     }
@@ -189,6 +203,16 @@ mod tests {
     fn the_signature_of_a_boot_sector_alone_is_no_evidence() {
         let mut ends = Ends::new(1 << 20);
         ends.note(0, &[&[7; 510][..], &[0x55, 0xaa][..]].concat());
-        assert!(!ends.begins_like_a_disk());
+        assert_eq!(ends.disk_header(), None);
+    }
+
+    #[test]
+    fn a_superblock_behind_a_luks_header_does_not_give_its_length() {
+        let mut ends = Ends::new(1 << 20);
+        ends.note(0x1_0040, b"_BHRfS_M");
+        ends.note(0x1_00d1, &(1u64 << 20).to_le_bytes());
+        assert!(ends.records_its_length());
+        ends.note(0, b"LUKS\xba\xbe");
+        assert!(!ends.records_its_length());
     }
 }

@@ -164,6 +164,7 @@ fn a_container_or_a_piece_is_taken_for_a_raw_disk_only_on_request() -> Result<()
         (disk[..DISK_BYTES / 2].to_vec(), "truncated"),
         (read("files")?[..DISK_BYTES / 2].to_vec(), "truncated"),
         (vec![0; 1 << 20], "no known image format"),
+        ([&b"LUKS\xba\xbe"[..], &disk[4096..]].concat(), "a LUKS container"),
     ] {
         is_refused(&cluster, &content, phrase)?;
         pipe("suspect", "refused")?.mentions(&["error[E", phrase, ASKS])?;
@@ -174,10 +175,10 @@ fn a_container_or_a_piece_is_taken_for_a_raw_disk_only_on_request() -> Result<()
         pipe("image", "refused")?.exit_code(2)?.mentions(&[ASKS])?;
     }
 
-    // A LUKS container does not record its length.
-    fs::write(cluster.path("luks.001"), [&b"LUKS\xba\xbe"[..], &[1; 4090][..]].concat())?;
-    fs::write(cluster.path("luks.002"), [2; 4096])?;
-    cluster.command("volume import luks.001 refused").outcome()?.exit_code(2)?.mentions(&["luks.002"])?;
+    // A disk can continue behind its last partition.
+    fs::write(cluster.path("disk.001"), &disk)?;
+    fs::write(cluster.path("disk.002"), [2; 4096])?;
+    cluster.command("volume import disk.001 refused").outcome()?.exit_code(2)?.mentions(&["disk.002"])?;
 
     pipe("image", &format!("requested {ASKS}"))?.success()?.mentions(&["looks like a vhd"])?;
     let from_nbd = format!("volume import {} refused", cluster.uri("n1", "requested"));
