@@ -96,7 +96,12 @@ fn find_magic<T: Copy>(table: &[(T, usize, &[u8])], head: &[u8]) -> Option<T> {
 /// Returns the name of the image format or archive format that begins with `head`, or whose last sector is `tail`.
 pub fn container_of(head: &[u8], tail: &[u8]) -> Option<&'static str> {
     let image = find_magic(&MAGIC, head).map(Format::name);
-    image.or_else(|| find_magic(OTHER_MAGIC, head)).or_else(|| find_magic(&TAIL_MAGIC, tail))
+    image.or_else(|| find_magic(OTHER_MAGIC, head)).or_else(|| footer_of(tail))
+}
+
+/// Returns the name of the format whose last sector is `tail`.
+pub fn footer_of(tail: &[u8]) -> Option<&'static str> {
+    find_magic(&TAIL_MAGIC, tail)
 }
 
 impl Format {

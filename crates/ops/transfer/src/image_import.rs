@@ -205,7 +205,7 @@ impl ImageImport {
             Some(format) => format,
             // A guest controls the bytes of a device or of its raw file, so those never select a format.
             None if kind.is_file() && !self.is_named_raw() => {
-                Format::detect(&Ends::read(&file, size).map_err(io_error)?).unwrap_or(Format::Raw)
+                detect_format(&name, &Ends::read(&file, size).map_err(io_error)?)?
             }
             None => Format::Raw,
         };
@@ -263,6 +263,23 @@ impl ImageImport {
             ..self.volume.clone()
         })
     }
+}
+
+/// Returns the format that the ends of the file `name` show, and refuses a file whose ends disagree.
+fn detect_format(name: &str, ends: &Ends) -> Result<Format> {
+    let Some(format) = Format::detect(ends) else { return Ok(Format::Raw) };
+
+    // A guest writes the first sector of a fixed VHD, and may write the last sector of a qcow2 file. Neither end can
+    // therefore overrule the other.
+    if let Some(footer) = ends.footer()
+        && footer != format.name()
+    {
+        return Err(Failure::usage(
+            format!("{name} begins like a {} file, but ends like a {footer} file", format.name()),
+            "give its real format with --source-format",
+        ));
+    }
+    Ok(format)
 }
 
 /// Copies the source into the new volume and flushes it. Returns the number of bytes of data.

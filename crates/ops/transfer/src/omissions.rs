@@ -48,6 +48,12 @@ fn in_vhd(part: &Part, size: u64) -> io::Result<Option<String>> {
         if kind == VHD_FIXED && recorded != footer_offset {
             return Ok(Some(format!("its footer describes {recorded} bytes, but follows {footer_offset}")));
         }
+        // The first sector of a fixed disk belongs to the guest.
+        if kind == VHD_FIXED && part.read(0, 8)? == b"conectix" {
+            return Ok(Some(
+                "it is a fixed VHD that begins with another VHD, which QEMU would read instead".into(),
+            ));
+        }
         if size < recorded {
             return Ok(Some(format!("its disk has {recorded} bytes, but QEMU reads only {size}")));
         }

@@ -4,7 +4,7 @@
 //! container, or one piece of a split file. A partition table or a file system is evidence for a disk. It is evidence for
 //! a whole disk only if it records how long that disk is.
 
-use crate::image_formats::container_of;
+use crate::image_formats::{container_of, footer_of};
 use crate::truncation::{big, little};
 use platform::devices::signature;
 use std::fs::File;
@@ -63,6 +63,11 @@ impl Ends {
     /// Returns the name of the image format or archive format that the source seems to have.
     pub fn container(&self) -> Option<&'static str> {
         container_of(&self.head, &self.tail)
+    }
+
+    /// Returns the name of the format that the last sector alone shows.
+    pub fn footer(&self) -> Option<&'static str> {
+        footer_of(&self.tail)
     }
 
     /// Describes the partition table, file system or volume header with which the source begins, if it has one.

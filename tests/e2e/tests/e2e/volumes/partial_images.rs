@@ -136,6 +136,24 @@ fn an_image_that_lacks_its_parent_or_an_extent_is_refused() -> Result<()> {
 }
 
 #[test]
+fn a_header_that_a_guest_wrote_into_a_fixed_vhd_selects_no_format() -> Result<()> {
+    if !prerequisites::available(&["qemu-img"])? {
+        return Ok(());
+    }
+    let (cluster, mut disk) = start()?;
+    for (format, phrase) in [("vpc -o force_size=on", "another VHD"), ("qcow2", "ends like a vhd")] {
+        cluster.program("qemu-img").words(&format!("create -f {format} inner 4M")).run()?;
+        let inner = fs::read(cluster.path("inner"))?;
+        disk[..inner.len()].copy_from_slice(&inner);
+        fs::write(cluster.path("disk"), &disk)?;
+        is_refused(&cluster, &convert(&cluster, "vpc -o subformat=fixed,force_size=on")?, phrase)?;
+    }
+    is_imported_whole(&cluster, "image --source-format vhd", "requested")?;
+    assert_eq!(cluster.volumes()?, ["requested"]);
+    cluster.destroy()
+}
+
+#[test]
 fn a_container_or_a_piece_is_taken_for_a_raw_disk_only_on_request() -> Result<()> {
     if !prerequisites::available(&["qemu-img", "mke2fs", "tar", "gzip"])? {
         return Ok(());
