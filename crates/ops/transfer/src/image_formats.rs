@@ -185,6 +185,10 @@ impl Image {
         // QEMU reports a description in JSON as the name of a file that was opened with options.
         let top = chain.first_mut().ok_or_else(|| self.rejected("QEMU does not describe it"))?;
         top["filename"] = self.path.to_string_lossy().into();
+        for (child, parent) in chain.iter().zip(&chain[1..]) {
+            check_parent_id(child, parent)?;
+        }
+
         let map: Vec<Mapping> = self.query(&["map"])?;
         for (depth, info) in chain.iter().enumerate() {
             let [format, file] = ["format", "filename"].map(|key| info[key].as_str().unwrap_or_default());
@@ -259,6 +263,25 @@ impl Image {
         unreadable(&self.description(), &messages.trim().replace('\n', "; "))
             .fix(format!("stop any guest that uses the image, and check --source-format; if it is part of a disk, {MAKE_WHOLE}"))
     }
+}
+
+/// Refuses the parent of a VMDK if it is another disk, or has changed since the child was created. QEMU compares the
+/// content IDs only when it reads data, and an import does not read the ranges that the wrong parent reports as empty.
+///
+/// `child` and `parent` are neighbours in the output of `qemu-img info --backing-chain`.
+fn check_parent_id(child: &Value, parent: &Value) -> Result<()> {
+    let Some(expected) = child["format-specific"]["data"]["parent-cid"].as_u64() else { return Ok(()) };
+    let found = match parent["format-specific"]["data"]["cid"].as_u64() {
+        Some(id) if id == expected => return Ok(()),
+        Some(id) => format!("{id:08x}"),
+        None => "none".into(),
+    };
+    let [child, parent] = [child, parent].map(|info| info["filename"].as_str().unwrap_or_default());
+    Err(Failure::new(ErrorCode::IMAGE_UNREADABLE, format!("{parent} is not the parent of {child}"))
+        .cause(format!(
+            "the child needs a parent with the content ID {expected:08x}, but this one has {found}"
+        ))
+        .fix("put the original, unchanged parent in its place"))
 }
 
 /// Returns whether the file's extension promises something other than a raw image.

@@ -136,6 +136,22 @@ fn an_image_that_lacks_its_parent_or_an_extent_is_refused() -> Result<()> {
 }
 
 #[test]
+fn a_vmdk_with_another_parent_is_refused() -> Result<()> {
+    if !prerequisites::available(&["qemu-img"])? {
+        return Ok(());
+    }
+    let (cluster, _) = start()?;
+    convert(&cluster, "vmdk")?;
+    cluster.program("qemu-img").words("create -f vmdk -F vmdk -b image child").run()?;
+    is_imported_whole(&cluster, "child --allow-backing-files", "whole")?;
+
+    cluster.program("qemu-img").words("create -f vmdk image 4M").run()?;
+    is_refused(&cluster, &fs::read(cluster.path("child"))?, "is not the parent")?;
+    assert_eq!(cluster.volumes()?, ["whole"]);
+    cluster.destroy()
+}
+
+#[test]
 fn a_header_that_a_guest_wrote_into_a_fixed_vhd_selects_no_format() -> Result<()> {
     if !prerequisites::available(&["qemu-img"])? {
         return Ok(());
