@@ -8,7 +8,7 @@ use crate::Result;
 use crate::image::unreadable;
 use crate::omissions;
 use crate::raw_disk::Ends;
-use crate::truncation::{self, Mapping};
+use crate::truncation::{self, Mapping, Part};
 use client::nbd_client::{Client, Error, Settings};
 use client::uri::Uri;
 use errors::{ErrorCode, Failure};
@@ -187,6 +187,7 @@ impl Image {
         top["filename"] = self.path.to_string_lossy().into();
         for (child, parent) in chain.iter().zip(&chain[1..]) {
             check_parent_id(child, parent)?;
+            check_parent_format(parent)?;
         }
 
         let map: Vec<Mapping> = self.query(&["map"])?;
@@ -282,6 +283,20 @@ fn check_parent_id(child: &Value, parent: &Value) -> Result<()> {
             "the child needs a parent with the content ID {expected:08x}, but this one has {found}"
         ))
         .fix("put the original, unchanged parent in its place"))
+}
+
+/// Refuses a backing file that its overlay declares to be raw, but that looks like a container. QEMU would present the
+/// container's own bytes as the disk.
+fn check_parent_format(parent: &Value) -> Result<()> {
+    if parent["format"] != "raw" {
+        return Ok(());
+    }
+    let name = parent["filename"].as_str().unwrap_or_default();
+    let ends = Part::open(&parent["filename"]).and_then(|part| part.ends());
+    let Some(container) = ends.map_err(|error| unreadable(name, &error))?.container() else { return Ok(()) };
+    Err(Failure::new(ErrorCode::IMAGE_UNREADABLE, format!("the backing file {name} looks like a {container} file"))
+        .cause("its overlay reads it as a raw disk")
+        .fix("unpack it, or correct its format with `qemu-img rebase -u`; if it is raw, merge both with `qemu-img convert`"))
 }
 
 /// Returns whether the file's extension promises something other than a raw image.

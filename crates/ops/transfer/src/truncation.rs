@@ -103,6 +103,10 @@ impl Part {
         Ok(bytes)
     }
 
+    pub fn ends(&self) -> io::Result<Ends> {
+        Ends::read(&self.file, self.len)
+    }
+
     /// The layout is in QEMU's "Qcow2 Image File Format".
     fn check_qcow2(&self) -> io::Result<()> {
         let header = self.read(0, 80)?;
@@ -134,9 +138,7 @@ impl Part {
     }
 
     fn check_raw(&self) -> io::Result<()> {
-        Ends::read(&self.file, self.len)?
-            .truncation()
-            .map_or(Ok(()), |evidence| Err(self.truncated(&evidence)))
+        self.ends()?.truncation().map_or(Ok(()), |evidence| Err(self.truncated(&evidence)))
     }
 
     fn check_vhd(&self) -> io::Result<()> {

@@ -152,6 +152,23 @@ fn a_vmdk_with_another_parent_is_refused() -> Result<()> {
 }
 
 #[test]
+fn a_container_is_not_taken_for_a_raw_backing_file() -> Result<()> {
+    if !prerequisites::available(&["qemu-img"])? {
+        return Ok(());
+    }
+    let (cluster, _) = start()?;
+    convert(&cluster, "qcow2")?;
+    cluster.program("qemu-img").words("create -f qcow2 -F raw -b image overlay 4M").run()?;
+    is_refused(&cluster, &fs::read(cluster.path("overlay"))?, "looks like a qcow2")?;
+
+    cluster.program("qemu-img").words("rebase -u -F qcow2 -b image overlay").run()?;
+    is_imported_whole(&cluster, "overlay --allow-backing-files", "corrected")?;
+    cluster.program("qemu-img").words("rebase -u -F raw -b disk overlay").run()?;
+    is_imported_whole(&cluster, "overlay --allow-backing-files", "raw")?;
+    cluster.destroy()
+}
+
+#[test]
 fn a_header_that_a_guest_wrote_into_a_fixed_vhd_selects_no_format() -> Result<()> {
     if !prerequisites::available(&["qemu-img"])? {
         return Ok(());
