@@ -58,7 +58,10 @@ impl ImageImport {
     /// # Errors
     ///
     /// Fails if the volume cannot be created or filled. In the second case, it is deleted.
-    pub fn run(&self, cluster: &Cluster, Located(place): Located) -> Result<Copied> {
+    pub fn run(&self, cluster: &Cluster, located: Located) -> Result<Copied> {
+        let format = located.format();
+        let Located(place) = located;
+
         // An NBD export or a block device is a whole disk by its nature, whatever it holds.
         let mut is_disk = matches!(place, Place::Nbd(_));
         if let Place::Raw(Source { name, size, reader: Reader::Seekable(file) }) = &place {
@@ -71,16 +74,20 @@ impl ImageImport {
             let size = request.size;
             return cluster.check(request, Rpc::create_volume).map(|()| Copied { size, data_bytes: 0 });
         }
-        let (source, server) = self.open(place)?;
+        // The server must run until the copy has ended.
+        let (source, _server) = self.open(place)?;
         let request = self.volume_request(source.size)?;
-        // The bytes of a pipe or an NBD export arrive only with the copy.
-        let is_checked = server.is_some() || matches!(source.reader, Reader::Seekable(_));
+        // The bytes of a pipe, an NBD export or the disk in an image arrive only with the copy.
+        let is_checked = matches!(source.reader, Reader::Seekable(_));
         let check = |ends: &Ends, is_complete: bool| {
             // The check of the first bytes only saves a pointless copy, and must not repeat a warning.
             if is_checked || (!is_complete && self.source_format.is_some()) {
                 return Ok(());
             }
-            self.check_raw(cluster, ends, is_disk)
+            match format {
+                Format::Raw => self.check_raw(cluster, ends, is_disk),
+                _ => self.check_disk_in_image(cluster, ends, format),
+            }
         };
         let data_bytes =
             staging::create(cluster, request.clone(), |name| fill(cluster, name, source, check))?;
@@ -143,6 +150,20 @@ impl ImageImport {
                 "unpack or convert it if it is a container, and join it if it is a piece",
             ),
         }
+    }
+
+    /// Refuses an intact image that was made from a part of a disk. With an explicit format, it only warns.
+    fn check_disk_in_image(&self, cluster: &Cluster, ends: &Ends, format: Format) -> Result<()> {
+        let Some(cause) = ends.truncation() else { return Ok(()) };
+        let message = format!("the disk in {} is truncated", self.source_name());
+        if self.source_format.is_some() {
+            cluster.observer.warn(&format!("{message}: {cause}"));
+            return Ok(());
+        }
+        Err(Failure::new(ErrorCode::IMAGE_UNREADABLE, message).cause(cause).fix(format!(
+            "make the image again from the whole disk; to accept it as it is, add --source-format {}",
+            format.name()
+        )))
     }
 
     /// The name only prevents the detection of a format. It is no evidence of a whole disk: a piece can have it too.

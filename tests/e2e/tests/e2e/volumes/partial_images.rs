@@ -169,6 +169,20 @@ fn a_container_is_not_taken_for_a_raw_backing_file() -> Result<()> {
 }
 
 #[test]
+fn an_image_of_half_a_disk_is_imported_only_on_request() -> Result<()> {
+    if !prerequisites::available(&["qemu-img"])? {
+        return Ok(());
+    }
+    let (cluster, disk) = start()?;
+    fs::write(cluster.path("disk"), &disk[..DISK_BYTES / 2])?;
+    is_refused(&cluster, &convert(&cluster, "qcow2")?, "its partition table needs")?;
+    let requested = cluster.command("volume import image requested --source-format qcow2").outcome()?;
+    requested.success()?.mentions(&["warning", "is truncated"])?;
+    assert_eq!(cluster.volumes()?, ["requested"]);
+    cluster.destroy()
+}
+
+#[test]
 fn a_header_that_a_guest_wrote_into_a_fixed_vhd_selects_no_format() -> Result<()> {
     if !prerequisites::available(&["qemu-img"])? {
         return Ok(());
