@@ -18,6 +18,8 @@ use crate::error::FOREIGN_ENTRY;
 
 /// The kernel has the same limit for the symbolic links in one path.
 const LINKS_MAX: u32 = 40;
+/// The file systems whose entries no server controls, as `statfs(2)` numbers them: ext2 to ext4, XFS, Btrfs, ZFS and F2FS.
+const LOCAL_DISK_FILE_SYSTEMS: [FsWord; 5] = [0xef53, 0x5846_5342, 0x9123_683e, 0x2fc1_2fc1, 0xf2f5_2010];
 /// Yields a descriptor of the entry itself. It follows no link, and does not open a FIFO or a device.
 const HANDLE: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
@@ -71,8 +73,9 @@ impl From<OwnedFd> for Folder {
 impl Folder {
     /// Opens an absolute path that an administrator has given.
     ///
-    /// The last components of `/mnt/nas/site/blockd` belong to the server. A symbolic link in the path may therefore lead
-    /// to another mount only if the link is on this host's root file system.
+    /// The last components of `/mnt/nas/site/blockd` belong to the server, which can give a link any owner. A symbolic
+    /// link in the path is therefore followed only if it belongs to root or to this user, and is on this host's root file
+    /// system or on a local disk. Only a link on the root file system may lead to another mount.
     pub fn open(path: &Path) -> io::Result<Self> {
         Self::top()?.resolve(path, &mut 0)
     }
@@ -98,15 +101,29 @@ impl Folder {
 
     fn follow(self, name: &OsStr, links: &mut u32) -> io::Result<Self> {
         *links += 1;
-        let target = match rustix::fs::readlinkat(&self.0, name, Vec::new()) {
-            Ok(target) if *links <= LINKS_MAX => target,
-            // The links form a loop, or the entry is a special file.
-            Ok(_) | Err(Errno::INVAL) => return Err(foreign(name)),
-            Err(error) => return Err(error.into()),
-        };
+        let link = rustix::fs::openat(&self.0, name, HANDLE, Mode::empty())?;
+        let stat = rustix::fs::fstat(&link)?;
+        // The entry is a special file, or the links form a loop.
+        if FileType::from_raw_mode(stat.st_mode) != FileType::Symlink || *links > LINKS_MAX {
+            return Err(foreign(name));
+        }
+
+        // Another user may have made the link, for example through a share that this host exports.
+        if stat.st_uid != 0 && stat.st_uid != rustix::process::geteuid().as_raw() {
+            return Err(foreign(name));
+        }
+
+        // Even within its share, a server's link could lead to files that are not the repository's.
         let mount = self.mount_id()?;
+        let is_on_root = mount == Self::top()?.mount_id()?;
+        if !is_on_root && !LOCAL_DISK_FILE_SYSTEMS.contains(&self.file_system()?) {
+            return Err(foreign(name));
+        }
+
+        // A removable disk may have been written elsewhere, so its links must stay on it.
+        let target = rustix::fs::readlinkat(&link, "", Vec::new())?;
         let destination = self.resolve(Path::new(OsStr::from_bytes(target.as_bytes())), links)?;
-        if mount != Self::top()?.mount_id()? && mount != destination.mount_id()? {
+        if !is_on_root && mount != destination.mount_id()? {
             return Err(foreign(name));
         }
         Ok(destination)

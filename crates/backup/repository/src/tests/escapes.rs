@@ -180,15 +180,32 @@ async fn a_prune_deletes_nothing_through_a_link_in_place_of_any_folder() {
 }
 
 #[test]
-fn a_link_in_the_path_of_a_repository_cannot_leave_a_mounted_file_system() {
-    // /dev/shm is a mount of its own, and so stands in for a share.
+fn a_link_in_the_path_of_a_repository_is_not_followed_on_a_share() {
+    // /dev/shm is a mount of its own and not a disk, and so stands in for a share.
     let share = TempDir::new_in("/dev/shm").unwrap();
     fs::create_dir_all(share.path().join("real/blockd")).unwrap();
-    for (name, target) in [("inside", "real"), ("outside", "/"), ("loop", "loop")] {
+    for (name, target) in [("blockd", "real/blockd"), ("inside", "real"), ("outside", "/")] {
         symlink(target, share.path().join(name)).unwrap();
     }
-    assert!(Folder::open(&share.path().join("inside/blockd")).is_ok());
-    for path in ["outside", "outside/etc", "loop"] {
+    assert!(Folder::open(&share.path().join("real/blockd")).is_ok());
+    for path in ["blockd", "inside/blockd", "outside", "outside/etc"] {
         assert!(Folder::open(&share.path().join(path)).is_err_and(|error| is_foreign(&error)), "{path}");
+    }
+}
+
+#[test]
+fn a_link_on_a_local_disk_is_followed_unless_another_user_made_it() {
+    // Unlike /tmp, this directory is on a disk.
+    let local = TempDir::new_in("/var/tmp").unwrap();
+    let [real, link, circle] = ["real", "link", "circle"].map(|name| local.path().join(name));
+    fs::create_dir_all(real.join("data")).unwrap();
+    symlink(&real, &link).unwrap();
+    symlink(&circle, &circle).unwrap();
+    assert!(Folder::open(&link).unwrap().child("data".as_ref()).is_ok());
+    assert!(Folder::open(&circle).is_err_and(|error| is_foreign(&error)));
+
+    // Only root can give a link away.
+    if std::os::unix::fs::lchown(&link, Some(12_345), None).is_ok() {
+        assert!(Folder::open(&link).is_err_and(|error| is_foreign(&error)));
     }
 }
