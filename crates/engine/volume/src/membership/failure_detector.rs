@@ -400,7 +400,7 @@ impl FailureDetector {
         } else if replica.deficient {
             Some(ChangeCause::Reported)
         } else if cx.peers.is_in_doubt(replica)
-            && (cx.is_serving() || recovery.is_outvoted(cx, chunk, replica))
+            && (cx.is_serving() || recovery.needs_resync(cx, chunk, replica))
         {
             Some(ChangeCause::InDoubt)
         } else if self.skips_grace(cx, replica.drive)

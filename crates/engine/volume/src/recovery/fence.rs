@@ -69,6 +69,8 @@ pub(crate) struct Recovery {
     pub survivors: Survivors,
     /// According to the current reports, no replica of an earlier chunk is outvoted.
     outvoted_from: ChunkIndex,
+    /// The replicas in doubt that cannot be reconciled, because a block is bad on all replicas that kept power.
+    unverifiable: BTreeSet<(ChunkIndex, DriveIx)>,
     /// The guests had the volume open under the previous session.
     guests_continue: bool,
     /// Present if the previous session has left no unflushed write, and nothing has called that into question.
@@ -258,13 +260,25 @@ impl Recovery {
     /// resynced, because reconciliation would not find writes that its drive falsely reported as flushed.
     ///
     /// This uses the current reports. If the others lose power before the drop, the replica is needed again.
-    pub fn is_outvoted(&self, cx: &Context, chunk: ChunkIndex, replica: &Replica) -> bool {
+    fn is_outvoted(&self, cx: &Context, chunk: ChunkIndex, replica: &Replica) -> bool {
         let chunk = &cx.members[chunk];
         let sound =
             chunk.select(chunk.required, |other| self.reported_sound(other.drive) && !other.deficient);
         self.report(replica.drive).is_some_and(|report| report.in_doubt)
             && chunk.node_count(sound) > u32::from(cx.attached.settings.copies) / 2
             && !Bug::TrustFlushesInDoubt.fires()
+    }
+
+    /// Has the failure detector drop a replica in doubt that cannot be reconciled.
+    ///
+    /// The mark ends with the current reports. If the others lose power before the drop, the replica is needed again.
+    pub fn mark_unverifiable(&mut self, chunk: ChunkIndex, drive: DriveIx) {
+        self.unverifiable.insert((chunk, drive));
+    }
+
+    /// Whether a replica in doubt must be dropped and resynced instead of reconciled.
+    pub fn needs_resync(&self, cx: &Context, chunk: ChunkIndex, replica: &Replica) -> bool {
+        self.unverifiable.contains(&(chunk, replica.drive)) || self.is_outvoted(cx, chunk, replica)
     }
 
     /// Discards all reports and returns to fencing. Returns false if there was no progress to discard.
@@ -294,6 +308,7 @@ impl Recovery {
         self.drives = Table::default();
         self.survivors = Survivors::default();
         self.outvoted_from = ChunkIndex(0);
+        self.unverifiable.clear();
     }
 
     pub fn set_out_of_space(&mut self, out_of_space: bool) {

@@ -10,6 +10,9 @@
 //! nothing in an extent as new as another replica's durable watermark, it only replaces bad blocks there. The same holds
 //! for a replica in doubt whose drive has no record of its promotion. A write that only such a replica has is undone.
 //!
+//! A replica in doubt cannot replace a block that is bad on the replicas that kept power. It may have lost the last
+//! write to that block, which the guest saw acknowledged. Such a replica is dropped, and its resync compares checksums.
+//!
 //! An extent is rewritten in its own generation, and generations are finished from the oldest to the newest,
 //! so that each rests on a settled base. Sealed generations are already identical. A generation whose seal
 //! was aborted is no view of its own, so its extents are rewritten in the next generation, as seen from
@@ -53,6 +56,8 @@ struct Block {
     older: Option<Content>,
     /// A replica has the block in this generation, but it is corrupt there.
     bad: bool,
+    /// A replica that is not in doubt has the bad block, so its write may have been acknowledged.
+    bad_on_sound: bool,
     /// The number of replicas that do not have the block in this generation.
     absent: u8,
     /// The number of replicas that have data for it in this generation, but may be outdated.
@@ -75,6 +80,11 @@ impl Block {
         // An unacknowledged write with no intact copy is undone. Otherwise the replicas would differ forever.
         // A copy on an unpromoted replica does not count, because it may be data from before the resync.
         if self.bad || discard_lost || self.on_unpromoted { self.older } else { None }
+    }
+
+    /// Whether the block may hold an acknowledged write that no replica read so far could supply.
+    fn hides_acknowledged_write(&self) -> bool {
+        self.bad_on_sound && self.content.is_none() && self.older.is_none()
     }
 
     /// Whether only an unpromoted replica has the block, and no write can undo that. In a clone, for example, no write
@@ -401,6 +411,7 @@ impl Reconciler {
         &mut self,
         cx: &mut Context,
         window: &mut WriteWindow,
+        recovery: &mut Recovery,
         key: ExtentKey,
         slot: Slot,
         data: &ReadData,
@@ -419,6 +430,17 @@ impl Reconciler {
         let chunk = &cx.members[key.chunk];
         let in_doubt = |slot: Slot| cx.peers[chunk[slot].drive].in_doubt;
         let proves_absence = !in_doubt(slot) || chunk.required.iter().all(in_doubt);
+        let is_sound = !in_doubt(slot);
+
+        // This replica's version of the block could undo the write, and leaving the block alone could leave the
+        // replicas different. The extent is read again until the drop is committed or the block is readable.
+        if !is_sound && reading.blocks.iter().any(Block::hides_acknowledged_write) {
+            recovery.mark_unverifiable(key.chunk, chunk[slot].drive);
+            cx.dirty = true;
+            self.reading.insert(key, reading);
+            return self.requeue(cx.now, key);
+        }
+
         let only_for_bad_blocks = self.may_be_outdated(cx, key, slot);
         let is_unpromoted = self.unpromoted(cx, key.chunk).contains(slot);
 
@@ -444,6 +466,7 @@ impl Reconciler {
                 block.on_unpromoted |= is_unpromoted && in_this_generation;
             } else if in_this_generation {
                 block.bad |= run.state == BlockState::Bad;
+                block.bad_on_sound |= is_sound && run.state == BlockState::Bad;
                 block.content = block.content.take().or(content);
             } else if proves_absence {
                 block.older = block.older.take().or(content);

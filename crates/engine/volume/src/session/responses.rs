@@ -119,7 +119,7 @@ impl Session {
             }
             (Purpose::Reconcile(key, slot), Reply::ReadDone { runs, checksums, payload }) => {
                 let data = ReadData { runs, checksums, payload };
-                self.reconciler.received(cx, &mut self.window, key, slot, &data);
+                self.reconciler.received(cx, &mut self.window, &mut self.recovery, key, slot, &data);
             }
             (Purpose::Flush, Reply::Flushed) => self.flusher.responded(cx, drive, token, false),
             (Purpose::Credits, Reply::Credit { granted, .. }) => self.refilled(drive, granted),

@@ -1,9 +1,9 @@
-//! Tests of reconciliation with a replica whose responses are invalid.
+//! Tests of reconciliation with a replica whose responses are invalid, or that cannot read its blocks.
 
 use crate::world::World;
 use crate::world::guest::{run, state, submit, write, written_world};
-use proto::control::SessionKind;
-use proto::message::Reply;
+use proto::control::{ChangeCause, SessionKind};
+use proto::message::{BlockState, Reply};
 use proto::{DriveId, MemberState, NodeId, Payload};
 use volume::{GuestOp, Notice};
 
@@ -16,6 +16,16 @@ fn omit_runs(reply: &mut Reply) {
 fn damage_payload(reply: &mut Reply) {
     if let Reply::ReadDone { payload, .. } = reply {
         *payload = Payload::copy_of(&vec![0xee; payload.bytes().len()]);
+    }
+}
+
+fn fail_reads(reply: &mut Reply) {
+    if let Reply::ReadDone { runs, checksums, payload } = reply {
+        for run in runs.iter_mut().filter(|run| run.state == BlockState::Data) {
+            run.state = BlockState::Bad;
+        }
+        checksums.clear();
+        *payload = Payload::copy_of(&[]);
     }
 }
 
@@ -73,4 +83,41 @@ fn a_replica_with_invalid_responses_is_dropped_if_the_others_are_sound() {
     world.run_rounds(200);
     assert!(world.session().is_serving());
     world.check_replicas_equal().unwrap();
+}
+
+#[test]
+fn a_replica_in_doubt_does_not_replace_an_acknowledged_write_that_cannot_be_read() {
+    // The replicas in doubt have either an older version of block 5, or none.
+    for flushed_block in [5, 40] {
+        let mut world = written_world(flushed_block, 1);
+        submit(&mut world, 0, GuestOp::Flush);
+        world.run_rounds(10);
+        write(&mut world, 0, 5, 2);
+        world.run_rounds(10);
+        // Only node 3 keeps the second write.
+        for node in [1, 2] {
+            let drive = world.drive_of(node);
+            drive.current = drive.stable.clone();
+        }
+        world.power_off(&[1, 2]);
+        world.drive_of(3).distort_reads = Some(fail_reads);
+
+        let host = world.attach(NodeId(1), SessionKind::Guest);
+        world.run_rounds(200);
+        assert!(world.session().is_serving());
+        assert_eq!(world.drive_of(3).value(0, 5), 2);
+        world.check_replicas_equal().unwrap();
+
+        // The drives that lost power are not blamed for it.
+        let causes = world.hosts[host].notices.iter().filter_map(|notice| match notice {
+            Notice::Dropping { cause, .. } => Some(*cause),
+            _ => None,
+        });
+        assert_eq!(Vec::from_iter(causes), [ChangeCause::InDoubt; 2]);
+
+        world.drive_of(3).distort_reads = None;
+        world.run_rounds(200);
+        assert_eq!([1, 2, 3].map(|node| state(&world, 0, node)), [Some(MemberState::InSync); 3]);
+        assert_eq!([1, 2, 3].map(|node| world.drive_of(node).value(0, 5)), [2; 3]);
+    }
 }
