@@ -252,6 +252,9 @@ pub struct ReadBackPosition {
 pub struct ReadBackStep {
     /// The blocks that could not be read, and that a view contains.
     pub bad: Vec<BadStoredBlock>,
+    /// Whether a bad block was moved or overwritten during the step. `bad` may then be incomplete, so the step proves
+    /// nothing and must be repeated.
+    pub is_inconclusive: bool,
     /// The space that the examined layers take, in bytes.
     pub bytes: u64,
     /// The position of the next step, or `None` if the whole replica has been read.

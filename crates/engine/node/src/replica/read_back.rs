@@ -8,6 +8,7 @@
 //! # Invariants
 //!
 //! - A donor is reported as unneeded only if it has denied having each block that is still bad.
+//! - A read-back whose step stays inconclusive reports no donor as unneeded.
 //! - A result is reported only after a flush. Otherwise a power loss could undo a repair after the donor was erased.
 
 use crate::token;
@@ -34,6 +35,10 @@ const PAUSE_FACTOR_WITH_GUESTS: u64 = 4;
 const GATHER_FOR: Span = Span::millis(250);
 /// The time that a donor has for the bad blocks of one step. A drive can take seconds for each unreadable sector.
 const DONOR_TIMEOUT: Span = Span::secs(30);
+/// The most repetitions of one step. The limit keeps a failing drive with a busy guest from holding up its queue.
+const REPEATS_MAX: u32 = 4;
+/// The pause before a step is repeated, in which the work that has disturbed it can end.
+const REPEAT_PAUSE: Span = Span::millis(50);
 
 /// A message that the node must route on behalf of a read-back.
 #[derive(Debug)]
@@ -76,6 +81,9 @@ struct Reading {
     order: ReadBackOrder,
     /// The findings of the finished steps.
     result: ReadBackResult,
+    /// The position of the current step, and the number of times that it has been repeated.
+    position: ReadBackPosition,
+    repeats: u32,
     /// The position of the next step, or `None` after the last one.
     next: Option<ReadBackPosition>,
     suspects: Vec<Suspect>,
@@ -240,8 +248,20 @@ impl ReadBacks {
             }
         };
 
+        if reading.repeats == 0 {
+            reading.result.bytes += step.bytes;
+        }
+        if step.is_inconclusive {
+            if reading.try_repeat() {
+                work.wake_at = now + REPEAT_PAUSE;
+                return;
+            }
+            // Any donor may have the block that the step has lost track of.
+            reading.result.is_intact = false;
+            reading.result.unneeded.clear();
+        }
+
         reading.next = step.next;
-        reading.result.bytes += step.bytes;
         let suspect = |bad| Suspect { bad, is_repaired: false, denied_by: Vec::new() };
         reading.suspects = step.bad.into_iter().map(suspect).collect();
         reading.unasked = reading.order.donors.iter().copied().collect();
@@ -306,7 +326,9 @@ impl ReadBacks {
                 .retain(|donor| suspect.denied_by.contains(donor) || Bug::EraseUnreadableDonor.fires());
         }
         work.wake_at = now + pause.max(PAUSE_MIN);
-        if reading.next.is_some() {
+        if let Some(next) = reading.next {
+            reading.position = next;
+            reading.repeats = 0;
             return;
         }
 
@@ -339,7 +361,9 @@ impl Reading {
         Reading {
             order,
             result,
-            next: Some(ReadBackPosition::default()),
+            position: ReadBackPosition::default(),
+            repeats: 0,
+            next: None,
             suspects: Vec::new(),
             unasked: VecDeque::new(),
             silent: BTreeSet::new(),
@@ -347,10 +371,19 @@ impl Reading {
         }
     }
 
+    /// Discards the findings of the current step, so that it runs again. Returns false if it has used up its repetitions.
+    fn try_repeat(&mut self) -> bool {
+        if self.repeats == REPEATS_MAX {
+            return false;
+        }
+        self.repeats += 1;
+        self.suspects.clear();
+        true
+    }
+
     fn start_step(&mut self, now: Time, drive: DriveId, calls: &mut Calls) {
-        let from = self.next.expect("the last step ends the read-back");
         let token = calls.begin(drive, Purpose::Step(now));
-        let event = store::Event::ReadBack { token, replica: self.order.replica, from };
+        let event = store::Event::ReadBack { token, replica: self.order.replica, from: self.position };
         calls.out.push_back(Output::Store { drive, event });
         self.outstanding += 1;
     }
@@ -464,3 +497,6 @@ fn repair(replica: StoredReplica, bad: BadStoredBlock, data: &Payload) -> Reques
 fn scope_of(drive: DriveId, StoredReplica { branch, chunk, incarnation }: StoredReplica) -> Scope {
     Scope { drive, branch, chunk, incarnation, ..Scope::default() }
 }
+
+#[cfg(test)]
+mod tests;

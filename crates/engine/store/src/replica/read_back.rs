@@ -4,8 +4,15 @@
 //! The node asks for one *step* at a time, and repairs the bad blocks that the step has found. The store keeps nothing
 //! between two steps.
 //!
-//! The layers of an extent are read from the oldest generation to the newest. A merge only moves blocks into newer
-//! generations, so it cannot move an unread block behind the position that the read-back has reached.
+//! # Invariants
+//!
+//! A read-back takes no lock, so blocks move while it runs. It still misses no bad block:
+//!
+//! - The layers of an extent are read from the oldest generation to the newest. A merge only moves blocks into newer
+//!   generations, and the cleaner and the packer keep the generation. None of them can move an unread block behind the
+//!   position that the read-back has reached.
+//! - A bad block is ignored only if it is still where it was read, and every view reads another layer. If it is no
+//!   longer there, for whatever reason, the step is *inconclusive*.
 
 use crate::event::{BadStoredBlock, Effect, ReadBackPosition, ReadBackStep};
 use crate::ids::{LayerId, ReplicaIndex};
@@ -66,15 +73,22 @@ impl Store {
         let disk = self.cx.disk();
         let result = disk.find_stored(step.replica).map(|replica| {
             let mut bad = Vec::new();
+            let mut is_inconclusive = false;
             for (extent, layer) in step.extents.iter().zip(job.blocks().chunks(BLOCKS_PER_EXTENT as usize)) {
                 for (block, read) in (extent * BLOCKS_PER_EXTENT..).zip(layer) {
-                    if read.state == BlockState::Bad {
+                    if read.state != BlockState::Bad {
+                        continue;
+                    }
+                    if disk.is_in_place(replica, block, read) {
                         bad.extend(disk.describe_if_needed(replica, block, read));
+                    } else {
+                        is_inconclusive = true;
                     }
                 }
             }
             ReadBackStep {
                 bad,
+                is_inconclusive,
                 bytes: step.pages * BLOCK as u64,
                 next: step.next,
                 has_guests: self.collector.are_guests_active(self.cx.now),
@@ -122,8 +136,14 @@ impl Disk {
         (layers, None)
     }
 
-    /// Describes a block that has failed its `read`. Returns `None` if no view contains it any more, for example because
-    /// the guest has overwritten it.
+    /// Returns true if a block still has the generation, the layer and the place at which `read` has tried it.
+    fn is_in_place(&self, replica: ReplicaIndex, block: u32, read: &ResolvedBlock) -> bool {
+        self.find(replica, block / BLOCKS_PER_EXTENT, read.generation) == Some(read.layer)
+            && self.lookup_in(read.layer, block % BLOCKS_PER_EXTENT).is_some_and(|now| now.is_same_as(read))
+    }
+
+    /// Describes a block that has failed its `read`, and is still in place. Returns `None` if newer layers hide it from
+    /// every view.
     fn describe_if_needed(
         &self,
         replica: ReplicaIndex,
@@ -142,9 +162,9 @@ impl Disk {
 
         oldest.into_iter().chain(unlisted).find_map(|view| {
             let current = self.lookup(replica, block, view);
-            let ResolvedBlock { generation, version, .. } = current;
+            let ResolvedBlock { layer, generation, version, .. } = current;
             let checksum = read.checksum.expect("a finished read has the checksum of each data block");
-            current.is_same_as(read).then_some(BadStoredBlock { block, view, generation, version, checksum })
+            (layer == read.layer).then_some(BadStoredBlock { block, view, generation, version, checksum })
         })
     }
 }

@@ -10,6 +10,7 @@ mod descriptions;
 mod device;
 mod markers;
 mod merges;
+mod read_back;
 mod retention;
 mod rules;
 

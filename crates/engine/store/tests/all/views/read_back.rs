@@ -1,0 +1,95 @@
+//! A read-back finds every bad block that a view contains, although blocks move while it runs.
+
+use super::bench::*;
+use proto::control::StoredReplica;
+use proto::message::*;
+use proto::*;
+use store::event::{BadStoredBlock, ReadBackPosition, ReadBackStep};
+use store::{Effect, Event};
+
+const REPLICA: StoredReplica = StoredReplica { branch: BRANCH, chunk: CHUNK, incarnation: INCARNATION };
+
+/// Runs a step, and calls `meanwhile` before the store learns the results of its reads.
+fn slow_step(
+    bench: &mut Bench,
+    from: ReadBackPosition,
+    meanwhile: impl FnOnce(&mut Bench),
+) -> Result<ReadBackStep, Refusal> {
+    bench.stalls = true;
+    bench.event(Event::ReadBack { token: 0, replica: REPLICA, from });
+    let reads = Vec::from_iter(bench.medium.in_flight());
+    let results = Vec::from_iter(reads.into_iter().map(|io| (io, bench.medium.complete(io))));
+    bench.stalls = false;
+
+    meanwhile(bench);
+    for (io, result) in results {
+        bench.event(Event::Io { io, result });
+    }
+    let result = bench.effects().into_iter().find_map(|effect| match effect {
+        Effect::ReadBack { result, .. } => Some(result),
+        _ => None,
+    });
+    result.expect("the step has ended")
+}
+
+fn first_step(bench: &mut Bench) -> ReadBackStep {
+    slow_step(bench, ReadBackPosition::default(), |_| {}).unwrap()
+}
+
+fn bad_blocks(bench: &mut Bench) -> Vec<u32> {
+    let step = first_step(bench);
+    assert!(!step.is_inconclusive);
+    step.bad.iter().map(|bad: &BadStoredBlock| bad.block).collect()
+}
+
+fn corrupt(bench: &mut Bench, generation: u32, block: u32) {
+    let offset = bench.store.location(BRANCH, CHUNK, block, View::At(g(generation))).unwrap();
+    bench.medium.flip_bit(offset, 9);
+}
+
+/// Returns a store whose first extent has the value 1 in all blocks.
+fn written() -> Bench {
+    let mut bench = Bench::new(false);
+    bench.write_filler(1, 1, 0);
+    bench.advance(Span::secs(40));
+    bench
+}
+
+/// Returns a copy of [`written`] that has just received these blocks as placeholders.
+fn with_placeholders(blocks: std::ops::Range<u32>) -> Bench {
+    let mut source = written();
+    blocks.for_each(|block| corrupt(&mut source, 1, block));
+    let mut bench = Bench::new(false);
+    bench.begin_attempt(1, 1, &set(&[]));
+    assert!(bench.fetch(&mut source, 1, (View::Head, 0, 1), 0));
+    bench.event(Event::SourceClosed { source: SESSION });
+    bench
+}
+
+#[test]
+fn a_step_is_inconclusive_if_the_cleaner_settles_its_placeholder() {
+    let mut bench = with_placeholders(5..6);
+    let is_settled = |bench: &Bench| bench.store.location(BRANCH, CHUNK, 5, View::Head).is_some();
+    assert!(!is_settled(&bench));
+    let step = slow_step(&mut bench, ReadBackPosition::default(), |bench| bench.advance(Span::secs(10)));
+    assert!(is_settled(&bench) && step.unwrap().is_inconclusive);
+    assert_eq!(bad_blocks(&mut bench), [5]);
+}
+
+#[test]
+fn a_step_is_inconclusive_if_a_merge_moves_its_bad_block() {
+    for older in [4, 16] {
+        let mut bench = Bench::new(false);
+        bench.write(1, 1, 0, &vec![1; older]);
+        bench.write(2, 2, 4, &[2]);
+        bench.advance(Span::secs(40));
+        corrupt(&mut bench, 1, 1);
+        let step = slow_step(&mut bench, ReadBackPosition::default(), |bench| {
+            bench.apply_list(list(1, 2, 2, &[]));
+            bench.advance(Span::secs(10));
+            assert_eq!(extents(bench), [(0, g(2))]);
+        });
+        assert!(step.unwrap().is_inconclusive);
+        assert_eq!(bad_blocks(&mut bench), [1]);
+    }
+}
