@@ -156,11 +156,12 @@ impl Disk {
             Some(generation) => Some(View::At(generation)),
             None => branch.head_is_view().then_some(View::Head),
         };
-        // An unsealed generation may be a snapshot of which this drive has not learned yet.
+        // A snapshot of which this drive has not learned yet may need the block. As for the garbage collector, nothing
+        // hides an unsealed generation, and generations that are newer than the retention list hide nothing.
         let is_unsealed = read.generation >= branch.record.retention.first_unsealed;
-        let unlisted = is_unsealed.then_some(View::At(read.generation));
+        let unlisted = if is_unsealed { Some(read.generation) } else { branch.oldest_view(read.generation) };
 
-        oldest.into_iter().chain(unlisted).find_map(|view| {
+        oldest.into_iter().chain(unlisted.map(View::At)).find_map(|view| {
             let current = self.lookup(replica, block, view);
             let ResolvedBlock { layer, generation, version, .. } = current;
             let checksum = read.checksum.expect("a finished read has the checksum of each data block");

@@ -93,3 +93,15 @@ fn a_step_is_inconclusive_if_a_merge_moves_its_bad_block() {
         assert_eq!(bad_blocks(&mut bench), [1]);
     }
 }
+
+#[test]
+fn a_sealed_block_counts_while_an_unlisted_snapshot_may_contain_it() {
+    let mut bench = written();
+    corrupt(&mut bench, 1, 5);
+    bench.apply_list(list(1, 2, 2, &[]));
+    bench.write(3, 2, 5, &[2]);
+    assert_eq!(bad_blocks(&mut bench), [5], "generation 2 may be a snapshot");
+
+    bench.apply_list(list(2, 3, 3, &[]));
+    assert_eq!(bad_blocks(&mut bench), [0; 0]);
+}
