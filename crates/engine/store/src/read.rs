@@ -472,6 +472,15 @@ impl ReadJob {
     ) -> Result<ReadJob, Refusal> {
         let replica = disk.check_replica(scope)?;
         disk.check_range(replica, range)?;
+
+        // The sender may not know yet that the view is withdrawn. A merge may have moved its blocks up to the next view.
+        let branch = disk.records.branch_of(replica);
+        let view = match view {
+            View::At(generation) if branch.is_withdrawn(generation) => {
+                branch.oldest_view(generation).map_or(view, View::At)
+            }
+            _ => view,
+        };
         let blocks = disk.lookup_range(replica, range, view).collect();
         Ok(ReadJob::new(Purpose::Salvage(to), range.first, blocks))
     }

@@ -105,3 +105,15 @@ fn a_sealed_block_counts_while_an_unlisted_snapshot_may_contain_it() {
     bench.apply_list(list(2, 3, 3, &[]));
     assert_eq!(bad_blocks(&mut bench), [0; 0]);
 }
+
+#[test]
+fn a_donor_supplies_a_block_that_a_merge_has_moved_out_of_the_requested_view() {
+    let mut bench = written();
+    bench.write(2, 2, 0, &[2]);
+    bench.apply_list(list(1, 2, 2, &[]));
+    bench.advance(Span::secs(40));
+    assert_eq!(extents(&bench), [(0, g(2))]);
+
+    let replies = bench.request(Request::Salvage { view: View::At(g(1)), range: BlockRange::new(5, 1) });
+    assert!(matches!(&replies[..], [Reply::ReadDone { payload, .. }] if payload.bytes() == page(1)));
+}
