@@ -245,6 +245,8 @@ pub struct ReadBackPosition {
     pub(crate) extent: u32,
     /// The oldest generation of that extent that has not been read.
     pub(crate) generation: Generation,
+    /// The replica's number of applied fetches when the read-back began, or `None` before its first step.
+    pub(crate) fetches: Option<u64>,
 }
 
 /// The findings of one [`Event::ReadBack`].

@@ -237,7 +237,8 @@ impl ReadBacks {
         let step = match result {
             Ok(step) => step,
             Err(refusal) => {
-                // A drive that does not serve has no finding. metad repeats the order, or chooses another replica.
+                // A drive that does not serve has no finding, and neither has a replica that a resync has changed.
+                // metad repeats the order, or chooses another replica.
                 if refusal == Refusal::UnknownReplica {
                     let result = ReadBackResult { is_intact: false, unneeded: Vec::new(), ..reading.result };
                     self.calls.out.push_back(Output::Report { drive, results: vec![result] });

@@ -13,6 +13,7 @@
 //!   position that the read-back has reached.
 //! - A bad block is ignored only if it is still where it was read, and every view reads another layer. If it is no
 //!   longer there, for whatever reason, the step is *inconclusive*.
+//! - Only a resync can put a bad block behind the position, so a fetch makes the read-back fail.
 
 use crate::event::{BadStoredBlock, Effect, ReadBackPosition, ReadBackStep};
 use crate::ids::{LayerId, ReplicaIndex};
@@ -38,6 +39,8 @@ pub(crate) struct PendingStep {
     /// The extent of each layer in the read job.
     extents: Vec<u32>,
     pages: u64,
+    /// The replica's number of applied fetches when the read-back began.
+    fetches: u64,
     next: Option<ReadBackPosition>,
 }
 
@@ -50,8 +53,9 @@ impl Store {
         };
 
         let disk = self.cx.disk();
-        let (layers, next) = disk.layers_of_step(index, from);
-        let mut step = PendingStep { token, replica, extents: Vec::new(), pages: 0, next };
+        let fetches = from.fetches.unwrap_or(disk.records.replica(index).applied_fetches);
+        let (layers, next) = disk.layers_of_step(index, ReadBackPosition { fetches: Some(fetches), ..from });
+        let mut step = PendingStep { token, replica, extents: Vec::new(), pages: 0, fetches, next };
         let mut blocks = Vec::new();
         for layer in layers {
             let entry = disk.table.get(layer);
@@ -71,7 +75,11 @@ impl Store {
     /// Reports a step whose blocks have been read.
     pub(crate) fn finish_read_back(&mut self, step: &PendingStep, job: &ReadJob) {
         let disk = self.cx.disk();
-        let result = disk.find_stored(step.replica).map(|replica| {
+        let result = disk.find_stored(step.replica).and_then(|replica| {
+            if disk.records.replica(replica).applied_fetches != step.fetches {
+                return Err(Refusal::ResyncAborted);
+            }
+
             let mut bad = Vec::new();
             let mut is_inconclusive = false;
             for (extent, layer) in step.extents.iter().zip(job.blocks().chunks(BLOCKS_PER_EXTENT as usize)) {
@@ -86,13 +94,13 @@ impl Store {
                     }
                 }
             }
-            ReadBackStep {
+            Ok(ReadBackStep {
                 bad,
                 is_inconclusive,
                 bytes: step.pages * BLOCK as u64,
                 next: step.next,
                 has_guests: self.collector.are_guests_active(self.cx.now),
-            }
+            })
         });
         self.cx.emit(Effect::ReadBack { token: step.token, result });
     }
@@ -115,7 +123,7 @@ impl Disk {
         let mut visits = 0;
         for (extent, newest) in self.records.replica(replica).index.range(from.extent, u32::MAX) {
             if visits >= VISITS_PER_STEP {
-                return (layers, Some(ReadBackPosition { extent, generation: Generation(0) }));
+                return (layers, Some(ReadBackPosition { extent, generation: Generation(0), ..from }));
             }
             let oldest = if extent == from.extent { from.generation } else { Generation(0) };
             let chain = self.table.walk(newest).take_while(|(_, entry)| entry.generation >= oldest);
@@ -127,7 +135,7 @@ impl Disk {
                     continue;
                 }
                 if blocks >= BLOCKS_PER_STEP || layers.len() == LAYERS_PER_STEP {
-                    return (layers, Some(ReadBackPosition { extent, generation: entry.generation }));
+                    return (layers, Some(ReadBackPosition { extent, generation: entry.generation, ..from }));
                 }
                 blocks += entry.states.data_mask().count_ones();
                 layers.push(layer);

@@ -120,6 +120,8 @@ pub struct Replica {
     /// recent writes.
     pub newest: Version,
     pub attempt: Option<AttemptState>,
+    /// The number of fetches that resyncs have applied since the mount. It lets a read-back notice them.
+    pub applied_fetches: u64,
     /// True if the mount found the replica stale, and no resync has begun since. The branch's watermark then says
     /// nothing about this replica, even if metad has promoted it.
     pub is_unpromoted: bool,
@@ -486,6 +488,7 @@ impl Records {
             index: ExtentIndex::new(branch),
             newest: Version::ZERO,
             attempt: None,
+            applied_fetches: 0,
             is_unpromoted: false,
             gc_schedule: GcSchedule::default(),
             markers: BTreeMap::new(),

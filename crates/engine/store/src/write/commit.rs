@@ -278,6 +278,9 @@ impl Store {
                     self.cx.reply(op.reply_to(token), Reply::Done);
                 }
                 Completion::Fetched { token, written } => {
+                    if let Some(replica) = self.cx.disk_mut().records.try_replica_mut(op.replica) {
+                        replica.applied_fetches += 1;
+                    }
                     self.service_times.on_bulk_work(self.cx.now);
                     // A rebuild must not need more space than its source, whose data is packed already.
                     self.expedite(op);

@@ -117,3 +117,17 @@ fn a_donor_supplies_a_block_that_a_merge_has_moved_out_of_the_requested_view() {
     let replies = bench.request(Request::Salvage { view: View::At(g(1)), range: BlockRange::new(5, 1) });
     assert!(matches!(&replies[..], [Reply::ReadDone { payload, .. }] if payload.bytes() == page(1)));
 }
+
+#[test]
+fn a_read_back_fails_if_a_resync_stores_a_placeholder_behind_its_position() {
+    let mut source = written();
+    corrupt(&mut source, 1, 5);
+    let mut bench = Bench::new(false);
+    (1..20).for_each(|extent| assert_eq!(bench.write_filler(1, 1, extent), []));
+    let next = first_step(&mut bench).next.unwrap();
+
+    bench.begin_attempt(1, 1, &set(&[]));
+    assert!(bench.fetch(&mut source, 1, (View::Head, 0, 1), 0));
+    assert_eq!(slow_step(&mut bench, next, |_| {}), Err(Refusal::ResyncAborted));
+    assert_eq!(bad_blocks(&mut bench), [5]);
+}
