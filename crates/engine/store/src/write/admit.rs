@@ -255,7 +255,8 @@ impl Store {
     }
 
     /// Admits the repair of one block, if it is still the block that was reported at version `expected_version` and no
-    /// write to its layer is pending. See `docs/internals/consistency.md#corruption-and-repair`.
+    /// write to its layer is pending. Repairs of other blocks change no content, so they do not count.
+    /// See `docs/internals/consistency.md#corruption-and-repair`.
     fn admit_repair(
         &mut self,
         to: ReplyTo,
@@ -275,11 +276,11 @@ impl Store {
             cx.disk().find(range.replica, range.first, record.generation).ok_or(Refusal::BlockChanged)?;
         // A resync would take the repair for a new write of the guest, and keep it in place of the source's block.
         let is_resync_target = cx.disk().records.replica(range.replica).attempt.is_some();
+        let block = record.range.first % BLOCKS_PER_EXTENT;
         let unchanged = !is_resync_target
             && !cx.intake.conflicts(range)
-            && !cx.intake.has_pending_write(layer)
+            && cx.intake.allows_repair(layer, block)
             && cx.disk().version(layer) == failed;
-        let block = record.range.first % BLOCKS_PER_EXTENT;
         let accepted = self.reporter.accepts_repair(cx, layer, block, record.checksums[0], unchanged);
         if !accepted && !Bug::RepairOverNewer.fires() {
             return Err(Refusal::BlockChanged);
@@ -289,6 +290,7 @@ impl Store {
         let version = if accepted { failed } else { record.version };
         let raw = RawRecord::from_record(&Record { version, ..record.clone() });
         let op = cx.data_op(to.source, raw, Some(payload), range.replica, layer);
+        cx.intake.add_pending_repair(layer, block);
         cx.queue_data(Op { completion: Completion::Repaired { token: to.token }, ..op });
         Ok(())
     }

@@ -18,6 +18,7 @@ use crate::format::entry::version_of;
 use crate::ids::{LayerId, LockId, ReplicaIndex};
 use crate::write::op::{Completion, Op, ReplyTo, reply_address};
 
+use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::RequestFrame;
 use proto::work::{Unit, step_size};
 use proto::{BranchId, Epoch, Generation, Map, Span, Time, Version};
@@ -131,6 +132,8 @@ pub(crate) struct Intake {
     stall: Option<Stall>,
     /// For each layer, the number of unapplied operations that will write to it.
     pending_writes: Map<LayerId, u32>,
+    /// For each layer, the blocks with an unapplied repair. Each also counts in `pending_writes`.
+    pending_repairs: Map<LayerId, u16>,
     /// The number of unfinished operations in each period from `first_period` on. The last one is current.
     periods: VecDeque<u32>,
     first_period: u64,
@@ -263,6 +266,18 @@ impl Intake {
         self.pending_writes.contains_key(&layer)
     }
 
+    /// Returns true if the only pending writes to a layer are repairs of other blocks than `block` (0 to 15).
+    pub fn allows_repair(&self, layer: LayerId, block: u32) -> bool {
+        let repairs = self.pending_repairs.get(&layer).copied().unwrap_or(0);
+        let writes = self.pending_writes.get(&layer).copied().unwrap_or(0);
+        writes == repairs.count_ones() && repairs >> block & 1 == 0
+    }
+
+    /// Records that a pending write to a layer is the repair of `block` (0 to 15).
+    pub fn add_pending_repair(&mut self, layer: LayerId, block: u32) {
+        *self.pending_repairs.entry(layer).or_insert(0) |= 1 << block;
+    }
+
     pub fn add_pending_write(&mut self, layer: LayerId) {
         *self.pending_writes.entry(layer).or_insert(0) += 1;
     }
@@ -379,6 +394,14 @@ impl Intake {
     /// Records that an admitted operation has been applied or cancelled.
     pub fn on_ended(&mut self, op: &Op) {
         self.unapplied_large -= usize::from(op.is_large());
+        if matches!(op.completion, Completion::Repaired { .. })
+            && let Some(repairs) = self.pending_repairs.get_mut(&op.layer)
+        {
+            *repairs &= !(1 << (op.raw.first.get() % BLOCKS_PER_EXTENT));
+            if *repairs == 0 {
+                self.pending_repairs.remove(&op.layer);
+            }
+        }
     }
 
     /// Empties the intake when the drive fails, and returns the writes that must be refused.

@@ -131,3 +131,39 @@ fn a_read_back_fails_if_a_resync_stores_a_placeholder_behind_its_position() {
     assert_eq!(slow_step(&mut bench, next, |_| {}), Err(Refusal::ResyncAborted));
     assert_eq!(bad_blocks(&mut bench), [5]);
 }
+
+/// Submits the repair of a block whose value is `value`, without ending the iteration.
+fn submit_repair(bench: &mut Bench, bad: &BadStoredBlock, value: u64) {
+    let payload = Payload::copy_of(&page(value));
+    let record = record(RecordKind::Write, bad.generation.0, 1, BlockRange::new(bad.block, 1), &payload);
+    bench.submit(1, scope(), Request::Repair { record, payload, expected_version: bad.version });
+}
+
+#[test]
+fn all_bad_blocks_of_a_layer_are_repaired_at_once() {
+    let mut bench = with_placeholders(0..16);
+    let step = first_step(&mut bench);
+    bench.stalls = true;
+    for bad in step.bad.iter().chain(&step.bad) {
+        submit_repair(&mut bench, bad, 1);
+    }
+    bench.stalls = false;
+    bench.event(Event::IterationEnd);
+    bench.advance(Span::millis(1));
+    assert_eq!(bench.store.usage().blocks_repaired, 16, "the duplicates are refused");
+    bench.assert_reads(View::Head, &[1; 16]);
+}
+
+#[test]
+fn a_pending_repair_admits_no_other_over_a_pending_write() {
+    let mut bench = with_placeholders(0..2);
+    let step = first_step(&mut bench);
+    bench.stalls = true;
+    submit_repair(&mut bench, &step.bad[0], 1);
+    bench.submit_write(scope(), 1, 2, 1);
+    submit_repair(&mut bench, &step.bad[1], 1);
+    bench.stalls = false;
+    bench.event(Event::IterationEnd);
+    bench.advance(Span::millis(1));
+    assert_eq!(bench.head(false)[..2], [checksum(1), checksum(2)]);
+}
