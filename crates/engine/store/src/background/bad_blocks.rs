@@ -8,8 +8,9 @@
 //! A *placeholder* is a block that a resync has copied as bad. It is reported and repaired like any other bad block, but
 //! it is not counted against this drive.
 //!
-//! A repair never changes content: it is admitted only for a block that is known to be bad, and only with data that
-//! matches the stored checksum. See `docs/internals/consistency.md#corruption-and-repair`.
+//! A repair never changes content: it is admitted only for a block that is known to be bad or whose replica has
+//! untracked bad blocks, and only with data that matches the stored checksum.
+//! See `docs/internals/consistency.md#corruption-and-repair`.
 
 use crate::background::damage::Untracked;
 use crate::context::{Context, Phase};
@@ -165,7 +166,8 @@ impl BadBlockReporter {
         true
     }
 
-    /// Returns true if the block is known to be bad and `checksum` is the one that it should have.
+    /// Returns true if the block is known to be bad, or its replica has untracked bad blocks, and `checksum`
+    /// is the one that it should have.
     ///
     /// `unchanged` is false if the layer has been written since the report, or is being written. The repair
     /// is then refused and the block is reported again with the new version.
@@ -177,16 +179,27 @@ impl BadBlockReporter {
         checksum: Checksum,
         unchanged: bool,
     ) -> bool {
-        // A resync can leave more placeholders than are tracked, and each has its checksum in the map.
-        let placeholder =
-            || cx.disk().lookup_in(layer, block).filter(ResolvedBlock::is_placeholder)?.checksum;
         let tracked = cx.disk().bad_blocks.get(&(layer, block)).map(|known| known.checksum);
-        let Some(expected) = tracked.or_else(placeholder) else { return false };
+        let Some(expected) = tracked.or_else(|| self.untracked_checksum(cx.disk(), layer, block)) else {
+            return false;
+        };
         if !unchanged {
             self.report_at((layer, block), cx.now + REPAIR_RETRY_DELAY);
             return false;
         }
         expected == checksum
+    }
+
+    /// Returns the checksum of a block that may be bad although it is not tracked.
+    fn untracked_checksum(&self, disk: &Disk, layer: LayerId, block: u32) -> Option<Checksum> {
+        let stored = disk.lookup_in(layer, block)?;
+        let may_be_bad =
+            stored.is_placeholder() || stored.is_stored() && self.untracked.has_region(disk, layer);
+        if !may_be_bad {
+            return None;
+        }
+        // The read that has found the block has also loaded the row of its home.
+        stored.checksum.or_else(|| Some(Checksum(disk.rows.get(&disk.table, layer)?[block as usize])))
     }
 
     /// Reports a branch's bad blocks to the session that has just fenced it.

@@ -45,6 +45,11 @@ impl Untracked {
         }
     }
 
+    /// Returns whether the replica that owns a layer has bad blocks that are not tracked.
+    pub fn has_region(&self, disk: &Disk, layer: LayerId) -> bool {
+        disk.live_owner(layer).is_some_and(|owner| self.regions.contains_key(&(owner.branch, owner.chunk)))
+    }
+
     /// Drops the region of a replica whose blocks have all been read intact.
     pub fn forget(&mut self, branch: BranchId, chunk: ChunkIndex) {
         self.regions.remove(&(branch, chunk));

@@ -167,3 +167,31 @@ fn a_pending_repair_admits_no_other_over_a_pending_write() {
     bench.advance(Span::millis(1));
     assert_eq!(bench.head(false)[..2], [checksum(1), checksum(2)]);
 }
+
+#[test]
+fn a_bad_block_is_repaired_although_the_store_has_no_room_to_track_it() {
+    let mut bench = Bench::sized(96 << 20, false);
+    bench.checks = false;
+    for generation in 1..=5 {
+        (0..210).for_each(|extent| assert_eq!(bench.write_filler(generation, 1, extent), []));
+    }
+    bench.advance(Span::secs(40));
+    for generation in 1..=5 {
+        (0..210 * 16).for_each(|block| corrupt(&mut bench, generation, block));
+    }
+
+    let mut step = first_step(&mut bench);
+    while let Some(next) = step.next {
+        step = slow_step(&mut bench, next, |_| {}).unwrap();
+    }
+    assert!(bench.store.usage().bad_blocks < 5 * 210 * 16);
+    submit_repair(&mut bench, step.bad.last().unwrap(), 2);
+    submit_repair(&mut bench, step.bad.last().unwrap(), 1);
+    bench.event(Event::IterationEnd);
+    bench.advance(Span::millis(1));
+    assert_eq!(bench.store.usage().blocks_repaired, 1);
+    assert_eq!(
+        bench.store.read_block(BRANCH, CHUNK, 210 * 16 - 1, View::Head, &bench.medium).unwrap().bytes(),
+        page(1)
+    );
+}
