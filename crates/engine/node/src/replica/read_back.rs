@@ -87,6 +87,8 @@ struct Reading {
     /// The position of the next step, or `None` after the last one.
     next: Option<ReadBackPosition>,
     suspects: Vec<Suspect>,
+    /// Whether the store has refused a repair of the current step because the block's layer has changed.
+    has_outdated_repair: bool,
     /// The donors that have yet to be asked for `suspects`.
     unasked: VecDeque<ReplicaLocation>,
     /// The donors that have failed to respond. They are not asked again, because each failure can take a timeout.
@@ -289,6 +291,9 @@ impl ReadBacks {
         let reading = work.current.as_mut().expect("the request belongs to the current read-back");
         reading.outstanding -= 1;
         match (purpose, reply) {
+            (Purpose::Repair(_), Reply::Refused { refusal: Refusal::BlockChanged, .. }) => {
+                reading.has_outdated_repair = true;
+            }
             (Purpose::Repair(index), reply) => reading.suspects[index].is_repaired = reply == Reply::Done,
             (Purpose::Salvage(donor, view, range), Reply::ReadDone { runs, checksums, payload }) => {
                 match decode(range, &runs, &checksums, &payload) {
@@ -314,6 +319,11 @@ impl ReadBacks {
     fn continue_step(&mut self, now: Time, drive: DriveId, pause: Span) {
         let work = self.drives.get_mut(&drive).expect("the caller has looked it up");
         let reading = work.current.as_mut().expect("the caller has looked it up");
+        // Another donor would not help. Only a new step finds the block's current layer and version.
+        if std::mem::take(&mut reading.has_outdated_repair) && reading.try_repeat() {
+            work.wake_at = now + REPEAT_PAUSE;
+            return;
+        }
         if reading.ask_next_donor(drive, &mut self.calls) {
             work.wake_at = now + DONOR_TIMEOUT;
             return;
@@ -366,6 +376,7 @@ impl Reading {
             repeats: 0,
             next: None,
             suspects: Vec::new(),
+            has_outdated_repair: false,
             unasked: VecDeque::new(),
             silent: BTreeSet::new(),
             outstanding: 0,

@@ -1,7 +1,7 @@
 //! Tests of the repetition of steps. The tests take the place of the store and of the donor.
 
 use super::*;
-use proto::{BranchId, ChunkIndex, LogIndex};
+use proto::{BranchId, ChunkIndex, Generation, LogIndex, Version};
 
 const DRIVE: DriveId = DriveId(1);
 const DONOR: ReplicaLocation =
@@ -54,4 +54,21 @@ fn an_inconclusive_step_is_repeated() {
 fn a_step_that_stays_inconclusive_keeps_all_donors() {
     let (result, _) = run(|_| last_step(true), |_, request| panic!("{request:?}"));
     assert_eq!((result.is_intact, result.unneeded), (false, vec![]));
+}
+
+#[test]
+fn a_step_is_repeated_if_its_repair_meets_a_changed_layer() {
+    let (generation, version, checksum) = (Generation(1), Version::ZERO, Checksum(7));
+    let bad = BadStoredBlock { block: 0, view: View::Head, generation, version, checksum };
+    let reply = |steps, request| match request {
+        Request::Salvage { .. } => Reply::ReadDone {
+            runs: vec![Run { count: 1, state: BlockState::Data, version, generation }],
+            checksums: vec![checksum],
+            payload: Payload::copy_of(&[1; 4096]),
+        },
+        _ if steps == 1 => Reply::Refused { refusal: Refusal::BlockChanged, version },
+        _ => Reply::Done,
+    };
+    let (result, steps) = run(|_| ReadBackStep { bad: vec![bad], ..last_step(false) }, reply);
+    assert_eq!((result.is_intact, steps), (true, 2));
 }
