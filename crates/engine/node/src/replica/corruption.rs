@@ -16,6 +16,9 @@ const BATCH_DELAY: Span = Span::secs(2);
 /// How many unrecoverable blocks are remembered, and for how long, so that rereading one causes no new event.
 const RECENT_MAX: usize = 4096;
 const RECENT_EXPIRY: Span = Span::secs(3600);
+/// The time between two searches for expired blocks. A search for each of thousands of lost blocks would stall the event
+/// loop, and with it the heartbeats.
+const EXPIRY_INTERVAL: Span = Span::secs(1);
 
 /// Bad blocks that have not been reported to metad yet.
 #[derive(Default)]
@@ -26,6 +29,8 @@ pub(crate) struct CorruptionReporter {
     unrecoverable: BTreeMap<BranchId, (u64, u64)>,
     /// When each remembered unrecoverable block was first seen.
     recent: BTreeMap<(BranchId, ChunkIndex, u32), Time>,
+    /// When `recent` may next be searched for expired blocks.
+    expire_at: Time,
     in_flight: Option<(RequestId, BranchId, Corruption)>,
     /// When to send the next report. Meaningless while idle.
     send_at: Time,
@@ -56,7 +61,10 @@ impl CorruptionReporter {
 
     /// Counts a block that is bad on every replica. `offset` is its byte offset in the volume.
     pub fn on_unrecoverable(&mut self, now: Time, block: (BranchId, ChunkIndex, u32), offset: u64) {
-        self.recent.retain(|_, seen_at| now.since(*seen_at) < RECENT_EXPIRY);
+        if now >= self.expire_at {
+            self.expire_at = now + EXPIRY_INTERVAL;
+            self.recent.retain(|_, seen_at| now.since(*seen_at) < RECENT_EXPIRY);
+        }
         if self.recent.len() >= RECENT_MAX || self.recent.contains_key(&block) {
             return;
         }
