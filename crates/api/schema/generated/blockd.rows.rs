@@ -810,9 +810,12 @@ pub struct CatalogEntry {
     /// Set if the policy's run was started by hand. From level 15.
     #[prost(bool, optional, tag = "19")]
     pub is_extra: ::core::option::Option<bool>,
-    /// `taken_ms` on the clocks of its plan's time zone. Unset if the plan named none. From level 15.
+    /// `slot_ms`, or else `taken_ms`, on the clocks of its plan's time zone. Unset if the plan named none. From level 15.
     #[prost(uint64, optional, tag = "20")]
     pub local_ms: ::core::option::Option<u64>,
+    /// When a scheduled backup was due, in Unix milliseconds. Retention counts it for that time. From level 15.
+    #[prost(uint64, optional, tag = "21")]
+    pub slot_ms: ::core::option::Option<u64>,
 }
 impl ::prost::Name for CatalogEntry {
     const NAME: &'static str = "CatalogEntry";

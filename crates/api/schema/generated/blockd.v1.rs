@@ -12043,9 +12043,12 @@ pub struct VolumeBackup {
     /// For such a backup: how many more backups the plan must make before it expires. Unset if none are needed.
     #[prost(uint32, optional, tag = "18")]
     pub expires_after_backups: ::core::option::Option<u32>,
-    /// `taken_ms` on the clocks of its plan's time zone, by which retention counts. Unset if it counts in UTC.
+    /// `slot_ms`, or else `taken_ms`, on the clocks of its plan's time zone. Unset if retention counts it in UTC.
     #[prost(uint64, optional, tag = "19")]
     pub local_ms: ::core::option::Option<u64>,
+    /// When a scheduled backup was due, in Unix milliseconds. Retention counts it for that time, even if it began late.
+    #[prost(uint64, optional, tag = "20")]
+    pub slot_ms: ::core::option::Option<u64>,
 }
 impl ::prost::Name for VolumeBackup {
     const NAME: &'static str = "VolumeBackup";

@@ -16,10 +16,11 @@ use nbd::wire::{allocation, changed};
 use proto::compat::FeatureLevel;
 use proto::text::count;
 use repository::cluster::{
-    CLUSTER_NAME, ENCRYPTED, EXTRA_RUN_OF, LOCAL_TIME, POSITION, VOLUME_ID, VOLUME_SPEC,
+    CLUSTER_NAME, ENCRYPTED, EXTRA_RUN_OF, LOCAL_TIME, POSITION, SLOT, VOLUME_ID, VOLUME_SPEC,
 };
 use repository::guest::{self, GUEST, INSTANT};
 use repository::{BackupRequest, BoxFuture, Control, Manifest, RestoreOptions, Sink, Source};
+use schema::backups::retention::slot_of;
 use schema::rows::{Position, Restored, Start, StartBackups};
 use std::collections::BTreeMap;
 use std::io;
@@ -226,9 +227,14 @@ fn retention_properties(daemon: &Daemon, options: &BackupOptions, time: u64) -> 
     if state.level >= FeatureLevel::V0_4
         && let Some(policy) = options.policy.as_ref().or(options.extra_run_of.as_ref())
         && let Some(schedule) = state.schedule::<StartBackups>(policy)
-        && let Some(local_ms) = schedule.row.zone().stamp(time * 1000).local_ms
     {
-        properties.insert(LOCAL_TIME.to_owned(), (local_ms / 1000).to_string());
+        let slot_ms = if options.policy.is_some() { slot_of(&schedule.row, time * 1000) } else { None };
+        let local_ms = schedule.row.zone().stamp(slot_ms.unwrap_or(time * 1000)).local_ms;
+        for (key, time_ms) in [(SLOT, slot_ms), (LOCAL_TIME, local_ms)] {
+            if let Some(time_ms) = time_ms {
+                properties.insert(key.to_owned(), (time_ms / 1000).to_string());
+            }
+        }
     }
     properties
 }

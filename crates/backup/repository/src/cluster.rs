@@ -25,7 +25,10 @@ pub const ENCRYPTED: &str = "encrypted";
 pub const VOLUME_SPEC: &str = "volume";
 /// The key in [`Manifest::properties`] of the policy whose extra run made the backup. [`Manifest::policy`] is then unset.
 pub const EXTRA_RUN_OF: &str = "extra_run_of";
-/// The key in [`Manifest::properties`] of [`Manifest::time`] on the clocks of the plan's time zone, in seconds.
+/// The key in [`Manifest::properties`] of the time at which a scheduled backup was due, in Unix seconds.
+pub const SLOT: &str = "slot";
+/// The key in [`Manifest::properties`] of the [`SLOT`], or else of [`Manifest::time`], on the clocks of the plan's time
+/// zone, in seconds.
 pub const LOCAL_TIME: &str = "local_time";
 /// The most damaged backups that a [`Verification`] lists. It must fit into the row of a job.
 pub const DAMAGED_MAX: usize = 200;
@@ -121,7 +124,7 @@ fn claim(manifest: &Manifest) -> Option<String> {
 #[must_use]
 pub fn entry(manifest: &Manifest, pinned: bool) -> CatalogEntry {
     let extra_run_of = manifest.properties.get(EXTRA_RUN_OF);
-    let local_time = manifest.properties.get(LOCAL_TIME).and_then(|seconds| seconds.parse::<u64>().ok());
+    let time_ms = |key: &str| Some(manifest.properties.get(key)?.parse::<u64>().ok()?.saturating_mul(1000));
     CatalogEntry {
         id: manifest.id.clone(),
         volume: manifest.volume.clone(),
@@ -130,7 +133,8 @@ pub fn entry(manifest: &Manifest, pinned: bool) -> CatalogEntry {
         cluster: manifest.properties.get(CLUSTER_NAME).unwrap_or(&manifest.cluster).clone(),
         policy: manifest.policy.as_ref().or(extra_run_of).cloned().unwrap_or_default(),
         is_extra: extra_run_of.is_some().then_some(true),
-        local_ms: local_time.map(|seconds| seconds.saturating_mul(1000)),
+        local_ms: time_ms(LOCAL_TIME),
+        slot_ms: time_ms(SLOT),
         taken_ms: manifest.time.saturating_mul(1000),
         size: manifest.size,
         read_bytes: manifest.bytes_read,

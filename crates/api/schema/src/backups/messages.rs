@@ -105,6 +105,7 @@ impl CatalogEntry {
             expires_ms: None,
             expires_after_backups: None,
             local_ms: self.local_ms,
+            slot_ms: self.slot_ms,
         }
     }
 }

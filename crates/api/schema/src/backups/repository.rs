@@ -18,14 +18,14 @@ impl CatalogEntry {
     /// Describes the backup for a retention. See [`GroupBackup::instant`].
     #[must_use]
     pub fn for_retention<'a>(&self, instant: &'a str) -> GroupBackup<'a> {
-        let taken = Taken { unix_ms: self.taken_ms, local_ms: self.local_ms };
-        GroupBackup { taken, is_extra: self.is_extra(), instant }
+        let due = Taken { unix_ms: self.slot_ms.unwrap_or(self.taken_ms), local_ms: self.local_ms };
+        GroupBackup { taken_ms: self.taken_ms, due, is_extra: self.is_extra(), instant }
     }
 
     /// Returns the lowest feature level at which the entry may be stored.
     #[must_use]
     pub fn level(&self) -> FeatureLevel {
-        if self.is_extra.is_some() || self.local_ms.is_some() {
+        if self.is_extra.is_some() || self.local_ms.is_some() || self.slot_ms.is_some() {
             FeatureLevel::V0_4
         } else {
             FeatureLevel::FIRST
@@ -39,7 +39,7 @@ impl CatalogEntry {
             return self;
         }
         let policy = if self.is_extra() { String::new() } else { self.policy };
-        CatalogEntry { policy, is_extra: None, local_ms: None, ..self }
+        CatalogEntry { policy, is_extra: None, local_ms: None, slot_ms: None, ..self }
     }
 
     /// Returns whether `name` is the backup's ID, its `VOLUME` or `VOLUME@SNAPSHOT`, or `.metadata` for a backup of any

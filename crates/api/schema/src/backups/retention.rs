@@ -3,7 +3,7 @@
 //! An *extra run* is a run of a plan that was started by hand. It often follows an accident, so its backup must not take
 //! the place of the scheduled one from before. [`PlanRetention`] therefore gives it an expiry of its own.
 
-use crate::rows::Timeline;
+use crate::rows::{ScheduleRow, Timeline};
 use crate::snapshots::Keeper;
 use crate::v1;
 use proto::text::{count, format_date};
@@ -59,11 +59,23 @@ pub fn expired_backups(times: &[Taken], keep: &Retention, zone: Zone) -> Vec<usi
     (0..dates.len()).filter(|index| !retained.contains(index)).collect()
 }
 
+/// Returns the slot that a scheduled backup with a snapshot from `taken_ms` stands for.
+///
+/// That is the latest slot, because missed runs are made up only once, and a queued backup also serves later runs. There
+/// is none if the schedule got its times after that slot.
+#[must_use]
+pub fn slot_of(schedule: &ScheduleRow, taken_ms: u64) -> Option<u64> {
+    let slot_ms = schedule.times.iter().filter_map(|times| times.last_until(taken_ms)).max()?;
+    (slot_ms >= schedule.created_ms).then_some(slot_ms)
+}
+
 /// A backup of one volume of a group, for [`expired_in_group`].
 #[derive(Clone, Copy)]
 pub struct GroupBackup<'a> {
-    /// When its snapshot was taken.
-    pub taken: Taken,
+    /// When its snapshot was taken, in Unix milliseconds.
+    pub taken_ms: u64,
+    /// The time for which it counts: the slot of a scheduled backup, and otherwise `taken_ms`.
+    pub due: Taken,
     /// Whether an extra run has made it.
     pub is_extra: bool,
     /// Identifies the snapshot. The backups that show one instant have the same value.
@@ -73,14 +85,17 @@ pub struct GroupBackup<'a> {
 /// Like [`expired_backups`], but leaves the backups of extra runs out of the count and out of the result.
 fn expired_without_extras(backups: &[GroupBackup], keep: &Retention, zone: Zone) -> Vec<usize> {
     let counted = Vec::from_iter((0..backups.len()).filter(|index| !backups[*index].is_extra));
-    let times = Vec::from_iter(counted.iter().map(|index| backups[*index].taken));
+    let times = Vec::from_iter(counted.iter().map(|index| backups[*index].due));
     expired_backups(&times, keep, zone).into_iter().map(|position| counted[position]).collect()
 }
 
 /// Returns the indexes of a volume's backups, given oldest first, that `backup prune` deletes. The rules apply to all of
 /// them, but the backup of an extra run displaces only others of its kind.
 pub fn pruned_backups(backups: &[GroupBackup], keep: &Retention) -> Vec<usize> {
-    let times = Vec::from_iter(backups.iter().map(|backup| backup.taken));
+    // The slot of a late backup can precede an earlier manual one, which would then look like a backup from the future.
+    // A backup therefore expires only if it does so both by the slots and by the real times.
+    let times =
+        Vec::from_iter(backups.iter().map(|backup| Zone::fixed_at(backup.due).stamp(backup.taken_ms)));
     let regular = expired_without_extras(backups, keep, Zone::UTC);
     let mut expired = expired_backups(&times, keep, Zone::UTC);
     expired.retain(|index| backups[*index].is_extra || regular.binary_search(index).is_ok());
@@ -152,7 +167,7 @@ impl PlanRetention {
         for (index, backup) in backups.iter().enumerate() {
             let newer = backups.len() - 1 - index;
             if backup.is_extra && newer > 0 {
-                let Expiry { at_ms, after_backups } = self.expiry_of_extra(backup.taken.unix_ms, newer);
+                let Expiry { at_ms, after_backups } = self.expiry_of_extra(backup.taken_ms, newer);
                 if after_backups.is_none() && at_ms.is_some_and(|at_ms| at_ms <= self.now_ms) {
                     expired.push(index);
                 }
@@ -192,7 +207,8 @@ pub fn expired_in_group(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use schedule::calendar::{DAY, HOUR};
+    use crate::rows::{CatalogEntry, StartBackups};
+    use schedule::calendar::{DAY, HOUR, MINUTE};
 
     fn expired_backups(dates: &[u64], keep: &Retention) -> Vec<usize> {
         super::expired_backups(
@@ -207,7 +223,7 @@ mod tests {
     }
 
     fn scheduled(date: u64) -> GroupBackup<'static> {
-        GroupBackup { taken: Zone::UTC.stamp(date), is_extra: false, instant: "" }
+        GroupBackup { taken_ms: date, due: Zone::UTC.stamp(date), is_extra: false, instant: "" }
     }
 
     fn extra(date: u64) -> GroupBackup<'static> {
@@ -249,6 +265,35 @@ mod tests {
         let mut jumped = plan(keep, 101 * DAY);
         jumped.timeline.jump(2 * DAY, 100 * DAY);
         assert!(jumped.expired(&backups).is_empty());
+    }
+
+    #[test]
+    fn a_late_backup_counts_for_its_slot() {
+        let daily = Retention { daily: 3, ..Retention::default() };
+        let hourly = Retention { hourly: 3, ..Retention::default() };
+        for (text, keep) in [
+            ("30 23 * * *", daily),
+            ("30 23 * * * Europe/Berlin", daily),
+            ("30 * * * *", hourly),
+            ("30 * * * * Asia/Kolkata", hourly),
+        ] {
+            let times = vec![schedule::Schedule::parse(text).unwrap()];
+            let row = ScheduleRow::new("p", times, &StartBackups {}, 20_000 * DAY + MINUTE);
+            assert_eq!(slot_of(&row, row.created_ms), None);
+
+            let mut due_ms = row.created_ms;
+            let backups = [10, 40, 10].map(|late| {
+                due_ms = row.next_slot_after(due_ms).unwrap();
+                let taken_ms = due_ms + late * MINUTE;
+                let slot_ms = slot_of(&row, taken_ms);
+                assert_eq!(slot_ms, Some(due_ms));
+                let local_ms = row.zone().stamp(due_ms).local_ms;
+                CatalogEntry { taken_ms, slot_ms, local_ms, ..Default::default() }.for_retention("")
+            });
+            let retention = PlanRetention { zone: row.zone(), ..plan(keep, due_ms) };
+            assert!(retention.expired(&backups).is_empty(), "{text}");
+            assert!(pruned_backups(&backups, &keep).is_empty(), "{text}");
+        }
     }
 
     #[test]

@@ -121,7 +121,11 @@ impl Prune {
                 catalog.backups.sort_by(|a, b| a.lineage.cmp(&b.lineage));
                 let expired = catalog.backups.chunk_by(|a, b| a.lineage == b.lineage).flat_map(|backups| {
                     let dated = Vec::from_iter(backups.iter().map(|backup| GroupBackup {
-                        taken: Taken { unix_ms: backup.taken_ms, local_ms: backup.local_ms },
+                        taken_ms: backup.taken_ms,
+                        due: Taken {
+                            unix_ms: backup.slot_ms.unwrap_or(backup.taken_ms),
+                            local_ms: backup.local_ms,
+                        },
                         is_extra: backup.extra_run,
                         instant: &backup.id,
                     }));

@@ -54,7 +54,8 @@ impl<'a> Backups<'a> {
             let made = backups.into_iter().map(|backup| backup.for_retention(instant(backup)));
             // The future runs share one instant, which the last of them retains.
             let future = upcoming.iter().map(|date| GroupBackup {
-                taken: stamp_slot(cx.state, zone, *date),
+                taken_ms: *date,
+                due: stamp_slot(cx.state, zone, *date),
                 is_extra: false,
                 instant: "",
             });
@@ -64,9 +65,8 @@ impl<'a> Backups<'a> {
         for (backups, indexes) in
             disks.iter().zip(expired_in_group(&disks, |backups| retention.expired(backups)))
         {
-            expired.extend(
-                indexes.into_iter().map(|index| (backups[index].instant, backups[index].taken.unix_ms)),
-            );
+            expired
+                .extend(indexes.into_iter().map(|index| (backups[index].instant, backups[index].taken_ms)));
         }
         expired
     }

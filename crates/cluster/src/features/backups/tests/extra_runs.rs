@@ -61,7 +61,9 @@ fn the_first_level_stores_neither_an_extra_run_nor_a_local_time() {
     let mut fleet = fleet();
     let extra = CatalogEntry { policy: "p.r".into(), is_extra: Some(true), ..Default::default() };
     let local = CatalogEntry { local_ms: Some(1), ..Default::default() };
+    let late = CatalogEntry { slot_ms: Some(1), ..Default::default() };
     for request in [
+        row_request("r/v", &Catalog { backups: vec![late], ..Default::default() }),
         row_request("r/v", &Catalog { backups: vec![extra.clone()], ..Default::default() }),
         row_request("r/v", &VolumeStatus { last: Some(local), ..Default::default() }),
         row_request("p.r", &PolicyStatus { is_extra: Some(true), ..Default::default() }),
