@@ -7305,6 +7305,13 @@ pub struct LabelSnapshotRequest {
     /// If not empty, the call is refused unless the name still belongs to the snapshot with this id of 16 bytes.
     #[prost(bytes = "vec", tag = "9")]
     pub expected_id: ::prost::alloc::vec::Vec<u8>,
+    /// If not 0, the call is refused unless the snapshot is on this branch and has `expected_generation`. Unlike the id,
+    /// these cannot be chosen by whoever creates a snapshot.
+    #[prost(uint64, tag = "10")]
+    pub expected_branch: u64,
+    /// See `expected_branch`.
+    #[prost(uint32, tag = "11")]
+    pub expected_generation: u32,
 }
 impl ::prost::Name for LabelSnapshotRequest {
     const NAME: &'static str = "LabelSnapshotRequest";

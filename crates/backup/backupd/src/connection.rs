@@ -35,6 +35,8 @@ pub struct Connection {
     pub size: u64,
     /// Whether the server has granted the metadata context.
     pub has_context: bool,
+    /// The server's description of the export, which identifies a snapshot. A blockd of 0.3.0 sends none.
+    pub description: Option<String>,
 }
 
 impl Connection {
@@ -47,7 +49,7 @@ impl Connection {
         let settings = Settings { request_timeout: STALL_TIMEOUT, ..Settings::default() };
         let run = move || match Client::with_context(&uri, settings, &context) {
             Ok(client) => {
-                let _ = opened.send(Ok((client.size(), client.negotiated().context.is_some())));
+                let _ = opened.send(Ok(client.negotiated().clone()));
                 serve(client, receiver);
             }
             Err(error) => drop(opened.send(Err(error.to_string()))),
@@ -64,8 +66,13 @@ impl Connection {
             .name("nbd-client".into())
             .spawn(run)
             .map_err(|error| failed(error.to_string()))?;
-        let (size, has_context) = result.await.map_err(|error| failed(error.to_string()))?.map_err(failed)?;
-        Ok(Connection { requests, size, has_context })
+        let negotiated = result.await.map_err(|error| failed(error.to_string()))?.map_err(failed)?;
+        Ok(Connection {
+            requests,
+            size: negotiated.size,
+            has_context: negotiated.context.is_some(),
+            description: negotiated.description,
+        })
     }
 
     async fn call(&self, request: Request) -> io::Result<Outcome> {

@@ -93,7 +93,34 @@ async fn find_base(
     Ok(None)
 }
 
-/// Returns whether the snapshot's name still refers to the same snapshot. NBD goes by names.
+/// Returns whether blockd's description of an export is that of `snapshot` of the volume with the ID `volume`, with the
+/// changes since `base`.
+fn describes(description: &str, volume: u64, snapshot: &v1::Snapshot, base: Option<&v1::Snapshot>) -> bool {
+    let v1::Snapshot { branch, generation, .. } = snapshot;
+    let since = base.map(|base| format!(" since={}", base.generation)).unwrap_or_default();
+    description == format!("volume={volume} branch={branch} generation={generation}{since}")
+}
+
+/// Returns whether a connection that was opened by name has reached `snapshot`, and reports the changes since `base`.
+///
+/// A host mounts a restored share because of the position in its backup, so the data must be from that position.
+async fn has_reached(
+    daemon: &Daemon,
+    connection: &Connection,
+    volume: u64,
+    snapshot: &v1::Snapshot,
+    base: Option<&v1::Snapshot>,
+) -> Result<bool> {
+    match &connection.description {
+        Some(description) => Ok(describes(description, volume, snapshot, base)),
+        None if daemon.state().level >= FeatureLevel::V0_4 => Ok(false),
+        // The host may still run 0.3.0. This check misses names that are exchanged and back, but no position from
+        // before the upgrade is trusted.
+        None => is_unchanged(daemon, base.unwrap_or(snapshot)).await,
+    }
+}
+
+/// Returns whether the snapshot's name still refers to the same snapshot.
 async fn is_unchanged(daemon: &Daemon, snapshot: &v1::Snapshot) -> Result<bool> {
     let (volume, name) = volumes::names(snapshot);
     match volumes::snapshot(daemon, volume, name).await {
@@ -150,9 +177,9 @@ pub async fn back_up(
     }
     job.step(format!("backing up {volume}"));
     let base = if options.full { None } else { find_base(daemon, repo, snapshot).await? };
-    let source = SnapshotSource::open(daemon, snapshot, base).await?;
-    let spec = volumes::describe(daemon, volume).await?;
     let id = volumes::show(daemon, volume).await?.id;
+    let source = SnapshotSource::open(daemon, id, snapshot, base).await?;
+    let spec = volumes::describe(daemon, volume).await?;
     let history = History::extend(job, repo, id, volume).await?;
     let mut properties = BTreeMap::from([
         (repository::cluster::LINEAGE.to_owned(), history.lineage.id.clone()),
@@ -310,6 +337,7 @@ struct SnapshotSource {
 impl SnapshotSource {
     async fn open(
         daemon: &Daemon,
+        volume_id: u64,
         snapshot: &v1::Snapshot,
         base: Option<(v1::Snapshot, Manifest)>,
     ) -> Result<SnapshotSource> {
@@ -320,13 +348,15 @@ impl SnapshotSource {
         if let Some((base, backup)) = base {
             let context = format!("{}{}", changed::PREFIX, volumes::names(&base).1);
             let connection = Connection::open(daemon, &export, &context).await?;
-            if connection.has_context && is_unchanged(daemon, &base).await? {
+            if connection.has_context
+                && has_reached(daemon, &connection, volume_id, snapshot, Some(&base)).await?
+            {
                 let scanned = Changes::scan(connection, volumes::names(&base).1, backup).await;
                 changes = Some(scanned.map_err(|error| space::status_error(volume, &error))?);
             }
         }
-        if !is_unchanged(daemon, snapshot).await? || data.size != snapshot.size {
-            let message = format!("snapshot {export} was deleted during its backup");
+        if !has_reached(daemon, &data, volume_id, snapshot, None).await? || data.size != snapshot.size {
+            let message = format!("snapshot {export} was deleted or renamed during its backup");
             return Err(Error::new(ErrorCode::TRANSFER_FAILED, message)
                 .with_exit(exit::CONFLICT)
                 .fix("run the backup again"));
@@ -496,4 +526,26 @@ fn mismatch(volume: &str, manifest: &Manifest, offset: u64) -> Error {
     )
     .cause("the cluster did not return the data that was written to it")
     .fix("blockctl doctor")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_export_is_accepted_only_with_the_expected_volume_position_and_base() {
+        let [base, snapshot] =
+            [3, 5].map(|generation| v1::Snapshot { branch: 2, generation, ..Default::default() });
+        assert!(describes("volume=1 branch=2 generation=5", 1, &snapshot, None));
+        assert!(describes("volume=1 branch=2 generation=5 since=3", 1, &snapshot, Some(&base)));
+        for other in [
+            "volume=9 branch=2 generation=5 since=3",
+            "volume=1 branch=9 generation=5 since=3",
+            "volume=1 branch=2 generation=9 since=3",
+            "volume=1 branch=2 generation=5 since=4",
+            "volume=1 branch=2 generation=5",
+        ] {
+            assert!(!describes(other, 1, &snapshot, Some(&base)), "{other}");
+        }
+    }
 }

@@ -112,6 +112,9 @@ async fn change_marks(
     let request = v1::LabelSnapshotRequest {
         name,
         expected_id: snapshot.id.clone(),
+        // A tenant can give the name and the ID to another snapshot, which must not become the base of a backup.
+        expected_branch: snapshot.branch,
+        expected_generation: snapshot.generation,
         marks,
         unmark,
         request_id: request_id(),

@@ -253,8 +253,12 @@ fn label(
     }
     let set = request.set;
     let remove = request.remove.into_iter().collect();
-    let ((branch, generation), name) =
-        find_expected(cx.state, &required_name(request.name)?, &request.expected_id)?;
+    let full_name = required_name(request.name)?;
+    let ((branch, generation), name) = find_expected(cx.state, &full_name, &request.expected_id)?;
+    let expected = (request.expected_branch, request.expected_generation);
+    if request.expected_branch != 0 && expected != (branch.0, generation.0) {
+        return Err(AdminRefusal::Changed { name: full_name.volume });
+    }
     Ok(Reply::propose(SnapshotLabel { branch, generation, name, set, remove, marks, unmark, purpose }))
 }
 

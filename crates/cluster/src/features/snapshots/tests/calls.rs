@@ -56,3 +56,24 @@ fn a_change_with_an_id_spares_another_snapshot_that_has_taken_the_name() {
         assert_eq!(fleet.code(request), Err(ErrorCode::VOLUME_CHANGED));
     }
 }
+
+#[test]
+fn a_mark_with_a_position_spares_another_snapshot_that_has_taken_the_name_and_the_id() {
+    let (mut fleet, _) = Fleet::with_volume(3, 16);
+    let create = || v1::CreateSnapshotsRequest { ids: vec![vec![7; 16]], ..snapshot_message("v", "s") };
+    let first = fleet.call(rpc::CreateSnapshots, create()).unwrap().snapshots.remove(0);
+    let mark = v1::LabelSnapshotRequest {
+        name: first.name.clone(),
+        expected_id: first.id,
+        expected_branch: first.branch,
+        expected_generation: first.generation,
+        marks: Some(v1::Marks::equal_to("nas", "b")),
+        ..Default::default()
+    };
+    fleet.call(rpc::LabelSnapshot, mark.clone()).unwrap();
+
+    let delete = v1::DeleteSnapshotRequest { name: first.name, ..Default::default() };
+    fleet.call(rpc::DeleteSnapshot, delete).unwrap();
+    fleet.call(rpc::CreateSnapshots, create()).unwrap();
+    assert_eq!(fleet.code(Request::new(rpc::LabelSnapshot, mark)), Err(ErrorCode::VOLUME_CHANGED));
+}

@@ -9,7 +9,7 @@ use crate::ring::tag::Tag;
 use crate::ring::{Outgoing, Ring};
 use nbd::{Piece, Query, Server};
 use proto::access::Grant;
-use proto::{BranchId, ExportId, PageBuf, Payload, ReaderPurpose, Time};
+use proto::{BranchId, ExportId, Generation, PageBuf, Payload, ReaderPurpose, Time};
 use std::os::fd::OwnedFd;
 use std::sync::OnceLock;
 
@@ -36,6 +36,8 @@ pub(super) struct Connection {
     hang_up_polled: bool,
     /// The branches of the changed-block contexts that were offered to the client.
     pub context_branches: Vec<BranchId>,
+    /// The generations that the latest query for changed-block contexts has found.
+    pub context_bases: Vec<Generation>,
     /// Whether the connection is in the list of connections to flush.
     pub dirty: bool,
     /// Whether a request has completed, so that the protocol machine may accept input again.
@@ -67,6 +69,7 @@ impl Connection {
             route: Route::default(),
             hang_up_polled: false,
             context_branches: Vec::new(),
+            context_bases: Vec::new(),
             dirty: false,
             resume: false,
             must_reconnect: false,

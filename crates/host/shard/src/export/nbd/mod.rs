@@ -30,7 +30,7 @@ use access::Access;
 use budget::Budget;
 use connection::Connection;
 use nbd::{Query, RefusalKind, Refused, RequestId};
-use node::{ExportError, ExportInfo};
+use node::{ExportError, ExportInfo, ResumePoint};
 use proto::control::MetaResponse;
 use proto::{Generation, Map, Span, Time};
 use replies::Replies;
@@ -485,11 +485,11 @@ impl Nbd {
     ) {
         let response = match response {
             Some(ChangeBases { branch, generations }) => {
-                if let Some(conn) = self.connections.get_mut(&id)
-                    && generations.iter().any(Option::is_some)
-                    && !conn.context_branches.contains(&branch)
-                {
-                    conn.context_branches.push(branch);
+                if let Some(conn) = self.connections.get_mut(&id) {
+                    conn.context_bases = generations.iter().flatten().copied().collect();
+                    if !conn.context_bases.is_empty() && !conn.context_branches.contains(&branch) {
+                        conn.context_branches.push(branch);
+                    }
                 }
                 Ok(generations)
             }
@@ -680,7 +680,9 @@ impl FrontEnd for Nbd {
         match result {
             Ok(Disk { size, read_only, .. }) => {
                 self.audit_open(cx, ConnId(client), read_only);
-                let export = nbd::Export { size, read_only, description: String::new() };
+                let conn = self.connections.get(&ConnId(client));
+                let description = conn.and_then(|conn| describe_snapshot(cx, conn)).unwrap_or_default();
+                let export = nbd::Export { size, read_only, description };
                 self.reply_export(ConnId(client), Ok(export));
             }
             Err(refusal) => self.move_or_refuse(ConnId(client), refusal),
@@ -696,6 +698,16 @@ impl FrontEnd for Nbd {
     fn closed(&mut self, cx: &mut Context, client: u64) {
         self.drop_connection(cx, ConnId(client));
     }
+}
+
+/// Identifies the snapshot that the connection has open, and the bases of its changed-block contexts. Names can be
+/// exchanged at any time, so only this text tells a client what it reads. The backup daemon depends on its form.
+fn describe_snapshot(cx: &Context, conn: &Connection) -> Option<String> {
+    let info = cx.hub.info(conn.export?)?;
+    let ResumePoint::Snapshot { branch, generation, .. } = info.point else { return None };
+    let mut text = format!("volume={} branch={} generation={}", info.volume.0, branch.0, generation.0);
+    text.extend(conn.context_bases.iter().map(|base| format!(" since={}", base.0)));
+    Some(text)
 }
 
 /// Returns whether the connection's changed-block contexts belong to the branch that it has open. A
