@@ -102,7 +102,7 @@ fn expire_snapshots(cluster: &mut Cluster, volume: String, policy: &BackupPolicy
     let list = v1::ListSnapshotsRequest { volume, include_cold: false };
     let Ok(v1::Snapshots { snapshots }) = cluster.call(rpc::ListSnapshots, list) else { return };
     let keep_local = (!cluster.state.is_paused()).then_some(policy.keep_local);
-    for expired in expired_snapshots(&snapshots, REPOSITORY, |_| keep_local) {
+    for expired in expired_snapshots(&snapshots, REPOSITORY, &[], |_| keep_local) {
         let request = v1::DeleteSnapshotRequest { name: expired.name.clone(), ..Default::default() };
         // metad must refuse this while the snapshot has a reader.
         cluster.call(rpc::DeleteSnapshot, request).ok();

@@ -12,24 +12,36 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Returns those of a volume's snapshots, given oldest first, that were made for `repository` and are not retained.
 /// `keep_local` gives the number that a policy retains, or `None` if the policy was deleted.
+///
+/// The snapshot of the newest scheduled backup stays, and so does that of a backup in `damaged`, until a later scheduled
+/// backup is not damaged.
 pub fn expired_snapshots<'a>(
     snapshots: &'a [v1::Snapshot],
     repository: &str,
+    damaged: &[String],
     keep_local: impl Fn(&str) -> Option<u32>,
 ) -> Vec<&'a v1::Snapshot> {
     let base = snapshots.iter().rfind(|snapshot| snapshot.marks().backups.contains_key(repository));
     let mut newer: BTreeMap<Option<String>, u32> = BTreeMap::new();
+    let mut has_newer_scheduled = false;
     let is_expired = |snapshot: &&v1::Snapshot| {
         let marks = snapshot.marks();
         if snapshot.purpose().keeper() != Keeper::System || marks.repository.as_deref() != Some(repository) {
             return false;
         }
+
+        let backup = marks.backups.get(repository);
+        let is_damaged = backup.is_some_and(|id| damaged.contains(id));
+        let is_scheduled = backup.is_some() && marks.policy.is_some();
+        let awaits_successor = (is_damaged || is_scheduled) && !has_newer_scheduled;
+        has_newer_scheduled |= is_scheduled && !is_damaged;
+
         // The snapshots of a policy that was deleted are left to the administrator.
         let retained = marks.policy.as_deref().map_or(0, |policy| keep_local(policy).unwrap_or(u32::MAX));
         let count = newer.entry(marks.policy).or_default();
         *count += 1;
         let is_base_elsewhere = marks.backups.keys().any(|other| other != repository);
-        *count > retained && base != Some(*snapshot) && !is_base_elsewhere
+        *count > retained && base != Some(*snapshot) && !is_base_elsewhere && !awaits_successor
     };
     snapshots.iter().rev().filter(is_expired).collect()
 }
@@ -329,6 +341,33 @@ mod tests {
     }
 
     #[test]
+    fn only_a_sound_scheduled_backup_replaces_a_scheduled_or_damaged_snapshot() {
+        // Each run is given by whether it was scheduled, and by the ID of its backup.
+        let expired = |runs: &[(bool, &str)]| {
+            let mut snapshots = Vec::new();
+            for (generation, (is_scheduled, backup)) in (0..).zip(runs) {
+                let mut marks = v1::Marks::equal_to("r", backup);
+                marks.backups.retain(|_, id| !id.is_empty());
+                marks.repository = Some("r".into());
+                marks.policy = is_scheduled.then(|| "p".into());
+                let purpose = v1::SnapshotPurpose::Backup.into();
+                snapshots.push(v1::Snapshot {
+                    generation,
+                    marks: Some(marks),
+                    purpose,
+                    ..Default::default()
+                });
+            }
+            let expired = expired_snapshots(&snapshots, "r", &["bad".into()], |_| Some(1));
+            Vec::from_iter(expired.iter().map(|snapshot| snapshot.generation))
+        };
+        assert_eq!(expired(&[(true, "ok"), (false, "ok"), (false, "ok")]), [1]);
+        assert!(expired(&[(true, "ok"), (true, ""), (false, "ok")]).is_empty());
+        assert!(expired(&[(true, "bad"), (false, "bad"), (true, "bad"), (false, "ok")]).is_empty());
+        assert_eq!(expired(&[(true, "bad"), (false, "bad"), (true, "ok")]), [1, 0]);
+    }
+
+    #[test]
     fn only_own_snapshots_expire_and_never_the_base() {
         let snapshot =
             |(generation, (policy, repository, backed_up_to)): (u32, (Option<&str>, &str, &str))| {
@@ -359,7 +398,7 @@ mod tests {
         ];
         let mut snapshots: Vec<_> = (0..).zip(history).map(snapshot).collect();
         snapshots[0].set_purpose(v1::SnapshotPurpose::Safety);
-        let expired = expired_snapshots(&snapshots, "r", |policy| (policy == "p").then_some(1));
+        let expired = expired_snapshots(&snapshots, "r", &[], |policy| (policy == "p").then_some(1));
         assert_eq!(Vec::from_iter(expired.iter().map(|snapshot| snapshot.generation)), [7, 5, 4]);
     }
 }

@@ -9,9 +9,11 @@ use api::v1::{self, EventKind, Marks, SnapshotPurpose};
 use client::backup_rows;
 use errors::{ErrorCode, Failure};
 use proto::text::format_size;
-use schema::backups::retention::GroupBackup;
+use schema::backups::retention::{GroupBackup, expired_snapshots};
 use schema::backups::volume_record_name;
-use schema::rows::{BackupPolicy, BackupResult, BackupWork, CatalogEntry, Incident, VolumeStatus};
+use schema::rows::{
+    BackupPolicy, BackupResult, BackupWork, CatalogEntry, Incident, RepositoryStatus, VolumeStatus,
+};
 use std::collections::BTreeSet;
 use std::time::Instant;
 
@@ -156,7 +158,8 @@ async fn take_snapshots(job: &Job, work: &BackupWork, names: &[String]) -> Resul
             Ok(snapshot) => snapshots.push(snapshot),
             Err(error) if error.is_not_found() && may_create && snapshots.is_empty() => {
                 job.step("taking the snapshot");
-                let policy = work.made_by().map(String::from);
+                // Only scheduled snapshots count towards `keep_local`, so an extra run displaces none of them.
+                let policy = work.policy.clone();
                 let marks = Marks { policy, repository: Some(work.repository.clone()), ..Marks::default() };
                 let create = volumes::create_snapshots(daemon, names, &name, SnapshotPurpose::Backup, marks);
                 return match &work.hooks {
@@ -223,10 +226,13 @@ async fn back_up(
 
 async fn expire_snapshots(daemon: &Daemon, repository: &str, volume: &str) -> Result<()> {
     let snapshots = volumes::snapshots(daemon, volume).await?;
+    // The daemon's copy of this row may still lack the damage that the task has just recorded.
+    let status = backup_rows::get::<RepositoryStatus>(&daemon.control, repository).await?;
+    let damaged = status.map(|status| status.value.damaged).unwrap_or_default();
     let state = daemon.state();
     let keep_local =
         |policy: &str| Some(state.value::<BackupPolicy>(policy).filter(|_| !state.is_paused)?.keep_local);
-    for snapshot in schema::backups::retention::expired_snapshots(&snapshots, repository, keep_local) {
+    for snapshot in expired_snapshots(&snapshots, repository, &damaged, keep_local) {
         volumes::try_delete_snapshot(daemon, snapshot).await?;
     }
     Ok(())
