@@ -144,6 +144,45 @@ impl RecoverDisk {
 }
 
 impl RecoverJob {
+    /// Refuses a restore in place if a disk would return from the trash with a grant that another disk lacks.
+    ///
+    /// The disks in the trash are matched by name and time. A provisioner that has reused the name of a deleted disk
+    /// would otherwise get its own volume into the guest, and could read whatever the guest then writes.
+    pub(super) fn check_returning_grants(&self, state: &MetaState) -> Result<()> {
+        // These are the volumes whose grants the guest's disks will have.
+        let mut holders = BTreeSet::from_iter(self.guarded.iter().map(|guarded| guarded.volume));
+        for disk in &self.disks {
+            if !disk.occupant.is_some_and(|occupant| disk.is_past_of(state, occupant)) {
+                holders.retain(|holder| Some(*holder) != disk.occupant);
+                holders.extend(disk.volume);
+            }
+        }
+
+        for disk in &self.disks {
+            let Some(volume) = disk.volume.filter(|volume| state.trash().contains_key(volume)) else {
+                continue;
+            };
+            for (user, read_only) in access::grants_for(state, volume) {
+                let covers =
+                    |(other, only_reads): &(String, bool)| *other == user && (read_only || !only_reads);
+                if holders.iter().all(|holder| access::grants_for(state, *holder).iter().any(covers)) {
+                    continue;
+                }
+                let name = &disk.source;
+                let cause = format!(
+                    "disk {name} ({volume}) would return from the trash with a grant for {user} that another disk \
+                     lacks, so it may be that user's own volume"
+                );
+                let fix = format!(
+                    "restore a copy without grants with --copy, or choose and restore each disk by itself: blockctl \
+                     timeline {name}"
+                );
+                return Err(self.refusal(cause, fix));
+            }
+        }
+        Ok(())
+    }
+
     /// Refuses the remaining steps if level 14 would pass rights by name, or would let a host mount unknown contents.
     /// Only the leader may call this, because the effect of the steps at that level is frozen.
     pub(super) fn check_level(&self, state: &MetaState) -> Result<()> {

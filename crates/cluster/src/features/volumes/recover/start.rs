@@ -228,7 +228,7 @@ impl Draft<'_> {
             }
         }
         self.work.guarded = guarded.into_iter().map(|volume| GuardedVolume::of(state, volume)).collect();
-        Ok(())
+        self.work.check_returning_grants(state)
     }
 
     /// Adds the steps of Proxmox VE, if a configuration is restored or if a guest must be kept from starting.

@@ -84,6 +84,41 @@ fn a_restored_disk_does_not_get_the_grants_or_the_owner_of_a_volume_that_has_tak
 }
 
 #[test]
+fn a_guest_does_not_return_from_the_trash_with_a_disk_that_has_a_grant_of_its_own() {
+    for mut fleet in [old_site(), new_site()] {
+        DISKS.into_iter().for_each(|disk| add_disk(&mut fleet, disk, ""));
+        let original = id_of(&fleet, DISKS[1]);
+        let delete = |fleet: &mut Fleet, disk| {
+            fleet.run(Span::secs(1));
+            fleet.code(delete_request(disk, false, false)).unwrap();
+            fleet.run(Span::secs(1));
+        };
+        delete(&mut fleet, DISKS[1]);
+        add_disk(&mut fleet, DISKS[1], "");
+        grant(&mut fleet, DISKS[1]);
+        delete(&mut fleet, DISKS[1]);
+
+        let mut all_granted = fleet.fork();
+        grant(&mut all_granted, DISKS[0]);
+        delete(&mut all_granted, DISKS[0]);
+        restore(&mut all_granted, "shop", "trash", 0);
+
+        delete(&mut fleet, DISKS[0]);
+        let refusal = fleet.admin(request("shop", "trash", "")).unwrap_err().failure();
+        assert!(refusal.cause.contains("a grant for k8s"), "{refusal:?}");
+
+        // Both remedies work.
+        let mut copied = fleet.fork();
+        let job = start(&mut copied, "shop", "trash", "copy");
+        finish(&mut copied, job);
+        assert!(!is_granted(&copied, "copy-disk-1"));
+        restore(&mut fleet, DISKS[0], "trash", 0);
+        restore(&mut fleet, DISKS[1], &format!("trash:{original}"), 0);
+        assert_eq!(id_of(&fleet, DISKS[1]), original);
+    }
+}
+
+#[test]
 fn undoing_and_repeating_a_restore_does_not_make_two_volumes_one_disk() {
     let mut fleet = new_site();
     add_shop_with_newcomer(&mut fleet, true);
