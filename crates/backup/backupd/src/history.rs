@@ -4,7 +4,7 @@
 //! therefore carries the ID of a [`Lineage`]. At most one volume of all clusters adds backups to a lineage.
 
 use crate::repositories::Repo;
-use crate::{Daemon, Job, Result, volumes};
+use crate::{Daemon, Error, Job, Result, volumes};
 use client::backup_rows::{self, Commit};
 use repository::cluster::lineage;
 use repository::{DamagedBackup, Manifest};
@@ -110,13 +110,19 @@ pub async fn find(daemon: &Daemon, repo: &Repo, name: &str) -> Result<Manifest> 
         && let Some(volume) = volumes::find(daemon, volume).await?
     {
         let mut history = History::load(daemon, repo, volume.id, &volume.name).await?;
+        let found =
+            history.backups.into_iter().rfind(|backup| snapshot.is_none_or(|name| backup.snapshot == name));
         // It might be the newest, and an older one must not be restored unnoticed.
-        if let Some(damaged) = history.unreadable.pop() {
-            repo.manifest(&damaged.backup).await?;
-        }
-        if let Some(found) =
-            history.backups.into_iter().rfind(|backup| snapshot.is_none_or(|name| backup.snapshot == name))
+        if let Some(damaged) = history.unreadable.pop()
+            && let Err(error) = repo.manifest(&damaged.backup).await
         {
+            let error = Error::from(error);
+            return Err(match found {
+                Some(found) => error.fix(format!("give the ID of the newest readable backup, {}", found.id)),
+                None => error,
+            });
+        }
+        if let Some(found) = found {
             return Ok(found);
         }
     }

@@ -134,8 +134,10 @@ impl Prune {
                 let ids = Vec::from_iter(expired.filter(|backup| !backup.pinned).map(|backup| &backup.id));
                 let which = text_if(!ids.is_empty(), format!(" ({})", list(&ids)))
                     + &text_if(catalog.omitted > 0, format!(" and up to {} older ones", catalog.omitted));
-                let action =
-                    format!("delete {} of {volume}{which}, and {action}", count(ids.len(), "backup"));
+                // Only the job reads the repository, so this command cannot tell whether the condition holds.
+                let condition = text_if(!ids.is_empty(), " if the newest is complete");
+                let backups = count(ids.len(), "backup");
+                let action = format!("delete {backups} of {volume}{which}{condition}, and {action}");
                 context.destructive_change(&action, volume)?
             }
         };
