@@ -445,6 +445,8 @@ fn a_drained_node_is_emptied_without_losing_a_copy() {
     }
     assert_eq!(fleet.replicas_on_node(branch, n), 0);
     fleet.kill(n);
+    // The drain ends when the new replicas have been read back.
+    fleet.until("the end of the drain", 30, |fleet| fleet.state.pending_jobs().next().is_none());
     fleet.run(Span::secs(4));
     let removed = fleet.admin(remove_node_request(&format!("node-{n}")));
     assert_eq!(message_of(rpc::RemoveNode, removed).node, Some(n));

@@ -3,6 +3,7 @@
 //! A kept replica is shown with its space. It keeps its drive's drain from ending, and the drive from being removed. It is
 //! erased once the block has been repaired, overwritten or deleted, or once an administrator has given it up.
 
+use crate::core::branches::chunks::Cursor;
 use crate::core::calls::call::{Call, Reply, Result, invalid};
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
@@ -11,10 +12,10 @@ use crate::registry::Context;
 use crate::state::MetaState;
 use crate::stored::{DriveReplicas, KeptGiveUp};
 use errors::{ErrorCode, Failure, health_codes};
-use proto::DriveId;
 use proto::compat::FeatureLevel;
 use proto::control::StoredReplica;
 use proto::text::{abbreviate, count, format_size};
+use proto::{BranchId, DriveId};
 use schema::v1::{self, HealthCheck, ProblemSubject};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -51,13 +52,35 @@ impl Core {
 
     /// Returns whether the drive has removed replicas that a chunk needs or may need.
     ///
-    /// A drive that does not serve gets no read-backs, and may be dead. It is needed only for blocks that are known to be
-    /// lost.
+    /// A drive that serves is needed until it has erased them. A drive that is down is needed until the replicas that stay
+    /// have been read back, because they may have a bad sector that nothing has read yet.
     pub(crate) fn has_needed_replicas(&self, state: &MetaState, drive: DriveId) -> bool {
-        if !self.is_serving(state, drive) {
-            return !self.kept_replicas(state, drive).is_empty();
+        let removed = state.garbage_of_existing_branches(drive, None);
+        let mut protected = removed.filter(|replica| !state.is_given_up(drive, replica));
+        if self.is_serving(state, drive) {
+            return protected.next().is_some();
         }
-        state.garbage_of_existing_branches(drive, None).any(|replica| !state.is_given_up(drive, &replica))
+        if !self.kept_replicas(state, drive).is_empty() {
+            return true;
+        }
+
+        // A frozen branch gets no rounds, and may stay frozen until the administrator has removed this very drive.
+        protected
+            .any(|replica| !state.is_frozen(replica.branch) && !self.erasure.is_dispensable(drive, &replica))
+    }
+
+    /// Returns the drives that keep a replica of one of these branches.
+    pub(crate) fn drives_keeping(&self, state: &MetaState, branches: &BTreeSet<BranchId>) -> Vec<DriveId> {
+        let keeps = |drive: &DriveId| {
+            self.kept_replicas(state, *drive).keys().any(|replica| branches.contains(&replica.branch))
+        };
+        state.garbage_drives().into_iter().filter(keeps).collect()
+    }
+
+    /// Returns whether a drive that serves still has a removed replica of one of these branches.
+    pub(crate) fn awaits_erasure(&self, state: &MetaState, branches: &BTreeSet<BranchId>) -> bool {
+        let mut drives = state.garbage_drives().into_iter().filter(|drive| self.is_serving(state, *drive));
+        drives.any(|drive| branches.iter().any(|branch| state.has_garbage_of(drive, *branch)))
     }
 
     fn is_serving(&self, state: &MetaState, drive: DriveId) -> bool {
@@ -82,16 +105,37 @@ impl Core {
             format_size(kept.iter().map(|(_, bytes)| bytes).sum()),
             abbreviate(&volumes),
         );
+        // The earlier level can neither repair from a kept replica nor give it up.
+        if state.level() < FeatureLevel::V0_4 {
+            let action = "finish the upgrade, and blockd repairs the blocks from the drive while it is up";
+            return Some((text, action.to_owned()));
+        }
+
         let remedy = if !self.is_serving(state, drive) {
             "bring the drive back, and blockd repairs the blocks from it"
-        } else if state.level() < FeatureLevel::V0_4 {
-            "finish the upgrade, and blockd repairs the blocks from it"
+        } else if self.prevents_rebuild(state, drive, &kept) {
+            "blockd keeps trying to read them, and meanwhile cannot rebuild their missing copies on this drive; \
+             start any hosts that are down, or add a drive"
         } else {
             "blockd keeps trying to read them; start any hosts that are down"
         };
         let action =
             format!("{remedy}; to lose them instead, run: blockctl recovery give-up {drive} --reason REASON");
         Some((text, action))
+    }
+
+    /// Returns whether one of the kept replicas occupies a drive that could give its chunk a missing copy.
+    fn prevents_rebuild(&self, state: &MetaState, drive: DriveId, kept: &[(StoredReplica, u64)]) -> bool {
+        let row = &state.drives()[&drive];
+        if row.retired || state.nodes()[&row.node].drain {
+            return false;
+        }
+        let mut cursor = Cursor::default();
+        kept.iter().any(|(replica, _)| {
+            let Some(config) = cursor.get(state, replica.branch, replica.chunk) else { return false };
+            let usable = config.members.iter().filter(|member| !state.drive_down(member.location.drive));
+            usable.count() < usize::from(state.branches()[&replica.branch].class.copies())
+        })
     }
 
     /// Adds a warning for each drive with kept replicas.
@@ -117,7 +161,7 @@ impl Core {
         };
         let (text, action) = self.describe_kept(state, slice).unwrap_or_else(|| {
             let text = "keeps its old copies until the new ones have been read back".to_owned();
-            (text, "try again when the drive has left this list: blockctl drive list --orphans".to_owned())
+            (text, format!("wait for that, and try again: blockctl drive drain {}", state.whole_drive(slice)))
         });
         let message = format!("Cannot remove drive {}: it {text}", state.whole_drive(slice));
         Err(Failure::new(ErrorCode::HOLDS_REPLICAS, message).fix(action).into())

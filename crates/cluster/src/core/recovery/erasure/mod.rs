@@ -10,6 +10,9 @@
 //! repeated later. Chunks with lost blocks get rounds too, because a stale replica may have the block, or a read error
 //! may have passed.
 //!
+//! A removed replica on a drive that is down gets a round as well. It cannot be erased, but an administrator may want to
+//! remove the drive, which loses the replica just the same.
+//!
 //! All of this state is volatile. A new leader has cleared nothing, and so reads the replicas again.
 
 mod kept;
@@ -39,10 +42,13 @@ const CHUNKS_PER_PASS: usize = 1024;
 const ORDERS_PER_DRIVE: usize = 256;
 /// The interval at which an order without a result is repeated.
 const RESEND_INTERVAL: Span = Span::secs(5);
-/// The delay after a chunk's first round that has left bad blocks. It doubles with each further one.
+/// The bounds of the delay after a round that has left bad blocks.
 const RETRY_MIN: Span = Span::secs(1);
 const RETRY_MAX: Span = Span::secs(3600);
-/// A chunk without a stale or removed replica gets this many rounds, which take about a quarter of an hour. Further reads
+/// While a stale or removed replica serves, the delay is this fraction of the time for which the blocks have been
+/// bad. Read errors that last for a minute then delay the repair by seconds, and a dead sector is rarely read again.
+const RETRY_AGE_DIVISOR: u64 = 8;
+/// A chunk without a stale or removed replica gets this many rounds, with a delay that doubles each time. Further reads
 /// of a bad sector would only raise the drive's error count, so they are left to the scrub.
 const ROUNDS_WITHOUT_DONOR: u32 = 10;
 /// Below the level of read-backs, a round waits this long for heartbeats that show the blocks which were copied as bad.
@@ -84,6 +90,8 @@ struct Circumstances {
 /// A chunk whose last round has left bad blocks.
 #[derive(Debug)]
 struct Retry {
+    /// The end of the first round under these circumstances, and of the last one.
+    first_ended_at: Time,
     ended_at: Time,
     /// The number of rounds under these circumstances.
     rounds: u32,
@@ -96,8 +104,11 @@ impl Retry {
         if *circumstances != self.circumstances {
             return waited >= RETRY_MIN;
         }
-        let backoff = Span(RETRY_MIN.0 << (self.rounds - 1).min(16)).min(RETRY_MAX);
-        waited >= backoff && (has_donor || self.rounds < ROUNDS_WITHOUT_DONOR)
+        if has_donor {
+            let age = self.ended_at.since(self.first_ended_at);
+            return waited >= Span(age.0 / RETRY_AGE_DIVISOR).clamp(RETRY_MIN, RETRY_MAX);
+        }
+        self.rounds < ROUNDS_WITHOUT_DONOR && waited >= Span(RETRY_MIN.0 << (self.rounds - 1))
     }
 }
 
@@ -109,6 +120,9 @@ pub(crate) struct Erasure {
     /// The removed replicas that may be erased. A drive loses its entry when it stops serving, so that its replicas are
     /// not erased weeks after the read-back.
     cleared: BTreeMap<DriveId, BTreeSet<StoredReplica>>,
+    /// The removed replicas that a round has not needed, on drives that do not serve. Such a drive may be removed. If it
+    /// returns instead, it loses its entry, and its replicas get another round before they are erased.
+    dispensable: BTreeMap<DriveId, BTreeSet<StoredReplica>>,
     /// The removed replicas that a round has needed, each with its estimated size in bytes.
     kept: BTreeMap<DriveId, BTreeMap<StoredReplica, u64>>,
     /// When a read-back last found each chunk with a lost region intact.
@@ -220,14 +234,23 @@ impl Erasure {
         self.cleared.get(&drive).is_some_and(|replicas| replicas.contains(replica))
     }
 
-    fn clear(&mut self, drive: DriveId, replica: StoredReplica) {
-        self.cleared.entry(drive).or_default().insert(replica);
+    fn is_dispensable(&self, drive: DriveId, replica: &StoredReplica) -> bool {
+        self.dispensable.get(&drive).is_some_and(|replicas| replicas.contains(replica))
+    }
+
+    /// Records that the chunk does not need a removed replica. Only a drive that serves may erase it.
+    fn release(&mut self, drive: DriveId, replica: StoredReplica, is_serving: bool) {
+        let released = if is_serving { &mut self.cleared } else { &mut self.dispensable };
+        released.entry(drive).or_default().insert(replica);
         if let Some(kept) = self.kept.get_mut(&drive) {
             kept.remove(&replica);
         }
     }
 
     fn keep(&mut self, drive: DriveId, replica: StoredReplica, bytes: u64) {
+        if let Some(dispensable) = self.dispensable.get_mut(&drive) {
+            dispensable.remove(&replica);
+        }
         if !self.is_cleared(drive, &replica) {
             let known = self.kept.entry(drive).or_default().entry(replica).or_default();
             *known = bytes.max(*known);
@@ -241,13 +264,10 @@ impl Erasure {
             replicas.retain(|replica| state.is_in_garbage(*drive, replica));
             serving.contains_key(drive) && !replicas.is_empty()
         });
+        // A drive that does not serve erases nothing, so its entries end only with its return or its removal.
+        self.dispensable.retain(|drive, _| garbage_drives.contains(drive) && !serving.contains_key(drive));
         self.kept.retain(|drive, replicas| {
-            // A drive that is down gets rounds only for lost blocks, so no round would end its entry after the loss.
-            replicas.retain(|replica, _| {
-                let has_rounds =
-                    serving.contains_key(drive) || state.has_own_loss(replica.branch, replica.chunk);
-                has_rounds && state.is_protected(*drive, replica)
-            });
+            replicas.retain(|replica, _| state.is_protected(*drive, replica));
             !replicas.is_empty()
         });
         self.scanned.retain(|drive, _| garbage_drives.contains(drive));
@@ -274,11 +294,10 @@ impl Erasure {
         });
     }
 
-    /// Examines the next removed replicas of each drive that serves. Clears those that need no round, and returns the
+    /// Examines the next removed replicas of each drive. Releases those that need no round, and returns the
     /// chunks of the others.
     fn scan_garbage(&mut self, state: &MetaState, pass: &mut Pass) -> BTreeSet<ChunkKey> {
-        let drives = pass.garbage_drives.iter().copied().filter(|drive| pass.serving.contains_key(drive));
-        let drives = Vec::from_iter(drives);
+        let drives = Vec::from_iter(pass.garbage_drives.iter().copied());
         let limit = (CHUNKS_PER_PASS / drives.len().max(1)).max(1);
         let mut chunks = BTreeSet::new();
         for drive in drives {
@@ -290,13 +309,16 @@ impl Erasure {
 
             for replica in replicas {
                 // The configurations of a frozen branch may be outdated, and name replicas that no longer exist.
-                if state.is_frozen(replica.branch) || self.is_cleared(drive, &replica) {
+                if state.is_frozen(replica.branch) {
+                    continue;
+                }
+                if self.is_cleared(drive, &replica) || self.is_dispensable(drive, &replica) {
                     continue;
                 }
                 let config = pass.cursor.get(state, replica.branch, replica.chunk);
                 let was_never_written = config.is_none_or(|config| config.number.0 == 0);
                 if was_never_written || state.is_given_up(drive, &replica) || Bug::EraseUnproven.fires() {
-                    self.clear(drive, replica);
+                    self.release(drive, replica, pass.serving.contains_key(&drive));
                 } else {
                     chunks.insert((replica.branch, replica.chunk));
                 }
@@ -467,16 +489,22 @@ impl Erasure {
         for (location, is_needed) in round.removed {
             if is_needed {
                 self.keep(location.drive, stored(key, location), round.bytes);
-            } else if round.circumstances.reachable.contains(&location) {
-                self.clear(location.drive, stored(key, location));
+            } else {
+                let is_serving = round.circumstances.reachable.contains(&location);
+                self.release(location.drive, stored(key, location), is_serving);
             }
         }
 
         // The record of a loss outlasts the repair by a heartbeat, and would start the next round at once.
         let earlier = self.retries.remove(&key).filter(|retry| retry.circumstances == round.circumstances);
         if !round.is_intact || !round.circumstances.lost.is_empty() {
-            let rounds = earlier.map_or(0, |retry| retry.rounds).saturating_add(1);
-            self.retries.insert(key, Retry { ended_at: now, rounds, circumstances: round.circumstances });
+            let retry = Retry {
+                first_ended_at: earlier.as_ref().map_or(now, |retry| retry.first_ended_at),
+                ended_at: now,
+                rounds: earlier.map_or(0, |retry| retry.rounds).saturating_add(1),
+                circumstances: round.circumstances,
+            };
+            self.retries.insert(key, retry);
         }
     }
 }
