@@ -43,6 +43,7 @@ fn member() -> Caller {
 /// projects also have snapshots, a plan, backups, jobs and a volume in the trash.
 fn site() -> Fleet {
     let mut fleet = Fleet::new(3);
+    fleet.raise_level();
     fleet.define(Owner::Class, "shared", "").unwrap();
     for project in ["lab", FOREIGN] {
         fleet.define(Owner::Project, project, "").unwrap();

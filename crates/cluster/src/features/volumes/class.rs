@@ -17,8 +17,10 @@ use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::check_copies;
 use crate::features::projects;
+use crate::registry::View;
 use crate::state::MetaState;
 use crate::stored::{ClassChange, CopiesRaise, Phase, VolumeSet};
+use errors::{ErrorCode, Failure};
 use proto::compat::FeatureLevel;
 use proto::{BranchId, VolumeId};
 use schema::event::EventKind;
@@ -43,6 +45,28 @@ impl Apply for VolumeSet {
 
     fn level(&self) -> FeatureLevel {
         projects::level_of(self.edits.iter().map(|edit| edit.property))
+    }
+
+    /// Refuses fewer copies while the nodes cannot read replicas back. Nothing would read the replica that stays, so a
+    /// bad sector on it would be noticed only after the others have been erased.
+    fn check_proposal(&self, view: &View) -> Result<(), AdminRefusal> {
+        let state = view.state;
+        if state.level() >= FeatureLevel::V0_4 {
+            return Ok(());
+        }
+        let volume = state.live_volume(self.volume)?;
+        let (_, change) = projects::edited_settings(state, state.header().clock.wall_ms(), self)?;
+        let old = state.branches()[&volume.branch].class;
+        if old.with(change).copies() >= old.copies() {
+            return Ok(());
+        }
+
+        let message =
+            format!("Cannot lower the copies of volume {} before the upgrade is finished", volume.name);
+        let failure = Failure::new(ErrorCode::FEATURE_LEVEL_TOO_LOW, message)
+            .cause("the hosts cannot yet check that the remaining copies are intact")
+            .fix("finish the upgrade, and try again");
+        Err(failure.into())
     }
 
     fn request_text(&self, _: &MetaState) -> Option<String> {

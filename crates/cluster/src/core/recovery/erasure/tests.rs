@@ -110,6 +110,8 @@ fn a_new_replica_does_not_take_the_place_of_a_kept_one() {
     fleet.admin(copies_request("v", 4)).expect("four hosts can have four copies");
     fleet.run(Span::secs(60));
     assert_eq!((fleet.replicas_on_node(branch, source), erased(&fleet)), (0, 0));
+    let (_, advice) = fleet.service.core.describe_kept(&fleet.state, drive(source)).expect("it is kept");
+    assert!(advice.contains("cannot rebuild their missing copies on this drive"), "{advice}");
 
     fleet.needs_donors.clear();
     fleet.until("the fourth copy", 300, |fleet| fleet.replicas_on_node(branch, source) == 1);
@@ -178,4 +180,44 @@ fn the_result_of_another_order_clears_nothing() {
     fleet.needs_donors.clear();
     fleet.read_backs_stalled = false;
     assert_released(&mut fleet, source);
+}
+
+#[test]
+fn a_drive_that_is_down_is_released_only_after_the_other_replicas_have_been_read() {
+    let (mut fleet, branch, source) = with_bad_block(4);
+    fleet.read_backs_stalled = true;
+    fleet.kill(source);
+    fleet.admin(drain_node_request(source, true)).expect("the drain starts");
+    fleet.until("the rebuild", 120, |fleet| fleet.replicas_on_node(branch, source) == 0);
+
+    // No loss is recorded in either step. First nothing has read the other replicas, and then they have a bad block.
+    for is_stalled in [true, false] {
+        fleet.read_backs_stalled = is_stalled;
+        fleet.run(Span::secs(30));
+        assert_eq!(drain_job(&mut fleet).state(), JobState::Running);
+        let refusal = fleet.admin_delayed(remove_node_request(&format!("node-{source}"))).unwrap_err();
+        assert_eq!(refusal.code(), ErrorCode::HOLDS_REPLICAS);
+    }
+
+    fleet.needs_donors.clear();
+    fleet.until("the end of the drain", 120, |fleet| fleet.state.pending_jobs().next().is_none());
+    fleet.admin_delayed(remove_node_request(&format!("node-{source}"))).expect("nothing needs the drive");
+}
+
+#[test]
+fn a_block_is_repaired_soon_after_a_minute_of_read_errors() {
+    let (mut fleet, _, source) = with_kept_replica(4);
+    fleet.run(Span::secs(40));
+    fleet.needs_donors.clear();
+    fleet.until("the erasure", 12, |fleet| fleet.nodes[&NodeId(source)].erased == 1);
+}
+
+#[test]
+fn the_copies_cannot_be_lowered_before_the_nodes_know_read_backs() {
+    let (mut fleet, _) = Fleet::with_volume(3, 16);
+    let refusal = fleet.admin(copies_request("v", 2)).unwrap_err();
+    assert_eq!(refusal.code(), ErrorCode::FEATURE_LEVEL_TOO_LOW);
+
+    fleet.raise_level();
+    fleet.admin(copies_request("v", 2)).expect("the level has risen");
 }

@@ -133,6 +133,7 @@ fn a_volume_that_needs_a_decision_neither_hides_nor_ends_the_wait_of_another() {
 #[test]
 fn a_waiting_volume_is_shown_as_unavailable_and_not_as_running() {
     let (mut fleet, branch) = Fleet::with_volume(3, 16);
+    fleet.raise_level();
     fleet.admin(copies_request("v", 2)).unwrap();
     fleet.run(Span::secs(60));
     let absent = (1..=3).find(|&node| fleet.replicas_on_node(branch, node) > 0).unwrap();

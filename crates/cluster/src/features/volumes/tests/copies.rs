@@ -162,6 +162,7 @@ fn a_drain_moves_the_only_in_sync_copy_before_it_removes_it() {
 fn the_number_of_copies_changes_for_attached_and_detached_volumes_and_their_older_branches() {
     for attached in [false, true] {
         let (mut fleet, _) = Fleet::with_volume(5, 100);
+        fleet.raise_level();
         perform(&mut fleet, snapshot_request("v", "a"));
         perform(&mut fleet, safe_rollback_request("v", "a"));
         until_ready(&mut fleet, "v");
@@ -212,6 +213,7 @@ fn a_session_that_missed_a_change_of_settings_is_notified_again() {
 fn lowering_the_copies_keeps_a_replica_that_is_reachable() {
     for (node, marked_down) in (1..=3).flat_map(|node| [(node, false), (node, true)]) {
         let (mut fleet, branch) = Fleet::with_volume(3, 32);
+        fleet.raise_level();
         fleet.set("down_out", "20s");
         fleet.kill(node);
         if marked_down {
@@ -226,6 +228,7 @@ fn lowering_the_copies_keeps_a_replica_that_is_reachable() {
 #[test]
 fn a_parent_keeps_as_many_copies_as_its_clones_have() {
     let (mut fleet, _) = Fleet::with_volume(4, 32);
+    fleet.raise_level();
     perform(&mut fleet, clone_request(None, "clone"));
     until_ready(&mut fleet, "clone");
     let refusal = AdminRefusal::ClonesNeedCopies {
