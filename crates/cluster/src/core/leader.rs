@@ -125,6 +125,8 @@ pub(crate) struct Core {
     pub(super) verifications: Verifications,
     pub(super) differences: Differences,
     pub(super) next_damage_check: Time,
+    /// Since when the heartbeats have shown fewer lost blocks in each branch than its record has.
+    pub(super) healing_since: BTreeMap<BranchId, Time>,
     pub(super) erasure: Erasure,
     pub(crate) progress: Progress,
     pub(crate) inventory: InventoryRequests,

@@ -16,6 +16,8 @@ use proto::{BranchId, ChunkIndex, DriveId, Generation, Span};
 use std::collections::{BTreeMap, BTreeSet};
 
 const CHECK_INTERVAL: Span = Span::secs(1);
+/// A record shrinks only when the evidence for that has lasted this long, which is time for new heartbeats.
+const WITHDRAWAL_DELAY: Span = Span::secs(2);
 /// The most runs that are recorded for one branch, which keeps its row near 16 KiB.
 const RUNS_MAX: usize = 1024;
 /// The most regions that are recorded for one branch. With the default chunk size, they cover 2 TiB.
@@ -44,6 +46,7 @@ impl Core {
         let drives = Vec::from_iter(self.serving_drives(state));
         let mut queries = Vec::new();
         let mut changes = Vec::new();
+        let mut healing_since = BTreeMap::new();
         for branch in affected_branches(state, &drives) {
             let query = query(state, branch);
             let digest = query.digest();
@@ -73,10 +76,24 @@ impl Core {
             let differs =
                 record.runs != state.lost_runs(branch) || record.regions != state.lost_regions(branch);
             // The configurations of a frozen branch may be outdated.
-            if differs && !state.is_frozen(branch) {
-                changes.push(record);
+            if !differs || state.is_frozen(branch) {
+                continue;
             }
+
+            // The last heartbeat of a replica that has just been promoted may predate the placeholders that it was sent.
+            // Believing it at once would withdraw the loss for a moment.
+            if size(&record.runs) + size(&record.regions)
+                < size(state.lost_runs(branch)) + size(state.lost_regions(branch))
+            {
+                let since = self.healing_since.get(&branch).copied().unwrap_or(self.now);
+                healing_since.insert(branch, since);
+                if self.now.since(since) < WITHDRAWAL_DELAY {
+                    continue;
+                }
+            }
+            changes.push(record);
         }
+        self.healing_since = healing_since;
         for (node, update) in queries {
             self.notify(node, update);
         }
@@ -84,6 +101,11 @@ impl Core {
             self.propose_internal(ProposalKey::Damage(record.branch), record.into());
         }
     }
+}
+
+/// Returns the number of blocks in the runs.
+fn size(runs: &[BadRun]) -> u64 {
+    runs.iter().map(|run| u64::from(run.blocks.count)).sum()
 }
 
 /// Returns the branches that drives report, the branches with lost blocks, and the children of the latter.
