@@ -54,6 +54,12 @@ pub(super) fn describe(view: &View, id: VolumeId) -> Option<LostData> {
     if down.any(|drive| branches.iter().any(|branch| may_have_copy(drive, *branch))) {
         lost.advice =
             format!("start the hosts that are down, which may have a copy; otherwise {}", lost.advice);
+    } else if !view.core.drives_keeping(state, &BTreeSet::from_iter(branches)).is_empty() {
+        // Overwriting the blocks would destroy what the next read-back may repair.
+        lost.advice = format!(
+            "wait while blockd tries to read an old copy that it keeps; if that fails, {}",
+            lost.advice
+        );
     }
     Some(lost)
 }

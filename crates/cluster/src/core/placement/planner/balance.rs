@@ -192,6 +192,11 @@ impl Core {
         for (&job, &kind) in &state.index().moves {
             let done = match kind {
                 MoveKind::Balance(()) => self.find_moves(state, conditions),
+                // The move is not done while the new pool lacks a block that the old one may have.
+                MoveKind::MoveVolume(_) => {
+                    state.replicas_to_move(kind) == 0
+                        && !self.awaits_erasure(state, &state.relocating_branches(kind))
+                }
                 // The drive may be pulled as soon as the job is done, so nothing may need its old replicas any more.
                 drain => {
                     let is_needed = |drive| self.has_needed_replicas(state, drive);
@@ -373,7 +378,9 @@ impl Core {
             return problem;
         }
         let drives: BTreeSet<DriveId> = state.drained_drives(kind).into_iter().collect();
-        if let Some(problem) = drives.iter().find_map(|drive| self.unreadable_problem(state, *drive)) {
+        let keeping = self.drives_keeping(state, &state.relocating_branches(kind));
+        let mut sources = drives.iter().chain(&keeping);
+        if let Some(problem) = sources.find_map(|drive| self.unreadable_problem(state, *drive)) {
             return problem;
         }
         let capacity = self.capacity_to_evacuate(state, &conditions, &drives, &Placements::of(state));
