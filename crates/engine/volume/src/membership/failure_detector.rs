@@ -403,6 +403,9 @@ impl FailureDetector {
             && (cx.is_serving() || recovery.needs_resync(cx, chunk, replica))
         {
             Some(ChangeCause::InDoubt)
+        } else if recovery.is_unverifiable(chunk, replica) {
+            // A replica that kept power is marked only for a block that it could not read.
+            Some(ChangeCause::Reported)
         } else if self.skips_grace(cx, replica.drive)
             && others_suffice(cx, recovery, &cx.members[chunk], slot)
         {
@@ -426,10 +429,11 @@ impl FailureDetector {
     }
 
     /// Whether the drive's replicas need to be examined with [`evaluate`](Self::evaluate).
-    pub fn is_suspect(&self, cx: &Context, drive: DriveIx) -> bool {
+    pub fn is_suspect(&self, cx: &Context, recovery: &Recovery, drive: DriveIx) -> bool {
         cx.members.is_required(drive)
             && (self.drive_cause(cx, drive).is_some()
                 || cx.members.census().has_in_doubt(&cx.peers, drive)
+                || recovery.has_unverifiable(drive)
                 || self.skips_grace(cx, drive))
     }
 

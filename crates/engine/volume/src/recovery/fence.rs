@@ -69,8 +69,8 @@ pub(crate) struct Recovery {
     pub survivors: Survivors,
     /// According to the current reports, no replica of an earlier chunk is outvoted.
     outvoted_from: ChunkIndex,
-    /// The replicas in doubt that cannot be reconciled, because a block is bad on all replicas that kept power.
-    unverifiable: BTreeSet<(ChunkIndex, DriveIx)>,
+    /// For each drive, the chunks in which a bad block keeps reconciliation from making its replica equal to the others.
+    unverifiable: Table<DriveIx, BTreeSet<ChunkIndex>>,
     /// The guests had the volume open under the previous session.
     guests_continue: bool,
     /// Present if the previous session has left no unflushed write, and nothing has called that into question.
@@ -269,16 +269,24 @@ impl Recovery {
             && !Bug::TrustFlushesInDoubt.fires()
     }
 
-    /// Has the failure detector drop a replica in doubt that cannot be reconciled.
+    /// Has the failure detector drop a replica that cannot be reconciled.
     ///
     /// The mark ends with the current reports. If the others lose power before the drop, the replica is needed again.
     pub fn mark_unverifiable(&mut self, chunk: ChunkIndex, drive: DriveIx) {
-        self.unverifiable.insert((chunk, drive));
+        self.unverifiable[drive].insert(chunk);
+    }
+
+    pub fn has_unverifiable(&self, drive: DriveIx) -> bool {
+        !self.unverifiable[drive].is_empty()
+    }
+
+    pub fn is_unverifiable(&self, chunk: ChunkIndex, replica: &Replica) -> bool {
+        self.unverifiable[replica.drive].contains(&chunk)
     }
 
     /// Whether a replica in doubt must be dropped and resynced instead of reconciled.
     pub fn needs_resync(&self, cx: &Context, chunk: ChunkIndex, replica: &Replica) -> bool {
-        self.unverifiable.contains(&(chunk, replica.drive)) || self.is_outvoted(cx, chunk, replica)
+        self.is_unverifiable(chunk, replica) || self.is_outvoted(cx, chunk, replica)
     }
 
     /// Discards all reports and returns to fencing. Returns false if there was no progress to discard.
@@ -308,7 +316,7 @@ impl Recovery {
         self.drives = Table::default();
         self.survivors = Survivors::default();
         self.outvoted_from = ChunkIndex(0);
-        self.unverifiable.clear();
+        self.unverifiable = Table::default();
     }
 
     pub fn set_out_of_space(&mut self, out_of_space: bool) {

@@ -12,6 +12,8 @@
 //!
 //! A replica in doubt cannot replace a block that is bad on the replicas that kept power. It may have lost the last
 //! write to that block, which the guest saw acknowledged. Such a replica is dropped, and its resync compares checksums.
+//! If replicas have different versions of a block and none can be read, one side is dropped too. If all are in
+//! doubt, none can witness that drop. Reconciliation then waits for the block, and finally leaves it to the comparison.
 //!
 //! An extent is rewritten in its own generation, and generations are finished from the oldest to the newest,
 //! so that each rests on a settled base. Sealed generations are already identical. A generation whose seal
@@ -29,7 +31,7 @@ use proto::bugs::Bug;
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
 use proto::message::{BlockState, ReportedRun, Request, View};
 use proto::work::Unit;
-use proto::{BlockRange, ChunkIndex, Generation, PageBuf, Payload, Time, Version, Watermarks};
+use proto::{BlockRange, ChunkIndex, Generation, PageBuf, Payload, Span, Time, Version, Watermarks};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
@@ -39,6 +41,8 @@ const PLANNED_PER_STEP: usize = 2048;
 const MAX_READING: usize = 32;
 /// A replica has failed once this many of its responses for one extent were malformed or damaged in transit.
 const MAX_INVALID: u8 = 3;
+/// How long replicas that are all in doubt may fail to read a block in which they differ. The guest waits meanwhile.
+const UNREADABLE_WAIT: Span = Span::secs(60);
 const BLOCKS: usize = BLOCKS_PER_EXTENT as usize;
 
 #[derive(Clone, Debug)]
@@ -58,6 +62,10 @@ struct Block {
     bad: bool,
     /// A replica that is not in doubt has the bad block, so its write may have been acknowledged.
     bad_on_sound: bool,
+    /// The first replica that has the bad block, with the generation and version of its extent.
+    first_bad: Option<(Slot, (Generation, Version))>,
+    /// The replica to drop if nothing can be written over the bad block, because it may differ from the others.
+    diverged: Option<Slot>,
     /// The number of replicas that do not have the block in this generation.
     absent: u8,
     /// The number of replicas that have data for it in this generation, but may be outdated.
@@ -85,6 +93,11 @@ impl Block {
     /// Whether the block may hold an acknowledged write that no replica read so far could supply.
     fn hides_acknowledged_write(&self) -> bool {
         self.bad_on_sound && self.content.is_none() && self.older.is_none()
+    }
+
+    /// Returns the replica that may differ from the others, if there is nothing to write over the block.
+    fn diverged_replica(&self) -> Option<Slot> {
+        if self.content.is_some() || self.older.is_some() { None } else { self.diverged }
     }
 
     /// Whether only an unpromoted replica has the block, and no write can undo that. In a clone, for example, no write
@@ -123,6 +136,8 @@ pub(crate) struct Reconciler {
     unpromoted: Table<DriveIx, BTreeSet<ChunkIndex>>,
     /// No extent is started before this time, because a replica was unreachable or refused a read.
     paused_until: Time,
+    /// When the wait of [`UNREADABLE_WAIT`] began. All extents share it.
+    unreadable_since: Option<Time>,
     rewritten: u64,
     /// The newest sealed generation.
     sealed: Generation,
@@ -460,13 +475,28 @@ impl Reconciler {
                 if takes_older { run.generation > self.sealed } else { run.generation == key.generation };
             block.absent += u8::from(!in_this_generation);
 
+            let age = (run.generation, run.version);
+            if let Some((holder, bad_age)) = block.first_bad
+                && age != bad_age
+            {
+                // A replica that kept power has all acknowledged writes, so the other one can go.
+                block.diverged.get_or_insert(if is_sound { holder } else { slot });
+            }
+
             // Replicas are read from the best to the worst, so the first content that is found stays.
             if only_for_bad_blocks && !block.bad {
                 block.outdated += u8::from(in_this_generation && run.state == BlockState::Data);
                 block.on_unpromoted |= is_unpromoted && in_this_generation;
             } else if in_this_generation {
                 block.bad |= run.state == BlockState::Bad;
-                block.bad_on_sound |= is_sound && run.state == BlockState::Bad;
+                if run.state == BlockState::Bad {
+                    block.bad_on_sound |= is_sound;
+                    block.first_bad.get_or_insert((slot, age));
+                    // The replicas that kept power were read first, and had no such write.
+                    if !proves_absence {
+                        block.diverged.get_or_insert(slot);
+                    }
+                }
                 block.content = block.content.take().or(content);
             } else if proves_absence {
                 block.older = block.older.take().or(content);
@@ -478,6 +508,23 @@ impl Reconciler {
             cx.dirty |= cx.members.mark_lost_durable(key.chunk, slot);
             self.reading.insert(key, reading);
             return self.requeue(cx.now, key);
+        }
+
+        // The block would differ between the replicas as soon as it is readable again.
+        let chunk = &cx.members[key.chunk];
+        if (chunk.required - reading.tried).is_empty()
+            && let Some(diverged) = reading.blocks.iter().find_map(Block::diverged_replica)
+        {
+            // A replica in doubt is no witness against another, so then only a successful read can help.
+            let has_witness = chunk.replicas(chunk.required).any(|replica| !cx.peers[replica.drive].in_doubt);
+            if has_witness && chunk.required.contains(diverged) {
+                recovery.mark_unverifiable(key.chunk, chunk[diverged].drive);
+                cx.dirty = true;
+            }
+            if has_witness || cx.now.since(*self.unreadable_since.get_or_insert(cx.now)) < UNREADABLE_WAIT {
+                self.reading.insert(key, reading);
+                return self.requeue(cx.now, key);
+            }
         }
 
         self.read_next(cx, window, key, reading);

@@ -202,8 +202,8 @@ impl Session {
         }
 
         let mut dropped = Dropped::new();
-        let suspects: Vec<DriveIx> =
-            self.cx.peers.drives().filter(|&drive| self.detector.is_suspect(&self.cx, drive)).collect();
+        let is_suspect = |&drive: &DriveIx| self.detector.is_suspect(&self.cx, &self.recovery, drive);
+        let suspects: Vec<DriveIx> = self.cx.peers.drives().filter(is_suspect).collect();
         for chunk in self.detector.continue_sweep(&self.cx, &suspects) {
             for &drive in &suspects {
                 self.drop_if_failed(chunk, drive, &mut dropped);

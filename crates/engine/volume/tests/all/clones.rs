@@ -372,3 +372,22 @@ fn seeded_bug_that_reads_the_parents_head_is_detected() {
     let ticket = read(&mut world, 1, 1);
     assert_ne!(complete(&mut world, ticket), [11], "the seeded bug returns the wrong value");
 }
+
+/// No write can make the block read from the parent again, so only a resync can undo the write.
+#[test]
+fn an_unacknowledged_write_that_cannot_be_read_does_not_stay_on_one_replica() {
+    let mut world = clone_of(1, &[CHUNK], 0..0);
+    set_ancestor_block(&mut world, 0, 5, 11);
+    serve(&mut world);
+    write_and_wait(&mut world, 40 * 4096, &[1; 4096]);
+    write(&mut world, 5 * 4096, &[2; 4096]);
+    world.exchange(&[3]);
+    world.kill_session(0);
+    world.drive_of(3).current.get_mut(&(0, 5)).unwrap().bad = true;
+
+    world.attach(NodeId(1), SessionKind::Guest);
+    world.run_rounds(200);
+    assert!(world.session().is_serving());
+    world.check_replicas_equal().unwrap();
+    assert_eq!(read_and_wait(&mut world, 5, 1), [11]);
+}

@@ -4,7 +4,7 @@ use crate::world::World;
 use crate::world::guest::{run, state, submit, write, written_world};
 use proto::control::{ChangeCause, SessionKind};
 use proto::message::{BlockState, Reply};
-use proto::{DriveId, MemberState, NodeId, Payload};
+use proto::{DriveId, MemberState, NodeId, Payload, Span};
 use volume::{GuestOp, Notice};
 
 fn omit_runs(reply: &mut Reply) {
@@ -119,5 +119,52 @@ fn a_replica_in_doubt_does_not_replace_an_acknowledged_write_that_cannot_be_read
         world.run_rounds(200);
         assert_eq!([1, 2, 3].map(|node| state(&world, 0, node)), [Some(MemberState::InSync); 3]);
         assert_eq!([1, 2, 3].map(|node| world.drive_of(node).value(0, 5)), [2; 3]);
+    }
+}
+
+/// Returns a world in which only node 3 has the second write to block 5, and no drive can read.
+fn diverged_and_unreadable(in_doubt: bool) -> World {
+    let mut world = written_world(5, 1);
+    write(&mut world, 0, 5, 2);
+    world.exchange(&[3]);
+    world.kill_session(0);
+    assert_eq!([1, 2, 3].map(|node| world.drive_of(node).value(0, 5)), [1, 1, 2]);
+    for node in [1, 2, 3] {
+        let drive = world.drive_of(node);
+        drive.distort_reads = Some(fail_reads);
+        drive.in_doubt = in_doubt;
+    }
+
+    world.attach(NodeId(1), SessionKind::Guest);
+    world.run_rounds(200);
+    world
+}
+
+#[test]
+fn replicas_do_not_keep_different_versions_of_a_block_that_none_can_read() {
+    let mut world = diverged_and_unreadable(false);
+    assert!(world.session().is_serving());
+    world.check_replicas_equal().unwrap();
+    assert_eq!(world.drive_of(1).value(0, 5), 1);
+}
+
+#[test]
+fn replicas_that_are_all_in_doubt_are_reconciled_once_their_read_errors_pass() {
+    let mut world = diverged_and_unreadable(true);
+    assert!(!world.session().is_serving());
+
+    world.drive_of(3).distort_reads = None;
+    world.run_rounds(200);
+    assert!(world.session().is_serving());
+    assert_eq!([1, 2, 3].map(|node| world.drive_of(node).value(0, 5)), [2; 3]);
+}
+
+#[test]
+fn a_block_that_stays_unreadable_does_not_keep_the_volume_closed() {
+    let mut world = diverged_and_unreadable(true);
+    let deadline = world.now + Span::secs(70);
+    while !world.session().is_serving() {
+        assert!(world.now < deadline);
+        world.run_round();
     }
 }
