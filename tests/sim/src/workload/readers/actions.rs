@@ -139,6 +139,12 @@ impl World {
             {
                 self.close_reader(at);
             }
+            // Such a read can fail before the node has learned of a deletion, and the export then stays open.
+            Err(GuestError::Io)
+                if kind == ReadKind::Data && self.may_be_unreadable(key.0, &chunks, asked_at) =>
+            {
+                self.close_reader(at)
+            }
             Err(_) if self.volumes[volume].trashed || self.is_trashed(key) => {
                 // A data reader waits for its export to be closed. Status queries can also fail for other
                 // reasons.
@@ -147,11 +153,6 @@ impl World {
                 }
             }
             Err(GuestError::Io) if !trusted || self.branch_lacks_usable_replica(key.0) => {
-                self.close_reader(at)
-            }
-            Err(GuestError::Io)
-                if kind == ReadKind::Data && self.may_be_unreadable(key.0, &chunks, asked_at) =>
-            {
                 self.close_reader(at)
             }
             other => {
