@@ -31,6 +31,9 @@ impl World {
         match effect {
             Effect::Io { handle, io, op } => {
                 let disk = disk_index(handle);
+                if matches!(op, store::IoOp::Write { .. }) {
+                    self.note_flushed_rewrites(host, self.hosts[host].disks[disk].id);
+                }
                 let fails = self.meets_read_error(host, disk, &op);
                 let machine = &mut self.hosts[host];
                 // An earlier process may have used the same id.

@@ -8,9 +8,35 @@ use crate::cluster::net::HostIndex;
 use crate::counts::Property;
 use crate::workload::layout::locate_block;
 use crate::world::World;
-use proto::BranchId;
+use proto::{BranchId, DriveId};
 
 impl World {
+    /// Records the reconciled blocks that a drive has flushed, before it starts a write that may be a repair.
+    ///
+    /// The store reports a repaired block as unflushed again, although a power loss would only undo the repair.
+    pub fn note_flushed_rewrites(&mut self, host: HostIndex, drive: DriveId) {
+        if self.corruption.affected.is_empty() {
+            return;
+        }
+        for volume in 0..self.volumes.len() {
+            let Some((branch, epoch, _)) = self.session_of(volume) else { continue };
+            if self.serving_host(branch, epoch).is_some() {
+                continue;
+            }
+            let layout = self.volumes[volume].layout;
+            for b in layout.first..layout.first + layout.blocks {
+                let (chunk, block) = locate_block(b);
+                if self.corruption.affected.contains(&(branch, chunk))
+                    && self.store(host, drive).is_some_and(store::Store::is_mounted)
+                    && let Some((_, true)) = self.block_and_flushed(host, drive, branch, chunk, block)
+                    && let Some((_, version)) = self.block_and_version(host, drive, branch, chunk, block)
+                {
+                    self.properties.flushed_rewrites.insert((drive, volume, b), version);
+                }
+            }
+        }
+    }
+
     /// Checks a session on `host` that has just finished reconciliation and starts serving.
     pub fn check_reconciled_flushed(&mut self, branch: BranchId, host: HostIndex) {
         let Some(volume) = self.volume_of_branch(branch) else { return };
@@ -46,7 +72,8 @@ impl World {
                     continue;
                 }
                 self.counts.checked(Property::Flush, 1);
-                if !flushed {
+                let was_flushed = self.properties.flushed_rewrites.get(&(m.location.drive, volume, b));
+                if !flushed && was_flushed != Some(&version) {
                     let d = m.location.drive;
                     let text = format!(
                         "{branch} {chunk} block {block}: epoch {epoch} serves, but the reconciled block is not flushed on {d}"

@@ -30,7 +30,7 @@ mod tickets;
 mod views;
 mod wal;
 
-use proto::{Ticket, Time};
+use proto::{DriveId, Ticket, Time, Version};
 use std::collections::BTreeMap;
 use volume::{GuestOp, GuestRequest};
 
@@ -54,6 +54,8 @@ pub struct PropertyState {
     times: BTreeMap<(usize, Ticket), (Time, Option<Time>)>,
     /// When the first write with each ticket of a published volume was acknowledged.
     first_writes: BTreeMap<(usize, u64), Time>,
+    /// For each drive, volume and block, the version of the last rewrite that was seen flushed during a recovery.
+    flushed_rewrites: BTreeMap<(DriveId, usize, u64), Version>,
     stores_checked_at: Time,
     overwrites: full::Overwrites,
     pub spent: budget::Spent,
