@@ -58,7 +58,7 @@ impl Process {
     }
 }
 
-#[path = "../../forgetful/src/client.rs"]
+#[path = "../../powercut-fs/src/client.rs"]
 mod disk;
 use disk::{Disk, NEEDS};
 

@@ -1,7 +1,7 @@
 //! The script with which all packages refuse a state that their programs cannot read.
 
 // A dependency on `platform` would have to be compiled before every task.
-#[path = "../../../host/platform/src/state_format.rs"]
+#[path = "../../../support/os/src/state_format.rs"]
 mod state_format;
 
 use state_format::{REMEDY, STATE_FORMAT};

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use std::fs;
 use std::path::Path;
 
-const UPLOT: &str = "crates/ops/web/assets/vendor/uPlot.iife.min.js";
+const UPLOT: &str = "crates/control/dashboard/assets/vendor/uPlot.iife.min.js";
 
 /// Writes two files to `dir`: the libraries in all programs, and the Debian packages in the image's `archive`.
 pub fn write(archive: &Path, dir: &Path) -> Result<()> {

@@ -358,7 +358,7 @@ fn check_dependencies() -> Result<()> {
 /// Installs the tools in the versions of `package-lock.json`, and runs them on the dashboard.
 fn check_javascript() -> Result<()> {
     prerequisites::require(&["npm"])?;
-    let dir = binaries::workspace_root().join("crates/ops/web");
+    let dir = binaries::workspace_root().join("crates/control/dashboard");
     Command::new("npm").current_dir(&dir).words("ci --ignore-scripts --no-audit --no-fund").run_attached()?;
     Command::new("npm").current_dir(&dir).words("run check").run_attached()
 }

@@ -14,7 +14,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-const SCHEMA: &str = "crates/api/schema/proto";
+const SCHEMA: &str = "crates/control/schema/proto";
 
 fn proto_files(directory: &Path) -> Result<Vec<PathBuf>> {
     let mut files = Vec::new();
@@ -205,29 +205,32 @@ fn the_generated_code_of_the_api_is_current() -> Result<()> {
     grpc.extend(others.into_iter().map(|service| grpc_code(service, true)));
     let markers = administrative.iter().flat_map(|service| &service.methods).map(marker);
 
-    check("crates/api/schema/generated/rpc.rs", String::from_iter(markers))?;
-    check("crates/api/schema/generated/blockd.v1.rs", messages)?;
-    check("crates/api/transport/generated/blockd.v1.rs", share_unary_code(&grpc)?)?;
+    check("crates/control/schema/generated/rpc.rs", String::from_iter(markers))?;
+    check("crates/control/schema/generated/blockd.v1.rs", messages)?;
+    check("crates/control/grpc/generated/blockd.v1.rs", share_unary_code(&grpc)?)?;
     let rows = stored_messages(&compiler, &mut Config::new(), "blockd.rows")?;
-    check("crates/api/schema/generated/blockd.rows.rs", rows)?;
+    check("crates/control/schema/generated/blockd.rows.rs", rows)?;
     compiler.include_source_info(false);
-    check("crates/api/schema/generated/descriptors.bin", compiler.encode_file_descriptor_set())
+    check("crates/control/schema/generated/descriptors.bin", compiler.encode_file_descriptor_set())
 }
 
 #[test]
 fn the_generated_code_of_the_cluster_is_current() -> Result<()> {
-    let mut compiler = parse("crates/cluster/src")?;
+    let mut compiler = parse("crates/control/cluster/src")?;
     let mut config = Config::new();
     config.extern_path(".blockd.v1", "::schema::v1").extern_path(".blockd.rows", "::schema::rows");
     let code = stored_messages(&compiler, &mut config, "blockd.stored")?;
-    check("crates/cluster/generated/blockd.stored.rs", code)?;
+    check("crates/control/cluster/generated/blockd.stored.rs", code)?;
     compiler.include_source_info(false).include_imports(false);
-    check("crates/cluster/generated/descriptors.bin", compiler.encode_file_descriptor_set())
+    check("crates/control/cluster/generated/descriptors.bin", compiler.encode_file_descriptor_set())
 }
 
 #[test]
 fn the_generated_code_of_the_csi_driver_is_current() -> Result<()> {
     let mut config = Config::new();
     config.service_generator(tonic_prost_build::configure().service_generator());
-    check("crates/csi/generated/csi.v1.rs", generate(&parse("crates/csi/proto")?, &mut config, "csi.v1")?)
+    check(
+        "crates/addons/kubernetes/generated/csi.v1.rs",
+        generate(&parse("crates/addons/kubernetes/proto")?, &mut config, "csi.v1")?,
+    )
 }

@@ -1,7 +1,7 @@
 //! Dependencies point from the upper layers of the workspace to the lower ones. See `docs/internals/architecture.md`.
 
 use crate::doc_links::files_below;
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, bail, ensure};
 use e2e::binaries::{cargo, workspace_root};
 use e2e::{Json, Run};
 use std::fs;
@@ -11,19 +11,27 @@ use std::path::{Path, PathBuf};
 const LAYERS: &[&[&str]] = &[
     &["crates/proto"],
     &["crates/engine"],
-    &["crates/api/errors", "crates/api/schedule", "crates/api/schema"],
-    &["crates/cluster", "crates/api/transport", "crates/client"],
-    &["crates/host"],
-    &["crates/ops", "crates/backup"],
-    &["crates/blockd", "crates/metad", "crates/blockctl", "crates/csi"],
+    &["crates/control/errors", "crates/control/schedule", "crates/control/schema"],
+    &["crates/control/cluster", "crates/control/grpc", "crates/client"],
+    &["crates/support"],
+    &["crates/engine/event-loop", "crates/control"],
+    &["crates/blockd", "crates/metad"],
+    &["crates/addons", "crates/utilities"],
+    &["crates/blockctl"],
     // Nothing in this layer ships.
     &["crates/xtask", "tests"],
 ];
 
 fn layer_of(path: &str) -> Result<usize> {
-    let contains = |directory: &&str| Path::new(path).starts_with(workspace_root().join(directory));
-    let layer = LAYERS.iter().position(|directories| directories.iter().any(contains));
-    layer.with_context(|| format!("{path} is in no layer; add its directory to LAYERS"))
+    // The innermost directory that is listed decides.
+    for directory in Path::new(path).strip_prefix(workspace_root())?.ancestors() {
+        let is_listed =
+            |directories: &&[&str]| directories.iter().any(|listed| directory == Path::new(listed));
+        if let Some(layer) = LAYERS.iter().position(is_listed) {
+            return Ok(layer);
+        }
+    }
+    bail!("{path} is in no layer; add its directory to LAYERS")
 }
 
 #[test]
@@ -47,7 +55,7 @@ fn no_crate_depends_on_a_higher_layer() -> Result<()> {
 /// A feature's functions belong to its own module, so that their callers name the feature that they depend on.
 #[test]
 fn no_feature_adds_methods_to_the_core() -> Result<()> {
-    for path in files_below(&workspace_root().join("crates/cluster/src/features"))? {
+    for path in files_below(&workspace_root().join("crates/control/cluster/src/features"))? {
         let text = fs::read_to_string(&path)?;
         for shared in ["MetaState", "Core", "Service"] {
             ensure!(
@@ -62,7 +70,7 @@ fn no_feature_adds_methods_to_the_core() -> Result<()> {
 
 /// Returns the files in a folder of `cluster` without their tests, which may cross the boundary to build their states.
 fn sources(folder: &str) -> Result<Vec<(PathBuf, String)>> {
-    let root = workspace_root().join("crates/cluster/src").join(folder);
+    let root = workspace_root().join("crates/control/cluster/src").join(folder);
     let mut sources = Vec::new();
     for path in files_below(&root)? {
         if path.strip_prefix(&root)?.iter().any(|part| part == "tests" || part == "tests.rs") {
@@ -124,7 +132,7 @@ fn writes(code: &str, fields: &[&str]) -> Vec<String> {
 /// The core keeps its rows, its index and its change log consistent. Rust cannot make a field read-only for other modules.
 #[test]
 fn no_feature_writes_to_a_table_of_the_core() -> Result<()> {
-    let state = fs::read_to_string(workspace_root().join("crates/cluster/src/state.rs"))?;
+    let state = fs::read_to_string(workspace_root().join("crates/control/cluster/src/state.rs"))?;
     let declarations = state.lines().filter_map(|line| line.trim().strip_prefix("pub(crate) "));
     let names = declarations.filter_map(|line| line.split(' ').next()?.strip_suffix(':'));
     let fields = Vec::from_iter(names.filter(|name| *name != "features"));

@@ -1,4 +1,4 @@
-//! A drive stops completing its flushes, on the FUSE file system of `tests/forgetful`.
+//! A drive stops completing its flushes, on the FUSE file system of `tests/powercut-fs`.
 
 use super::power_loss::{forgetful::NEEDS, mount};
 use anyhow::{Result, ensure};

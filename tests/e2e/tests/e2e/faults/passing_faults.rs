@@ -1,4 +1,4 @@
-//! Drives fail for a moment and work again, on the FUSE file system of `tests/forgetful`.
+//! Drives fail for a moment and work again, on the FUSE file system of `tests/powercut-fs`.
 
 use super::power_loss::{forgetful::NEEDS, mount};
 use anyhow::{Context, Result, ensure};

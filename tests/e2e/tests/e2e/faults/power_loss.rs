@@ -1,9 +1,9 @@
 //! The whole cluster loses power under load, and every flushed write survives.
 //!
-//! The cluster's files are on the FUSE file system of `tests/forgetful`, which drops or tears unflushed pages
+//! The cluster's files are on the FUSE file system of `tests/powercut-fs`, which drops or tears unflushed pages
 //! when its power is cut. The logs of the guests are outside it.
 
-#[path = "../../../../forgetful/src/client.rs"]
+#[path = "../../../../powercut-fs/src/client.rs"]
 pub mod forgetful;
 
 use crate::safety::site::{check, fill};
