@@ -1,12 +1,12 @@
 //! Requests that change the cluster, and their dry runs.
 //!
 //! With `--dry-run`, a handler sends the same requests as without it. metad evaluates them without committing
-//! anything ([`api::dry_run`]), so a refusal is the same in both cases.
+//! anything ([`grpc::dry_run`]), so a refusal is the same in both cases.
 
 use crate::error::{Failure, Result};
 use crate::output::{Output, list, text_if};
-use api::dry_run;
 use client::control::{Control, LocalRpc, Rpc, RpcResult, call_local};
+use grpc::dry_run;
 use std::time::Duration;
 use tonic::Request;
 

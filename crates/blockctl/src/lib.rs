@@ -75,7 +75,7 @@ use std::process::ExitCode;
 /// Runs `blockctl` with the arguments of this process and returns its exit code.
 #[must_use]
 pub fn main() -> ExitCode {
-    if let Some(exit) = platform::manual::write_if_requested::<Cli>() {
+    if let Some(exit) = os::manual::write_if_requested::<Cli>() {
         return exit;
     }
     let args: Vec<String> = std::env::args_os().map(|arg| arg.to_string_lossy().into()).collect();

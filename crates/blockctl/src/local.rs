@@ -2,8 +2,8 @@
 
 use crate::context::Context;
 use crate::error::{ErrorCode, Failure, Result};
-use api::v1;
-use api::v1::blockd_admin_client::BlockdAdminClient;
+use grpc::v1;
+use grpc::v1::blockd_admin_client::BlockdAdminClient;
 use std::error::Error;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -50,12 +50,12 @@ impl LocalNode {
 
 /// Marks a request to blockd as a dry run if the command is one.
 pub fn request<R>(context: &Context, message: R) -> tonic::Request<R> {
-    api::dry_run::request(message, context.dry_run.then_some(0))
+    grpc::dry_run::request(message, context.dry_run.then_some(0))
 }
 
 /// Returns the response to a [`request`], or `None` if it was a dry run that has passed.
 pub fn outcome<T>(response: client::control::RpcResult<T>) -> Result<Option<T>> {
-    Ok(api::dry_run::outcome(response).map_err(failure)?.into_inner())
+    Ok(grpc::dry_run::outcome(response).map_err(failure)?.into_inner())
 }
 
 /// Returns the socket of `node` (such as `n3`) of a development cluster. In any other case, returns `socket`.
@@ -111,7 +111,7 @@ fn connect_error(socket: &Path, error: &(dyn Error + 'static)) -> Failure {
 
 /// Converts the failure of a request to blockd.
 pub fn failure(status: Status) -> Failure {
-    if let Some(detail) = api::error::detail(&status) {
+    if let Some(detail) = grpc::error::detail(&status) {
         return detail.into();
     }
     // These codes come from the transport: the connection broke, or a keepalive timed out.

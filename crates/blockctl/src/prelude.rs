@@ -8,8 +8,8 @@ pub(crate) use crate::output::{
     list, now_ms, table, text_if, time_of_day,
 };
 pub(crate) use crate::values;
-pub(crate) use api::v1;
 pub(crate) use client::control::{Control, Rpc, request_id};
+pub(crate) use grpc::v1;
 pub(crate) use proto::text::{format_date, format_duration, format_size, parse_size};
 pub(crate) use schema::json;
 pub(crate) use serde_json::{Value, json};

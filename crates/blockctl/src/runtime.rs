@@ -40,7 +40,7 @@ fn block_on_erased<T>(handler: Pin<&mut dyn Future<Output = Result<T>>>) -> Resu
     result
 }
 
-/// Starts the thread that passes SIGINT, SIGTERM and SIGHUP on to a synchronous command. See [`transfer::interrupt`].
+/// Starts the thread that passes SIGINT, SIGTERM and SIGHUP on to a synchronous command. See [`import_export::interrupt`].
 pub fn handle_interrupts() -> Result<()> {
     let runtime = runtime()?;
     let listen = |kind| {
@@ -58,7 +58,7 @@ pub fn handle_interrupts() -> Result<()> {
                 Some(()) = async { hangup.as_mut()?.recv().await } => {}
             }
         });
-        if !transfer::interrupt::request() {
+        if !import_export::interrupt::request() {
             eprintln!("{}", Failure::interrupted());
             std::process::exit(exit::INTERRUPTED.into());
         }

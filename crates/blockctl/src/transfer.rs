@@ -5,13 +5,13 @@ use crate::local::LocalNode;
 use crate::prelude::*;
 use crate::progress::Progress;
 use crate::runtime::{handle_interrupts, runtime};
-use api::v1::SnapshotName;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use dev_cluster::{DevCluster, Role};
+use grpc::v1::SnapshotName;
+use import_export::stream::Begin;
+use import_export::{Cluster, Copied, Format, ImageExport, ImageImport, Observer, ValidatedStream};
 use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex, PoisonError};
-use transfer::stream::Begin;
-use transfer::{Cluster, Copied, Format, ImageExport, ImageImport, Observer, ValidatedStream};
 
 /// Shows a transfer on standard error. The progress report starts with the first data, so that its rate is right.
 #[derive(Default)]
@@ -67,7 +67,7 @@ fn beside_data(path: &Path, output: Output) -> Output {
 
 /// Runs `snapshot diff`.
 pub fn diff(context: &Context, socket: &Path, from: &SnapshotName, to: &SnapshotName) -> Result<Output> {
-    let (changed, size_bytes) = transfer::diff(&through_socket(context, socket)?, from, to)?;
+    let (changed, size_bytes) = import_export::diff(&through_socket(context, socket)?, from, to)?;
     let rows = table(
         &["OFFSET", "LENGTH"],
         changed.iter().map(|(offset, len)| [offset.to_string(), len.to_string()]),
@@ -94,7 +94,7 @@ pub fn export(
     path: &Path,
     resume: bool,
 ) -> Result<Output> {
-    let totals = transfer::export(&through_socket(context, socket)?, name, base, path, resume)?;
+    let totals = import_export::export(&through_socket(context, socket)?, name, base, path, resume)?;
     let file = path.display().to_string();
     let destination = if file == "-" { "standard output" } else { &file };
     let text = match &totals {
@@ -122,7 +122,7 @@ pub fn import(
     handle_interrupts()?;
     let stream = ValidatedStream::open(file)?;
     let cluster = through_socket(context, socket)?;
-    transfer::import(&cluster, &stream, volume, copies, encrypt)?;
+    import_export::import(&cluster, &stream, volume, copies, encrypt)?;
     let Begin { from, to, size, .. } = &stream.header;
     let action = match from {
         None => format!(

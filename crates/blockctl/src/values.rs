@@ -8,7 +8,7 @@ use proto::text::{parse_date, parse_duration};
 use std::collections::BTreeMap;
 
 pub use admin::values::{DURATION_MAX, duration, millis};
-pub use api::v1::SnapshotName;
+pub use grpc::v1::SnapshotName;
 
 /// Parses `KEY=VALUE`.
 pub fn key_value(text: &str) -> Result<(String, String), String> {

@@ -5,8 +5,8 @@
 
 use crate::shard_count::ShardCount;
 use crate::state_dir::parse_cluster;
-use platform::config::{self, ConfigError};
-use platform::{Address, OptionalPort};
+use os::config::{self, ConfigError};
+use os::{Address, OptionalPort};
 use proto::limits::NAME_MAX;
 use proto::{ClusterId, NodeId, Span};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -24,7 +24,7 @@ const DISCARD_DELAY: Span = Span::secs(10);
 /// Maximum length of a Unix socket path in bytes: the size of `sun_path` without the terminating zero.
 pub const SOCKET_PATH_MAX: usize = 107;
 
-pub use platform::LogFormat;
+pub use os::LogFormat;
 
 /// The configuration of a node. [`Config::parse`] validates it and resolves its relative paths.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -106,7 +106,7 @@ impl Default for Config {
             nbd_socket: "/run/blockd/nbd.sock".into(),
             nbd_tcp: None,
             nbd_clients: DEFAULT_NBD_CLIENTS,
-            nbd_tcp_clients: shard::export::nbd::DEFAULT_TCP_CONNECTIONS,
+            nbd_tcp_clients: event_loop::export::nbd::DEFAULT_TCP_CONNECTIONS,
             nbd_tcp_unsafe_reconnect: false,
             encrypt_replication: true,
             admin_socket: "/run/blockd/admin.sock".into(),

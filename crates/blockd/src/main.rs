@@ -6,10 +6,10 @@ use anyhow::Context;
 use blockd::config::{Config, LogFormat};
 use blockd::startup;
 use clap::Parser;
-use platform::heap::{self, Heaps, Slack};
-use platform::logging;
-use shard::StopOutcome;
-use shard::sys;
+use event_loop::StopOutcome;
+use event_loop::sys;
+use os::heap::{self, Heaps, Slack};
+use os::logging;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -25,7 +25,7 @@ The configuration keys are described in docs/reference/configuration.md.";
 #[command(
     name = "blockd",
     version,
-    long_version = platform::long_version(),
+    long_version = os::long_version(),
     about = "Run a storage host: store copies on local drives and serve volumes to guests",
     after_help = EXAMPLES,
     args_conflicts_with_subcommands = true
@@ -45,7 +45,7 @@ struct Arguments {
 }
 
 fn main() -> ExitCode {
-    platform::manual::write_if_requested::<Arguments>().unwrap_or_else(|| platform::finish(run()))
+    os::manual::write_if_requested::<Arguments>().unwrap_or_else(|| os::finish(run()))
 }
 
 fn run() -> anyhow::Result<ExitCode> {
@@ -58,11 +58,11 @@ fn run() -> anyhow::Result<ExitCode> {
         println!("{}: configuration is valid", arguments.config.display());
         return Ok(ExitCode::SUCCESS);
     }
-    platform::abort_on_panic();
+    os::abort_on_panic();
     heap::manage(Heaps::PerThread, Slack::Large)
         .context("cannot start the thread that releases free memory")?;
     let log = logging::start(&config.log, arguments.log_format.unwrap_or(config.log_format));
-    if let Err(error) = platform::priority::become_io_flusher() {
+    if let Err(error) = os::priority::become_io_flusher() {
         tracing::info!(%error, "without CAP_SYS_RESOURCE, kernel devices can hang when this host is short of memory");
     }
     logging::write_in_background().context("cannot start the thread that writes the log")?;

@@ -17,28 +17,28 @@ use crate::orders::Orders;
 use crate::shard_count::Policy;
 use crate::state_dir::{Identity, StateDir, format_cluster};
 use anyhow::{Context, bail};
-use api::pki::{Credential, Subject};
-use api::v1::{RegisterRequest, RegistrationAttempt};
 use errors::ErrorCode;
+use event_loop::export::NodeWide;
+use event_loop::export::nbd::Limits;
+use event_loop::group::Group;
+use event_loop::machine::StateMachine;
+use event_loop::mailbox::Mailbox;
+use event_loop::net::{Handshaker, listener};
+use event_loop::ring::Ring;
+use event_loop::ring::tag::Tag;
+use event_loop::sys;
+use event_loop::to_control::ToControl;
+use event_loop::to_shard::ToShard;
+use event_loop::{Shard, StopOutcome};
+use grpc::pki::{Credential, Subject};
+use grpc::v1::{RegisterRequest, RegistrationAttempt};
 use node::NodeParams;
-use platform::fingerprint::Fingerprint;
-use platform::logging::FilterHandle;
-use platform::reserve::Reserve;
-use platform::state_dir::CLONE_FILE;
-use platform::{Address, OptionalPort, boot_id};
+use os::fingerprint::Fingerprint;
+use os::logging::FilterHandle;
+use os::reserve::Reserve;
+use os::state_dir::CLONE_FILE;
+use os::{Address, OptionalPort, boot_id};
 use proto::{DriveId, ProcessNumber, ShardId};
-use shard::export::NodeWide;
-use shard::export::nbd::Limits;
-use shard::group::Group;
-use shard::machine::StateMachine;
-use shard::mailbox::Mailbox;
-use shard::net::{Handshaker, listener};
-use shard::ring::Ring;
-use shard::ring::tag::Tag;
-use shard::sys;
-use shard::to_control::ToControl;
-use shard::to_shard::ToShard;
-use shard::{Shard, StopOutcome};
 use std::net::{TcpListener, UdpSocket};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixListener;
@@ -141,7 +141,7 @@ pub fn run<C: StateMachine>(
         config: config_path,
     };
     start_control(runtime, setup, shards)?;
-    platform::notify_ready();
+    os::notify_ready();
     let outcome = launcher.run_all(ring, mailboxes, listeners.nbd);
     // Remove the socket files that this process has created.
     let _ = std::fs::remove_file(&config.admin_socket);
@@ -225,9 +225,9 @@ impl<C: StateMachine, F: Fn(NodeParams) -> C + Sync> Launcher<'_, F> {
             process: member.process,
             shard: ShardId { index, count },
             boot_id: boot_id().context("cannot read the kernel's boot id")?,
-            seed: platform::random_u64().context("cannot get random bytes from the kernel")?,
+            seed: os::random_u64().context("cannot get random bytes from the kernel")?,
             new_cipher: cipher::new_cipher,
-            host_memory: platform::process::memory_limit().unwrap_or(0),
+            host_memory: os::process::memory_limit().unwrap_or(0),
         });
         let to_control = self.to_control.clone();
         // Sending cannot fail in practice, because the control thread runs until the process exits.
@@ -259,7 +259,7 @@ impl<C: StateMachine, F: Fn(NodeParams) -> C + Sync> Launcher<'_, F> {
 /// Ends the process after an error in a shard, because the others cannot work without it.
 fn or_exit<T>(shard: u8, result: anyhow::Result<T>) -> T {
     result.unwrap_or_else(|error| {
-        let _ = platform::finish(Err(error.context(format!("shard {shard} has failed"))));
+        let _ = os::finish(Err(error.context(format!("shard {shard} has failed"))));
         sys::exit_now(1)
     })
 }
@@ -344,7 +344,7 @@ fn bind_metrics(
 /// Builds the registration request, without node id, cluster id and process number.
 fn registration(config: &Config, data_address: &Address) -> RegisterRequest {
     RegisterRequest {
-        name: config.name.clone().or_else(platform::host_name).unwrap_or_default(),
+        name: config.name.clone().or_else(os::host_name).unwrap_or_default(),
         zone: config.zone.clone(),
         data_address: data_address.to_string(),
         version: crate::VERSION.into(),
@@ -370,7 +370,7 @@ fn identify(
     if let Some(name) = state.name()?.filter(|_| known.is_some()) {
         request.name = name;
     }
-    let stored = Credential::load(&state.dir.path().join(api::enroll::CREDENTIAL_FILE))?;
+    let stored = Credential::load(&state.dir.path().join(grpc::enroll::CREDENTIAL_FILE))?;
     let is_new = known.is_none() || stored.is_none();
     let credential = match stored {
         Some(credential) => credential,
@@ -382,7 +382,7 @@ fn identify(
         }
     };
     let identity = match *credential.identity() {
-        api::pki::Identity { cluster, subject: Subject::Node(node) }
+        grpc::pki::Identity { cluster, subject: Subject::Node(node) }
             if known.is_none_or(|k| k == Identity { cluster, node }) =>
         {
             Identity { cluster, node }
@@ -392,7 +392,7 @@ fn identify(
     request.node = identity.node.0;
     request.cluster = identity.cluster.0.to_be_bytes().to_vec();
     let metad =
-        MetadClient::new(config.metad.clone(), config.metad_file.clone(), api::pki::Tls::new(credential)?);
+        MetadClient::new(config.metad.clone(), config.metad_file.clone(), grpc::pki::Tls::new(credential)?);
     metad.restore_members(state.metads()?);
     wait_while_clone(state, runtime, &metad, &request)?;
     if is_new {
@@ -424,7 +424,7 @@ fn ask_whether_clone(
     let is_foreign =
         || config.data_address.resolve().is_ok_and(|address| UdpSocket::bind((address.ip(), 0)).is_err());
     let is_member = state.identity(config.node_id, config.cluster)?.is_some()
-        && state.dir.path().join(api::enroll::CREDENTIAL_FILE).exists();
+        && state.dir.path().join(grpc::enroll::CREDENTIAL_FILE).exists();
     if !is_member || !is_foreign() {
         return Ok(());
     }
@@ -466,10 +466,10 @@ fn wait_while_clone(
          docs/guides/hosts-and-drives.md#after-cloning-a-host"
     );
     // The boot of the host must not wait for an administrator.
-    platform::notify_ready();
+    os::notify_ready();
     let request = RegisterRequest { attempt: RegistrationAttempt::Clone.into(), ..request.clone() };
     while state.dir.read(CLONE_FILE)?.is_some() {
-        platform::notify_alive();
+        os::notify_alive();
         runtime.block_on(async {
             // The refusal is expected. The request makes the leader name this host in the cluster's health.
             let _ = metad.register(&request).await;
@@ -485,7 +485,7 @@ fn join(
     runtime: &tokio::runtime::Runtime,
     metad: &MetadClient,
     request: &RegisterRequest,
-) -> anyhow::Result<api::v1::RegisterResponse> {
+) -> anyhow::Result<grpc::v1::RegisterResponse> {
     let start = Instant::now();
     let mut last_logged = start;
     loop {

@@ -3,16 +3,16 @@
 //! The lock ensures that only one process acts as this node at a time. Every file is replaced atomically and
 //! durably: write a temporary file, fsync it, rename it, and fsync the directory.
 
+use event_loop::clients::{self, Clients};
+use event_loop::export::vhost_user;
 use hex::FromHex;
 use node::RetryRecord;
-use platform::fingerprint::Fingerprint;
-pub use platform::state_dir::StateError;
-use platform::state_dir::{CLONE_FILE, LOCK_WAIT, LockedDir};
-use platform::{boot_id, locked};
+use os::fingerprint::Fingerprint;
+pub use os::state_dir::StateError;
+use os::state_dir::{CLONE_FILE, LOCK_WAIT, LockedDir};
+use os::{boot_id, locked};
 use proto::{ClusterId, DriveId, NodeId, ProcessNumber};
 use serde::{Deserialize, Serialize};
-use shard::clients::{self, Clients};
-use shard::export::vhost_user;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
@@ -20,7 +20,7 @@ use std::time::Duration;
 
 // The packages do not read the drives, so the state format must also tell them of a new disk format.
 const _: () = assert!(
-    matches!((store::format::superblock::VERSION, platform::state_format::STATE_FORMAT), (10, 15..)),
+    matches!((store::format::superblock::VERSION, os::state_format::STATE_FORMAT), (10, 15..)),
     "raise STATE_FORMAT with the disk format, and enter both numbers here"
 );
 

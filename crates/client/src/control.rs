@@ -13,14 +13,14 @@
 
 use crate::known_metads::{KnownMetads, add_missing};
 use crate::survey::Survey;
-use api::dry_run;
-use api::error::root_cause;
-use api::pki::Tls;
-use api::tls::Security;
-use api::v1::cluster_service_client::ClusterServiceClient;
-use api::v1::local_service_client::LocalServiceClient;
-use api::v1::{ErrorDetail, MetadRequest, MetadRole};
 use errors::ErrorCode;
+use grpc::dry_run;
+use grpc::error::root_cause;
+use grpc::pki::Tls;
+use grpc::tls::Security;
+use grpc::v1::cluster_service_client::ClusterServiceClient;
+use grpc::v1::local_service_client::LocalServiceClient;
+use grpc::v1::{ErrorDetail, MetadRequest, MetadRole};
 use schema::calls::Call;
 use schema::reflect::DynamicMessage;
 use std::collections::BTreeMap;
@@ -183,7 +183,7 @@ impl Control {
         Control::build(endpoints, Some(tls), timeout)
     }
 
-    /// Creates a client that sends all requests through `channel`, such as one from [`api::loopback`].
+    /// Creates a client that sends all requests through `channel`, such as one from [`grpc::loopback`].
     #[must_use]
     pub fn over(channel: Channel) -> Control {
         let name = "this metadata server".to_owned();
@@ -347,10 +347,10 @@ impl Control {
                 request.get_ref().clone(),
             );
             let response = async {
-                let mut grpc = tonic::client::Grpc::new(channel).max_decoding_message_size(api::MESSAGE_MAX);
+                let mut grpc = tonic::client::Grpc::new(channel).max_decoding_message_size(grpc::MESSAGE_MAX);
                 grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
                 let path = PathAndQuery::from_static(&call.path);
-                dry_run::outcome(grpc.server_streaming(copy, path, api::codec::Codec::of(call)).await)
+                dry_run::outcome(grpc.server_streaming(copy, path, grpc::codec::Codec::of(call)).await)
             };
             match attempt(&address, timeout, response).await {
                 Ok(messages) => return Ok(messages),
@@ -527,13 +527,15 @@ fn channel(endpoint: &str, tls: Option<&Tls>) -> Result<Channel, ControlError> {
             .map(|socket| with_keepalive(socket).connect_lazy())
     } else {
         let tls = tls.ok_or_else(|| ControlError::NoCredential(endpoint.into()))?;
-        api::tls::channel(endpoint, Security::AnyMetad(tls.clone()), KEEPALIVE)
+        grpc::tls::channel(endpoint, Security::AnyMetad(tls.clone()), KEEPALIVE)
     };
     channel.map_err(|_| ControlError::InvalidEndpoint(endpoint.into()))
 }
 
 fn rpc(channel: Channel) -> Rpc {
-    Rpc::new(channel).max_decoding_message_size(api::MESSAGE_MAX).max_encoding_message_size(api::MESSAGE_MAX)
+    Rpc::new(channel)
+        .max_decoding_message_size(grpc::MESSAGE_MAX)
+        .max_encoding_message_size(grpc::MESSAGE_MAX)
 }
 
 /// The reason why one attempt at one metad failed.
@@ -560,7 +562,7 @@ async fn attempt<T>(
 
 fn classify(status: &Status) -> Failure {
     let message = status.message().to_owned();
-    match api::error::detail(status) {
+    match grpc::error::detail(status) {
         Some(detail) if detail.error_code() == ErrorCode::NOT_LEADER => {
             Failure::NotLeader(detail.leader.filter(|leader| !leader.is_empty()))
         }
@@ -599,12 +601,12 @@ mod tests {
 
     fn tls() -> Tls {
         let cluster = proto::ClusterId(1);
-        let key = api::pki::Key::generate().unwrap();
-        let authority = api::pki::Authority::create(cluster).unwrap();
-        let identity = api::pki::Identity { cluster, subject: api::pki::Subject::User("ann".into()) };
+        let key = grpc::pki::Key::generate().unwrap();
+        let authority = grpc::pki::Authority::create(cluster).unwrap();
+        let identity = grpc::pki::Identity { cluster, subject: grpc::pki::Subject::User("ann".into()) };
         let certificate =
             authority.issue(&identity, &key.public_key(), &[], std::time::SystemTime::now()).unwrap();
-        Tls::new(api::pki::Credential::new(key, certificate, vec![authority.certificate]).unwrap()).unwrap()
+        Tls::new(grpc::pki::Credential::new(key, certificate, vec![authority.certificate]).unwrap()).unwrap()
     }
 
     #[test]
@@ -623,7 +625,7 @@ mod tests {
         let control =
             Control::with_tls(vec![address.to_string()], tls(), Duration::from_millis(300)).unwrap();
         // Spawning also proves that the future is `Send`.
-        let task = tokio::spawn(async move { control.call(api::v1::StatusRequest {}, Rpc::status).await });
+        let task = tokio::spawn(async move { control.call(grpc::v1::StatusRequest {}, Rpc::status).await });
         let result = task.await.unwrap();
         assert!(matches!(result, Err(ControlError::Unreachable { .. })), "{result:?}");
     }
@@ -641,14 +643,14 @@ mod tests {
     #[test]
     fn grpc_statuses_are_classified() {
         let redirect = Some("a:1".to_owned());
-        assert_eq!(classify(&api::error::not_leader(redirect.clone())), Failure::NotLeader(redirect));
-        assert_eq!(classify(&api::error::not_leader(None)), Failure::NotLeader(None));
+        assert_eq!(classify(&grpc::error::not_leader(redirect.clone())), Failure::NotLeader(redirect));
+        assert_eq!(classify(&grpc::error::not_leader(None)), Failure::NotLeader(None));
         assert_eq!(classify(&Status::unavailable("x")), Failure::Unreachable("x".into()));
         assert_eq!(classify(&Status::internal("x")), Failure::OutcomeUnknown("x".into()));
         assert!(matches!(classify(&Status::invalid_argument("x")), Failure::Refused(_)));
         let with_code = |code| {
             let detail = ErrorDetail { code, message: "m".into(), ..ErrorDetail::default() };
-            classify(&api::error::status(Code::Unknown, &detail))
+            classify(&grpc::error::status(Code::Unknown, &detail))
         };
         assert_eq!(with_code(ErrorCode::LEADER_CHANGED.number()), Failure::OutcomeUnknown("m".into()));
         assert!(

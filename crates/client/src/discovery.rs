@@ -5,7 +5,7 @@
 
 use crate::control::{Control, ControlError, is_socket};
 use crate::known_metads::KnownMetads;
-use api::pki::{Credential, Tls};
+use grpc::pki::{Credential, Tls};
 use std::io::ErrorKind;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};

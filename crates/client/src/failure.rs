@@ -73,7 +73,7 @@ mod tests {
 
     #[test]
     fn control_errors_have_distinct_exit_codes() {
-        let refused = api::v1::ErrorDetail { code: 1007, exit_code: 3, ..Default::default() };
+        let refused = grpc::v1::ErrorDetail { code: 1007, exit_code: 3, ..Default::default() };
         for (error, expected) in [
             (ControlError::Refused(Box::new(refused)), exit::NOT_FOUND),
             (ControlError::Unreachable { endpoints: String::new(), cause: String::new() }, exit::UNREACHABLE),

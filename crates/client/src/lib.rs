@@ -39,10 +39,10 @@ pub mod space;
 mod survey;
 pub mod uri;
 
-pub use api::v1;
 pub use cluster::{
     Class, Cluster, Destination, Error, FailureDomain, JobId, Project, Result, Volume, VolumeMetrics, Watch,
 };
+pub use grpc::v1;
 pub use requests::READY_TIMEOUT;
 pub use schema::backups;
 pub use schema::rows;

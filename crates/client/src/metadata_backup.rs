@@ -6,8 +6,8 @@
 //! 2. metad's state exactly as metad sent it,
 //! 3. the length of the state (8 bytes) and the CRC-32C of the line and the state (4 bytes), both little-endian.
 
-use api::v1::BackupHead;
-use api::v1::backup_part::Part;
+use grpc::v1::BackupHead;
+use grpc::v1::backup_part::Part;
 use serde::{Deserialize, Serialize};
 use std::io::{self, Write};
 

@@ -4,8 +4,8 @@
 //! replies to be read, so here the two directions are independent, and either may time out and be repeated.
 
 use crate::discovery::CREDENTIAL_FILES;
-use api::pki::rustls::ClientConnection;
-use api::pki::{Credential, Subject, Tls};
+use grpc::pki::rustls::ClientConnection;
+use grpc::pki::{Credential, Subject, Tls};
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
@@ -25,12 +25,12 @@ impl Session {
         let pem = CREDENTIAL_FILES.into_iter().map(read).collect::<io::Result<Vec<_>>>()?.join("\n");
         let tls = Credential::from_pem(&pem).and_then(Tls::new).map_err(io::Error::other)?;
         let mut connection =
-            ClientConnection::new(tls.client(), api::pki::server_name()).map_err(io::Error::other)?;
+            ClientConnection::new(tls.client(), grpc::pki::server_name()).map_err(io::Error::other)?;
         socket.set_read_timeout(Some(timeout))?;
         while connection.is_handshaking() {
             connection.complete_io(socket)?;
         }
-        match api::pki::peer(&connection)
+        match grpc::pki::peer(&connection)
             .and_then(|peer| peer.identity().map(|identity| identity.subject.clone()))
         {
             Some(Subject::Node(_)) => Ok(Session(connection)),

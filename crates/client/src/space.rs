@@ -1,8 +1,8 @@
 //! Reserves the space for a job that fills a volume, so that the job does not take it from guests.
 
 use crate::control::{Control, ControlError, Rpc};
-use api::v1;
 use errors::{ErrorCode, Failure};
+use grpc::v1;
 use std::time::{Duration, Instant};
 
 /// How often a job should call [`reserve`] while it writes.

@@ -1,9 +1,9 @@
 //! Finds out why a cluster has no leader, by asking every metad for its own state.
 
 use crate::control::{ControlError, connect};
-use api::error::root_cause;
-use api::pki::Tls;
-use api::v1::{MetadInfo, MetadMember, MetadRequest};
+use grpc::error::root_cause;
+use grpc::pki::Tls;
+use grpc::v1::{MetadInfo, MetadMember, MetadRequest};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::task::JoinSet;

@@ -1,12 +1,12 @@
 //! Parsing and validation of `metad.toml`. `docs/reference/configuration.md` documents every key.
 
-use platform::config::{self, ConfigError};
-use platform::{Address, OptionalPort};
+use os::config::{self, ConfigError};
+use os::{Address, OptionalPort};
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-pub use platform::LogFormat;
+pub use os::LogFormat;
 
 const YEAR_SECS: u64 = 365 * 86_400;
 /// The usual port of the dashboard.

@@ -14,13 +14,13 @@ use crate::raft::network::ClusterCell;
 use crate::raft::state_machine::{Committed, MachineCall, to_index};
 use crate::raft::types::{EncodedCommand, Raft, Reply};
 use crate::rollback::Verdict;
-use api::shares::Shares;
 use cluster::features::backups::affects_shared_schedules;
 use cluster::{
     AdminRefusal, AdminResponse, Command, KeyChange, MetaState, Proposal, Response, Service, ServiceEffect,
     ServiceEvent, Token,
 };
-use platform::clock::{raw_monotonic, thread_time};
+use grpc::shares::Shares;
+use os::clock::{raw_monotonic, thread_time};
 use proto::control::{MetaRequest, MetaResponse, SessionKind, WatchUpdate};
 use proto::{LogIndex, NodeId, ProcessNumber, RequestId, Time};
 use std::collections::BTreeMap;
@@ -170,7 +170,7 @@ impl Driver {
     /// Decides whether a blockd process may register.
     pub async fn admit_process(
         &self,
-        request: api::v1::RegisterRequest,
+        request: grpc::v1::RegisterRequest,
         metad_boot_id: Option<[u8; 16]>,
     ) -> Result<AdminResult, ShuttingDown> {
         let (done, wait) = oneshot::channel();
@@ -264,7 +264,7 @@ impl Driver {
     ) -> Result<T, ShuttingDown> {
         let (done, wait) = oneshot::channel();
         send(&self.calls, move |task| {
-            let _ = done.send(read(&task.state, task.service.cluster_time(platform::wall_ms())));
+            let _ = done.send(read(&task.state, task.service.cluster_time(os::wall_ms())));
         });
         wait.await.map_err(|_| ShuttingDown)
     }
@@ -385,7 +385,7 @@ impl Task {
 
     fn event(&mut self, event: ServiceEvent) {
         let now = self.now();
-        self.service.handle(now, platform::wall_ms(), &self.state, event);
+        self.service.handle(now, os::wall_ms(), &self.state, event);
         if let Some(evidence) = self.service.rollback_evidence()
             && !self.verdict.is_outdated()
         {

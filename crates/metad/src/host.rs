@@ -14,18 +14,18 @@ use crate::rpc::dry_run::WithDryRuns;
 use crate::rpc::local::LocalRpc;
 use crate::server::{DATABASE_FILE, Metad};
 use anyhow::{Context, bail};
-use api::enroll::CREDENTIAL_FILE;
-use api::listener::ACCEPT_BACKOFF;
-use api::pki::{Credential, Subject, Tls};
-use api::tls::Security;
-use api::v1::local_service_server::LocalServiceServer;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::Uri;
 use axum::response::Response;
-use platform::reserve::Reserve;
-use platform::state_dir::{CLONE_FILE, LOCK_WAIT, LockedDir};
-use platform::{Address, OptionalPort};
+use grpc::enroll::CREDENTIAL_FILE;
+use grpc::listener::ACCEPT_BACKOFF;
+use grpc::pki::{Credential, Subject, Tls};
+use grpc::tls::Security;
+use grpc::v1::local_service_server::LocalServiceServer;
+use os::reserve::Reserve;
+use os::state_dir::{CLONE_FILE, LOCK_WAIT, LockedDir};
+use os::{Address, OptionalPort};
 use std::fs::Permissions;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::Path;
@@ -165,7 +165,7 @@ impl Host {
                     break result;
                 }
                 () = &mut stop => break Ok(()),
-                () = watchdog.tick() => platform::notify_alive(),
+                () = watchdog.tick() => os::notify_alive(),
                 // Without a certificate there is nothing to offer, and a client should not have to wait.
                 accepted = self.listener.accept() => if accepted.is_err() {
                     tokio::time::sleep(ACCEPT_BACKOFF).await;
@@ -201,7 +201,7 @@ async fn check_not_clone(
     {
         // This process accepts no connections yet, so it cannot respond to itself under another name.
         let security = Security::Metad(Tls::new(credential.clone())?, id);
-        let call = tokio::time::timeout(CLONE_CHECK_TIMEOUT, api::tls::connect(&previous, &security));
+        let call = tokio::time::timeout(CLONE_CHECK_TIMEOUT, grpc::tls::connect(&previous, &security));
         if matches!(call.await, Ok(Ok(_))) {
             dir.write(CLONE_FILE, &format!("This host is a clone of metadata server {id} at {previous}"))?;
         }
@@ -254,7 +254,7 @@ fn advertised(config: &Config, address: &str, site: Option<&Site>) -> anyhow::Re
         Some(site) => format!("https://{}", web.with_port(site.listener.local_addr()?.port())),
         None => String::new(),
     };
-    let hosts = [main.host().to_owned(), web.host().to_owned()].into_iter().chain(platform::host_name());
+    let hosts = [main.host().to_owned(), web.host().to_owned()].into_iter().chain(os::host_name());
     let hosts = hosts.chain(config.certificate_names.iter().cloned()).collect();
     let web_certificate = site.and(config.web_certificate.clone());
     Ok(Advertised { address: address.into(), dashboard, hosts, web_certificate })
@@ -262,7 +262,7 @@ fn advertised(config: &Config, address: &str, site: Option<&Site>) -> anyhow::Re
 
 /// Returns the router of the local socket.
 fn socket_routes(local: &LocalRpc) -> axum::Router {
-    let service = LocalServiceServer::new(local.clone()).max_decoding_message_size(api::MESSAGE_MAX);
+    let service = LocalServiceServer::new(local.clone()).max_decoding_message_size(grpc::MESSAGE_MAX);
     let own = Routes::new(WithDryRuns(service)).into_axum_router();
     let local = local.clone();
     axum::Router::new().fallback(move |request: Request| {
@@ -286,7 +286,7 @@ async fn route(local: &LocalRpc, own: &axum::Router, mut request: Request) -> Re
         }
     };
     // The dashboard names the token for which it acts, which can only reduce the rights of this socket's client.
-    let account = match request.headers().get(api::tokens::CALLER_HEADER) {
+    let account = match request.headers().get(grpc::tokens::CALLER_HEADER) {
         Some(value) => Account::from_token_header(value.to_str().unwrap_or_default()),
         None => Account::Local(user),
     };
@@ -297,9 +297,9 @@ async fn route(local: &LocalRpc, own: &axum::Router, mut request: Request) -> Re
     if request.uri().path().starts_with("/blockd.v1.LocalService/") {
         return Ok(admission::serve_local((&account, &host), local.running(), own, request).await);
     }
-    let running = local.running().ok_or_else(|| api::error::not_leader(None))?;
+    let running = local.running().ok_or_else(|| grpc::error::not_leader(None))?;
     let (head, body) = request.into_parts();
-    let body = axum::body::to_bytes(body, api::MESSAGE_MAX).await.map_err(crate::rpc::internal)?;
+    let body = axum::body::to_bytes(body, grpc::MESSAGE_MAX).await.map_err(crate::rpc::internal)?;
     // Only the leader can tell whether a token is valid.
     if account.is_local() || running.members.leadership.check().is_ok() {
         let request = Request::from_parts(head.clone(), Body::from(body.clone()));

@@ -4,8 +4,8 @@ use anyhow::Context;
 use clap::Parser;
 use metad::config::{Config, LogFormat};
 use metad::host::Host;
-use platform::heap::{Heaps, Slack};
-use platform::logging::FilterHandle;
+use os::heap::{Heaps, Slack};
+use os::logging::FilterHandle;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -21,7 +21,7 @@ The configuration keys are described in docs/reference/configuration.md.";
 #[command(
     name = "metad",
     version,
-    long_version = platform::long_version(),
+    long_version = os::long_version(),
     about = "Run a metadata server: one member of the Raft group that manages a blockd cluster",
     after_help = EXAMPLES
 )]
@@ -41,7 +41,7 @@ struct Arguments {
 }
 
 fn main() -> ExitCode {
-    platform::manual::write_if_requested::<Arguments>().unwrap_or_else(|| platform::finish(run()))
+    os::manual::write_if_requested::<Arguments>().unwrap_or_else(|| os::finish(run()))
 }
 
 fn run() -> anyhow::Result<ExitCode> {
@@ -61,16 +61,16 @@ fn run() -> anyhow::Result<ExitCode> {
         );
         return Ok(ExitCode::SUCCESS);
     }
-    platform::abort_on_panic();
-    let log = platform::logging::start(&config.log, arguments.log_format.unwrap_or(config.log_format));
-    platform::priority::raise();
+    os::abort_on_panic();
+    let log = os::logging::start(&config.log, arguments.log_format.unwrap_or(config.log_format));
+    os::priority::raise();
     // Raft must not wait for a heap that a thread of normal priority has locked. The dashboard's threads therefore get
     // their own heaps, and the thread that releases memory inherits the raised priority.
-    platform::heap::manage(Heaps::PerThread, Slack::Small)
+    os::heap::manage(Heaps::PerThread, Slack::Small)
         .context("cannot start the thread that releases free memory")?;
     disable_huge_pages();
     raise_file_limit();
-    platform::logging::write_in_background().context("cannot start the thread that writes the log")?;
+    os::logging::write_in_background().context("cannot start the thread that writes the log")?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .thread_name("metad")
@@ -149,16 +149,16 @@ async fn serve(config: &Config, path: PathBuf, log: FilterHandle) -> anyhow::Res
     tokio::spawn(async move {
         signals.stop(&path, &log).await;
         tracing::info!("shutting down");
-        platform::notify_stopping();
+        os::notify_stopping();
         let _ = stop_tx.send(());
         // A second signal exits immediately. That is safe because every acknowledged change is already on
         // disk.
         signals.stop(&path, &log).await;
         tracing::warn!("received a second stop signal; exiting immediately");
-        platform::logging::flush();
+        os::logging::flush();
         std::process::exit(1);
     });
-    platform::notify_ready();
+    os::notify_ready();
     metad.serve(async { drop(stop.await) }).await?;
     tracing::info!("metad stopped");
     Ok(())

@@ -3,7 +3,7 @@
 use crate::raft::types::{LogId, Metrics};
 use axum::http::StatusCode;
 use axum::routing::get;
-use platform::metrics::{CONTENT_TYPE, Page, Value};
+use os::metrics::{CONTENT_TYPE, Page, Value};
 use std::time::Duration;
 use tokio::net::TcpListener;
 
@@ -13,7 +13,7 @@ pub async fn serve(listener: TcpListener, source: impl Fn() -> Metrics + Clone +
     let router = axum::Router::new()
         .route("/metrics", get(move || async move { (CONTENT_TYPE, render(&source())) }))
         .route("/healthz", get(move || async move { health(&for_health()) }));
-    if let Err(error) = api::listener::serve_pages(listener.into(), router.into()).await {
+    if let Err(error) = grpc::listener::serve_pages(listener.into(), router.into()).await {
         tracing::error!(%error, "the metrics server failed");
     }
 }
@@ -94,6 +94,6 @@ mod tests {
     fn every_metric_is_in_the_reference() {
         let page = render(&Metrics { millis_since_quorum_ack: Some(1), ..Metrics::new_initial(3) });
         let reference = include_str!("../../../docs/reference/metrics.md");
-        assert_eq!(platform::metrics::undocumented(&page, reference), [""; 0]);
+        assert_eq!(os::metrics::undocumented(&page, reference), [""; 0]);
     }
 }

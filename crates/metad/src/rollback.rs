@@ -4,7 +4,7 @@
 
 use cluster::MetaState;
 use errors::ErrorCode;
-use platform::files;
+use os::files;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;

@@ -28,11 +28,11 @@ use crate::rpc::node::NodeRpc;
 use crate::rpc::provisioning::NbdAddresses;
 use crate::rpc::raft::RaftRpc;
 use anyhow::{Context, anyhow};
-use api::pki::Tls;
-use api::v1::enrollment_service_server::EnrollmentServiceServer;
-use api::v1::node_service_server::NodeServiceServer;
-use api::v1::raft_service_server::RaftServiceServer;
 use cluster::MetaState;
+use grpc::pki::Tls;
+use grpc::v1::enrollment_service_server::EnrollmentServiceServer;
+use grpc::v1::node_service_server::NodeServiceServer;
+use grpc::v1::raft_service_server::RaftServiceServer;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -236,7 +236,7 @@ async fn serve_port(
     stop: impl Future<Output = ()>,
 ) -> anyhow::Result<()> {
     let Running { driver, members, admin, .. } = running;
-    let limit = api::MESSAGE_MAX;
+    let limit = grpc::MESSAGE_MAX;
     let enrollment =
         EnrollmentServiceServer::new(members.issuer).max_decoding_message_size(ENROLLMENT_MESSAGE_MAX);
     let routes = Routes::from(admin)

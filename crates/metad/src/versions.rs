@@ -3,8 +3,8 @@
 use crate::rpc::execute::ClusterRpc;
 use crate::rpc::members::{Members, build_of};
 use crate::rpc::routes::Routes;
-use api::v1;
 use cluster::Inputs;
+use grpc::v1;
 use proto::compat::SUPPORTED;
 use schema::rpc;
 use std::time::{Duration, Instant};
@@ -56,6 +56,6 @@ pub async fn run(members: Members) {
         }
         // One more survey follows a raise.
         idle = if could_rise { 0 } else { (idle + 1) % IDLE_INTERVALS };
-        tokio::time::sleep(platform::until_tick(INTERVAL)).await;
+        tokio::time::sleep(os::until_tick(INTERVAL)).await;
     }
 }

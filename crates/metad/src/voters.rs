@@ -39,16 +39,16 @@ fn next_change(metads: &[Candidate], leader: MetadId) -> Option<Change> {
     let standbys = || metads.iter().filter(|metad| !metad.voter && metad.reachable);
     let in_zone = |metad: &Candidate| voters().filter(|v| !v.zone.is_empty() && v.zone == metad.zone).count();
     let count = voters().count();
-    if count > api::voters_for(metads.len()) {
+    if count > grpc::voters_for(metads.len()) {
         let others = voters().filter(|voter| voter.id != leader);
         return others.max_by_key(|v| (!v.reachable, in_zone(v), v.id)).map(|voter| Change::Demote(voter.id));
     }
     let best = standbys().min_by_key(|standby| (in_zone(standby), standby.zone.is_empty(), standby.id))?;
     // Four voters tolerate no more failures than three, so both standbys must be reachable to go to five.
-    let too_few = count < api::voters_for(count + standbys().count());
+    let too_few = count < grpc::voters_for(count + standbys().count());
     // The surplus voter is demoted in the next step, from the most crowded zone.
     let spreads = !best.zone.is_empty()
-        && count == api::voters_for(metads.len())
+        && count == grpc::voters_for(metads.len())
         && voters().all(|voter| voter.reachable)
         && voters().any(|voter| in_zone(voter) >= in_zone(best) + 2);
     (too_few || spreads).then_some(Change::Promote(best.id))
@@ -58,7 +58,7 @@ fn next_change(metads: &[Candidate], leader: MetadId) -> Option<Change> {
 pub async fn run(members: Members, driver: Driver) {
     let mut departures = BTreeMap::new();
     loop {
-        tokio::time::sleep(platform::until_tick(INTERVAL)).await;
+        tokio::time::sleep(os::until_tick(INTERVAL)).await;
         if members.leadership.check().is_err() {
             departures.clear();
             continue;

@@ -11,7 +11,7 @@ pub struct Timer(Option<Interval>);
 
 impl Timer {
     pub fn new() -> Timer {
-        let mut interval = platform::watchdog_interval().map(tokio::time::interval);
+        let mut interval = os::watchdog_interval().map(tokio::time::interval);
         interval.iter_mut().for_each(|interval| interval.set_missed_tick_behavior(MissedTickBehavior::Delay));
         Timer(interval)
     }
@@ -43,7 +43,7 @@ pub async fn feed(driver: Driver, raft: Raft, disk: DiskTimer) {
                 return;
             },
         }
-        platform::notify_alive();
+        os::notify_alive();
         timer.tick().await;
     }
 }

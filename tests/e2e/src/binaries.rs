@@ -30,7 +30,7 @@ pub const PACKAGED: [&str; 5] = ["blockd", "metad", "blockctl", "blockd-map", "b
 /// The program of the package `blockd-share`.
 pub const SHARE_DAEMON: &str = "blockd-share";
 /// The further programs that tests start.
-const TEST_TOOLS: [&str; 3] = ["blockd-csi", "forgetful", "jepsen-like"];
+const TEST_TOOLS: [&str; 3] = ["blockd-csi", "powercut-fs", "jepsen-like"];
 
 /// The options with which cargo gives the libraries the features that they have in a build of the tests, so that
 /// `cargo xtask verify` reuses the demo's build. Only the tests' compiler of `.proto` files enables the named ones.
@@ -113,12 +113,12 @@ pub fn build_for_installation(programs: &[&str]) -> Result<PathBuf> {
 ///
 /// Link-time optimization (`lto`) costs a minute of build time and makes the simulator a seventh faster.
 pub fn simulator(lto: bool) -> Result<Command> {
-    Ok(simulator_in(&build(if lto { "sim-lto" } else { "sim" }, "-p sim")?))
+    Ok(simulator_in(&build(if lto { "sim-lto" } else { "sim" }, "-p simulator")?))
 }
 
 /// Returns a command that runs the simulator in `bin_dir`, without building it.
 pub fn simulator_in(bin_dir: &Path) -> Command {
-    let mut sim = Command::new(bin_dir.join("sim"));
+    let mut sim = Command::new(bin_dir.join("simulator"));
     // The simulator prints this in the command line that replays a failed seed.
     sim.env("SIM_COMMAND", "cargo xtask sim");
     sim

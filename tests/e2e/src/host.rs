@@ -61,7 +61,7 @@ impl Host {
         Host::new(Host::SLOTS, binaries::optimized)
     }
 
-    /// Like [`Host::optimized`], for tests that also need `forgetful` or `jepsen-like`.
+    /// Like [`Host::optimized`], for tests that also need `powercut-fs` or `jepsen-like`.
     pub fn optimized_with_test_tools() -> Result<Host> {
         Host::new(Host::SLOTS, binaries::optimized_with_test_tools)
     }

@@ -2,7 +2,7 @@
 
 use crate::input::split_prefix;
 use bench::{Bench, SIZE, medium, params};
-use medium::Medium;
+use fake_drive::Medium;
 use proto::limits::BLOCK;
 use proto::message::{BlockState, Reply, Request, View};
 use proto::record::{Checksum, RECORD_BYTES};

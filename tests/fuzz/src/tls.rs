@@ -4,20 +4,20 @@
 //! decrypts with rustls's ciphers. A model of RFC 8446 predicts the result of each record.
 
 use crate::input::split_prefix;
-use api::pki::rustls::client::{ClientConnectionData, UnbufferedClientConnection};
-use api::pki::rustls::crypto::CryptoProvider;
-use api::pki::rustls::crypto::aws_lc_rs::{cipher_suite::TLS13_AES_256_GCM_SHA384, default_provider};
-use api::pki::rustls::crypto::cipher::{AeadKey, InboundOpaqueMessage, Iv, OutboundPlainMessage};
-use api::pki::rustls::kernel::KernelConnection;
-use api::pki::rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
-use api::pki::rustls::server::UnbufferedServerConnection;
-use api::pki::rustls::unbuffered::{ConnectionState, UnbufferedStatus};
-use api::pki::rustls::{
+use event_loop::net::records::{HEADER_LEN, KeySchedule, PLAINTEXT_MAX, Records, record_len};
+use grpc::pki::rustls::client::{ClientConnectionData, UnbufferedClientConnection};
+use grpc::pki::rustls::crypto::CryptoProvider;
+use grpc::pki::rustls::crypto::aws_lc_rs::{cipher_suite::TLS13_AES_256_GCM_SHA384, default_provider};
+use grpc::pki::rustls::crypto::cipher::{AeadKey, InboundOpaqueMessage, Iv, OutboundPlainMessage};
+use grpc::pki::rustls::kernel::KernelConnection;
+use grpc::pki::rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
+use grpc::pki::rustls::server::UnbufferedServerConnection;
+use grpc::pki::rustls::unbuffered::{ConnectionState, UnbufferedStatus};
+use grpc::pki::rustls::{
     ClientConfig, ConnectionTrafficSecrets, ContentType, ProtocolVersion, ServerConfig, Tls13CipherSuite,
 };
-use api::pki::{Authority, Credential, Identity, Key, Subject, Tls};
+use grpc::pki::{Authority, Credential, Identity, Key, Subject, Tls};
 use proto::{ClusterId, NodeId};
-use shard::net::records::{HEADER_LEN, KeySchedule, PLAINTEXT_MAX, Records, record_len};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, SystemTime};
 
@@ -218,7 +218,7 @@ impl Peer {
 
 /// Performs a handshake in memory, and returns the server's record layer and its peer.
 fn connect() -> (Records, Peer) {
-    let mut client = UnbufferedClientConnection::new(CONFIGS.0.clone(), api::pki::server_name()).unwrap();
+    let mut client = UnbufferedClientConnection::new(CONFIGS.0.clone(), grpc::pki::server_name()).unwrap();
     let mut server = UnbufferedServerConnection::new(CONFIGS.1.clone()).unwrap();
     let mut to_server = Vec::new();
     let mut to_client = Vec::new();

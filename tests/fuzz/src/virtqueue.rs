@@ -1,10 +1,10 @@
 //! The fuzz target for virtqueues: a guest that writes arbitrary bytes to its memory while the device works.
 
 use crate::input::split_prefix;
+use event_loop::virtio::driver::Driver;
+use event_loop::virtio::{Disk, Memory, Next, Queue, Request};
 use proto::limits::{BLOCK, SECTOR};
-use shard::virtio::driver::Driver;
-use shard::virtio::{Disk, Memory, Next, Queue, Request};
-use volume::{GuestError, GuestOp, GuestReply, ReadPiece};
+use replication::{GuestError, GuestOp, GuestReply, ReadPiece};
 
 const MEMORY: u16 = 0x8000;
 const SIZE: u64 = 1 << 20;

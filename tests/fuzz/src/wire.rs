@@ -87,9 +87,9 @@ pub fn streams(data: &[u8]) {
     let ([piece], data) = split_prefix(data);
     let mut bytes = data.to_vec();
     let mut chain = 0;
-    let mut at = transfer::stream::MAGIC.len();
+    let mut at = import_export::stream::MAGIC.len();
     while let Some(Ok((mut header, rest))) =
-        bytes.get(at..).map(transfer::stream::RawHeader::read_from_prefix)
+        bytes.get(at..).map(import_export::stream::RawHeader::read_from_prefix)
     {
         let stored = header.stored.get() as usize;
         let Some(text) = rest.get(..stored) else { break };
@@ -99,7 +99,7 @@ pub fn streams(data: &[u8]) {
         bytes[at..at + size_of_val(&header)].copy_from_slice(header.as_bytes());
         at += size_of_val(&header) + stored;
     }
-    let mut reader = transfer::stream::Reader::new();
+    let mut reader = import_export::stream::Reader::new();
     for mut piece in bytes.chunks(usize::from(piece) * 16 + 1) {
         while let Ok(Some(_)) = reader.next(&mut piece) {}
     }

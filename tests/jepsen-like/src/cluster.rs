@@ -23,8 +23,8 @@ const DRIVE_BYTES: u64 = 512 << 20;
 /// The number of replicas of each chunk.
 const COPIES: usize = 3;
 const DRIVE_FILE: &str = "drive0";
-/// The subdirectory of a node that holds its `forgetful` file system.
-const FORGETFUL: &str = "forgetful";
+/// The subdirectory of a node that holds its `powercut-fs` file system.
+const FORGETFUL: &str = "powercut-fs";
 /// Flushes are blocked for this long before a power cut.
 const FLUSH_HOLD: Duration = Duration::from_millis(500);
 /// The time allowed for a new daemon to become ready.
@@ -167,13 +167,13 @@ pub fn limited(program: impl AsRef<Path>, timeout: Duration) -> Command {
     command
 }
 
-/// Mounts a `forgetful` file system for each node that supports power cuts. Returns none if FUSE is
+/// Mounts a `powercut-fs` file system for each node that supports power cuts. Returns none if FUSE is
 /// unavailable.
 fn disks(binaries: &Path, dir: &Path, nodes: u32) -> Result<BTreeMap<u32, (Disk, u64)>> {
     let mut disks = BTreeMap::new();
     for n in forgetful(nodes) {
         let folder = dir.join(Process::Blockd(n).name()).join(FORGETFUL);
-        let Some(disk) = Disk::mount(&binaries.join("forgetful"), folder, n.into())? else { break };
+        let Some(disk) = Disk::mount(&binaries.join("powercut-fs"), folder, n.into())? else { break };
         disks.insert(n, (disk, 1));
     }
     Ok(disks)

@@ -2,7 +2,7 @@
 
 use crate::verdict::Finding;
 use anyhow::{Context, Result};
-use oracle::{Entry, OpId, OpKind, Outcome, VolumeNumber};
+use history_checker::{Entry, OpId, OpKind, Outcome, VolumeNumber};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, BufWriter, Write};
@@ -189,8 +189,8 @@ pub fn read(path: &Path) -> Result<Vec<Line>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use oracle::SnapshotNumber;
-    use oracle::history::Span;
+    use history_checker::SnapshotNumber;
+    use history_checker::history::Span;
 
     #[test]
     fn history_file_round_trips() {

@@ -22,7 +22,7 @@ use e2e::binaries;
 use options::{EXIT_ERROR, EXIT_SKIPPED, Options};
 use std::process::ExitCode;
 
-const PROGRAMS: [&str; 4] = ["blockd", "metad", "blockctl", "forgetful"];
+const PROGRAMS: [&str; 4] = ["blockd", "metad", "blockctl", "powercut-fs"];
 
 fn main() -> ExitCode {
     match start(Options::parse()) {

@@ -17,7 +17,7 @@ use crate::workload::files::{self, Files};
 use crate::workload::guest::{CHUNK, CHUNKS, Guest, Pattern};
 use crate::workload::operator::{self, Operator};
 use anyhow::{Context, Result};
-use oracle::VolumeNumber;
+use history_checker::VolumeNumber;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::Scope;

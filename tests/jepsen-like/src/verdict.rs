@@ -1,8 +1,8 @@
 //! The verdict of a run: violations that the checker finds in the history, and anomalies from other sources.
 
 use crate::history::Line;
-use oracle::checker::Counts;
-use oracle::{Checker, Violation};
+use history_checker::checker::Counts;
+use history_checker::{Checker, Violation};
 use serde::Serialize;
 
 /// The maximum number of anomalies that are reported individually.
@@ -64,8 +64,8 @@ pub fn check_history(lines: &[Line], names: &[&str]) -> Verdict {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use oracle::history::Span;
-    use oracle::{Entry, OpId, OpKind, Outcome, VolumeNumber};
+    use history_checker::history::Span;
+    use history_checker::{Entry, OpId, OpKind, Outcome, VolumeNumber};
 
     fn lines(entries: Vec<Entry>) -> Vec<Line> {
         (0..).zip(entries).map(|(us, entry)| Line { us, entry }).collect()

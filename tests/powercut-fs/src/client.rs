@@ -1,4 +1,4 @@
-//! Starts and controls a `forgetful` process.
+//! Starts and controls a `powercut-fs` process.
 //!
 //! Tests include this file with `#[path]`, so that they do not have to link the FUSE library.
 
@@ -7,7 +7,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
 
-/// The exit code of `forgetful` if it cannot mount a file system.
+/// The exit code of `powercut-fs` if it cannot mount a file system.
 const CANNOT_MOUNT: i32 = 3;
 /// The prerequisites for mounting, for use in skip messages.
 pub const NEEDS: &str = "a power cut needs root and /dev/fuse";
@@ -29,7 +29,7 @@ impl Disk {
         let mut c = Command::new(program);
         c.args([&backing_dir, &at]).arg(seed.to_string()).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = c.spawn().with_context(|| program.display().to_string())?;
-        let responses = BufReader::new(child.stdout.take().context("forgetful has no output")?);
+        let responses = BufReader::new(child.stdout.take().context("powercut-fs has no output")?);
         let mut disk = Disk { child, responses, folder };
         if disk.line()? == "mounted" {
             return Ok(Some(disk));
@@ -38,7 +38,7 @@ impl Disk {
         if status.code() == Some(CANNOT_MOUNT) {
             Ok(None)
         } else {
-            bail!("forgetful exited before mounting: {status}")
+            bail!("powercut-fs exited before mounting: {status}")
         }
     }
 
@@ -54,7 +54,7 @@ impl Disk {
     }
 
     fn request(&mut self, command: &str) -> Result<String> {
-        writeln!(self.child.stdin.as_ref().context("forgetful has no input")?, "{command}")?;
+        writeln!(self.child.stdin.as_ref().context("powercut-fs has no input")?, "{command}")?;
         self.line()
     }
 
@@ -66,7 +66,7 @@ impl Disk {
 
     /// Starts a fault such as `write,flush hang`. `main.rs` lists the operations and effects.
     pub fn inject(&mut self, fault: &str) -> Result<()> {
-        ensure!(self.request(fault)? == "injected", "forgetful has refused the fault {fault:?}");
+        ensure!(self.request(fault)? == "injected", "powercut-fs has refused the fault {fault:?}");
         Ok(())
     }
 

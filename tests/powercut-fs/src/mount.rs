@@ -36,7 +36,7 @@ pub fn mount(backing_dir: &Path, at: &Path, seed: u64) -> Result<(Disk, Backgrou
     let drive = Drive::new(INodeNo::ROOT.0, backing_dir, seed);
     let disk = Disk { drive: Arc::new(Mutex::new(drive)), held: Arc::default(), faults: Arc::default() };
     let mut config = Config::default();
-    config.mount_options = vec![MountOption::FSName("forgetful".into()), MountOption::DefaultPermissions];
+    config.mount_options = vec![MountOption::FSName("powercut-fs".into()), MountOption::DefaultPermissions];
     let session = fuser::spawn_mount(disk.clone(), at, &config)
         .with_context(|| format!("cannot mount {}; FUSE needs root and /dev/fuse", at.display()))?;
     Ok((disk, session))

@@ -2,7 +2,7 @@
 #![expect(clippy::unwrap_used, reason = "a panic is how a test helper reports failure")]
 
 use proto::Span;
-use sim::site::{Case, Figures, Hardware};
+use simulator::site::{Case, Figures, Hardware};
 
 fn measure(case: Case) -> Figures {
     case.try_measure(Hardware::SITE).unwrap()

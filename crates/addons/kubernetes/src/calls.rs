@@ -169,6 +169,6 @@ mod tests {
         let reference = include_str!("../../../../docs/reference/metrics.md");
         // OpenMetrics declares a counter without its suffix.
         let page = page.replace("_calls counter", "_calls_total counter");
-        assert_eq!(platform::metrics::undocumented(&page, reference), [""; 0]);
+        assert_eq!(os::metrics::undocumented(&page, reference), [""; 0]);
     }
 }

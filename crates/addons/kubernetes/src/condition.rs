@@ -1,7 +1,7 @@
 //! The condition of a volume, which Kubernetes calls its health.
 
 use crate::v1::VolumeCondition;
-use api::v1::{Share, VolumeState};
+use grpc::v1::{Share, VolumeState};
 
 /// Describes the problem of a volume that has this state in the cluster, if it has one.
 pub fn of_cluster(volume: &str, state: VolumeState) -> Option<String> {

@@ -5,6 +5,6 @@ use std::process::ExitCode;
 
 fn main() -> ExitCode {
     let arguments = csi::Arguments::parse();
-    platform::abort_on_panic();
-    platform::finish(csi::run(arguments).map(|()| ExitCode::SUCCESS))
+    os::abort_on_panic();
+    os::finish(csi::run(arguments).map(|()| ExitCode::SUCCESS))
 }

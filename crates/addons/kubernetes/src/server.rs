@@ -88,7 +88,7 @@ fn parse_endpoint(text: &str) -> Result<PathBuf, &'static str> {
 /// Fails if the credential is unusable or a socket cannot be opened.
 pub fn run(arguments: Arguments) -> Result<()> {
     let (Command::Controller { common, .. } | Command::Node { common, .. }) = &arguments.command;
-    platform::logging::start(&common.log, platform::LogFormat::Logfmt);
+    os::logging::start(&common.log, os::LogFormat::Logfmt);
     crate::credential::load(&common.credential).context("cannot load the credential")?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let result = runtime.block_on(serve(arguments.command));
@@ -148,7 +148,7 @@ async fn serve(command: Command) -> Result<()> {
 
 fn listen(path: &Path) -> std::io::Result<UnixListenerStream> {
     // The socket's directory outlives the container.
-    let listener = platform::files::listen(path, 0o660)?;
+    let listener = os::files::listen(path, 0o660)?;
     listener.set_nonblocking(true)?;
     UnixListener::from_std(listener).map(UnixListenerStream::new)
 }
@@ -156,7 +156,7 @@ fn listen(path: &Path) -> std::io::Result<UnixListenerStream> {
 async fn serve_pages(address: SocketAddr, calls: Arc<Calls>, role: Role) -> Result<()> {
     let listener = TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address}"))?;
     tracing::info!(address = %listener.local_addr()?, "serving /metrics and /healthz");
-    let metrics = move || async move { (platform::metrics::CONTENT_TYPE, calls.metrics_page()) };
+    let metrics = move || async move { (os::metrics::CONTENT_TYPE, calls.metrics_page()) };
     let health = move || async move {
         match role.check().await {
             Ok(()) => (StatusCode::OK, "ok\n".to_owned()),

@@ -5,8 +5,8 @@ use crate::firewall::Firewall;
 use crate::membership::{Cluster, resolve};
 use crate::network::Network;
 use crate::nodes::{self, Node};
-use api::v1::{Area, ClusterSample, Finding, Grade};
 use errors::health_codes;
+use grpc::v1::{Area, ClusterSample, Finding, Grade};
 
 /// The program of the package `blockd-pve` that checks and extends LVM's filter.
 pub(crate) const LVM_FILTER: &str = "/usr/libexec/blockd-pve/lvm-filter";

@@ -15,7 +15,7 @@ pub(crate) struct WallClock(Option<i128>);
 
 impl WallClock {
     pub fn read() -> WallClock {
-        WallClock(Some(i128::from(platform::wall_ms()) - lease::now().as_millis().cast_signed()))
+        WallClock(Some(i128::from(os::wall_ms()) - lease::now().as_millis().cast_signed()))
     }
 
     pub fn has_jumped(self) -> bool {

@@ -43,7 +43,7 @@ impl Keeper<'_> {
             if Instant::now() >= next_check {
                 next_check = Instant::now() + CHECK_INTERVAL;
                 growth.advance(self.device, self.path);
-                let available = platform::files::space(self.root).map(|(available, _)| available);
+                let available = os::files::space(self.root).map(|(available, _)| available);
                 let warning = self.damage().or_else(|| growth.failure.clone());
                 let records = filesystem::recovery_records(self.root);
                 self.state.send_modify(|state| {

@@ -1,7 +1,7 @@
 //! Entry point of `blockd-share`. The library crate describes its design.
 
 use clap::Parser;
-use platform::LogFormat;
+use os::LogFormat;
 use shares::daemon::{self, Options};
 use std::process::ExitCode;
 
@@ -23,15 +23,15 @@ struct Arguments {
 }
 
 fn main() -> ExitCode {
-    platform::manual::write_if_requested::<Arguments>().unwrap_or_else(|| platform::finish(run()))
+    os::manual::write_if_requested::<Arguments>().unwrap_or_else(|| os::finish(run()))
 }
 
 fn run() -> anyhow::Result<ExitCode> {
     let arguments = Arguments::parse();
-    platform::abort_on_panic();
-    platform::logging::start(&arguments.log, arguments.log_format);
+    os::abort_on_panic();
+    os::logging::start(&arguments.log, arguments.log_format);
     // A host may mount its own share, so its dirty pages may be waiting for this process. nfs-ganesha inherits the mark.
-    if let Err(error) = platform::priority::become_io_flusher() {
+    if let Err(error) = os::priority::become_io_flusher() {
         tracing::warn!(%error, "not marked as an I/O flusher, which may stall shares when memory is short");
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(4).enable_all().build()?;

@@ -285,8 +285,7 @@ impl Supervisor {
             Some(libc::EIO | libc::EROFS) => Error::device(error),
             _ => Error::FileSystem(format!("cannot update the server's state on it ({error})")),
         };
-        let layout =
-            filesystem::prepare(root, &self.identity(), platform::wall_ms() / 1000).map_err(classify)?;
+        let layout = filesystem::prepare(root, &self.identity(), os::wall_ms() / 1000).map_err(classify)?;
         self.state.send_modify(|state| state.clock = WallClock::read());
         Ok(layout)
     }

@@ -12,13 +12,13 @@ use crate::prelude::*;
 use crate::progress::Progress;
 use crate::runtime::{handle_interrupts, runtime};
 use client::uri::Uri;
-use load::bench::Measurement;
-use load::suite::{FILL_BYTES, Step, TESTS, fill_and_test};
+use import_export::interrupt::{self, receive};
+use load_generator::bench::Measurement;
+use load_generator::suite::{FILL_BYTES, Step, TESTS, fill_and_test};
 use report::{Floor, Promise, Report};
 use std::collections::HashMap;
 use std::sync::mpsc::channel;
 use tokio::runtime::Runtime;
-use transfer::interrupt::{self, receive};
 
 /// When metad removes the volume of a killed command. It must exceed the wait for the new replicas.
 const EXPIRES_AFTER: &str = "2m";

@@ -2,8 +2,8 @@
 
 use crate::prelude::*;
 use clap::ValueEnum;
-use load::bench::{Measurement, Pattern};
-use load::suite::{TESTS, Test, Worst};
+use load_generator::bench::{Measurement, Pattern};
+use load_generator::suite::{TESTS, Test, Worst};
 use std::collections::HashMap;
 
 /// A rate counts as reached at this share of its target. A class whose limit equals its promise would otherwise

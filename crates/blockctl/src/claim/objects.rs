@@ -1,9 +1,9 @@
 //! Hands an existing volume to a Kubernetes cluster, and writes its PersistentVolume and its claim.
 
 use crate::error::Result;
-use api::v1;
 use client::control::{Control, Rpc, request_id};
 use errors::{ErrorCode, Failure, exit};
+use grpc::v1;
 use proto::names::project_of;
 use schema::claim::{ACCESS, ANY_FILE_SYSTEM, BLOCK, CONTENTS, NAME, NAMESPACE};
 use schema::roles::{Rights, Role};

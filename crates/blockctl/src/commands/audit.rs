@@ -2,7 +2,7 @@
 
 use crate::prelude::*;
 use crate::watch::{self, Stream};
-use api::v1::ListAuditRequest;
+use grpc::v1::ListAuditRequest;
 use schema::audit::{Defect, Head, Record, Verifier};
 use std::fs::{File, OpenOptions};
 use std::io::{BufRead, BufReader, BufWriter, Write};

@@ -1,7 +1,7 @@
 //! `blockctl project` and `blockctl class`. Both manage named sets of properties, so they share their handlers.
 
 use crate::prelude::*;
-use api::v1::WriteMode;
+use grpc::v1::WriteMode;
 
 #[derive(clap::Subcommand, Debug)]
 pub enum ProjectCommand {

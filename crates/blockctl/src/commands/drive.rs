@@ -4,7 +4,7 @@ use super::job::{self, DrainOptions, OptionalWait, Waiting};
 use super::{cluster, pool, procedure};
 use crate::local;
 use crate::prelude::*;
-use api::v1::blockd_admin_client::BlockdAdminClient;
+use grpc::v1::blockd_admin_client::BlockdAdminClient;
 use proto::limits::SLICES_MAX;
 
 /// Outlasts the leader's wait for the node, first for the checks and then for the growth.
@@ -344,8 +344,7 @@ pub(super) async fn list(context: &Context) -> Result<Vec<v1::Drive>> {
 }
 
 fn local_devices() -> Result<v1::HostDevices> {
-    let devices =
-        platform::devices::inventory::list().map_err(|error| Failure::io("the block devices", &error))?;
+    let devices = os::devices::inventory::list().map_err(|error| Failure::io("the block devices", &error))?;
     let devices = devices.into_iter().map(|device| v1::HostDevice {
         path: device.path.display().to_string(),
         model: device.model,
@@ -354,7 +353,7 @@ fn local_devices() -> Result<v1::HostDevices> {
         signature: device.signature.map(String::from),
         available: device.reason.is_none(),
         is_only_occupied: device.is_only_occupied,
-        has_blockd_drive: device.signature == Some(platform::devices::signature::BLOCKD),
+        has_blockd_drive: device.signature == Some(os::devices::signature::BLOCKD),
         reason: device.reason,
     });
     Ok(v1::HostDevices { devices: devices.collect() })

@@ -1,13 +1,13 @@
 //! `blockctl key`: manages the keys of encrypted volumes. Only `generate` handles secrets.
 
 use crate::prelude::*;
+use import_export::check_creatable;
 use key_wrapping::WrappingKeys;
 use proto::keys::DataKeyId;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Write;
 use tempfile::NamedTempFile;
-use transfer::check_creatable;
 
 /// The time that metad may take to wrap all keys. It makes many requests to a key service for that.
 const REWRAP_TIMEOUT: Duration = Duration::from_secs(120);

@@ -3,10 +3,10 @@
 use super::backup::access;
 use super::{job, key};
 use crate::prelude::*;
+use import_export::check_creatable;
 use key_wrapping::WrappingKeys;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use std::io::IsTerminal;
-use transfer::check_creatable;
 
 /// The time that a busy leader may take to stretch the passphrase.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(120);

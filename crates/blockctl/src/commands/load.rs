@@ -3,9 +3,9 @@
 use crate::prelude::*;
 use client::nbd_client::{Client, Settings};
 use client::uri::Uri;
-use load::{CheckOptions, Options, Report};
+use import_export::check_creatable;
+use load_generator::{CheckOptions, Options, Report};
 use std::fmt::Display;
-use transfer::check_creatable;
 
 /// Write random data to a volume and log every acknowledgement, to test for lost writes.
 ///
@@ -67,7 +67,7 @@ impl Load {
     pub fn run(self, context: &Context) -> Result<Output> {
         if let Some(Command::Check { uri, log, flushed_only }) = self.command {
             let options = CheckOptions { uri, log, flushed_only, settings: Settings::default() };
-            let report = load::check(&options).map_err(load_error)?;
+            let report = load_generator::check(&options).map_err(load_error)?;
             return Ok(format_report("load.check/1", &report, report.to_string(), report.ok()));
         }
         let (uri, log) = self.uri.zip(self.log).expect("clap requires both unless there is a subcommand");
@@ -90,7 +90,7 @@ impl Load {
             seed: self.seed,
             ..Options::new(uri, log)
         };
-        let report = load::run(&options).map_err(load_error)?;
+        let report = load_generator::run(&options).map_err(load_error)?;
         Ok(format_report("load/1", &report, describe(&report), report.ok()))
     }
 }

@@ -1,6 +1,6 @@
 //! The retention rules of snapshots and of backups.
 
-use api::v1;
+use grpc::v1;
 use schema::backups::Retention;
 
 /// Each option skips the periods that the options above it already cover.

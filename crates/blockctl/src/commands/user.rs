@@ -168,7 +168,7 @@ impl Create {
             enable_remote_nbd(&change).await?;
         }
         let invalid = |error| Failure::io("the credential", &std::io::Error::other(error));
-        let key = api::pki::Key::generate().map_err(invalid)?;
+        let key = grpc::pki::Key::generate().map_err(invalid)?;
         let public_key = key.public_key();
         let ttl_ms = values::millis(ttl);
         let request_id = request_id();
@@ -184,9 +184,9 @@ impl Create {
             return Ok(change.preview());
         };
         warn_if_not_in_force(&certificates.not_in_force);
-        let credential = api::enroll::credential(&certificates, key).map_err(invalid)?;
+        let credential = grpc::enroll::credential(&certificates, key).map_err(invalid)?;
 
-        let authorities = credential.authorities().iter().map(api::pki::Certificate::pem).collect();
+        let authorities = credential.authorities().iter().map(grpc::pki::Certificate::pem).collect();
         let mut texts = vec![credential.key().pem(), credential.certificate().pem(), authorities];
         if split_role(&role).0 != "nbd" {
             let endpoints =

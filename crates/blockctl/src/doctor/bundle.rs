@@ -51,7 +51,7 @@ fn not_created(path: &Path, error: &io::Error) -> Failure {
 
 /// Fails if the bundle cannot be created at `path`, so that the user need not wait for the examination to learn it.
 pub fn check_path(path: &Path) -> Result<()> {
-    transfer::check_creatable(path).map_err(|error| not_created(path, &error))
+    import_export::check_creatable(path).map_err(|error| not_created(path, &error))
 }
 
 /// Collects the remaining files and writes the archive. Returns one line for each item that could not be collected.
@@ -183,7 +183,7 @@ impl Bundle {
 
     /// Writes the archive under a temporary name with mode 0600, and then gives it a name that must not exist.
     fn save(&self, path: &Path, mtime_secs: u64) -> io::Result<()> {
-        let file = tempfile::NamedTempFile::new_in(transfer::directory_of(path))?;
+        let file = tempfile::NamedTempFile::new_in(import_export::directory_of(path))?;
         let mut archive = tar::Builder::new(GzEncoder::new(file, Compression::default()));
         for (name, text) in &self.files {
             let text = redact(text);
@@ -238,7 +238,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("b.tar.gz");
         let mut bundle = Bundle::default();
-        bundle.add("nodes/n1.log", format!("token {}", api::pki::generate_api_token()));
+        bundle.add("nodes/n1.log", format!("token {}", grpc::pki::generate_api_token()));
         bundle.save(&path, 0).unwrap();
         assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(Bundle::default().save(&path, 0).unwrap_err().kind(), ErrorKind::AlreadyExists);

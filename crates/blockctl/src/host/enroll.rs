@@ -5,9 +5,9 @@ use crate::host::installation::{Daemon, Installation};
 use crate::host::network::{check_local, route_to};
 use crate::local;
 use crate::prelude::*;
-use api::pki::{Credential, Token};
 use client::control::{DEFAULT_TIMEOUT, LocalRpc, call_local};
-use platform::Address;
+use grpc::pki::{Credential, Token};
+use os::Address;
 use proto::limits::NAME_MAX;
 use std::net::{IpAddr, SocketAddr};
 
@@ -241,7 +241,7 @@ impl Join {
 fn read_token(argument: &str) -> Result<Token> {
     let text = if argument == "-" { read_line("standard input")? } else { argument.to_owned() };
     let fix = "copy the whole output of blockctl host add from a host of the cluster";
-    text.parse().map_err(|error: api::pki::Error| {
+    text.parse().map_err(|error: grpc::pki::Error| {
         Failure::new(ErrorCode::INVALID_JOIN_TOKEN, error.to_string()).with_exit(exit::USAGE).fix(fix)
     })
 }
@@ -298,7 +298,7 @@ impl Host {
         {
             return Err(already_a_member(format!("its name there is {old}")));
         }
-        let name = node_name.or(configured).or_else(platform::host_name).unwrap_or_default();
+        let name = node_name.or(configured).or_else(os::host_name).unwrap_or_default();
         let name = self::name(&name)
             .map_err(|_| Failure::usage("the host name is not a valid name", "add --host-name"))?;
         Ok(Host {
@@ -527,7 +527,7 @@ async fn metad_role(control: &Control, address: &str) -> (&'static str, bool) {
         let Ok(listed) = control.call(v1::ListMetadsRequest {}, Rpc::list_metads).await else { return false };
         let voters: Vec<_> = listed.metads.iter().filter(|metad| metad.voter).collect();
         is_voter = voters.iter().any(|metad| metad.address == address);
-        is_voter || voters.len() >= api::voters_for(listed.metads.len())
+        is_voter || voters.len() >= grpc::voters_for(listed.metads.len())
     };
     let settled = wait_for("the metadata server to become active", PROMOTION_TIMEOUT, is_settled).await;
     (if is_voter { "active" } else { "spare" }, settled)

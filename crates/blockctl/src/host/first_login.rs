@@ -1,7 +1,7 @@
 //! The way into the dashboard of a new cluster, which has no default password.
 
-use api::v1;
 use client::control::{Control, Rpc};
+use grpc::v1;
 use std::io::IsTerminal;
 
 /// Names the command that creates an invitation.

@@ -1,7 +1,7 @@
 //! The configuration file, state directory and systemd service of each daemon on this host.
 
 use errors::{ErrorCode, Failure, exit};
-use platform::files;
+use os::files;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};

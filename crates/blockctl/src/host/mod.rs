@@ -11,7 +11,7 @@ pub mod preflight;
 pub mod reset;
 
 use crate::error::{Failure, Result};
-use api::pki::Credential;
+use grpc::pki::Credential;
 use installation::Daemon;
 
 /// The default ports of metad and of blockd's data plane.
@@ -20,7 +20,7 @@ const DATA_PORT: u16 = 7420;
 
 /// Returns the daemon's credential, which it has once it has joined a cluster.
 fn credential_of(daemon: &Daemon) -> Result<Option<Credential>> {
-    let path = daemon.state_dir().join(api::enroll::CREDENTIAL_FILE);
+    let path = daemon.state_dir().join(grpc::enroll::CREDENTIAL_FILE);
     Credential::load(&path).map_err(|error| Failure::io("the credential", &std::io::Error::other(error)))
 }
 

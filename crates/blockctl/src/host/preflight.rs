@@ -3,9 +3,9 @@
 use super::DATA_PORT;
 use crate::host::network::path;
 use crate::prelude::*;
-use platform::Address;
-use platform::devices::inventory::{self, Cache, Device};
-use platform::devices::measure::{self, Speed};
+use os::Address;
+use os::devices::inventory::{self, Cache, Device};
+use os::devices::measure::{self, Speed};
 
 /// The recommended minimums of a drive. Sizes are decimal, as on a data sheet.
 const SIZE_MIN: u64 = 100 * 1000 * MB;

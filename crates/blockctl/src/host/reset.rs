@@ -3,9 +3,9 @@
 use super::credential_of;
 use crate::host::installation::{Daemon, Installation};
 use crate::prelude::*;
-use api::pki::Subject;
 use client::control::DEFAULT_TIMEOUT;
-use platform::state_dir::CLONE_FILE;
+use grpc::pki::Subject;
+use os::state_dir::CLONE_FILE;
 use proto::limits::DRIVE_MIN;
 use std::io;
 
@@ -33,7 +33,7 @@ impl Reset {
         if !self.force {
             check_removed(&metad, &blockd).await?;
         }
-        let name = blockd.setting("name").or_else(platform::host_name).unwrap_or_default();
+        let name = blockd.setting("name").or_else(os::host_name).unwrap_or_default();
         if let Some(preview) =
             context.confirm(&format!("delete the configuration, keys and state of {name}"), &name)?
         {

@@ -1,6 +1,6 @@
 //! Formatting of rates, latencies and capacities.
 
-use api::v1::{self, CapacitySummary};
+use grpc::v1::{self, CapacitySummary};
 use proto::text::{approximate_duration, format_size, text_if};
 
 /// Formats operations per second. A low rate keeps a decimal place, so that it differs from none.
@@ -16,7 +16,7 @@ pub fn size(bytes: f64) -> String {
 
 /// Formats how long a condition has lasted as ` (for 3m 20s)`. Returns an empty string for `None`.
 pub fn lasting(since_unix_ms: Option<u64>) -> String {
-    let seconds = since_unix_ms.map(|since| platform::wall_ms().saturating_sub(since) / 1000);
+    let seconds = since_unix_ms.map(|since| os::wall_ms().saturating_sub(since) / 1000);
     seconds.map(|seconds| format!(" (for {})", approximate_duration(seconds))).unwrap_or_default()
 }
 

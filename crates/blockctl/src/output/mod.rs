@@ -10,7 +10,7 @@ use crate::error::exit;
 use serde_json::{Map, Value, json};
 
 pub use figures::{lasting, time_of_day};
-pub use platform::wall_ms as now_ms;
+pub use os::wall_ms as now_ms;
 pub use proto::text::{approximate_duration, count, drive_id, exact_size, list, text_if};
 pub use tables::{details, partial_table, table};
 

@@ -2,7 +2,7 @@
 
 use anyhow::Context;
 use blockd::tools::inspect::inspect;
-use shard::device::{Access, READ_ONLY_LOCK_WAIT, open};
+use event_loop::device::{Access, READ_ONLY_LOCK_WAIT, open};
 use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::ExitCode;

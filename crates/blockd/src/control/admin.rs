@@ -10,15 +10,15 @@ use super::mount::{self, MountError};
 use super::refusal::refusal;
 use crate::monitoring::metrics;
 use crate::tools::format;
-use api::v1::blockd_admin_server::{BlockdAdmin, BlockdAdminServer};
-use api::v1::{
+use axum::http::StatusCode;
+use event_loop::status::Status;
+use event_loop::to_shard::ToShard;
+use grpc::v1::blockd_admin_server::{BlockdAdmin, BlockdAdminServer};
+use grpc::v1::{
     AddDriveRequest, AddDriveResponse, BlockdAttaching, BlockdDrive, BlockdExport, BlockdPeer, BlockdSession,
     BlockdSessions, BlockdSessionsRequest, BlockdStatus, BlockdStatusRequest, ResyncProgress, SessionKind,
     SessionState, ShutdownRequest, ShutdownResponse,
 };
-use axum::http::StatusCode;
-use shard::status::Status;
-use shard::to_shard::ToShard;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
@@ -94,7 +94,7 @@ async fn choose_slices(
         return Ok(requested);
     }
     let path = path.to_owned();
-    blocking(member, move |_| Ok(shard::device::slices::default_count(&path))).await
+    blocking(member, move |_| Ok(event_loop::device::slices::default_count(&path))).await
 }
 
 /// Runs a step of a mount on a thread that may block.
@@ -219,9 +219,9 @@ impl BlockdAdmin for Admin {
     }
 
     async fn add_drive(&self, request: Request<AddDriveRequest>) -> RpcResult<AddDriveResponse> {
-        let is_dry_run = request.metadata().contains_key(api::dry_run::HEADER);
+        let is_dry_run = request.metadata().contains_key(grpc::dry_run::HEADER);
         let added = add_drive(&self.member, request.into_inner(), is_dry_run).await?;
-        added.map(Response::new).ok_or_else(api::dry_run::passed)
+        added.map(Response::new).ok_or_else(grpc::dry_run::passed)
     }
 
     async fn sessions(&self, _: Request<BlockdSessionsRequest>) -> RpcResult<BlockdSessions> {

@@ -6,9 +6,9 @@
 use super::member::Member;
 use super::mount::MountError;
 use crate::tools::format;
-use api::v1::{AdoptDriveRequest, MountHistory};
+use event_loop::device::{self, Access, Drive};
+use grpc::v1::{AdoptDriveRequest, MountHistory};
 use proto::limits::LEASE_EXPIRY_WAIT;
-use shard::device::{self, Access, Drive};
 use std::path::Path;
 use std::time::Duration;
 use store::event::Failure;

@@ -1,12 +1,12 @@
 //! Turns the read cache's settings, which metad sends with each response to a report, into messages for the shards.
 
-use api::v1;
 use cache::Limits;
+use event_loop::group::Group;
+use event_loop::to_shard::ToShard;
+use grpc::v1;
 use proto::Span;
 use proto::text::format_size;
 use redis_cache::Redis;
-use shard::group::Group;
-use shard::to_shard::ToShard;
 use std::sync::Arc;
 use std::time::Duration;
 

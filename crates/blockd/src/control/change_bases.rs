@@ -3,9 +3,9 @@
 //! NBD clients use these contexts to query the blocks that changed since a snapshot. A snapshot is comparable
 //! only with a later view of the same branch. Any other snapshot is reported as nonexistent.
 
+use event_loop::to_control::ChangeBases;
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse};
 use proto::{BranchId, Generation};
-use shard::to_control::ChangeBases;
 use std::future::Future;
 
 /// The view that an export or a snapshot presents: a branch up to a generation.

@@ -4,16 +4,16 @@ use super::change_bases::lookup_of;
 use super::mappings::MappingTable;
 use super::member::Member;
 use super::sockets::Sockets;
-use api::v1;
-use api::v1::blockd_devices_server::BlockdDevices;
 use errors::{ErrorCode, Failure, exit};
+use event_loop::export::Exports;
+use event_loop::export::handle::Handle;
+use event_loop::export::mapping::State;
+use event_loop::export::vhost_user::{Options, Target};
+use event_loop::ring::Ring;
+use event_loop::ring::tag::Tag;
+use grpc::v1;
+use grpc::v1::blockd_devices_server::BlockdDevices;
 use proto::control::{MetaRefusal, MetaResponse};
-use shard::export::Exports;
-use shard::export::handle::Handle;
-use shard::export::mapping::State;
-use shard::export::vhost_user::{Options, Target};
-use shard::ring::Ring;
-use shard::ring::tag::Tag;
 use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
@@ -34,7 +34,7 @@ pub(super) struct Devices {
 
 /// Builds a refusal that has no separate cause.
 pub(super) fn error(code: ErrorCode, message: String, fix: impl Into<String>) -> Status {
-    api::error::refusal(Failure::new(code, message).fix(fix))
+    grpc::error::refusal(Failure::new(code, message).fix(fix))
 }
 
 /// Waits for the response of a shard.
@@ -92,9 +92,11 @@ impl BlockdDevices for Devices {
         &self,
         request: Request<v1::AttachVhostUserRequest>,
     ) -> Result<Response<v1::VhostUserExport>> {
-        let is_dry_run = request.metadata().contains_key(api::dry_run::HEADER);
+        let is_dry_run = request.metadata().contains_key(grpc::dry_run::HEADER);
         let v1::AttachVhostUserRequest { volume, serial, read_only } = request.into_inner();
-        if serial.len() > shard::virtio::SERIAL_MAX || !serial.bytes().all(|byte| byte.is_ascii_graphic()) {
+        if serial.len() > event_loop::virtio::SERIAL_MAX
+            || !serial.bytes().all(|byte| byte.is_ascii_graphic())
+        {
             let fix = "use at most 20 printable ASCII characters, without spaces";
             return Err(error(ErrorCode::USAGE, format!("invalid serial number {serial:?}"), fix));
         }
@@ -110,7 +112,7 @@ impl BlockdDevices for Devices {
         &self,
         request: Request<v1::DetachVhostUserRequest>,
     ) -> Result<Response<v1::DetachVhostUserResponse>> {
-        let is_dry_run = request.metadata().contains_key(api::dry_run::HEADER);
+        let is_dry_run = request.metadata().contains_key(grpc::dry_run::HEADER);
         let v1::DetachVhostUserRequest { volume, force } = request.into_inner();
         self.sockets.detach(volume, force, is_dry_run).await?;
         Ok(Response::new(v1::DetachVhostUserResponse {}))
@@ -185,7 +187,7 @@ impl BlockdDevices for Devices {
         let depth = depth.ok_or_else(|| Status::invalid_argument("the queue depth is out of range"))?;
         from_shard(self.mappings.serve_ublk(id, index, depth)).await?.map_err(|cause| {
             let message = format!("blockd cannot serve /dev/ublkc{index}: {cause}");
-            api::error::refusal(
+            grpc::error::refusal(
                 Failure::new(ErrorCode::UBLK_FAILED, message)
                     .with_exit(exit::for_io(&cause))
                     .fix("map the volume with --method nbd"),

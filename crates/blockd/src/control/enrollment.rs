@@ -8,11 +8,11 @@ use super::metad_client::CallError;
 use crate::config::Config;
 use crate::state_dir::StateDir;
 use anyhow::{Context, bail};
-use api::enroll::{CREDENTIAL_FILE, KEY_FILE, RENEW_INTERVAL};
-use api::pki::{Credential, Key, Tls, Token};
-use api::v1::{EnrollRequest, RegisterRequest, RenewRequest};
 use errors::ErrorCode;
-use platform::OptionalPort;
+use grpc::enroll::{CREDENTIAL_FILE, KEY_FILE, RENEW_INTERVAL};
+use grpc::pki::{Credential, Key, Tls, Token};
+use grpc::v1::{EnrollRequest, RegisterRequest, RenewRequest};
+use os::OptionalPort;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -72,10 +72,10 @@ async fn attempt(
     let id = node.into();
     let hosts = hosts.current();
     let request = EnrollRequest { id, cluster, name, zone, address, process, hosts, ..Default::default() };
-    let (credential, voters) = match api::enroll::enroll(&token, key, request, None).await {
+    let (credential, voters) = match grpc::enroll::enroll(&token, key, request, None).await {
         Ok(enrolled) => enrolled,
         Err(status) => {
-            return Ok(match api::error::detail(&status) {
+            return Ok(match grpc::error::detail(&status) {
                 Some(d) if d.error_code() == ErrorCode::JOIN_UNREACHABLE => {
                     Attempt::Retry(format!("{}: {}", d.message, d.cause))
                 }
@@ -127,7 +127,7 @@ pub async fn keep_renewed(member: Arc<Member>, hosts: Hosts) {
             tracing::error!(problem, "cannot renew this host's certificate");
         }
         logged = problem;
-        tokio::time::sleep(platform::until_tick(RENEW_INTERVAL)).await;
+        tokio::time::sleep(os::until_tick(RENEW_INTERVAL)).await;
     }
 }
 
@@ -147,7 +147,7 @@ async fn renew(member: &Member, hosts: &Hosts) -> anyhow::Result<()> {
         Attempt::Retry(reason) => tracing::warn!(reason, "cannot use the join token yet"),
         Attempt::NoToken => {}
     }
-    let current = Some(api::enroll::certificates_of(&old));
+    let current = Some(grpc::enroll::certificates_of(&old));
     let hosts = hosts.current().into_iter().chain([member.name()]).collect();
     let request = RenewRequest { current, hosts, ..RenewRequest::default() };
     let certificates = match member.metad.renew(&request).await {
@@ -159,7 +159,7 @@ async fn renew(member: &Member, hosts: &Hosts) -> anyhow::Result<()> {
         Err(refused) => return Err(refused.into()),
     };
     if let Some(certificates) = certificates {
-        let new = api::enroll::credential(&certificates, old.key().clone())
+        let new = grpc::enroll::credential(&certificates, old.key().clone())
             .context("the cluster sent an invalid certificate")?;
         let tls = tls.clone();
         let path = member.state.dir.path().join(CREDENTIAL_FILE);

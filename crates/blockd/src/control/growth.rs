@@ -4,16 +4,16 @@
 //! the capacity from heartbeats and mounts. A crash therefore leaves nothing to repair.
 
 use super::member::Member;
-use api::v1::{DriveGrowth, GrowthOrder};
 use errors::{ErrorCode, Failure};
+use event_loop::device::claims::Claims;
+use event_loop::device::growth::{self, ALIGNMENT, SHARE_MIN, Share, Slice};
+use event_loop::device::{self, Access, signature};
+use event_loop::status::Status;
+use event_loop::to_control::GrowCallback;
+use event_loop::to_shard::ToShard;
+use grpc::v1::{DriveGrowth, GrowthOrder};
 use node::DriveState;
 use proto::DriveId;
-use shard::device::claims::Claims;
-use shard::device::growth::{self, ALIGNMENT, SHARE_MIN, Share, Slice};
-use shard::device::{self, Access, signature};
-use shard::status::Status;
-use shard::to_control::GrowCallback;
-use shard::to_shard::ToShard;
 use std::fmt::Display;
 use std::fs::File;
 use std::sync::Arc;

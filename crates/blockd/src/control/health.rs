@@ -6,14 +6,14 @@
 use super::member::Member;
 use super::search::RETRY_INTERVAL;
 use crate::tools::format::remedy;
-use api::v1::{MountState, NodeProblem, NodeProblemKind, ProblemSubject};
+use event_loop::counters::IoCounters;
+use event_loop::export::statistics::volume_name;
+use event_loop::status::{DriveCounts, Status};
+use event_loop::sys;
+use grpc::v1::{MountState, NodeProblem, NodeProblemKind, ProblemSubject};
 use node::{DriveState, RETRIES_MAX, RetryStatus};
 use proto::control::MetaRefusal;
 use proto::{DriveId, Span, Time};
-use shard::counters::IoCounters;
-use shard::export::statistics::volume_name;
-use shard::status::{DriveCounts, Status};
-use shard::sys;
 use std::time::Duration;
 
 /// An attachment that has waited for less than this is normal and is not reported.
@@ -112,7 +112,7 @@ pub fn drives(member: &Member, status: &Status) -> Vec<DriveReport> {
             )
         })
         .collect();
-    let drives = shard::device::slices::fold(
+    let drives = event_loop::device::slices::fold(
         slices,
         |(id, _)| *id,
         |(id, whole), (_, slice)| {
@@ -270,6 +270,6 @@ fn system_disk_problem(member: &Member) -> Option<String> {
         let delay = format_age(delay);
         return Some(format!("a write to its system disk has hung for {delay}, so new clients must wait"));
     }
-    let error = platform::locked(&member.state_dir_error).clone()?;
+    let error = os::locked(&member.state_dir_error).clone()?;
     Some(format!("writes to its system disk fail ({error}). Check the disk and its file system"))
 }

@@ -3,11 +3,11 @@
 //! A mapping starts on shard 0, and is opened again elsewhere if that shard does not serve its volume. Each message to a
 //! shard is sent while the table is locked, so that a close cannot overtake the move.
 
-use platform::locked;
-use shard::export::front_end::Context;
-use shard::export::handle::Handle;
-use shard::export::mapping::{Mappings, State};
-use shard::group::Group;
+use event_loop::export::front_end::Context;
+use event_loop::export::handle::Handle;
+use event_loop::export::mapping::{Mappings, State};
+use event_loop::group::Group;
+use os::locked;
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use tokio::sync::{oneshot, watch};

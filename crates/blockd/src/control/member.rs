@@ -8,24 +8,24 @@ use super::metad_client::{CallError, MetadClient};
 use super::mount::Mounts;
 use super::nbd_port::NbdPort;
 use crate::state_dir::{StateDir, StateError};
-use api::v1::{DeviceHealth, RegisterDrive, RegisterRequest, RegistrationAttempt, WatchRequest};
 use errors::ErrorCode;
+use event_loop::clients::SharedClients;
+use event_loop::group::Group;
+use event_loop::mailbox::Sender;
+use event_loop::placement::Placement;
+use event_loop::status;
+use event_loop::to_control::{Reply, ToControl};
+use event_loop::to_shard::ToShard;
+use grpc::v1::{DeviceHealth, RegisterDrive, RegisterRequest, RegistrationAttempt, WatchRequest};
 use node::{Combined, Combiner};
-use platform::locked;
-use platform::state_dir::CLONE_FILE;
+use os::locked;
+use os::state_dir::CLONE_FILE;
 use proto::control::clients::ClientReport;
 use proto::control::health::{FileSystemSpace, Stall};
 use proto::control::{
     DriveStatus, MetaRefusal, MetaRequest, MetaResponse, NodeSummary, SessionStatus, WatchUpdate,
 };
 use proto::{ClusterId, DriveId, NodeId, ProcessNumber};
-use shard::clients::SharedClients;
-use shard::group::Group;
-use shard::mailbox::Sender;
-use shard::placement::Placement;
-use shard::status;
-use shard::to_control::{Reply, ToControl};
-use shard::to_shard::ToShard;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, Mutex, Weak};
@@ -76,7 +76,7 @@ impl ClusterSnapshot {
     /// cover all slices.
     #[must_use]
     pub fn whole_drives(&self) -> Vec<DriveStatus> {
-        shard::device::slices::fold(
+        event_loop::device::slices::fold(
             self.drives.clone(),
             |status| status.drive,
             |whole, slice| {
@@ -276,7 +276,7 @@ impl Member {
                 if let Err(error) = self.state.dir.write(CLONE_FILE, &message) {
                     tracing::error!(%error, "cannot mark state_dir as a clone");
                 }
-                shard::sys::exit_now(1)
+                event_loop::sys::exit_now(1)
             }
             Err(ref error @ CallError::Refused { ref message, ref cause, ref fix, .. }) => {
                 tracing::error!(error = message, cause, fix, "the cluster refused to register this host");
@@ -400,7 +400,7 @@ impl Member {
                 match &update {
                     WatchUpdate::Nodes(nodes) => {
                         let names = nodes.iter().map(|n| (n.node.to_string(), n.name.clone()));
-                        platform::logging::set_node_names(names);
+                        os::logging::set_node_names(names);
                         locked(&self.snapshot).nodes.clone_from(nodes);
                         self.shards.broadcast(|| ToShard::NodeName(self.name()));
                     }
@@ -477,7 +477,7 @@ impl Member {
             ToControl::Audit(record) => self.metad.report_access(&record).await,
             ToControl::SaveClients { text } => {
                 self.check_clients.notify_one();
-                let save = move |state: &StateDir| state.dir.write(shard::clients::FILE, &text);
+                let save = move |state: &StateDir| state.dir.write(event_loop::clients::FILE, &text);
                 let result = self.update_state_dir(save).await.map_err(|error| error.to_string());
                 if let Err(error) = &result {
                     tracing::error!(%error, "cannot record the clients in state_dir; new clients are refused");

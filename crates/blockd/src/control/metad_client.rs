@@ -4,19 +4,19 @@
 //! does not tell whether the request took effect. That is safe because all requests are idempotent and the
 //! node retries them.
 
-use api::error::root_cause;
-use api::pki::{Fingerprint, Tls};
-use api::tls::{Security, SocketObserver};
-use api::v1::enrollment_service_client::EnrollmentServiceClient;
-use api::v1::node_service_client::NodeServiceClient;
-use api::v1::{self, RenewRequest, RenewResponse};
-use api::v1::{
+use errors::ErrorCode;
+use event_loop::sys::{TcpInfo, tcp_info};
+use grpc::error::root_cause;
+use grpc::pki::{Fingerprint, Tls};
+use grpc::tls::{Security, SocketObserver};
+use grpc::v1::enrollment_service_client::EnrollmentServiceClient;
+use grpc::v1::node_service_client::NodeServiceClient;
+use grpc::v1::{self, RenewRequest, RenewResponse};
+use grpc::v1::{
     DriveIds, ErrorDetail, NodeRequest, RegisterRequest, RegisterResponse, WatchEvent, WatchRequest,
 };
-use errors::ErrorCode;
-use platform::locked;
+use os::locked;
 use proto::control::{MetaRequest, MetaResponse};
-use shard::sys::{TcpInfo, tcp_info};
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Mutex;
@@ -100,8 +100,8 @@ fn is_final(detail: &ErrorDetail) -> bool {
 
 fn node_service(channel: Channel) -> NodeServiceClient<Channel> {
     NodeServiceClient::new(channel)
-        .max_decoding_message_size(api::MESSAGE_MAX)
-        .max_encoding_message_size(api::MESSAGE_MAX)
+        .max_decoding_message_size(grpc::MESSAGE_MAX)
+        .max_encoding_message_size(grpc::MESSAGE_MAX)
 }
 
 impl MetadClient {
@@ -162,7 +162,7 @@ impl MetadClient {
     /// Adds the addresses that the address file currently lists.
     fn reload(&self) {
         let Some(text) = self.file.as_ref().and_then(|f| std::fs::read_to_string(f).ok()) else { return };
-        let lines = text.split_whitespace().filter(|l| platform::config::is_endpoint(l)).map(String::from);
+        let lines = text.split_whitespace().filter(|l| os::config::is_endpoint(l)).map(String::from);
         locked(&self.directory).add(lines);
     }
 
@@ -201,7 +201,7 @@ impl MetadClient {
             let security = Security::AnyMetad(self.tls.clone());
             let observer = SocketObserver::default();
             let channel =
-                api::tls::observed_channel(&address, security, KEEPALIVE, Some(observer.clone())).ok()?;
+                grpc::tls::observed_channel(&address, security, KEEPALIVE, Some(observer.clone())).ok()?;
             directory.channels.insert(address.clone(), (channel, observer));
         }
         Some((address.clone(), directory.channels[&address].0.clone()))
@@ -226,7 +226,7 @@ impl MetadClient {
 
     /// Handles a failed attempt and waits before the next one. Returns an error if retrying is pointless.
     async fn handle_failure(&self, address: &str, status: &Status) -> Result<(), CallError> {
-        let detail = api::error::detail(status);
+        let detail = grpc::error::detail(status);
         let leader = detail.as_ref().and_then(|d| d.leader.clone());
         if let Some(ErrorDetail { code, message, cause, fix, .. }) = detail.filter(is_final) {
             return Err(CallError::Refused { code: ErrorCode::received(code), message, cause, fix });
@@ -299,7 +299,7 @@ impl MetadClient {
     pub async fn call(&self, request: &MetaRequest) -> MetaResponse {
         let bytes = postcard::to_stdvec(request).expect("encoding to a vector cannot fail");
         let call = |c| {
-            let request = NodeRequest { request: bytes.clone(), wall_ms: platform::wall_ms() };
+            let request = NodeRequest { request: bytes.clone(), wall_ms: os::wall_ms() };
             async move { node_service(c).call(request).await }
         };
         match self.with_leader(Duration::from_nanos(request.timeout().0), call).await {
@@ -350,7 +350,7 @@ impl MetadClient {
         let call = |channel| async move {
             match node_service(channel).adopt_drive(request.clone()).await {
                 Ok(_) => Ok(tonic::Response::new(None)),
-                Err(status) if api::error::detail(&status).as_ref().is_some_and(is_final) => {
+                Err(status) if grpc::error::detail(&status).as_ref().is_some_and(is_final) => {
                     Ok(tonic::Response::new(Some(status)))
                 }
                 Err(status) => Err(status),
@@ -438,12 +438,12 @@ mod tests {
 
     fn new_client(addresses: Vec<String>, file: Option<PathBuf>) -> MetadClient {
         let cluster = proto::ClusterId(1);
-        let key = api::pki::Key::generate().unwrap();
-        let authority = api::pki::Authority::create(cluster).unwrap();
-        let identity = api::pki::Identity { cluster, subject: api::pki::Subject::Node(proto::NodeId(1)) };
+        let key = grpc::pki::Key::generate().unwrap();
+        let authority = grpc::pki::Authority::create(cluster).unwrap();
+        let identity = grpc::pki::Identity { cluster, subject: grpc::pki::Subject::Node(proto::NodeId(1)) };
         let certificate =
             authority.issue(&identity, &key.public_key(), &[], std::time::SystemTime::now()).unwrap();
-        let credential = api::pki::Credential::new(key, certificate, vec![authority.certificate]).unwrap();
+        let credential = grpc::pki::Credential::new(key, certificate, vec![authority.certificate]).unwrap();
         MetadClient::new(addresses, file, Tls::new(credential).unwrap())
     }
 
@@ -506,7 +506,7 @@ mod tests {
     #[tokio::test]
     async fn a_request_that_a_leader_has_abandoned_goes_to_the_next_metad() {
         let client = client_with(2);
-        let status = api::error::refusal(errors::Failure::new(ErrorCode::LEADER_CHANGED, "unknown outcome"));
+        let status = grpc::error::refusal(errors::Failure::new(ErrorCode::LEADER_CHANGED, "unknown outcome"));
         client.handle_failure("m0:1", &status).await.unwrap();
         assert_eq!(current(&client), "m1:1");
     }

@@ -13,13 +13,13 @@ use super::pools;
 use super::retry::Retries;
 use crate::state_dir::StateError;
 use crate::tools::format::{self, FormatError, SuperblockError, remedy};
+use event_loop::device::claims::{Claim, Claims};
+use event_loop::device::{self, Access, DeviceError, Drive};
+use event_loop::to_shard::ToShard;
 use node::RetryStatus;
-use platform::fingerprint::Fingerprint;
-use platform::locked;
+use os::fingerprint::Fingerprint;
+use os::locked;
 use proto::{DriveId, MountId};
-use shard::device::claims::{Claim, Claims};
-use shard::device::{self, Access, DeviceError, Drive};
-use shard::to_shard::ToShard;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -378,7 +378,7 @@ fn mount(
         tracing::warn!(%error, "cannot record the drive's device in state_dir");
     }
     // Nothing may fail once the first slice is with its shard.
-    let mount_ids: io::Result<Vec<u64>> = slices.iter().map(|_| platform::random_u64()).collect();
+    let mount_ids: io::Result<Vec<u64>> = slices.iter().map(|_| os::random_u64()).collect();
     let mount_ids = mount_ids.map_err(|source| MountError::Io { path: path.into(), source })?;
     let (first_slice, superblock) = &mut slices[0];
     watch_for_failure(member, first_slice, superblock, expected.is_none());

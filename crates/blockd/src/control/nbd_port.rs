@@ -5,8 +5,8 @@
 //! it has reached metad anyway.
 
 use crate::config::Config;
-use platform::{Address, locked};
-use shard::net::Handshaker;
+use event_loop::net::Handshaker;
+use os::{Address, locked};
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Mutex;

@@ -5,7 +5,7 @@
 
 use super::member::Member;
 use crate::state_dir::{StateDir, StateError};
-use api::v1::{DriveRecord, RegisterDrive};
+use grpc::v1::{DriveRecord, RegisterDrive};
 use proto::DriveId;
 use proto::limits::NAME_MAX;
 use std::path::Path;
@@ -31,7 +31,7 @@ pub(super) fn registration(
         capacity,
         path: path.display().to_string(),
         pool: state.pool(drive)?,
-        media: platform::devices::media::detect(path).unwrap_or_default().into(),
+        media: os::devices::media::detect(path).unwrap_or_default().into(),
     })
 }
 

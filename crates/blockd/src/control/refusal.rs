@@ -3,7 +3,7 @@
 use super::mount::MountError;
 use crate::tools::format::{FormatError, SuperblockError};
 use errors::ErrorCode;
-use shard::device::DeviceError;
+use event_loop::device::DeviceError;
 use std::io;
 use store::event::Failure;
 use tonic::Status;
@@ -65,7 +65,7 @@ pub fn refusal(error: &MountError) -> Status {
     };
     let (message, fix) = text.split_once(". ").unwrap_or((&text, default_fix));
     let fix = fix.strip_prefix("Remedy: ").unwrap_or(fix);
-    api::error::refusal(errors::Failure::new(code, message).fix(fix))
+    grpc::error::refusal(errors::Failure::new(code, message).fix(fix))
 }
 
 #[cfg(test)]
@@ -97,7 +97,7 @@ mod tests {
             ),
         ];
         for (error, code, exit, fix) in cases {
-            let detail = api::error::detail(&refusal(&error)).unwrap();
+            let detail = grpc::error::detail(&refusal(&error)).unwrap();
             assert_eq!((detail.error_code(), detail.exit_code, &*detail.fix), (code, exit, fix));
             assert!(detail.message.starts_with("/dev/x: "), "{}", detail.message);
         }

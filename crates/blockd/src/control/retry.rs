@@ -3,10 +3,10 @@
 use super::member::Member;
 use super::search;
 use crate::tools::scan::Scanner;
+use event_loop::sys;
 use node::{DriveRetries, RetryStatus};
-use platform::locked;
+use os::locked;
 use proto::{DriveId, Time};
-use shard::sys;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::Notify;

@@ -5,12 +5,12 @@
 use super::devices::{error, on_shards};
 use super::member::Member;
 use crate::state_dir::SOCKETS_FILE;
-use api::v1::SocketState;
-use api::v1::VhostUserExport;
 use errors::ErrorCode;
-use shard::export::vhost_user::{self, Options, State};
-use shard::group::Group;
-use shard::net::listener;
+use event_loop::export::vhost_user::{self, Options, State};
+use event_loop::group::Group;
+use event_loop::net::listener;
+use grpc::v1::SocketState;
+use grpc::v1::VhostUserExport;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::Shutdown;
@@ -131,7 +131,7 @@ impl Sockets {
         let volume = options.volume.clone();
         let existing = all.get(&volume);
         if options.serial.is_empty() {
-            let default = || shorten(&volume, shard::virtio::SERIAL_MAX);
+            let default = || shorten(&volume, event_loop::virtio::SERIAL_MAX);
             options.serial = existing.map_or_else(default, |socket| socket.options.serial.clone());
         }
         if let Some(conflict) = existing.and_then(|socket| conflict(&socket.options, &options)) {
@@ -143,7 +143,7 @@ impl Sockets {
             ));
         }
         if is_dry_run {
-            return Err(api::dry_run::passed());
+            return Err(grpc::dry_run::passed());
         }
         if existing.is_none_or(|socket| socket.listener.is_none()) {
             let others = all.values().map(|socket| &socket.options).filter(|other| other.volume != volume);
@@ -180,7 +180,7 @@ impl Sockets {
             return Err(error(ErrorCode::SOCKET_IN_USE, message, fix));
         }
         if is_dry_run {
-            return Err(api::dry_run::passed());
+            return Err(grpc::dry_run::passed());
         }
         self.save(all.values().map(|socket| &socket.options).filter(|other| other.volume != volume)).await?;
         let Socket { activity, listener, .. } = all.remove(&volume).expect("the lock is still held");
@@ -222,7 +222,7 @@ impl Sockets {
                 SocketState::Fenced,
                 "the volume has changed behind the guest, which must be restarted".into(),
             ),
-            Some(State::Failed(fault @ shard::virtio::Fault::MemoryLost)) => {
+            Some(State::Failed(fault @ event_loop::virtio::Fault::MemoryLost)) => {
                 (SocketState::Failed, format!("the hypervisor must be restarted: {fault}"))
             }
             Some(State::Failed(fault)) => {
@@ -249,7 +249,7 @@ async fn accept(listener: UnixListener, options: Options, activity: watch::Sende
         };
         if let Err(error) = started.await {
             report(&options.volume, &activity, error.to_string());
-            tokio::time::sleep(api::listener::ACCEPT_BACKOFF).await;
+            tokio::time::sleep(grpc::listener::ACCEPT_BACKOFF).await;
         }
     }
 }

@@ -9,12 +9,12 @@ use super::sockets::Sockets;
 use crate::config::Config;
 use crate::monitoring;
 use crate::shard_count::Policy;
-use api::v1::blockd_devices_server::BlockdDevicesServer;
-use platform::logging::FilterHandle;
-use shard::export::vhost_user;
-use shard::sys;
-use shard::to_control::ToControl;
-use shard::to_shard::ToShard;
+use event_loop::export::vhost_user;
+use event_loop::sys;
+use event_loop::to_control::ToControl;
+use event_loop::to_shard::ToShard;
+use grpc::v1::blockd_devices_server::BlockdDevicesServer;
+use os::logging::FilterHandle;
 use std::future::Future;
 use std::io;
 use std::net::TcpListener;
@@ -83,9 +83,9 @@ pub fn run(runtime: &tokio::runtime::Runtime, setup: Setup) -> io::Result<()> {
         let routes = admin::routes(&member, &info).add_service(BlockdDevicesServer::new(devices));
         serve(Server::builder().accept_http1(true).add_routes(routes).serve_with_incoming(socket));
         if let Some(port) = setup.admin_port {
-            let port = shard::net::accept::bounded(port)?;
+            let port = event_loop::net::accept::bounded(port)?;
             // The TCP port has no access control, so it serves only the read-only pages.
-            serve(api::listener::serve_pages(port, admin::pages(&member)));
+            serve(grpc::listener::serve_pages(port, admin::pages(&member)));
         }
         tokio::spawn(signals(member.clone(), setup.log, setup.config));
         while let Some((shard, message)) = from_shards.recv().await {
@@ -126,7 +126,7 @@ async fn signals(member: Arc<Member>, log: FilterHandle, config: PathBuf) {
         }
         stopping = true;
         tracing::info!("shutting down: draining sessions, flushing drives and returning leases");
-        platform::notify_stopping();
+        os::notify_stopping();
         member.shards().broadcast(|| ToShard::Stop);
         tokio::spawn(async {
             tokio::time::sleep(SHUTDOWN_TIMEOUT).await;

@@ -3,12 +3,12 @@
 
 use super::member::Member;
 use crate::shard_count::Policy;
-use platform::locked;
-use platform::state_dir::StateError;
+use event_loop::to_control::ToControl;
+use event_loop::to_shard::ToShard;
+use os::locked;
+use os::state_dir::StateError;
 use proto::DriveId;
 use proto::control::health::FileSystemSpace;
-use shard::to_control::ToControl;
-use shard::to_shard::ToShard;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Write};
@@ -36,10 +36,10 @@ pub fn spawn(member: &Arc<Member>, shard_policy: Policy) {
 
 /// Feeds the watchdog after each round trip through the shards' event loops, so that a hang of any thread stops it.
 async fn feed_watchdog(member: Arc<Member>) {
-    let Some(interval) = platform::watchdog_interval() else { return };
+    let Some(interval) = os::watchdog_interval() else { return };
     loop {
         if member.shard_status().await.is_some() {
-            platform::notify_alive();
+            os::notify_alive();
         }
         tokio::time::sleep(interval).await;
     }
@@ -48,7 +48,7 @@ async fn feed_watchdog(member: Arc<Member>) {
 /// Notices devices that have been enlarged, for the next heartbeat.
 async fn measure_drives(member: Arc<Member>) {
     loop {
-        tokio::time::sleep(platform::until_tick(INTERVAL)).await;
+        tokio::time::sleep(os::until_tick(INTERVAL)).await;
         super::growth::measure(&member).await;
     }
 }
@@ -57,10 +57,10 @@ async fn measure_drives(member: Arc<Member>) {
 async fn measure_state_dir(member: Arc<Member>) {
     loop {
         let state = member.state.clone();
-        let measured = tokio::task::spawn_blocking(move || platform::files::space(state.dir.path())).await;
+        let measured = tokio::task::spawn_blocking(move || os::files::space(state.dir.path())).await;
         let space = measured.ok().flatten().map(|(free, total)| FileSystemSpace { free, total });
         *locked(&member.state_dir_space) = space;
-        tokio::time::sleep(platform::until_tick(INTERVAL)).await;
+        tokio::time::sleep(os::until_tick(INTERVAL)).await;
     }
 }
 
@@ -69,7 +69,7 @@ async fn test_state_dir(member: Arc<Member>) {
     loop {
         let has_failed = locked(&member.state_dir_error).is_some();
         let interval = if has_failed { INTERVAL } else { WRITE_TEST_INTERVAL };
-        tokio::time::sleep(platform::until_tick(interval)).await;
+        tokio::time::sleep(os::until_tick(interval)).await;
         let error = match member.update_state_dir(|state| write_test(state.dir.path())).await {
             Ok(()) => None,
             // A full disk has a health check of its own.
@@ -97,7 +97,7 @@ fn write_test(dir: &Path) -> Result<(), StateError> {
 /// drives that this process has mounted.
 async fn forget_removed_drives(member: Arc<Member>) {
     loop {
-        tokio::time::sleep(platform::until_tick(INTERVAL)).await;
+        tokio::time::sleep(os::until_tick(INTERVAL)).await;
         let missing = member.mounts.missing().into_iter().map(|missing| missing.drive);
         let mut absent = BTreeSet::from_iter(missing.chain(member.mounts.retries.waiting()));
         absent.remove(&DriveId(0));
@@ -118,7 +118,7 @@ async fn forget_removed_drives(member: Arc<Member>) {
 async fn store_metad_addresses(member: Arc<Member>) {
     let mut stored = Vec::new();
     loop {
-        tokio::time::sleep(platform::until_tick(INTERVAL)).await;
+        tokio::time::sleep(os::until_tick(INTERVAL)).await;
         let current = member.metad.members();
         if current != stored {
             stored.clone_from(&current);
@@ -141,7 +141,7 @@ async fn store_name(member: Arc<Member>) {
                 Err(error) => tracing::warn!(%error, "cannot record the host's name in state_dir"),
             }
         }
-        tokio::time::sleep(platform::until_tick(INTERVAL)).await;
+        tokio::time::sleep(os::until_tick(INTERVAL)).await;
     }
 }
 
@@ -183,6 +183,6 @@ async fn plan_shards(member: Arc<Member>, policy: Policy) {
             Ok(_) | Err(_) => {}
         }
         has_failed = planned.is_err();
-        tokio::time::sleep(platform::until_tick(INTERVAL)).await;
+        tokio::time::sleep(os::until_tick(INTERVAL)).await;
     }
 }

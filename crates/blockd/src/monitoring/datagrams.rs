@@ -4,8 +4,8 @@
 //! UDP datagrams on their data ports, and record whose arrive. The datagrams are not authenticated: a forged one could
 //! only change the wording of a diagnosis. They are never answered, and the port is closed between examinations.
 
-use api::v1::LinkProbe;
-use platform::locked;
+use grpc::v1::LinkProbe;
+use os::locked;
 use proto::NodeId;
 use std::collections::BTreeMap;
 use std::io;

@@ -3,12 +3,12 @@
 //! The reads use a descriptor of their own, which is read-only and holds no lock. A read from a hung drive cannot be
 //! cancelled, so each drive has at most one reading thread.
 
-use api::v1::DriveProbe;
-use platform::locked;
+use event_loop::device::{self, Access};
+use grpc::v1::DriveProbe;
+use os::locked;
 use proto::control::DriveStatus;
 use proto::limits::BLOCK;
 use proto::{DriveId, PageBuf};
-use shard::device::{self, Access};
 use std::collections::BTreeMap;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -77,7 +77,7 @@ fn median_latency(path: &Path) -> anyhow::Result<Duration> {
     let mut buffer = PageBuf::zeroed(1);
     let mut latencies = Vec::new();
     while latencies.len() < READS && latencies.iter().sum::<Duration>() < READING_TIME {
-        let offset = platform::random_u64()? % blocks.max(1) * BLOCK as u64;
+        let offset = os::random_u64()? % blocks.max(1) * BLOCK as u64;
         let start = Instant::now();
         let read = file.read_exact_at(buffer.bytes_mut(), offset);
         read.map_err(|error| anyhow::anyhow!("cannot read at byte {offset}: {error}"))?;

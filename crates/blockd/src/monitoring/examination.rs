@@ -13,11 +13,11 @@ use super::window::Windows;
 use crate::control::member::Member;
 use crate::control::{growth, health};
 use crate::orders::Orders;
-use api::v1::{ExaminationOrder, LinkProbe, NodeExamination, NodeProblem, NodeProblemKind};
-use platform::locked;
+use event_loop::net::probe;
+use grpc::v1::{ExaminationOrder, LinkProbe, NodeExamination, NodeProblem, NodeProblemKind};
+use os::locked;
 use proto::control::NodeSummary;
 use proto::limits::{BLOCK, EXTENT};
-use shard::net::probe;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -90,7 +90,7 @@ impl Examiner {
         snapshot.drives = snapshot.whole_drives();
         snapshot.drives.retain(|drive| request.drives && drive.serving);
         // The shard measures its own delay, because the tests keep this thread busy.
-        let asked = shard::sys::now();
+        let asked = event_loop::sys::now();
         let (status, links, drives) = tokio::join!(
             self.member.shard_status(),
             self.probe_links(order.id, snapshot.nodes, deadline),
@@ -98,7 +98,7 @@ impl Examiner {
         );
         let mut result = NodeExamination { order: order.id, links, drives, ..NodeExamination::default() };
         if request.logs {
-            result.log = platform::logging::recent();
+            result.log = os::logging::recent();
         }
         let Some(status) = status else {
             result.problems.push(NodeProblem::new(NodeProblemKind::EventLoop, health::SHARD_UNRESPONSIVE));
@@ -109,7 +109,7 @@ impl Examiner {
         result.problems = health::problems(&self.member, &status);
         result.memory_needed_bytes =
             status.drives.iter().map(|drive| memory_when_full(drive.capacity, &drive.map)).sum();
-        result.host_memory_bytes = platform::process::memory_limit().unwrap_or(0);
+        result.host_memory_bytes = os::process::memory_limit().unwrap_or(0);
         (result.volume, result.volume_recent) =
             locked(&self.windows).volume(&status, &request.volume).unzip();
         if request.logs {
@@ -155,7 +155,7 @@ fn memory_when_full(size: u64, usage: &node::MapUsage) -> u64 {
 }
 
 async fn resolve(address: &str, deadline: Instant) -> Result<SocketAddr, String> {
-    let name: platform::Address = address.parse()?;
+    let name: os::Address = address.parse()?;
     match timeout_at(deadline, tokio::task::spawn_blocking(move || name.resolve())).await {
         Ok(Ok(result)) => result.map_err(|error| error.to_string()),
         _ => Err(format!("cannot resolve {address}: the name server does not respond")),

@@ -2,16 +2,16 @@
 
 use super::metrics;
 use crate::control::member::Member;
-use api::https::Client;
-use api::listener::Listener;
-use api::tokens::{Authenticator, Rejection};
-use api::v1::AuditRecord;
 use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::http::header::WWW_AUTHENTICATE;
 use axum::response::{IntoResponse, Response};
+use event_loop::to_control::ToControl;
+use grpc::https::Client;
+use grpc::listener::Listener;
+use grpc::tokens::{Authenticator, Rejection};
+use grpc::v1::AuditRecord;
 use schema::roles::privileges::READ_METRICS;
-use shard::to_control::ToControl;
 use std::sync::Arc;
 use tokio::runtime::Handle;
 
@@ -32,7 +32,7 @@ pub async fn serve(listener: Listener, member: Arc<Member>, control: Handle) {
     let page = axum::routing::get(move |request: Request| site.clone().metrics(request));
     let other = || async { (StatusCode::NOT_FOUND, "This port serves only /metrics.\n") };
     let router = axum::Router::new().route("/metrics", page).fallback(other);
-    if let Err(error) = api::https::serve(listener, move || tls.web_server(), router).await {
+    if let Err(error) = grpc::https::serve(listener, move || tls.web_server(), router).await {
         tracing::error!(%error, "the server on metrics_address has failed");
     }
 }
@@ -40,7 +40,7 @@ pub async fn serve(listener: Listener, member: Arc<Member>, control: Handle) {
 impl Site {
     async fn metrics(self: Arc<Self>, request: Request) -> Response {
         let (request, _) = request.into_parts();
-        let checked = match api::tokens::bearer(&request.headers) {
+        let checked = match grpc::tokens::bearer(&request.headers) {
             Some(hash) => {
                 let member = self.member.clone();
                 // A connection to metad belongs to the runtime that opens it, and heartbeats must not depend on this one.
@@ -51,7 +51,7 @@ impl Site {
         };
         let deny = |caller, reason| {
             let address = request.extensions.get().and_then(|client: &Client| client.address);
-            let record = AuditRecord::new(caller, address, api::audit::METRICS, "").denied(reason);
+            let record = AuditRecord::new(caller, address, grpc::audit::METRICS, "").denied(reason);
             self.control.spawn(self.member.clone().handle(0, ToControl::Audit(Box::new(record))));
         };
         match checked {
@@ -67,7 +67,7 @@ impl Site {
             }
             Err(Rejection::Invalid) => {
                 // A request without a token costs the leader nothing, and must remain that cheap.
-                if api::tokens::bearer(&request.headers).is_some() {
+                if grpc::tokens::bearer(&request.headers).is_some() {
                     deny(None, "the token is unknown, revoked or expired");
                 }
                 let text = "A valid API token is required, in the header \"Authorization: Bearer TOKEN\". Create one \

@@ -2,17 +2,17 @@
 
 use crate::control::health::{self, DriveReport, SHARD_UNRESPONSIVE};
 use crate::control::member::{ClusterSnapshot, Member};
-use api::telemetry::LATENCY_BOUNDS_US;
-use api::v1::CacheStats;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use platform::metrics::Value::{self, Counter, FloatCounter, FloatGauge, Gauge};
-use platform::metrics::{Labels, Page};
+use event_loop::counters::{IoCounters, Kind, Totals};
+use event_loop::export::statistics::Series;
+use event_loop::status::{ShardStatus, Status};
+use grpc::telemetry::LATENCY_BOUNDS_US;
+use grpc::v1::CacheStats;
+use os::metrics::Value::{self, Counter, FloatCounter, FloatGauge, Gauge};
+use os::metrics::{Labels, Page};
 use proto::control::SessionStatus;
 use proto::{DriveId, NodeId};
-use shard::counters::{IoCounters, Kind, Totals};
-use shard::export::statistics::Series;
-use shard::status::{ShardStatus, Status};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +25,7 @@ pub async fn respond(member: &Arc<Member>) -> Response {
     // With many volumes the page has megabytes, and the control thread's heartbeats must not wait for it.
     let member = member.clone();
     match tokio::task::spawn_blocking(move || page(&member, &status)).await {
-        Ok(page) => (platform::metrics::CONTENT_TYPE, page).into_response(),
+        Ok(page) => (os::metrics::CONTENT_TYPE, page).into_response(),
         Err(_) => StatusCode::SERVICE_UNAVAILABLE.into_response(),
     }
 }
@@ -285,14 +285,14 @@ fn add_sessions(page: &mut Page, status: &Status, sessions: &[SessionStatus]) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use api::v1::DeviceHealth;
+    use event_loop::net::PeerTraffic;
+    use grpc::v1::DeviceHealth;
     use proto::Span;
     use proto::qos::Limits;
-    use shard::net::PeerTraffic;
 
     const LIMITS: Limits = Limits { iops: 3000, bytes_per_second: 125_000_000, burst_ms: 0 };
 
-    fn drive(path: &str, state: api::v1::MountState) -> DriveReport {
+    fn drive(path: &str, state: grpc::v1::MountState) -> DriveReport {
         DriveReport {
             drive: 7,
             path: path.into(),
@@ -300,7 +300,7 @@ mod tests {
             state,
             reason: String::new(),
             state_age: std::time::Duration::ZERO,
-            counts: shard::status::DriveCounts::default(),
+            counts: event_loop::status::DriveCounts::default(),
             completed: IoCounters::default(),
             journal: node::JournalUsage { used_bytes: 3, size_bytes: 9, ..Default::default() },
             map: node::MapUsage { cleaned_bytes: 8, busy: true, ..Default::default() },
@@ -378,7 +378,7 @@ mod tests {
     /// Renders a page on which every metric has at least one time series.
     fn full_page() -> String {
         let mut status = Status {
-            exports: vec![shard::status::ExportStatus {
+            exports: vec![event_loop::status::ExportStatus {
                 volume: "v1".into(),
                 branch: Some(proto::BranchId(3)),
                 clients: 2,
@@ -415,8 +415,8 @@ mod tests {
             5000,
             &status,
             &[
-                drive("/dev/a\"b", api::v1::MountState::Serving),
-                drive("/dev/c", api::v1::MountState::RolledBack),
+                drive("/dev/a\"b", grpc::v1::MountState::Serving),
+                drive("/dev/c", grpc::v1::MountState::RolledBack),
             ],
             &snapshot,
         )
@@ -426,7 +426,7 @@ mod tests {
     fn the_page_and_the_reference_have_the_same_metrics() {
         let reference = include_str!("../../../../docs/reference/metrics.md");
         let page = full_page();
-        assert_eq!(platform::metrics::undocumented(&page, reference), [""; 0]);
+        assert_eq!(os::metrics::undocumented(&page, reference), [""; 0]);
         let is_ours =
             |section: &&str| section.starts_with("blockd\n") || section.starts_with("Every daemon\n");
         let rows = reference.split("\n## ").filter(is_ours).flat_map(str::lines);

@@ -50,7 +50,7 @@ pub fn start(member: &Arc<Member>, setup: Setup) -> io::Result<()> {
     let (listener, metrics_address) = setup.metrics_port.unzip();
     let listener = {
         let _context = worker.enter();
-        listener.map(shard::net::accept::bounded).transpose()
+        listener.map(event_loop::net::accept::bounded).transpose()
     };
     let run = move || runtime.block_on(std::future::pending::<()>());
     std::thread::Builder::new().name("monitoring".into()).spawn(run)?;

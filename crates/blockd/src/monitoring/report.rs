@@ -8,15 +8,15 @@ use super::window::Windows;
 use crate::control::member::{ClusterSnapshot, Member};
 use crate::control::nbd_port::NbdPort;
 use crate::control::{cache, health, pools};
-use api::telemetry::REPORT_INTERVAL;
-use api::v1::{LinkActivity, NodeProblemKind, NodeReport, ShardActivity, SpaceReport};
+use event_loop::cpu_waits::CpuWaits;
+use event_loop::net::PeerTraffic;
+use event_loop::status::{ShardStatus, Status};
+use event_loop::to_shard::ToShard;
+use grpc::telemetry::REPORT_INTERVAL;
+use grpc::v1::{LinkActivity, NodeProblemKind, NodeReport, ShardActivity, SpaceReport};
 use node::RetryStatus;
-use platform::locked;
+use os::locked;
 use proto::{DriveId, NodeId, Span, Time};
-use shard::cpu_waits::CpuWaits;
-use shard::net::PeerTraffic;
-use shard::status::{ShardStatus, Status};
-use shard::to_shard::ToShard;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -41,7 +41,7 @@ pub async fn run(
 ) {
     member.wait_until_registered().await;
     // The first tick is in the past, so that the first report is sent at once.
-    let first_tick = Instant::now() + platform::until_tick(REPORT_INTERVAL) - REPORT_INTERVAL;
+    let first_tick = Instant::now() + os::until_tick(REPORT_INTERVAL) - REPORT_INTERVAL;
     let mut ticks = tokio::time::interval_at(first_tick, REPORT_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut previous = None;
@@ -56,7 +56,7 @@ pub async fn run(
         report.metrics_address.clone_from(&metrics_address);
         report.space = space.unsent(&member, &snapshot, status.now).await;
         report.nbd_address = nbd_port.address();
-        report.wall_ms = platform::wall_ms();
+        report.wall_ms = os::wall_ms();
         if let Some(response) = member.metad.report(report).await {
             space.is_delivered = !response.needs_space;
             nbd_port.follow(response.remote_nbd);
@@ -86,7 +86,7 @@ fn measure(
     previous: &mut Option<Previous>,
     trends: &mut Trends,
 ) -> NodeReport {
-    let cpu = platform::process::cpu_time();
+    let cpu = os::process::cpu_time();
     let shard_cpu = status.shards.iter().map(|shard| shard.cpu).collect();
     let cpu_waits = status.shards.iter().map(|shard| shard.cpu_waits).collect();
     let current = Previous { at: status.now, cpu, shard_cpu, cpu_waits, peers: status.peers.clone() };
@@ -127,7 +127,7 @@ fn measure(
         links: snapshot.nodes.iter().map(|n| n.node).filter(|node| *node != member.node).map(link).collect(),
         certificate_expires_ms: member.metad.tls().credential().certificate().expires_ms(),
         cpu_cores: per_second(cpu.saturating_sub(previous.cpu).as_secs_f64()),
-        memory_bytes: platform::process::Usage::now().map_or(0, |usage| usage.resident_bytes),
+        memory_bytes: os::process::Usage::now().map_or(0, |usage| usage.resident_bytes),
         cache: Some(status.cache),
         shards: status.shards.iter().zip(&previous.shard_cpu).map(shard).collect(),
         shards_after_restart: snapshot.shards_after_restart.into(),
@@ -197,7 +197,7 @@ pub async fn follow_drive_health(member: Arc<Member>, file: PathBuf) {
     let mut logged = String::new();
     loop {
         let path = file.clone();
-        let read = move || crate::smart::current_health(&path, platform::wall_ms());
+        let read = move || crate::smart::current_health(&path, os::wall_ms());
         let health = tokio::task::spawn_blocking(read).await.unwrap_or_else(|error| Err(error.into()));
         let problem = health.as_ref().err().map(ToString::to_string).unwrap_or_default();
         if !problem.is_empty() && problem != logged {
@@ -205,6 +205,6 @@ pub async fn follow_drive_health(member: Arc<Member>, file: PathBuf) {
         }
         logged = problem;
         member.set_drive_health(health.unwrap_or_default());
-        tokio::time::sleep(platform::until_tick(DRIVE_HEALTH_INTERVAL)).await;
+        tokio::time::sleep(os::until_tick(DRIVE_HEALTH_INTERVAL)).await;
     }
 }

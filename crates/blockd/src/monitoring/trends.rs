@@ -3,10 +3,10 @@
 //! A mean over a minute cannot do that: one pause raises it, and it stays high after a repair. The node keeps this
 //! history, so that a new leader knows at once what the previous one knew.
 
-use api::v1::{LastingLatencies, LinkActivity, NodeReport, OperationTotals};
+use event_loop::net::PeerTraffic;
+use event_loop::sys::TcpInfo;
+use grpc::v1::{LastingLatencies, LinkActivity, NodeReport, OperationTotals};
 use proto::{NodeId, Span, Time};
-use shard::net::PeerTraffic;
-use shard::sys::TcpInfo;
 use std::collections::{BTreeMap, VecDeque};
 
 /// The number of reports from which a trend follows.
@@ -160,7 +160,7 @@ impl Trends {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use api::v1::{DriveActivity, IoTotals};
+    use grpc::v1::{DriveActivity, IoTotals};
 
     /// Returns the result of reports that each have one write of so many milliseconds, or none for 0.
     fn after_writes(latencies: &[u64], cpu_wait_ms: u64) -> LastingLatencies {

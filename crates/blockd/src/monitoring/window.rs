@@ -1,9 +1,9 @@
 //! Turns the shard's ever-growing counters into the totals of the last report interval and the last minute.
 
-use api::v1::{DriveActivity, IoTotals, VolumeActivity};
+use event_loop::counters::IoCounters;
+use event_loop::status::Status;
+use grpc::v1::{DriveActivity, IoTotals, VolumeActivity};
 use proto::{Span, Time};
-use shard::counters::IoCounters;
-use shard::status::Status;
 use std::collections::{BTreeMap, VecDeque};
 
 /// A window keeps this many copies, which are this far apart. The oldest is then 45 to 60 seconds old.
@@ -71,7 +71,7 @@ impl Windows {
     /// Like [`Windows::advance_volumes`], for all drives that have been mounted. It does not set their `health`.
     pub fn advance_drives(&mut self, status: &Status, period: Span) -> Vec<DriveActivity> {
         let mut known = std::mem::take(&mut self.drives);
-        let advance = |drive: &shard::status::DriveStatus| {
+        let advance = |drive: &event_loop::status::DriveStatus| {
             let mut window = Window::resume(known.remove(&drive.drive), drive.added);
             let io = window.advance(status.now, period, &drive.completed);
             let recent = window.recent(status.now, &drive.completed);
@@ -84,7 +84,7 @@ impl Windows {
             }
         };
         let slices = status.drives.iter().filter(|drive| drive.drive != 0).map(advance).collect();
-        shard::device::slices::fold(
+        event_loop::device::slices::fold(
             slices,
             |activity: &DriveActivity| proto::DriveId(activity.drive),
             |whole, slice| {
@@ -122,7 +122,7 @@ fn add_totals(sum: &mut IoTotals, more: IoTotals) {
     }
 }
 
-fn activity(series: &shard::export::statistics::Series, io: IoTotals) -> VolumeActivity {
+fn activity(series: &event_loop::export::statistics::Series, io: IoTotals) -> VolumeActivity {
     VolumeActivity {
         volume: series.volume.clone(),
         io: Some(io),
@@ -134,7 +134,7 @@ fn activity(series: &shard::export::statistics::Series, io: IoTotals) -> VolumeA
 #[cfg(test)]
 mod tests {
     use super::*;
-    use shard::counters::Kind;
+    use event_loop::counters::Kind;
 
     #[test]
     fn reports_have_each_request_once_and_recent_totals_cover_about_a_minute() {

@@ -6,10 +6,10 @@
 use crate::control::admin;
 use crate::control::member::Member;
 use crate::smart::Disks;
-use api::v1;
 use errors::{ErrorCode, Failure};
-use platform::devices::inventory::{self, Device};
-use platform::devices::signature::BLOCKD;
+use grpc::v1;
+use os::devices::inventory::{self, Device};
+use os::devices::signature::BLOCKD;
 use proto::DriveId;
 use std::path::Path;
 use std::sync::Arc;
@@ -56,7 +56,7 @@ pub async fn add(
         checked.map_err(|error| refused(error.to_string()))??;
     let request = v1::AddDriveRequest { path, format: !no_format, force, pool, slices };
     let added = admin::add_drive(member, request, check_only).await.map_err(|status| {
-        api::error::detail(&status).map_or_else(|| refused(status.message().into()), Failure::from)
+        grpc::error::detail(&status).map_or_else(|| refused(status.message().into()), Failure::from)
     })?;
     Ok(added.map(|v1::AddDriveResponse { drive, capacity, slices }| v1::DeviceAdded {
         drive,

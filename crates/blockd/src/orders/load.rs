@@ -3,10 +3,10 @@
 //! Write number `n` fills block `n` with a pattern that follows from `n` and the volume's name. No write hides an
 //! earlier one, and another node needs only their count to check them all.
 
-use api::v1::DrillLoad;
 use client::nbd_client::{Client, Error, Settings};
 use client::uri::Uri;
-use platform::locked;
+use grpc::v1::DrillLoad;
+use os::locked;
 use proto::checksum::xxh3;
 use proto::limits::{BLOCK, DRILL_VOLUME_SIZE};
 use std::path::PathBuf;

@@ -11,11 +11,11 @@ mod stop;
 use crate::config::Config;
 use crate::control::health;
 use crate::control::member::Member;
-use api::package::Package;
-use api::v1::{HostAction, HostOrder, HostReply, HostState};
 use errors::{ErrorCode, Failure};
+use event_loop::clients::SharedClients;
+use grpc::package::Package;
+use grpc::v1::{HostAction, HostOrder, HostReply, HostState};
 use proto::DriveId;
-use shard::clients::SharedClients;
 use std::path::PathBuf;
 use std::sync::Arc;
 

@@ -4,8 +4,8 @@
 //! it is a kernel device, or its command line has QEMU's option for this very volume. A disk that was added through
 //! QEMU's monitor is not in the command line, so root can declare its options in a file.
 
-use shard::clients::{ClientId, Key};
-use shard::export::statistics::volume_name;
+use event_loop::clients::{ClientId, Key};
+use event_loop::export::statistics::volume_name;
 use std::path::Path;
 
 /// The shortest `reconnect-delay` that safely outlasts a restart, in seconds.

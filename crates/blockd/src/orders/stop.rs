@@ -5,10 +5,10 @@
 
 use super::reconnection;
 use crate::config::Config;
-use api::package::is_recent;
-use api::v1::{HostAction, HostOrder, HostState};
-use shard::clients::SharedClients;
-use shard::sys;
+use event_loop::clients::SharedClients;
+use event_loop::sys;
+use grpc::package::is_recent;
+use grpc::v1::{HostAction, HostOrder, HostState};
 use std::io::{self, Write};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;

@@ -13,7 +13,7 @@ mod smartctl;
 pub use disks::Disks;
 
 use anyhow::Context;
-use api::v1::DeviceHealth;
+use grpc::v1::DeviceHealth;
 use proto::DriveId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -60,7 +60,7 @@ impl Record {
 type Records = BTreeMap<String, Record>;
 
 fn load(file: &Path) -> io::Result<Records> {
-    let text = platform::files::read_optional(file)?;
+    let text = os::files::read_optional(file)?;
     Ok(text.map(|text| serde_json::from_str(&text)).transpose()?.unwrap_or_default())
 }
 
@@ -108,7 +108,7 @@ fn listed_drives(list: &Path) -> io::Result<BTreeMap<DriveId, PathBuf>> {
 pub fn collect(state_dir: &Path, file: &Path, disks: &Disks) -> anyhow::Result<Vec<String>> {
     let list = state_dir.join(crate::state_dir::DRIVES);
     let drives = listed_drives(&list).with_context(|| format!("cannot read {}", list.display()))?;
-    let drives = shard::device::slices::fold(drives.into_iter().collect(), |(id, _)| *id, |_, _| {});
+    let drives = event_loop::device::slices::fold(drives.into_iter().collect(), |(id, _)| *id, |_, _| {});
     let drives: Vec<_> = drives.into_iter().map(|(drive, path)| (drive, disks.behind(&path))).collect();
     let readings =
         smartctl::read_all(drives.iter().filter_map(|(_, disk)| disk.clone()).collect::<BTreeSet<_>>())
@@ -125,7 +125,7 @@ pub fn collect(state_dir: &Path, file: &Path, disks: &Disks) -> anyhow::Result<V
         let mut record = previous.remove(&drive.to_string());
         lines.push(match &readings[&disk] {
             Ok(reading) => {
-                record = Some(reading.clone().after(record.as_ref(), platform::wall_ms()));
+                record = Some(reading.clone().after(record.as_ref(), os::wall_ms()));
                 format!("drive {drive}: read {} ({})", disk.display(), reading.model)
             }
             Err(reason) => format!("drive {drive}: no data from {}: {reason}", disk.display()),
@@ -142,7 +142,7 @@ fn store(file: &Path, records: &Records) -> io::Result<()> {
     let (directory, name) =
         file.parent().zip(name).ok_or_else(|| io::Error::other("not the path of a file"))?;
     std::fs::create_dir_all(directory)?;
-    platform::files::replace(directory, name, serde_json::to_string_pretty(records)? + "\n")
+    os::files::replace(directory, name, serde_json::to_string_pretty(records)? + "\n")
 }
 
 #[cfg(test)]

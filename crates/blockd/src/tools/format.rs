@@ -3,12 +3,12 @@
 //! The `store` crate plans the layout and the writes, and this module executes the plan with blocking I/O.
 //! Every request to format a drive ends here, where it is checked against the [definition](usage) of an unused device.
 
-use platform::devices::usage::{self, Users};
+use event_loop::device::slices::{self, Reader};
+use event_loop::device::{self, Access, DeviceError, Drive, growth, signature};
+use os::devices::usage::{self, Users};
 use proto::limits::{BLOCK, DRIVE_MIN};
 use proto::text::format_size;
 use proto::{ClusterId, DriveId, NodeId, PageBuf};
-use shard::device::slices::{self, Reader};
-use shard::device::{self, Access, DeviceError, Drive, growth, signature};
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -156,7 +156,7 @@ pub(crate) fn prepare(path: &Path, options: &FormatOptions) -> Result<(File, u64
 pub fn format(path: &Path, options: &FormatOptions) -> Result<Formatted, FormatError> {
     let failed = |source| FormatError::Io { path: path.into(), source };
     let (file, size, layout) = prepare(path, options)?;
-    let random = platform::random_u64().map_err(failed)?;
+    let random = os::random_u64().map_err(failed)?;
     let slices = options.slices;
     let id = if slices == 1 { DriveId(random) } else { DriveId::for_sliced(random) };
     let params =
@@ -520,7 +520,7 @@ mod tests {
         ] {
             write_zeroes(&file, 0, SUPERBLOCK_BYTES).unwrap();
             file.write_all_at(&page, offset).unwrap();
-            let listed = platform::devices::inventory::at(&path).unwrap();
+            let listed = os::devices::inventory::at(&path).unwrap();
             assert!(listed.reason.is_some(), "{listed:?}");
             let error = format(&path, &options()).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");

@@ -6,10 +6,10 @@
 
 use crate::tools::format::drive_superblock;
 use anyhow::Context;
+use event_loop::device::Drive;
+use event_loop::device::slices::{self, Reader};
 use proto::limits::BLOCK;
 use serde_json::{Value, json};
-use shard::device::Drive;
-use shard::device::slices::{self, Reader};
 use std::collections::BTreeMap;
 use std::io;
 use store::format::layout::{FIRST_PACKED, FIRST_SPARSE};

@@ -14,6 +14,8 @@
 //! the range as stale. See `docs/guides/lost-copies.md`.
 
 use anyhow::{Context, bail};
+use event_loop::device::slices::{self, Reader};
+use event_loop::device::{Access, Drive, READ_ONLY_LOCK_WAIT, open};
 use proto::inventory::{BranchInventory, ReplicaInventory};
 use proto::keys::{Cipher, DataKeyId};
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT, DRIVE_MIN, EXTENT, LINEAGE_BITS, SLICES_MAX};
@@ -23,8 +25,6 @@ use proto::{
     BranchId, ChunkIndex, ClusterId, CommitIndex, DriveId, Epoch, Generation, Generations, Geometry, Member,
     MountId, NodeId, PageBuf, Payload, Time, Version, VolumeLabel,
 };
-use shard::device::slices::{self, Reader};
-use shard::device::{Access, Drive, READ_ONLY_LOCK_WAIT, open};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -370,7 +370,7 @@ impl Salvage {
     /// # Errors
     /// Fails if no drive is usable, if the drives belong to different clusters, or if there are too many.
     pub fn open(paths: &[PathBuf]) -> anyhow::Result<Salvage> {
-        let boot = platform::boot_id()?;
+        let boot = os::boot_id()?;
         let mut sources = Vec::new();
         let mut unreadable = Vec::new();
         let mut cluster = None;

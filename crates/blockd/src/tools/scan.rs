@@ -4,10 +4,10 @@
 //! own thread, because a broken device can block a read indefinitely.
 
 use crate::tools::format::{self, SuperblockError};
-use platform::devices::usage::is_mapped_volume;
+use event_loop::device::claims::Identity;
+use event_loop::device::{Access, DeviceError};
+use os::devices::usage::is_mapped_volume;
 use proto::limits::DRIVE_MIN;
-use shard::device::claims::Identity;
-use shard::device::{Access, DeviceError};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -88,10 +88,12 @@ fn probe(path: &Path) -> Result<(Identity, Superblock), NoDrive> {
         faulty: error.raw_os_error() == Some(libc::EIO),
     };
     let drive =
-        shard::device::open(path, Access::ReadOnlyShared, Duration::ZERO).map_err(|error| match error {
-            DeviceError::Io { source, .. } => failed(source),
-            other => because(other.to_string()),
-        })?;
+        event_loop::device::open(path, Access::ReadOnlyShared, Duration::ZERO).map_err(
+            |error| match error {
+                DeviceError::Io { source, .. } => failed(source),
+                other => because(other.to_string()),
+            },
+        )?;
     let superblock = format::drive_superblock(&drive).map_err(|error| match error {
         SuperblockError::Io { source, .. } => failed(source),
         SuperblockError::Truncated { size, .. } => because(format!("not a blockd drive: only {size} bytes")),

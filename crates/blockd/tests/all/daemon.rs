@@ -4,22 +4,22 @@
 
 use crate::common;
 
-use api::v1::blockd_admin_client::BlockdAdminClient;
-use api::v1::enrollment_service_server::{EnrollmentService, EnrollmentServiceServer};
-use api::v1::node_service_server::{NodeService, NodeServiceServer};
-use api::v1::{
-    self, AddDriveRequest, BlockdSessionsRequest, BlockdStatusRequest, NodeRequest, NodeResponse,
-    RegisterRequest, RegisterResponse, ShutdownRequest, WatchEvent, WatchRequest,
-};
-use api::v1::{Certificates, EnrollRequest, EnrollResponse, RenewRequest, RenewResponse};
 use blockd::config::{Config, LogFormat};
 use blockd::startup;
 use blockd::tools::format::format;
 use common::{CLUSTER, FakeNode, Guest, SIZE, format_options};
+use event_loop::StopOutcome;
+use grpc::v1::blockd_admin_client::BlockdAdminClient;
+use grpc::v1::enrollment_service_server::{EnrollmentService, EnrollmentServiceServer};
+use grpc::v1::node_service_server::{NodeService, NodeServiceServer};
+use grpc::v1::{
+    self, AddDriveRequest, BlockdSessionsRequest, BlockdStatusRequest, NodeRequest, NodeResponse,
+    RegisterRequest, RegisterResponse, ShutdownRequest, WatchEvent, WatchRequest,
+};
+use grpc::v1::{Certificates, EnrollRequest, EnrollResponse, RenewRequest, RenewResponse};
 use nbd::client::{Event as ClientEvent, Goal};
 use proto::control::{MetaRequest, MetaResponse, NodeSummary, VolumeSummary, WatchUpdate};
 use proto::{BranchId, Geometry, NodeId, VolumeId};
-use shard::StopOutcome;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
@@ -38,7 +38,7 @@ fn start_daemon(
     let (echo, _) = mpsc::channel();
     let (config, path) = (config.clone(), config.state_dir.join("../blockd.toml"));
     let thread = std::thread::spawn(move || {
-        let log = platform::logging::start("warn", LogFormat::Logfmt);
+        let log = os::logging::start("warn", LogFormat::Logfmt);
         startup::run(&config, path, log, |params| {
             assert_eq!((params.node, params.cluster.0, params.process.0), (NodeId(5), CLUSTER, 1));
             let mut fake = FakeNode::new(echo.clone(), event_tx.clone());
@@ -68,11 +68,11 @@ struct FakeMetad {
     registered: Arc<Mutex<Vec<RegisterRequest>>>,
 }
 
-static AUTHORITY: LazyLock<api::pki::Authority> =
-    LazyLock::new(|| api::pki::Authority::create(proto::ClusterId(CLUSTER)).unwrap());
+static AUTHORITY: LazyLock<grpc::pki::Authority> =
+    LazyLock::new(|| grpc::pki::Authority::create(proto::ClusterId(CLUSTER)).unwrap());
 
-fn issue(subject: api::pki::Subject, public_key: &[u8]) -> Certificates {
-    let identity = api::pki::Identity { cluster: proto::ClusterId(CLUSTER), subject };
+fn issue(subject: grpc::pki::Subject, public_key: &[u8]) -> Certificates {
+    let identity = grpc::pki::Identity { cluster: proto::ClusterId(CLUSTER), subject };
     let expires = std::time::SystemTime::now() + Duration::from_secs(3600);
     let certificate = AUTHORITY.issue(&identity, public_key, &[], expires).unwrap().der().to_vec();
     Certificates {
@@ -85,8 +85,8 @@ fn issue(subject: api::pki::Subject, public_key: &[u8]) -> Certificates {
 /// Puts a join token for the metad at `address` into the state directory below `dir`.
 fn write_token(dir: &Path, address: String) {
     let authority = AUTHORITY.certificate.fingerprint();
-    let secret = api::pki::Secret::generate();
-    let token = api::pki::Token { metads: vec![address], authority, secret, node_only: true };
+    let secret = grpc::pki::Secret::generate();
+    let token = grpc::pki::Token { metads: vec![address], authority, secret, node_only: true };
     std::fs::create_dir_all(dir.join("state")).unwrap();
     std::fs::write(dir.join("state/join-token"), token.to_string()).unwrap();
 }
@@ -95,10 +95,10 @@ fn write_token(dir: &Path, address: String) {
 impl EnrollmentService for FakeMetad {
     async fn enroll(&self, request: Request<EnrollRequest>) -> Result<Response<EnrollResponse>, Status> {
         if let Some(leader) = &self.leader {
-            return Err(api::error::not_leader(Some(leader.clone())));
+            return Err(grpc::error::not_leader(Some(leader.clone())));
         }
-        let certificates = Some(issue(api::pki::Subject::Node(NodeId(5)), &request.get_ref().public_key));
-        let members = vec![api::v1::MetadMember { address: self.address.clone(), ..Default::default() }];
+        let certificates = Some(issue(grpc::pki::Subject::Node(NodeId(5)), &request.get_ref().public_key));
+        let members = vec![grpc::v1::MetadMember { address: self.address.clone(), ..Default::default() }];
         Ok(Response::new(EnrollResponse { certificates, members }))
     }
     async fn renew(&self, _: Request<RenewRequest>) -> Result<Response<RenewResponse>, Status> {
@@ -113,7 +113,7 @@ impl NodeService for FakeMetad {
         request: Request<RegisterRequest>,
     ) -> Result<Response<RegisterResponse>, Status> {
         if let Some(leader) = &self.leader {
-            return Err(api::error::not_leader(Some(leader.clone())));
+            return Err(grpc::error::not_leader(Some(leader.clone())));
         }
         let request = request.into_inner();
         let answer = RegisterResponse {
@@ -145,15 +145,15 @@ impl NodeService for FakeMetad {
     }
     async fn adopt_drive(
         &self,
-        _: Request<api::v1::AdoptDriveRequest>,
-    ) -> Result<Response<api::v1::Done>, Status> {
+        _: Request<grpc::v1::AdoptDriveRequest>,
+    ) -> Result<Response<grpc::v1::Done>, Status> {
         Err(Status::unimplemented("the fake cluster has one host"))
     }
     async fn removed_drives(
         &self,
-        _: Request<api::v1::DriveIds>,
-    ) -> Result<Response<api::v1::DriveIds>, Status> {
-        Ok(Response::new(api::v1::DriveIds::default()))
+        _: Request<grpc::v1::DriveIds>,
+    ) -> Result<Response<grpc::v1::DriveIds>, Status> {
+        Ok(Response::new(grpc::v1::DriveIds::default()))
     }
     // A node must keep working while its calls for monitoring fail.
     async fn report(&self, _: Request<v1::NodeReport>) -> Result<Response<v1::ReportResponse>, Status> {
@@ -181,7 +181,7 @@ impl NodeService for FakeMetad {
     type WatchStream = std::pin::Pin<Box<dyn Stream<Item = Result<WatchEvent, Status>> + Send>>;
     async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
         if let Some(leader) = &self.leader {
-            return Err(api::error::not_leader(Some(leader.clone())));
+            return Err(grpc::error::not_leader(Some(leader.clone())));
         }
         assert_eq!(request.into_inner().node, 5);
         // Nothing listens at this address, so the fake node's dial fails and it reports "link closed".
@@ -200,16 +200,16 @@ fn serve(leader: Option<String>) -> (String, Arc<Mutex<Vec<RegisterRequest>>>) {
     let address = listener.local_addr().unwrap().to_string();
     listener.set_nonblocking(true).unwrap();
     let metad = FakeMetad { leader, address: address.clone(), registered: Arc::default() };
-    let key = api::pki::Key::generate().unwrap();
+    let key = grpc::pki::Key::generate().unwrap();
     let credential =
-        api::enroll::credential(&issue(api::pki::Subject::Metad(1), &key.public_key()), key).unwrap();
+        grpc::enroll::credential(&issue(grpc::pki::Subject::Metad(1), &key.public_key()), key).unwrap();
     let registered = metad.registered.clone();
     std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async move {
             let listener = tokio::net::TcpListener::from_std(listener).unwrap();
             let acceptor =
-                tokio_rustls::TlsAcceptor::from(api::pki::Tls::new(credential).unwrap().open_server());
+                tokio_rustls::TlsAcceptor::from(grpc::pki::Tls::new(credential).unwrap().open_server());
             // A plain copy of each connection stands in for tonic's own TLS support.
             let (connections, incoming) = tokio::sync::mpsc::unbounded_channel::<std::io::Result<_>>();
             tokio::spawn(async move {

@@ -3,7 +3,6 @@
 
 use crate::common;
 
-use api::v1::RegisterRequest;
 use blockd::control::member::Member;
 use blockd::control::metad_client::MetadClient;
 use blockd::control::mount::add;
@@ -12,15 +11,16 @@ use blockd::control::search::Search;
 use blockd::state_dir::StateDir;
 use blockd::tools::format::{FormatOptions, format};
 use common::{CLUSTER, FakeNode, format_options};
+use event_loop::device::{self, Access};
+use event_loop::mailbox::Mailbox;
+use event_loop::net::Handshaker;
+use event_loop::ring::Ring;
+use event_loop::to_shard::ToShard;
+use event_loop::{Shard, StopOutcome};
+use grpc::v1::RegisterRequest;
 use node::{DriveState, RETRIES_MAX, RetryRecord, RetryStatus};
-use platform::fingerprint::Fingerprint;
+use os::fingerprint::Fingerprint;
 use proto::DriveId;
-use shard::device::{self, Access};
-use shard::mailbox::Mailbox;
-use shard::net::Handshaker;
-use shard::ring::Ring;
-use shard::to_shard::ToShard;
-use shard::{Shard, StopOutcome};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
@@ -35,7 +35,7 @@ struct TestShard {
 
 fn start(mount_results: Vec<DriveState>) -> TestShard {
     let (sender_tx, sender_rx) = mpsc::channel();
-    let tls = api::pki::Tls::new(crate::tls::node_credential(5)).unwrap();
+    let tls = grpc::pki::Tls::new(crate::tls::node_credential(5)).unwrap();
     let shard_tls = tls.clone();
     let thread = std::thread::spawn(move || {
         let (mailbox, wake) = Mailbox::new().unwrap();

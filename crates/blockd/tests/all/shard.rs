@@ -6,20 +6,20 @@ use crate::common;
 use crate::tls::node_credential;
 
 use common::{FakeNode, Guest, SIZE};
+use event_loop::counters::Kind;
+use event_loop::export::nbd::Limits;
+use event_loop::mailbox::{Mailbox, Sender};
+use event_loop::net::{Handshaker, listener};
+use event_loop::ring::Ring;
+use event_loop::status::Status;
+use event_loop::to_control::{ToControl, VolumeQuery};
+use event_loop::to_shard::ToShard;
+use event_loop::{Shard, StopOutcome};
 use nbd::client::{Command, Event as ClientEvent, Goal, Outcome};
 use proto::control::{MetaResponse, SnapshotInfo, VolumeSummary, WatchUpdate};
 use proto::limits::EXPORT_CREDIT_REQUESTS;
 use proto::{BranchId, Epoch, Geometry, Span, VolumeId};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
-use shard::counters::Kind;
-use shard::export::nbd::Limits;
-use shard::mailbox::{Mailbox, Sender};
-use shard::net::{Handshaker, listener};
-use shard::ring::Ring;
-use shard::status::Status;
-use shard::to_control::{ToControl, VolumeQuery};
-use shard::to_shard::ToShard;
-use shard::{Shard, StopOutcome};
 use std::io::{Read, Write};
 use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;
@@ -50,7 +50,7 @@ fn start_with(limits: Limits) -> TestShard {
     start_node(node_credential(5), true, limits)
 }
 
-pub fn start_node(credential: api::pki::Credential, encrypt: bool, limits: Limits) -> TestShard {
+pub fn start_node(credential: grpc::pki::Credential, encrypt: bool, limits: Limits) -> TestShard {
     let bind = || listener::tcp("127.0.0.1:0".parse().unwrap(), None).unwrap();
     let (data_port, data) = bind();
     let (nbd_port, nbd) = bind();
@@ -80,7 +80,7 @@ pub fn start_node(credential: api::pki::Credential, encrypt: bool, limits: Limit
             }
             _ => {}
         };
-        let tls = api::pki::Tls::new(credential).unwrap();
+        let tls = grpc::pki::Tls::new(credential).unwrap();
         let handshaker = Handshaker::start(tls, encrypt, data_port, mail.clone()).unwrap();
         handshaker.set_nbd_port(Some(nbd_port)).unwrap();
         let mut shard = Shard::new(fake, Ring::new().unwrap(), (mailbox, wake), handshaker, control);

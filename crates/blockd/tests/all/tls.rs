@@ -3,13 +3,13 @@
 
 use crate::common::{CLUSTER, Guest};
 use crate::shard::{TestShard, start_node};
-use api::pki::{Authority, Credential, Identity, Key, Subject};
 use client::nbd_client::{Client, Error, Settings};
+use event_loop::export::nbd::Limits;
+use event_loop::to_shard::ToShard;
+use grpc::pki::{Authority, Credential, Identity, Key, Subject};
 use proto::access::{AccessList, Grant, UserAccess};
 use proto::control::{NodeSummary, WatchUpdate};
 use proto::{ClusterId, NodeId, VolumeId};
-use shard::export::nbd::Limits;
-use shard::to_shard::ToShard;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::LazyLock;
@@ -117,11 +117,11 @@ fn established_link_survives_a_restored_metad_that_does_not_know_its_peer() {
     [a, b].into_iter().for_each(TestShard::stop);
 }
 
-fn probe(from: &Credential, to: u32, address: SocketAddr) -> api::v1::LinkProbe {
-    let tls = api::pki::Tls::new(from.clone()).unwrap();
+fn probe(from: &Credential, to: u32, address: SocketAddr) -> grpc::v1::LinkProbe {
+    let tls = grpc::pki::Tls::new(from.clone()).unwrap();
     let runtime = blockd::control::thread::runtime().unwrap();
     let deadline = tokio::time::Instant::now() + Duration::from_secs(60);
-    runtime.block_on(shard::net::probe::probe(&tls, NodeId(to), address, deadline))
+    runtime.block_on(event_loop::net::probe::probe(&tls, NodeId(to), address, deadline))
 }
 
 #[test]
@@ -147,12 +147,12 @@ fn probes_are_served_only_for_members_and_never_reach_the_shard() {
 fn probe_limits_its_packets_and_reports_a_peer_that_declines_it() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
-    let tls = api::pki::Tls::new(node_credential(5)).unwrap();
+    let tls = grpc::pki::Tls::new(node_credential(5)).unwrap();
     let peer = std::thread::spawn(move || {
         [(); 2].map(|()| {
             let mut socket = listener.accept().unwrap().0;
-            api::pki::rustls::ServerConnection::new(tls.server()).unwrap().complete_io(&mut socket).unwrap();
-            shard::sys::tcp_info(&socket).unwrap().segment_size
+            grpc::pki::rustls::ServerConnection::new(tls.server()).unwrap().complete_io(&mut socket).unwrap();
+            event_loop::sys::tcp_info(&socket).unwrap().segment_size
         })
     });
     let result = probe(&node_credential(6), 5, address);

@@ -3,7 +3,7 @@
 //! They only collect values. metad validates them, so the rules are the same for every client.
 
 use crate::v1;
-pub use api::v1::FailureDomain;
+pub use grpc::v1::FailureDomain;
 use std::collections::BTreeMap;
 use std::time::Duration;
 

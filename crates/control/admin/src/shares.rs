@@ -1,9 +1,9 @@
 //! The parts that `blockctl share` and `apply` have in common.
 
 use crate::Result;
-use api::v1::{self, ShareState};
 use client::control::{Control, Rpc};
 use errors::{ErrorCode, Failure, exit};
+use grpc::v1::{self, ShareState};
 use proto::text::format_duration;
 use std::time::{Duration, Instant};
 

@@ -1,11 +1,11 @@
 //! The files of the pages, which are embedded in the binary.
 
-use api::pki::Fingerprint;
 use axum::extract::Path;
 use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use grpc::pki::Fingerprint;
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::sync::LazyLock;

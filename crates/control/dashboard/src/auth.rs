@@ -3,9 +3,6 @@
 use crate::app::App;
 use crate::error::{Error, Result};
 use crate::sessions::{Session, SessionId};
-use api::pki::Fingerprint;
-use api::tokens::{Rejection, bearer};
-use api::v1::{ApiToken, AuditRecord, CheckApiTokenRequest, CheckApiTokenResponse};
 use axum::body::{Body, Bytes};
 use axum::extract::{Request, State};
 use axum::http::request::Parts;
@@ -15,12 +12,15 @@ use axum::middleware::Next;
 use axum::response::Response;
 use client::control::Rpc;
 use errors::ErrorCode;
+use grpc::pki::Fingerprint;
+use grpc::tokens::{Rejection, bearer};
+use grpc::v1::{ApiToken, AuditRecord, CheckApiTokenRequest, CheckApiTokenResponse};
 use schema::roles::Callers;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 /// How long the leader may take to check a token before a voter consults its own copy of the metadata. It must be
-/// shorter than the timeouts of [`api::tokens::Authenticator`].
+/// shorter than the timeouts of [`grpc::tokens::Authenticator`].
 const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The size limit of a request's body, in bytes. It fits a snapshot with the maximum number of labels.
@@ -55,7 +55,7 @@ impl Credential {
     /// of blockd is meant for a reverse proxy.
     pub fn of(request: &Parts) -> Option<Credential> {
         if let Some(token) = request.headers.get(TOKEN_HEADER) {
-            return api::pki::api_token_hash(token.to_str().ok()?).map(Credential::Bearer);
+            return grpc::pki::api_token_hash(token.to_str().ok()?).map(Credential::Bearer);
         }
         bearer(&request.headers)
             .map(Credential::Bearer)
@@ -81,7 +81,7 @@ pub struct Caller {
     /// The session of the cookie.
     pub session: Option<Session>,
     /// The client's connection. It is set once the route has admitted the caller.
-    pub client: api::https::Client,
+    pub client: grpc::https::Client,
 }
 
 impl Caller {
@@ -192,7 +192,7 @@ pub async fn follow_revocations(app: Arc<App>) {
 
 /// Renews the lease of the request's connection.
 pub fn trust(request: &Parts) {
-    if let Some(client) = request.extensions.get::<api::https::Client>() {
+    if let Some(client) = request.extensions.get::<grpc::https::Client>() {
         client.trust();
     }
 }
@@ -221,7 +221,7 @@ pub async fn guard(
         return Ok(next.run(request).await);
     }
     let (mut head, body) = request.into_parts();
-    let client: api::https::Client = head.extensions.get().cloned().unwrap_or_default();
+    let client: grpc::https::Client = head.extensions.get().cloned().unwrap_or_default();
     let record = |token: Option<&ApiToken>, error: &Error| {
         if matches!(error.status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
             let metad = app.monitor.local();

@@ -1,11 +1,11 @@
 //! Errors as JSON, with the codes of `docs/reference/errors.md`.
 
-use api::v1::HealthCheck;
 use axum::Json;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use client::control::ControlError;
 use errors::{ErrorCode, exit};
+use grpc::v1::HealthCheck;
 use serde::Serialize;
 
 /// The result of a handler.
@@ -103,9 +103,9 @@ impl From<errors::Failure> for Error {
 /// Converts the failure of a call that the leader had already accepted.
 impl From<tonic::Status> for Error {
     fn from(status: tonic::Status) -> Error {
-        match api::error::detail(&status) {
+        match grpc::error::detail(&status) {
             Some(detail) => ControlError::Refused(Box::new(detail)).into(),
-            None => ControlError::OutcomeUnknown { cause: api::error::root_cause(&status) }.into(),
+            None => ControlError::OutcomeUnknown { cause: grpc::error::root_cause(&status) }.into(),
         }
     }
 }

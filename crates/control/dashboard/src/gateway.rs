@@ -5,13 +5,13 @@ use crate::app::{App, Shared};
 use crate::auth::Caller;
 use crate::error::{Error, Result};
 use crate::v1;
-use api::tokens::{ADDRESS_HEADER, CALLER_HEADER, LOGIN_PREFIX, STALE_HEADER};
 use axum::body::Bytes;
 use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use client::control::{DEFAULT_TIMEOUT, dry_run_id, request_id};
+use grpc::tokens::{ADDRESS_HEADER, CALLER_HEADER, LOGIN_PREFIX, STALE_HEADER};
 use schema::calls::{Call, Route};
 use schema::json::{self, Object};
 use schema::reflect::{DynamicMessage, json_fields};
@@ -143,7 +143,7 @@ async fn respond(
             _ => control.patient(SLOW_CHANGE_TIMEOUT),
         };
         let mut request = attributed(&caller, request);
-        api::dry_run::mark(&mut request, dry_run.then(dry_run_id));
+        grpc::dry_run::mark(&mut request, dry_run.then(dry_run_id));
         let Some(mut messages) = control.call_dynamic(call, request).await? else {
             return Ok(StatusCode::NO_CONTENT.into_response());
         };

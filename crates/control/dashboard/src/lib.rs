@@ -42,7 +42,7 @@ const SECURITY_HEADERS: [(&str, &str); 5] = [
     ("x-content-type-options", "nosniff"),
 ];
 
-/// Returns all routes, for [`api::https::serve`].
+/// Returns all routes, for [`grpc::https::serve`].
 ///
 /// # Panics
 /// Panics outside a Tokio runtime, because it starts a task that follows `monitor`.

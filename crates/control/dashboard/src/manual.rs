@@ -4,11 +4,11 @@
 //! of anonymous clients share one copy. An upgrade restarts metad, which discards that copy.
 
 use crate::assets::content_type;
-use api::pki::Fingerprint;
 use axum::body::Bytes;
 use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Redirect, Response};
 use data_encoding::BASE64;
+use grpc::pki::Fingerprint;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;

@@ -4,13 +4,13 @@ use crate::app::Shared;
 use crate::error::Result;
 use crate::monitor::View;
 use crate::monitor::metrics::Cluster;
-use api::v1::ClusterSample;
 use axum::Json;
 use axum::extract::{Query, State};
 use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
-use platform::locked;
-use platform::metrics::{CONTENT_TYPE, Page};
+use grpc::v1::ClusterSample;
+use os::locked;
+use os::metrics::{CONTENT_TYPE, Page};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -139,7 +139,7 @@ impl Targets {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use api::v1::{Node, NodeSample};
+    use grpc::v1::{Node, NodeSample};
 
     #[test]
     fn a_daemon_stays_a_target_until_it_is_removed_or_stops_serving_metrics() {

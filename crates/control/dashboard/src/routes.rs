@@ -72,10 +72,10 @@ async fn show_description() -> impl IntoResponse {
 mod tests {
     use super::*;
     use crate::monitor::{LocalMetad, Monitor};
-    use api::v1::{ApiToken, CheckApiTokenResponse};
     use axum::body::Body;
     use axum::http::Request;
     use client::control::Control;
+    use grpc::v1::{ApiToken, CheckApiTokenResponse};
     use std::time::Duration;
     use tower::ServiceExt;
 
@@ -95,7 +95,8 @@ mod tests {
 
     impl LocalMetad for Voter {
         fn check_token(&self, hash: &[u8]) -> Option<CheckApiTokenResponse> {
-            let found = self.0.iter().find(|(secret, _)| api::pki::api_token_hash(secret).unwrap().0 == hash);
+            let found =
+                self.0.iter().find(|(secret, _)| grpc::pki::api_token_hash(secret).unwrap().0 == hash);
             let token = found.map(|(_, role)| ApiToken { role: role.to_string(), ..ApiToken::default() });
             Some(CheckApiTokenResponse { token })
         }
@@ -108,7 +109,7 @@ mod tests {
         fn authorities_pem(&self) -> String {
             String::new()
         }
-        fn add_metrics(&self, _: &mut platform::metrics::Page) {}
+        fn add_metrics(&self, _: &mut os::metrics::Page) {}
         fn set_growth(&self, _: crate::monitor::history::Growth) {}
     }
 
@@ -135,7 +136,7 @@ mod tests {
     #[tokio::test]
     async fn every_route_admits_exactly_its_roles() {
         let roles = ["admin", "operator", "viewer", "admin:lab", "operator:lab", "viewer:lab", "auditor"];
-        let tokens = roles.map(|role| (api::pki::generate_api_token(), role));
+        let tokens = roles.map(|role| (grpc::pki::generate_api_token(), role));
         let control = Control::new(Vec::new(), Duration::ZERO).unwrap();
         let monitor =
             Arc::new(Monitor::new(control, Arc::new(Voter(tokens.to_vec())), "/nonexistent".into()));
@@ -171,7 +172,7 @@ mod tests {
                 continue;
             }
             assert_eq!(
-                [status("").await, status(&api::pki::generate_api_token()).await],
+                [status("").await, status(&grpc::pki::generate_api_token()).await],
                 [401; 2],
                 "{action}"
             );
@@ -186,7 +187,7 @@ mod tests {
                 }
             }
         }
-        let hash = api::pki::api_token_hash(&tokens[0].0).unwrap();
+        let hash = grpc::pki::api_token_hash(&tokens[0].0).unwrap();
         let caller = crate::auth::authenticate(&app, crate::auth::Credential::Bearer(hash)).await.unwrap();
         for call in own {
             // This panics if the call has no handler.

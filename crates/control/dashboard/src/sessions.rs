@@ -5,8 +5,8 @@
 
 use crate::login::oidc::Flow;
 use crate::login::random_text;
-use api::pki::Fingerprint;
-use platform::locked;
+use grpc::pki::Fingerprint;
+use os::locked;
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};

@@ -3,10 +3,10 @@
 //! Recording takes no lock and does not allocate. It does not read the clock either: an operation's start and end are
 //! the times of the event loop iterations that handled them.
 
-use api::telemetry::LATENCY_BOUNDS_US;
-use api::v1::{IoTotals, OperationTotals};
+use grpc::telemetry::LATENCY_BOUNDS_US;
+use grpc::v1::{IoTotals, OperationTotals};
 use proto::Span;
-use volume::GuestOp;
+use replication::GuestOp;
 
 /// The number of buckets: one per bound, and one for the slower operations.
 const BUCKETS: usize = LATENCY_BOUNDS_US.len() + 1;

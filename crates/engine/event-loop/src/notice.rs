@@ -3,10 +3,10 @@
 use node::event::Notice;
 use proto::control::ChangeCause;
 use proto::{BranchId, DriveId};
+use replication::event::{CloseReason, Notice as VolumeNotice};
 use store::event::{MetadataKind, Notice as StoreNotice};
 use tracing::field::display;
 use tracing::{error, info, warn};
-use volume::event::{CloseReason, Notice as VolumeNotice};
 
 /// Logs one notice at a level that matches its severity.
 pub fn log(notice: &Notice) {

@@ -2,7 +2,7 @@
 
 use super::mailbox::Sender;
 use crate::to_shard::ToShard;
-use api::v1;
+use grpc::v1;
 use redis_cache::Redis;
 use std::sync::Arc;
 

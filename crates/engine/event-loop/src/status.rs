@@ -137,7 +137,7 @@ pub struct Status {
     /// `io_uring_enter` calls since startup.
     pub enter_calls: u64,
     /// The state of the read cache.
-    pub cache: api::v1::CacheStats,
+    pub cache: grpc::v1::CacheStats,
 }
 
 /// The exports of one volume or snapshot, summed up.

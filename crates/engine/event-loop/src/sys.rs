@@ -261,7 +261,7 @@ pub fn descriptors() -> u64 {
 
 /// Flushes the log and exits, without running destructors or exit handlers.
 pub fn exit_now(code: i32) -> ! {
-    platform::logging::flush();
+    os::logging::flush();
     // SAFETY: `_exit` has no preconditions and does not return. The kernel finishes any I/O in flight.
     unsafe { libc::_exit(code) }
 }

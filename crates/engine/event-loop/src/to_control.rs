@@ -60,7 +60,7 @@ pub enum ToControl {
         snapshots: Vec<String>,
     },
     /// Report an access of a remote client for the audit log.
-    Audit(Box<api::v1::AuditRecord>),
+    Audit(Box<grpc::v1::AuditRecord>),
     /// Store the clients' records durably and respond with `ToShard::ClientsSaved`.
     SaveClients {
         /// The new content of the file.

@@ -5,10 +5,10 @@ use crate::status::describe_refusal;
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, WatchUpdate};
 use proto::{BranchId, ClusterId, DriveId, ExportId, Geometry, MountId, NodeId, ProcessNumber, Ticket};
 use proto::{Epoch, Generation, ShardId, Span, VolumeId};
+use replication::{GuestError, GuestReply, GuestRequest};
 use serde::{Deserialize, Serialize};
 use store::event::Failure;
 use store::{IoId, IoOp, IoResult};
-use volume::{GuestError, GuestReply, GuestRequest};
 
 /// Identifies a TCP connection of the data plane.
 ///
@@ -491,7 +491,7 @@ pub enum Notice {
         /// The volume's name.
         name: String,
         /// The session's notice.
-        notice: volume::event::Notice,
+        notice: replication::event::Notice,
     },
     /// An outgoing link has been established.
     LinkUp {
@@ -524,7 +524,7 @@ pub enum Notice {
         /// The session's branch.
         branch: BranchId,
         /// Why it ended.
-        reason: volume::CloseReason,
+        reason: replication::CloseReason,
     },
     /// A peer has sent an invalid frame, and the connection has been closed.
     BadFrame {

@@ -5,7 +5,7 @@
 use proto::control::SessionStatus;
 use proto::control::health::StallCause;
 use proto::{BranchId, DriveId, Epoch, NodeId, Time, VolumeId};
-use volume::Session;
+use replication::Session;
 
 /// The messages from one shard to another that one event loop iteration has produced.
 #[derive(Clone, Debug)]
@@ -33,7 +33,7 @@ pub(crate) enum ToBorrower {
     Recall,
     /// The owner has abandoned the session.
     End,
-    Event(volume::Event),
+    Event(replication::Event),
     Leases(LeaseTable),
 }
 
@@ -43,7 +43,7 @@ pub(crate) enum ToOwner {
     Running,
     Returned(Box<Session>),
     /// Any effect but `Send`.
-    Effect(volume::Effect),
+    Effect(replication::Effect),
     /// The drive has accepted the session's epoch, so the owner can request a lease.
     EpochAccepted(NodeId, DriveId),
     Report(Box<Report>),
@@ -62,7 +62,7 @@ pub(crate) struct Report {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct LeaseTable(pub Vec<((NodeId, DriveId), Time)>);
 
-impl volume::Leases for LeaseTable {
+impl replication::Leases for LeaseTable {
     fn until(&self, node: NodeId, drive: DriveId, _: BranchId) -> Time {
         self.0.iter().find(|(covered, _)| *covered == (node, drive)).map_or(Time::ZERO, |(_, until)| *until)
     }

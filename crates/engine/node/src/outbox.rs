@@ -15,16 +15,16 @@ use crate::replica::DriveIndex;
 use proto::message::ReplyFrame;
 use proto::work::Unit;
 use proto::{BranchId, NodeId};
+use replication::ReaderEvent;
 use std::collections::VecDeque;
 use store::Source;
-use volume::ReaderEvent;
 
 /// Deferred work inside the node.
 pub(crate) enum Task {
     /// An event for a drive's store.
     Store(DriveIndex, store::Event),
     /// An event for a session. It is dropped if that instance has ended.
-    Session(AttachmentId, Instance, volume::Event),
+    Session(AttachmentId, Instance, replication::Event),
     /// An event for a snapshot reader. It is dropped if that instance has ended.
     Reader(AttachmentId, Instance, ReaderEvent),
     /// Returns revoked leases. It is queued behind the events that make the sessions stop using them.
@@ -80,7 +80,7 @@ impl Outbox {
     }
 
     /// Removes the next task if it is guest I/O for this session.
-    pub fn take_guest_io(&mut self, session: (AttachmentId, Instance)) -> Option<volume::Event> {
+    pub fn take_guest_io(&mut self, session: (AttachmentId, Instance)) -> Option<replication::Event> {
         let task = self.tasks.pop_front_if(|task| {
 matches!(task, Task::Session(id, instance, event) if (*id, *instance) == session && event.is_guest_io())
 });

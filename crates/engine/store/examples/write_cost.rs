@@ -17,7 +17,7 @@ use store::{Effect, Event, IoId, IoOp, IoResult, Store};
 
 /// A drive that stores only its metadata, because all data blocks are equal.
 struct Drive {
-    medium: medium::Medium,
+    medium: fake_drive::Medium,
     region: Region,
     data: Payload,
     queue: VecDeque<(IoId, IoOp)>,

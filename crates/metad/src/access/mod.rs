@@ -14,5 +14,5 @@ use tonic::Status;
 
 /// Builds a refusal from its error code, and its message, cause and remedy.
 pub fn refuse(code: ErrorCode, [message, cause, fix]: [&str; 3]) -> Status {
-    api::error::refusal(Failure::new(code, message).cause(cause).fix(fix))
+    grpc::error::refusal(Failure::new(code, message).cause(cause).fix(fix))
 }

@@ -5,9 +5,9 @@
 
 use super::gate::{Peer, PeerInfo};
 use crate::access::gate::admission::Gate;
-use api::https::Stream;
-use api::listener::{Connection, Listener};
-use api::pki::Tls;
+use grpc::https::Stream;
+use grpc::listener::{Connection, Listener};
+use grpc::pki::Tls;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,7 +38,7 @@ pub fn serve_apart<F: Future<Output = ()> + Send + 'static>(
         TcpListener::from_std(listener)?
     };
     std::thread::Builder::new().name(name.into()).spawn(move || {
-        platform::priority::lower();
+        os::priority::lower();
         runtime.spawn(serve(listener));
         let _ = runtime.block_on(stopped);
         runtime.shutdown_background();
@@ -81,7 +81,7 @@ struct Sorter {
     raft_runtime: Handle,
     members: Queue,
     projects: Queue,
-    /// These stay on probation (see [`api::listener`]).
+    /// These stay on probation (see [`grpc::listener`]).
     others: Queue,
 }
 
@@ -103,7 +103,7 @@ impl Sorter {
 
     async fn sort(&self, connection: Connection) -> io::Result<()> {
         let mut stream = TlsAcceptor::from(self.tls.open_server()).accept(connection).await?;
-        let peer = api::pki::peer(stream.get_ref().1).and_then(|certificate| {
+        let peer = grpc::pki::peer(stream.get_ref().1).and_then(|certificate| {
             let subject = certificate.identity()?.subject.clone();
             Some(Arc::new(Peer { subject, key: certificate.key_id(), certificate }))
         });

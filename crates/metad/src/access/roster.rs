@@ -3,10 +3,10 @@
 //! The driver publishes it before it reports a change as applied. Checking a request therefore neither waits
 //! for the driver nor misses a revocation that its caller has seen completed.
 
-use api::pki::{Authority, Certificate, Identity, Key, Subject};
 use cluster::MetaState;
 use cluster::features::access;
 use cluster::stored::{IdRange, StoredAuthority};
+use grpc::pki::{Authority, Certificate, Identity, Key, Subject};
 use proto::{ClusterId, NodeId};
 use schema::roles::Rights;
 use std::collections::BTreeMap;
@@ -128,7 +128,7 @@ impl Roster {
         public_key: &[u8],
         hosts: &[String],
         expires: SystemTime,
-    ) -> Result<api::v1::Certificates, Status> {
+    ) -> Result<grpc::v1::Certificates, Status> {
         let issuer = if matches!(subject, Subject::User(_)) { self.newest()? } else { self.signing()? };
         let identity = Identity { cluster: self.cluster.unwrap_or(ClusterId(0)), subject };
         let certificate = issuer.issue(&identity, public_key, hosts, expires);
@@ -136,7 +136,7 @@ impl Roster {
         if certificate.public_key() != public_key {
             return Err(Status::invalid_argument("the public key is not in canonical form"));
         }
-        Ok(api::v1::Certificates {
+        Ok(grpc::v1::Certificates {
             certificate: certificate.der().to_vec(),
             authorities: self.trusted(issuer),
             ..Default::default()

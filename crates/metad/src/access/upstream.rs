@@ -9,17 +9,17 @@ use crate::raft::network::Transport;
 use crate::raft::types::MetadId;
 use crate::rpc::internal;
 use crate::rpc::leadership::Leadership;
-use api::enroll::{CREDENTIAL_FILE, RENEW_INTERVAL};
-use api::error::{detail, not_leader};
-use api::pki::{Certificate, Credential, Key, Subject};
-use api::v1::cluster_service_client::ClusterServiceClient;
-use api::v1::enrollment_service_client::EnrollmentServiceClient;
-use api::v1::{MetadMember, RecordAuditRequest, RenewRequest};
 use axum::body::{Body, Bytes};
 use axum::http::request::Parts;
 use axum::response::Response;
 use errors::ErrorCode;
-use platform::locked;
+use grpc::enroll::{CREDENTIAL_FILE, RENEW_INTERVAL};
+use grpc::error::{detail, not_leader};
+use grpc::pki::{Certificate, Credential, Key, Subject};
+use grpc::v1::cluster_service_client::ClusterServiceClient;
+use grpc::v1::enrollment_service_client::EnrollmentServiceClient;
+use grpc::v1::{MetadMember, RecordAuditRequest, RenewRequest};
+use os::locked;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::io;
 use std::net::IpAddr;
@@ -72,7 +72,7 @@ pub struct Upstream {
 /// Records the voters in the state directory `dir`.
 pub fn store_voters(dir: &Path, voters: &[MetadMember]) -> io::Result<()> {
     let text: String = voters.iter().map(|voter| format!("{} {}\n", voter.id, voter.address)).collect();
-    platform::reserve::retry(dir, || platform::files::replace(dir, VOTERS_FILE, &text))
+    os::reserve::retry(dir, || os::files::replace(dir, VOTERS_FILE, &text))
 }
 
 /// Issues the credential of metad `id`, whose own state holds the authority.
@@ -86,7 +86,7 @@ pub fn issue_own(
     let hosts = Vec::from_iter(normalize(hosts));
     let expires = SystemTime::now() + lifetime;
     let certificates = roster.issue(Subject::Metad(id), &key.public_key(), &hosts, expires)?;
-    api::enroll::credential(&certificates, key.clone()).map_err(internal)
+    grpc::enroll::credential(&certificates, key.clone()).map_err(internal)
 }
 
 /// Returns when the certificate in a PEM file expires. The dashboard logs a file that it cannot read.
@@ -107,7 +107,7 @@ impl Upstream {
         dir: &Path,
         own: Advertised,
     ) -> io::Result<Upstream> {
-        let text = platform::files::read_optional(&dir.join(VOTERS_FILE))?.unwrap_or_default();
+        let text = os::files::read_optional(&dir.join(VOTERS_FILE))?.unwrap_or_default();
         let lines = text.lines().filter_map(|line| line.split_once(' '));
         let voters = lines.filter_map(|(id, address)| Some((id.parse().ok()?, address.into()))).collect();
         let known = Arc::new(Mutex::new(Known { voters, ..Known::default() }));
@@ -233,7 +233,7 @@ impl Upstream {
     /// Asks the leader once for new certificates and for the current voters.
     pub async fn renew(&self) -> Result<(), Status> {
         let credential = self.transport.tls.credential();
-        let current = Some(api::enroll::certificates_of(&credential));
+        let current = Some(grpc::enroll::certificates_of(&credential));
         let Advertised { address, dashboard, hosts, web_certificate } = self.own.clone();
         let web_certificate_expires_ms = match web_certificate {
             Some(path) => tokio::task::spawn_blocking(move || expiry_of(&path)).await.map_err(internal)?,
@@ -249,7 +249,8 @@ impl Upstream {
         self.set_voters(&response.members);
         match response.certificates {
             Some(new) => {
-                self.install(api::enroll::credential(&new, credential.key().clone()).map_err(internal)?).await
+                self.install(grpc::enroll::credential(&new, credential.key().clone()).map_err(internal)?)
+                    .await
             }
             None => Ok(()),
         }
@@ -271,7 +272,7 @@ impl Upstream {
                 tracing::error!(problem, "cannot renew this metadata server's certificate");
             }
             logged = problem;
-            tokio::time::sleep(platform::until_tick(RENEW_INTERVAL)).await;
+            tokio::time::sleep(os::until_tick(RENEW_INTERVAL)).await;
         }
     }
 

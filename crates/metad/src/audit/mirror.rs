@@ -44,11 +44,11 @@ impl Mirror {
     }
 
     async fn follow(self, driver: &Driver) {
-        let text = platform::files::read_optional(&self.state_dir.join(self.cursor_file())).ok().flatten();
+        let text = os::files::read_optional(&self.state_dir.join(self.cursor_file())).ok().flatten();
         let mut copied: u64 = text.and_then(|text| text.trim().parse().ok()).unwrap_or(0);
         let mut has_failed = false;
         loop {
-            tokio::time::sleep(platform::until_tick(INTERVAL)).await;
+            tokio::time::sleep(os::until_tick(INTERVAL)).await;
             let read = driver.read(move |state| {
                 let newer = state.audit_records().range(copied.saturating_add(1)..);
                 Vec::from_iter(newer.take(BATCH).map(|(_, record)| Record::from(record.clone())))
@@ -79,7 +79,7 @@ impl Mirror {
                 .iter()
                 .for_each(|record| tracing::info!(target: "audit", record = record.to_json(), "audit")),
         }
-        platform::files::replace(&self.state_dir, self.cursor_file(), format!("{last}\n"))
+        os::files::replace(&self.state_dir, self.cursor_file(), format!("{last}\n"))
     }
 }
 

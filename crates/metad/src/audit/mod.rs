@@ -14,9 +14,9 @@ use crate::config::Config;
 use crate::rpc::execute::ClusterRpc;
 use crate::rpc::members::Members;
 use crate::rpc::routes::Routes;
-use api::v1::{self, AuditRecord};
 use cluster::core::commands::audit::TRIM_INTERVAL;
 use cluster::stored::AuditAppend;
+use grpc::v1::{self, AuditRecord};
 use schema::audit::Record;
 use schema::rpc;
 use std::time::Duration;
@@ -38,7 +38,7 @@ async fn deliver(members: &Members) {
             let _ = tokio::time::timeout(FLUSH_INTERVAL, recorder.wake.notified()).await;
             continue;
         };
-        let request_id = platform::random_u128().map(|id| id.to_be_bytes().to_vec()).unwrap_or_default();
+        let request_id = os::random_u128().map(|id| id.to_be_bytes().to_vec()).unwrap_or_default();
         let request = v1::RecordAuditRequest { record: Some(entry.into()), request_id };
         while let Err(status) = members.upstream.record_audit(&request).await {
             // Any other refusal is permanent.

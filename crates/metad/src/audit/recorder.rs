@@ -1,8 +1,8 @@
 //! Queues the audit entries that belong to no command.
 
 use crate::audit::limiter::Limiter;
-use api::v1::AuditRecord;
-use platform::locked;
+use grpc::v1::AuditRecord;
+use os::locked;
 use schema::audit::{DENIED, Entry, Record};
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard};
@@ -45,7 +45,7 @@ impl Recorder {
 
     /// Queues an entry with the current time. A denial may only be counted.
     pub fn record(&self, entry: Entry) {
-        let entry = Entry { time_ms: platform::wall_ms(), ..entry }.sanitized();
+        let entry = Entry { time_ms: os::wall_ms(), ..entry }.sanitized();
         let mut pending = self.pending();
         let entry =
             if entry.result == DENIED { pending.limiter.admit(entry, Instant::now()) } else { Some(entry) };
@@ -57,7 +57,7 @@ impl Recorder {
 
     /// Queues what a node has reported. A node must not be able to invent the record of a change.
     pub fn record_for_node(&self, node: &str, record: AuditRecord) -> Result<(), Status> {
-        if ![api::audit::NBD_OPEN, api::audit::METRICS].contains(&&*record.action) {
+        if ![grpc::audit::NBD_OPEN, grpc::audit::METRICS].contains(&&*record.action) {
             return Err(Status::invalid_argument("a host cannot report this action"));
         }
         let entry = Record::from(record).entry;
@@ -73,7 +73,7 @@ impl Recorder {
             let detail = format!("{} records did not fit into the queue", std::mem::take(&mut pending.lost));
             let [caller, action, result] = ["metad", "RecordAudit", "lost"].map(String::from);
             return Some(Entry {
-                time_ms: platform::wall_ms(),
+                time_ms: os::wall_ms(),
                 caller,
                 action,
                 detail,

@@ -75,5 +75,5 @@ async fn list_rows(metad: ClusterRpc, request: v1::ListBackupRowsRequest) -> Res
         }
         Ok(tables.list(|name, _| name == table, &prefix))
     });
-    Ok(v1::BackupRows { rows: rows.await?.map_err(api::error::refusal)? })
+    Ok(v1::BackupRows { rows: rows.await?.map_err(grpc::error::refusal)? })
 }

@@ -3,10 +3,10 @@
 use super::Observer;
 use crate::driver::shutting_down;
 use crate::rpc::members::Members;
-use api::v1;
 use cluster::MetaState;
 use cluster::features::backups;
-use platform::locked;
+use grpc::v1;
+use os::locked;
 use schema::backups::health::Occupant;
 use schema::backups::state::Audience;
 use schema::rows::TierConfig;

@@ -7,18 +7,18 @@ use crate::config::Config;
 use crate::features::access::settings;
 use crate::rpc::members::Members;
 use anyhow::Context;
-use api::pki::rustls::ServerConfig;
-use api::v1::CheckApiTokenResponse;
 use client::control::{Control, DEFAULT_TIMEOUT};
-use platform::locked;
-use platform::metrics::{Page, Value};
+use dashboard::monitor::{LocalMetad, Monitor};
+use grpc::pki::rustls::ServerConfig;
+use grpc::v1::CheckApiTokenResponse;
+use os::locked;
+use os::metrics::{Page, Value};
 use schema::rows;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 use tokio::sync::oneshot;
-use web::monitor::{LocalMetad, Monitor};
 
 impl LocalMetad for Members {
     fn host_name(&self) -> String {
@@ -30,12 +30,12 @@ impl LocalMetad for Members {
     }
 
     fn check_token(&self, hash: &[u8]) -> Option<CheckApiTokenResponse> {
-        let is_informed = self.is_voter() && self.leadership.state_age() < api::tokens::OUTAGE_GRACE;
+        let is_informed = self.is_voter() && self.leadership.state_age() < grpc::tokens::OUTAGE_GRACE;
         is_informed.then(|| settings::check_token(&self.driver.roster(), hash))
     }
 
     fn logins(&self) -> Option<BTreeMap<String, rows::Account>> {
-        let is_informed = self.is_voter() && self.leadership.state_age() < api::tokens::OUTAGE_GRACE;
+        let is_informed = self.is_voter() && self.leadership.state_age() < grpc::tokens::OUTAGE_GRACE;
         is_informed.then(|| self.driver.roster().access.accounts().clone())
     }
 
@@ -43,7 +43,7 @@ impl LocalMetad for Members {
         self.is_voter().then(|| self.driver.roster().access.site().clone())
     }
 
-    fn audit(&self, record: api::v1::AuditRecord) {
+    fn audit(&self, record: grpc::v1::AuditRecord) {
         self.driver.recorder.record(schema::audit::Record::from(record).entry);
     }
 
@@ -61,7 +61,7 @@ impl LocalMetad for Members {
         );
     }
 
-    fn set_growth(&self, growth: web::monitor::history::Growth) {
+    fn set_growth(&self, growth: dashboard::monitor::history::Growth) {
         *locked(&self.observer.growth) = growth;
     }
 }
@@ -90,7 +90,7 @@ impl OwnCertificate {
     fn read([chain, key]: &[PathBuf; 2]) -> anyhow::Result<Arc<ServerConfig>> {
         let read =
             |path: &PathBuf| std::fs::read(path).with_context(|| format!("cannot read {}", path.display()));
-        api::pki::web_server_from_pem(&read(chain)?, &read(key)?)
+        grpc::pki::web_server_from_pem(&read(chain)?, &read(key)?)
             .with_context(|| format!("cannot use {} with {}", chain.display(), key.display()))
     }
 
@@ -132,7 +132,7 @@ impl Web {
         let (done, stopped) = oneshot::channel::<()>();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         std::thread::Builder::new().name("web".into()).spawn(move || {
-            platform::priority::lower();
+            os::priority::lower();
             let tls = members.transport.tls.clone();
             let monitor = Arc::new(Monitor::new(control, Arc::new(members.clone()), state_dir.clone()));
             runtime.block_on(async {
@@ -159,7 +159,7 @@ impl Web {
 }
 
 /// Serves the dashboard. Never returns.
-async fn serve(site: Option<Site>, tls: api::pki::Tls, monitor: Arc<Monitor>) {
+async fn serve(site: Option<Site>, tls: grpc::pki::Tls, monitor: Arc<Monitor>) {
     if let Some(Site { listener, certificate }) = site {
         let shared = monitor.clone();
         let config = move || {
@@ -168,7 +168,7 @@ async fn serve(site: Option<Site>, tls: api::pki::Tls, monitor: Arc<Monitor>) {
         };
         let server = async {
             let listener = tokio::net::TcpListener::from_std(listener)?;
-            anyhow::Ok(api::https::serve(listener, config, web::router(monitor)).await?)
+            anyhow::Ok(grpc::https::serve(listener, config, dashboard::router(monitor)).await?)
         };
         if let Err(error) = server.await {
             tracing::error!(%error, "the dashboard's server failed");

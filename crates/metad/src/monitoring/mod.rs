@@ -11,15 +11,15 @@ use crate::features::health::jobs::JobWatch;
 use crate::features::hosts::examinations::{Examinations, Tests};
 use crate::features::hosts::upgrades::Restarts;
 use crate::features::volumes::space::Space;
-use api::v1::{ClusterSample, NodeReport, ReportResponse};
-use platform::locked;
+use dashboard::monitor::Telemetry;
+use grpc::v1::{ClusterSample, NodeReport, ReportResponse};
+use os::locked;
 use proto::NodeId;
 use schema::backups::health::Progress;
 use schema::rows::AlertTarget;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
-use web::monitor::Telemetry;
 
 /// The measurements that this metad holds. None of them is replicated, because the nodes repeat their reports every
 /// two seconds to whichever metad leads.
@@ -37,7 +37,7 @@ pub struct Observer {
     /// When a status last found that the backup daemons had made progress.
     backups: Arc<Mutex<Progress>>,
     /// The trends in this metad's history.
-    pub(crate) growth: Mutex<web::monitor::history::Growth>,
+    pub(crate) growth: Mutex<dashboard::monitor::history::Growth>,
     /// Why the latest delivery to each of these targets failed, and the settings that it used.
     pub(crate) alert_errors: Mutex<BTreeMap<String, (AlertTarget, String)>>,
 }

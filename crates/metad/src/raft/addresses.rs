@@ -6,7 +6,7 @@
 //! member and the cluster that it is meant for.
 
 use super::types::MetadId;
-use platform::locked;
+use os::locked;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};

@@ -16,7 +16,7 @@ use super::encoding::{self, DecodeError};
 use super::types::{LogId, StoredMembership, Vote};
 use cluster::core::tables::LoadError;
 use cluster::{KeyChange, MetaState, Row};
-use platform::state_format::{REMEDY, STATE_FORMAT};
+use os::state_format::{REMEDY, STATE_FORMAT};
 use redb::{Database, Durability, ReadableDatabase, ReadableTable, ReadableTableMetadata, TableDefinition};
 use std::ops::RangeBounds;
 use std::path::Path;
@@ -487,7 +487,7 @@ mod tests {
     fn without_wording(state: &MetaState) -> MetaState {
         let mut rows = Vec::from_iter(state.rows());
         for row in rows.iter_mut().filter(|row| row.table == "core.events") {
-            let mut event = api::v1::Event::decode(&*row.value).unwrap();
+            let mut event = grpc::v1::Event::decode(&*row.value).unwrap();
             event.text.clear();
             row.value = event.encode_to_vec().into();
         }

@@ -2,7 +2,7 @@
 //!
 //! The retry has to happen below redb, because redb refuses all further transactions after an I/O error.
 
-use platform::reserve;
+use os::reserve;
 use redb::backends::FileBackend;
 use redb::{BackendError, DatabaseError, StorageBackend, StorageError};
 use std::fs::File;

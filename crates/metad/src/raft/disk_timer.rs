@@ -1,6 +1,6 @@
 //! Times the commits of the database, including one that never returns.
 
-use platform::locked;
+use os::locked;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 

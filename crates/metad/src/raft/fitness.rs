@@ -7,7 +7,7 @@
 //! A decision can only withhold messages, or move the start of an election, so Raft's safety depends on none of them.
 
 use super::types::MetadId;
-use api::v1::MetadCondition;
+use grpc::v1::MetadCondition;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 

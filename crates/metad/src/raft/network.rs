@@ -10,10 +10,10 @@ use super::responsiveness::Responsiveness;
 use super::snapshot::SnapshotFile;
 use super::state_dirs::StateDirs;
 use super::types::{MetadId, Metrics, Raft, SnapshotMeta, StorageError, StorageIOError, Types, Vote};
-use api::tls::Security;
-use api::v1::raft_service_client::RaftServiceClient;
-use api::v1::snapshot_part::Part;
-use api::v1::{RaftEnvelope, RaftRequest, SnapshotHead, SnapshotPart, SnapshotTail};
+use grpc::tls::Security;
+use grpc::v1::raft_service_client::RaftServiceClient;
+use grpc::v1::snapshot_part::Part;
+use grpc::v1::{RaftEnvelope, RaftRequest, SnapshotHead, SnapshotPart, SnapshotTail};
 use openraft::AnyError;
 use openraft::error::{
     Fatal, NetworkError, RPCError, RaftError, RemoteError, ReplicationClosed, StreamingError, Unreachable,
@@ -23,7 +23,7 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
 };
 use openraft::{BasicNode, OptionalSend, Snapshot};
-use platform::locked;
+use os::locked;
 use proto::control::health::FileSystemSpace;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -66,7 +66,7 @@ pub struct Transport {
     /// A random number that tells this process from one on a clone of the host.
     pub process: u32,
     pub cluster: ClusterCell,
-    pub tls: api::pki::Tls,
+    pub tls: grpc::pki::Tls,
     pub responsiveness: Responsiveness,
     pub addresses: Addresses,
     pub state_dirs: StateDirs,
@@ -82,7 +82,7 @@ impl Transport {
     pub fn new(
         id: MetadId,
         state_dirs: StateDirs,
-        tls: api::pki::Tls,
+        tls: grpc::pki::Tls,
         disk: DiskTimer,
         election_timeout: Duration,
     ) -> Transport {
@@ -108,7 +108,7 @@ impl Transport {
             Some(id) => Security::Metad(tls, id),
             None => Security::AnyMetad(tls),
         };
-        api::tls::channel(address, security, KEEPALIVE)
+        grpc::tls::channel(address, security, KEEPALIVE)
     }
 
     pub fn set_muted(&self, muted: bool) {
@@ -124,7 +124,7 @@ impl Transport {
     pub fn assess<T>(&self, metrics: &Metrics, decide: impl FnOnce(&mut Fitness, &Situation) -> T) -> T {
         let own = Situation {
             now: Instant::now(),
-            wall_ms: platform::wall_ms(),
+            wall_ms: os::wall_ms(),
             configs: metrics.membership_config.membership().get_joint_config(),
             vote: (metrics.vote.leader_id.term, metrics.vote.leader_id.node_id),
             is_leader: metrics.state.is_leader() && !self.muted.load(Ordering::Relaxed),
@@ -210,7 +210,7 @@ pub(super) fn connect(
         .inspect_err(|error| tracing::error!(metad = id, address, %error, "invalid metadata server address"))
         .ok()?;
     let client = RaftServiceClient::new(channel);
-    Some(client.max_decoding_message_size(api::MESSAGE_MAX).max_encoding_message_size(api::MESSAGE_MAX))
+    Some(client.max_decoding_message_size(grpc::MESSAGE_MAX).max_encoding_message_size(grpc::MESSAGE_MAX))
 }
 
 /// Creates the clients that openraft uses to reach its peers.
@@ -300,7 +300,7 @@ impl Peer {
     /// Raft.
     fn decode_response<T: DeserializeOwned, E: DeserializeOwned>(
         &self,
-        result: Result<tonic::Response<api::v1::RaftResponse>, Status>,
+        result: Result<tonic::Response<grpc::v1::RaftResponse>, Status>,
     ) -> Result<Result<T, E>, CallError> {
         let result = result
             .inspect_err(|status| self.transport.responsiveness.record_error(self.to, status.message()));

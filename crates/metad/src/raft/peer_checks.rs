@@ -9,8 +9,8 @@ use super::fitness::{Check, SLOW_MS, TICK};
 use super::network::{Transport, connect};
 use super::types::{MetadId, Raft};
 use crate::driver::Driver;
-use api::v1::CheckPeerRequest;
-use api::v1::raft_service_client::RaftServiceClient;
+use grpc::v1::CheckPeerRequest;
+use grpc::v1::raft_service_client::RaftServiceClient;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -42,7 +42,7 @@ impl PeerChecks {
         let mut connections = BTreeMap::<MetadId, Arc<Mutex<Connection>>>::new();
         let mut tasks = JoinSet::new();
         loop {
-            tokio::time::sleep(platform::until_tick(TICK)).await;
+            tokio::time::sleep(os::until_tick(TICK)).await;
             while tasks.try_join_next().is_some() {}
             let metrics = self.raft.metrics().borrow().clone();
             let unanswered = self.transport.responsiveness.unresponsive(Instant::now(), TICK);

@@ -7,7 +7,7 @@
 //! recorded next to the database. An image of the whole file system preserves it, and only peers can reveal that.
 
 use super::types::LogId;
-use platform::files;
+use os::files;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};

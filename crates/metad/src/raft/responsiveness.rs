@@ -5,7 +5,7 @@
 //! get a response.
 
 use super::types::MetadId;
-use platform::locked;
+use os::locked;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};

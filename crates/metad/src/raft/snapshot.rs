@@ -17,7 +17,7 @@ use super::database::{Applied, DatabaseError, Db, row_key, to_rows};
 use super::encoding::{self, DecodeError};
 use super::types::SnapshotMeta;
 use cluster::Row;
-use platform::state_format::STATE_FORMAT;
+use os::state_format::STATE_FORMAT;
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::unix::fs::FileExt;
@@ -97,7 +97,7 @@ impl Write for &SnapshotFile {
 /// Lets a write to the snapshot at `path` use the reserve of the state directory, which is two levels up. Raft stops
 /// if a snapshot cannot be written.
 fn with_reserve<T>(path: &Path, write: impl FnMut() -> io::Result<T>) -> io::Result<T> {
-    platform::reserve::retry(path.ancestors().nth(2).unwrap_or(path), write)
+    os::reserve::retry(path.ancestors().nth(2).unwrap_or(path), write)
 }
 
 /// The directory that holds the snapshots.

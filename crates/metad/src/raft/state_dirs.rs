@@ -4,7 +4,7 @@
 //! their responses to the leader's heartbeats.
 
 use super::types::MetadId;
-use platform::locked;
+use os::locked;
 use proto::control::health::FileSystemSpace;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -30,10 +30,10 @@ impl StateDirs {
     pub async fn keep_measured(self) {
         loop {
             let dir = self.own.clone();
-            let space = tokio::task::spawn_blocking(move || platform::files::space(&dir)).await;
+            let space = tokio::task::spawn_blocking(move || os::files::space(&dir)).await;
             *locked(&self.measured) =
                 space.ok().flatten().map(|(free, total)| FileSystemSpace { free, total });
-            tokio::time::sleep(platform::until_tick(MEASURE_INTERVAL)).await;
+            tokio::time::sleep(os::until_tick(MEASURE_INTERVAL)).await;
         }
     }
 

@@ -72,7 +72,7 @@ fn snapshot_error(e: impl std::error::Error + Send + Sync + 'static) -> StorageE
 
 /// Runs blocking or CPU-intensive work on a separate thread at normal priority.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, StorageError> {
-    tokio::task::spawn_blocking(|| platform::priority::at_normal_priority(work)).await.map_err(snapshot_error)
+    tokio::task::spawn_blocking(|| os::priority::at_normal_priority(work)).await.map_err(snapshot_error)
 }
 
 /// The reason why a received snapshot cannot be loaded.

@@ -15,12 +15,12 @@ use crate::access::gate;
 use crate::raft::database::Db;
 use crate::raft::snapshot::{self, SnapshotError, SnapshotFile, Snapshots};
 use crate::raft::types::{LogId, Membership, MetadId, SnapshotMeta, StoredMembership, Vote};
-use api::v1::backup_part::Part;
-use api::v1::{BackupHead, BackupPart, BackupRequest, BackupTail};
 use cluster::{AdminRefusal, MetaState};
 use errors::ErrorCode;
+use grpc::v1::backup_part::Part;
+use grpc::v1::{BackupHead, BackupPart, BackupRequest, BackupTail};
 use openraft::{BasicNode, CommittedLeaderId, Snapshot};
-use platform::state_format::REMEDY;
+use os::state_format::REMEDY;
 use schema::roles::Principal;
 use schema::rpc;
 use std::collections::{BTreeMap, BTreeSet};
@@ -68,7 +68,7 @@ pub fn head(state: &MetaState) -> Option<BackupHead> {
     Some(BackupHead {
         cluster: cluster.id.0.to_be_bytes().to_vec(),
         name: cluster.name.clone(),
-        taken_ms: platform::wall_ms(),
+        taken_ms: os::wall_ms(),
         applied: state.header().applied.0,
     })
 }

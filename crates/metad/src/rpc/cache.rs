@@ -1,7 +1,7 @@
 //! The settings of the read cache, which the nodes receive in the responses to their reports.
 
-use api::v1;
 use cluster::MetaState;
+use grpc::v1;
 use schema::rows::{ReadCache, ReadCacheSecret};
 
 /// Returns the stored settings, or the defaults.

@@ -3,10 +3,11 @@
 use crate::access::gate;
 use crate::rpc::convert::refused;
 use crate::rpc::execute::ClusterRpc;
-use api::v1;
 use cluster::features::projects::{self, Resolved};
 use cluster::stored::Class;
 use cluster::{AdminRefusal, MetaState};
+use dashboard::monitor::capacity::{Totals, has_reported, summarize};
+use grpc::v1;
 use proto::DriveId;
 use proto::keys::{DataKeyId, WrappedKey};
 use schema::catalog::Config;
@@ -15,7 +16,6 @@ use schema::rows::Owner;
 use schema::rpc;
 use std::collections::BTreeSet;
 use tonic::Status;
-use web::monitor::capacity::{Totals, has_reported, summarize};
 
 /// The settings and limits that a new volume would have.
 struct Target {

@@ -19,7 +19,7 @@ pub fn request_id(bytes: &[u8]) -> Result<Option<RequestId>, Status> {
 
 /// Converts a refusal into a gRPC status with an `ErrorDetail`.
 pub fn refused(refusal: &AdminRefusal) -> Status {
-    api::error::refusal(refusal.failure())
+    grpc::error::refusal(refusal.failure())
 }
 
 pub fn unexpected(response: &AdminResponse) -> Status {

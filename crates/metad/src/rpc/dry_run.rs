@@ -1,4 +1,4 @@
-//! Makes the dry-run header ([`api::dry_run`]) of the current call available to its handler.
+//! Makes the dry-run header ([`grpc::dry_run`]) of the current call available to its handler.
 //!
 //! `Members::call` and `Members::submit` pass it on to the leader. A handler that changes anything else,
 //! such as the Raft membership, must call [`stop`] after its checks and before its first change.
@@ -21,7 +21,7 @@ pub fn current() -> Option<RequestId> {
 
 /// Ends the current call if it is a dry run.
 pub fn stop() -> Result<(), Status> {
-    if current().is_some() { Err(api::dry_run::passed()) } else { Ok(()) }
+    if current().is_some() { Err(grpc::dry_run::passed()) } else { Ok(()) }
 }
 
 /// Wraps a gRPC service so that its handlers can use [`current`] and [`stop`].
@@ -42,8 +42,8 @@ impl<S: Service<http::Request<B>>, B> Service<http::Request<B>> for WithDryRuns<
     }
 
     fn call(&mut self, request: http::Request<B>) -> Self::Future {
-        let header = request.headers().get(api::dry_run::HEADER);
-        let run = header.map(|value| RequestId(api::dry_run::parse(value.as_bytes())));
+        let header = request.headers().get(grpc::dry_run::HEADER);
+        let run = header.map(|value| RequestId(grpc::dry_run::parse(value.as_bytes())));
         RUN.scope(run, self.0.call(request))
     }
 }

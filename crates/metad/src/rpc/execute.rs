@@ -27,9 +27,9 @@ pub struct ClusterRpc {
 /// Converts the leader's answer. A dry run ends here, with a status, if it would have changed something.
 pub fn outcome(leadership: &Leadership, result: AdminResult) -> Result<AdminResponse, Status> {
     match result {
-        Some(Ok(AdminResponse::DryRunPassed)) => Err(api::dry_run::passed()),
+        Some(Ok(AdminResponse::DryRunPassed)) => Err(grpc::dry_run::passed()),
         Some(response) => response.map_err(|refusal| refused(&refusal)),
-        None => Err(leadership.check().err().unwrap_or_else(|| api::error::not_leader(None))),
+        None => Err(leadership.check().err().unwrap_or_else(|| grpc::error::not_leader(None))),
     }
 }
 
@@ -52,7 +52,7 @@ impl Members {
         inputs: Inputs,
     ) -> Result<M::Response, Status> {
         let request = Request::decode(&calls::all()[M::NAME], message.encode_to_vec().into());
-        api::unary::decode(&self.call_encoded(request.map_err(api::error::refusal)?, inputs).await?)
+        grpc::unary::decode(&self.call_encoded(request.map_err(grpc::error::refusal)?, inputs).await?)
     }
 
     pub(super) async fn call_encoded(&self, request: Request, mut inputs: Inputs) -> Result<Bytes, Status> {

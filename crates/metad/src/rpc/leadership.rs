@@ -9,7 +9,7 @@ use crate::raft::election::Elections;
 use crate::raft::network::Transport;
 use crate::raft::types::{MetadId, Metrics, Raft};
 use crate::rollback::Verdict;
-use api::error;
+use grpc::error;
 use openraft::ServerState;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -96,9 +96,9 @@ async fn time_entries(mut metrics: watch::Receiver<Metrics>, applied_at: watch::
 }
 
 /// Lists the voters and the learners.
-pub fn members_in(metrics: &Metrics) -> Vec<api::v1::MetadMember> {
+pub fn members_in(metrics: &Metrics) -> Vec<grpc::v1::MetadMember> {
     let matched = |id: &MetadId| metrics.replication.as_ref()?.get(id)?.as_ref().map(|l| l.index);
-    let members = metrics.membership_config.nodes().map(|(id, node)| api::v1::MetadMember {
+    let members = metrics.membership_config.nodes().map(|(id, node)| grpc::v1::MetadMember {
         id: *id,
         address: node.addr.clone(),
         voter: metrics.membership_config.voter_ids().any(|voter| voter == *id),

@@ -11,16 +11,16 @@ use crate::config::Config;
 use crate::rpc::RpcResult;
 use crate::server::{Metad, Running};
 use anyhow::{Context, bail};
-use api::enroll::{CREDENTIAL_FILE, KEY_FILE};
-use api::pki::{Authority, Credential, Key, Subject, Token};
-use api::v1::cluster_service_client::ClusterServiceClient;
-use api::v1::local_service_server::LocalService;
-use api::v1::{self, RestoreResponse};
 use cluster::features::access;
 use cluster::stored::{ClusterInit, EnrolledMetad, Requester};
 use cluster::{Command, MetaState};
 use errors::ErrorCode;
-use platform::wall_ms;
+use grpc::enroll::{CREDENTIAL_FILE, KEY_FILE};
+use grpc::pki::{Authority, Credential, Key, Subject, Token};
+use grpc::v1::cluster_service_client::ClusterServiceClient;
+use grpc::v1::local_service_server::LocalService;
+use grpc::v1::{self, RestoreResponse};
+use os::wall_ms;
 use proto::{ClusterId, LogIndex, PublicKeyId};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::{Mutex, OwnedMutexGuard, mpsc};
@@ -41,7 +41,7 @@ pub struct LocalRpc(Arc<Shared>);
 
 /// Validates a host name from a request, in which it may be empty.
 fn name_or_default(name: String) -> Result<String, Status> {
-    let name = if name.is_empty() { platform::host_name().unwrap_or_default() } else { name };
+    let name = if name.is_empty() { os::host_name().unwrap_or_default() } else { name };
     cluster::core::commands::validate::check_name(&name).map_err(|refusal| refused(&refusal))?;
     Ok(name)
 }
@@ -71,10 +71,7 @@ impl LocalRpc {
 
     /// Returns the name of this host in the cluster, as far as it is known here.
     pub fn host_name(&self) -> String {
-        self.running()
-            .map(|running| running.members.host_name())
-            .or_else(platform::host_name)
-            .unwrap_or_default()
+        self.running().map(|running| running.members.host_name()).or_else(os::host_name).unwrap_or_default()
     }
 
     /// Starts the `Metad` with a credential that is already stored.
@@ -90,7 +87,7 @@ impl LocalRpc {
             );
         }
         let metad =
-            Metad::start(&self.0.config, id, self.0.own.clone(), api::pki::Tls::new(credential)?).await?;
+            Metad::start(&self.0.config, id, self.0.own.clone(), grpc::pki::Tls::new(credential)?).await?;
         self.0.running.get_or_init(|| metad.running.clone());
         self.0.started.try_send(metad).ok().context("the metadata server is shutting down")
     }
@@ -144,7 +141,7 @@ impl LocalRpc {
         let metad = EnrolledMetad {
             name,
             address: self.0.own.address.clone(),
-            key: PublicKeyId(api::pki::key_id(&key.public_key())),
+            key: PublicKeyId(grpc::pki::key_id(&key.public_key())),
             departure: None,
         };
         access::found(&mut state, id, metad, stored(&Authority::create(cluster.id).map_err(internal)?));
@@ -188,7 +185,7 @@ impl LocalRpc {
             None if run.is_some() => Key::generate().map_err(internal)?,
             None => Key::load_or_create(&config.state_dir.join(KEY_FILE)).map_err(internal)?,
         };
-        let (credential, voters) = api::enroll::enroll(&token, &key, request, run).await?;
+        let (credential, voters) = grpc::enroll::enroll(&token, &key, request, run).await?;
         match self.running() {
             Some(running) => running.members.upstream.set_voters(&voters),
             None => store_voters(&config.state_dir, &voters).map_err(internal)?,
@@ -203,7 +200,7 @@ impl LocalService for LocalRpc {
         let v1::InitRequest { name, host_name } = request.into_inner();
         cluster::core::commands::validate::check_name(&name).map_err(|e| refused(&e))?;
         let guard = self.require_no_cluster(ErrorCode::CLUSTER_EXISTS).await?;
-        let op = ClusterInit { cluster: ClusterId(platform::random_u128().map_err(internal)?), name };
+        let op = ClusterInit { cluster: ClusterId(os::random_u128().map_err(internal)?), name };
         let caller = gate::caller()
             .map(|caller| Requester { name: Some(caller.entry.caller), ..Requester::default() });
         let command = Command { at_ms: wall_ms(), uptime_ms: 0, request: None, caller, op: op.into() };
@@ -262,7 +259,7 @@ impl LocalService for LocalRpc {
             let channel = members.transport.channel(&relay_to, None).map_err(internal)?;
             let request = v1::MetadRequest { relay_to: String::new(), with_log };
             let response = ClusterServiceClient::new(channel).metad(request).await;
-            return response.map_err(|status| Status::unavailable(api::error::root_cause(&status)));
+            return response.map_err(|status| Status::unavailable(grpc::error::root_cause(&status)));
         }
         let mut info = members.describe(with_log);
         if info.role() == v1::MetadRole::Standby {

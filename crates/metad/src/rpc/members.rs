@@ -17,11 +17,11 @@ use crate::monitoring::Observer;
 use crate::raft::fitness::SLOW_MS;
 use crate::raft::network::{Transport, cluster_bytes};
 use crate::raft::types::{MetadId, Metrics, Raft};
-use api::v1::cluster_service_client::ClusterServiceClient;
-use api::v1::{self, HealthCheck, MetadInfo, MetadMember, MetadRequest, MetadRole};
 use cluster::features::access::find_host;
 use cluster::stored::{EventLog, HostRemove, MetadMove, MetadRemove};
 use errors::{ErrorCode, Failure};
+use grpc::v1::cluster_service_client::ClusterServiceClient;
+use grpc::v1::{self, HealthCheck, MetadInfo, MetadMember, MetadRequest, MetadRole};
 use openraft::error::{ClientWriteError, RaftError};
 use openraft::{BasicNode, ChangeMembers, ServerState};
 use proto::compat::{Build, SUPPORTED};
@@ -114,11 +114,11 @@ async fn remove_node(metad: ClusterRpc, request: v1::RemoveNodeRequest) -> Resul
 
 /// Adds to the refusal of a membership change that the departure has been recorded nonetheless.
 fn postponed(status: Status) -> Status {
-    match api::error::detail(&status).map(Failure::from) {
+    match grpc::error::detail(&status).map(Failure::from) {
         Some(failure)
             if [ErrorCode::WOULD_LOSE_QUORUM, ErrorCode::MEMBERSHIP_BUSY].contains(&failure.code) =>
         {
-            api::error::refusal(
+            grpc::error::refusal(
                 failure.cause("the removal has begun, and the leader completes it as soon as it can"),
             )
         }
@@ -137,7 +137,7 @@ fn not_enrolled(id: MetadId) -> Status {
 }
 
 fn check_address(id: MetadId, address: &str) -> Result<(), Status> {
-    if platform::config::is_endpoint(address) {
+    if os::config::is_endpoint(address) {
         return Ok(());
     }
     let text = format!("invalid address \"{address}\" for metadata server {id}");
@@ -206,7 +206,7 @@ impl Members {
             level_min: SUPPORTED.min.0.into(),
             level_max: SUPPORTED.max.0.into(),
             dashboard: self.dashboard.clone(),
-            wall_ms: platform::wall_ms(),
+            wall_ms: os::wall_ms(),
             process: self.transport.process,
             certificate_expires_ms: self.transport.tls.credential().certificate().expires_ms(),
             ..MetadInfo::default()
@@ -216,20 +216,20 @@ impl Members {
     /// Like [`Members::show`], with the large fields that only the `Metad` call returns.
     pub fn describe(&self, with_log: bool) -> MetadInfo {
         let with_log = with_log && crate::access::gate::principal().may(READ_LOG);
-        let log = with_log.then(platform::logging::recent).unwrap_or_default();
+        let log = with_log.then(os::logging::recent).unwrap_or_default();
         let keys =
             schema::calls::allow(&crate::access::gate::principal(), "ListKeys").then(|| self.keys.describe());
-        let boot_id = platform::boot_id().map(Vec::from).unwrap_or_default();
+        let boot_id = os::boot_id().map(Vec::from).unwrap_or_default();
         MetadInfo { log, keys, boot_id, authorities_pem: self.authorities_pem(), ..self.show() }
     }
 
     pub fn authorities_pem(&self) -> String {
-        self.transport.tls.credential().authorities().iter().map(api::pki::Certificate::pem).collect()
+        self.transport.tls.credential().authorities().iter().map(grpc::pki::Certificate::pem).collect()
     }
 
     /// Returns the name of this host in the cluster, as far as it is known here.
     pub fn host_name(&self) -> String {
-        self.host_of(self.id).or_else(platform::host_name).unwrap_or_default()
+        self.host_of(self.id).or_else(os::host_name).unwrap_or_default()
     }
 
     fn host_of(&self, id: MetadId) -> Option<String> {
@@ -269,7 +269,7 @@ impl Members {
     /// Returns the metads that share a machine with the node to be stopped and that the quorum depends on.
     ///
     /// Each member is contacted now, because one that was stopped a moment ago is not reported as down yet.
-    pub async fn needed_for(&self, name: &str, address: &str, nodes: &[api::v1::Node]) -> Vec<MetadId> {
+    pub async fn needed_for(&self, name: &str, address: &str, nodes: &[grpc::v1::Node]) -> Vec<MetadId> {
         let metrics: Metrics = self.leadership.metrics();
         let mut peers = self.peers(&metrics);
         let responses =
@@ -296,7 +296,7 @@ impl Members {
         let roster = self.driver.roster();
         let (id, metad) = roster.access.metads().iter().find(|(_, metad)| metad.name == name)?;
         if *id == self.id {
-            return platform::boot_id().ok();
+            return os::boot_id().ok();
         }
         let info =
             tokio::time::timeout(BOOT_ID_TIMEOUT, self.verify(*id, &metad.address)).await.ok()?.ok()?;
@@ -471,7 +471,7 @@ impl Members {
         }
         self.remove(id).await?;
         // A leader that has removed itself sends the caller to its successor, which continues.
-        if id == self.id { Err(api::error::not_leader(None)) } else { Ok(()) }
+        if id == self.id { Err(grpc::error::not_leader(None)) } else { Ok(()) }
     }
 
     fn is_member(&self, id: MetadId) -> bool {
@@ -562,7 +562,7 @@ impl Members {
             let text = format!("{} is not responding at {address}", self.label(id));
             refuse(
                 ErrorCode::NEW_METAD_UNREACHABLE,
-                [&text, &api::error::root_cause(&e), "start that metadata server and check its log"],
+                [&text, &grpc::error::root_cause(&e), "start that metadata server and check its log"],
             )
         };
         let mut client = ClusterServiceClient::new(channel);
@@ -641,13 +641,13 @@ impl Members {
         let is_voter = self.raft.with_raft_state(move |state| {
             state.membership_state.effective().voter_ids().any(|voter| voter == id)
         });
-        if is_voter.await.map_err(super::internal)? { Ok(()) } else { Err(api::error::not_leader(None)) }
+        if is_voter.await.map_err(super::internal)? { Ok(()) } else { Err(grpc::error::not_leader(None)) }
     }
 
     fn membership_error(&self, e: RaftError<MetadId, ClientWriteError<MetadId, BasicNode>>) -> Status {
         match e {
             RaftError::APIError(ClientWriteError::ForwardToLeader(f)) => {
-                api::error::not_leader(f.leader_node.map(|n| n.addr))
+                grpc::error::not_leader(f.leader_node.map(|n| n.addr))
             }
             RaftError::APIError(ClientWriteError::ChangeMembershipError(e)) => {
                 let text = "cannot change the members of the Raft group".to_owned();

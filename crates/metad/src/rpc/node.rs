@@ -11,14 +11,14 @@ use crate::monitoring::Observer;
 use crate::raft::network::encode;
 use crate::rpc::RpcResult;
 use crate::rpc::convert::refused;
-use api::v1::node_service_server::NodeService;
-use api::v1::{
-    self, DriveIds, NodeRequest, NodeResponse, RegisterDrive, RegisterRequest, RegisterResponse, WatchEvent,
-    WatchRequest,
-};
 use cluster::features::{access, hosts};
 use cluster::stored::{DriveMove, NodeAdded, NodeBuild, NodeRegister, NodeRejoin, SliceMounts};
 use cluster::{AdminRefusal, AdminResponse, Op};
+use grpc::v1::node_service_server::NodeService;
+use grpc::v1::{
+    self, DriveIds, NodeRequest, NodeResponse, RegisterDrive, RegisterRequest, RegisterResponse, WatchEvent,
+    WatchRequest,
+};
 use proto::compat::{self, Build};
 use proto::control::{MetaRequest, MetaResponse};
 use proto::{BranchId, ClusterId, DriveId, Epoch, MountId, NodeId, ProcessNumber, PublicKeyId};
@@ -139,7 +139,7 @@ impl NodeRpc {
         };
         match entitled? {
             Some(other) if other != node => {
-                Err(gate::forbidden(&api::pki::Subject::Node(node), &format!("act as node/{}", other.0)))
+                Err(gate::forbidden(&grpc::pki::Subject::Node(node), &format!("act as node/{}", other.0)))
             }
             _ => Ok(node),
         }

@@ -9,10 +9,10 @@ use crate::access::gate;
 use crate::access::upstream::redirect_in;
 use crate::rpc::execute::ClusterRpc;
 use admin::{apply, doctor};
-use api::error::refusal;
-use api::v1;
 use client::control::Control;
 use errors::{ErrorCode, Failure};
+use grpc::error::refusal;
+use grpc::v1;
 use schema::rpc;
 use tokio::sync::{Semaphore, oneshot};
 use tonic::Status;
@@ -76,10 +76,10 @@ async fn operate<T: Send + 'static, F: Future<Output = admin::Result<T>>>(
     let routes = routes::router(metad.clone());
     let routes = routes.layer(tower::util::MapResponseLayer::new(refuse_redirect));
     let control =
-        Control::over(api::loopback::channel(gate::for_current_caller(metad.driver.clone(), routes)));
+        Control::over(grpc::loopback::channel(gate::for_current_caller(metad.driver.clone(), routes)));
     let (sender, result) = oneshot::channel();
     let run = move || {
-        platform::priority::lower();
+        os::priority::lower();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(internal);
         let _ =
             sender.send(runtime.and_then(|runtime| runtime.block_on(operation(control)).map_err(refusal)));

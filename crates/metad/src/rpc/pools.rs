@@ -1,8 +1,8 @@
 //! Exchanges the pools and the media types of drives with a node that registers.
 
-use api::v1;
 use cluster::stored::DriveAdd;
 use cluster::{MetaState, Op};
+use grpc::v1;
 use proto::{DriveId, NodeId};
 use schema::placement::parse_media;
 

@@ -1,7 +1,7 @@
 //! Builds the responses of the calls for container orchestrators. `publications.proto` documents them.
 
-use api::v1;
-use platform::locked;
+use grpc::v1;
+use os::locked;
 use proto::NodeId;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

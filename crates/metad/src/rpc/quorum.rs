@@ -3,8 +3,8 @@
 
 use crate::raft::fitness::Fault;
 use crate::raft::types::MetadId;
-use api::v1;
 use errors::health_codes;
+use grpc::v1;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

@@ -9,9 +9,9 @@ use crate::raft::network::{self, SnapshotCall, Transport};
 use crate::raft::snapshot::{SnapshotFile, Snapshots};
 use crate::raft::types::Raft;
 use crate::rpc::RpcResult;
-use api::v1::raft_service_server::RaftService;
-use api::v1::snapshot_part::Part;
-use api::v1::{
+use grpc::v1::raft_service_server::RaftService;
+use grpc::v1::snapshot_part::Part;
+use grpc::v1::{
     CheckPeerRequest, HostOrder, HostState, MetadCondition, RaftEnvelope, RaftRequest, RaftResponse,
     SnapshotHead, SnapshotPart,
 };
@@ -64,7 +64,7 @@ impl RaftRpc {
         let envelope =
             envelope.ok_or_else(|| Status::invalid_argument("the Raft message has no envelope"))?;
         let sender = &gate::peer()?.subject;
-        if *sender != api::pki::Subject::Metad(envelope.from) {
+        if *sender != grpc::pki::Subject::Metad(envelope.from) {
             return Err(gate::forbidden(sender, &format!("act as metadata server {}", envelope.from)));
         }
         if envelope.to != self.transport.id {
@@ -120,7 +120,7 @@ impl RaftRpc {
             disk_delay_ms: self.db.timer.delay_ms(),
             reached: fitness.checked(true),
             missed: fitness.checked(false),
-            wall_ms: platform::wall_ms(),
+            wall_ms: os::wall_ms(),
         }
     }
 

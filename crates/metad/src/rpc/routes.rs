@@ -5,8 +5,8 @@
 use super::dry_run::WithDryRuns;
 use super::execute::ClusterRpc;
 use crate::access::gate;
-use api::unary::{self, Limits, Raw, Served};
 use cluster::{Inputs, Request};
+use grpc::unary::{self, Limits, Raw, Served};
 use prost::Message;
 use prost::bytes::Bytes;
 use schema::calls::{self, Call, Method};
@@ -18,7 +18,7 @@ use tonic::body::Body;
 use tonic::codegen::{BoxFuture, http};
 use tonic::{Response, Status};
 
-const LIMITS: Limits = (Some(api::MESSAGE_MAX), Some(api::MESSAGE_MAX));
+const LIMITS: Limits = (Some(grpc::MESSAGE_MAX), Some(grpc::MESSAGE_MAX));
 /// The time of a request is charged only afterwards, so a project may send little more than a configuration file.
 const PROJECT_LIMITS: Limits = (Some(2 * admin::apply::FILE_MAX), LIMITS.1);
 
@@ -120,7 +120,7 @@ async fn pass_to_leader(
     call: &'static Call,
     body: Bytes,
 ) -> Result<Response<Bytes>, Status> {
-    let request = Request::decode(call, body).map_err(api::error::refusal)?;
+    let request = Request::decode(call, body).map_err(grpc::error::refusal)?;
     metad.leadership.confirm().await?;
     Ok(Response::new(metad.members.call_encoded(request, Inputs::default()).await?))
 }

@@ -3,14 +3,14 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
-use api::pki::{Credential, Key, Tls, Token};
-use api::tls::Security;
-use api::v1::cluster_service_client::ClusterServiceClient;
-use api::v1::local_service_client::LocalServiceClient;
-use api::v1::node_service_client::NodeServiceClient;
-use api::v1::raft_service_client::RaftServiceClient;
-use api::v1::{self, MetadMember};
 use client::control::{Control, Rpc};
+use grpc::pki::{Credential, Key, Tls, Token};
+use grpc::tls::Security;
+use grpc::v1::cluster_service_client::ClusterServiceClient;
+use grpc::v1::local_service_client::LocalServiceClient;
+use grpc::v1::node_service_client::NodeServiceClient;
+use grpc::v1::raft_service_client::RaftServiceClient;
+use grpc::v1::{self, MetadMember};
 use metad::config::Config;
 use metad::host::Host;
 use metad::raft::types::Raft;
@@ -103,7 +103,7 @@ impl TestMetad {
     }
     /// Connects to this metad's port with the credential `tls`.
     fn channel(&self, tls: &Tls) -> Channel {
-        api::tls::channel(&self.address, Security::AnyMetad(tls.clone()), KEEPALIVE).unwrap()
+        grpc::tls::channel(&self.address, Security::AnyMetad(tls.clone()), KEEPALIVE).unwrap()
     }
     /// Returns a client of this metad's port, which redirects unless it is the leader.
     fn client(&self) -> ClusterServiceClient<Channel> {
@@ -169,7 +169,7 @@ async fn wait_until(event: &str, mut condition: impl AsyncFnMut() -> bool) {
 async fn try_enroll(token: &Token, key: &Key, name: &str) -> Result<Credential, tonic::Status> {
     let request =
         v1::EnrollRequest { name: name.into(), address: "127.0.0.1:1".into(), ..Default::default() };
-    Ok(api::enroll::enroll(token, key, request, None).await?.0)
+    Ok(grpc::enroll::enroll(token, key, request, None).await?.0)
 }
 
 async fn enroll_node(metad: &TestMetad, name: &str) -> Tls {
@@ -197,7 +197,7 @@ async fn add_node(all: &[&TestMetad], name: &str) -> Duration {
                     return started.elapsed();
                 }
                 Err(s) => {
-                    let detail = api::error::detail(&s).unwrap_or_default();
+                    let detail = grpc::error::detail(&s).unwrap_or_default();
                     assert!([errors::ErrorCode::NOT_LEADER.number(), 1009].contains(&detail.code), "{s:?}");
                 }
             }
@@ -301,7 +301,7 @@ async fn group_survives_leader_loss_and_membership_changes() {
 
 /// Returns the error code of a failed call.
 fn code<T: std::fmt::Debug>(response: Result<T, tonic::Status>) -> u32 {
-    api::error::detail(&response.unwrap_err()).expect("the status has an ErrorDetail").code
+    grpc::error::detail(&response.unwrap_err()).expect("the status has an ErrorDetail").code
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

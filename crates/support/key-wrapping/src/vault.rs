@@ -3,7 +3,7 @@
 use crate::Error;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use outbound::Trust;
+use https_client::Trust;
 use proto::keys::DataKey;
 use serde_json::{Value, json};
 use std::net::IpAddr;
@@ -115,7 +115,7 @@ impl VaultKey {
             .http_status_as_error(false)
             .proxy(None)
             .max_redirects(0);
-        let mut request = outbound::agent(config.build(), trust)
+        let mut request = https_client::agent(config.build(), trust)
             .post(format!("{}/v1/{path}", self.address))
             .header("X-Vault-Token", token.trim());
         if let Some(namespace) = &self.namespace {

@@ -4,8 +4,8 @@ use crate::error::{Result, io_error, read_optional};
 use crate::layout::{Daemon, DevCluster};
 use crate::lifecycle::probe_metad;
 use crate::process::{Process, ProcessState};
-use api::v1;
 use client::control::{Control, ControlError, Rpc, request_id};
+use grpc::v1;
 use std::io::Write;
 use std::time::Duration;
 
@@ -59,7 +59,7 @@ async fn find_url(cluster: &DevCluster) -> Result<Option<String>> {
 
 fn stored_token(cluster: &DevCluster) -> Result<Option<String>> {
     let text = read_optional(&cluster.token_file())?;
-    Ok(text.map(|text| text.trim().to_owned()).filter(|secret| api::pki::api_token_hash(secret).is_some()))
+    Ok(text.map(|text| text.trim().to_owned()).filter(|secret| grpc::pki::api_token_hash(secret).is_some()))
 }
 
 /// Makes sure that the stored token is valid. It is not after a revocation or a metadata recovery.
@@ -68,7 +68,7 @@ fn stored_token(cluster: &DevCluster) -> Result<Option<String>> {
 pub(super) async fn ensure_token(cluster: &DevCluster, sockets: Vec<String>) -> Result<()> {
     let control = Control::new(sockets, TIMEOUT)?;
     let path = cluster.token_file();
-    if let Some(hash) = stored_token(cluster)?.as_deref().and_then(api::pki::api_token_hash) {
+    if let Some(hash) = stored_token(cluster)?.as_deref().and_then(grpc::pki::api_token_hash) {
         let request = v1::CheckApiTokenRequest { hash: hash.0.to_vec() };
         match control.call(request, Rpc::check_api_token).await {
             Ok(v1::CheckApiTokenResponse { token: None }) => {
@@ -88,11 +88,11 @@ pub(super) async fn ensure_token(cluster: &DevCluster, sockets: Vec<String>) -> 
 }
 
 async fn create_token(control: &Control) -> std::result::Result<String, ControlError> {
-    let secret = api::pki::generate_api_token();
+    let secret = grpc::pki::generate_api_token();
     let request = v1::CreateApiTokenRequest {
         name: TOKEN_NAME.into(),
         role: "admin".into(),
-        hash: api::pki::api_token_hash(&secret).expect("a generated token is well-formed").0.to_vec(),
+        hash: grpc::pki::api_token_hash(&secret).expect("a generated token is well-formed").0.to_vec(),
         ttl_ms: None,
         replace: true,
         user: String::new(),

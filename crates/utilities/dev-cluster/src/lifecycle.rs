@@ -3,9 +3,9 @@
 use crate::error::{DevError, Result, io_error};
 use crate::layout::{Daemon, DevCluster, Role};
 use crate::process::{Process, ProcessState, Signal, Spawned, kill_child};
-use api::v1;
-use api::v1::blockd_admin_client::BlockdAdminClient;
 use client::control::{self, Control, LocalRpc, Rpc};
+use grpc::v1;
+use grpc::v1::blockd_admin_client::BlockdAdminClient;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -118,7 +118,7 @@ pub async fn start(cluster: &DevCluster, daemons: &[Daemon]) -> Result<Vec<Daemo
 }
 
 async fn spawn_and_wait(cluster: &DevCluster, daemons: &[Daemon], spawned: &mut Vec<Spawned>) -> Result<()> {
-    let started_ms = platform::wall_ms();
+    let started_ms = os::wall_ms();
     for &daemon in daemons {
         match Process::find(cluster, daemon)? {
             None => spawned.push(Spawned::new(cluster, daemon)?),
@@ -284,7 +284,7 @@ async fn probe_node(cluster: &DevCluster, node: Daemon) -> std::result::Result<(
     let status =
         blockd.status(v1::BlockdStatusRequest {}).await.map_err(|status| status.message().to_owned())?;
     let drives = status.into_inner().drives;
-    match drives.iter().find(|drive| drive.state() != api::v1::MountState::Serving) {
+    match drives.iter().find(|drive| drive.state() != grpc::v1::MountState::Serving) {
         Some(drive) => Err(format!("drive {} is {}", drive.path, drive.state())),
         None if drives.is_empty() && !has_no_drive_left(cluster, node) => Err("it has no drive yet".into()),
         None => Ok(()),

@@ -20,8 +20,8 @@
 //! A read that misses an acknowledged write is a violation:
 //!
 //! ```
-//! use oracle::history::Span;
-//! use oracle::{Entry, History, Checker, OpId, OpKind, Outcome, Rule, VolumeNumber, ZERO};
+//! use history_checker::history::Span;
+//! use history_checker::{Entry, History, Checker, OpId, OpKind, Outcome, Rule, VolumeNumber, ZERO};
 //!
 //! let (volume, client, span) = (VolumeNumber(1), 1, Span { first: 0, count: 1 });
 //! let history = History(vec![

@@ -2,11 +2,11 @@
 
 use crate::Result;
 use crate::ranges::Ranges;
-use api::v1::{self, SnapshotName};
 use client::control::{Control, Rpc, RpcResult, dry_run_id, request_id};
 use client::nbd_client::{Client, Error, Settings};
 use client::uri::Uri;
 use errors::{ErrorCode, Failure, exit};
+use grpc::v1::{self, SnapshotName};
 use nbd::client::Outcome;
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -2,8 +2,8 @@
 
 use crate::cluster::{Cluster, changed_ranges, check_comparable, nbd_error, ranges_with_flag, windows};
 use crate::{Ranges, Result, interrupt};
-use api::v1::{self, SnapshotName};
 use client::nbd_client::Client;
+use grpc::v1::{self, SnapshotName};
 use nbd::wire::allocation;
 use proto::limits::BLOCK;
 

@@ -6,9 +6,9 @@
 use crate::Result;
 use crate::cluster::Cluster;
 use crate::stream::SnapshotRef;
-use api::v1::{self, SnapshotName};
 use client::backup_rows::Commit;
 use errors::{ErrorCode, Failure};
+use grpc::v1::{self, SnapshotName};
 use std::time::{Duration, Instant};
 
 /// The time allowed for metad to learn that the import's own connection has closed.
@@ -26,7 +26,7 @@ pub fn is_left_by(volume: &v1::Volume, to: &SnapshotRef) -> Result<bool> {
 
 /// Holds the volume of `latest`, its last complete state, and returns the export name that still opens it.
 pub fn place(cluster: &Cluster, latest: &SnapshotName, to: &SnapshotRef) -> Result<String> {
-    let ticket = platform::random_u64().map_err(|error| Failure::io("the random source", &error))?;
+    let ticket = os::random_u64().map_err(|error| Failure::io("the random source", &error))?;
     let reason = format!(
         "incomplete until snapshot {} (ID {}) is imported; if that import was interrupted, repeat it, or run \
          `blockctl volume rollback {latest} --no-safety-snapshot`",

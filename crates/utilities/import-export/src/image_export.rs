@@ -7,10 +7,10 @@ use crate::cluster::{Cluster, Observer};
 use crate::image::{Copied, Reader, Source};
 use crate::stream_export::check_creatable;
 use crate::{Result, interrupt};
-use api::v1::{self, SnapshotName};
 use client::control::{Rpc, request_id};
 use errors::{ErrorCode, Failure};
-use platform::wall_ms;
+use grpc::v1::{self, SnapshotName};
+use os::wall_ms;
 use proto::text::exact_size;
 use rustix::fs::{FallocateFlags, OFlags, fallocate};
 use std::fs::File;
@@ -126,7 +126,7 @@ impl ImageExport {
         if kind.is_file() {
             return self.file.canonicalize().map(Destination::File).map_err(io_error);
         }
-        if let Some(role) = platform::devices::usage::reserved_by_lvm(&self.file).map_err(io_error)? {
+        if let Some(role) = os::devices::usage::reserved_by_lvm(&self.file).map_err(io_error)? {
             return Err(self.refusal(format!("it is {role}")).fix("create a logical volume for the image"));
         }
         // The kernel refuses an exclusive open of a device that is mounted or part of another device.

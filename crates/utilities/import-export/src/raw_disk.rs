@@ -6,7 +6,7 @@
 
 use crate::image_formats::{container_of, footer_of};
 use crate::truncation::{big, little};
-use platform::devices::signature;
+use os::devices::signature;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;

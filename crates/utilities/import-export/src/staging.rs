@@ -6,9 +6,9 @@
 
 use crate::cluster::Cluster;
 use crate::{Result, interrupt};
-use api::v1;
 use client::control::{Rpc, request_id};
 use errors::{ErrorCode, Failure};
+use grpc::v1;
 use proto::limits::NAME_MAX;
 
 const SUFFIX: &str = ".importing";

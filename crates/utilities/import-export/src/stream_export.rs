@@ -7,10 +7,10 @@ use crate::cluster::{Cluster, check_comparable, nbd_error, next_read, ranges_wit
 use crate::input::invalid_stream;
 use crate::stream::{Begin, End, Item, Reader, ResumePoint, SnapshotRef, Writer};
 use crate::{Ranges, Result, compare};
-use api::v1::{self, SnapshotName};
 use client::control::Rpc;
 use client::nbd_client::{Client, Error};
 use errors::{ErrorCode, Failure, exit};
+use grpc::v1::{self, SnapshotName};
 use nbd::client::Command;
 use nbd::wire::allocation;
 use proto::limits::BLOCK;

@@ -10,10 +10,10 @@ use crate::log::{self, Line, LogError};
 use crate::stamp::{BlockContent, Stamp};
 use client::nbd_client::{Client, Error, Settings};
 use client::uri::Uri;
+use history_checker::register::NEVER;
+use history_checker::{Register, ZERO};
 use nbd::Errno;
 use nbd::client::{Command, Outcome};
-use oracle::register::NEVER;
-use oracle::{Register, ZERO};
 use proto::limits::BLOCK;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -380,8 +380,8 @@ fn read_back(history: &mut History, client: &mut Client, timeout: Duration) -> R
 #[cfg(test)]
 mod tests {
     use super::*;
-    use oracle::history::Span;
-    use oracle::{Checker, Entry, OpId, OpKind, VolumeNumber};
+    use history_checker::history::Span;
+    use history_checker::{Checker, Entry, OpId, OpKind, VolumeNumber};
     use proptest::prelude::*;
 
     const BLOCKS: u64 = 3;
@@ -428,7 +428,7 @@ mod tests {
         scenario.lines.push(Line::Run { unix_ns: 0, run, size: BLOCKS * 4096 });
         for s in steps {
             let op = |run: u64, sequence| OpId((run << SEQUENCE_BITS) | sequence);
-            let done = |op| Entry::Complete { op, outcome: oracle::Outcome::Done };
+            let done = |op| Entry::Complete { op, outcome: history_checker::Outcome::Done };
             let ask = |op, kind| Entry::Invoke { op, volume: VOLUME, client: 1, kind };
             match s {
                 Step::Send { first, count, fua } => {
@@ -496,7 +496,7 @@ mod tests {
                     let kind = OpKind::Read { span: span(block, 1) };
                     let ask = Entry::Invoke { op, volume: VOLUME, client: 2, kind };
                     checker.record(ask).expect("a request alone is never a violation");
-                    let outcome = oracle::Outcome::Read(vec![value]);
+                    let outcome = history_checker::Outcome::Read(vec![value]);
                     let expected = checker.record(Entry::Complete { op, outcome }).is_ok();
                     let got = history.check_value(block, value).is_ok();
                     prop_assert_eq!(got, expected, "block {}, value {:#x}: {:?}", block, value, steps);

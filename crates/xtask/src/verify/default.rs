@@ -18,8 +18,18 @@ use std::time::{Duration, Instant};
 
 /// The crates whose state machines the simulator runs. They must not do I/O, read clocks or draw randomness.
 const PURE_CRATES: &[&str] = &[
-    "proto", "errors", "cache", "store", "volume", "nbd", "node", "cluster", "schema", "oracle", "schedule",
-    "medium",
+    "proto",
+    "errors",
+    "cache",
+    "store",
+    "replication",
+    "nbd",
+    "node",
+    "cluster",
+    "schema",
+    "history-checker",
+    "schedule",
+    "fake-drive",
 ];
 /// Crates that would give a pure crate the means to do so.
 const IMPURE_CRATES: &[&str] =

@@ -133,7 +133,7 @@ pub const SUITES: &[Suite] = &[
         needs_root: false,
         needs: &[],
         queue: Queue::Background,
-        work: Work::Tests(&["volume::", "store::", "cluster::", "repository::tests::races::"]),
+        work: Work::Tests(&["replication::", "store::", "cluster::", "repository::tests::races::"]),
     },
     Suite {
         name: "simulator",

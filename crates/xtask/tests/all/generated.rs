@@ -139,7 +139,7 @@ fn text(options: &DynamicMessage, name: &str) -> Option<String> {
     value.as_str().map(String::from)
 }
 
-/// Replaces tonic's code for each unary call by a call of `api::unary`, which gives the reason.
+/// Replaces tonic's code for each unary call by a call of `grpc::unary`, which gives the reason.
 fn share_unary_code(code: &str) -> Result<String> {
     let within =
         |text: &str, start, end| Some(text.split_once(start)?.1.split_once(end)?.0.trim().to_owned());

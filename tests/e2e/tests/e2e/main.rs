@@ -73,11 +73,11 @@ fn nonzero_blocks(offset: u64, data: &[u8]) -> Blocks {
 fn snapshot_content(cluster: &Cluster, snapshot: &str) -> Result<Blocks> {
     cluster.ctl(&format!("snapshot export {snapshot} --output {snapshot}.stream"))?;
     let bytes = std::fs::read(cluster.path(&format!("{snapshot}.stream")))?;
-    let mut reader = transfer::stream::Reader::new();
+    let mut reader = import_export::stream::Reader::new();
     let mut input = &bytes[..];
     let mut blocks = Blocks::new();
     while let Some(item) = reader.next(&mut input)? {
-        if let transfer::stream::Item::Data { offset, bytes } = item {
+        if let import_export::stream::Item::Data { offset, bytes } = item {
             blocks.extend(nonzero_blocks(offset, &bytes));
         }
     }

@@ -14,7 +14,7 @@ use std::path::Path;
 const BLOCKS_MAX: usize = 5_000;
 /// The number of bytes scanned at a time: one extent.
 const PIECE: u64 = 64 << 10;
-/// The magic number at the start of a guest's block (`load::Stamp`).
+/// The magic number at the start of a guest's block (`load_generator::Stamp`).
 const MAGIC: &[u8] = b"blkdload";
 
 /// Flips one byte in each of some guest blocks at or after offset `start`, and returns the number of blocks.
@@ -61,7 +61,7 @@ fn guest_block_offsets(file: &File, start: u64) -> Result<Vec<u64>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use load::{BlockContent, Stamp};
+    use load_generator::{BlockContent, Stamp};
 
     #[test]
     fn corrupts_only_guest_blocks_after_the_start_offset() {

@@ -5,7 +5,7 @@ use super::measure::Op;
 use crate::faults::nemesis::ExecutedFault;
 use crate::faults::plan::Kind;
 use crate::workload::attachment::Move;
-use oracle::VolumeNumber;
+use history_checker::VolumeNumber;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 

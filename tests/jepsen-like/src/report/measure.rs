@@ -2,7 +2,7 @@
 //! succeeded.
 
 use crate::history::Line;
-use oracle::{Entry, Outcome, VolumeNumber};
+use history_checker::{Entry, Outcome, VolumeNumber};
 use std::collections::BTreeMap;
 
 /// One request. Times are in microseconds, relative to the start of the run.
@@ -55,7 +55,7 @@ impl Completions {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use oracle::{OpId, OpKind};
+    use history_checker::{OpId, OpKind};
 
     const V: VolumeNumber = VolumeNumber(0);
 

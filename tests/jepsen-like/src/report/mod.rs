@@ -9,8 +9,8 @@ use crate::history::Line;
 use crate::verdict::Verdict;
 use crate::workload::attachment::Move;
 use chart::{Chart, clock, seconds};
+use history_checker::VolumeNumber;
 use measure::{Completions, ops};
-use oracle::VolumeNumber;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 

@@ -2,7 +2,7 @@
 
 use super::{BugsMode, Cli};
 use proto::bugs::Bug;
-use sim::{Failure, Options, Outcome};
+use simulator::{Failure, Options, Outcome};
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::ops::Range;
@@ -63,7 +63,7 @@ fn options(bug: Bug, enabled: bool) -> Options {
 }
 
 fn run(bug: Bug, seed: u64, enabled: bool) -> Outcome {
-    sim::run(seed, options(bug, enabled))
+    simulator::run(seed, options(bug, enabled))
 }
 
 impl Verdict {

@@ -1,7 +1,7 @@
 //! The mode `--costs`, which prints and checks the cost of each operation.
 
 use super::Cli;
-use sim::costs::{Shape, Table};
+use simulator::costs::{Shape, Table};
 
 impl Cli {
     /// Measures all clusters, or the one that `--seed` names. Returns whether all costs are within their bounds.

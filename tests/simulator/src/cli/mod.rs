@@ -7,8 +7,8 @@ mod site;
 
 use clap::{Parser, ValueEnum};
 use proto::bugs::Bug;
-use sim::counts::{Fault, Guest, Operator, Property};
-use sim::{Counts, Focus, Options, Outcome};
+use simulator::counts::{Fault, Guest, Operator, Property};
+use simulator::{Counts, Focus, Options, Outcome};
 use std::num::NonZero;
 use std::ops::Range;
 use std::process::ExitCode;
@@ -149,7 +149,7 @@ pub struct Cli {
 impl Cli {
     /// Runs the selected mode. Each mode's method returns whether it succeeded.
     pub fn run(&self) -> ExitCode {
-        sim::run::catch_assertions();
+        simulator::run::catch_assertions();
         let passed = match (self.bugs_mode, self.seed) {
             _ if self.costs => self.run_costs(),
             _ if self.site => self.run_site(),
@@ -210,7 +210,7 @@ impl Cli {
     }
 
     fn run_one(&self, seed: u64) -> bool {
-        let outcome = sim::run(seed, self.options());
+        let outcome = simulator::run(seed, self.options());
         for line in outcome.counts.lines() {
             println!("{line}");
         }
@@ -232,7 +232,7 @@ impl Cli {
     /// Runs seeds on all threads; `each` receives every outcome and returns whether to continue.
     fn each_seed(&self, each: impl FnMut(Outcome) -> bool) {
         let options = self.options();
-        self.in_parallel(self.seed_range(SEEDS_DEFAULT), |seed| sim::run(seed, options), each);
+        self.in_parallel(self.seed_range(SEEDS_DEFAULT), |seed| simulator::run(seed, options), each);
     }
 
     /// Returns the seeds that --from and --seeds select.

@@ -1,7 +1,7 @@
 //! The mode `--schedules`.
 
 use super::{COVERAGE_SEEDS, Cli, SEEDS_DEFAULT};
-use sim::schedules::{self, Coverage, Event};
+use simulator::schedules::{self, Coverage, Event};
 
 impl Cli {
     pub(super) fn run_schedules(&self) -> bool {

@@ -2,7 +2,7 @@
 
 use super::Cli;
 use proto::Span;
-use sim::site::{Case, Cpu, Drive, Figures, Hardware, Network};
+use simulator::site::{Case, Cpu, Drive, Figures, Hardware, Network};
 
 /// The modelled hardware.
 #[derive(clap::Args)]

@@ -4,7 +4,7 @@
 //! copy, the bad one is therefore restored. A sector stays bad until the store rewrites it.
 
 use crate::rng::Rng;
-use medium::Medium;
+use fake_drive::Medium;
 use proto::Payload;
 use proto::limits::BLOCK;
 use std::collections::{BTreeMap, BTreeSet};

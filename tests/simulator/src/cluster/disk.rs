@@ -4,7 +4,7 @@
 use crate::cluster::bad_sectors::BadSectors;
 use crate::counts::Fault;
 use crate::rng::Rng;
-use medium::Medium;
+use fake_drive::Medium;
 use proto::limits::{BLOCK, EXTENT};
 use proto::record::Checksum;
 use proto::{BranchId, ChunkIndex, DriveId, MountId, Payload, Span, Time};

@@ -12,8 +12,8 @@ use node::event::Notice::SessionMoved;
 use node::{Effect, Event, LinkId};
 use proto::Span;
 use proto::control::MetaRequest;
+use replication::Notice::{GuestsSpared, Outdated, Reconciled, ResyncStarted};
 use store::event::Notice::{BadPage, Repaired};
-use volume::Notice::{GuestsSpared, Outdated, Reconciled, ResyncStarted};
 
 impl World {
     pub fn perform(&mut self, host: HostIndex, effect: Effect) {

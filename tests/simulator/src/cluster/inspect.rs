@@ -6,7 +6,7 @@ use crate::cluster::disk::{Block, Uncorrupted};
 use crate::cluster::metad::CLUSTER;
 use crate::cluster::net::{HostIndex, index_of};
 use crate::world::World;
-use medium::Medium;
+use fake_drive::Medium;
 use proto::message::View;
 use proto::record::Checksum;
 use proto::{BlockRange, BranchId, ChunkIndex, DriveId, Epoch, Payload, ReplicaLocation, Version};
@@ -29,7 +29,7 @@ impl World {
         &disks.find(|disk| disk.id == drive).expect("the drive is installed").medium
     }
 
-    pub fn session(&self, host: HostIndex, branch: BranchId) -> Option<&volume::Session> {
+    pub fn session(&self, host: HostIndex, branch: BranchId) -> Option<&replication::Session> {
         self.hosts[host].node.as_ref()?.session(branch)
     }
 

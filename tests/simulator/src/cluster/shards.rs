@@ -87,7 +87,7 @@ impl Shards {
     }
 
     /// Returns the session of `branch`, unless it is in transit between two shards.
-    pub fn session(&self, branch: BranchId) -> Option<&volume::Session> {
+    pub fn session(&self, branch: BranchId) -> Option<&replication::Session> {
         match self.owner(branch).borrower(branch) {
             Some(borrower) => self.nodes[usize::from(borrower)].borrowed_session(branch),
             None => self.owner(branch).session(branch),

@@ -9,8 +9,8 @@
 
 use crate::cluster::net::{HostIndex, index_of};
 use crate::world::World;
+use history_checker::Entry;
 use node::ResumePoint;
-use oracle::Entry;
 use proto::{BranchId, ChunkIndex, Configuration, DriveId, Epoch, Member, Span};
 use std::collections::{BTreeMap, BTreeSet};
 

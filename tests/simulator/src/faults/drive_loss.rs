@@ -9,7 +9,7 @@ use crate::counts::Fault;
 use crate::faults::FaultStep;
 use crate::world::{Phase, Scheduled, World};
 use cluster::Request;
-use medium::Medium;
+use fake_drive::Medium;
 use proto::{BranchId, ChunkIndex, Configuration, DriveId, ReplicaLocation, Span};
 use schema::{rpc, v1};
 use store::format::FormatParams;

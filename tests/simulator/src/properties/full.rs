@@ -13,8 +13,8 @@ use crate::world::{Phase, World};
 use proto::limits::EXTENT;
 use proto::message::View;
 use proto::{ChunkIndex, Configuration, Epoch, Generation, Ticket};
+use replication::{GuestError, GuestOp};
 use std::collections::BTreeMap;
-use volume::{GuestError, GuestOp};
 
 /// The writes in flight that have needed no new space since they were issued, by volume and ticket.
 pub type Overwrites = BTreeMap<(usize, Ticket), Basis>;

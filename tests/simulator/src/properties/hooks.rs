@@ -5,7 +5,7 @@ use crate::workload::layout::whole_blocks_of;
 use crate::world::{Phase, Scheduled, World};
 use proto::message::{BlockState, Run};
 use proto::{Span, Ticket};
-use volume::{GuestError, GuestOp, GuestReply};
+use replication::{GuestError, GuestOp, GuestReply};
 
 /// The interval between the periodic checks.
 const CHECK_INTERVAL: Span = Span::millis(200);

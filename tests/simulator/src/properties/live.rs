@@ -29,7 +29,7 @@ impl World {
             match v.current_client() {
                 Some(c) if c.state == ClientState::Open && v.must_grow(c) => {
                     let row = &self.metad.state.branches()[&branch];
-                    let session = self.session(c.host, branch).map(volume::Session::debug_summary);
+                    let session = self.session(c.host, branch).map(replication::Session::debug_summary);
                     return Some(format!("{}: the volume has not grown: {row:?}, {session:?}", v.name));
                 }
                 Some(c) if c.state == ClientState::Open => {}
@@ -44,7 +44,7 @@ impl World {
             if let Some(c) = v.clients.iter().find(|c| c.alive() && c.pending_count() > 0) {
                 let n = c.pending_count();
                 let host = c.host + 1;
-                let status = self.session(c.host, branch).map(volume::Session::status);
+                let status = self.session(c.host, branch).map(replication::Session::status);
                 return Some(format!("{}: {n} requests on n{host} have not completed: {status:?}", v.name));
             }
         }

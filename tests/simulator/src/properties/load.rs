@@ -9,7 +9,7 @@ use crate::world::World;
 use node::Effect;
 use node::event::Notice;
 use proto::control::ChangeCause::{Disconnected, Timeout, TooSlow};
-use volume::Notice::Dropping;
+use replication::Notice::Dropping;
 
 impl World {
     pub fn in_surge(&self) -> bool {

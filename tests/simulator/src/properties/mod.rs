@@ -31,8 +31,8 @@ mod views;
 mod wal;
 
 use proto::{DriveId, Ticket, Time, Version};
+use replication::{GuestOp, GuestRequest};
 use std::collections::BTreeMap;
-use volume::{GuestOp, GuestRequest};
 
 pub use wal::Wal;
 

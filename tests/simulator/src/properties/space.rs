@@ -8,7 +8,7 @@
 use crate::cluster::net::index_of;
 use crate::counts::Property;
 use crate::world::World;
-use medium::Medium;
+use fake_drive::Medium;
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::{Usage, View, ViewUsage};
 use proto::{BranchId, BranchViews, ChunkIndex, DriveId, Generation, Incarnation};

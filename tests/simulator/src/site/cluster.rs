@@ -8,17 +8,17 @@ use crate::cluster::metad::{CLUSTER, wall_ms};
 use crate::cluster::net::{HostIndex, index_of, node_of};
 use crate::world::queue::Queue;
 use cluster::{Command, MetaState, Op, Response, Service, ServiceEffect, ServiceEvent, Token, stored};
-use medium::Medium;
+use fake_drive::Medium;
 use node::event::{DriveParams, Notice};
 use node::{Combined, Combiner, Effect, Event, LinkId, Node, NodeParams};
 use proto::{
     DriveId, ExportId, LogIndex, Map, MountId, ProcessNumber, PublicKeyId, ShardId, Span, Ticket, Time,
 };
+use replication::{GuestOp, GuestReply, GuestRequest, ReadPiece};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::rc::Rc;
 use store::{FormatParams, IoId, IoOp};
-use volume::{GuestOp, GuestReply, GuestRequest, ReadPiece};
 
 pub const HOSTS: usize = 7;
 pub const SHARDS: u8 = 4;
@@ -440,7 +440,9 @@ impl Cluster {
             Effect::ExportOpened { export, .. } => _ = self.open_exports.insert(export),
             Effect::ExportRefused { error, .. } => panic!("a volume could not be opened: {error}"),
             Effect::DriveFailed { failure, .. } => panic!("a drive has failed: {failure}"),
-            Effect::Notice(Notice::Volume { notice: volume::Notice::Dropping { .. }, .. }) => self.drops += 1,
+            Effect::Notice(Notice::Volume { notice: replication::Notice::Dropping { .. }, .. }) => {
+                self.drops += 1
+            }
             _ => {}
         }
     }

@@ -8,7 +8,7 @@ use cluster::core::placement::plan::Plan;
 use cluster::stored::{self, Phase};
 use proto::limits::{BLOCK, CHUNK_SHIFT_MIN, LEASE_EXPIRY_WAIT};
 use proto::{BranchId, ExportId, Geometry, Map, PageBuf, Payload, ShardId, SnapshotId, Span, Ticket, Time};
-use volume::{GuestData, GuestOp, GuestRequest};
+use replication::{GuestData, GuestOp, GuestRequest};
 
 pub const VOLUMES: usize = 48;
 const MIB: u32 = 1 << 20;

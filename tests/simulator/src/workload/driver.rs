@@ -8,11 +8,11 @@ use crate::cluster::net::HostIndex;
 use crate::workload::guest::{Client, ClientState};
 use crate::workload::layout::{blocks_of, whole_blocks_of};
 use crate::world::{Phase, Scheduled, World};
+use history_checker::OpId;
 use node::{Event, ExportError, ExportInfo, ResumePoint};
-use oracle::OpId;
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
 use proto::{ExportId, Generation, Geometry, Span, Ticket};
-use volume::{GuestError, GuestOp, GuestReply};
+use replication::{GuestError, GuestOp, GuestReply};
 
 /// The request that a guest should issue. Block numbers are relative to the guest's region.
 #[derive(Clone, Copy, Debug)]
@@ -165,7 +165,7 @@ impl World {
         self.check_completion(v, host, ticket, result);
         if matches!(result, Err(GuestError::Io)) && self.lacks_usable_replica(v) {
             let volume = self.volumes[v].number;
-            self.record(oracle::Entry::ErrorsPermitted { volume, permitted: true });
+            self.record(history_checker::Entry::ErrorsPermitted { volume, permitted: true });
         }
         let at = (host, run_id, export);
         let since = self.volumes[v].since(at, ticket);

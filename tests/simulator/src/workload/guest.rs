@@ -11,14 +11,14 @@ use crate::properties::cut::Image;
 use crate::rng::Rng;
 use crate::scenario::RequestMix;
 use crate::workload::layout::{InvalidRead, Layout, locate_block};
+use history_checker::{Entry, OpId, OpKind, Outcome, VolumeNumber, ZERO};
 use node::ResumePoint;
-use oracle::{Entry, OpId, OpKind, Outcome, VolumeNumber, ZERO};
 use proto::limits::{BLOCK, SECTOR};
 use proto::message::{BlockState, Run};
 use proto::{BranchId, Epoch, ExportId, Generation, Level, SnapshotId, Ticket, Time};
+use replication::{GuestData, GuestError, GuestOp, GuestReply, GuestRequest};
 use schema::v1::FreezeState;
 use std::collections::{BTreeMap, BTreeSet};
-use volume::{GuestData, GuestError, GuestOp, GuestReply, GuestRequest};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ClientState {

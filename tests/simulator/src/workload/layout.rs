@@ -5,11 +5,11 @@
 //! that must change atomically. A register is one sector in the first blocks of the region, where guests
 //! issue sub-block writes, and one block elsewhere.
 
-use oracle::history::Span;
-use oracle::{Value, ZERO};
+use history_checker::history::Span;
+use history_checker::{Value, ZERO};
 use proto::limits::{BLOCK, CHUNK_SHIFT_MIN, SECTOR};
 use proto::{ChunkIndex, PageBuf, Payload};
-use volume::{GuestOp, ReadPiece};
+use replication::{GuestOp, ReadPiece};
 
 /// Blocks per chunk. Simulated volumes use the minimum chunk size of 16 MiB.
 pub const CHUNK_BLOCKS: u64 = (1 << CHUNK_SHIFT_MIN) / BLOCK as u64;

@@ -10,8 +10,8 @@ use crate::scenario::{self, RequestMix};
 use crate::workload::guest::{ClientState, Volume};
 use crate::workload::layout::{Layout, locate_block};
 use crate::world::{Scheduled, World};
+use history_checker::{Entry, VolumeNumber};
 use node::Event;
-use oracle::{Entry, VolumeNumber};
 use proto::limits::BLOCK;
 use proto::{BranchId, Epoch, Level, Span};
 

@@ -35,9 +35,9 @@ use crate::workload::shares::{ShareEvent, Shares};
 use crate::world::describe::Headline;
 use crate::world::queue::Queue;
 use crate::world::trace::Trace;
-use medium::Medium;
+use fake_drive::Medium;
+use history_checker::{Checker, Entry, VolumeNumber};
 use node::{Event, LinkId};
-use oracle::{Checker, Entry, VolumeNumber};
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::work::Work;
 use proto::{BranchId, DriveId, Span, Time};
@@ -332,11 +332,11 @@ impl World {
         self.trace.note(self.now, || format!("checker <- {entry:?}"));
         if let Err(v) = self.checker.record(entry) {
             let property = match v.rule {
-                oracle::Rule::Linearizable | oracle::Rule::Torn => "LIN",
-                oracle::Rule::Flush => "FLUSH",
-                oracle::Rule::Snapshot => "CUT",
-                oracle::Rule::Error => "EIO",
-                oracle::Rule::Log => "LOG",
+                history_checker::Rule::Linearizable | history_checker::Rule::Torn => "LIN",
+                history_checker::Rule::Flush => "FLUSH",
+                history_checker::Rule::Snapshot => "CUT",
+                history_checker::Rule::Error => "EIO",
+                history_checker::Rule::Log => "LOG",
             };
             self.fail(property, v.to_string());
         }

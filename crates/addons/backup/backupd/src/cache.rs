@@ -4,11 +4,11 @@
 //! only the repository's encrypted objects. A daemon that serves no backup holds no chunks and polls nothing.
 
 use crate::Daemon;
-use api::v1::{CacheConfig, CacheStats};
 use bytes::Bytes;
 use cache::{Limits, Lru, ReadAhead, Window};
 use client::backup_rows;
 use client::control::Control;
+use grpc::v1::{CacheConfig, CacheStats};
 use proto::{Span, Time};
 use redis_cache::Redis;
 use repository::{BoxFuture, Repository};

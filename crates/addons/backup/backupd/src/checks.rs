@@ -4,9 +4,9 @@
 //! only if it changes.
 
 use crate::{Daemon, Error, Result, hooks, repositories};
-use api::v1::{ErrorDetail, HealthCheck, JobState};
 use client::backup_rows;
 use errors::{ErrorCode, Failure};
+use grpc::v1::{ErrorDetail, HealthCheck, JobState};
 use schema::backups::state::BackupState;
 use schema::rows::task_work::Work;
 use schema::rows::{DaemonStatus, HostCheck, Need, NeedKind, ReadCacheSecret, RepositoryConfig};

@@ -27,7 +27,7 @@ const RECEIVE_BUFFER: usize = 64 << 10;
 /// Creates the socket, in place of one that an earlier process has left.
 pub fn listen(socket: &Path) -> io::Result<UnixListener> {
     socket.parent().map_or(Ok(()), |dir| DirBuilder::new().recursive(true).mode(0o700).create(dir))?;
-    let listener = platform::files::listen(socket, 0o600)?;
+    let listener = os::files::listen(socket, 0o600)?;
     // Anyone who has connected before the mode was set is turned away.
     listener.set_nonblocking(true)?;
     while listener.accept().is_ok() {}

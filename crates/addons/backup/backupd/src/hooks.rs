@@ -199,7 +199,7 @@ pub async fn while_frozen<T>(
     let note = format!("{THAW_PREFIX}{tag}");
     if let Some(hook) = &hook {
         let json = serde_json::to_vec(hook).expect("the invocation serializes");
-        platform::files::replace(&options.state_dir, &note, json)
+        os::files::replace(&options.state_dir, &note, json)
             .map_err(|error| Error::io(options.state_dir.display(), &error))?;
     }
     let thaw = PendingThaw { options, hook, note: options.state_dir.join(note) };

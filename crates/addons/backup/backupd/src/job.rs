@@ -3,8 +3,8 @@
 use crate::error::Kind;
 use crate::format::task_tag;
 use crate::{Daemon, Error, Result};
-use api::v1::JobState;
 use client::backup_rows::{self, Commit};
+use grpc::v1::JobState;
 use proto::JobId;
 use schema::Any;
 use schema::backups::state::Task;
@@ -35,7 +35,7 @@ impl Outcome {
 
     /// Also writes the message to the event log. Call this after [`Outcome::with`].
     #[must_use]
-    pub fn logged(self, kind: api::v1::EventKind) -> Outcome {
+    pub fn logged(self, kind: grpc::v1::EventKind) -> Outcome {
         Outcome { commit: self.commit.event(kind, &self.message), ..self }
     }
 }

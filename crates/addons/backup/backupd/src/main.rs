@@ -3,8 +3,8 @@
 use anyhow::Context;
 use backupd::Options;
 use clap::Parser;
-use platform::LogFormat;
-use platform::heap::{self, Heaps, Slack};
+use os::LogFormat;
+use os::heap::{self, Heaps, Slack};
 use std::process::ExitCode;
 
 const EXAMPLES: &str = "Examples:
@@ -33,14 +33,14 @@ struct Arguments {
 }
 
 fn main() -> ExitCode {
-    platform::manual::write_if_requested::<Arguments>().unwrap_or_else(|| platform::finish(run()))
+    os::manual::write_if_requested::<Arguments>().unwrap_or_else(|| os::finish(run()))
 }
 
 fn run() -> anyhow::Result<ExitCode> {
     let arguments = Arguments::parse();
-    platform::abort_on_panic();
+    os::abort_on_panic();
     heap::manage(Heaps::Shared, Slack::Large).context("cannot start the thread that releases free memory")?;
-    platform::logging::start(&arguments.log, arguments.log_format);
+    os::logging::start(&arguments.log, arguments.log_format);
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let result = runtime.block_on(backupd::run(arguments.options));
     // Threads that are blocked on a socket must not delay the exit.

@@ -1,10 +1,10 @@
 //! Opens repositories, and keeps the cluster's catalog of their backups.
 
 use crate::{Daemon, Error, Result};
-use api::v1;
 use client::backup_rows::{self, Commit};
 use client::control::Rpc;
 use errors::ErrorCode;
+use grpc::v1;
 use prost::Message;
 use repository::{DamagedBackup, Key, Location, Manifest, Repository};
 use schema::backups::state::BackupState;
@@ -85,7 +85,7 @@ pub(crate) async fn reach(location: Location, key: Key) -> Result<Repository> {
 /// Fails if the cluster has no such repository, if it cannot be reached, or if another one is at its address.
 pub async fn open(daemon: &Daemon, name: &str) -> Result<Repo> {
     let (config, location, key) = access(daemon, name).await?;
-    let tables = platform::locked(&daemon.tables).entry(name.into()).or_default().clone();
+    let tables = os::locked(&daemon.tables).entry(name.into()).or_default().clone();
     let repository = reach(location, key).await?.with_time(daemon.now_ms()).with_tables(tables);
     check_identity(name, &config, &repository)?;
     let (cluster, cluster_name) = identify_cluster(daemon).await?;

@@ -5,10 +5,10 @@
 
 use crate::error::Kind;
 use crate::{Daemon, Error, Job, Outcome, Result, tasks, volumes};
-use api::v1::{self, ErrorDetail, EventKind, JobState};
 use client::backup_rows::Commit;
 use client::control::Rpc;
 use errors::ErrorCode;
+use grpc::v1::{self, ErrorDetail, EventKind, JobState};
 use proto::JobId;
 use proto::names::project_of;
 use schema::backups::state::{BackupState, Task};

@@ -65,7 +65,7 @@ impl Daemon {
     /// Returns the cluster's clock in Unix milliseconds. This host's own counts only until metad has responded.
     #[must_use]
     pub fn now_ms(&self) -> u64 {
-        self.clock.borrow().map_or_else(platform::wall_ms, |(wall_ms, at)| wall_ms + millis(at.elapsed()))
+        self.clock.borrow().map_or_else(os::wall_ms, |(wall_ms, at)| wall_ms + millis(at.elapsed()))
     }
 
     /// Returns the daemon's copy of the state that [`backup_rows::read`] returns. It may lag behind, so a commit
@@ -136,7 +136,7 @@ impl Daemon {
     pub(crate) async fn announce_start(&self) {
         let status = DaemonStatus {
             version: env!("CARGO_PKG_VERSION").into(),
-            started_ms: platform::wall_ms(),
+            started_ms: os::wall_ms(),
             socket: self.options.socket.display().to_string(),
             ..DaemonStatus::default()
         };

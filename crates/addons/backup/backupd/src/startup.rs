@@ -3,9 +3,9 @@
 use crate::service::{Daemon, Options, RETRY_INTERVAL};
 use crate::{cache, export, guests, hooks, runner};
 use anyhow::Context;
-use api::v1;
-use api::v1::blockd_admin_client::BlockdAdminClient;
 use client::control::{Control, DEFAULT_TIMEOUT};
+use grpc::v1;
+use grpc::v1::blockd_admin_client::BlockdAdminClient;
 use std::fs::{DirBuilder, File};
 use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::process::CommandExt;
@@ -65,7 +65,7 @@ fn lock_state_dir(options: &Options) -> anyhow::Result<File> {
         .create(dir)
         .and_then(|()| File::create(dir.join("lock")));
     let lock = lock.with_context(|| format!("cannot use the state directory {}", dir.display()))?;
-    let is_locked = platform::files::lock(&lock, Duration::from_secs(2))?;
+    let is_locked = os::files::lock(&lock, Duration::from_secs(2))?;
     anyhow::ensure!(is_locked, "another blockd-backup is using {}", dir.display());
     Ok(lock)
 }
@@ -84,7 +84,7 @@ pub async fn run(mut options: Options) -> anyhow::Result<()> {
     options.socket = std::path::absolute(&options.socket)?;
     let listener = export::listen(&options.socket)
         .with_context(|| format!("cannot listen on {}", options.socket.display()))?;
-    platform::notify_ready();
+    os::notify_ready();
     // An application may still be frozen, so this does not wait for the cluster.
     tokio::join!(guests::thaw_leftovers(&options), hooks::thaw_leftovers(&options));
     let blockd = tokio::select! {
@@ -123,7 +123,7 @@ pub async fn run(mut options: Options) -> anyhow::Result<()> {
         _ = &mut stop => false,
     };
     if !is_renamed {
-        platform::notify_stopping();
+        os::notify_stopping();
     }
     daemon.stopping.send_replace(true);
     let _ = timeout(STOP_TIMEOUT, runner.wait_until_idle()).await;

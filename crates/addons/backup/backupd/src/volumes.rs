@@ -2,11 +2,11 @@
 
 use crate::format::VolumeSpec;
 use crate::{Daemon, Error, Job, Result};
-use api::dry_run;
-use api::v1::{self, Marks, SnapshotPurpose};
 use client::backup_rows::Commit;
 use client::control::{ControlError, Rpc, request_id};
 use errors::{ErrorCode, Failure, exit};
+use grpc::dry_run;
+use grpc::v1::{self, Marks, SnapshotPurpose};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -210,7 +210,7 @@ pub async fn hold(
     kind: v1::HoldKind,
     reason: &str,
 ) -> Result<HeldVolume> {
-    let ticket = platform::random_u64().map_err(|error| Error::io("the random source", &error))?;
+    let ticket = os::random_u64().map_err(|error| Error::io("the random source", &error))?;
     job.commit(commit.hold(id, kind, reason, ticket)).await?;
     Ok(HeldVolume { id, name: name.into(), ticket })
 }
@@ -415,7 +415,7 @@ async fn create(job: &Job, new: &NewVolume<'_>) -> Result<u64> {
 }
 
 async fn would_create(daemon: &Daemon, request: v1::CreateVolumeRequest) -> Result<bool> {
-    let run = platform::random_u128().map_err(|error| Error::io("the random source", &error))?;
+    let run = os::random_u128().map_err(|error| Error::io("the random source", &error))?;
     let dry = async |rpc: &mut Rpc, request: v1::CreateVolumeRequest| {
         dry_run::outcome(rpc.create_volume(dry_run::request(request, Some(run))).await)
     };

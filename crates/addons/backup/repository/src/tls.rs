@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use https_client::Trust;
 use object_store::ClientOptions;
 use object_store::client::{HttpClient, HttpConnector};
-use outbound::Trust;
 use rustls::ClientConfig;
 
 /// The default of object_store.

@@ -3,9 +3,9 @@
 use crate::published::{self, Relay};
 use crate::record::Problem;
 use anyhow::{Context, Result, anyhow, ensure};
-use api::v1::blockd_devices_client::BlockdDevicesClient;
-use api::v1::{self, MappingState};
 use client::nbd_client::{Client, Settings};
+use grpc::v1::blockd_devices_client::BlockdDevicesClient;
+use grpc::v1::{self, MappingState};
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use std::net::Shutdown;
@@ -111,16 +111,16 @@ impl Blockd {
         while let Err(status) = self.runtime.block_on(self.client.clone().close_mapping(request))
             && UnixStream::connect(&self.socket).is_ok()
         {
-            tracing::warn!(error = api::error::root_cause(&status), "cannot close the volume; retrying");
+            tracing::warn!(error = grpc::error::root_cause(&status), "cannot close the volume; retrying");
             std::thread::sleep(CLOSE_RETRY_INTERVAL);
         }
     }
 }
 
 fn to_problem(status: &Status) -> Problem {
-    match api::error::detail(status) {
+    match grpc::error::detail(status) {
         Some(detail) => detail.into(),
-        None => Problem::Other(format!("blockd: {}", api::error::root_cause(status))),
+        None => Problem::Other(format!("blockd: {}", grpc::error::root_cause(status))),
     }
 }
 
@@ -178,7 +178,7 @@ impl Connector {
         let socket =
             rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
         // The kernel keeps the previous socket, and with it the previous address, until it gets this one.
-        let own = format!("{}-{:016x}", self.label, platform::random_u64()?);
+        let own = format!("{}-{:016x}", self.label, os::random_u64()?);
         rustix::net::bind(&socket, &SocketAddrUnix::new_abstract_name(own.as_bytes())?)?;
         rustix::net::connect(&socket, &SocketAddrUnix::new(&address)?)
             .with_context(|| format!("cannot connect to {}", address.display()))?;

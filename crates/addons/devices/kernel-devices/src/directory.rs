@@ -19,7 +19,7 @@
 //! Commands for one name are serialized by a lock on the directory itself.
 
 use crate::record::Record;
-use platform::files;
+use os::files;
 use rustix::fs::{CWD, Mode};
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind, Write};

@@ -4,7 +4,7 @@ use crate::directory::{Directory, ignore_missing};
 use crate::program;
 use crate::record::Options;
 use anyhow::{Context, Result};
-use platform::files;
+use os::files;
 use std::fs::{self, File};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};

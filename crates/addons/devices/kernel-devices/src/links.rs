@@ -40,7 +40,7 @@ pub fn install_rules() -> Result<()> {
     let path = Path::new(RULES_DIR).join(RULES_FILE);
     if fs::read_to_string(&path).ok().as_deref() != Some(RULES) {
         fs::create_dir_all(RULES_DIR)
-            .and_then(|()| platform::files::replace(Path::new(RULES_DIR), RULES_FILE, RULES))
+            .and_then(|()| os::files::replace(Path::new(RULES_DIR), RULES_FILE, RULES))
             .with_context(|| format!("cannot write {}", path.display()))?;
     }
     let age = path.metadata()?.modified()?.elapsed().unwrap_or_default();
@@ -56,7 +56,7 @@ pub fn lock_numbers() -> Result<Option<File>> {
     }
     fs::create_dir_all(PROPERTIES_DIR).context(PROPERTIES_DIR)?;
     let directory = File::open(PROPERTIES_DIR).context(PROPERTIES_DIR)?;
-    ensure!(platform::files::lock(&directory, LOCK_TIMEOUT)?, "another mapping is stuck creating its device");
+    ensure!(os::files::lock(&directory, LOCK_TIMEOUT)?, "another mapping is stuck creating its device");
     Ok(Some(directory))
 }
 

@@ -156,18 +156,18 @@ fn serve(arguments: Serve) -> anyhow::Result<ExitCode> {
 }
 
 fn main() -> ExitCode {
-    if let Some(exit) = platform::manual::write_if_requested::<Arguments>() {
+    if let Some(exit) = os::manual::write_if_requested::<Arguments>() {
         return exit;
     }
     let Arguments { command, name, socket, flush, freeze, thaw, keep } = Arguments::parse();
     if let Some(device) = flush {
         return kernel_devices::flush(&device);
     }
-    platform::abort_on_panic();
-    platform::logging::start("info", platform::LogFormat::Logfmt);
+    os::abort_on_panic();
+    os::logging::start("info", os::LogFormat::Logfmt);
     match command {
-        Some(Command::Serve(arguments)) => return platform::finish(serve(arguments)),
-        Some(Command::Mount(arguments)) => return platform::finish(mount(arguments)),
+        Some(Command::Serve(arguments)) => return os::finish(serve(arguments)),
+        Some(Command::Mount(arguments)) => return os::finish(mount(arguments)),
         None => {}
     }
     let name = name.unwrap_or_default();
@@ -177,5 +177,5 @@ fn main() -> ExitCode {
         (.., Some(inode)) => kernel_devices::keep(&socket, &name, inode),
         _ => kernel_devices::run(&socket, &name),
     };
-    platform::finish(result.map(|()| ExitCode::SUCCESS))
+    os::finish(result.map(|()| ExitCode::SUCCESS))
 }

@@ -3,7 +3,7 @@
 //! Mappers outlive package upgrades, so a newer `blockctl` must be able to read an older record. Give new fields a
 //! default.
 
-use api::v1::ErrorDetail;
+use grpc::v1::ErrorDetail;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -251,7 +251,7 @@ pub struct Record {
 impl Record {
     pub(crate) fn new(options: Options, retry: bool) -> std::io::Result<Record> {
         Ok(Record {
-            id: platform::random_u64()?,
+            id: os::random_u64()?,
             read_only: options.read_only,
             options,
             retry,

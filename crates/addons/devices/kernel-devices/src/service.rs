@@ -30,7 +30,7 @@ const SHUTDOWN_GRACE: Duration = Duration::from_secs(30);
 pub fn run(admin_socket: &Path, name: &str) -> Result<()> {
     let directory = Directory::new(&std::path::absolute(admin_socket)?, &name_of_instance(name))
         .context("invalid volume name")?;
-    if let Err(error) = platform::priority::become_io_flusher() {
+    if let Err(error) = os::priority::become_io_flusher() {
         tracing::warn!(%error, "not marked as a block device server, which may stall it when memory is short");
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -57,7 +57,7 @@ async fn serve(directory: &Directory) -> Result<()> {
     let alive = directory.become_mapper()?;
     let record = if alive.is_some() { initial_record(directory)? } else { None };
     // Mounts wait for the device itself. Waiting for it here would delay the boot of a host without quorum.
-    platform::notify_ready();
+    os::notify_ready();
     let Some(record) = record else {
         tracing::info!(
             "nothing to do: the volume has a mapper already, or `blockctl volume attach --device` has not asked for one"

@@ -14,7 +14,7 @@ use crate::links::{self, Link};
 use crate::published;
 use crate::record::{Device, Method, Phase, Problem, Record};
 use anyhow::{Result, anyhow};
-use api::v1::MappingState;
+use grpc::v1::MappingState;
 use std::time::Duration;
 
 /// The interval between checks of a working device. It bounds the pause after blockd drops an NBD connection.

@@ -2,9 +2,9 @@
 
 use super::parameters::Properties;
 use crate::{Result, names};
-use api::v1 as meta;
 use client::control::{Control, ControlError, Rpc, request_id};
 use errors::ErrorCode;
+use grpc::v1 as meta;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tonic::{Code, Status};

@@ -4,7 +4,7 @@
 
 use super::cluster::Cluster;
 use crate::Result;
-use api::v1 as meta;
+use grpc::v1 as meta;
 use std::time::{Duration, Instant};
 use tonic::Status;
 

@@ -55,7 +55,7 @@ pub async fn add_guest(kubernetes: Arc<Kubernetes>, labels: &mut BTreeMap<String
 }
 
 /// Refuses ReadWriteMany for a volume that was not created for it, as a handwritten PersistentVolume may ask.
-pub fn check_migratable(volume: &api::v1::Volume) -> Result<()> {
+pub fn check_migratable(volume: &grpc::v1::Volume) -> Result<()> {
     if volume.labels.get(claim::ACCESS).is_some_and(|access| access == READ_WRITE_MANY) {
         return Ok(());
     }

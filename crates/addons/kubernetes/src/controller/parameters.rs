@@ -2,7 +2,7 @@
 
 use crate::names::{self, MKFS_OPTIONS_KEY, PROJECT_KEY, PROJECT_MAX};
 use crate::{Result, v1};
-use api::v1 as meta;
+use grpc::v1 as meta;
 use proto::limits::{COPIES_MAX, NAME_MAX, VOLUME_SIZE_MAX};
 use proto::names::project_of;
 use schema::properties::Property;

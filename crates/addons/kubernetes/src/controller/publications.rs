@@ -8,7 +8,7 @@ use super::cluster::{Cluster, found};
 use super::{cold, labels, shares};
 use crate::access::Access;
 use crate::{Result, names, required, v1};
-use api::v1 as meta;
+use grpc::v1 as meta;
 use tonic::{Code, Status};
 
 pub async fn publish(

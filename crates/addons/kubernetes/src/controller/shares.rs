@@ -4,7 +4,7 @@
 
 use super::cluster::{Cluster, retry_on};
 use crate::{Result, condition, names, v1};
-use api::v1::{self as meta, ShareState};
+use grpc::v1::{self as meta, ShareState};
 use tonic::{Code, Status};
 
 /// Fails if no host could serve a new share. Creating its volume first would leak it, because Kubernetes does not

@@ -7,8 +7,8 @@ use super::cluster::{Cluster, found};
 use super::parameters::KUBERNETES_PREFIX;
 use super::{cold, page};
 use crate::{Result, missing, names, required, signed, v1};
-use api::v1 as meta;
-use api::v1::SnapshotPurpose;
+use grpc::v1 as meta;
+use grpc::v1::SnapshotPurpose;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use tonic::Status;
 

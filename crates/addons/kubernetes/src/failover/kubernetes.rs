@@ -60,7 +60,7 @@ impl Kubernetes {
             .map_while(Result::ok)
             .filter_map(|item| if let PemItem::Certificate(root) = item { Some(root) } else { None })
             .collect();
-        let crypto = Arc::new(api::pki::rustls::crypto::aws_lc_rs::default_provider());
+        let crypto = Arc::new(grpc::pki::rustls::crypto::aws_lc_rs::default_provider());
         let tls = TlsConfig::builder()
             .root_certs(RootCerts::new_with_certs(&roots))
             .unversioned_rustls_crypto_provider(crypto);

@@ -13,9 +13,9 @@ mod plan;
 pub use kubernetes::Kubernetes;
 
 use anyhow::{Context, Result};
-use api::v1::FenceHostRequest;
 use client::control::{ControlError, Rpc, request_id};
 use errors::ErrorCode;
+use grpc::v1::FenceHostRequest;
 use kubernetes::volume_in_use;
 use plan::{Detector, Node, Pod};
 use std::collections::{BTreeMap, BTreeSet};

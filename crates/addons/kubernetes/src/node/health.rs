@@ -3,8 +3,8 @@
 use super::file_system::ext4_status_dir;
 use super::mounts::Mount;
 use crate::{condition, credential};
-use api::v1::VolumeState;
 use client::control::Rpc;
+use grpc::v1::VolumeState;
 use kernel_devices::host::{Device, State};
 use std::path::Path;
 use std::time::Duration;
@@ -16,7 +16,7 @@ const METAD_TIMEOUT: Duration = Duration::from_secs(2);
 /// Asks metad. Its silence is no problem of the volume, whose I/O continues without it.
 pub fn of_cluster(volume: &str, credential_dir: &Path) -> Option<String> {
     let control = credential::load(credential_dir).ok()?.with_timeout(METAD_TIMEOUT);
-    let request = api::v1::ShowVolumeRequest { name: volume.into(), ..Default::default() };
+    let request = grpc::v1::ShowVolumeRequest { name: volume.into(), ..Default::default() };
     let shown = Handle::current().block_on(control.call(request, Rpc::show_volume)).ok()?.volume?;
     let may_lack_replicas = matches!(shown.state(), VolumeState::Degraded | VolumeState::Damaged);
     let do_writes_wait = may_lack_replicas && shown.lowest_in_sync < shown.min_in_force;

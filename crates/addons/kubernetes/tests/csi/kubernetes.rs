@@ -48,7 +48,7 @@ impl Kubernetes {
              --service-account-issuer=https://test --disable-admission-plugins=ServiceAccount"
         );
         let processes = vec![spawn(&dir, "etcd", &etcd)?, spawn(&dir, "kube-apiserver", &server)?];
-        let crypto = Arc::new(api::pki::rustls::crypto::aws_lc_rs::default_provider());
+        let crypto = Arc::new(grpc::pki::rustls::crypto::aws_lc_rs::default_provider());
         let tls = ureq::tls::TlsConfig::builder()
             .disable_verification(true)
             .unversioned_rustls_crypto_provider(crypto);

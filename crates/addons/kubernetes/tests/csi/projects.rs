@@ -4,11 +4,11 @@
 use crate::harness::{Plugin, Worker};
 use crate::requests::{self, Claim, list_snapshots, list_volumes};
 use anyhow::{Context, Result};
-use api::v1 as meta;
 use client::control::{Control, ControlError, Rpc};
 use client::discovery;
 use csi::v1;
 use e2e::{Cluster, Json, wait_until};
+use grpc::v1 as meta;
 use std::collections::HashMap;
 use std::time::Duration;
 use tonic::Code;

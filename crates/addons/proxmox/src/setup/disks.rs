@@ -1,12 +1,12 @@
 //! Chooses the disks of a node that the plan offers.
 //!
-//! [`platform::devices::usage`] defines an unused device, and `drive add` applies that definition before it formats a
+//! [`os::devices::usage`] defines an unused device, and `drive add` applies that definition before it formats a
 //! disk. The plan precedes the installation, so this module cannot ask blockd. It offers only the plainest case: a whole,
 //! local, blank disk that no guest or process refers to. A blank disk on a SAN may belong to another host.
 
 use crate::Result;
 use crate::nodes::Node;
-use platform::devices::guests::pci_slots;
+use os::devices::guests::pci_slots;
 use proto::limits::DRIVE_MIN;
 use proto::text::format_size;
 use serde::Deserialize;

@@ -170,7 +170,7 @@ impl Plan {
             self.add(host, step);
         }
         let metads = cluster.metads.len() + new.iter().filter(|member| member.host.cluster.is_none()).count();
-        self.notes.push(match api::voters_for(metads) {
+        self.notes.push(match grpc::voters_for(metads) {
             voters @ 3.. => format!("{voters} of the {metads} metadata servers will be active."),
             _ => "With fewer than three hosts, the loss of one stops the cluster. Add a host or a witness."
                 .into(),

@@ -9,8 +9,8 @@ use crate::Result;
 use crate::firewall::Additions;
 use crate::membership::is_enrolled;
 use crate::nodes::{self, Node};
-use api::v1::{self, ShareState};
 use errors::{ErrorCode, Failure};
+use grpc::v1::{self, ShareState};
 use proto::names;
 use proto::text::list;
 

@@ -7,7 +7,7 @@ use super::port::ACCEPT_RETRY;
 use super::serving::Serving;
 use crate::error::run;
 use crate::{Client, Error, Gate};
-use api::v1::{FloatingAddress, ShareOrder};
+use grpc::v1::{FloatingAddress, ShareOrder};
 use ipnet::Ipv4Net;
 use kernel_devices::host::shares::{FIRST_UNPRIVILEGED_PORT, tune};
 use std::convert::Infallible;

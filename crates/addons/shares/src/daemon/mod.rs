@@ -13,11 +13,11 @@ mod serving;
 
 use crate::ganesha;
 use anyhow::{Context, Result, ensure};
-use api::pki::{Credential, Tls};
-use api::v1::blockd_admin_client::BlockdAdminClient;
-use api::v1::{BlockdStatus, BlockdStatusRequest, ReportSharesRequest, ShareOrder};
 use client::control::{Control, Rpc};
-use platform::{Address, locked};
+use grpc::pki::{Credential, Tls};
+use grpc::v1::blockd_admin_client::BlockdAdminClient;
+use grpc::v1::{BlockdStatus, BlockdStatusRequest, ReportSharesRequest, ShareOrder};
+use os::{Address, locked};
 use serving::Serving;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -106,7 +106,7 @@ pub async fn run(mut options: Options) -> Result<()> {
             _ = interrupt.recv() => {}
         }
     });
-    platform::notify_ready();
+    os::notify_ready();
     tracing::info!(socket = %options.blockd_socket.display(), "waiting for blockd");
     let blockd = loop {
         tokio::select! {
@@ -143,7 +143,7 @@ pub async fn run(mut options: Options) -> Result<()> {
         result = daemon.keep_up(&tls, &blockd) => result,
         () = &mut stop => Ok(()),
     };
-    platform::notify_stopping();
+    os::notify_stopping();
     daemon.end_servings().await;
     if spawn_blocking(kernel_devices::host_is_shutting_down).await? {
         let _ = control.call(ReportSharesRequest { leaving: true, ..identity }, Rpc::report_shares).await;
@@ -156,7 +156,7 @@ fn lock(options: &Options) -> Result<File> {
     let lock = fs::create_dir_all(&dir).and_then(|()| File::create(dir.join(".lock")));
     let lock = lock.with_context(|| format!("cannot write to {}", dir.display()))?;
     ensure!(
-        platform::files::lock(&lock, Duration::from_secs(2))?,
+        os::files::lock(&lock, Duration::from_secs(2))?,
         "another blockd-share is using {}",
         dir.display()
     );

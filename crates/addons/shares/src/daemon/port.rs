@@ -5,10 +5,10 @@
 
 use super::Daemon;
 use crate::Client;
-use api::pki::{Subject, Tls};
-use api::v1::{ShareOrder, SharePeer};
+use grpc::pki::{Subject, Tls};
+use grpc::v1::{ShareOrder, SharePeer};
 use kernel_devices::host::shares::{Admission, Greeting, receive_line, send_line, tune};
-use platform::locked;
+use os::locked;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -63,7 +63,7 @@ async fn connect(daemon: &Daemon, stream: TcpStream, acceptor: &TlsAcceptor) -> 
         io::Result::Ok((stream, greeting))
     };
     let (mut stream, greeting) = timeout(GREETING_TIMEOUT, greet).await??;
-    let certificate = api::pki::peer(stream.get_ref().1).ok_or(io::ErrorKind::PermissionDenied)?;
+    let certificate = grpc::pki::peer(stream.get_ref().1).ok_or(io::ErrorKind::PermissionDenied)?;
     let is_node = certificate.identity().is_some_and(|identity| matches!(identity.subject, Subject::Node(_)));
     let host = (!is_node).then(|| greeting.host.unwrap_or_default());
     let peer = Peer { key: certificate.key_id(), host };

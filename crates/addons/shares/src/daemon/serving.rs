@@ -6,9 +6,9 @@
 use super::{Daemon, Options, floating};
 use crate::{Contents, Error, Gate, Server, Settings, Status};
 use anyhow::Context;
-use api::v1::{ShareOrder, ShareReport};
+use grpc::v1::{ShareOrder, ShareReport};
 use kernel_devices::{Mapping, Phase};
-use platform::locked;
+use os::locked;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Mutex;

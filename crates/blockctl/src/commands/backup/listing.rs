@@ -161,7 +161,7 @@ impl Uri {
         let (repository, backup) = find(&control, &self.choice, &self.backup).await?;
         let mut daemons = control.call(v1::ListRequest {}, Rpc::list_backup_daemons).await?.daemons;
         daemons.retain(|found| self.node.as_ref().is_none_or(|node| *node == found.node));
-        let host = platform::host_name();
+        let host = os::host_name();
         let Some(found) = daemons.iter().find(|found| Some(&found.node) == host.as_ref()).or(daemons.first())
         else {
             let message = self.node.map_or("no host runs".into(), |node| format!("host {node} does not run"));

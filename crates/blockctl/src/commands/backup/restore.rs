@@ -6,7 +6,7 @@ use crate::claim::ForKubernetes;
 use crate::commands::job::Waiting;
 use crate::commands::key::export_reminder;
 use crate::prelude::*;
-use transfer::check_creatable;
+use import_export::check_creatable;
 
 /// Restore a backup into a new volume, or into a file.
 ///

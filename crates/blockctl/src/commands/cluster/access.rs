@@ -1,7 +1,7 @@
 //! Join tokens, the roles of the metads, and `blockctl cluster rotate-ca`.
 
 use crate::prelude::*;
-use api::v1::RotationStep;
+use grpc::v1::RotationStep;
 
 /// The time that a new voter may take to receive the cluster's state.
 const PROMOTE_TIMEOUT: Duration = Duration::from_secs(90);

@@ -5,15 +5,15 @@
 
 use crate::commands::key;
 use crate::prelude::*;
-use api::v1::backup_part::Part;
 use client::control::LocalRpc;
 use client::metadata_backup::{FORMAT_VERSION, Header, Writer};
+use grpc::v1::backup_part::Part;
+use import_export::check_creatable;
 use std::fs::File;
 use std::io::{BufRead, BufReader, BufWriter, Read, Seek, SeekFrom};
 use std::os::unix::fs::OpenOptionsExt;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use transfer::check_creatable;
 
 /// The number of state bytes in one gRPC message.
 const PART_BYTES: usize = 1 << 20;
@@ -58,7 +58,7 @@ impl Backup {
         let partial = path.with_added_extension("part");
         let result = download(&partial, &mut parts).await.and_then(|header| {
             std::fs::rename(&partial, path).map_err(io_error)?;
-            File::open(transfer::directory_of(path)).and_then(|dir| dir.sync_all()).map_err(io_error)?;
+            File::open(import_export::directory_of(path)).and_then(|dir| dir.sync_all()).map_err(io_error)?;
             Ok(header)
         });
         let header = result.inspect_err(|_| drop(std::fs::remove_file(&partial)))?;
@@ -266,7 +266,7 @@ impl RecoverFromDrives {
 /// Fails unless this host's blockd belongs to cluster `id`. The empty state of a recovery would fit any ID.
 fn confirm_cluster_id(context: &Context, id: &str) -> Result<()> {
     let dir = context.dev_cluster()?.map_or("/var/lib/blockd".into(), |cluster| cluster.node_state_dir(1));
-    let (cause, fix) = match api::pki::Credential::load(&dir.join(api::enroll::CREDENTIAL_FILE)) {
+    let (cause, fix) = match grpc::pki::Credential::load(&dir.join(grpc::enroll::CREDENTIAL_FILE)) {
         Ok(Some(credential)) => match format!("{:032x}", credential.identity().cluster.0) {
             own if own == id => return Ok(()),
             own => (format!("this host's blockd belongs to {own}"), "correct --cluster"),

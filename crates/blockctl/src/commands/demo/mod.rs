@@ -8,13 +8,13 @@ mod tour;
 use crate::prelude::*;
 use crate::runtime::handle_interrupts;
 use dev_cluster::{DevCluster, DevError};
+use import_export::interrupt;
 use requirements::Clusters;
 use std::io::{IsTerminal, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 use tour::{POLL_INTERVAL, Tour};
-use transfer::interrupt;
 
 /// Show a host failure, a snapshot, a clone and a rollback on a temporary cluster.
 ///

@@ -7,9 +7,9 @@ use clap::Parser;
 use client::nbd_client::{Client, Settings};
 use client::uri::Uri;
 use dev_cluster::{Dashboard, DevCluster};
+use import_export::interrupt;
 use std::ffi::OsStr;
 use std::io::Write;
-use transfer::interrupt;
 
 const NODES: u32 = requirements::Clusters::DEMO.nodes;
 /// The volume is small, so that its whole contents can be compared in memory.
@@ -68,9 +68,12 @@ impl<'a> Tour<'a> {
     fn kill_under_load(&mut self, victim: &str) -> Result<()> {
         // In a node's directory, the log is removed together with the cluster.
         let log = self.cluster.nbd_socket(1).with_file_name("client.log");
-        let options = load::Options { run_for: TIMEOUT, ..load::Options::new(self.uri(1, "demo"), &log) };
+        let options = load_generator::Options {
+            run_for: TIMEOUT,
+            ..load_generator::Options::new(self.uri(1, "demo"), &log)
+        };
         let mut kill = None;
-        let load = load::run_while(&options, &mut |progress| {
+        let load = load_generator::run_while(&options, &mut |progress| {
             if progress.writes >= WRITES && kill.is_none() {
                 kill = Some(self.blockctl(&format!("dev kill {victim}")));
             }
@@ -93,8 +96,9 @@ impl<'a> Tour<'a> {
         self.blockctl("volume wait demo --state detached")?;
         let reader = if victim == "n2" { 3 } else { 2 };
         let uri = self.uri(reader, "demo");
-        let options = load::CheckOptions { uri, log, flushed_only: false, settings: Settings::default() };
-        let check = load::check(&options).map_err(failed)?;
+        let options =
+            load_generator::CheckOptions { uri, log, flushed_only: false, settings: Settings::default() };
+        let check = load_generator::check(&options).map_err(failed)?;
         if !check.ok() {
             return Err(failed(check));
         }

@@ -2,7 +2,7 @@
 
 use crate::output::figures::{node_state, percent, saving_text, size, usable_text, usage_text};
 use crate::prelude::*;
-use api::v1::CapacitySummary;
+use grpc::v1::CapacitySummary;
 use proto::limits::HISTORY_SHORTEN_PERCENT;
 use std::cmp::Reverse;
 

@@ -77,8 +77,8 @@ impl Create {
             }
         }
         let user = user.unwrap_or_default();
-        let secret = api::pki::generate_api_token();
-        let hash = api::pki::api_token_hash(&secret).expect("a generated token is well-formed").0.to_vec();
+        let secret = grpc::pki::generate_api_token();
+        let hash = grpc::pki::api_token_hash(&secret).expect("a generated token is well-formed").0.to_vec();
         let ttl_ms = ttl.map(values::millis);
         let request =
             v1::CreateApiTokenRequest { name, role, hash, ttl_ms, replace, user, request_id: request_id() };

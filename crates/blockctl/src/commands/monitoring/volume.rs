@@ -7,8 +7,8 @@ use crate::commands::volume::used_text;
 use crate::output::figures::{latency, mean_latency, per_second, throughput};
 use crate::prelude::*;
 use crate::watch;
-use api::telemetry::REPORT_INTERVAL;
-use api::v1::{IoTotals, OperationTotals};
+use grpc::telemetry::REPORT_INTERVAL;
+use grpc::v1::{IoTotals, OperationTotals};
 
 const QUANTILES: [f64; 3] = [0.5, 0.99, 0.999];
 

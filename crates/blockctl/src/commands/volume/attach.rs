@@ -5,7 +5,7 @@ use super::map::{Map, Unmap, look_up};
 use crate::local;
 use crate::prelude::*;
 use crate::runtime::block_on;
-use api::v1::blockd_devices_client::BlockdDevicesClient;
+use grpc::v1::blockd_devices_client::BlockdDevicesClient;
 
 /// Offer a volume on this host, as a block device or a vhost-user-blk socket.
 ///

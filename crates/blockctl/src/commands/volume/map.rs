@@ -3,7 +3,7 @@
 use crate::local::{self, LocalNode};
 use crate::prelude::*;
 use crate::runtime::runtime;
-use api::v1::ErrorDetail;
+use grpc::v1::ErrorDetail;
 use kernel_devices::{Error, Mapping, Method, Options, Problem, Status};
 
 /// Replaces `/dev/blockd`, so that tests and several nodes on one host do not share links.

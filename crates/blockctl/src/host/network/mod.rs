@@ -3,7 +3,7 @@
 pub mod path;
 
 use errors::{ErrorCode, Failure};
-use platform::Address;
+use os::Address;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, TcpListener, TcpStream};
 use std::time::Duration;

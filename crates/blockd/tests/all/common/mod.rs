@@ -2,6 +2,7 @@
 #![allow(dead_code, clippy::unwrap_used, reason = "shared by several tests, each of which uses a part")]
 
 use blockd::tools::format::{FormatOptions, Tool};
+use event_loop::machine::StateMachine;
 use nbd::client::{Client, Command, Event as ClientEvent, Goal, Options, Outcome};
 use nbd::memory::{MemoryDisk, Reply};
 use nbd::{Mode, Op};
@@ -11,14 +12,13 @@ use node::{
 };
 use proto::control::WatchUpdate;
 use proto::{BranchId, ClusterId, DriveId, ExportId, Geometry, NodeId, Ticket, Time};
-use shard::machine::StateMachine;
+use replication::{GuestError, GuestOp, GuestReply, ReadPiece};
 use std::collections::VecDeque;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::mpsc;
 use std::time::Duration;
-use volume::{GuestError, GuestOp, GuestReply, ReadPiece};
 
 /// Size of the fake node's volume in bytes.
 pub const SIZE: u64 = 64 << 20;

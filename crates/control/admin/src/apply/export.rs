@@ -8,7 +8,7 @@ use super::protection::PlanEntry;
 use super::shares::ShareEntry;
 use super::state::{DEFAULT_POOL, State, Values, VolumeState, location_of, pool_of};
 use super::volumes::is_encrypting;
-use api::v1;
+use grpc::v1;
 use proto::limits::{CHUNK_SHIFT_DEFAULT, min_in_sync_default};
 use proto::names::project_of;
 use proto::text::{drive_id, parse_date};

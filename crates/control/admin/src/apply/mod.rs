@@ -16,10 +16,10 @@ mod volumes;
 pub use file::SCHEMA;
 
 use crate::Result;
-use api::v1;
 use client::control::{Control, Rpc, dry_run_id, request_id};
 use errors::{ErrorCode, Failure, exit};
 use file::File;
+use grpc::v1;
 use plan::{Consent, Request, Step};
 use proto::text::count;
 use state::State;
@@ -35,7 +35,7 @@ const DRY_RUN_MEMORY: usize = 256;
 ///
 /// Fails like [`Control::call`].
 pub async fn export(control: &Control) -> Result<v1::ExportedConfig> {
-    let file = export::export(&State::fetch(control, None).await?, platform::wall_ms());
+    let file = export::export(&State::fetch(control, None).await?, os::wall_ms());
     Ok(v1::ExportedConfig { file: file.to_yaml(), config: serde_json::json!(file).to_string() })
 }
 

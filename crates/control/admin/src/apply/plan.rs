@@ -2,8 +2,8 @@
 
 use super::file::{File, Pool, Problem, Properties, Text, is_same_value};
 use super::state::{State, Values, is_named, location_of, pool_of};
-use api::v1::{self, ConfigKind as Kind};
 use errors::{ErrorCode, Failure};
+use grpc::v1::{self, ConfigKind as Kind};
 use proto::text::count;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

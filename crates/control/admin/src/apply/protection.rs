@@ -3,7 +3,7 @@
 use super::file::{File, Problem, Text};
 use super::plan::{Consent, Planner, Request, Step, transition};
 use crate::values;
-use api::v1::{self, ConfigKind as Kind};
+use grpc::v1::{self, ConfigKind as Kind};
 use proto::text::{count, format_minute, format_ms};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

@@ -7,7 +7,7 @@ use super::file::{File, Problem, Properties, Text, size_text};
 use super::plan::{Consent, Planner, Request, Step, transition};
 use super::state::{State, is_named, pool_of};
 use crate::values::{self, parse_age, parse_price, parse_selector};
-use api::v1::{self, ConfigKind as Kind};
+use grpc::v1::{self, ConfigKind as Kind};
 use proto::text::{count, format_ms};
 use schema::rows::ReadCache;
 use schema::tiers::{Action, Tier};

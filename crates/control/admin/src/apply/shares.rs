@@ -3,7 +3,7 @@
 use super::file::Text;
 use super::plan::{Request, Step, transition};
 use crate::shares::{host_words, parse_hosts};
-use api::v1::{self, ConfigKind as Kind};
+use grpc::v1::{self, ConfigKind as Kind};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 

@@ -2,9 +2,9 @@
 
 use super::file::File;
 use crate::Result;
-use api::v1;
 use client::control::{Control, Rpc};
 use errors::{Failure, exit};
+use grpc::v1;
 use schema::properties::Property;
 use schema::rows::{Owner, ReadCache};
 use schema::tiers::Tier;

@@ -5,8 +5,8 @@ use super::file::File;
 use super::plan::{Consent, Request, Step, plan};
 use super::protection::{announce, is_announced};
 use super::state::{State, VolumeState};
-use api::v1;
 use errors::{ErrorCode, Failure};
+use grpc::v1;
 
 fn pairs<T: FromIterator<(String, String)>>(words: &str) -> T {
     words.split(' ').filter_map(|word| word.split_once('=')).map(|(k, v)| (k.into(), v.into())).collect()

@@ -3,7 +3,7 @@
 use super::file::{Problem, Text, Volume, is_same_value, size_text};
 use super::plan::{Consent, Planner, Request, Step, transition, unchangeable};
 use super::state::{VolumeState, inherited};
-use api::v1::{self, ConfigKind as Kind};
+use grpc::v1::{self, ConfigKind as Kind};
 use proto::names::project_of;
 use proto::text::parse_size;
 use schema::properties::Property;

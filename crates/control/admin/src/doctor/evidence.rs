@@ -1,10 +1,10 @@
 //! The facts on which the rules work. Any of them may be missing, because the cluster may be broken.
 
-use api::v1::{
+use errors::Failure;
+use grpc::v1::{
     self, ApiToken, BlockdStatus, ClusterSample, Drive, DriveSample, HealthCheck, LinkActivity, LinkProbe,
     MetadInfo, Node, NodeExamination, NodeSample, User, Versions, Volume,
 };
-use errors::Failure;
 use std::collections::BTreeMap;
 
 /// A host is overloaded if its blockd waits this long for a CPU whenever it has work.
@@ -71,7 +71,7 @@ impl Evidence {
     /// Returns empty evidence about the cluster, or about one volume.
     #[must_use]
     pub fn new(volume_name: Option<String>) -> Evidence {
-        Evidence { now_ms: platform::wall_ms(), volume_name, ..Evidence::default() }
+        Evidence { now_ms: os::wall_ms(), volume_name, ..Evidence::default() }
     }
 
     pub(super) fn has_leader(&self) -> bool {

@@ -2,12 +2,12 @@
 
 use super::evidence::{Evidence, Metad};
 use crate::Result;
-use api::error::root_cause;
-use api::pki::{Subject, Tls};
-use api::v1::{self, ClusterSample};
 use client::control::{Control, ControlError, Rpc, connect};
 use errors::Failure;
-use platform::wall_ms;
+use grpc::error::root_cause;
+use grpc::pki::{Subject, Tls};
+use grpc::v1::{self, ClusterSample};
+use os::wall_ms;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::task::JoinSet;

@@ -45,7 +45,7 @@ fn replace_after(mut text: &str, marker: &str, secret_length: impl Fn(&str) -> O
 #[cfg(test)]
 mod tests {
     use super::*;
-    use api::pki::{Fingerprint, Key, Secret, Token};
+    use grpc::pki::{Fingerprint, Key, Secret, Token};
     use serde_json::json;
 
     #[test]
@@ -55,7 +55,7 @@ mod tests {
         let join = Token { metads, authority, secret: Secret::generate(), node_only: false }.to_string();
         let key = Key::generate().unwrap().pem().trim().to_owned();
         let url = "https://ann:secret@hooks.example.com/T0/B0?key=é".to_owned();
-        for secret in [join, api::pki::generate_api_token(), key, url] {
+        for secret in [join, grpc::pki::generate_api_token(), key, url] {
             assert_eq!(redact(&format!("a={secret} b=\"{secret}\"\n")), "a=[redacted] b=\"[redacted]\"\n");
             assert_eq!(redact(&json!([secret, "x"]).to_string()), r#"["[redacted]","x"]"#);
         }

@@ -1,10 +1,10 @@
 //! The findings, and the report that collects them.
 
-use api::v1;
+use grpc::v1;
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
 
-pub use api::v1::{Area, Grade};
+pub use grpc::v1::{Area, Grade};
 
 /// A problem's place in the chain of cause and effect. A problem can cause those of later ranks, up to `Symptom`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

@@ -6,11 +6,11 @@
 use super::evidence::{Evidence, Metad};
 use super::report::{Area, Finding, Grade, Scope};
 use super::rules;
-use api::v1::{
+use errors::health_codes;
+use grpc::v1::{
     ClusterSample, ClusterStatus, Health, HealthCheck, NodeExamination, NodeProblem, NodeProblemKind,
     ProblemSubject,
 };
-use errors::health_codes;
 use proto::{DriveId, NodeId};
 use std::collections::BTreeSet;
 use std::time::Duration;

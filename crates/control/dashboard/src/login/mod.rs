@@ -35,7 +35,7 @@ pub async fn in_background<T: Send + 'static>(
     let (done, result) = tokio::sync::oneshot::channel();
     // A failure drops `done`.
     let _ = std::thread::Builder::new().name("login".into()).spawn(move || {
-        platform::priority::lower();
+        os::priority::lower();
         let _ = done.send(work());
     });
     result.await.map_err(|_| throttle::busy())

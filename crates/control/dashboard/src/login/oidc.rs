@@ -4,11 +4,11 @@
 //! then authenticates it in place of its signature (OpenID Connect Core 1.0, section 3.1.3.7, step 6).
 
 use super::random_text;
-use api::pki::Fingerprint;
-use api::v1::LogInWithOidcRequest;
 use data_encoding::{BASE64, BASE64URL_NOPAD};
 use errors::{ErrorCode, Failure};
-use outbound::Trust;
+use grpc::pki::Fingerprint;
+use grpc::v1::LogInWithOidcRequest;
+use https_client::Trust;
 use schema::rows::Provider;
 use serde::Deserialize;
 use serde_json::Value;
@@ -51,7 +51,7 @@ fn agent(provider: &Provider) -> Result<ureq::Agent, Failure> {
         .max_redirects(0)
         .timeout_global(Some(TIMEOUT))
         .http_status_as_error(false);
-    Ok(outbound::agent(config.build(), trust))
+    Ok(https_client::agent(config.build(), trust))
 }
 
 fn read(
@@ -151,7 +151,7 @@ impl Flow {
         let tokens = self.redeem(&agent, code)?;
         let claims = payload(&tokens).ok_or_else(|| failure("the provider has sent no readable ID token"))?;
         let subject =
-            check_claims(&claims, &self.provider, &self.nonce, Duration::from_millis(platform::wall_ms()))
+            check_claims(&claims, &self.provider, &self.nonce, Duration::from_millis(os::wall_ms()))
                 .map_err(|claim| failure(format!("the claim \"{claim}\" of the ID token is not valid")))?;
         let mut profile = Value::Null;
         if claims[&self.provider.groups_claim].is_null()

@@ -4,9 +4,9 @@
 
 use super::throttle::{Throttle, busy};
 use super::{in_background, random, totp};
-use api::v1::LogInRequest;
 use argon2::{Argon2, PasswordHasher, PasswordVerifier};
 use errors::{ErrorCode, Failure};
+use grpc::v1::LogInRequest;
 use schema::access::AccessRefusal;
 use schema::access::login::Stamp;
 use schema::rows::credential::Method;
@@ -77,10 +77,8 @@ impl Verifier {
         } else {
             Some(tokio::time::timeout(TURN_TIMEOUT, self.unfamiliar.lock()).await.map_err(|_| busy())?)
         };
-        self.in_turn(move |state| {
-            state.verify(account.as_ref(), &request, Instant::now(), platform::wall_ms())
-        })
-        .await
+        self.in_turn(move |state| state.verify(account.as_ref(), &request, Instant::now(), os::wall_ms()))
+            .await
     }
 
     /// Returns the stored form of a new password.

@@ -3,13 +3,13 @@
 //! The certificate is served only to clients that ask for one of its names. Clients that use an IP address, such as
 //! Prometheus, still get the cluster's certificate, and so does an administrator whose own has expired.
 
-use api::pki::Certificate;
-use api::pki::rustls::ServerConfig;
-use api::pki::rustls::pki_types::CertificateDer;
-use api::pki::rustls::pki_types::pem::PemObject;
-use api::pki::rustls::server::{ClientHello, ResolvesServerCert};
-use api::pki::rustls::sign::CertifiedKey;
-use platform::locked;
+use grpc::pki::Certificate;
+use grpc::pki::rustls::ServerConfig;
+use grpc::pki::rustls::pki_types::CertificateDer;
+use grpc::pki::rustls::pki_types::pem::PemObject;
+use grpc::pki::rustls::server::{ClientHello, ResolvesServerCert};
+use grpc::pki::rustls::sign::CertifiedKey;
+use os::locked;
 use schema::rows::{HttpsCertificate, Site};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
@@ -31,7 +31,7 @@ impl Installed {
     /// Returns the reason if a part is malformed, the key does not match, or the certificate has no host name.
     pub fn parse(stored: &HttpsCertificate) -> Result<Installed, String> {
         let chain = stored.chain_pem.as_bytes();
-        let config = api::pki::web_server_from_pem(chain, stored.key_pem.as_bytes())
+        let config = grpc::pki::web_server_from_pem(chain, stored.key_pem.as_bytes())
             .map_err(|error| error.to_string())?;
         let first = CertificateDer::from_pem_slice(chain).map_err(|error| error.to_string())?;
         let first = Certificate::from_der(&first).map_err(|error| error.to_string())?;

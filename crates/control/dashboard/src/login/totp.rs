@@ -1,8 +1,8 @@
 //! Time-based one-time passwords (RFC 6238), with the parameters that every app supports: SHA-1, six digits, 30 seconds.
 
-use api::v1::TotpOffer;
 use aws_lc_rs::hmac;
 use data_encoding::BASE32_NOPAD;
+use grpc::v1::TotpOffer;
 use qrcodegen::{QrCode, QrCodeEcc};
 
 const STEP_MS: u64 = 30_000;

@@ -1,8 +1,8 @@
 //! The metrics of backups, drills, standbys and tiers. A cluster that uses none of them has none.
 
-use api::v1;
-use platform::metrics::Value::{self, FloatGauge, Gauge};
-use platform::metrics::{Labels, Page};
+use grpc::v1;
+use os::metrics::Value::{self, FloatGauge, Gauge};
+use os::metrics::{Labels, Page};
 use schema::backups::health::{Occupant, Overdue, TierUsage};
 use schema::backups::state::BackupState;
 use schema::rows::{BackupPolicy, DrillResult, RepositoryStatus, Standby, VolumeStatus};
@@ -211,6 +211,6 @@ mod tests {
             assert!(page.contains(line), "{line} is not in {page}");
         }
         let reference = include_str!("../../../../../docs/reference/metrics.md");
-        assert_eq!(platform::metrics::undocumented(&page, reference), [""; 0]);
+        assert_eq!(os::metrics::undocumented(&page, reference), [""; 0]);
     }
 }

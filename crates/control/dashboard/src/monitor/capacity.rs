@@ -4,7 +4,7 @@
 //! failure domains. Every usable capacity that blockd shows comes from [`summarize`].
 //! `docs/decisions/0075-usable-capacity.md` explains how balancing makes that space reachable.
 
-use api::v1::{self, CapacitySummary, Drive, Node, Pool};
+use grpc::v1::{self, CapacitySummary, Drive, Node, Pool};
 use proto::capacity::{guest_limit, usable_bytes};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,12 +3,12 @@
 use super::history::{Growth, History};
 use super::journal::Journal;
 use crate::login::site::SiteCache;
-use api::telemetry::REPORT_INTERVAL;
-use api::v1::{CheckApiTokenResponse, ClusterSample, Health, HealthCheck, SampleRequest};
 use client::control::{Control, ControlError, Rpc};
 use errors::health_codes;
-use platform::locked;
-use platform::metrics::Page;
+use grpc::telemetry::REPORT_INTERVAL;
+use grpc::v1::{CheckApiTokenResponse, ClusterSample, Health, HealthCheck, SampleRequest};
+use os::locked;
+use os::metrics::Page;
 use schema::rows::{Account, Site};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -39,7 +39,7 @@ pub trait LocalMetad: Send + Sync {
         None
     }
     /// Queues a record for the audit log.
-    fn audit(&self, _record: api::v1::AuditRecord) {}
+    fn audit(&self, _record: grpc::v1::AuditRecord) {}
     /// Returns the certificates of the cluster's authorities in PEM encoding.
     fn authorities_pem(&self) -> String;
     /// Adds the metrics of this metad itself.
@@ -160,7 +160,7 @@ impl Monitor {
                 View { sample: Some(Arc::new(sample)), outage: None }
             }
             Err(error) => {
-                let since_ms = old.outage.and_then(|outage| outage.since_ms).or(Some(platform::wall_ms()));
+                let since_ms = old.outage.and_then(|outage| outage.since_ms).or(Some(os::wall_ms()));
                 View { sample: old.sample, outage: Some(self.describe_outage(&error, since_ms)) }
             }
         };

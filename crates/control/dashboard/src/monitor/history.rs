@@ -3,8 +3,8 @@
 //! Time is divided into slots of a fixed length per [`Range`]. A slot holds the sum of the samples that fell into it,
 //! and a query divides by their number. An idle volume is absent from the samples, and therefore costs nothing.
 
-use api::v1::{ClusterSample, Drive, IoRates};
 use errors::health_codes;
+use grpc::v1::{ClusterSample, Drive, IoRates};
 use proto::limits::HISTORY_SHORTEN_PERCENT;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
@@ -208,7 +208,7 @@ impl History {
     /// Returns a function that writes the present contents to metad's state directory.
     pub fn saver(&self) -> impl FnOnce(&Path) -> io::Result<()> + use<> {
         let bytes = postcard::to_stdvec(self).map_err(io::Error::other);
-        move |dir| platform::files::replace(dir, FILE, bytes?)
+        move |dir| os::files::replace(dir, FILE, bytes?)
     }
 
     /// Adds a sample.
@@ -356,7 +356,7 @@ impl History {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use api::v1::{CapacitySummary, VolumeSample};
+    use grpc::v1::{CapacitySummary, VolumeSample};
 
     /// Midnight on some day.
     const START: u64 = 20_000 * 86_400;
@@ -443,14 +443,14 @@ mod tests {
     fn each_drive_has_a_forecast_for_its_history_memory() {
         let drive = |id, used| Drive {
             id,
-            history_memory: Some(api::v1::HistoryMemory { used, limit: 1000, ..Default::default() }),
+            history_memory: Some(grpc::v1::HistoryMemory { used, limit: 1000, ..Default::default() }),
             ..Drive::default()
         };
         let mut history = History::default();
         for hour in 0..=48 {
             let drives = [drive(1, hour * 10), drive(2, 500)];
             let drives =
-                drives.map(|drive| api::v1::DriveSample { drive: Some(drive), ..Default::default() });
+                drives.map(|drive| grpc::v1::DriveSample { drive: Some(drive), ..Default::default() });
             history.record(&ClusterSample { drives: drives.into(), ..sample(hour * 3600, 0, 0.0) });
         }
         let days = |mut drive: Drive| {

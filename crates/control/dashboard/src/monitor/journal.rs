@@ -1,6 +1,6 @@
 //! Logs the start and the end of each problem. Every metad does, so the journal of any host has the cluster's history.
 
-use api::v1::{Finding, Grade, HealthCheck};
+use grpc::v1::{Finding, Grade, HealthCheck};
 use std::collections::BTreeMap;
 
 /// The severity and summary of the problems that have been logged, by key.

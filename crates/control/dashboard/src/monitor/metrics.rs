@@ -1,10 +1,10 @@
 //! The metrics of the cluster as a whole. `docs/reference/metrics.md` lists them.
 
 use super::severity_name;
-use api::v1::{self, ClusterSample, Health};
 use client::control::{Control, ControlError, Rpc};
-use platform::metrics::Value::{FloatGauge, Gauge};
-use platform::metrics::{Labels, Page};
+use grpc::v1::{self, ClusterSample, Health};
+use os::metrics::Value::{FloatGauge, Gauge};
+use os::metrics::{Labels, Page};
 use proto::DriveId;
 use std::collections::BTreeMap;
 
@@ -291,6 +291,6 @@ mod tests {
         let page = page.render();
         assert!(page.contains("\nblockd_cluster_health_checks{code=\"\",severity=\"error\"} 2\n"), "{page}");
         let reference = include_str!("../../../../../docs/reference/metrics.md");
-        assert_eq!(platform::metrics::undocumented(&page, reference), [""; 0]);
+        assert_eq!(os::metrics::undocumented(&page, reference), [""; 0]);
     }
 }

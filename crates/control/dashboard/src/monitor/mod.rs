@@ -19,7 +19,7 @@ mod telemetry;
 pub use collector::{LocalMetad, Monitor, View};
 pub use telemetry::Telemetry;
 
-use api::v1::Health;
+use grpc::v1::Health;
 
 /// Returns `ok`, `warn` or `error` for the value of a protobuf field of type `Health`.
 #[must_use]

@@ -1,11 +1,11 @@
 //! The leader's copy of each node's latest report, and the health checks that follow from the reports.
 
-use api::telemetry::RateSum;
-use api::v1::{
+use errors::health_codes;
+use grpc::telemetry::RateSum;
+use grpc::v1::{
     ClusterSample, DeviceHealth, Drive, DriveActivity, DriveSample, Health, HealthCheck, IoTotals, Node,
     NodeReport, NodeSample, ProblemSubject, ReportResponse, SpaceReport, VolumeSample,
 };
-use errors::health_codes;
 use proto::DriveId;
 use proto::text::format_date;
 use std::collections::BTreeMap;
@@ -251,7 +251,7 @@ fn certificate_check(node: &str, expires_ms: u64, lifetime: Duration, wall_ms: u
 #[cfg(test)]
 mod tests {
     use super::*;
-    use api::v1::{OperationTotals, VolumeActivity};
+    use grpc::v1::{OperationTotals, VolumeActivity};
 
     const YEAR: Duration = Duration::from_secs(365 * 86_400);
     const DAY_MS: u64 = 86_400_000;

@@ -1,7 +1,7 @@
 //! The descriptions from which the dashboard builds its forms, so that it needs no copy of them.
 
 use crate::error::{Error, Result};
-use api::v1;
+use grpc::v1;
 use schema::properties::{Change, Property, Syntax};
 
 /// The reference is the only place that describes the cluster's settings for users.
@@ -63,8 +63,7 @@ pub fn describe() -> v1::Forms {
 pub fn preview_schedule(request: v1::PreviewScheduleRequest) -> Result<v1::SchedulePreview> {
     let schedule = schema::backups::Schedule::parse(&request.schedule)
         .map_err(|error| Error::malformed(error.to_string()).remedy("correct the schedule"))?;
-    let runs =
-        std::iter::successors(schedule.next_after(platform::wall_ms()), |run| schedule.next_after(*run));
+    let runs = std::iter::successors(schedule.next_after(os::wall_ms()), |run| schedule.next_after(*run));
     Ok(v1::SchedulePreview { runs_ms: runs.take(RUNS_SHOWN).collect() })
 }
 

@@ -4,10 +4,10 @@ use crate::app::App;
 use crate::auth::Caller;
 use crate::error::{Error, Result};
 use crate::monitor::history::{self, Points, Subject};
-use api::v1::{self, ShowVolumeRequest};
 use axum::http::StatusCode;
 use client::control::Rpc;
 use errors::ErrorCode;
+use grpc::v1::{self, ShowVolumeRequest};
 
 fn period(range: v1::HistoryRange) -> history::Range {
     match range {

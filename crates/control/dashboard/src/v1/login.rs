@@ -6,8 +6,6 @@ use crate::error::{Error, Result};
 use crate::login::oidc::{self, Flow};
 use crate::login::{in_background, throttle};
 use crate::sessions::{FLOW_LIFETIME, FRESH_FOR, LIFETIME, Pending, Proof, Session, SessionId};
-use api::pki::Fingerprint;
-use api::v1::{AuditRecord, LogInRequest, LogInWithOidcRequest, LoginStamp};
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::request::Parts;
@@ -16,7 +14,9 @@ use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use client::control::Rpc;
 use errors::Failure;
-use platform::locked;
+use grpc::pki::Fingerprint;
+use grpc::v1::{AuditRecord, LogInRequest, LogInWithOidcRequest, LoginStamp};
+use os::locked;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
@@ -71,7 +71,7 @@ fn set_cookie(suffix: &str, value: &str, lifetime: Duration) -> [(HeaderName, St
 }
 
 fn address(request: &Parts) -> Option<IpAddr> {
-    request.extensions.get::<api::https::Client>()?.address
+    request.extensions.get::<grpc::https::Client>()?.address
 }
 
 fn address_text(request: &Parts) -> String {

@@ -2,7 +2,7 @@
 
 use crate::app::App;
 use crate::monitor::View;
-use api::v1;
+use grpc::v1;
 
 /// The number of volumes in an overview without details.
 const BUSIEST_MAX: usize = 6;

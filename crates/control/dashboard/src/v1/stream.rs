@@ -4,13 +4,13 @@ use super::overview;
 use crate::app::{App, STREAMS_MAX, Shared};
 use crate::auth::{Caller, authenticate};
 use crate::error::{Error, Result};
-use api::v1::ListEventsRequest;
 use axum::Extension;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response, Sse, sse};
 use client::control::Rpc;
 use errors::ErrorCode;
+use grpc::v1::ListEventsRequest;
 use schema::json;
 use schema::reflect::DynamicMessage;
 use std::sync::Arc;
@@ -72,7 +72,7 @@ where
     F: Future<Output = Option<()>> + Send + 'static,
 {
     let (streams, limit) = match caller.project() {
-        Some(project) => (app.authenticator.shares.of(&project).streams.clone(), api::shares::STREAMS_MAX),
+        Some(project) => (app.authenticator.shares.of(&project).streams.clone(), grpc::shares::STREAMS_MAX),
         None => (app.streams.clone(), STREAMS_MAX),
     };
     let permit = streams.try_acquire_owned().map_err(|_| {

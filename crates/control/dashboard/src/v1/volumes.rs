@@ -3,8 +3,8 @@
 use crate::app::App;
 use crate::auth::Caller;
 use crate::error::{Error, Result};
-use api::v1::{self, VolumeFilter, VolumeOrder, VolumeState};
 use client::selector::Selector;
+use grpc::v1::{self, VolumeFilter, VolumeOrder, VolumeState};
 use proto::control::health::STALL_AFTER;
 use std::collections::BTreeMap;
 

@@ -9,7 +9,7 @@ pub mod claims;
 pub mod growth;
 pub mod slices;
 
-pub use platform::devices::signature;
+pub use os::devices::signature;
 
 use crate::sys;
 use proto::DriveId;
@@ -134,7 +134,7 @@ pub fn open(path: &Path, access: Access, wait: Duration) -> Result<Drive, Device
             Err(e) => return Err(failed(e)),
         }
     };
-    if kind.is_file() && locked && !platform::files::lock(&file, wait).map_err(failed)? {
+    if kind.is_file() && locked && !os::files::lock(&file, wait).map_err(failed)? {
         return Err(in_use());
     }
     let meta = file.metadata().map_err(failed)?;

@@ -26,7 +26,7 @@ const DEFAULT_SLICES_MAX: u8 = 4;
 #[must_use]
 pub fn default_count(path: &Path) -> u8 {
     let is_device = path.metadata().is_ok_and(|meta| meta.file_type().is_block_device());
-    if !is_device || platform::devices::media::detect(path) != Some("nvme") {
+    if !is_device || os::devices::media::detect(path) != Some("nvme") {
         return 1;
     }
     let cores = std::thread::available_parallelism().map_or(1, usize::from);

@@ -20,10 +20,10 @@ use node::{Event, ExportError, ExportInfo, ResumePoint};
 use proto::limits::{EXPORT_CREDIT_BYTES, EXPORT_CREDIT_REQUESTS};
 use proto::qos::LimitsUpdate;
 use proto::{ExportId, Geometry, Map, ReaderPurpose, Ticket, Time, VolumeId};
+use replication::{GuestOp, GuestRequest};
 use slab::Slab;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
-use volume::{GuestOp, GuestRequest};
 
 /// Lifecycle state of an export.
 enum Phase {

@@ -33,9 +33,9 @@ use mapping::Mappings;
 use node::{ExportError, ExportInfo};
 use proto::qos::LimitsUpdate;
 use proto::{ExportId, Geometry, ShardId, Ticket, Time};
+use replication::{GuestError, GuestReply};
 use routes::Routes;
 use vhost_user::VhostUser;
-use volume::{GuestError, GuestReply};
 
 /// The state that the exports of all shards share. It is used when a client connects or disconnects, and never for its
 /// requests.

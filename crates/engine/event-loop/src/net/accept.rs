@@ -1,7 +1,7 @@
-//! Runs the handshakes of a TCP port, within the limits of [`api::listener`], and accounts for those that fail.
+//! Runs the handshakes of a TCP port, within the limits of [`grpc::listener`], and accounts for those that fail.
 
 use crate::sys;
-use api::listener::{CONNECTIONS_MAX, Connection, Listener};
+use grpc::listener::{CONNECTIONS_MAX, Connection, Listener};
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};

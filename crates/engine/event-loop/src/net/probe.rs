@@ -6,8 +6,8 @@
 
 use super::tls::{Session, Transport};
 use crate::sys;
-use api::pki::{Identity, Subject, Tls};
-use api::v1::LinkProbe;
+use grpc::pki::{Identity, Subject, Tls};
+use grpc::v1::LinkProbe;
 use proto::NodeId;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};

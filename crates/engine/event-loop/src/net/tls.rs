@@ -4,11 +4,11 @@
 //! boundary and nothing is buffered, so that the connection can move to the shard, or continue without encryption.
 
 use super::records::{HEADER_LEN, KeySchedule, Records};
-use api::pki::rustls::client::{ClientConnectionData, UnbufferedClientConnection};
-use api::pki::rustls::server::{ServerConnectionData, UnbufferedServerConnection};
-use api::pki::rustls::unbuffered::{ConnectionState, EncodeError, EncodeTlsData, UnbufferedStatus};
-use api::pki::rustls::{CommonState, Error, ExtractedSecrets};
-use api::pki::{Certificate, Tls};
+use grpc::pki::rustls::client::{ClientConnectionData, UnbufferedClientConnection};
+use grpc::pki::rustls::server::{ServerConnectionData, UnbufferedServerConnection};
+use grpc::pki::rustls::unbuffered::{ConnectionState, EncodeError, EncodeTlsData, UnbufferedStatus};
+use grpc::pki::rustls::{CommonState, Error, ExtractedSecrets};
+use grpc::pki::{Certificate, Tls};
 use std::io;
 use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -60,7 +60,7 @@ impl Session {
         let mut config = Arc::unwrap_or_clone(tls.client());
         config.alpn_protocols.extend(protocol.map(Vec::from));
         config.enable_secret_extraction = true;
-        let connection = UnbufferedClientConnection::new(config.into(), api::pki::server_name());
+        let connection = UnbufferedClientConnection::new(config.into(), grpc::pki::server_name());
         let connection = Box::new(connection.map_err(io::Error::other)?);
         Session::handshake(connection, socket, Vec::new(), HANDSHAKE_BYTES).await
     }
@@ -80,7 +80,7 @@ impl Session {
             }
             input.extend(read_record(socket, &mut allowance).await?);
         }
-        let peer = api::pki::peer(connection.state());
+        let peer = grpc::pki::peer(connection.state());
         let peer = peer.ok_or_else(|| io::Error::other("the peer has no certificate"))?;
         let protocol = connection.state().alpn_protocol().map(Vec::from);
         let (secrets, schedule) = connection.finish().map_err(io::Error::other)?;

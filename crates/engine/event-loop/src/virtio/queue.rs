@@ -9,11 +9,11 @@ use crate::virtio::inflight::Tracker;
 use crate::virtio::memory::Layout;
 use crate::virtio::request::Status;
 use crate::virtio::{Disk, Inflight, Memory, Request};
+use replication::{GuestError, GuestOp, GuestReply};
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 use virtio_queue::{QueueOwnedT, QueueT};
 use vm_memory::GuestAddress;
-use volume::{GuestError, GuestOp, GuestReply};
 
 /// The result of [`Queue::take`].
 #[derive(Debug)]

@@ -6,11 +6,11 @@ use crate::virtio::fault::Fault;
 use crate::virtio::{Disk, Memory, SERIAL_MAX};
 use proto::PageBuf;
 use proto::limits::{BLOCK, EXTENT, REQUEST_MAX, SECTOR};
+use replication::{GuestData, GuestOp, ReadPiece};
 use virtio_bindings::virtio_blk::{
     VIRTIO_BLK_T_DISCARD, VIRTIO_BLK_T_FLUSH, VIRTIO_BLK_T_GET_ID, VIRTIO_BLK_T_IN, VIRTIO_BLK_T_OUT,
     VIRTIO_BLK_T_WRITE_ZEROES, VIRTIO_BLK_WRITE_ZEROES_FLAG_UNMAP,
 };
-use volume::{GuestData, GuestOp, ReadPiece};
 
 /// The values of the status byte.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

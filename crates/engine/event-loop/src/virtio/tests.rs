@@ -2,9 +2,9 @@ use crate::virtio::driver::{Descriptor, Driver, INDIRECT, NEXT, WRITE};
 use crate::virtio::fault::Fault;
 use crate::virtio::{Disk, Inflight, Memory, Next, Queue, Request};
 use proto::Payload;
+use replication::{GuestError, GuestOp, GuestReply, ReadPiece};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
-use volume::{GuestError, GuestOp, GuestReply, ReadPiece};
 
 const MEMORY: usize = 1 << 20;
 const HEADER: u64 = 0x2000;

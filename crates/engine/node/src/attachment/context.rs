@@ -10,8 +10,8 @@ use crate::peer::{Endpoint, Endpoints, Leases, Links};
 use crate::replica::{CorruptionReporter, Drives, Resyncs};
 use proto::message::{Reply, ReplyFrame};
 use proto::{BranchId, DriveId, Time};
+use replication::{GuestError, GuestReply};
 use store::Source;
-use volume::{GuestError, GuestReply};
 
 /// The current time and the node's other parts, borrowed for one call into `Attachments`.
 pub(crate) struct Context<'a> {

@@ -5,7 +5,7 @@
 //! Sessions tolerate updates that they already know.
 
 use proto::BranchId;
-use volume::Event;
+use replication::Event;
 
 /// The latest update of each kind for each branch. A branch of `None` means that the update applies to all.
 #[derive(Default)]

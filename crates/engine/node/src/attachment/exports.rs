@@ -13,8 +13,8 @@ use crate::outbox::Outbox;
 use proto::control::{SessionKind, VolumeRef};
 use proto::limits::EXPORT_OPEN_TIMEOUT;
 use proto::{BranchId, Epoch, ExportId, Generation, Geometry, ShardId, Ticket, Time};
+use replication::{GuestError, GuestOp, GuestReply, GuestRequest, ReaderEvent};
 use std::collections::{BTreeMap, VecDeque};
-use volume::{GuestError, GuestOp, GuestReply, GuestRequest, ReaderEvent};
 
 /// The state of an export within its attachment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -119,7 +119,7 @@ impl Attachment {
                 cx.outbox.needs_maintenance = true;
             }
             Phase::Session(local) if local.is_serving() && local.moving.is_none() => {
-                local.send(cx.outbox, volume::Event::Guest(self.requests.start(request)));
+                local.send(cx.outbox, replication::Event::Guest(self.requests.start(request)));
             }
             Phase::Snapshot(snapshot) => {
                 snapshot.send(cx.outbox, ReaderEvent::Guest(self.requests.start(request)))
@@ -333,7 +333,7 @@ impl Attachments {
         if let Phase::Session(local) = &attachment.phase {
             let tickets = attachment.requests.abandon_writes_of(export);
             if !tickets.is_empty() {
-                local.send(cx.outbox, volume::Event::Cancel { tickets });
+                local.send(cx.outbox, replication::Event::Cancel { tickets });
             }
         }
     }

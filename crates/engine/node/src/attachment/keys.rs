@@ -13,7 +13,7 @@ use crate::metad::{Purpose, RETRY_INTERVAL};
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse};
 use proto::keys::BranchKeys;
 use proto::{Span, Time};
-use volume::Keyring;
+use replication::Keyring;
 
 /// The delay after metad has failed to unwrap a key. Each attempt is a request to the key service.
 const FAILURE_DELAY: Span = Span::secs(1);
@@ -48,7 +48,7 @@ impl Attachment {
     /// Requests the keys that the session's job is waiting for. Heartbeats make this run often enough without a timer.
     pub(super) fn request_keys_for_job(&mut self, cx: &mut Context, id: AttachmentId) {
         let session = self.session().and_then(|local| local.runner.get());
-        if cx.now >= self.keys.retry_at && session.is_some_and(volume::Session::awaits_keys) {
+        if cx.now >= self.keys.retry_at && session.is_some_and(replication::Session::awaits_keys) {
             self.request_keys(cx, id);
         }
     }

@@ -20,7 +20,7 @@ use crate::outbox::Task;
 use crate::peer::Endpoint;
 use proto::control::{SessionKind, VolumeRef};
 use proto::{BranchId, DriveId, NodeId, Span, Ticket, VolumeId};
-use volume::{Effect, Event, GuestOp, Session};
+use replication::{Effect, Event, GuestOp, Session};
 
 /// The longest time for which a guest's requests are queued in preparation for a move.
 const PAUSE_MAX: Span = Span::millis(200);

@@ -33,8 +33,8 @@ use proto::control::{MetaRequest, MetaResponse, RemoteSession, SessionKind, Volu
 use proto::limits::BLOCK;
 use proto::message::{Reply, ReplyFrame, Request, RequestFrame};
 use proto::{Epoch, NodeId, Refusal, Ticket};
+use replication::GuestOp;
 use store::Source;
-use volume::GuestOp;
 
 /// Whether metad has confirmed the session's epoch since the latest new client joined the attachment.
 ///

@@ -6,9 +6,9 @@
 //! sees only a pause.
 //!
 //! ```text
-//!                      +--> Session    the volume is served by a `volume::Session` on this node
+//!                      +--> Session    the volume is served by a `replication::Session` on this node
 //!   new --> Attaching -+--> Remote     the session is on another node (live migration)
-//!                      +--> Snapshot   a snapshot is served by a `volume::Reader`
+//!                      +--> Snapshot   a snapshot is served by a `replication::Reader`
 //! ```
 //!
 //! `Session` and `Remote` return to `Attaching` when they need a new session, and a `Session` that is handed over
@@ -65,10 +65,10 @@ use proto::control::{Attached, SessionKind, VolumeRef};
 use proto::limits::{IDLE_CLOSE_DELAY, IDLE_CLOSE_DELAY_MAX};
 use proto::{BranchId, Epoch, ExportId, Map, Span, Time};
 use remote::Remote;
+use replication::{GuestError, ReaderEvent};
 use requests::Requests;
 use session::{LocalReader, LocalSession};
 use std::collections::{BTreeMap, BTreeSet};
-use volume::{GuestError, ReaderEvent};
 
 /// From this many attachments on, their timers may run late, so that one maintenance pass serves many of them. Each
 /// pass visits all attachments, so the total cost would otherwise grow with the square of their number.
@@ -98,7 +98,7 @@ struct Attachment {
     /// Whether the latest session must not write. See [`Attached::is_provisional`].
     is_provisional: bool,
     /// Passes from a session that has ended without unflushed writes to the next one.
-    flush_proof: Option<Box<volume::FlushProof>>,
+    flush_proof: Option<Box<replication::FlushProof>>,
     exports: BTreeMap<ExportId, Export>,
     requests: Requests,
     /// When the last open export closed.
@@ -337,7 +337,7 @@ impl Attachments {
             snapshot.send(outbox, ReaderEvent::Wake);
         }
         for local in self.local_sessions().filter(|local| local.runner.next_wake() <= now) {
-            local.send(outbox, volume::Event::Wake);
+            local.send(outbox, replication::Event::Wake);
         }
     }
 
@@ -387,7 +387,7 @@ impl Attachments {
     /// Drops all attachments without waiting for their sessions to close.
     pub fn abandon_all(&mut self, cx: &mut Context) {
         for id in self.ids() {
-            self.end_session(cx, id, volume::CloseReason::Aborted);
+            self.end_session(cx, id, replication::CloseReason::Aborted);
             self.remove(cx, id);
         }
     }

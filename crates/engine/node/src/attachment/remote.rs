@@ -17,8 +17,8 @@ use proto::record::Checksum;
 use proto::{
     BranchId, ClusterId, Epoch, Generation, NodeId, PageBuf, Payload, Refusal, Span, Ticket, Time, Version,
 };
+use replication::{GuestError, GuestOp, GuestReply, Keyring, ReadPiece};
 use std::collections::BTreeMap;
-use volume::{GuestError, GuestOp, GuestReply, Keyring, ReadPiece};
 
 /// The pause after a refusal, or after finding no connection to the holder.
 const RETRY_INTERVAL: Span = Span::millis(200);

@@ -5,9 +5,9 @@
 //! Invariant: until it completes, a request is either queued or in flight, never both.
 
 use proto::{BranchId, ExportId, Map, RequestId, Ticket, Time};
+use replication::{GuestOp, GuestRequest};
 use std::collections::{BTreeSet, VecDeque};
 use store::Source;
-use volume::{GuestOp, GuestRequest};
 
 /// The bytes whose transfer is assumed to take as much CPU time as one small request.
 const BYTES_PER_WORK: u32 = 16 << 10;

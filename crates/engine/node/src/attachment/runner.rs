@@ -16,7 +16,7 @@ use crate::outbox::Outbox;
 use proto::control::SessionStatus;
 use proto::control::health::{STALL_AFTER, StallCause};
 use proto::{DriveId, NodeId, Span, Time};
-use volume::{Event, Session};
+use replication::{Event, Session};
 
 /// How often a borrower describes the session to the owner.
 const REPORT_INTERVAL: Span = Span::millis(100);
@@ -91,12 +91,12 @@ impl Runner {
     pub fn handle(
         &mut self,
         now: Time,
-        leases: &dyn volume::Leases,
+        leases: &dyn replication::Leases,
         outbox: &mut Outbox,
         address: (AttachmentId, Instance),
         event: Event,
     ) {
-        let (session, leases): (_, &dyn volume::Leases) = match self {
+        let (session, leases): (_, &dyn replication::Leases) = match self {
             Runner::Own(session) => (session, leases),
             Runner::Borrowed(session, owner) => (session, &owner.leases),
             Runner::Lent(loan) if comes_from_owner(&event) => return loan.forward(outbox, event),
@@ -217,9 +217,9 @@ impl Owner {
         }
     }
 
-    pub fn forward(&self, now: Time, outbox: &mut Outbox, session: &Session, effect: volume::Effect) {
+    pub fn forward(&self, now: Time, outbox: &mut Outbox, session: &Session, effect: replication::Effect) {
         // A detach is followed by a heartbeat, which must have the session's final statistics.
-        if matches!(effect, volume::Effect::Meta { .. }) {
+        if matches!(effect, replication::Effect::Meta { .. }) {
             self.post(outbox, ToOwner::Report(report(now, session)));
         }
         self.post(outbox, ToOwner::Effect(effect));

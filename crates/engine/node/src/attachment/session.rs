@@ -21,10 +21,10 @@ use proto::control::{
 use proto::handshake::Negotiated;
 use proto::message::{Reply, ReplyFrame};
 use proto::{BranchId, Epoch, ExportId, Geometry, Level, NodeId, RequestId, Time, VolumeId};
+use replication::event::WaitReason;
+use replication::{CloseReason, ReaderEffect, ReaderEvent, Session, SnapshotReader};
 use std::collections::{BTreeMap, VecDeque};
 use store::Source;
-use volume::event::WaitReason;
-use volume::{CloseReason, ReaderEffect, ReaderEvent, Session, SnapshotReader};
 
 /// A session running on this node.
 pub(super) struct LocalSession {
@@ -60,7 +60,7 @@ impl LocalSession {
     }
 
     /// Queues an event for the session. A borrower leaves metad's updates and the decision to close to the owner.
-    pub fn send(&self, outbox: &mut Outbox, event: volume::Event) {
+    pub fn send(&self, outbox: &mut Outbox, event: replication::Event) {
         if !(self.runner.is_borrowed() && comes_from_owner(&event)) {
             outbox.defer(Task::Session(self.attachment, self.instance, event));
         }
@@ -95,14 +95,14 @@ impl LocalSession {
         let connection = cx.links.next_connection();
         let mut drives = cx.drives.hellos();
         drives.extend(cx.links.handshake_with(node).into_iter().flat_map(|siblings| siblings.drives));
-        self.send(cx.outbox, volume::Event::Connected { node, connection, process, drives });
+        self.send(cx.outbox, replication::Event::Connected { node, connection, process, drives });
     }
 
-    fn on_notice(&mut self, cx: &mut Context, notice: volume::Notice) {
+    fn on_notice(&mut self, cx: &mut Context, notice: replication::Notice) {
         match notice {
-            volume::Notice::Waiting { reason } => self.wait_reason = Some(reason),
-            volume::Notice::WaitEnded { .. } => self.wait_reason = None,
-            volume::Notice::BadOnAllReplicas { chunk, block } => {
+            replication::Notice::Waiting { reason } => self.wait_reason = Some(reason),
+            replication::Notice::WaitEnded { .. } => self.wait_reason = None,
+            replication::Notice::BadOnAllReplicas { chunk, block } => {
                 let offset = self.geometry.offset(chunk, block);
                 cx.corruption.on_unrecoverable(cx.now, (self.branch, chunk, block), offset);
             }
@@ -154,9 +154,9 @@ struct Displaced {
     migration_peer: Option<(NodeId, Epoch)>,
 }
 
-fn connected_event(handshake: Negotiated) -> volume::Event {
+fn connected_event(handshake: Negotiated) -> replication::Event {
     let Negotiated { peer, connection, process, drives, .. } = handshake;
-    volume::Event::Connected { node: peer, connection, process, drives }
+    replication::Event::Connected { node: peer, connection, process, drives }
 }
 
 impl Attachment {
@@ -166,7 +166,7 @@ impl Attachment {
         if let Some(local) = self.session_mut().filter(|local| !local.closing && !local.runner.is_borrowed())
         {
             local.closing = true;
-            local.send(cx.outbox, volume::Event::Close);
+            local.send(cx.outbox, replication::Event::Close);
             cx.metad.expedite_heartbeat(cx.now);
         }
     }
@@ -255,7 +255,7 @@ impl Attachments {
         (id, instance): (AttachmentId, Instance),
         leases: &Leases,
         outbox: &mut Outbox,
-        event: volume::Event,
+        event: replication::Event,
     ) {
         if let Some(local) = self.all.get_mut(&id).and_then(Attachment::session_mut)
             && local.instance == instance
@@ -484,11 +484,11 @@ impl Attachments {
     // Effects.
 
     /// Handles an effect of the session of the attachment `id`. The node routes `Send` itself.
-    pub fn on_session_effect(&mut self, cx: &mut Context, id: AttachmentId, effect: volume::Effect) {
+    pub fn on_session_effect(&mut self, cx: &mut Context, id: AttachmentId, effect: replication::Effect) {
         let attachment = self.all.get_mut(&id).expect("a running session has an attachment");
         let local = attachment.session_mut().expect("only a running session is polled");
         if let Runner::Borrowed(session, owner) = &local.runner {
-            let has_closed = matches!(effect, volume::Effect::Closed { .. });
+            let has_closed = matches!(effect, replication::Effect::Closed { .. });
             owner.forward(cx.now, cx.outbox, session, effect);
             if has_closed {
                 self.remove_borrowed(cx, id);
@@ -496,28 +496,28 @@ impl Attachments {
             return;
         }
         match effect {
-            volume::Effect::Complete { ticket, result } => attachment.on_completed(cx, ticket, result),
-            volume::Effect::Meta { token, request } => {
+            replication::Effect::Complete { ticket, result } => attachment.on_completed(cx, ticket, result),
+            replication::Effect::Meta { token, request } => {
                 let purpose = Purpose::Session(id, local.instance, token);
                 let request = self.prepare_detach(cx, id, *request);
                 cx.metad.request(cx.outbox, purpose, request);
             }
-            volume::Effect::Opened { geometry } => {
+            replication::Effect::Opened { geometry } => {
                 local.recovered = true;
                 local.geometry = geometry;
                 attachment.start_serving(cx);
             }
-            volume::Effect::Resized { geometry } => {
+            replication::Effect::Resized { geometry } => {
                 local.geometry = geometry;
                 attachment.resize_exports(cx.outbox, geometry);
             }
-            volume::Effect::Closed { reason, proof } => {
+            replication::Effect::Closed { reason, proof } => {
                 let info = local.export_info();
                 attachment.flush_proof = proof;
                 self.on_session_closed(cx, id, info, reason);
             }
-            volume::Effect::Notice(notice) => local.on_notice(cx, notice),
-            volume::Effect::Send { .. } => unreachable!("the host routes requests to copies"),
+            replication::Effect::Notice(notice) => local.on_notice(cx, notice),
+            replication::Effect::Send { .. } => unreachable!("the host routes requests to copies"),
         }
     }
 
@@ -561,19 +561,24 @@ impl Attachments {
     // Input.
 
     /// Queues an event for every session.
-    pub fn broadcast(&self, outbox: &mut Outbox, event: &volume::Event) {
+    pub fn broadcast(&self, outbox: &mut Outbox, event: &replication::Event) {
         self.local_sessions().for_each(|local| local.send(outbox, event.clone()));
     }
 
     /// Queues the notice of a drive's flush for the sessions that it may concern.
-    pub fn announce_flush(&self, outbox: &mut Outbox, event: &volume::Event) {
+    pub fn announce_flush(&self, outbox: &mut Outbox, event: &replication::Event) {
         let waiting =
             self.local_sessions().filter(|local| local.runner.get().is_some_and(Session::follows_flushes));
         waiting.for_each(|local| local.send(outbox, event.clone()));
     }
 
     /// Passes an update from metad to the session of `branch`, or to all sessions if `branch` is `None`.
-    pub fn on_metad_update(&mut self, outbox: &mut Outbox, branch: Option<BranchId>, event: volume::Event) {
+    pub fn on_metad_update(
+        &mut self,
+        outbox: &mut Outbox,
+        branch: Option<BranchId>,
+        event: replication::Event,
+    ) {
         if self.all.values().any(|attachment| matches!(attachment.phase, Phase::Attaching(_))) {
             self.early_updates.record(branch, &event);
         } else {
@@ -586,7 +591,7 @@ impl Attachments {
     }
 
     /// Queues an event for the session of `branch`, if there is one.
-    pub fn send_to_branch(&self, outbox: &mut Outbox, branch: BranchId, event: volume::Event) {
+    pub fn send_to_branch(&self, outbox: &mut Outbox, branch: BranchId, event: replication::Event) {
         if let Some(local) = self.local_session(branch) {
             local.send(outbox, event);
         }
@@ -595,7 +600,7 @@ impl Attachments {
     /// Fences the session of `branch` if it is older than the epoch `newer`, which `node` has reported.
     pub fn revoke(&self, outbox: &mut Outbox, node: NodeId, branch: BranchId, newer: Epoch) {
         if let Some(local) = self.local_session(branch).filter(|local| local.epoch < newer) {
-            local.send(outbox, volume::Event::Revoked { node, epoch: newer });
+            local.send(outbox, replication::Event::Revoked { node, epoch: newer });
         }
     }
 
@@ -628,7 +633,7 @@ impl Attachments {
                             leases.track(now, (node, frame.drive), local.branch, local.epoch);
                     }
                 }
-                local.send(outbox, volume::Event::Reply { node, frame });
+                local.send(outbox, replication::Event::Reply { node, frame });
             }
             Some(Phase::Snapshot(snapshot)) => snapshot.send(outbox, ReaderEvent::Reply { node, frame }),
             _ => {}
@@ -644,7 +649,7 @@ impl Attachments {
 
     /// Announces the loss of the outgoing link to `node` to all attachments.
     pub fn on_link_down(&mut self, outbox: &mut Outbox, node: NodeId) {
-        self.broadcast(outbox, &volume::Event::Disconnected { node });
+        self.broadcast(outbox, &replication::Event::Disconnected { node });
         self.snapshots().for_each(|snapshot| snapshot.send(outbox, ReaderEvent::Disconnected { node }));
         for attachment in self.all.values_mut() {
             if let Phase::Remote(remote) = &mut attachment.phase

@@ -11,8 +11,8 @@ use proto::control::MetaRequest;
 use proto::limits::EXTENT;
 use proto::verify::{FaultyDrive, VerifyStatus};
 use proto::{BranchId, NodeId, RequestId, Ticket, Time};
+use replication::{Finding, GuestError, GuestOp, GuestReply};
 use std::collections::{BTreeMap, VecDeque};
-use volume::{Finding, GuestError, GuestOp, GuestReply};
 
 /// The length of a request to the session. It doubles from request to request within data, and returns to the minimum
 /// after empty space. An empty chunk thus costs one message per replica.

@@ -6,7 +6,7 @@ use crate::outbox::Task;
 use proto::Time;
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, WatchUpdate};
 use proto::limits::HEARTBEAT_INTERVAL;
-use volume::ReaderEvent;
+use replication::ReaderEvent;
 
 impl Node {
     pub(super) fn send_heartbeat(&mut self, now: Time) {
@@ -34,7 +34,7 @@ impl Node {
             }
             Purpose::CheckEpoch(id) => self.attachments.on_epoch_checked(id, token, &response),
             Purpose::Session(id, instance, token) => {
-                self.outbox.defer(Task::Session(id, instance, volume::Event::Meta { token, response }));
+                self.outbox.defer(Task::Session(id, instance, replication::Event::Meta { token, response }));
             }
             Purpose::Reader(id, instance, token) => {
                 self.outbox.defer(Task::Reader(id, instance, ReaderEvent::Meta { token, response }));
@@ -103,25 +103,33 @@ impl Node {
             }
 
             WatchUpdate::Down(drives) => {
-                attachments.on_metad_update(outbox, None, volume::Event::DrivesDown { drives })
+                attachments.on_metad_update(outbox, None, replication::Event::DrivesDown { drives })
             }
             WatchUpdate::ChunksChanged { branch, chunks } => {
-                attachments.on_metad_update(outbox, Some(branch), volume::Event::ChunksChanged { chunks });
+                attachments.on_metad_update(
+                    outbox,
+                    Some(branch),
+                    replication::Event::ChunksChanged { chunks },
+                );
             }
             WatchUpdate::Resized { branch, index, geometry, placement } => {
-                let event = volume::Event::Resized { index, geometry, placement };
+                let event = replication::Event::Resized { index, geometry, placement };
                 attachments.on_metad_update(outbox, Some(branch), event);
             }
             WatchUpdate::Views { branch, views } => {
-                attachments.on_metad_update(outbox, Some(branch), volume::Event::ViewsChanged { views });
+                attachments.on_metad_update(outbox, Some(branch), replication::Event::ViewsChanged { views });
             }
             WatchUpdate::IdleQuery { minute_ms, points } => {
                 for (branch, point) in points {
-                    attachments.send_to_branch(outbox, branch, volume::Event::IdleQuery { minute_ms, point });
+                    attachments.send_to_branch(
+                        outbox,
+                        branch,
+                        replication::Event::IdleQuery { minute_ms, point },
+                    );
                 }
             }
             WatchUpdate::Job { branch, index, job } => {
-                attachments.on_metad_update(outbox, Some(branch), volume::Event::Job { index, job });
+                attachments.on_metad_update(outbox, Some(branch), replication::Event::Job { index, job });
             }
 
             WatchUpdate::Delete { drive, replicas, index } => {

@@ -30,9 +30,9 @@ use proto::handshake::Identity;
 use proto::limits::READER_EPOCH;
 use proto::message::{RequestFrame, ResyncAttempt};
 use proto::{BranchId, DriveId, ExportId, NodeId, RequestId, Span, Time};
+use replication::{ReaderEffect, ReaderEvent, Session};
 use shutdown::Shutdown;
 use store::{Source, Store};
-use volume::{ReaderEffect, ReaderEvent, Session};
 
 /// How long after startup incoming handshakes wait for the drives to be mounted. A quick mount then saves the peers a
 /// reconnect, and a slow one does not hide the node's other drives from them.
@@ -288,7 +288,7 @@ impl Node {
             self.close_link(now, link);
         }
         if let Some(node) = self.links.take_vanished(now) {
-            self.attachments.broadcast(&mut self.outbox, &volume::Event::NodeGone { node });
+            self.attachments.broadcast(&mut self.outbox, &replication::Event::NodeGone { node });
         }
         self.answer_handshakes(now);
         // This precedes the readers' timeouts, so that a reader that retries does not join a fetch that has timed out.
@@ -341,11 +341,11 @@ impl Node {
     }
 
     /// Passes an event to a session, and then lets it send the writes that the links have room for.
-    fn run_session(&mut self, now: Time, id: AttachmentId, instance: Instance, event: volume::Event) {
+    fn run_session(&mut self, now: Time, id: AttachmentId, instance: Instance, event: replication::Event) {
         self.attachments.touch(id);
         self.step_session(now, id, instance, event);
         while self.may_send_write(now, id, instance) {
-            self.step_session(now, id, instance, volume::Event::SendWrite);
+            self.step_session(now, id, instance, replication::Event::SendWrite);
         }
     }
 
@@ -358,15 +358,15 @@ impl Node {
     }
 
     /// Passes an event to a session and handles its effects. Effects after `Closed` are dropped with the session.
-    fn step_session(&mut self, now: Time, id: AttachmentId, instance: Instance, event: volume::Event) {
+    fn step_session(&mut self, now: Time, id: AttachmentId, instance: Instance, event: replication::Event) {
         self.attachments.deliver(now, (id, instance), &self.leases, &mut self.outbox, event);
         while let Some((session, source)) = self.attachments.running_session(id, instance)
             && let Some(effect) = session.poll()
         {
-            if let volume::Effect::Send { node, frame } = effect {
+            if let replication::Effect::Send { node, frame } = effect {
                 self.send_request(now, source, instance, node, frame);
             } else {
-                self.outbox.needs_maintenance |= !matches!(effect, volume::Effect::Complete { .. });
+                self.outbox.needs_maintenance |= !matches!(effect, replication::Effect::Complete { .. });
                 self.with_attachments(now, |attachments, cx| attachments.on_session_effect(cx, id, effect));
             }
         }

@@ -16,7 +16,7 @@ impl Node {
         self.cached_deadline = None;
         self.run_tasks(now);
         if let Some(node) = self.links.on_bytes_received(now, link) {
-            self.attachments.broadcast(&mut self.outbox, &volume::Event::NodeBack { node });
+            self.attachments.broadcast(&mut self.outbox, &replication::Event::NodeBack { node });
         }
         // If a message closes the link, the remaining bytes are discarded.
         while let Some(incoming) = self.links.decode(now, link, &mut bytes, self.shutdown.is_some()) {
@@ -77,12 +77,12 @@ impl Node {
     /// Fills the window of an outgoing link again.
     fn on_receipt(&mut self, now: Time, link: LinkId, node: NodeId, delay: Option<Span>) {
         if let Some(delay) = delay {
-            self.attachments.broadcast(&mut self.outbox, &volume::Event::LinkDelayed { node, delay });
+            self.attachments.broadcast(&mut self.outbox, &replication::Event::LinkDelayed { node, delay });
         }
         // Each session queues its next write before the queue advances further. If the queue emptied first, the
         // first session to run would take all the remaining room.
         while let Some(branch) = self.links.send_queued_request(now, link) {
-            self.attachments.send_to_branch(&mut self.outbox, branch, volume::Event::Wake);
+            self.attachments.send_to_branch(&mut self.outbox, branch, replication::Event::Wake);
             self.run_tasks(now);
         }
     }
@@ -122,7 +122,7 @@ impl Node {
     /// Handles a link that the peer or the network has closed, or that could not be established.
     pub(super) fn on_link_lost(&mut self, now: Time, link: LinkId) {
         if let Some(node) = self.links.awaited_dial(link) {
-            self.attachments.broadcast(&mut self.outbox, &volume::Event::NodeGone { node });
+            self.attachments.broadcast(&mut self.outbox, &replication::Event::NodeGone { node });
         }
         let closed = self.links.on_closed(now, link, &mut self.outbox.effects);
         self.on_link_closed(now, closed);
@@ -198,15 +198,15 @@ impl Node {
             // The drive has completed one session's flush request without a flush.
             Reply::FlushBegun { .. } | Reply::FlushDone { .. } if frame.branch != BranchId(0) => {
                 let branch = frame.branch;
-                let event = volume::Event::Reply { node, frame };
+                let event = replication::Event::Reply { node, frame };
                 self.attachments.send_to_branch(&mut self.outbox, branch, event);
             }
             // These concern a whole drive, and therefore every session.
             Reply::FlushBegun { .. } | Reply::FlushDone { .. } => {
-                self.attachments.announce_flush(&mut self.outbox, &volume::Event::Reply { node, frame });
+                self.attachments.announce_flush(&mut self.outbox, &replication::Event::Reply { node, frame });
             }
             Reply::DriveState { .. } => {
-                self.attachments.broadcast(&mut self.outbox, &volume::Event::Reply { node, frame });
+                self.attachments.broadcast(&mut self.outbox, &replication::Event::Reply { node, frame });
             }
             Reply::Acks(acks)
                 if acks.first().is_some_and(|first| acks.iter().all(|a| a.branch == first.branch)) =>
@@ -216,7 +216,7 @@ impl Node {
                 self.attachments.send_to_branch(
                     &mut self.outbox,
                     branch,
-                    volume::Event::Reply { node, frame },
+                    replication::Event::Reply { node, frame },
                 );
             }
             // One frame can acknowledge the writes of several sessions.
@@ -225,7 +225,7 @@ impl Node {
                     let branch = acks[0].branch;
                     let reply = Reply::Acks(acks.to_vec());
                     let frame = ReplyFrame { token: 0, branch, drive: frame.drive, reply };
-                    let event = volume::Event::Reply { node, frame };
+                    let event = replication::Event::Reply { node, frame };
                     self.attachments.send_to_branch(&mut self.outbox, branch, event);
                 }
             }
@@ -237,7 +237,7 @@ impl Node {
         let changes = self.leases.on_reply(now, node, token, not_granted);
         for (branch, epoch) in changes.gained {
             if self.attachments.session(branch).is_some_and(|(_, current)| current == epoch) {
-                let event = volume::Event::LeaseGained { node };
+                let event = replication::Event::LeaseGained { node };
                 self.attachments.send_to_branch(&mut self.outbox, branch, event);
             }
         }

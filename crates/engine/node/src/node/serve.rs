@@ -185,7 +185,7 @@ impl Node {
             {
                 let session = self.attachments.running_session(id, instance);
                 if session.is_some_and(|(session, ..)| session.follows_flushes()) {
-                    let event = volume::Event::Reply { node: self.params.node, frame };
+                    let event = replication::Event::Reply { node: self.params.node, frame };
                     self.outbox.defer(Task::Session(id, instance, event));
                 }
             }

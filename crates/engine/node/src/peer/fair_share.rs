@@ -15,7 +15,7 @@ use super::delay_window::{DelayWindow, Sample};
 use proto::limits::{BLOCKS_PER_EXTENT, EXPORT_CREDIT_BYTES, EXTENT};
 use proto::message::{Request, RequestFrame};
 use proto::{BranchId, Map, RecordKind, Span, Time};
-use volume::{Lane, Session};
+use replication::{Lane, Session};
 
 /// A read or write of at most this many blocks is small. This covers the pages of common databases.
 const SMALL_BLOCKS_MAX: u32 = 4;

@@ -14,8 +14,8 @@
 use proto::limits::{BLOCK, RESPONSE_TIMEOUT};
 use proto::message::{Reply, ReplyFrame, Request, RequestFrame};
 use proto::{BranchId, DriveId, Map, Span, Time};
+use replication::{Lane, Lanes};
 use std::collections::{BTreeMap, VecDeque};
-use volume::{Lane, Lanes};
 
 /// A read starts only while the waiting data and the reads in its drive's store add up to fewer bytes than this.
 /// Each lane is counted separately.

@@ -3,7 +3,7 @@
 use super::*;
 use proto::control::ChangeCause;
 use proto::{DriveId, Payload, Ticket, Time};
-use volume::GuestData;
+use replication::GuestData;
 
 const MIB: u32 = 1 << 20;
 /// 100 Mbit/s, in bytes per second.
@@ -114,7 +114,7 @@ fn writers(count: u64) -> Vec<Guest> {
 /// Returns the drive and the cause of each drop that a session has proposed.
 fn drops(cluster: &Cluster) -> Vec<(DriveId, ChangeCause)> {
     let drop = |(.., notice): &(_, _, Notice)| match notice {
-        Notice::Volume { notice: volume::Notice::Dropping { drive, cause, .. }, .. } => {
+        Notice::Volume { notice: replication::Notice::Dropping { drive, cause, .. }, .. } => {
             Some((*drive, *cause))
         }
         _ => None,

@@ -1,7 +1,7 @@
 //! Clones: they read unwritten blocks from the replicas of their parents, and leave the parents unchanged.
 
 use super::*;
-use volume::event::WaitReason;
+use replication::event::WaitReason;
 
 /// Creates the volume `v` on nodes 1 to 3, writes it, takes the snapshot `s` and writes it again. Then
 /// clones `s` as `c`. Returns the branches of `v` and `c`.
@@ -84,7 +84,7 @@ fn clone_serves_its_own_blocks_while_the_parent_is_unavailable() {
         cluster.result(5, blocked_read).is_none() && cluster.result(5, partial_write).is_none(),
         "the request must block rather than see zeroes"
     );
-    let waiting = |notice: &Notice| matches!(notice, Notice::Volume { notice: volume::Notice::Waiting { reason }, .. } if *reason == WaitReason::Parent);
+    let waiting = |notice: &Notice| matches!(notice, Notice::Volume { notice: replication::Notice::Waiting { reason }, .. } if *reason == WaitReason::Parent);
     assert_eq!(cluster.count_notices(waiting), 1);
     cluster.start(2);
     assert!(matches!(cluster.wait(5, blocked_read, Span::secs(8)), Ok(GuestReply::Read(_))));

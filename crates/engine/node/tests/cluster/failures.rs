@@ -21,7 +21,7 @@ fn returning_replica_resyncs_only_the_changed_extents() {
     assert_replicas_equal(&cluster, branch, &[1, 2, 3]);
     load.check(&mut cluster, 1, 1);
     let moved = |notice: &Notice| match notice {
-        Notice::Volume { notice: volume::Notice::Promoted { bytes_moved, .. }, .. } => *bytes_moved,
+        Notice::Volume { notice: replication::Notice::Promoted { bytes_moved, .. }, .. } => *bytes_moved,
         _ => 0,
     };
     let moved: u64 = cluster.seen.notices.iter().map(|(.., notice)| moved(notice)).sum();
@@ -146,7 +146,7 @@ fn pending_discard_reaches_a_resyncing_replica() {
         cluster.start(3);
         if late {
             let begun = |notice: &Notice| {
-                matches!(notice, Notice::Volume { notice: volume::Notice::ResyncStarted { .. }, .. })
+                matches!(notice, Notice::Volume { notice: replication::Notice::ResyncStarted { .. }, .. })
             };
             cluster.wait_for(Span::secs(5), |cluster| cluster.count_notices(begun) > 0);
             cluster.submit(1, 1, discard);

@@ -2,7 +2,7 @@
 
 use super::*;
 use cluster::stored::Class;
-use medium::Medium;
+use fake_drive::Medium;
 use schema::rpc;
 use schema::v1::{self, Health};
 
@@ -113,7 +113,7 @@ fn checks(cluster: &mut Cluster, code: &str) -> Vec<(Health, String)> {
         .collect()
 }
 
-fn count_volume_notices(cluster: &Cluster, filter: impl Fn(&volume::Notice) -> bool) -> usize {
+fn count_volume_notices(cluster: &Cluster, filter: impl Fn(&replication::Notice) -> bool) -> usize {
     cluster.count_notices(|notice| matches!(notice, Notice::Volume { notice, .. } if filter(notice)))
 }
 
@@ -254,7 +254,7 @@ fn an_unflushed_write_that_only_the_target_of_a_resync_has_kept_is_undone() {
         assert_reads(&mut cluster, 3, 2, [(EXTENT, fill), (0, 2), (last * EXTENT, before)]);
         wait_compared(&mut cluster, &[1, 2]);
         assert_replicas_equal(&cluster, branch, &[1, 2]);
-        let outdated = count_volume_notices(&cluster, |n| matches!(n, volume::Notice::Outdated { .. }));
+        let outdated = count_volume_notices(&cluster, |n| matches!(n, replication::Notice::Outdated { .. }));
         assert_eq!(outdated, 0, "{origin:?}");
     }
 }
@@ -464,7 +464,7 @@ fn writes_behind_a_damaged_journal_header_are_restored_after_a_kill() {
     cluster.open(1, 2, "v");
     assert_reads(&mut cluster, 1, 2, NEW);
     assert_heals(&mut cluster, branch);
-    assert_eq!(count_volume_notices(&cluster, |n| matches!(n, volume::Notice::Outdated { .. })), 1);
+    assert_eq!(count_volume_notices(&cluster, |n| matches!(n, replication::Notice::Outdated { .. })), 1);
 }
 
 #[test]
@@ -491,7 +491,7 @@ fn a_restored_image_is_repaired_under_a_running_guest() {
     cluster.write(3, 1, 4096, &[3; 4096]);
     assert_heals(&mut cluster, branch);
     assert_reads(&mut cluster, 3, 1, NEW);
-    assert_eq!(count_volume_notices(&cluster, |n| matches!(n, volume::Notice::Outdated { .. })), 1);
+    assert_eq!(count_volume_notices(&cluster, |n| matches!(n, replication::Notice::Outdated { .. })), 1);
 }
 
 /// Either would make the replica look current to the next session.
@@ -620,7 +620,7 @@ fn a_guest_does_not_wait_for_other_chunks_and_nothing_is_copied() {
         cluster.write(3, 2, (CHUNKS - 2) << 24, &[2; 4096]);
         assert_eq!(cluster.store(3).uncompared(), [branch], "the other chunks are still being compared");
         wait_compared(&mut cluster, &NODES);
-        use volume::Notice::{Dropping, Reconciled};
+        use replication::Notice::{Dropping, Reconciled};
         assert_eq!(count_volume_notices(&cluster, |n| matches!(n, Dropping { .. } | Reconciled { .. })), 0);
     }
 }

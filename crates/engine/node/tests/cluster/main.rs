@@ -42,9 +42,9 @@ use proto::message::{BlockState, View};
 use proto::{BranchId, ChunkIndex, Epoch, ExportId, Generation, NodeId, Span};
 use rand::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
+use replication::{GuestError, GuestOp, GuestReply};
 use store::event::Failure;
 use store::view::BlockView;
-use volume::{GuestError, GuestOp, GuestReply};
 
 /// Returns `len` bytes of test data that depend on `seed`.
 fn pattern(seed: u8, len: usize) -> Vec<u8> {

@@ -43,7 +43,7 @@ fn cost_of(cluster: &mut Cluster, disturb: impl FnOnce(&mut Cluster)) -> Cost {
     Cost {
         commands: cluster.metad.state.applied().0 - commands,
         attempts: cluster.count_notices(|notice| {
-            matches!(notice, Notice::Volume { notice: volume::Notice::ResyncStarted { .. }, .. })
+            matches!(notice, Notice::Volume { notice: replication::Notice::ResyncStarted { .. }, .. })
         }),
         iterations: cluster.seen.iterations - iterations,
         work: Work::since(start).total(),

@@ -13,7 +13,7 @@ fn under_load() -> (Cluster, Load) {
 
 fn drops(cluster: &Cluster) -> usize {
     cluster.count_notices(|notice| {
-        matches!(notice, Notice::Volume { notice: volume::Notice::Dropping { .. }, .. })
+        matches!(notice, Notice::Volume { notice: replication::Notice::Dropping { .. }, .. })
     })
 }
 

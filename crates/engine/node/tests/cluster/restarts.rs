@@ -52,7 +52,7 @@ fn local_pause(cluster: &mut Cluster, export: u64, planned: bool, mount: Span) -
 
 fn drops(cluster: &Cluster) -> usize {
     cluster.count_notices(|notice| {
-        matches!(notice, Notice::Volume { notice: volume::Notice::Dropping { .. }, .. })
+        matches!(notice, Notice::Volume { notice: replication::Notice::Dropping { .. }, .. })
     })
 }
 
@@ -146,7 +146,7 @@ fn a_mount_that_ends_during_the_shutdown_does_not_block_it() {
     cluster.run(Span::millis(1));
     cluster.host(1).extra_drive_latency = Span(0);
     let size = cluster.host(1).media[0].size();
-    let mut medium = medium::Medium::new(size, true);
+    let mut medium = fake_drive::Medium::new(size, true);
     let params = store::FormatParams {
         size,
         cluster: CLUSTER,

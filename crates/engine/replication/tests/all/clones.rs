@@ -4,13 +4,13 @@
 //! An unavailable ancestor must never be taken for zeroes. See `docs/internals/consistency.md#clones`.
 
 use crate::world;
+use ::replication::*;
 use proptest::prelude::*;
 use proto::bugs::{Bug, Switches};
 use proto::control::SessionKind;
 use proto::message::BlockState;
 use proto::*;
 use std::collections::BTreeMap;
-use volume::*;
 use world::ancestors::{Ancestors, block_of};
 use world::guest::{result_of, zeroes_op};
 use world::metad::Metad;

@@ -1,9 +1,9 @@
 //! Tests of the comparison after an unclean mount, with drives that compute their fingerprints late.
 
 use crate::world;
+use ::replication::*;
 use proto::message::{DriveHello, Fingerprint, Reply, ReplyFrame, Request, RequestFrame};
 use proto::*;
-use volume::*;
 use world::guest::*;
 use world::metad::{Metad, configuration};
 use world::*;

@@ -2,10 +2,10 @@
 //! `docs/internals/consistency.md#number-of-copies`.
 
 use crate::world;
+use ::replication::*;
 use proto::MemberState::{InSync, Leaving, Stale};
 use proto::control::{MetaRequest, SessionKind};
 use proto::*;
-use volume::*;
 use world::guest::*;
 use world::metad::{Metad, configuration};
 use world::*;

@@ -5,6 +5,7 @@ use crate::world::guest::{read, result_of, run, sent, state, write};
 use crate::world::metad::{Metad, configuration};
 use crate::world::newest::{read_and_wait, write_and_wait};
 use crate::world::{BRANCH, CHUNK, Rng, World};
+use ::replication::{CloseReason, Event};
 use proto::control::{JobAssignment, JobWork, SessionKind};
 use proto::limits::CREATION_WINDOW;
 use proto::message::{DriveHello, Fingerprint, Reply, ReplyFrame, ReportedRun, Request};
@@ -13,7 +14,6 @@ use proto::{
     Span, Version,
 };
 use std::collections::BTreeSet;
-use volume::{CloseReason, Event};
 
 /// The chunks of 24 GiB, 1.5 TiB and 16 TiB at the default chunk size.
 const SIZES: [u32; 3] = [96, 6144, 65_536];

@@ -2,10 +2,10 @@
 //! stays connected.
 
 use crate::world;
+use ::replication::*;
 use proto::MemberState::{InSync, Stale};
 use proto::message::{Reply, ReplyFrame, Request};
 use proto::*;
-use volume::*;
 use world::guest::*;
 use world::metad::Metad;
 use world::replica::Drive;

@@ -7,11 +7,11 @@
 //! identified by a hash of their components' `Debug` output.
 
 use crate::world;
+use ::replication::*;
 use proto::bugs::{Bug, Switches};
 use proto::collections::Set;
 use proto::control::SessionKind;
 use proto::*;
-use volume::*;
 use world::guest::{read_op, write_op};
 use world::history::Kind;
 use world::metad::Metad;

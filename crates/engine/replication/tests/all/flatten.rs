@@ -3,12 +3,12 @@
 //! metad commits the detach. See `docs/internals/consistency.md#clones`.
 
 use crate::world;
+use ::replication::*;
 use proptest::prelude::*;
 use proto::bugs::{Bug, Switches};
 use proto::control::{JobAssignment, JobBlocker, JobWork, SessionKind};
 use proto::*;
 use std::collections::BTreeMap;
-use volume::*;
 use world::ancestors::Ancestors;
 use world::metad::{Metad, configuration};
 use world::newest::*;

@@ -2,9 +2,9 @@
 
 use crate::world::guest::*;
 use crate::world::*;
+use ::replication::GuestOp;
 use proto::NodeId;
 use proto::message::Request;
-use volume::GuestOp;
 
 /// Returns a serving world in which the drives of these nodes are write-through, and block 0 is written and flushed.
 fn world_with_write_through(nodes: &[u32]) -> World {

@@ -2,11 +2,11 @@
 //! only when metad has committed all of them. See `docs/internals/consistency.md#resizing`.
 
 use crate::world;
+use ::replication::*;
 use proptest::prelude::*;
 use proto::control::SessionKind;
 use proto::*;
 use std::collections::BTreeMap;
-use volume::*;
 use world::metad::{Metad, configuration};
 use world::newest::*;
 use world::{Rng, *};

@@ -3,10 +3,10 @@
 //! `docs/internals/consistency.md#writes`.
 
 use crate::world;
+use ::replication::*;
 use proto::control::{SessionKind, SessionState};
 use proto::message::{BlockState, Request};
 use proto::*;
-use volume::*;
 use world::guest::*;
 use world::metad::Metad;
 use world::*;

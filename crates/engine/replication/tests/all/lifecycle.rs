@@ -2,10 +2,10 @@
 //! `docs/internals/consistency.md#session-recovery`.
 
 use crate::world;
+use ::replication::*;
 use proto::control::SessionKind;
 use proto::message::Request;
 use proto::*;
-use volume::*;
 use world::guest::*;
 use world::metad::{Metad, configuration};
 use world::*;

@@ -2,12 +2,12 @@
 //! handled after a power loss. See `docs/internals/consistency.md#membership`.
 
 use crate::world;
+use ::replication::*;
 use proto::MemberState::{InSync, Stale};
 use proto::control::MetaRequest;
 use proto::control::SessionKind;
 use proto::message::Request;
 use proto::*;
-use volume::*;
 use world::guest::*;
 use world::metad::{Metad, configuration, location};
 use world::*;

@@ -2,10 +2,10 @@
 
 use crate::world::World;
 use crate::world::guest::*;
+use ::replication::{Event, GuestData, GuestError, GuestOp};
 use proto::control::SessionKind;
 use proto::message::Request;
 use proto::{NodeId, Payload, Refusal, Ticket};
-use volume::{Event, GuestData, GuestError, GuestOp};
 
 /// The sectors of a block.
 const SECTORS: u64 = 8;
@@ -102,11 +102,14 @@ fn a_write_that_was_cancelled_after_its_merge_is_not_kept() {
     let data = GuestData { payload: Payload::copy_of(&[2; 4096]) };
     let op = GuestOp::Write { offset: 512, len: 512, data, fua: false };
     let host = &mut world.hosts[0];
-    host.session.handle(world.now, &host.leases, Event::Guest(volume::GuestRequest { ticket, op }));
+    host.session.handle(world.now, &host.leases, Event::Guest(replication::GuestRequest { ticket, op }));
     assert!(host.session.next_write_targets().is_some());
     host.session.handle(world.now, &host.leases, Event::Cancel { tickets: [ticket].into() });
     let completion = host.session.poll();
-    assert!(matches!(completion, Some(volume::Effect::Complete { result: Err(GuestError::Cancelled), .. })));
+    assert!(matches!(
+        completion,
+        Some(replication::Effect::Complete { result: Err(GuestError::Cancelled), .. })
+    ));
 
     assert_eq!(reads_for(&mut world, 2, 1, 3), 0);
     assert_sectors(&world, 0, [1, 0, 3, 0, 0, 0, 0, 0]);

@@ -6,10 +6,10 @@
 //! and all replicas must return to in-sync.
 
 use crate::world;
+use ::replication::*;
 use proptest::prelude::*;
 use proto::control::SessionKind;
 use proto::*;
-use volume::*;
 use world::ancestors::Ancestors;
 use world::guest::{read_op, zeroes_op};
 use world::history::Kind;
@@ -330,7 +330,7 @@ fn env_number(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().and_then(|s| s.parse().ok()).unwrap_or(default)
 }
 
-/// Replays one walk: `SEED=n FAULTS=n cargo test -p volume --test all replay_walk -- --ignored`.
+/// Replays one walk: `SEED=n FAULTS=n cargo test -p replication --test all replay_walk -- --ignored`.
 #[test]
 #[ignore = "repeats a walk that has failed"]
 fn replay_walk() {
@@ -339,7 +339,7 @@ fn replay_walk() {
     println!("{} requests", world.history.completed);
 }
 
-/// Runs many walks and prints statistics: `WALKS=n cargo test -p volume --test all many_walks -- --ignored`.
+/// Runs many walks and prints statistics: `WALKS=n cargo test -p replication --test all many_walks -- --ignored`.
 #[test]
 #[ignore = "takes a minute"]
 fn many_walks() {

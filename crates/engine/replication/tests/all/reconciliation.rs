@@ -2,10 +2,10 @@
 
 use crate::world::World;
 use crate::world::guest::{run, state, submit, write, written_world};
+use ::replication::{GuestOp, Notice};
 use proto::control::{ChangeCause, SessionKind};
 use proto::message::{BlockState, Reply};
 use proto::{DriveId, MemberState, NodeId, Payload, Span};
-use volume::{GuestOp, Notice};
 
 fn omit_runs(reply: &mut Reply) {
     if let Reply::ReadDone { runs, .. } = reply {

@@ -4,10 +4,10 @@
 //! The file also covers credits, and writes and session recovery on full drives.
 
 use crate::world;
+use ::replication::*;
 use proto::control::{MetaRequest, SessionKind};
 use proto::message::{Request, View};
 use proto::*;
-use volume::*;
 use world::guest::{read_op, serving_world, write_op};
 use world::history::Kind;
 use world::*;

@@ -3,11 +3,11 @@
 //! size. See `docs/internals/consistency.md#resizing`.
 
 use crate::world;
+use ::replication::*;
 use proptest::prelude::*;
 use proto::control::{JobAssignment, JobBlocker, JobWork, SessionKind};
 use proto::*;
 use std::collections::BTreeMap;
-use volume::*;
 use world::metad::{Metad, configuration};
 use world::{Rng, *};
 

@@ -5,6 +5,7 @@
 
 use crate::world::history::bytes_of;
 use crate::world::{CHUNK, Rng};
+use ::replication::*;
 use proptest::prelude::*;
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, SnapshotInfo};
 use proto::limits::READER_EPOCH;
@@ -12,7 +13,6 @@ use proto::message::{BlockState, Reply, ReplyFrame, Request, RequestFrame, Run, 
 use proto::record::Checksum;
 use proto::*;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use volume::*;
 
 /// The number of blocks at each end of a chunk that the tests use.
 const EDGE: u32 = 12;

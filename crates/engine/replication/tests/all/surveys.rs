@@ -3,11 +3,11 @@
 use crate::world::World;
 use crate::world::guest::*;
 use crate::world::metad::Metad;
+use ::replication::Notice;
 use proto::MemberState::{InSync, Stale};
 use proto::control::{MetaRequest, SessionKind};
 use proto::message::Request;
 use proto::{ChunkIndex, NodeId};
-use volume::Notice;
 
 /// Returns a world of three empty chunks, in which node 3 is stale and has yet to receive its survey. The source, which
 /// is node 1, has responded.

@@ -3,7 +3,7 @@
 //! The values describe one replica in its first session. Callers override fields with struct update syntax.
 #![allow(dead_code, reason = "the example and the fuzzer use only some of the builders")]
 
-use medium::Medium;
+use fake_drive::Medium;
 use proto::message::{BranchInfo, ChunkRecord, ManifestQuery, Request, ResyncAttempt, Run, Scope, View};
 use proto::record::Checksum;
 use proto::*;

@@ -1,9 +1,9 @@
 //! The account for which a client of the local socket acts, and its form in the headers of a request.
 
-use api::tokens::LOGIN_PREFIX;
+use grpc::tokens::LOGIN_PREFIX;
 use schema::access::login::Stamp;
 
-/// In [`super::CALLER_HEADER`], this precedes the value of [`api::tokens::CALLER_HEADER`].
+/// In [`super::CALLER_HEADER`], this precedes the value of [`grpc::tokens::CALLER_HEADER`].
 const TOKEN_PREFIX: &str = "token/";
 
 /// Whose rights a request from the local socket has. It lacks `Debug`, because a stamp is a secret.
@@ -18,7 +18,7 @@ pub enum Account {
 }
 
 impl Account {
-    /// Parses [`api::tokens::CALLER_HEADER`]. A malformed value yields a token that cannot exist, and never root.
+    /// Parses [`grpc::tokens::CALLER_HEADER`]. A malformed value yields a token that cannot exist, and never root.
     pub fn from_token_header(text: &str) -> Account {
         let mut stamp = Stamp::default();
         match text.strip_prefix(LOGIN_PREFIX).map(|digits| hex::decode_to_slice(digits, &mut stamp)) {

@@ -8,11 +8,11 @@ use crate::access::upstream::Upstream;
 use crate::driver::Driver;
 use crate::rpc::leadership::Leadership;
 use crate::server::Running;
-use api::pki::Subject;
-use api::tokens::ADDRESS_HEADER;
 use axum::extract::Request;
 use axum::response::Response;
 use cluster::Identity;
+use grpc::pki::Subject;
+use grpc::tokens::ADDRESS_HEADER;
 use schema::calls;
 use schema::roles::Principal;
 use std::net::IpAddr;
@@ -111,7 +111,7 @@ impl Gate {
         match (roster.standing(&peer.subject, peer.key), &peer.subject, account) {
             // Only the leader can tell whether a token is valid.
             (_, Subject::Metad(_), Some(account)) if !account.is_local() && !is_leader => {
-                Err(api::error::not_leader(self.upstream.presumed_leader()))
+                Err(grpc::error::not_leader(self.upstream.presumed_leader()))
             }
             (Standing::Good, Subject::Metad(id), Some(account)) => {
                 origin.caller.entry.address = forwarded_address(request);
@@ -122,7 +122,7 @@ impl Gate {
             (Standing::Unknown, ..) if is_leader => Err(revoked(&peer.subject, &roster)),
             // A follower or standby learns of a new metad only through Raft, possibly from that very metad.
             (Standing::Unknown, Subject::Metad(_), None) if is_between_metads => Ok(()),
-            (Standing::Unknown, ..) => Err(api::error::not_leader(self.upstream.presumed_leader())),
+            (Standing::Unknown, ..) => Err(grpc::error::not_leader(self.upstream.presumed_leader())),
         }
     }
 }

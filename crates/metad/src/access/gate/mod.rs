@@ -12,13 +12,13 @@ use super::refuse;
 use super::roster::{Roster, Standing};
 use crate::driver::Driver;
 use crate::rpc::convert::refused;
-use api::pki::{Certificate, Subject};
-use api::shares::Share;
-use api::tokens::STALE_HEADER;
 use axum::extract::Request;
 use axum::response::Response;
 use cluster::{Caller, Identity};
 use errors::ErrorCode;
+use grpc::pki::{Certificate, Subject};
+use grpc::shares::Share;
+use grpc::tokens::STALE_HEADER;
 use proto::NodeId;
 use schema::access::AccessRefusal;
 use schema::calls;
@@ -89,11 +89,8 @@ impl Origin {
             Account::Token(name) => {
                 // The record of a denial names the token too.
                 self.identify(Identity::Token(name.clone()), host);
-                let token = roster
-                    .access
-                    .api_tokens()
-                    .get(name)
-                    .filter(|token| token.is_current(platform::wall_ms()));
+                let token =
+                    roster.access.api_tokens().get(name).filter(|token| token.is_current(os::wall_ms()));
                 let token = token.ok_or_else(invalid_token)?;
                 self.token = Some(token.hash.as_slice().try_into().map_err(|_| invalid_token())?);
                 self.caller.principal = Principal::Holder(token.rights.clone());
@@ -177,7 +174,7 @@ impl Origin {
 /// Returns whether a call has failed because of the caller's join token, certificate or role.
 fn is_denial(status: &Status) -> bool {
     status.code() == tonic::Code::Unimplemented
-        || api::error::detail(status).is_some_and(|detail| {
+        || grpc::error::detail(status).is_some_and(|detail| {
             matches!(
                 detail.error_code(),
                 ErrorCode::INVALID_JOIN_TOKEN
@@ -253,7 +250,7 @@ pub fn check_again(roster: &Roster) -> Result<(), Status> {
     }
     let Some(hash) = token else { return Ok(()) };
     let of_token =
-        || roster.access.valid_api_token(&hash, platform::wall_ms()).map(|(_, token)| token.rights.clone());
+        || roster.access.valid_api_token(&hash, os::wall_ms()).map(|(_, token)| token.rights.clone());
     let rights = roster.login(&hash).map(|(_, rights)| rights).or_else(of_token);
     if rights.map(Principal::Holder) == Some(caller.principal) { Ok(()) } else { Err(invalid_token()) }
 }

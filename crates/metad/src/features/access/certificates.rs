@@ -4,8 +4,8 @@ use super::revocation::Revoked;
 use crate::rpc::convert::refused;
 use crate::rpc::execute::ClusterRpc;
 use crate::rpc::routes::Routes;
-use api::v1::{self, Done};
 use cluster::stored::{JoinTokensCancel, NodeRevoke, UserDelete};
+use grpc::v1::{self, Done};
 use schema::rpc;
 use tonic::Status;
 

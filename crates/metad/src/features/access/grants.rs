@@ -3,9 +3,9 @@
 use super::revocation::Revoked;
 use crate::rpc::execute::ClusterRpc;
 use crate::rpc::routes::Routes;
-use api::v1::{self, Done};
 use cluster::features::access::grants_for;
 use cluster::stored::{VolumeGrant, VolumeRevoke};
+use grpc::v1::{self, Done};
 use schema::rpc;
 use tonic::Status;
 

@@ -10,9 +10,6 @@ use crate::rpc::convert::{parse_id, refused, request_id, unexpected};
 use crate::rpc::execute::outcome;
 use crate::rpc::leadership::{Leadership, members_in};
 use crate::rpc::{RpcResult, dry_run, internal};
-use api::pki::{Authority, Certificate, Secret, Subject, Token};
-use api::v1::enrollment_service_server::EnrollmentService;
-use api::v1::{self, Certificates};
 use cluster::features::access::NO_KEY;
 use cluster::stored::applicant::Daemon;
 use cluster::stored::authority_rotate::RotationStep;
@@ -22,8 +19,12 @@ use cluster::stored::{
     NodeApplicant, User, UserCreate,
 };
 use cluster::{AdminRefusal, AdminResponse, Op};
+use dashboard::login::passwords::Verifier;
 use errors::ErrorCode;
-use platform::{locked, wall_ms};
+use grpc::pki::{Authority, Certificate, Secret, Subject, Token};
+use grpc::v1::enrollment_service_server::EnrollmentService;
+use grpc::v1::{self, Certificates};
+use os::{locked, wall_ms};
 use proto::{ClusterId, NodeId, ProcessNumber, PublicKeyId};
 use schema::rows::Password;
 use schema::rows::credential::Method;
@@ -31,7 +32,6 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 use tonic::{Request, Response, Status};
-use web::login::passwords::Verifier;
 
 const TOKEN_TTL_DEFAULT_MS: u64 = 60 * 60_000;
 /// The longest validity of a token or of a user's certificate: 100 years.
@@ -171,7 +171,7 @@ impl Issuer {
         let voters = self.enrolled(&roster).into_iter().filter(|metad| metad.voter);
         let endpoints = voters.map(|metad| metad.address).collect();
         let user =
-            User { role, key: PublicKeyId(api::pki::key_id(&public_key)), issuer, expires_ms, endpoints };
+            User { role, key: PublicKeyId(grpc::pki::key_id(&public_key)), issuer, expires_ms, endpoints };
         self.apply(&request_id, UserCreate { name, user, replace }).await?;
         Ok(certificates)
     }
@@ -285,7 +285,7 @@ fn check_date(now: SystemTime, cluster_ms: u64, is_ahead_of_voters: bool) -> Res
 
 fn applicant(request: &v1::EnrollRequest) -> Result<Applicant, Status> {
     let v1::EnrollRequest { name, address, zone, .. } = request.clone();
-    if !platform::config::is_endpoint(&address) {
+    if !os::config::is_endpoint(&address) {
         return Err(Status::invalid_argument(format!("the address \"{address}\" is not host:port")));
     }
     let id = Some(request.id).filter(|id| *id != 0);
@@ -305,7 +305,7 @@ impl EnrollmentService for Issuer {
         let request = request.into_inner();
         self.leadership.check()?;
         let token = Secret(parse_id("secret", &request.secret)?).hash().0;
-        let key = api::pki::key_id(&request.public_key);
+        let key = grpc::pki::key_id(&request.public_key);
         let roster = self.driver.roster();
         // Anyone can get this far, and must not be able to cause Raft traffic. The command checks again.
         if roster.access.token(&token, key, wall_ms(), 0).is_none() {
@@ -352,7 +352,7 @@ impl EnrollmentService for Issuer {
             if moved && has_rival {
                 return Ok(Response::new(v1::RenewResponse { certificates: None, members: self.voters() }));
             }
-            if moved && platform::config::is_endpoint(&request.address) {
+            if moved && os::config::is_endpoint(&request.address) {
                 self.apply(&[], MetadMove { id, address: request.address.clone() }).await?;
             }
         }

@@ -1,4 +1,4 @@
-//! The leader's calls for logins and their settings. [`web::login`] has the cryptography.
+//! The leader's calls for logins and their settings. [`dashboard::login`] has the cryptography.
 
 use crate::access::roster::Roster;
 use crate::access::{gate, refuse};
@@ -8,17 +8,19 @@ use crate::rpc::execute::ClusterRpc;
 use crate::rpc::internal;
 use crate::rpc::members::Members;
 use crate::rpc::routes::Routes;
-use api::error::refusal;
-use api::pki::Fingerprint;
-use api::v1::{self, Done};
 use cluster::features::access::INVITATION_TTL_MS;
 use cluster::stored::{
     CertificateSet, InvitationAccept, PasswordLogin, PasswordSet, ProviderLogin, ProviderSet, TotpSet,
     UserDelete, UserInvite, UserRoleSet,
 };
 use cluster::{Identity, Op};
+use dashboard::login::site::Installed;
+use dashboard::login::{in_background, oidc, random, random_text, totp};
 use errors::ErrorCode;
-use platform::wall_ms;
+use grpc::error::refusal;
+use grpc::pki::Fingerprint;
+use grpc::v1::{self, Done};
+use os::wall_ms;
 use prost::Message;
 use schema::access::AccessRefusal;
 use schema::access::login::Stamp;
@@ -27,8 +29,6 @@ use schema::rows::credential::Method;
 use schema::rows::{Account, GroupRights, HttpsCertificate, Inviter, Provider, Totp};
 use schema::rpc;
 use tonic::Status;
-use web::login::site::Installed;
-use web::login::{in_background, oidc, random, random_text, totp};
 
 /// The size limit of a provider's settings or of a certificate, in bytes. Every dashboard keeps a copy of both.
 const SETTINGS_MAX: usize = 32 << 10;

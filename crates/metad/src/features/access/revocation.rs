@@ -9,8 +9,8 @@
 use crate::access::refuse;
 use crate::driver::{Driver, ShuttingDown};
 use crate::rpc::members::Members;
-use api::v1::Done;
 use errors::ErrorCode;
+use grpc::v1::Done;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Status;
@@ -52,7 +52,7 @@ impl Revoked<'_> {
     pub async fn unreached(self, members: &Members) -> Result<Vec<String>, ShuttingDown> {
         if self == Revoked::Credential {
             // Each daemon forgets the token at its next check.
-            sleep(api::tokens::RECHECK_INTERVAL).await;
+            sleep(grpc::tokens::RECHECK_INTERVAL).await;
         }
         let committed = Instant::now();
         let mut unreached = Vec::new();

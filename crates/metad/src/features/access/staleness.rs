@@ -1,8 +1,8 @@
 //! Warnings about files outside the cluster's control: the addresses of a provisioner, and a metad's web certificate.
 
-use api::v1::{EnrolledMetad, Health, HealthCheck, ProblemSubject};
 use cluster::stored::User;
 use errors::health_codes;
+use grpc::v1::{EnrolledMetad, Health, HealthCheck, ProblemSubject};
 use proto::text::format_date;
 use schema::roles::Role;
 

@@ -9,16 +9,16 @@ use crate::rpc::dry_run;
 use crate::rpc::execute::ClusterRpc;
 use crate::rpc::members::Members;
 use crate::rpc::routes::Routes;
-use api::v1::{self, AlertKind};
 use cluster::features::alerts::{targets, unknown_target};
 use cluster::stored::{AlertTargetRemove, AlertTargetSet};
+use dashboard::monitor::alerts::{self, Kind, Message, incidents};
 use errors::{ErrorCode, health_codes};
-use platform::locked;
+use grpc::v1::{self, AlertKind};
+use os::locked;
 use schema::rows::AlertTarget;
 use schema::rpc;
 use std::collections::BTreeMap;
 use tonic::Status;
-use web::monitor::alerts::{self, Kind, Message, incidents};
 
 pub fn register(routes: &mut Routes) {
     routes.unary(rpc::SetAlertTarget, set);
@@ -45,7 +45,7 @@ fn blank_message(
         kind,
         cluster: cluster.into(),
         sender: members.host_name(),
-        time_ms: platform::wall_ms(),
+        time_ms: os::wall_ms(),
         dashboard: urls.find(|url| !url.is_empty()).cloned(),
         ..Message::default()
     }
@@ -79,7 +79,7 @@ async fn list(metad: ClusterRpc, _: v1::ListRequest) -> Result<v1::AlertTargets,
         kind: target.kind,
         origin: alerts::origin(&target),
         last_error: last_error(&metad.members, &name, &target),
-        url_sha256: api::pki::Fingerprint::of(target.url.as_bytes()).to_string(),
+        url_sha256: grpc::pki::Fingerprint::of(target.url.as_bytes()).to_string(),
         has_secret: !target.secret.is_empty(),
         has_ca: !target.ca_pem.is_empty(),
         has_proxy: !target.proxy.is_empty(),

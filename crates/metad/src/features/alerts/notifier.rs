@@ -6,12 +6,14 @@
 use super::outages::{Outages, is_reporter};
 use super::{blank_message, note};
 use crate::rpc::members::Members;
-use api::v1::{AlertKind, ClusterSample, JobKind};
 use cluster::MetaState;
 use cluster::features::alerts::{announced, targets};
 use cluster::features::hosts::procedure;
 use cluster::stored::{AlertsAnnounced, Announced};
-use platform::{locked, wall_ms};
+use dashboard::monitor::View;
+use dashboard::monitor::alerts::{self, Kind, Message, PlannedWork, Tracker, incidents, send};
+use grpc::v1::{AlertKind, ClusterSample, JobKind};
+use os::{locked, wall_ms};
 use proto::text::{count, format_size};
 use schema::rows::{AlertTarget, DownCause, IncidentLog, ProcedureStage};
 use std::collections::BTreeMap;
@@ -20,8 +22,6 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
-use web::monitor::View;
-use web::monitor::alerts::{self, Kind, Message, PlannedWork, Tracker, incidents, send};
 
 /// The pause after a failure grows by this step, because mail servers lock out clients that keep failing to log in.
 const RETRY_STEP: Duration = Duration::from_secs(30);

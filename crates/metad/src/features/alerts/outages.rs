@@ -1,7 +1,7 @@
 //! The incidents in which this metad cannot reach a leader. They are in a local file, because nothing can be committed.
 
 use crate::rpc::members::Members;
-use api::v1::{MetadInfo, MetadRole};
+use grpc::v1::{MetadInfo, MetadRole};
 use schema::json;
 use schema::rows::IncidentLog;
 use std::collections::BTreeMap;
@@ -55,7 +55,7 @@ impl Outages {
         let text = serde_json::Value::Object(objects.collect()).to_string();
         let state_dir = self.state_dir.clone();
         self.writing = Some(tokio::task::spawn_blocking(move || {
-            if let Err(error) = platform::files::replace(&state_dir, FILE, text) {
+            if let Err(error) = os::files::replace(&state_dir, FILE, text) {
                 tracing::warn!(%error, "cannot save the state of the alerts in state_dir");
             }
         }));
@@ -86,8 +86,8 @@ mod tests {
     #[tokio::test]
     async fn an_announced_outage_survives_a_restart() {
         let dir = tempfile::tempdir().unwrap();
-        let check = api::v1::HealthCheck { text: "no leader".into(), ..Default::default() };
-        let problems = vec![web::monitor::alerts::outage(check)];
+        let check = grpc::v1::HealthCheck { text: "no leader".into(), ..Default::default() };
+        let problems = vec![dashboard::monitor::alerts::outage(check)];
         let incidents =
             vec![AlertIncident { problems, version: 1, delivered: 1, ..AlertIncident::default() }];
         let mut outages = Outages::load(dir.path().into());

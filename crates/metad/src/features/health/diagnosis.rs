@@ -3,8 +3,8 @@
 use crate::features::hosts::examinations::Tests;
 use crate::rpc::members::Members;
 use admin::doctor::examination_interval;
-use api::v1::{ExaminationOrder, ExamineRequest, Node};
-use platform::locked;
+use grpc::v1::{ExaminationOrder, ExamineRequest, Node};
+use os::locked;
 use proto::NodeId;
 use std::time::{Duration, Instant};
 
@@ -47,7 +47,7 @@ async fn nodes_if_due(members: &Members, examined_at: Instant) -> Option<Vec<Nod
 }
 
 async fn examine(members: &Members, nodes: Vec<Node>) {
-    let Ok(id) = platform::random_u64() else { return };
+    let Ok(id) = os::random_u64() else { return };
     let request = ExamineRequest {
         links: nodes.len() <= LINK_TEST_NODES_MAX,
         drives: true,

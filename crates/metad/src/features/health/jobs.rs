@@ -1,7 +1,7 @@
 //! Finds the jobs that make no progress.
 
-use api::v1::{HealthCheck, Job, JobKind, JobState, ProblemSubject};
 use errors::health_codes;
+use grpc::v1::{HealthCheck, Job, JobKind, JobState, ProblemSubject};
 use proto::JobId;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

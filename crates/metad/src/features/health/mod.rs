@@ -7,7 +7,7 @@ mod sample;
 use crate::rpc::execute::ClusterRpc;
 use crate::rpc::internal;
 use crate::rpc::routes::Routes;
-use api::v1;
+use grpc::v1;
 use schema::rpc;
 use tonic::Status;
 
@@ -32,7 +32,7 @@ async fn examine(metad: ClusterRpc, request: v1::ExamineRequest) -> Result<v1::E
     metad.leadership.check()?;
     // A node that counts as down may only be cut off from its peers, and can then explain why.
     let nodes = Vec::from_iter(metad.driver.roster().nodes.keys().copied());
-    let id = platform::random_u64().map_err(internal)?;
+    let id = os::random_u64().map_err(internal)?;
     let order = v1::ExaminationOrder { id, request: Some(request), ..Default::default() };
     Ok(metad.members.observer.examinations.examine(&nodes, order).await)
 }

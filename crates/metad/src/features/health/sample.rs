@@ -5,16 +5,16 @@ use crate::features::access::settings;
 use crate::monitoring::{Cached, Observer, SHARED_FOR_MAX};
 use crate::rpc::members::Members;
 use admin::doctor::Evidence;
-use api::v1::{self, ClusterSample, ClusterStatus};
 use cluster::{Inputs, MetaState};
+use dashboard::login::site::Installed;
+use dashboard::monitor::capacity::{self, Totals};
 use errors::health_codes;
-use platform::{locked, wall_ms};
+use grpc::v1::{self, ClusterSample, ClusterStatus};
+use os::{locked, wall_ms};
 use schema::calls::Method;
 use schema::rpc;
 use std::time::{Duration, Instant};
 use tonic::Status;
-use web::login::site::Installed;
-use web::monitor::capacity::{self, Totals};
 
 /// All metads and clients share a sample for this long, unless the metadata changes.
 const SHARED_FOR: Duration = Duration::from_secs(1);
@@ -181,7 +181,7 @@ impl Observer {
 
     /// Also returns the CPU time that the process has used meanwhile. The elapsed time would be mostly waiting.
     async fn take_sample(&self, members: &Members) -> Result<(ClusterSample, Duration), Status> {
-        let cpu_before = platform::process::cpu_time();
+        let cpu_before = os::process::cpu_time();
         let status = read(members, rpc::Status).await?;
         let nodes = read(members, rpc::ListNodes).await?.nodes;
         let drives = self.drives(members).await?;
@@ -220,6 +220,6 @@ impl Observer {
             backups: Some(backups),
             ..locked(&self.telemetry).sample(nodes, drives, Instant::now(), wall_ms())
         };
-        Ok((sample, platform::process::cpu_time().saturating_sub(cpu_before)))
+        Ok((sample, os::process::cpu_time().saturating_sub(cpu_before)))
     }
 }

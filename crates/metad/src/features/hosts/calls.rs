@@ -4,12 +4,12 @@ use super::{survey, upgrades};
 use crate::rpc::convert::{refused, request_id};
 use crate::rpc::execute::ClusterRpc;
 use crate::rpc::internal;
-use api::error::refusal;
-use api::v1::{self, JobKind};
 use cluster::AdminRefusal;
 use cluster::features::hosts::procedure::{Facts, check_alone};
 use cluster::stored::{JobStarted, ProcedureJob, ProcedureStart, ProcedureTarget};
 use errors::{ErrorCode, Failure};
+use grpc::error::refusal;
+use grpc::v1::{self, JobKind};
 use proto::text::{abbreviate, list};
 use schema::rows::JobRow;
 use schema::rpc;
@@ -61,7 +61,7 @@ async fn started_by(metad: &ClusterRpc, id: Vec<u8>) -> Result<Option<v1::Job>, 
 
 /// Starts a procedure, and returns its job.
 pub(super) async fn submit_start(metad: &ClusterRpc, mut new: ProcedureStart) -> Result<v1::Job, Status> {
-    new.work.nonce = platform::random_u64().map_err(internal)?;
+    new.work.nonce = os::random_u64().map_err(internal)?;
     let output = metad.members.submit(&[], new.into()).await?;
     let job = output.get::<JobStarted>().map_err(|error| refused(&error))?.job;
     let view = metad.driver.read(move |state| state.jobs().get(&job).map(JobRow::view)).await?;

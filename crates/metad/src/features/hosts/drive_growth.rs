@@ -5,9 +5,9 @@
 use crate::access::gate;
 use crate::rpc::execute::ClusterRpc;
 use crate::rpc::{dry_run, internal};
-use api::error::refusal;
-use api::v1;
 use errors::{ErrorCode, Failure};
+use grpc::error::refusal;
+use grpc::v1;
 use proto::NodeId;
 use proto::text::{drive_id, text_if};
 use schema::{audit, rpc};
@@ -45,7 +45,7 @@ async fn send_growth(
     drive: &v1::Drive,
     growth: v1::GrowthOrder,
 ) -> Result<v1::DriveGrowth, Status> {
-    let id = platform::random_u64().map_err(internal)?;
+    let id = os::random_u64().map_err(internal)?;
     let order = v1::ExaminationOrder { id, request: None, growth: Some(growth), host: None };
     let mut results = metad.members.observer.examinations.examine(&[NodeId(drive.node)], order).await;
     let result = results.nodes.pop().unwrap_or_default();

@@ -6,11 +6,11 @@ use crate::access::gate;
 use crate::rpc::convert::refused;
 use crate::rpc::dry_run;
 use crate::rpc::execute::ClusterRpc;
-use api::error::refusal;
-use api::v1::{self, HostAction, HostOrder};
 use cluster::features::hosts::procedure::check_alone;
 use cluster::stored::{DriveIdentified, ProcedureStart};
 use errors::{ErrorCode, Failure};
+use grpc::error::refusal;
+use grpc::v1::{self, HostAction, HostOrder};
 use proto::text::text_if;
 use proto::{DriveId, MountId};
 use schema::placement::DEFAULT_POOL;
@@ -103,7 +103,7 @@ pub async fn replace(metad: ClusterRpc, request: v1::ReplaceDriveRequest) -> Res
 pub async fn follow_hardware(metad: ClusterRpc) {
     let mut asked = BTreeMap::new();
     loop {
-        tokio::time::sleep(platform::until_tick(HARDWARE_INTERVAL)).await;
+        tokio::time::sleep(os::until_tick(HARDWARE_INTERVAL)).await;
         if metad.leadership.check().is_err() || record_hardware(&metad, &mut asked).await.is_err() {
             asked.clear();
         }

@@ -3,8 +3,8 @@
 //! The nodes keep a stream open for the orders, because the leader may be unable to connect to them. A witness, for
 //! example, need not be on the storage network.
 
-use api::v1::{Examination, ExaminationOrder, Node, NodeExamination};
-use platform::locked;
+use grpc::v1::{Examination, ExaminationOrder, Node, NodeExamination};
+use os::locked;
 use proto::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;

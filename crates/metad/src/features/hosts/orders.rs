@@ -2,9 +2,9 @@
 
 use crate::rpc::execute::ClusterRpc;
 use crate::rpc::internal;
-use api::error::refusal;
-use api::v1::{self, HostAction, HostOrder, HostReply};
 use errors::{ErrorCode, Failure};
+use grpc::error::refusal;
+use grpc::v1::{self, HostAction, HostOrder, HostReply};
 use proto::NodeId;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -33,7 +33,7 @@ pub async fn broadcast(
 ) -> Result<BTreeMap<u32, HostReply>, Status> {
     let nodes = Vec::from_iter(nodes.iter().copied().map(NodeId));
     let timeout = timeout(order.action());
-    let id = platform::random_u64().map_err(internal)?;
+    let id = os::random_u64().map_err(internal)?;
     let order = v1::ExaminationOrder { id, host: Some(order), ..Default::default() };
     let results = metad.members.observer.examinations.examine_within(&nodes, order, timeout).await;
     Ok(results.nodes.into_iter().filter_map(|result| Some((result.node, result.host?))).collect())

@@ -3,12 +3,12 @@
 use super::orders::{self, order};
 use super::survey;
 use crate::rpc::execute::ClusterRpc;
-use api::package::Package;
-use api::v1::raft_service_client::RaftServiceClient;
-use api::v1::{self, HostAction, HostOrder, HostState};
 use cluster::features::hosts::procedure::Facts;
 use cluster::features::hosts::procedure::upgrade::HostFacts;
-use platform::locked;
+use grpc::package::Package;
+use grpc::v1::raft_service_client::RaftServiceClient;
+use grpc::v1::{self, HostAction, HostOrder, HostState};
+use os::locked;
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};

@@ -2,10 +2,10 @@
 
 use crate::features::volumes::space::Usage;
 use crate::rpc::execute::ClusterRpc;
-use api::v1;
+use dashboard::monitor::capacity::{self, Totals};
+use grpc::v1;
 use schema::rpc;
 use tonic::Status;
-use web::monitor::capacity::{self, Totals};
 
 /// Serves `ListPools`.
 pub async fn list(metad: ClusterRpc, request: v1::ListPoolsRequest) -> Result<v1::Pools, Status> {

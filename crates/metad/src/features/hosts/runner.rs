@@ -5,11 +5,11 @@ use super::{packages, survey, upgrades};
 use crate::rpc::convert::refused;
 use crate::rpc::execute::ClusterRpc;
 use crate::rpc::internal;
-use api::v1::{self, HostAction, HostOrder, JobKind};
 use cluster::features::hosts::procedure::upgrade::is_upgrade;
 use cluster::features::hosts::procedure::{self, Action, Facts, OldDrive, Procedure, Scratch};
 use cluster::stored::{ProcedureTarget, VolumeDelete};
 use errors::{ErrorCode, Failure};
+use grpc::v1::{self, HostAction, HostOrder, JobKind};
 use proto::text::count;
 use proto::{JobId, NodeId};
 use schema::placement::DEFAULT_POOL;
@@ -42,7 +42,7 @@ impl Default for Attempt {
 pub async fn run(metad: ClusterRpc) {
     let mut attempts: BTreeMap<JobId, Attempt> = BTreeMap::new();
     loop {
-        tokio::time::sleep(platform::until_tick(INTERVAL)).await;
+        tokio::time::sleep(os::until_tick(INTERVAL)).await;
         let mut running = Vec::new();
         if metad.leadership.check().is_ok() {
             let read = metad.driver.read(|state| Vec::from_iter(procedure::running(state)));
@@ -64,12 +64,12 @@ pub async fn run(metad: ClusterRpc) {
 }
 
 fn describe(status: &Status) -> String {
-    api::error::detail(status)
+    grpc::error::detail(status)
         .map_or_else(|| status.message().into(), |detail| Failure::from(detail).summary())
 }
 
 fn is_conflict(status: &Status) -> bool {
-    api::error::detail(status).is_some_and(|detail| detail.error_code() == ErrorCode::RECORD_CHANGED)
+    grpc::error::detail(status).is_some_and(|detail| detail.error_code() == ErrorCode::RECORD_CHANGED)
 }
 
 async fn advance(metad: &ClusterRpc, mut procedure: Procedure, attempt: &mut Attempt) -> Result<(), Status> {
@@ -251,7 +251,7 @@ async fn create_scratch(metad: &ClusterRpc, procedure: Procedure, near: u32) -> 
         .filter(|drive| drive.node == near)
         .map(|drive| drive.pool)
         .min_by_key(|pool| pool != DEFAULT_POOL);
-    let ticket = platform::random_u64().map_err(internal)?;
+    let ticket = os::random_u64().map_err(internal)?;
     let plan = metad
         .driver
         .view(move |view| procedure.plan_scratch(view, pool.as_deref().unwrap_or(DEFAULT_POOL), ticket));

@@ -2,9 +2,9 @@
 
 use super::orders::{self, order};
 use crate::rpc::execute::ClusterRpc;
-use api::v1::{self, HostAction, HostOrder, JobKind};
 use cluster::features::hosts::procedure::{Facts, NodeFacts};
 use cluster::stored::ProcedureTarget;
+use grpc::v1::{self, HostAction, HostOrder, JobKind};
 use proto::NodeId;
 use proto::text::{abbreviate, count, drive_id};
 use schema::rpc;

@@ -3,13 +3,13 @@
 use super::calls::{Draft, listing, not_now, submit_start};
 use super::{packages, survey};
 use crate::rpc::execute::ClusterRpc;
-use api::package::SOURCES;
-use api::v1::{self, HealthCheck, HostAction, JobKind};
 use cluster::features::hosts::procedure::upgrade::{Unspared, halted_versions};
 use cluster::features::hosts::procedure::{Facts, Procedure, running};
 use cluster::stored::ProcedureStart;
 use errors::health_codes;
-use platform::locked;
+use grpc::package::SOURCES;
+use grpc::v1::{self, HealthCheck, HostAction, JobKind};
+use os::locked;
 use proto::text::{abbreviate, list};
 use schema::rows::ProcedureStage as Stage;
 use std::time::{Duration, Instant};
@@ -51,7 +51,7 @@ impl Restarts {
 /// Gives the hosts their turns while this metad leads.
 pub async fn run(metad: ClusterRpc) {
     loop {
-        tokio::time::sleep(platform::until_tick(INTERVAL)).await;
+        tokio::time::sleep(os::until_tick(INTERVAL)).await;
         if metad.leadership.check().is_err() {
             *locked(&metad.members.observer.restarts) = Restarts::default();
         } else if let Err(status) = poll(&metad).await {

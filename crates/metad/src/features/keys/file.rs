@@ -1,9 +1,9 @@
 //! This metad's file of wrapping keys, and the result of its latest check.
 
-use api::v1::{Health, HealthCheck, MetadKeys};
 use errors::health_codes;
+use grpc::v1::{Health, HealthCheck, MetadKeys};
 use key_wrapping::WrappingKeys;
-use platform::locked;
+use os::locked;
 use proto::keys::WrappedKey;
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard};
@@ -57,7 +57,7 @@ impl KeyFile {
             (None, Some(_)) => tracing::info!("the keys of encrypted volumes are available again"),
             _ => {}
         }
-        findings.failure = failure.map(|error| (error.clone(), since.unwrap_or_else(platform::wall_ms)));
+        findings.failure = failure.map(|error| (error.clone(), since.unwrap_or_else(os::wall_ms)));
     }
 
     /// Checks the file and its key service. Without `samples`, a metad need not have a file at all.

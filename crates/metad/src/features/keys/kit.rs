@@ -3,10 +3,10 @@
 use crate::access::refuse;
 use crate::rpc::execute::ClusterRpc;
 use crate::rpc::internal;
-use api::error::refusal;
-use api::v1;
 use cluster::features::backups::kit::{contents, lacking};
 use errors::ErrorCode;
+use grpc::error::refusal;
+use grpc::v1;
 use key_wrapping::kit;
 use tokio::sync::Semaphore;
 use tonic::Status;
@@ -20,7 +20,7 @@ async fn stretch<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -
     let task = tokio::task::spawn_blocking(move || {
         // The work goes on if the client disconnects, and must keep its turn.
         let _turn = turn;
-        platform::priority::at_normal_priority(work)
+        os::priority::at_normal_priority(work)
     });
     task.await.map_err(internal)
 }

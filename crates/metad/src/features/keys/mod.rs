@@ -10,8 +10,8 @@ mod kit;
 pub use calls::{new_keys, register, unlock};
 
 use crate::rpc::members::Members;
-use api::v1::MetadKeys;
 use cluster::features::keys::wrapped_keys;
+use grpc::v1::MetadKeys;
 use proto::keys::WrappedKey;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -33,7 +33,7 @@ async fn samples(members: &Members) -> Vec<WrappedKey> {
 /// Asks all metads about their key files. One that lacks any of the wrapping keys `needed` gets an error.
 async fn survey(members: &Members, needed: &[&str]) -> Vec<MetadKeys> {
     let roster = members.driver.roster();
-    let describe = |(id, info): (u64, Option<api::v1::MetadInfo>)| {
+    let describe = |(id, info): (u64, Option<grpc::v1::MetadInfo>)| {
         let report =
             if id == members.id { Some(members.keys.describe()) } else { info.and_then(|info| info.keys) };
         let mut report = report.unwrap_or_default();

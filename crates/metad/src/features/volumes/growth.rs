@@ -56,7 +56,7 @@ fn candidates(state: &MetaState, space: &Space) -> Vec<Candidate> {
 
 /// Returns the uncompressed size of the volume's current contents in bytes.
 async fn measure(members: &Members, name: &str) -> Option<u64> {
-    let request_id = platform::random_u128().ok()?.to_be_bytes().to_vec();
+    let request_id = os::random_u128().ok()?.to_be_bytes().to_vec();
     let space = super::space::measure(members, name, request_id).await?;
     Some(proto::capacity::uncompressed(space.referenced, space.allocated, space.saved))
 }
@@ -66,7 +66,7 @@ pub async fn run(members: Members) {
     // The time, size and usage at each candidate's last measurement.
     let mut measured: BTreeMap<VolumeId, (Instant, u64, u64)> = BTreeMap::new();
     loop {
-        tokio::time::sleep(platform::until_tick(INTERVAL)).await;
+        tokio::time::sleep(os::until_tick(INTERVAL)).await;
         let is_leader = members.leadership.check().is_ok();
         let space = members.observer.space();
         let read =

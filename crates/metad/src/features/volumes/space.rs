@@ -2,15 +2,15 @@
 
 use crate::driver::{Driver, ShuttingDown};
 use crate::rpc::members::Members;
-use api::v1::{MeasureVolumeRequest, SpaceReport, VolumeSpace};
 use cluster::MetaState;
 use cluster::features::volumes::gives_way;
 use cluster::stored::Branch;
+use dashboard::monitor::capacity::Totals;
+use grpc::v1::{MeasureVolumeRequest, SpaceReport, VolumeSpace};
 use proto::{BranchId, DriveId, Map, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use web::monitor::capacity::Totals;
 
 /// The pause between the polls of a measurement doubles from the first of these to the second.
 const POLL_INTERVALS: [Duration; 2] = [Duration::from_millis(10), Duration::from_millis(200)];

@@ -1,10 +1,10 @@
 //! Floods of connections from clients without a certificate.
 
 use super::*;
-use api::tls::Security;
-use api::v1::cluster_service_client::ClusterServiceClient;
-use api::v1::local_service_client::LocalServiceClient;
-use api::v1::{InitRequest, StatusRequest};
+use grpc::tls::Security;
+use grpc::v1::cluster_service_client::ClusterServiceClient;
+use grpc::v1::local_service_client::LocalServiceClient;
+use grpc::v1::{InitRequest, StatusRequest};
 use rustix::process::{Resource, Rlimit, getrlimit, prlimit, setrlimit};
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -76,11 +76,11 @@ async fn idle_and_half_open_connections_cost_little_and_block_no_client() {
     let read = |file| std::fs::read_to_string(dir.path().join("state").join(file)).unwrap();
     let port = read("metad.addr").trim().to_owned();
     let metrics = read("metrics.addr").trim().to_owned();
-    let credential = api::pki::Credential::from_pem(&read("credential.pem")).unwrap();
+    let credential = grpc::pki::Credential::from_pem(&read("credential.pem")).unwrap();
     let anonymous = Security::Joining(credential.authorities()[0].fingerprint());
-    let member = Security::AnyMetad(api::pki::Tls::new(credential).unwrap());
+    let member = Security::AnyMetad(grpc::pki::Tls::new(credential).unwrap());
     let status = async || {
-        let channel = api::tls::channel(&port, member.clone(), Duration::from_secs(20)).unwrap();
+        let channel = grpc::tls::channel(&port, member.clone(), Duration::from_secs(20)).unwrap();
         ClusterServiceClient::new(channel).status(StatusRequest {}).await
     };
     status().await.unwrap();
@@ -92,8 +92,8 @@ async fn idle_and_half_open_connections_cost_little_and_block_no_client() {
     let mut held = flood(&port, &[&[22, 3, 1, 0x40, 0][..], &[1; 0x3fff]].concat());
     held.extend(flood(&metrics, &[b"GET /metrics HTTP/1.1\r\nX: ", &[b'x'; 30_000][..]].concat()));
     let mut handshaken = Vec::new();
-    for _ in 0..2 * api::listener::CONNECTIONS_MAX {
-        let mut stream = api::tls::connect(&port, &anonymous).await.unwrap();
+    for _ in 0..2 * grpc::listener::CONNECTIONS_MAX {
+        let mut stream = grpc::tls::connect(&port, &anonymous).await.unwrap();
         stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
         handshaken.push(stream);
     }
@@ -114,7 +114,7 @@ async fn idle_and_half_open_connections_cost_little_and_block_no_client() {
     let _waiting = [&port, &metrics].map(|address| TcpStream::connect(address).unwrap());
     let ticks = metad.cpu_ticks();
     // The deadline ends even a connection that nothing evicts.
-    idle.set_read_timeout(Some(3 * api::listener::DEADLINE)).unwrap();
+    idle.set_read_timeout(Some(3 * grpc::listener::DEADLINE)).unwrap();
     assert_eq!(idle.read(&mut [0]).unwrap(), 0);
     for (name, before) in sleeps {
         assert!(metad.sleeps(name) > before, "the floods did not reach the thread {name}");

@@ -2,9 +2,9 @@
 
 use super::volumes::{create_volumes, grant};
 use super::*;
-use api::pki::{Authority, Identity, Subject};
-use api::v1::enrollment_service_client::EnrollmentServiceClient;
-use api::v1::local_service_client::LocalServiceClient;
+use grpc::pki::{Authority, Identity, Subject};
+use grpc::v1::enrollment_service_client::EnrollmentServiceClient;
+use grpc::v1::local_service_client::LocalServiceClient;
 use proto::control::MetaRequest;
 use proto::{NodeId, ProcessNumber};
 
@@ -19,7 +19,7 @@ pub async fn create_user(metad: &TestMetad, name: &str, role: &str) -> Tls {
         request_id: Vec::new(),
     };
     let certificates = metad.local().create_user(request).await.unwrap().into_inner();
-    Tls::new(api::enroll::credential(&certificates, key).unwrap()).unwrap()
+    Tls::new(grpc::enroll::credential(&certificates, key).unwrap()).unwrap()
 }
 
 pub fn node_request(request: &MetaRequest) -> v1::NodeRequest {
@@ -52,7 +52,7 @@ async fn only_administrators_administer_and_a_node_acts_only_as_itself() {
     let node = enroll_node(&m1, "intruder").await;
 
     let anonymous = Security::Joining(m1.tls().credential().authorities()[0].fingerprint());
-    let anonymous = api::tls::channel(&m1.address, anonymous, KEEPALIVE).unwrap();
+    let anonymous = grpc::tls::channel(&m1.address, anonymous, KEEPALIVE).unwrap();
     assert_eq!(attack(anonymous.clone()).await, [2100; 5]);
     assert_eq!(code(EnrollmentServiceClient::new(anonymous).renew(v1::RenewRequest::default()).await), 2100);
     assert_eq!(attack(m1.channel(&node)).await, [2101; 5]);
@@ -85,7 +85,7 @@ async fn only_administrators_administer_and_a_node_acts_only_as_itself() {
     assert_eq!(code(LocalServiceClient::new(admin).init(v1::InitRequest::default()).await), 2101);
 
     let mut plain = ClusterServiceClient::connect(format!("http://{}", m1.address)).await.unwrap();
-    assert!(api::error::detail(&plain.status(v1::StatusRequest {}).await.unwrap_err()).is_none());
+    assert!(grpc::error::detail(&plain.status(v1::StatusRequest {}).await.unwrap_err()).is_none());
     m1.stop().await;
 }
 
@@ -104,10 +104,10 @@ async fn a_certificate_of_another_authority_is_refused_in_both_directions() {
         [(real.authorities().to_vec(), "alert"), (vec![forger.certificate], "invalid peer")]
     {
         let tls = Tls::new(Credential::new(key.clone(), certificate.clone(), trusted).unwrap()).unwrap();
-        let error = api::tls::connect(&m1.address, &Security::AnyMetad(tls)).await.unwrap_err();
+        let error = grpc::tls::connect(&m1.address, &Security::AnyMetad(tls)).await.unwrap_err();
         assert!(error.to_string().contains(want), "{error}");
     }
-    let error = api::tls::connect(&m1.address, &Security::Metad(m1.tls(), 2)).await.unwrap_err();
+    let error = grpc::tls::connect(&m1.address, &Security::Metad(m1.tls(), 2)).await.unwrap_err();
     assert!(error.to_string().contains("the server is metad/1"), "{error}");
     m1.stop().await;
 }
@@ -129,7 +129,9 @@ async fn a_token_enrolls_one_daemon_until_it_expires() {
     assert_eq!(code(try_enroll(&token, &other, "c").await), 1003);
     assert_eq!(code(try_enroll(&m1.token(1, true).await, &other, "c").await), 1003);
     assert_eq!(
-        code(try_enroll(&Token { secret: api::pki::Secret::generate(), ..token.clone() }, &other, "c").await),
+        code(
+            try_enroll(&Token { secret: grpc::pki::Secret::generate(), ..token.clone() }, &other, "c").await
+        ),
         1003
     );
     assert_eq!(code(try_enroll(&m1.token(0, true).await, &other, "a").await), 1107, "the name is taken");
@@ -216,7 +218,7 @@ async fn a_standby_forwards_in_its_callers_name_and_holds_no_metadata() {
     create_user(&m2, "ann", "admin").await;
     let events = m2.local().list_events(v1::ListEventsRequest { after: 0, limit: 1 }).await.unwrap();
     let event = &events.get_ref().events[0];
-    assert!(event.kind() == api::v1::EventKind::UserCreated && event.caller.ends_with("@m2"), "{event:?}");
+    assert!(event.kind() == grpc::v1::EventKind::UserCreated && event.caller.ends_with("@m2"), "{event:?}");
     let metads = m2.local().list_metads(v1::ListMetadsRequest {}).await.unwrap().into_inner().metads;
     assert_eq!(Vec::from_iter(metads.iter().map(|m| (&*m.name, m.voter))), [("m1", true), ("m2", false)]);
     assert_eq!(m2.raft().metrics().borrow().last_log_index, None);

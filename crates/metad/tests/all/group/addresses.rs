@@ -1,7 +1,7 @@
 //! Members that the others cannot reach, and changes of their addresses.
 
 use super::*;
-use api::v1;
+use grpc::v1;
 
 /// An IP address that differs from the one on which the metads start.
 const NEW_IP: &str = "127.0.1.1";

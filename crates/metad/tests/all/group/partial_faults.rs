@@ -70,7 +70,7 @@ async fn a_leader_whose_disk_hangs_gives_way_and_sends_its_clients_on() {
     );
     let stream_ends = async { while let Ok(Some(_)) = updates.message().await {} };
     tokio::time::timeout(TIMEOUT, stream_ends).await.unwrap();
-    let redirect = api::error::detail(&node.watch(watch).await.unwrap_err()).unwrap();
+    let redirect = grpc::error::detail(&node.watch(watch).await.unwrap_err()).unwrap();
     assert!(all[1..].iter().any(|sound| redirect.leader.as_ref() == Some(&sound.address)), "{redirect:?}");
     wait_for_faults(faulty, &[("METADATA_DISK_SLOW", faulty.id)]).await;
 

@@ -4,7 +4,7 @@
 use super::access::create_user;
 use super::volumes::{create_volumes, grant};
 use super::*;
-use api::tokens::{ADDRESS_HEADER, CALLER_HEADER};
+use grpc::tokens::{ADDRESS_HEADER, CALLER_HEADER};
 use prost::Message;
 use schema::calls::Call;
 use schema::roles::Principal;
@@ -281,13 +281,13 @@ async fn send(channel: &Channel, token: Option<&str>, call: &str, message: &[u8]
         .map_or_else(|| format!("/blockd.v1.ClusterService/{call}"), |known| known.path.clone());
     let frame = [&[0][..], &u32::try_from(message.len()).unwrap().to_be_bytes(), message].concat();
     // Within one dry run, a call would miss the volume that an earlier call has deleted.
-    let run = format!("{:x}", platform::random_u128().unwrap());
+    let run = format!("{:x}", os::random_u128().unwrap());
     // metad closes the connections of clients that are not members after some seconds.
     for _ in 0..5 {
         let request = axum::http::Request::post(&path).header("content-type", "application/grpc");
         let request = token.into_iter().fold(request, |request, name| request.header(CALLER_HEADER, name));
         let body = tonic::body::Body::new(axum::body::Body::from(frame.clone()));
-        let request = request.header(api::dry_run::HEADER, run.as_str()).body(body).unwrap();
+        let request = request.header(grpc::dry_run::HEADER, run.as_str()).body(body).unwrap();
         if let Ok(response) = channel.clone().oneshot(request).await {
             return tonic::Status::from_header_map(response.headers());
         }
@@ -296,7 +296,7 @@ async fn send(channel: &Channel, token: Option<&str>, call: &str, message: &[u8]
 }
 
 fn is_denial(status: Option<&tonic::Status>) -> bool {
-    status.and_then(api::error::detail).is_some_and(|detail| (2100..=2102).contains(&detail.code))
+    status.and_then(grpc::error::detail).is_some_and(|detail| (2100..=2102).contains(&detail.code))
 }
 
 async fn walk(caller: &str, channel: &Channel, token: Option<&str>) {
@@ -351,7 +351,7 @@ async fn every_call_admits_exactly_its_roles_within_their_project() {
     let node = enroll_node(&m1, "a").await;
     create_volumes(&m1, &node, &VOLUMES).await;
     let anonymous = Security::Joining(m1.tls().credential().authorities()[0].fingerprint());
-    walk("anonymous", &api::tls::channel(&m1.address, anonymous, KEEPALIVE).unwrap(), None).await;
+    walk("anonymous", &grpc::tls::channel(&m1.address, anonymous, KEEPALIVE).unwrap(), None).await;
     walk("root", &m1.socket(), None).await;
     for role in READERS.split(' ').skip(1).chain(["nbd"]) {
         let name = role.replace(':', "-");
@@ -438,7 +438,7 @@ async fn changes_and_denials_are_recorded_through_any_metad_and_copied_to_a_file
     assert_eq!(code(ann.delete_user(request).await), 1007);
     let anonymous = Security::Joining(m1.tls().credential().authorities()[0].fingerprint());
     for (metad, call, count) in [(&m1, "Token", 100), (&standby, "Backup", 1)] {
-        let channel = api::tls::channel(&metad.address, anonymous.clone(), KEEPALIVE).unwrap();
+        let channel = grpc::tls::channel(&metad.address, anonymous.clone(), KEEPALIVE).unwrap();
         for _ in 0..count {
             send(&channel, None, call, &[]).await.unwrap();
         }
@@ -536,7 +536,7 @@ async fn a_project_uses_up_only_its_own_streams() {
         ClusterServiceClient::new(channel.clone()).watch_jobs(v1::ListJobsRequest::default()).await
     };
     let mut streams = Vec::new();
-    for _ in 0..api::shares::STREAMS_MAX {
+    for _ in 0..grpc::shares::STREAMS_MAX {
         streams.push(watch(&ann).await.unwrap());
     }
     assert_eq!(code(watch(&colleague).await), 2615);

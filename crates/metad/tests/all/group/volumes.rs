@@ -47,7 +47,7 @@ fn heartbeat() -> MetaRequest {
 /// Gives the cluster's first node a drive, and creates volumes with one copy on it. The node then falls silent.
 pub async fn create_volumes(metad: &TestMetad, first_node: &Tls, names: &[&str]) {
     let send = async |request: MetaRequest| {
-        let request = v1::NodeRequest { wall_ms: platform::wall_ms(), ..node_request(&request) };
+        let request = v1::NodeRequest { wall_ms: os::wall_ms(), ..node_request(&request) };
         NodeServiceClient::new(metad.channel(first_node)).call(request).await.unwrap();
     };
     let drive =

@@ -1,6 +1,6 @@
 //! Compares the register checker with a brute-force search over all orders, on small histories.
 
-use oracle::register::{NEVER, Register, Stamp, Value, ZERO};
+use history_checker::register::{NEVER, Register, Stamp, Value, ZERO};
 use proptest::prelude::*;
 
 #[derive(Clone, Copy, Debug)]

@@ -1,7 +1,7 @@
 //! Tests each rule of the checker with a short hand-written history.
 
-use oracle::history::Span;
-use oracle::{Checker, Entry, History, OpId, OpKind, Outcome, Rule, VolumeNumber};
+use history_checker::history::Span;
+use history_checker::{Checker, Entry, History, OpId, OpKind, Outcome, Rule, VolumeNumber};
 
 const V: VolumeNumber = VolumeNumber(1);
 

@@ -10,7 +10,7 @@
 //! # Example
 //!
 //! ```
-//! use transfer::stream::{Begin, FORMAT, Item, SnapshotRef, Reader, Writer};
+//! use import_export::stream::{Begin, FORMAT, Item, SnapshotRef, Reader, Writer};
 //!
 //! let begin = Begin {
 //!     format: FORMAT,
@@ -32,7 +32,7 @@
 //! assert_eq!(reader.next(&mut input)?, Some(Item::Data { offset: 8192, bytes: vec![7; 4096] }));
 //! assert!(matches!(reader.next(&mut input)?, Some(Item::End(_))));
 //! reader.finish()?;
-//! # Ok::<(), transfer::stream::StreamError>(())
+//! # Ok::<(), import_export::stream::StreamError>(())
 //! ```
 
 mod frame;

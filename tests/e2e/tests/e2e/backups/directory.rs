@@ -173,11 +173,11 @@ fn install_hook(cluster: &Cluster, name: &str, script: &str) -> Result<()> {
 /// Sets a plan whose daily backups and drills are first due in about a minute.
 fn set_plan_that_runs_soon(cluster: &Cluster, arguments: &str) -> Result<()> {
     wait_until("a plan that has not missed its minute", 120, || {
-        let minute = (platform::wall_ms() + 10_000) / 60_000 + 1;
+        let minute = (os::wall_ms() + 10_000) / 60_000 + 1;
         let times = format!("{} {} * * *", minute % 60, minute / 60 % 24);
         let mut set = cluster.command(&format!("plan set {arguments}"));
         set.args(["--backups", &times, "--test-restore", &times]).run()?;
-        Ok(platform::wall_ms() < minute * 60_000)
+        Ok(os::wall_ms() < minute * 60_000)
     })
 }
 

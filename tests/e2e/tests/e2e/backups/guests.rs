@@ -138,7 +138,7 @@ fn check_shortening(cluster: &Cluster) -> Result<()> {
 /// Gives each of the running [`GUESTS`] a point of every kind, and reads those through copies.
 fn capture_and_copy(cluster: &Cluster) -> Result<Vec<Vec<Point>>> {
     cluster.ctl("backup create --plan p")?;
-    let since_ms = platform::wall_ms();
+    let since_ms = os::wall_ms();
     let mut all = Vec::new();
     for (guest, ..) in GUESTS {
         cluster.ctl(&format!("snapshot create {guest}@manual"))?;

@@ -13,7 +13,7 @@ fn fixture(name: &str) -> PathBuf {
 
 /// Fails unless `export` has the contents that the volume or snapshot `original` had in the old cluster.
 fn check_contents(cluster: &Cluster, export: &str, original: &str) -> Result<()> {
-    let digest = api::pki::Fingerprint::of(&read_uri(&cluster.uri("n1", export))?);
+    let digest = grpc::pki::Fingerprint::of(&read_uri(&cluster.uri("n1", export))?);
     let line = format!("{digest}  {original}\n");
     ensure!(
         std::fs::read_to_string(fixture("SHA256SUMS"))?.contains(&line),

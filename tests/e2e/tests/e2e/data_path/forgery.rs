@@ -3,9 +3,9 @@
 
 use super::{open, write};
 use anyhow::{Context, Result, bail, ensure};
-use api::pki::rustls::{ClientConfig, ClientConnection, StreamOwned};
-use api::pki::{Authority, Credential, Key, Tls};
 use e2e::{Cluster, Host, Json, Run, eventually, wait_until};
+use grpc::pki::rustls::{ClientConfig, ClientConnection, StreamOwned};
+use grpc::pki::{Authority, Credential, Key, Tls};
 use proto::deframer::{Deframer, Message};
 use proto::handshake::Identity;
 use proto::message::{Reply, ReplyFrame, Request, RequestFrame, Scope, View};
@@ -57,7 +57,7 @@ impl Target {
             None => Box::new(socket),
             Some(config) => {
                 let mut stream =
-                    StreamOwned::new(ClientConnection::new(config, api::pki::server_name())?, socket);
+                    StreamOwned::new(ClientConnection::new(config, grpc::pki::server_name())?, socket);
                 stream.write_all(&[1])?;
                 stream.read_exact(&mut [0])?;
                 Box::new(stream)
@@ -116,7 +116,7 @@ fn credential(cluster: &Cluster, daemon: &str) -> Result<Credential> {
 }
 
 fn node_id(cluster: &Cluster, node: &str) -> Result<NodeId> {
-    let api::pki::Subject::Node(id) = credential(cluster, node)?.identity().subject else {
+    let grpc::pki::Subject::Node(id) = credential(cluster, node)?.identity().subject else {
         bail!("{node} is no host")
     };
     Ok(id)
@@ -152,7 +152,7 @@ fn only_a_current_member_can_use_the_data_port_and_only_as_itself() -> Result<()
     let n3 = credential(&cluster, "n3")?;
 
     let victim = node_id(&cluster, "n2")?;
-    let anonymous = ClientConfig::clone(&api::pki::pinned_client(n2.authorities()[0].fingerprint()));
+    let anonymous = ClientConfig::clone(&grpc::pki::pinned_client(n2.authorities()[0].fingerprint()));
     let mut anonymous_trusting = ClientConfig::clone(&Tls::new(n2.clone())?.client());
     anonymous_trusting.client_auth_cert_resolver = anonymous.client_auth_cert_resolver;
     for (attacker, tls, symptom) in [

@@ -7,12 +7,12 @@
 //! `BLOCKD_LINK_MBIT` and `BLOCKD_LINK_SECS` change the rate (1,000 Mbit/s) and the duration (60 s). The guests'
 //! requests shrink with the rate, so that the expected latency stays the same.
 
-use super::power_loss::forgetful::{Disk, NEEDS};
+use super::power_loss::powercut_fs::{Disk, NEEDS};
 use crate::REPLICAS;
 use anyhow::{Context, Result, ensure};
 use client::nbd_client::Settings;
 use e2e::{Cluster, Host, Json, Run, namespaces, prerequisites};
-use load::bench::{self, Job, Measurement, Pattern};
+use load_generator::bench::{self, Job, Measurement, Pattern};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -34,7 +34,7 @@ fn twenty_guests_fill_a_gigabit_link_and_only_a_slow_drive_is_dropped() -> Resul
     let secs = setting("BLOCKD_LINK_SECS", 60)?;
     Command::new("ip").words("link set lo up").run()?;
     let dir = tempfile::Builder::new().prefix("forgetful-").tempdir()?.keep();
-    let mut disk = Disk::mount(&host.bin_dir().join("forgetful"), dir, 0)?.context(NEEDS)?;
+    let mut disk = Disk::mount(&host.bin_dir().join("powercut-fs"), dir, 0)?.context(NEEDS)?;
     let cluster = host.cluster(NODES).drive_size("1GiB").start()?;
     for guest in 0..GUESTS {
         cluster.create_volume(&format!("v{guest}"), "32MiB --near n1")?;

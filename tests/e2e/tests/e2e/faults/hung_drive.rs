@@ -1,6 +1,6 @@
 //! A drive stops completing its flushes, on the FUSE file system of `tests/powercut-fs`.
 
-use super::power_loss::{forgetful::NEEDS, mount};
+use super::power_loss::{mount, powercut_fs::NEEDS};
 use anyhow::{Result, ensure};
 use e2e::{Host, Run, eventually, prerequisites, qemu, wait_until};
 

@@ -1,8 +1,8 @@
 //! The last copy of some data: no rebuild or drain erases it, and `recovery accept-stale` uses one that is stale.
 
 use super::drive_file::{DriveFile, wait_until_idle};
-use super::power_loss::forgetful::{Disk, NEEDS};
 use super::power_loss::mount;
+use super::power_loss::powercut_fs::{Disk, NEEDS};
 use anyhow::{Context, Result, ensure};
 use e2e::{Cluster, Host, Json, Run, eventually, prerequisites, qemu, wait_until};
 

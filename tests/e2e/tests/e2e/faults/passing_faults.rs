@@ -1,6 +1,6 @@
 //! Drives fail for a moment and work again, on the FUSE file system of `tests/powercut-fs`.
 
-use super::power_loss::{forgetful::NEEDS, mount};
+use super::power_loss::{mount, powercut_fs::NEEDS};
 use anyhow::{Context, Result, ensure};
 use e2e::{Cluster, Host, Run, eventually};
 

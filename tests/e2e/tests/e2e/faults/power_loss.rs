@@ -4,14 +4,14 @@
 //! when its power is cut. The logs of the guests are outside it.
 
 #[path = "../../../../powercut-fs/src/client.rs"]
-pub mod forgetful;
+pub mod powercut_fs;
 
 use crate::safety::site::{check, fill};
 use crate::volumes::compression::wait_for_ratio;
 use crate::{TestRng, compressible_bytes};
 use anyhow::{Context, Result};
 use e2e::{Cluster, Host, Json, Run, prerequisites, send_signal, wait_until};
-use forgetful::{Disk, NEEDS};
+use powercut_fs::{Disk, NEEDS};
 use rand::{Rng, SeedableRng};
 use rustix::process::Signal;
 
@@ -106,7 +106,7 @@ fn volumes_serve_again_without_a_command_if_six_of_seven_nodes_return() -> Resul
 /// Returns `None` if this process may not mount FUSE file systems.
 pub fn mount(host: &Host) -> Result<Option<Disk>> {
     let dir = tempfile::Builder::new().prefix("forgetful-").tempdir()?.keep();
-    Disk::mount(&host.bin_dir().join("forgetful"), dir, SEED)
+    Disk::mount(&host.bin_dir().join("powercut-fs"), dir, SEED)
 }
 
 fn cut_power_repeatedly(host: &Host, disk: &mut Disk, nodes: u32, rounds: u32) -> Result<()> {

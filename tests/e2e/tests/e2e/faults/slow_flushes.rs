@@ -1,11 +1,11 @@
 //! One of five drives has slow flushes. Volumes with `latency=low` commit as fast as they did without that fault.
 
-use super::power_loss::forgetful::NEEDS;
 use super::power_loss::mount;
+use super::power_loss::powercut_fs::NEEDS;
 use anyhow::{Context, Result, ensure};
 use client::nbd_client::Settings;
 use e2e::{Cluster, Host, Json, Run, wait_until};
-use load::bench::{self, Job, Pattern};
+use load_generator::bench::{self, Job, Pattern};
 use std::time::Duration;
 
 /// Returns the median latency of a 4 KiB write and its flush, in microseconds.

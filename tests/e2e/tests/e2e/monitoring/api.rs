@@ -116,7 +116,7 @@ fn check_refusals(admin: &Https, reader: &Https) -> Result<()> {
     let session = read(admin, "/session")?;
     ensure!(session["base_role"] == "admin" && session["project"].is_null(), "{session}");
     refused(anonymous.get("/metrics")?, 401, "E2610")?;
-    refused(admin.with_token(Some(&api::pki::generate_api_token())).get("/api/v1/volumes")?, 401, "E2610")?;
+    refused(admin.with_token(Some(&grpc::pki::generate_api_token())).get("/api/v1/volumes")?, 401, "E2610")?;
     refused(post(reader, "/volumes", json!({"name": "v", "size_bytes": MIB}))?, 403, "E2611")?;
     ensure!(reader.get("/api/v1/volumes")?.expect(200)?.header("cache-control")? == "no-store");
 

@@ -2,7 +2,7 @@
 
 use super::status;
 use crate::MIB;
-use crate::faults::power_loss::{forgetful::NEEDS, mount};
+use crate::faults::power_loss::{mount, powercut_fs::NEEDS};
 use anyhow::{Context, Result, ensure};
 use e2e::{Cluster, Host, Json, Process, Run, eventually, namespaces, prerequisites, qemu};
 use serde_json::Value;

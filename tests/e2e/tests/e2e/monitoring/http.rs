@@ -52,7 +52,7 @@ impl Https {
     pub fn new(cluster: &Cluster) -> Result<Https> {
         let pem = cluster.ctl("dashboard --ca")?;
         let roots = RootCerts::new_with_certs(&[Certificate::from_pem(pem.as_bytes())?]);
-        let provider = Arc::new(api::pki::rustls::crypto::aws_lc_rs::default_provider());
+        let provider = Arc::new(grpc::pki::rustls::crypto::aws_lc_rs::default_provider());
         let tls = TlsConfig::builder().root_certs(roots).unversioned_rustls_crypto_provider(provider);
         let config = ureq::Agent::config_builder()
             .tls_config(tls.build())

@@ -107,7 +107,7 @@ fn find_follower(api: &Https) -> Result<(u64, String)> {
 fn start_nginx(cluster: &Cluster, upstream: &str) -> Result<(Process, SocketAddr)> {
     let guide = include_str!("../../../../../docs/guides/dashboard.md");
     let example = guide.split("```").find_map(|block| block.strip_prefix("nginx")).context("no example")?;
-    let host = platform::host_name().context("no host name")?;
+    let host = os::host_name().context("no host name")?;
     let location = example.replace("https://10.0.0.1:7443", upstream).replace("node01", &host);
     let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
     let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]

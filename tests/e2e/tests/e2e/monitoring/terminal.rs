@@ -88,7 +88,7 @@ fn set_up_webhook(cluster: &Cluster) -> Result<Receiver<Value>> {
     assert_eq!(messages.try_iter().filter(|message| message["kind"] == "test").count(), 1);
     let shown = cluster.json("alert list")?["targets"][0].take();
     assert_eq!((shown.string("origin")?, &shown["last_error"]), (&*origin, &Value::Null));
-    assert_eq!(shown.string("url_sha256")?, api::pki::Fingerprint::of(url.as_bytes()).to_string());
+    assert_eq!(shown.string("url_sha256")?, grpc::pki::Fingerprint::of(url.as_bytes()).to_string());
     assert!(!printed.contains(SECRET_PATH), "{printed}");
     Ok(messages)
 }
@@ -113,7 +113,7 @@ fn an_expiring_certificate_raises_an_alert_without_doctor() -> Result<()> {
 
 fn check_tokens(cluster: &Cluster) -> Result<()> {
     let secret = cluster.ctl("token create scraper")?;
-    assert!(secret.lines().count() == 1 && api::pki::api_token_hash(&secret).is_some(), "{secret}");
+    assert!(secret.lines().count() == 1 && grpc::pki::api_token_hash(&secret).is_some(), "{secret}");
     cluster.refused("token create scraper", "E1008")?;
     cluster.ctl("--dry-run token revoke scraper")?;
     let listed = cluster.json("token list")?;

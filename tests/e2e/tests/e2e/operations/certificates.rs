@@ -161,7 +161,7 @@ fn certificates_renew_themselves_and_an_expired_cluster_comes_back() -> Result<(
 fn a_nodes_certificate_follows_its_names_and_addresses() -> Result<()> {
     let cluster = Host::shared()?.cluster(1).start()?;
     let hosts = || -> Result<Vec<String>> {
-        let credential = api::pki::Credential::from_pem(&credential(&cluster, "n1")?)?;
+        let credential = grpc::pki::Credential::from_pem(&credential(&cluster, "n1")?)?;
         Ok(credential.certificate().hosts().iter().cloned().collect())
     };
     ensure!(hosts()?.contains(&"127.0.0.1".into()));

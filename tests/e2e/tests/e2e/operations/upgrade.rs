@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use e2e::{Host, Json, Run, eventually};
-use platform::state_format::{REMEDY, STATE_FORMAT};
+use os::state_format::{REMEDY, STATE_FORMAT};
 
 #[test]
 fn the_daemons_refuse_a_state_of_another_format_and_change_nothing() -> Result<()> {

@@ -4,7 +4,7 @@ use super::hosts::{CONTROL, HOSTS, Hosts, Part, STORAGE, path};
 use anyhow::Result;
 use e2e::Run;
 use e2e::namespaces::command_on;
-use platform::locked;
+use os::locked;
 use std::net::UdpSocket;
 use std::process::Command;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -16,7 +16,7 @@ const PHASE: Duration = Duration::from_secs(8);
 /// The way in which a [`Part`] is broken.
 #[derive(Clone, Copy)]
 pub enum Effect {
-    /// A disk has this fault of `forgetful`.
+    /// A disk has this fault of `powercut-fs`.
     Io(&'static str),
     /// The system disk has no free space.
     Full,

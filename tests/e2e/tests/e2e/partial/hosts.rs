@@ -3,7 +3,7 @@
 //! All disks are in memory, so that the machine's own disk cannot add a second fault. Nothing is ever stopped or
 //! unmounted, because that could hang on a fault. The kernel removes everything when the test's process exits.
 
-use crate::faults::power_loss::forgetful::{Disk, NEEDS};
+use crate::faults::power_loss::powercut_fs::{Disk, NEEDS};
 use crate::site::guest::Exports;
 use anyhow::{Context, Result, ensure};
 use e2e::clock::Clock;
@@ -105,7 +105,7 @@ impl Hosts {
         std::fs::create_dir_all(&dir)?;
         Command::new("mount").words(&format!("-t tmpfs -o size={size},mode=755 tmpfs")).arg(&dir).run()?;
         if can_break {
-            let disk = Disk::mount(&self.machine.bin_dir().join("forgetful"), dir, 0)?.context(NEEDS)?;
+            let disk = Disk::mount(&self.machine.bin_dir().join("powercut-fs"), dir, 0)?.context(NEEDS)?;
             dir = disk.at();
             self.disks.insert(host, Mutex::new(disk));
         }

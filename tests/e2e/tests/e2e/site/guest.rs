@@ -5,10 +5,10 @@ use anyhow::{Context, Result, anyhow, bail};
 use client::nbd_client::{Client, Error, Settings};
 use e2e::site::Disk;
 use e2e::{Cluster, eventually};
-use load::{BlockContent, Stamp};
-use oracle::history::Span;
-use oracle::{Checker, Entry, History, OpId, OpKind, Outcome, SnapshotNumber, VolumeNumber};
-use platform::locked;
+use history_checker::history::Span;
+use history_checker::{Checker, Entry, History, OpId, OpKind, Outcome, SnapshotNumber, VolumeNumber};
+use load_generator::{BlockContent, Stamp};
+use os::locked;
 use rand::{RngCore, SeedableRng};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -66,7 +66,7 @@ impl Record {
     }
 
     /// Fails if any read or sample has returned the wrong data.
-    pub fn check(&self) -> Result<oracle::Counts> {
+    pub fn check(&self) -> Result<history_checker::Counts> {
         Checker::check_history(&locked(&self.history)).map_err(|violation| anyhow!("{violation:?}"))
     }
 }
@@ -207,7 +207,7 @@ fn connect(uri: &str, settings: Settings) -> Result<Client> {
 /// Returns the number of the write that each block holds.
 fn decode(span: Span, bytes: &[u8]) -> Result<Vec<u64>> {
     let value = |(index, block): (u64, &[u8])| match Stamp::read(block, index * BLOCK) {
-        BlockContent::Zeroes => Ok(oracle::ZERO),
+        BlockContent::Zeroes => Ok(history_checker::ZERO),
         BlockContent::Stamped(stamp) => Ok(stamp.sequence),
         other => bail!("block {index} is damaged: {other:?}"),
     };

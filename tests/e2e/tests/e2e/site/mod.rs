@@ -15,8 +15,8 @@ use e2e::clock::Clock;
 use e2e::site::{self, Disk};
 use e2e::{Cluster, Host, Json};
 use guest::{Capture, Guest, Layout, Record};
+use history_checker::VolumeNumber;
 use observer::{Budget, Observer};
-use oracle::VolumeNumber;
 use proto::text::format_minute;
 
 /// The first disks are busy like databases, and the rest are nearly idle.

@@ -4,7 +4,7 @@ use super::guest::Guest;
 use crate::MIB;
 use anyhow::{Context, Result, ensure};
 use e2e::{Cluster, Json};
-use platform::locked;
+use os::locked;
 use std::sync::Mutex;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};

@@ -8,7 +8,7 @@ use crate::{EXTENT_SIZE, MIB};
 use anyhow::{Context, Result, ensure};
 use e2e::site::{Disk, TIMEOUT_SECS};
 use e2e::{Json, Run, eventually, wait_until};
-use oracle::VolumeNumber;
+use history_checker::VolumeNumber;
 use proto::text::format_minute;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;

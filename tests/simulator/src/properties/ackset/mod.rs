@@ -15,7 +15,7 @@ use crate::workload::layout::{block_at, blocks_of, whole_blocks_of};
 use proto::keys::DataKeyId;
 use proto::record::Checksum;
 use proto::{ChunkIndex, Map, Ticket};
-use volume::{GuestOp, GuestRequest};
+use replication::{GuestOp, GuestRequest};
 
 /// The contents that guests have written to each (volume, chunk, block), in request order.
 #[derive(Debug, Default)]

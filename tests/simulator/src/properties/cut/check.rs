@@ -9,15 +9,15 @@ use crate::workload::cipher::decrypted;
 use crate::workload::layout::{Layout, block_at, locate_block};
 use crate::workload::operator::SnapshotRow;
 use crate::world::World;
-use oracle::{Value, ZERO};
+use history_checker::{Value, ZERO};
 use proto::limits::BLOCK;
 use proto::message::View;
 use proto::record::Checksum;
 use proto::{Level, ReplicaLocation};
+use replication::ReadPiece;
 use schedule::calendar::MINUTE;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use volume::ReadPiece;
 
 impl World {
     /// Drops the images of deleted views, and captures and checks those of newly sealed ones.
@@ -70,7 +70,7 @@ impl World {
         for minute in point.first_ms / MINUTE + 1..=point.last_ms / MINUTE {
             if let Some(snapshot) = self.properties.cuts.minutes.remove(&(row.branch, minute * MINUTE)) {
                 let volumes = vec![(self.volumes[row.volume].number, self.values_of(row))];
-                self.record(oracle::Entry::SnapshotCreated { snapshot, volumes });
+                self.record(history_checker::Entry::SnapshotCreated { snapshot, volumes });
                 self.counts.checked(Property::IdleMinute, 1);
             }
         }
@@ -90,7 +90,7 @@ impl World {
             s.checked = true;
         }
         self.trace.note(self.now, || format!("snapshot {name} is sealed"));
-        self.record(oracle::Entry::SnapshotCreated { snapshot: number, volumes });
+        self.record(history_checker::Entry::SnapshotCreated { snapshot: number, volumes });
         self.counts.checked(Property::Cut, 1);
     }
 

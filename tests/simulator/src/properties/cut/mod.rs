@@ -11,7 +11,7 @@
 mod check;
 
 use crate::cluster::disk::Block;
-use oracle::{SnapshotNumber, Value};
+use history_checker::{SnapshotNumber, Value};
 use proto::{BranchId, ChunkIndex, Generation, Level};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -6,7 +6,7 @@ use crate::properties::IssuedRequest;
 use crate::world::World;
 use proto::control::SessionKind;
 use proto::{ChunkIndex, ShardId};
-use volume::GuestOp;
+use replication::GuestOp;
 
 impl World {
     pub fn check_one(&mut self, volume: usize, request: &IssuedRequest) {
@@ -59,7 +59,7 @@ impl World {
                 let session = self
                     .session(host, branch)
                     .filter(|s| s.epoch() <= ended && s.is_serving() && s.kind() == SessionKind::Guest);
-                let chunks = session.map_or(0, volume::Session::chunk_count);
+                let chunks = session.map_or(0, replication::Session::chunk_count);
                 for chunk in (0..chunks).filter_map(|c| u32::try_from(c).ok()) {
                     self.counts.checked(Property::One, 1);
                     if self.leased(host, branch, ChunkIndex(chunk)) {

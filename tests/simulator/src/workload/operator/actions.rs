@@ -6,7 +6,7 @@ use crate::workload::layout::{CHUNK_BLOCKS, Layout};
 use crate::workload::operator::{Snapshot, SnapshotRow};
 use crate::world::{Phase, Scheduled, World};
 use cluster::{Request, stored};
-use oracle::{Entry, SnapshotNumber};
+use history_checker::{Entry, SnapshotNumber};
 use proto::limits::{BLOCK, FULL_PERCENT_DEFAULT};
 use proto::{BranchId, Generation, RequestId, Span};
 use schema::calls::Method;

@@ -8,7 +8,7 @@
 mod actions;
 
 use cluster::Request;
-use oracle::SnapshotNumber;
+use history_checker::SnapshotNumber;
 use proto::{BranchId, Generation, Time};
 use std::collections::BTreeMap;
 

@@ -9,14 +9,14 @@ use crate::workload::layout::locate_block;
 use crate::workload::operator::SnapshotRow;
 use crate::workload::readers::{ExportKey, ReadKind, Reader};
 use crate::world::{Phase, Scheduled, World};
+use history_checker::ZERO;
 use node::Event;
-use oracle::ZERO;
 use proto::limits::BLOCK;
 use proto::message::{BlockState, Run};
 use proto::record::Checksum;
 use proto::{BranchId, ExportId, Generation, Span, Ticket};
+use replication::{GuestError, GuestOp, GuestReply, GuestRequest, ReadPiece};
 use std::collections::BTreeMap;
-use volume::{GuestError, GuestOp, GuestReply, GuestRequest, ReadPiece};
 
 /// Blocks per request.
 const BLOCKS_PER_READ: u64 = 24;

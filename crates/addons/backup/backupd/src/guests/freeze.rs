@@ -6,9 +6,9 @@
 use super::helper::{Helper, OnDrop};
 use crate::service::RETRY_INTERVAL;
 use crate::{Daemon, Options, Result};
-use api::v1::{self, FreezeState};
 use client::control::Rpc;
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use grpc::v1::{self, FreezeState};
 use std::collections::BTreeSet;
 use std::time::Duration;
 

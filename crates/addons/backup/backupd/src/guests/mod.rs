@@ -12,8 +12,8 @@ pub use freeze::thaw_leftovers;
 
 use crate::format::GuestRecord;
 use crate::{Daemon, Result};
-use api::v1;
 use client::control::{Rpc, request_id};
+use grpc::v1;
 use helper::{Helper, OnDrop};
 use schema::rows::GuestWork;
 use serde::Deserialize;

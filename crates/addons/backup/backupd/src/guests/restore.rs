@@ -3,9 +3,9 @@
 use super::helper::{Helper, OnDrop};
 use crate::format::{GUEST_RECORD, GuestRecord};
 use crate::{Daemon, Error, Job, Outcome, Result, repositories, volumes};
-use api::v1;
 use client::control::Rpc;
 use errors::ErrorCode;
+use grpc::v1;
 use proto::text::abbreviate;
 use schema::rows::{GuestPrepared, GuestStep, GuestWork, RecordedDisk};
 use serde::Deserialize;

@@ -5,9 +5,9 @@
 use crate::repositories::{self, Repo};
 use crate::transfer::with_progress;
 use crate::{Error, Job, Outcome, Result, proxmox_storages};
-use api::v1::EventKind;
 use client::backup_rows::{self, Commit};
 use errors::ErrorCode;
+use grpc::v1::EventKind;
 use proto::text::{abbreviate, count};
 use repository::{Control, Kind, Repository};
 use schema::rows::{

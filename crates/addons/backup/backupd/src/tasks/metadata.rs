@@ -2,11 +2,11 @@
 
 use super::upkeep::apply_retention;
 use crate::{Daemon, Error, Job, Outcome, Result, repositories};
-use api::v1;
 use client::backup_rows;
 use client::control::Rpc;
 use client::metadata_backup::Writer;
 use errors::{ErrorCode, Failure, exit};
+use grpc::v1;
 use repository::BackupRequest;
 use schedule::Retention;
 use schema::backups::METADATA_NAME;

@@ -9,9 +9,9 @@ mod upkeep;
 
 use crate::tiers::{archive, lifecycle, recall, standby};
 use crate::{Error, Job, Outcome, Result, guests, volumes};
-use api::v1::{EventKind, JobKind};
 use client::backup_rows::Commit;
 use errors::{ErrorCode, Failure};
+use grpc::v1::{EventKind, JobKind};
 use schema::rows::task_work::Work;
 use schema::rows::{BackupWork, PromoteWork, SyncWork};
 use schema::tiers::Tier;

@@ -2,9 +2,9 @@
 
 use crate::tiers::pending::pending;
 use crate::{Daemon, Job, Outcome, Result, volumes};
-use api::v1::{self, EventKind};
 use client::backup_rows::{self, Commit};
 use client::control::{Rpc, request_id};
+use grpc::v1::{self, EventKind};
 use proto::JobId;
 use schema::rows::task_work::Work;
 use schema::rows::{ArchiveSnapshotWork, ArchiveWork, LifecycleResult, TierConfig};

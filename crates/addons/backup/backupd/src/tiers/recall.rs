@@ -8,10 +8,10 @@ use crate::repositories::{self, Repo};
 use crate::transfer::UNKNOWN_CONTENTS;
 use crate::volumes::{self, HeldVolume};
 use crate::{Daemon, Error, Job, Outcome, Result};
-use api::v1::{self, EventKind, HoldKind, Marks};
 use client::backup_rows::Commit;
 use client::control::{Rpc, request_id};
 use errors::ErrorCode;
+use grpc::v1::{self, EventKind, HoldKind, Marks};
 use schema::rows::{ColdState, ColdVolume, RecallProgress, RecallResult, Start};
 use schema::tiers::Tier;
 

@@ -9,9 +9,9 @@ use crate::format::{ColdCopy, FAILBACK_PIN_PREFIX, standby_pin_prefix};
 use crate::repositories::{self, Repo};
 use crate::tiers::pending::{TICK, is_busy, log_failure, pending};
 use crate::{Daemon, Error, Result, volumes};
-use api::v1::{self, EventKind, HoldKind};
 use client::backup_rows::{self, Commit};
 use client::control::Rpc;
+use grpc::v1::{self, EventKind, HoldKind};
 use repository::Pin;
 use schedule::calendar::DAY;
 use schema::backups::state::{BackupState, Stored};
@@ -213,7 +213,7 @@ async fn hold_again(daemon: &Daemon, repo: &Repo, state: &BackupState, copy: &Co
     let row = ColdVolume { repository: repo.name.clone(), ..copy.row() };
     let cold_state = state.value::<ColdVolume>(&key).map(|old| old.state());
     let commit = if !volume.in_use {
-        let ticket = platform::random_u64().map_err(|error| Error::io("the random source", &error))?;
+        let ticket = os::random_u64().map_err(|error| Error::io("the random source", &error))?;
         let text = format!("Volume {name} has its data in {}, and is on hold again", repo.name);
         let commit = archive::with_state(volume.id, &row, ColdState::Cold);
         commit

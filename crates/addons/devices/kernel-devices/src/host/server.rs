@@ -8,10 +8,10 @@ use crate::program::wait_until;
 use crate::published::{self, Claimant, Store};
 use crate::record::{Method, Options, Problem, Published, Snapshot};
 use anyhow::{Context, anyhow, ensure};
-use api::v1::blockd_admin_client::BlockdAdminClient;
-use api::v1::{BlockdStatusRequest, ReportHostRequest};
 use client::control::{DEFAULT_TIMEOUT, Rpc};
 use errors::ErrorCode;
+use grpc::v1::blockd_admin_client::BlockdAdminClient;
+use grpc::v1::{BlockdStatusRequest, ReportHostRequest};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::fs;
@@ -57,7 +57,7 @@ pub struct Server {
 fn bind(path: &Path) -> anyhow::Result<UnixListener> {
     ensure!(UnixStream::connect(path).is_err(), "another process is listening there");
     fs::create_dir_all(path.parent().unwrap_or(path))?;
-    Ok(platform::files::listen(path, 0o600)?)
+    Ok(os::files::listen(path, 0o600)?)
 }
 
 fn inherit() -> anyhow::Result<UnixListener> {
@@ -87,7 +87,7 @@ impl Server {
         let thawer = self.clone();
         std::thread::Builder::new().name("thaw".into()).spawn(move || thawer.keep_thawing())?;
         let relays = Relays::start(self)?;
-        platform::notify_ready();
+        os::notify_ready();
         loop {
             let server = self.clone();
             let relays = relays.clone();

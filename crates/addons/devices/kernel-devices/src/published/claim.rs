@@ -2,9 +2,9 @@
 
 use super::credential::{Metad, Store};
 use crate::record::{Phase, Problem, Published, Record};
-use api::v1::{self, StorageNode};
 use client::control::{Control, ControlError, Rpc, request_id};
 use errors::ErrorCode;
+use grpc::v1::{self, StorageNode};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
 

@@ -1,11 +1,11 @@
 //! The orchestrator's credential, which the mapping service stores for the mappers.
 
 use anyhow::{Context, Result};
-use api::pki::{Credential, Tls};
-use api::v1::MetadRequest;
 use client::control::{self, Control, Rpc};
 use client::discovery::{CONFIG_FILE, CREDENTIAL_FILES, Config};
-use platform::files;
+use grpc::pki::{Credential, Tls};
+use grpc::v1::MetadRequest;
+use os::files;
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, Permissions};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};

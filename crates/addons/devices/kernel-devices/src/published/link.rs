@@ -4,9 +4,9 @@ use super::claim::Claimant;
 use super::duplex::Duplex;
 use crate::record::Problem;
 use anyhow::{Context, Result, bail, ensure};
-use api::pki::{Subject, Tls};
-use api::v1::StorageNode;
 use client::control::DEFAULT_TIMEOUT;
+use grpc::pki::{Subject, Tls};
+use grpc::v1::StorageNode;
 use nbd::client::{Client, Event, Goal, Options};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -84,7 +84,7 @@ impl Link {
 
     async fn attempt(claimant: &mut Claimant, failed: &mut Vec<u32>) -> Result<Link, Problem> {
         let metad = claimant.metad(DEFAULT_TIMEOUT)?;
-        let ticket = platform::random_u64().map_err(anyhow::Error::from)?;
+        let ticket = os::random_u64().map_err(anyhow::Error::from)?;
         if claimant.resume {
             // A fenced device must learn that even if it can reach no node.
             let standing = claimant.standing(&metad, ticket).await?;
@@ -114,8 +114,8 @@ impl Link {
         let mut protocol = Client::with_tls(options);
         ensure!(negotiate(&mut plain, &mut protocol).await? == Event::StartTls, "it has not started TLS");
         let stream =
-            TlsConnector::from(tls.client()).connect(api::pki::server_name(), plain.into_stream()).await?;
-        let certificate = api::pki::peer(stream.get_ref().1);
+            TlsConnector::from(tls.client()).connect(grpc::pki::server_name(), plain.into_stream()).await?;
+        let certificate = grpc::pki::peer(stream.get_ref().1);
         let subject = certificate.and_then(|peer| peer.identity().map(|identity| identity.subject.clone()));
         ensure!(matches!(subject, Some(Subject::Node(_))), "its certificate is not that of a storage host");
         Ok(Link { node, ticket, size: 0, socket: Duplex::new(stream), protocol })

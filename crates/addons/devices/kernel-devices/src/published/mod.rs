@@ -20,8 +20,8 @@ pub use relay::{Relay, Status, next_state};
 use crate::blockd::Changes;
 use crate::context::Context;
 use crate::record::{Phase, Problem, Published, Record};
-use api::v1::MappingState;
 use client::control::DEFAULT_TIMEOUT;
+use grpc::v1::MappingState;
 
 /// Returns the name under which the local blockd exports the mapping `name`.
 pub fn export_name(name: &str, record: &Record) -> String {

@@ -3,8 +3,8 @@
 use super::overview::{Column, Overview, Row};
 use super::state::{Sort, State, View};
 use crate::output::figures::{mean_latency, per_second, throughput, time_of_day, usable_text};
-use api::v1::{ClusterSample, Health};
 use clap::ValueEnum;
+use grpc::v1::{ClusterSample, Health};
 use proto::text::{count, format_size, text_if};
 
 const GAP: &str = "  ";
@@ -205,14 +205,14 @@ pub fn frame(state: &mut State, width: usize, height: usize) -> Vec<Line> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use api::v1::{DriveSample, IoRates, NodeSample, VolumeSample, VolumeSummary};
     use errors::Failure;
+    use grpc::v1::{DriveSample, IoRates, NodeSample, VolumeSample, VolumeSummary};
 
     /// Returns a cluster with 30 idle volumes, a busy one, and a snapshot whose request is stalled.
     fn state() -> State {
         let summary = |name: String| VolumeSummary {
             name,
-            state: api::v1::VolumeState::Healthy.into(),
+            state: grpc::v1::VolumeState::Healthy.into(),
             ..Default::default()
         };
         let names = (10..40).map(|number| format!("idle{number}")).chain(["x".repeat(64)]);

@@ -3,9 +3,9 @@
 use super::state::{Sort, View};
 use crate::error::Result;
 use crate::output::figures::{latency, mean_latency, node_state, per_second, percent, throughput};
-use api::v1::{self, IoRates};
 use client::control::{Control, Rpc};
 use client::follow::Follower;
+use grpc::v1::{self, IoRates};
 use proto::control::health::STALL_AFTER;
 use proto::text::{drive_id, format_size, list, text_if};
 use schema::json;

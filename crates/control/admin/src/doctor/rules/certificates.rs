@@ -3,8 +3,8 @@
 use super::nodes::show_log;
 use crate::doctor::evidence::Evidence;
 use crate::doctor::report::{Area, Finding, Grade, Rank, Report, Scope};
-use api::v1::User;
 use errors::health_codes;
+use grpc::v1::User;
 use proto::text::{approximate_duration, count, format_date, list};
 use schema::roles::Role;
 

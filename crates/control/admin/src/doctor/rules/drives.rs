@@ -5,8 +5,8 @@
 
 use crate::doctor::evidence::Evidence;
 use crate::doctor::report::{Area, Finding, Rank, Report, Scope, milliseconds};
-use api::v1::{self, CapacitySummary, Drive, DriveSample, IoRates};
 use errors::health_codes;
+use grpc::v1::{self, CapacitySummary, Drive, DriveSample, IoRates};
 use proto::text::{count, drive_id, format_size};
 
 /// How many times slower than the median of the other drives a slow drive is.

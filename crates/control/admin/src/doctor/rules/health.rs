@@ -2,8 +2,8 @@
 
 use crate::doctor::evidence::Evidence;
 use crate::doctor::report::{Area, Finding, Grade, Rank, Report, Scope};
-use api::v1::{Health, HealthCheck, NodeProblem, NodeProblemKind, ProblemSubject};
 use errors::{ErrorCode, exit, health_codes};
+use grpc::v1::{Health, HealthCheck, NodeProblem, NodeProblemKind, ProblemSubject};
 use proto::text::{approximate_duration, count};
 
 /// The age at which a request counts as stalled, as in `VOLUME_STALLED`.

@@ -6,8 +6,8 @@
 use super::chain::key;
 use crate::doctor::evidence::{Evidence, host_of};
 use crate::doctor::report::{Area, Finding, Grade, Rank, Report, Scope, milliseconds};
-use api::v1::{LinkActivity, LinkProbe};
 use errors::health_codes;
+use grpc::v1::{LinkActivity, LinkProbe};
 use proto::text::{count, list};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;

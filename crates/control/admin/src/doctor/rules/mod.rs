@@ -27,7 +27,7 @@ pub(super) use links::SLOW_LINK_SECONDS;
 
 /// Applies all rules.
 #[must_use]
-pub fn diagnose(evidence: &Evidence) -> api::v1::Diagnosis {
+pub fn diagnose(evidence: &Evidence) -> grpc::v1::Diagnosis {
     let mut report = apply(evidence);
     arrange(evidence, &mut report.findings);
     arrange(evidence, &mut report.elsewhere);
@@ -52,7 +52,7 @@ pub(super) fn apply(evidence: &Evidence) -> Report {
     ];
     rules.iter().for_each(|rule| rule(evidence, &mut report));
     // The summary of a host's setting names the node, and contains nothing that changes.
-    let of_host = |message: &api::v1::Finding| Finding::from(message.clone()).object(&message.summary);
+    let of_host = |message: &grpc::v1::Finding| Finding::from(message.clone()).object(&message.summary);
     report.findings.extend(evidence.host_findings.iter().map(of_host));
     report
 }

@@ -2,8 +2,8 @@
 
 use crate::doctor::evidence::{Evidence, host_of, is_refused};
 use crate::doctor::report::{Area, Finding, Rank, Report, Scope};
-use api::v1::{Node, NodeProblemKind, RepairKind};
 use errors::health_codes;
+use grpc::v1::{Node, NodeProblemKind, RepairKind};
 use proto::text::format_size;
 
 pub fn check(evidence: &Evidence, report: &mut Report) {

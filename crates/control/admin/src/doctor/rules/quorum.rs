@@ -2,8 +2,8 @@
 
 use crate::doctor::evidence::{Evidence, host_of, is_refused};
 use crate::doctor::report::{Area, Finding, Rank, Report, Scope};
-use api::v1::{BlockdStatus, MetadMember};
 use errors::{Failure, health_codes};
+use grpc::v1::{BlockdStatus, MetadMember};
 use proto::text::{count, list};
 use std::collections::BTreeMap;
 

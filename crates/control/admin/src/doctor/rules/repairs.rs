@@ -2,8 +2,8 @@
 
 use crate::doctor::evidence::Evidence;
 use crate::doctor::report::{Finding, Scope};
-use api::v1::{Repair, RepairKind};
 use errors::health_codes as codes;
+use grpc::v1::{Repair, RepairKind};
 use proto::text::drive_id;
 
 pub fn repair(evidence: &Evidence, finding: &Finding) -> Repair {

@@ -2,8 +2,8 @@
 
 use super::diagnose;
 use crate::doctor::evidence::{Evidence, Metad};
-use api::v1::*;
 use errors::{ErrorCode, Failure};
+use grpc::v1::*;
 use proto::{DriveId, NodeId};
 
 const NOW_MS: u64 = 1_800_000_000_000;
@@ -38,7 +38,7 @@ fn healthy() -> Evidence {
     let drive = |node: u32| {
         let id = node.into();
         let node_name = format!("h{node}");
-        let state = api::v1::DriveState::Up.into();
+        let state = grpc::v1::DriveState::Up.into();
         let drive = Drive { id, node, node_name, state, capacity: 100, used: 10, ..Default::default() };
         DriveSample { drive: Some(drive), ..Default::default() }
     };
@@ -139,7 +139,7 @@ impl Evidence {
             .map(|node| DriveShare { node, drive: node.into(), chunks: 1, ..Default::default() })
             .collect();
         let name = "web".to_owned();
-        let state = api::v1::VolumeState::Healthy.into();
+        let state = grpc::v1::VolumeState::Healthy.into();
         self.volume_name = Some(name.clone());
         self.volume = Some(Volume { name, state, session, shares, chunks: 1, ..Default::default() });
         let write = OperationTotals {
@@ -427,7 +427,7 @@ fn a_full_drive_is_balanced_only_if_its_replicas_can_move() {
 fn a_shortage_of_history_memory_is_forecast_once_half_of_it_is_in_use() {
     let mut evidence = healthy();
     let mut codes = |used, days_until_short| {
-        let memory = api::v1::HistoryMemory {
+        let memory = grpc::v1::HistoryMemory {
             used,
             limit: 100,
             volume: "db".into(),

@@ -4,11 +4,11 @@
 use super::nodes::show_log;
 use crate::doctor::evidence::Evidence;
 use crate::doctor::report::{Area, Finding, Rank, Report, Scope, milliseconds};
-use api::v1::{
+use errors::health_codes;
+use grpc::v1::{
     DriveShare, IoRates, Operation, OperationTotals, PathDrive, PathLatency, Stage, StageLatency, Volume,
     VolumePath, VolumeState,
 };
-use errors::health_codes;
 use proto::text::drive_id;
 
 /// A volume is slow above this mean latency, if it has had enough requests to tell.

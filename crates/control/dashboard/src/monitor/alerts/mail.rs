@@ -29,7 +29,7 @@ fn mailbox(text: &str) -> Result<Mailbox, String> {
 pub(super) fn compose(target: &AlertTarget, message: &Message) -> Result<lettre::Message, String> {
     let from = mailbox(&target.from)?;
     // Large providers refuse mail without an ID.
-    let id = format!("<{:032x}@{}>", platform::random_u128().map_err(reason)?, from.email.domain());
+    let id = format!("<{:032x}@{}>", os::random_u128().map_err(reason)?, from.email.domain());
     let mut mail = lettre::Message::builder().from(from).message_id(Some(id)).subject(message.title());
     for recipient in &target.to {
         mail = mail.to(mailbox(recipient)?);
@@ -59,7 +59,7 @@ pub(super) fn send(target: &AlertTarget, message: &Message) -> Result<(), String
         connection.abort();
         result
     };
-    let host = platform::host_name().unwrap_or_else(|| "blockd".into());
+    let host = os::host_name().unwrap_or_else(|| "blockd".into());
     let hosts_file = std::fs::read_to_string("/etc/hosts").unwrap_or_default();
     let name = qualified_name(&host, &hosts_file, mailbox(&target.from)?.email.domain());
     // Some servers demand a qualified name in the greeting. Others refuse a name that is not in the DNS, but accept an

@@ -1,7 +1,7 @@
 //! Decides which problems an administrator expects during planned work, and for how long.
 
-use api::v1::ClusterSample;
 use errors::health_codes as codes;
+use grpc::v1::ClusterSample;
 use schema::rows::Problem;
 use std::collections::BTreeSet;
 use std::time::Duration;

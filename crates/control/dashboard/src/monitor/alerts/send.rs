@@ -2,8 +2,8 @@
 
 use super::mail;
 use super::message::{Message, shorten};
-use api::v1::AlertKind;
-use outbound::Trust;
+use grpc::v1::AlertKind;
+use https_client::Trust;
 use schema::rows::AlertTarget;
 use serde_json::{Value, json};
 use std::net::IpAddr;
@@ -101,7 +101,7 @@ pub fn check(target: &AlertTarget) -> Result<(), String> {
 pub async fn send(target: AlertTarget, message: Message) -> Result<(), String> {
     let (done, result) = tokio::sync::oneshot::channel();
     let deliver = move || {
-        platform::priority::lower();
+        os::priority::lower();
         let result = match target.kind() {
             AlertKind::Email => mail::send(&target, &message),
             _ => post(&target, &message),
@@ -154,7 +154,7 @@ fn agent(target: &AlertTarget) -> Result<ureq::Agent, String> {
         .http_status_as_error(false)
         .max_redirects(0)
         .user_agent(format!("blockd/{}", proto::compat::VERSION));
-    Ok(outbound::agent(config.build(), trust(target)?))
+    Ok(https_client::agent(config.build(), trust(target)?))
 }
 
 /// Sends one request with the target's token. Without a body, it is a GET request.

@@ -1,7 +1,7 @@
 //! Sequences of problems, and the messages that they cause.
 
 use super::{Message, PlannedWork, Tracker, incidents};
-use api::v1::{ClusterSample, Node, NodeSample};
+use grpc::v1::{ClusterSample, Node, NodeSample};
 use schema::rows::{IncidentLog, Problem};
 use serde_json::Value;
 use std::time::{Duration, Instant};

@@ -1,7 +1,7 @@
 //! Measures how long each problem has been present or absent. It uses no I/O and no clock.
 
 use super::planned::{Expected, PlannedWork, RESYNC_TIME};
-use api::v1::{ClusterStatus, Finding, Grade, HealthCheck};
+use grpc::v1::{ClusterStatus, Finding, Grade, HealthCheck};
 use proto::text::format_date;
 use schema::rows::Problem;
 use std::collections::BTreeMap;

@@ -13,10 +13,10 @@ use crate::export::requester::Protocol;
 use crate::ring::tag::Tag;
 use crate::ring::{Errno, Ring};
 use proto::{ExportId, Map};
+use replication::{GuestError, GuestReply};
 use std::io;
 use tokio::sync::watch;
 use ublk::Ublk;
-use volume::{GuestError, GuestReply};
 
 /// The state of a mapping's volume.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -12,11 +12,11 @@ use crate::ring::tag::Tag;
 use crate::ring::{Errno, Fd, Ring, UblkCommand};
 use proto::ExportId;
 use proto::limits::{REQUEST_MAX, SECTOR};
+use replication::{GuestError, GuestOp, GuestReply};
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use vm_memory::{Bytes, FileOffset, MmapRegion, VolatileMemory};
-use volume::{GuestError, GuestOp, GuestReply};
 
 /// The size of `struct ublksrv_io_desc`: 32 bits of operation and flags, a 32-bit sector count, a 64-bit start sector,
 /// and an address that is not used here.

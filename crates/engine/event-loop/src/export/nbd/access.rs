@@ -14,7 +14,7 @@ use crate::export::hub::Refusal;
 use crate::export::nbd::convert::{self, refuse};
 use crate::ring::tag::ConnId;
 use crate::to_control::ToControl;
-use api::v1::AuditRecord;
+use grpc::v1::AuditRecord;
 use nbd::{RefusalKind, Refused};
 use node::ExportError;
 use proto::access::{Grant, UserAccess};
@@ -167,7 +167,7 @@ impl Nbd {
 fn audit_record(client: &ClientId, export: &str) -> Option<AuditRecord> {
     let ClientId::User { name, address } = client else { return None };
     let object = export.split_once(':').map_or(export, |(volume, _)| volume);
-    Some(AuditRecord::new(Some(format!("user/{name}")), Some(*address), api::audit::NBD_OPEN, object))
+    Some(AuditRecord::new(Some(format!("user/{name}")), Some(*address), grpc::audit::NBD_OPEN, object))
 }
 
 fn volume_of(export: &str) -> &str {

@@ -4,7 +4,7 @@ use crate::export::hub::Refusal;
 use nbd::{Errno, Export, ExportListing, Op, ReadPiece, RefusalKind, Refused, RequestId, Server};
 use node::ExportError;
 use proto::control::{MetaRefusal, MetaResponse, VolumeSummary};
-use volume::{GuestData, GuestError, GuestOp, GuestReply};
+use replication::{GuestData, GuestError, GuestOp, GuestReply};
 
 pub(super) fn guest_op(op: Op) -> GuestOp {
     match op {
@@ -31,10 +31,10 @@ pub(super) fn complete(server: &mut Server, id: RequestId, result: Result<GuestR
     }
 }
 
-fn piece(p: volume::ReadPiece) -> ReadPiece {
+fn piece(p: replication::ReadPiece) -> ReadPiece {
     match p {
-        volume::ReadPiece::Zero { bytes } => ReadPiece::Zero { bytes },
-        volume::ReadPiece::Data { payload, skip, len } => ReadPiece::Data { payload, skip, len },
+        replication::ReadPiece::Zero { bytes } => ReadPiece::Zero { bytes },
+        replication::ReadPiece::Data { payload, skip, len } => ReadPiece::Data { payload, skip, len },
     }
 }
 

@@ -33,13 +33,13 @@ use nbd::{Query, RefusalKind, Refused, RequestId};
 use node::{ExportError, ExportInfo, ResumePoint};
 use proto::control::MetaResponse;
 use proto::{Generation, Map, Span, Time};
+use replication::{GuestError, GuestReply};
 use replies::Replies;
 use std::collections::VecDeque;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use volume::{GuestError, GuestReply};
 
 /// The numbers of local and of remote connections on all shards. Clones share them.
 #[derive(Clone, Default)]

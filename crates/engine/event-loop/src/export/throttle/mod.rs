@@ -16,8 +16,8 @@
 
 use proto::qos::{Limits, LimitsUpdate};
 use proto::{ExportId, Map, Span, Time, VolumeId};
+use replication::GuestOp;
 use std::collections::VecDeque;
-use volume::GuestOp;
 
 /// The least time for which an unused rate is saved up, even with `burst_ms` = 0. Without it, a client with a short
 /// queue could not make up for a late timer or a slow request, and would stay below its limit.

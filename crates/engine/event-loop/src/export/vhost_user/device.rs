@@ -9,6 +9,7 @@ use crate::ring::tag::Tag;
 use crate::virtio::{Fault, Inflight, Layout, Memory, Next, Queue};
 use node::{ExportInfo, ResumePoint};
 use proto::{BranchId, ExportId, Generation, Span, Time, VolumeId};
+use replication::{GuestError, GuestReply};
 use rustix::net::SendFlags;
 use serde::{Deserialize, Serialize};
 use std::fs::File;
@@ -17,7 +18,6 @@ use std::net::Shutdown;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use tokio::sync::oneshot;
-use volume::{GuestError, GuestReply};
 
 /// The delay before a guest that is already running tries again to open its volume.
 const RETRY_INTERVAL: Span = Span::millis(200);

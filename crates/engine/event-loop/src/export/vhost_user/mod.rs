@@ -23,10 +23,10 @@ use crate::ring::Fd;
 use device::Device;
 use node::ExportInfo;
 use proto::{Map, Time, VolumeId};
+use replication::{GuestError, GuestReply};
 use serde::{Deserialize, Serialize};
 use std::os::unix::net::UnixStream;
 use tokio::sync::oneshot;
-use volume::{GuestError, GuestReply};
 
 /// The settings of a vhost-user-blk socket.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

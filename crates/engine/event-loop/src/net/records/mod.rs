@@ -9,12 +9,12 @@
 //! - The sending key is replaced before it has protected as many records as its cipher allows.
 //! - After an invalid record or an alert, no more plaintext is returned.
 
-use api::pki::rustls::client::ClientConnectionData;
-use api::pki::rustls::crypto::cipher::{Iv, Nonce, make_tls13_aad};
-use api::pki::rustls::kernel::KernelConnection;
-use api::pki::rustls::server::ServerConnectionData;
-use api::pki::rustls::{AlertDescription, ConnectionTrafficSecrets, Error, ExtractedSecrets};
 use aws_lc_rs::aead::{self, Aad, LessSafeKey, UnboundKey};
+use grpc::pki::rustls::client::ClientConnectionData;
+use grpc::pki::rustls::crypto::cipher::{Iv, Nonce, make_tls13_aad};
+use grpc::pki::rustls::kernel::KernelConnection;
+use grpc::pki::rustls::server::ServerConnectionData;
+use grpc::pki::rustls::{AlertDescription, ConnectionTrafficSecrets, Error, ExtractedSecrets};
 use std::io;
 use std::ops::Range;
 

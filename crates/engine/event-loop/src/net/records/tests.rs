@@ -2,12 +2,12 @@
 
 use super::*;
 use crate::net::tls::Session;
-use api::pki::rustls::crypto::CryptoProvider;
-use api::pki::rustls::crypto::aws_lc_rs::{ALL_CIPHER_SUITES, default_provider};
-use api::pki::rustls::pki_types::pem::PemObject;
-use api::pki::rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use api::pki::rustls::{ClientConfig, ClientConnection, RootCertStore, SupportedCipherSuite};
-use api::pki::{Authority, Credential, Identity, Key, Subject, Tls};
+use grpc::pki::rustls::crypto::CryptoProvider;
+use grpc::pki::rustls::crypto::aws_lc_rs::{ALL_CIPHER_SUITES, default_provider};
+use grpc::pki::rustls::pki_types::pem::PemObject;
+use grpc::pki::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use grpc::pki::rustls::{ClientConfig, ClientConnection, RootCertStore, SupportedCipherSuite};
+use grpc::pki::{Authority, Credential, Identity, Key, Subject, Tls};
 use proto::{ClusterId, NodeId};
 use std::io::{Read, Write};
 use std::sync::Arc;

@@ -184,7 +184,7 @@ impl Leases {
 
     /// Copies the leases of a session, including the implicit ones for this shard's `own` drives.
     pub fn table(&self, (branch, epoch): SessionKey, own: impl Iterator<Item = DriveId>) -> LeaseTable {
-        let until = |(node, drive)| volume::Leases::until(&self.for_session(epoch), node, drive, branch);
+        let until = |(node, drive)| replication::Leases::until(&self.for_session(epoch), node, drive, branch);
         let drives = own.map(|drive| (self.me, drive)).chain(self.holder.covered(branch));
         LeaseTable(drives.map(|drive| (drive, until(drive))).collect())
     }
@@ -201,7 +201,7 @@ pub(crate) struct SessionLeases<'a> {
     epoch: Epoch,
 }
 
-impl volume::Leases for SessionLeases<'_> {
+impl replication::Leases for SessionLeases<'_> {
     fn until(&self, node: NodeId, drive: DriveId, branch: BranchId) -> Time {
         if !self.leases.is_own((node, drive)) {
             if node == self.leases.me && Bug::NoLeaseFromSibling.fires() {

@@ -1,7 +1,7 @@
 //! A guest that writes continuously, and whose history is checked by the `oracle` crate.
 
 use super::Cluster;
-use oracle::{Checker, Entry, OpId, OpKind, Outcome, VolumeNumber};
+use history_checker::{Checker, Entry, OpId, OpKind, Outcome, VolumeNumber};
 use proto::limits::BLOCK;
 use proto::{ExportId, Span, Ticket, Time};
 use std::collections::{BTreeMap, BTreeSet};
@@ -66,7 +66,7 @@ impl Load {
                 let ticket =
                     cluster.submit_write(self.node, self.export, block * BLOCK as u64, &block_data(stamp));
                 self.in_flight.insert(ticket, block);
-                let span = oracle::history::Span { first: block, count: 1 };
+                let span = history_checker::history::Span { first: block, count: 1 };
                 let kind = OpKind::Write { span, value: stamp, fua: false };
                 self.record(Entry::Invoke { op: OpId(ticket.0), volume: VOLUME, client: self.client, kind });
             }
@@ -118,7 +118,7 @@ impl Load {
         for block in self.written.clone() {
             // The reads are sequential, and no ticket is 0, so they can share this id.
             let op = OpId(0);
-            let kind = OpKind::Read { span: oracle::history::Span { first: block, count: 1 } };
+            let kind = OpKind::Read { span: history_checker::history::Span { first: block, count: 1 } };
             self.record(Entry::Invoke { op, volume: VOLUME, client: self.client, kind });
             let data = cluster.read(node, export, block * BLOCK as u64, 4096);
             let stamp = u64::from_le_bytes(*data.first_chunk().unwrap());

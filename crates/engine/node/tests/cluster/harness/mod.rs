@@ -10,7 +10,7 @@ mod process;
 pub use load::Load;
 
 use cluster::ServiceEvent;
-use medium::Medium;
+use fake_drive::Medium;
 use metad::Metad;
 use node::event::{DriveParams, Notice};
 use node::{Effect, Event, ExportError, ExportInfo, LinkId, Node, NodeParams};
@@ -23,11 +23,11 @@ use proto::{
 };
 use rand::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
+use replication::{GuestData, GuestError, GuestOp, GuestReply, GuestRequest, ReadPiece};
 use std::collections::{BTreeMap, BTreeSet};
 use store::event::Failure;
 use store::view::BlockView;
 use store::{FormatParams, IoId, IoOp, Store};
-use volume::{GuestData, GuestError, GuestOp, GuestReply, GuestRequest, ReadPiece};
 
 pub const CLUSTER: ClusterId = ClusterId(0xb10c);
 const DRIVE_SIZE: u64 = 96 << 20;

@@ -4,11 +4,11 @@
 //! Times are logical: the clock advances by one with each recorded event. The checks assume that no value is
 //! written twice to a block.
 
-use oracle::register::NEVER;
-use oracle::{Register, Stamp, ZERO};
+use ::replication::{GuestError, GuestReply, ReadPiece};
+use history_checker::register::NEVER;
+use history_checker::{Register, Stamp, ZERO};
 use proto::{Epoch, Ticket};
 use std::collections::BTreeMap;
-use volume::{GuestError, GuestReply, ReadPiece};
 
 /// How a request takes part in the checks.
 #[derive(Clone, Debug)]

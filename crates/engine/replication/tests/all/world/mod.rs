@@ -22,6 +22,7 @@ pub mod metad;
 pub mod newest;
 pub mod replica;
 
+use ::replication::*;
 use history::{History, Kind};
 use metad::Metad;
 use proto::control::SessionKind;
@@ -31,7 +32,6 @@ use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 use replica::Drive;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use volume::*;
 
 pub const CLUSTER: proto::ClusterId = proto::ClusterId(1);
 
@@ -84,7 +84,7 @@ pub struct Host {
     pub links: BTreeMap<NodeId, Link>,
     /// Why the session closed, or `None` while it is open.
     pub closed: Option<CloseReason>,
-    pub notices: Vec<volume::Notice>,
+    pub notices: Vec<::replication::Notice>,
 }
 
 /// The connection between a session and a node, with the frames in transit, oldest first.

@@ -4,7 +4,7 @@
 // Declared here because the fuzz targets include only this file.
 use crate::common;
 pub use common::{BRANCH, scope};
-use medium::Medium;
+use fake_drive::Medium;
 use proto::message::{BlockState, Reply, Request, RequestFrame, Scope, View};
 use proto::*;
 use store::event::DeviceSettings;

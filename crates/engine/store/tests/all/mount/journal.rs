@@ -3,7 +3,7 @@
 use super::bench::{Bench, SIZE, params, refusal, scope, write_record};
 use super::tools::{Damage, block_of, remount, superblock};
 use crate::common::formatted;
-use medium::Medium;
+use fake_drive::Medium;
 use proto::message::{BlockState, Reply, Request};
 use proto::*;
 use store::event::Failure;

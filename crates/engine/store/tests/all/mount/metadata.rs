@@ -3,7 +3,7 @@
 use super::bench::{Bench, scope};
 use super::tools::{Damage, remount, superblock};
 use crate::common::read;
-use medium::Medium;
+use fake_drive::Medium;
 use proto::Span;
 use proto::message::{Reply, View};
 use store::event::{Failure, MetadataKind, Notice};

@@ -12,7 +12,7 @@ mod tools;
 
 use crate::common::{attempt, fetched};
 use bench::{BRANCH, Bench, SIZE, medium, params, refusal, scope, write_record};
-use medium::Medium;
+use fake_drive::Medium;
 use proto::control::StoredReplica;
 use proto::message::{BlockState, DriveOwner, Reply, Request, RequestFrame, Run, Scope, SpaceProbe};
 use proto::*;

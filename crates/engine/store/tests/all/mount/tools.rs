@@ -2,7 +2,7 @@
 
 use super::bench::{BRANCH, Bench, refusal, scope};
 use crate::common::{CHUNK, mount_params, read};
-use medium::Medium;
+use fake_drive::Medium;
 use proto::message::{BlockState, Reply, View};
 use proto::{Payload, Span};
 use store::format::superblock::Superblock;

@@ -3,7 +3,7 @@
 
 use crate::common::{self, formatted, mount_params, pages};
 pub use crate::common::{BRANCH, CHUNK, INCARNATION, SESSION, page, read, record, scope};
-use medium::Medium;
+use fake_drive::Medium;
 use proto::message::*;
 use proto::record::Checksum;
 use proto::*;

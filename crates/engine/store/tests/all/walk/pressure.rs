@@ -5,7 +5,7 @@
 
 use super::probe::{damage_metadata, mount};
 use crate::common::{self, BRANCH, CHUNK, INCARNATION, SESSION, formatted, mount_params, pages, scope};
-use medium::Medium;
+use fake_drive::Medium;
 use proto::message::{BlockState, Reply, Request, RequestFrame, Scope, View};
 use proto::*;
 use rand::{Rng, SeedableRng};

@@ -2,7 +2,7 @@
 
 use super::world::World;
 use crate::common::mount_params;
-use medium::Medium;
+use fake_drive::Medium;
 use proto::message::View;
 use proto::{Payload, Time};
 use rand::{Rng, SeedableRng};

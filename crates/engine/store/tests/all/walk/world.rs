@@ -3,7 +3,7 @@
 use super::model::{ABSENT, Model};
 pub use crate::common::BRANCH;
 use crate::common::{self, DRIVE, formatted, mount_params, pages};
-use medium::Medium;
+use fake_drive::Medium;
 use proto::message::{BlockState, Reply, ReplyFrame, ReportedRun, Request, RequestFrame, Run, Scope, View};
 use proto::*;
 use rand::{Rng, SeedableRng};

@@ -2,7 +2,7 @@
 
 use super::{Admission, Greeting, receive_line, send_line, tune};
 use anyhow::{Context, Result, bail, ensure};
-use api::pki::{Subject, Tls};
+use grpc::pki::{Subject, Tls};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -45,8 +45,8 @@ pub async fn dial(
     let attempt = async {
         let tcp = TcpStream::connect(address).await?;
         tune(&tcp)?;
-        let mut stream = TlsConnector::from(tls.client()).connect(api::pki::server_name(), tcp).await?;
-        let certificate = api::pki::peer(stream.get_ref().1);
+        let mut stream = TlsConnector::from(tls.client()).connect(grpc::pki::server_name(), tcp).await?;
+        let certificate = grpc::pki::peer(stream.get_ref().1);
         let subject = certificate.and_then(|peer| peer.identity().map(|identity| identity.subject.clone()));
         ensure!(matches!(subject, Some(Subject::Node(_))), "its certificate is not that of a storage host");
         send_line(&mut stream, greeting).await?;

@@ -9,9 +9,9 @@ use crate::host::{Error, ErrorKind};
 use crate::published::{Metad, Store};
 use crate::record::Problem;
 use anyhow::{Context, Result};
-use api::pki::{Credential, Tls};
-use api::v1::{LocateSharesRequest, ShareLocations, ShareState, ShowShareRequest};
 use client::control::{Control, DEFAULT_TIMEOUT, Rpc};
+use grpc::pki::{Credential, Tls};
+use grpc::v1::{LocateSharesRequest, ShareLocations, ShareState, ShowShareRequest};
 use serde::{Deserialize, Serialize};
 use std::cell::{Cell, RefCell};
 use std::fs;
@@ -132,7 +132,7 @@ impl Hub {
         let record = Record { greeting: relay.greeting.clone(), address: relay.address, location };
         let write = || {
             fs::create_dir_all(&self.directory)?;
-            platform::files::replace(&self.directory, &file_name(relay), serde_json::to_string(&record)?)
+            os::files::replace(&self.directory, &file_name(relay), serde_json::to_string(&record)?)
         };
         write().with_context(|| format!("cannot write to {}", self.directory.display()))
     }
@@ -150,7 +150,7 @@ impl Hub {
         // The host's dirty pages may be waiting for this thread. A host without shares need not lock any memory.
         static BECOME_FLUSHER: Once = Once::new();
         BECOME_FLUSHER.call_once(|| {
-            if let Err(error) = platform::priority::become_io_flusher() {
+            if let Err(error) = os::priority::become_io_flusher() {
                 tracing::warn!(%error, "not marked as an I/O flusher, which may stall shares when memory is short");
             }
         });
@@ -168,7 +168,7 @@ impl Hub {
         }
         let address = loop {
             // The lowest bits keep the address apart from those of the network and its broadcast.
-            let host = u32::try_from(platform::random_u64()? >> (64 - HOST_BITS))? & !3 | 1;
+            let host = u32::try_from(os::random_u64()? >> (64 - HOST_BITS))? & !3 | 1;
             let address = SocketAddr::from((Ipv4Addr::from_bits(NETWORK.to_bits() | host), PORT));
             if self.relays.borrow().iter().all(|relay| relay.address != address) {
                 break address;
