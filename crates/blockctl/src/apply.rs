@@ -1,8 +1,8 @@
-//! `blockctl apply` and `blockctl config export`, on top of [`admin::apply`].
+//! `blockctl apply` and `blockctl config export`, on top of [`declarative::apply`].
 
 use crate::prelude::*;
 use crate::runtime::block_on;
-use admin::apply::{self, Input, Plan};
+use declarative::apply::{self, Input, Plan};
 
 /// Create and change the objects that a YAML file describes.
 ///

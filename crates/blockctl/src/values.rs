@@ -7,7 +7,7 @@ use crate::error::{ErrorCode, Failure};
 use proto::text::{parse_date, parse_duration};
 use std::collections::BTreeMap;
 
-pub use admin::values::{DURATION_MAX, duration, millis};
+pub use declarative::values::{DURATION_MAX, duration, millis};
 pub use grpc::v1::SnapshotName;
 
 /// Parses `KEY=VALUE`.

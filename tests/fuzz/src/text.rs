@@ -24,7 +24,7 @@ pub fn parsers(data: &[u8]) {
             let _ = Setting::parse(key, value);
         }
         5 => {
-            let _ = admin::apply::is_well_formed(text);
+            let _ = declarative::apply::is_well_formed(text);
         }
         _ => {
             if let Ok(schedule) = schedule::Schedule::parse(text) {

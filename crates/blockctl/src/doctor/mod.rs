@@ -1,4 +1,4 @@
-//! `blockctl doctor`. It runs [`admin::doctor`] itself instead of asking the leader, so that it works without a quorum.
+//! `blockctl doctor`. It runs [`diagnosis`] itself instead of asking the leader, so that it works without a quorum.
 
 mod bundle;
 pub mod render;
@@ -6,8 +6,8 @@ pub mod render;
 use crate::local;
 use crate::prelude::*;
 use crate::runtime::block_on;
-use admin::doctor::{DAEMON_TIMEOUT, Evidence, Survey, diagnose};
 use dev_cluster::Role;
+use diagnosis::{DAEMON_TIMEOUT, Evidence, Survey, diagnose};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -66,7 +66,7 @@ pub async fn gather(context: &Context, volume: Option<String>, logs: bool) -> Re
     match context.control() {
         Ok(control) => {
             let survey = Survey::new(control.endpoints(), control.tls().cloned(), logs);
-            admin::doctor::gather(&control, survey, &mut evidence).await?;
+            diagnosis::gather(&control, survey, &mut evidence).await?;
         }
         Err(error) if error.exit == exit::UNREACHABLE => evidence.leader_error = Some(error),
         Err(error) => return Err(error),

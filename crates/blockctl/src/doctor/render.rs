@@ -2,7 +2,7 @@
 
 use crate::output::figures::lasting;
 use crate::output::{details, table};
-use admin::doctor::milliseconds;
+use diagnosis::milliseconds;
 use grpc::v1::{self, AreaCheck, Diagnosis, Finding, PathLatency, VolumePath, VolumeState};
 use proto::text::{count, drive_id, text_if};
 use std::collections::BTreeMap;

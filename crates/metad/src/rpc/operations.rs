@@ -8,8 +8,8 @@ use super::{dry_run, internal};
 use crate::access::gate;
 use crate::access::upstream::redirect_in;
 use crate::rpc::execute::ClusterRpc;
-use admin::{apply, doctor};
 use client::control::Control;
+use declarative::apply;
 use errors::{ErrorCode, Failure};
 use grpc::error::refusal;
 use grpc::v1;
@@ -33,11 +33,11 @@ pub(super) fn register(routes: &mut Routes) {
 async fn diagnose(metad: ClusterRpc, request: v1::DiagnoseRequest) -> Result<v1::Diagnosis, Status> {
     // Only this survey uses metad's certificate. It reads the metads' descriptions of themselves, as any viewer may.
     let tls = metad.members.transport.tls.clone();
-    let survey = doctor::Survey::new(vec![metad.members.address.clone()], Some(tls), false);
+    let survey = diagnosis::Survey::new(vec![metad.members.address.clone()], Some(tls), false);
     operate(&metad, &READERS, |control| async move {
-        let mut evidence = doctor::Evidence::new(request.volume);
-        doctor::gather(&control, survey, &mut evidence).await?;
-        Ok(doctor::diagnose(&evidence))
+        let mut evidence = diagnosis::Evidence::new(request.volume);
+        diagnosis::gather(&control, survey, &mut evidence).await?;
+        Ok(diagnosis::diagnose(&evidence))
     })
     .await
 }
@@ -62,7 +62,7 @@ async fn export_config(metad: ClusterRpc, _: v1::ExportConfigRequest) -> Result<
 /// Runs `operation` on its own thread at normal priority, where parsing a large file cannot delay Raft.
 ///
 /// The thread continues if the client disconnects, so that a lost connection does not leave a file half applied.
-async fn operate<T: Send + 'static, F: Future<Output = admin::Result<T>>>(
+async fn operate<T: Send + 'static, F: Future<Output = declarative::Result<T>>>(
     metad: &ClusterRpc,
     limit: &'static Semaphore,
     operation: impl FnOnce(Control) -> F + Send + 'static,

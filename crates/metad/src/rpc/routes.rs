@@ -20,7 +20,7 @@ use tonic::{Response, Status};
 
 const LIMITS: Limits = (Some(grpc::MESSAGE_MAX), Some(grpc::MESSAGE_MAX));
 /// The time of a request is charged only afterwards, so a project may send little more than a configuration file.
-const PROJECT_LIMITS: Limits = (Some(2 * admin::apply::FILE_MAX), LIMITS.1);
+const PROJECT_LIMITS: Limits = (Some(2 * declarative::apply::FILE_MAX), LIMITS.1);
 
 type EncodedStream = Pin<Box<dyn Stream<Item = Result<Bytes, Status>> + Send>>;
 type Handler<T> = Box<dyn Fn(ClusterRpc, Bytes) -> BoxFuture<Response<T>, Status> + Send + Sync>;

@@ -2,7 +2,7 @@
 
 use crate::commands::{job, kit};
 use crate::prelude::*;
-pub use admin::values::name;
+pub use declarative::values::name;
 use repository::Repository;
 use schema::backups::share::SMB_SCHEME;
 use schema::rows::RepositoryConfig;

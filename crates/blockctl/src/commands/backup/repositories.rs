@@ -108,7 +108,7 @@ pub struct Add {
 impl Add {
     async fn run(self, context: &Context) -> Result<Output> {
         let Add { name, url, bwlimit, .. } = self;
-        let mut lock_ms = self.lock.map(admin::values::millis);
+        let mut lock_ms = self.lock.map(declarative::values::millis);
         let mut access = match self.access.read_kit()? {
             Some(kit) => {
                 let entry = self.access.load_from(&kit, Some(name.as_str()), Some(url.as_str()))?;

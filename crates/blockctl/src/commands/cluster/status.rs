@@ -23,7 +23,7 @@ pub async fn run(context: &Context, watch: bool) -> Result<Output> {
 async fn without_quorum(context: &Context) -> Option<Output> {
     let evidence =
         doctor::gather(context, None, false).await.ok().filter(|all| all.leader_error.is_some())?;
-    let text = render::problems(health_name(v1::Health::Err), &admin::doctor::diagnose(&evidence).findings);
+    let text = render::problems(health_name(v1::Health::Err), &diagnosis::diagnose(&evidence).findings);
     Some(Output { exit: exit::UNREACHABLE, ..Output::message("cluster.status/2", text) })
 }
 

@@ -37,7 +37,7 @@ impl AddShare {
         let plan = if self.remove {
             setup.plan_removal()
         } else {
-            let share = block_on(async { admin::shares::show(&context.control()?, name).await })?;
+            let share = block_on(async { declarative::shares::show(&context.control()?, name).await })?;
             setup.plan(&share, self.storage.as_deref())?
         };
         let mut json = plan.to_json();

@@ -19,7 +19,7 @@ pub struct Access {
 impl Access {
     /// Returns the new hosts, or `None` if they stay as they are.
     pub fn hosts(&self) -> Option<v1::ShareHosts> {
-        (!self.hosts.is_empty()).then(|| admin::shares::parse_hosts(&self.hosts))
+        (!self.hosts.is_empty()).then(|| declarative::shares::parse_hosts(&self.hosts))
     }
 
     /// Returns the new floating address, or `None` if `current` stays as it is. An empty one removes it.

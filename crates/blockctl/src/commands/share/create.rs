@@ -97,7 +97,7 @@ impl Create {
         }
 
         if !self.no_wait {
-            admin::shares::check_mounts(&super::settle(control, name).await?)?;
+            declarative::shares::check_mounts(&super::settle(control, name).await?)?;
         }
         let mut volume = control.volume(name).await?;
         let share = volume.share.take().unwrap_or_default();
@@ -119,7 +119,7 @@ impl Create {
         let result = match (self.from.clone(), self.size) {
             (Some(SnapshotName { volume: source, snapshot }), size) => {
                 // The refusal of the second call would be about the clone, which the user has never seen.
-                admin::shares::show(change.control(), &source).await?;
+                declarative::shares::show(change.control(), &source).await?;
                 let size = size.unwrap_or(0);
                 let request = v1::CloneVolumeRequest {
                     source,

@@ -10,7 +10,7 @@ use super::volume::Deletion;
 use crate::prelude::*;
 use crate::progress::Progress;
 use access::Access;
-use admin::shares;
+use declarative::shares;
 use v1::ShareState;
 
 #[derive(clap::Subcommand, Debug)]

@@ -1,7 +1,7 @@
 //! The texts that describe shares.
 
 use crate::prelude::*;
-use admin::shares::host_words;
+use declarative::shares::host_words;
 use proto::text::abbreviate;
 use v1::ShareState;
 

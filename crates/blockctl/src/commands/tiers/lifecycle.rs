@@ -3,7 +3,7 @@
 use crate::commands::backup::access;
 use crate::commands::job::{self, Waiting};
 use crate::prelude::*;
-use admin::values::{parse_age, parse_selector};
+use declarative::values::{parse_age, parse_selector};
 use schema::tiers::{Action, Tier};
 
 #[derive(clap::Subcommand, Debug)]

@@ -6,7 +6,7 @@ pub mod standby;
 
 use crate::commands::job::{self, Waiting};
 use crate::prelude::*;
-use admin::values::parse_price;
+use declarative::values::parse_price;
 use proto::names::project_of;
 use schema::tiers::Tier;
 use std::collections::BTreeMap;

@@ -2,7 +2,7 @@
 
 use crate::features::hosts::examinations::Tests;
 use crate::rpc::members::Members;
-use admin::doctor::examination_interval;
+use diagnosis::examination_interval;
 use grpc::v1::{ExaminationOrder, ExamineRequest, Node};
 use os::locked;
 use proto::NodeId;

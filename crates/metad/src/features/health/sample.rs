@@ -4,10 +4,10 @@ use crate::features::access::issuer::Issuer;
 use crate::features::access::settings;
 use crate::monitoring::{Cached, Observer, SHARED_FOR_MAX};
 use crate::rpc::members::Members;
-use admin::doctor::Evidence;
 use cluster::{Inputs, MetaState};
 use dashboard::login::site::Installed;
 use dashboard::monitor::capacity::{self, Totals};
+use diagnosis::Evidence;
 use errors::health_codes;
 use grpc::v1::{self, ClusterSample, ClusterStatus};
 use os::{locked, wall_ms};
@@ -60,7 +60,7 @@ impl Observer {
         let status = self.add_checks(members, status).await?;
         // The diagnosis names hosts and the volumes of other projects.
         if crate::access::gate::principal().project().is_some() {
-            return Ok(admin::doctor::project_status(status));
+            return Ok(diagnosis::project_status(status));
         }
         let nodes = read(members, rpc::ListNodes).await?.nodes;
         let drives = self.drives(members).await?;
@@ -95,7 +95,7 @@ impl Observer {
             ..Evidence::default()
         };
         // With thousands of problems, the rules would delay Raft on this runtime.
-        tokio::task::spawn_blocking(move || admin::doctor::status(evidence, &earlier))
+        tokio::task::spawn_blocking(move || diagnosis::status(evidence, &earlier))
             .await
             .map_err(crate::rpc::internal)
     }

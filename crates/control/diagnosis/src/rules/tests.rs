@@ -1,7 +1,7 @@
 //! Each test changes the evidence of a healthy cluster, and checks the verdict.
 
 use super::diagnose;
-use crate::doctor::evidence::{Evidence, Metad};
+use crate::evidence::{Evidence, Metad};
 use errors::{ErrorCode, Failure};
 use grpc::v1::*;
 use proto::{DriveId, NodeId};
@@ -165,7 +165,7 @@ impl Evidence {
             users: self.users.clone(),
             ..Evidence::default()
         };
-        crate::doctor::status(of_leader, earlier)
+        crate::status(of_leader, earlier)
     }
 
     /// Returns the keys of the status's problems. A consequence has a `+` before it.
@@ -731,7 +731,7 @@ fn the_status_has_the_early_warnings_of_doctor_and_a_viewer_inherits_them() {
 #[test]
 fn a_failed_test_is_soon_repeated_and_enters_the_status_if_it_fails_again() {
     let interval = |evidence: &Evidence| {
-        crate::doctor::examination_interval(evidence.sample.clone(), evidence.examinations.clone()).as_secs()
+        crate::examination_interval(evidence.sample.clone(), evidence.examinations.clone()).as_secs()
     };
     let check = |code: &str, fail: fn(&mut Evidence)| {
         let mut evidence = healthy();
@@ -789,7 +789,7 @@ fn lost_current_data_comes_before_a_damaged_snapshot() {
 fn the_checks_of_a_project_become_its_problems() {
     let mut evidence = healthy();
     evidence.add_about(Health::Err, "VOLUME_DAMAGED", ProblemSubject::of_volume("lab/db"));
-    let problems = crate::doctor::project_status(evidence.sample.status.unwrap()).problems;
+    let problems = crate::project_status(evidence.sample.status.unwrap()).problems;
     assert_eq!(Vec::from_iter(problems.into_iter().map(|problem| problem.key)), ["VOLUME_DAMAGED/lab/db"]);
 }
 

@@ -1,7 +1,7 @@
 //! Converts the leader's health checks and the problems that the nodes report about themselves.
 
-use crate::doctor::evidence::Evidence;
-use crate::doctor::report::{Area, Finding, Grade, Rank, Report, Scope};
+use crate::evidence::Evidence;
+use crate::report::{Area, Finding, Grade, Rank, Report, Scope};
 use errors::{ErrorCode, exit, health_codes};
 use grpc::v1::{Health, HealthCheck, NodeProblem, NodeProblemKind, ProblemSubject};
 use proto::text::{approximate_duration, count};

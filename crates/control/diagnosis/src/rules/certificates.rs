@@ -1,8 +1,8 @@
 //! The expiry of the certificates of daemons and users, and of API tokens. Also the recovery kit.
 
 use super::nodes::show_log;
-use crate::doctor::evidence::Evidence;
-use crate::doctor::report::{Area, Finding, Grade, Rank, Report, Scope};
+use crate::evidence::Evidence;
+use crate::report::{Area, Finding, Grade, Rank, Report, Scope};
 use errors::health_codes;
 use grpc::v1::User;
 use proto::text::{approximate_duration, count, format_date, list};

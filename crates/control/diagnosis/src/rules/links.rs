@@ -4,8 +4,8 @@
 //! trip. An exchange can also time out because one of the processes is slow.
 
 use super::chain::key;
-use crate::doctor::evidence::{Evidence, host_of};
-use crate::doctor::report::{Area, Finding, Grade, Rank, Report, Scope, milliseconds};
+use crate::evidence::{Evidence, host_of};
+use crate::report::{Area, Finding, Grade, Rank, Report, Scope, milliseconds};
 use errors::health_codes;
 use grpc::v1::{LinkActivity, LinkProbe};
 use proto::text::{count, list};

@@ -3,8 +3,8 @@
 //! No latency is wrong by itself: 200 ms is normal for a busy hard disk. A drive is slow only if drives that do at
 //! least comparable work are many times faster. A hard disk is compared only with other hard disks.
 
-use crate::doctor::evidence::Evidence;
-use crate::doctor::report::{Area, Finding, Rank, Report, Scope, milliseconds};
+use crate::evidence::Evidence;
+use crate::report::{Area, Finding, Rank, Report, Scope, milliseconds};
 use errors::health_codes;
 use grpc::v1::{self, CapacitySummary, Drive, DriveSample, IoRates};
 use proto::text::{count, drive_id, format_size};

@@ -1,7 +1,7 @@
 //! Names the operation that removes each problem, so that a program can offer it.
 
-use crate::doctor::evidence::Evidence;
-use crate::doctor::report::{Finding, Scope};
+use crate::evidence::Evidence;
+use crate::report::{Finding, Scope};
 use errors::health_codes as codes;
 use grpc::v1::{Repair, RepairKind};
 use proto::text::drive_id;

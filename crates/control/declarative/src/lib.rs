@@ -1,4 +1,4 @@
-//! The administrative operations that consist of many calls: [`doctor`] and [`apply`].
+//! The declarative configuration of a cluster: [`apply`] makes the calls that bring a cluster into line with a file.
 //!
 //! Both `blockctl` and the metad leader run this code. It reaches the cluster through a [`client::control::Control`],
 //! which determines its rights. Because metad runs it for remote callers, it must not read files or the environment,
@@ -7,7 +7,6 @@
 #![warn(missing_docs)]
 
 pub mod apply;
-pub mod doctor;
 pub mod shares;
 pub mod values;
 

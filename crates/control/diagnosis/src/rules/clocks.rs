@@ -1,7 +1,7 @@
 //! Compares the clocks of all hosts. The majority is taken to be right, even if the leader is not part of it.
 
-use crate::doctor::evidence::Evidence;
-use crate::doctor::report::{Area, Finding, Rank, Report, Scope};
+use crate::evidence::Evidence;
+use crate::report::{Area, Finding, Rank, Report, Scope};
 use errors::health_codes;
 use proto::text::{approximate_duration, count, list, text_if};
 use std::collections::BTreeMap;

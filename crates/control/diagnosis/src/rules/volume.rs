@@ -2,8 +2,8 @@
 //! that are not on that path.
 
 use super::nodes::show_log;
-use crate::doctor::evidence::Evidence;
-use crate::doctor::report::{Area, Finding, Rank, Report, Scope, milliseconds};
+use crate::evidence::Evidence;
+use crate::report::{Area, Finding, Rank, Report, Scope, milliseconds};
 use errors::health_codes;
 use grpc::v1::{
     DriveShare, IoRates, Operation, OperationTotals, PathDrive, PathLatency, Stage, StageLatency, Volume,

@@ -1,7 +1,7 @@
 //! The metads' quorum, and the daemons' versions.
 
-use crate::doctor::evidence::{Evidence, host_of, is_refused};
-use crate::doctor::report::{Area, Finding, Rank, Report, Scope};
+use crate::evidence::{Evidence, host_of, is_refused};
+use crate::report::{Area, Finding, Rank, Report, Scope};
 use errors::{Failure, health_codes};
 use grpc::v1::{BlockdStatus, MetadMember};
 use proto::text::{count, list};

@@ -1,7 +1,7 @@
 //! Nodes that are down, or that have not examined themselves.
 
-use crate::doctor::evidence::{Evidence, host_of, is_refused};
-use crate::doctor::report::{Area, Finding, Rank, Report, Scope};
+use crate::evidence::{Evidence, host_of, is_refused};
+use crate::report::{Area, Finding, Rank, Report, Scope};
 use errors::health_codes;
 use grpc::v1::{Node, NodeProblemKind, RepairKind};
 use proto::text::format_size;

@@ -1,8 +1,8 @@
 //! Hosts that are short of CPU time, and symptoms without a known cause. This runs after the rules that find faults.
 
 use super::chain::is_outage;
-use crate::doctor::evidence::Evidence;
-use crate::doctor::report::{Area, Finding, Rank, Report, Scope, milliseconds};
+use crate::evidence::Evidence;
+use crate::report::{Area, Finding, Rank, Report, Scope, milliseconds};
 use errors::health_codes;
 
 /// A host stands out if it waits this many times longer for a CPU than the median of the others.

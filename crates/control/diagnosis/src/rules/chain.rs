@@ -1,8 +1,8 @@
 //! Orders the findings: the root cause of the worst problem first, and each cause before its consequences.
 
 use super::repairs::repair;
-use crate::doctor::evidence::{Evidence, host_of};
-use crate::doctor::report::{Area, Finding, Grade, Rank, Scope};
+use crate::evidence::{Evidence, host_of};
+use crate::report::{Area, Finding, Grade, Rank, Scope};
 use errors::health_codes;
 use proto::text::drive_id;
 use std::cmp::Reverse;
