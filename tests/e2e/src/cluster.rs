@@ -175,11 +175,13 @@ impl Cluster {
         command
     }
 
-    /// Returns a command that runs `perl` or `prove` in `deploy/proxmox`, with the plugin's tests set up for this
+    /// Returns a command that runs `perl` or `prove` in `crates/addons/proxmox/plugin`, with the plugin's tests set up for this
     /// cluster.
     pub fn with_proxmox_plugin(&self, program: &str) -> Command {
         let mut command = self.program(program);
-        command.current_dir(crate::binaries::workspace_root().join("deploy/proxmox")).words("-Ilib -It/lib");
+        command
+            .current_dir(crate::binaries::workspace_root().join("crates/addons/proxmox/plugin"))
+            .words("-Ilib -It/lib");
         command.env("BLOCKD_TEST_BLOCKCTL", self.host.bin_dir().join("blockctl"));
         command.env("BLOCKD_TEST_CLUSTER", &self.dir);
         command

@@ -56,7 +56,7 @@ pub fn run() -> Result<()> {
     limits.finish()
 }
 
-/// Runs pieces of Perl code in parallel. They can use the helpers of `deploy/proxmox/t/lib/TestCluster.pm`.
+/// Runs pieces of Perl code in parallel. They can use the helpers of `crates/addons/proxmox/plugin/t/lib/TestCluster.pm`.
 fn call_all(cluster: &Cluster, calls: impl IntoIterator<Item = impl AsRef<str>>) -> Result<()> {
     let start = |code: &str| cluster.with_proxmox_plugin("perl").args(["-MTestCluster", "-e", code]).start();
     let processes: Vec<_> = calls.into_iter().map(|code| start(code.as_ref())).collect::<Result<_>>()?;

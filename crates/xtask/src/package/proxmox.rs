@@ -1,4 +1,4 @@
-//! The package `blockd-pve`, which contains the Proxmox VE storage plugin of `deploy/proxmox`.
+//! The package `blockd-pve`, which contains the Proxmox VE storage plugin of `crates/addons/proxmox/plugin`.
 
 use super::{Tree, preinst};
 use anyhow::Result;
@@ -7,7 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-const SOURCE: &str = "deploy/proxmox";
+const SOURCE: &str = "crates/addons/proxmox/plugin";
 
 /// The files other than Perl modules and templates, each with its destination and mode.
 const FILES: &[(&str, &str, u32)] = &[

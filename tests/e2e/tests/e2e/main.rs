@@ -11,7 +11,11 @@
 //!
 //! The tests wait for conditions and never assert how long something took; `cargo xtask bench` does
 //! that. The `e2e` library documents the helpers and the environment variables.
+//!
+//! The tests of an add-on are in its folder below `crates/addons`. They are compiled into this program, so that they
+//! share its helpers and run in parallel with the others.
 
+#[path = "../../../../crates/addons/backup/tests/e2e/mod.rs"]
 mod backups;
 mod clean_room;
 mod clients;
@@ -21,8 +25,10 @@ mod faults;
 mod monitoring;
 mod operations;
 mod partial;
+#[path = "../../../../crates/addons/proxmox/tests/e2e/mod.rs"]
 mod proxmox;
 mod safety;
+#[path = "../../../../crates/addons/shares/tests/e2e/mod.rs"]
 mod shares;
 mod site;
 mod upgrade;

@@ -5,12 +5,18 @@
 //! cargo xtask verify --suite guests --test vhost_user    the tests whose names contain a word
 //! ```
 
+#[path = "../../../../crates/addons/proxmox/tests/guests/adoption/mod.rs"]
 mod adoption;
 mod disks;
+#[path = "../../../../crates/addons/devices/tests/guests/kernel_devices.rs"]
 mod kernel_devices;
+#[path = "../../../../crates/addons/backup/tests/guests/nas.rs"]
 mod nas;
+#[path = "../../../../crates/addons/proxmox/tests/guests/devices.rs"]
 mod proxmox_devices;
+#[path = "../../../../crates/addons/devices/tests/guests/remote_mapping.rs"]
 mod remote_mapping;
+#[path = "../../../../crates/addons/shares/tests/guests/mod.rs"]
 mod shares;
 mod unused_devices;
 mod workload;

@@ -15,7 +15,7 @@ const MISUSED: &str =
 const ALLOWED: &str = "kubernetes node, pvecm node, start metad, restart metad, try-restart metad, status metad, \
                        stop metad, edit metad, metad --backup, -u metad, --unit metad, -p metad, metad =, nbd node";
 const ROOTS: &str = "README.md docs/README.md docs/guides docs/reference/behaviour.md docs/reference/conventions.md \
-                     docs/reference/limits.md deploy/proxmox/lib crates/control crates/addons/backup/backupd crates/blockctl \
+                     docs/reference/limits.md crates/addons/proxmox/plugin/lib crates/control crates/addons/backup/backupd crates/blockctl \
                      crates/blockd/src crates/client/src crates/metad/src crates/addons/proxmox crates/utilities";
 /// Parts of the paths that are not checked. Kubernetes has nodes of its own, and the last two name a call and the program.
 const EXEMPT: &str = "guides/kubernetes /testing/ /vendor/ web/types gate/admission.rs metad/src/main.rs";

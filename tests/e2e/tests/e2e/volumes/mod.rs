@@ -7,7 +7,9 @@ pub mod compression;
 mod copies;
 mod history;
 mod images;
+#[path = "../../../../../crates/addons/devices/tests/e2e/mapping.rs"]
 mod mapping;
+#[path = "../../../../../crates/addons/devices/tests/e2e/mapping_service.rs"]
 mod mapping_service;
 mod migration;
 mod names_and_sizes;

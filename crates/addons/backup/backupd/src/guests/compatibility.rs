@@ -1,4 +1,4 @@
-//! Passes the result of `deploy/proxmox/bin/check` on to the cluster's health.
+//! Passes the result of `crates/addons/proxmox/plugin/bin/check` on to the cluster's health.
 
 use crate::proxmox_storages::read;
 use crate::{Daemon, Result};

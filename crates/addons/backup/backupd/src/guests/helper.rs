@@ -1,4 +1,4 @@
-//! Runs the Perl program that uses the code of Proxmox VE. `deploy/proxmox/bin/guest` describes its arguments.
+//! Runs the Perl program that uses the code of Proxmox VE. `crates/addons/proxmox/plugin/bin/guest` describes its arguments.
 
 use crate::{Error, Options, Result};
 use errors::ErrorCode;

@@ -1,4 +1,4 @@
-//! The Proxmox VE plugin on a real kernel. The steps are in `deploy/proxmox/t/kernel/devices.t`.
+//! The Proxmox VE plugin on a real kernel. The steps are in `crates/addons/proxmox/plugin/t/kernel/devices.t`.
 
 use anyhow::{Result, ensure};
 use e2e::{Run, wait_until};
@@ -15,7 +15,7 @@ const PROVE: &str = "BLOCKD_TEST_BLOCKCTL=blockctl BLOCKD_TEST_CLUSTER=/root \
 fn containers_and_tpms_work_on_kernel_devices() -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let archive = scratch.path().join("plugin.tar");
-    let source = e2e::binaries::workspace_root().join("deploy/proxmox");
+    let source = e2e::binaries::workspace_root().join("crates/addons/proxmox/plugin");
     Command::new("tar").current_dir(source).arg("-cf").arg(&archive).words("lib t").run()?;
 
     let machine = Machine::new(Init::Systemd)?.scratch_disk("drive", 3 << 30)?;

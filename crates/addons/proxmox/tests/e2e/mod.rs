@@ -1,4 +1,4 @@
-//! Runs the Perl tests of the Proxmox VE storage plugin, which are in `deploy/proxmox/t`.
+//! Runs the Perl tests of the Proxmox VE storage plugin, which are in `crates/addons/proxmox/plugin/t`.
 
 mod capacity;
 

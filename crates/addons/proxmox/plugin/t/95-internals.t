@@ -76,7 +76,7 @@ subtest 'a supported version clears the result' => sub {
 
 subtest 'every function of Proxmox VE that blockd names is checked' => sub {
     my %is_checked = map { $_ => 1 } @CALLS;
-    my @files = glob('bin/* lib/PVE/Storage/Custom/{,*/}*.pm ../../crates/addons/proxmox/scripts/*');
+    my @files = glob('bin/* lib/PVE/Storage/Custom/{,*/}*.pm ../scripts/*');
     for my $file (grep { !/Internals/ } @files) {
         my @calls = get($file) =~ /\b(PVE(?:::[A-Z]\w*)+(?:::|->)[a-z_]\w*)/g;
         my @unchecked = grep { !$is_checked{$_} && !/::Custom::|^PVE::CLI::|->can\z/ } uniq(@calls);

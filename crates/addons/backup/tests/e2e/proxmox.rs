@@ -1,5 +1,5 @@
 //! VMs of Proxmox VE are frozen, backed up and restored with their configurations. The daemon runs the real helper,
-//! with the stand-ins of `deploy/proxmox/t/lib/TestSite.pm`.
+//! with the stand-ins of `crates/addons/proxmox/plugin/t/lib/TestSite.pm`.
 
 use super::kit::with_passphrase;
 use super::*;
@@ -25,7 +25,7 @@ fn start_site(owner: &str) -> Result<Cluster> {
     fs::write(cluster.path("pve/blockd-owner"), owner)?;
     let script = format!(
         "#!/bin/sh\ncd '{}'\nexport BLOCKD_TEST_SITE='{}'\nexec perl -Ilib -It/lib -MTestSite bin/guest \"$@\"\n",
-        e2e::binaries::workspace_root().join("deploy/proxmox").display(),
+        e2e::binaries::workspace_root().join("crates/addons/proxmox/plugin").display(),
         cluster.path("pve").display()
     );
     fs::write(cluster.path("script"), script)?;
