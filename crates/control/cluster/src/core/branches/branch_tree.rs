@@ -41,7 +41,7 @@ impl MetaState {
 
     fn is_unreferenced(&self, branch: BranchId) -> bool {
         self.branches.contains_key(&branch)
-            && !self.is_named(branch)
+            && !self.has_volume(branch)
             && self.retained(branch).is_empty()
             && !self.is_frozen(branch)
             && self.found_forks(branch, None).is_empty()

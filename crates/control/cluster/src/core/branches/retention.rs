@@ -163,7 +163,7 @@ impl MetaState {
             unsealed: row.unsealed,
             sealing: row.sealing.map(sealing),
             retained: self.retained(branch),
-            has_volume: self.is_named(branch),
+            has_volume: self.has_volume(branch),
             parents: self.levels_below(branch),
         })
     }
@@ -177,7 +177,7 @@ impl MetaState {
     }
 
     /// Returns whether a volume, live or in the trash, points at the branch.
-    pub fn is_named(&self, branch: BranchId) -> bool {
+    pub fn has_volume(&self, branch: BranchId) -> bool {
         let volume = self.branches.get(&branch).and_then(|b| self.any_volume(b.volume));
         volume.is_some_and(|v| v.branch == branch)
     }
@@ -217,7 +217,7 @@ impl MetaState {
             last_incarnation: Incarnation(self.header.last_incarnation),
             first_unsealed: row.unsealed,
             head: row.generation,
-            has_volume: self.is_named(branch),
+            has_volume: self.has_volume(branch),
             retained: self.retained(branch),
             incomplete: Vec::new(),
             label: self.label(branch),

@@ -115,7 +115,7 @@ impl MetaState {
 
     /// Returns whether the branch satisfies the invariants of a running job with this work.
     pub(crate) fn job_preconditions_hold(&self, branch: BranchId, work: BranchWork) -> bool {
-        let Some(row) = self.branches.get(&branch).filter(|_| self.is_named(branch)) else { return false };
+        let Some(row) = self.branches.get(&branch).filter(|_| self.has_volume(branch)) else { return false };
         match work {
             BranchWork::Flatten(()) | BranchWork::Consolidate(_) => row.parent_link().is_some(),
             BranchWork::Shrink(Shrink { from, to, .. }) => {

@@ -82,7 +82,9 @@ impl MetaState {
                 }
                 let reason = self.describe_blocker(&Blocker::Drives(unreported));
                 return Err(AdminRefusal::Frozen { name: branch.to_string(), reason });
-            } else if self.is_frozen(parent) && self.is_named(parent) && self.was_replaced_by_rollback(parent)
+            } else if self.is_frozen(parent)
+                && self.has_volume(parent)
+                && self.was_replaced_by_rollback(parent)
             {
                 return Ok(Adoption { new, replaced: Some((parent, reconstructed(parent)?)) });
             } else {

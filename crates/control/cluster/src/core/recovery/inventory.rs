@@ -158,7 +158,7 @@ impl MetaState {
     }
 
     pub(super) fn try_unfreeze(&mut self, at: u64, branch: BranchId) {
-        if self.is_named(branch) && self.was_replaced_by_rollback(branch) {
+        if self.has_volume(branch) && self.was_replaced_by_rollback(branch) {
             return;
         }
         if let Ok(reconstructed) = self.reconstruct(branch) {
@@ -235,7 +235,7 @@ impl MetaState {
         self.relink(branch, relink.parent);
         // The drives have erased the layers that the job freed, so those would stay frozen forever.
         for layer in levels.into_iter().map(|level| level.branch) {
-            let unused = !self.is_named(layer) && self.retained(layer).is_empty();
+            let unused = !self.has_volume(layer) && self.retained(layer).is_empty();
             if unused && self.found_of(layer).next().is_none() && self.frozen.remove(&layer).is_some() {
                 self.take_draft(layer);
                 self.unexamined.insert(layer, PageCursor::default());
@@ -246,7 +246,7 @@ impl MetaState {
 
     pub(super) fn note_unclosed(&mut self, branch: BranchId) {
         let row = &self.branches[&branch];
-        if !self.is_named(branch) && row.unsealed < row.generation {
+        if !self.has_volume(branch) && row.unsealed < row.generation {
             self.index.unclosed.insert(branch);
         } else {
             self.index.unclosed.remove(&branch);

@@ -440,7 +440,7 @@ impl MetaState {
 
     /// Returns the reason why the branch cannot be unfrozen or adopted, if any.
     pub fn blocker(&self, branch: BranchId) -> Option<Blocker> {
-        if self.is_named(branch) && self.was_replaced_by_rollback(branch) {
+        if self.has_volume(branch) && self.was_replaced_by_rollback(branch) {
             return Some(Blocker::RolledBack);
         }
         self.reconstruct(branch).err()

@@ -154,7 +154,7 @@ impl MetaState {
                 derived.forks.entry((link.branch, link.generation)).or_default().insert(*id);
             }
             derived.branches.insert((row.volume, *id));
-            if !self.is_named(*id) && row.unsealed < row.generation {
+            if !self.has_volume(*id) && row.unsealed < row.generation {
                 derived.unclosed.insert(*id);
             }
         }
@@ -272,10 +272,10 @@ impl MetaState {
             let inherits_ciphertext =
                 row.parent_link().is_some_and(|link| self.key_of(link.branch).is_some());
             assert!(!inherits_ciphertext || self.key_of(*id).is_some(), "{id}: only its parent is encrypted");
-            let needed = self.is_named(*id) || !self.retained(*id).is_empty() || self.is_frozen(*id);
+            let needed = self.has_volume(*id) || !self.retained(*id).is_empty() || self.is_frozen(*id);
             assert!(needed, "{id}: no volume, snapshot or fork references the branch");
             assert!(
-                row.sealing.is_none() || self.is_named(*id),
+                row.sealing.is_none() || self.has_volume(*id),
                 "{id}: sealing a branch that no volume points at"
             );
             if let Some(seal) = row.sealing {

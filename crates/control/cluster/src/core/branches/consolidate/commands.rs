@@ -48,7 +48,7 @@ impl MetaState {
     /// Returns whether only one fork uses the view, and no newer view of its branch shares its data.
     fn is_hidden_layer(&self, Level { branch, generation, .. }: Level) -> bool {
         !self.snapshots.contains_key(&(branch, generation))
-            && !self.is_named(branch)
+            && !self.has_volume(branch)
             && self.index.forks.get(&(branch, generation)).is_some_and(|forks| forks.len() == 1)
             && self.retained(branch).last() == Some(generation)
             && !self.is_frozen(branch)

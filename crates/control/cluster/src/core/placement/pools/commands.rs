@@ -314,7 +314,7 @@ impl MetaState {
     /// Gives a recovered volume the pool in which its replicas were found. It may have been created or moved after the
     /// backup.
     pub(crate) fn recover_pool(&mut self, at: u64, branch: BranchId) {
-        if self.has_pools() && self.is_named(branch) {
+        if self.has_pools() && self.has_volume(branch) {
             self.follow_replicas(at, self.branches[&branch].volume, Some(branch));
         }
     }

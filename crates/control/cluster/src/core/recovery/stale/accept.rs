@@ -245,7 +245,7 @@ impl MetaState {
             fingerprint: fingerprint(&choices),
             ranges,
             snapshots: snapshots.map(|(branch, generation)| self.snapshot_name(branch, generation)).collect(),
-            volumes: affected.keys().filter(|b| self.is_named(**b)).map(|b| self.branch_name(*b)).collect(),
+            volumes: affected.keys().filter(|b| self.has_volume(**b)).map(|b| self.branch_name(*b)).collect(),
             parents: self.parents_with_lost_chunks(volume),
         })
     }

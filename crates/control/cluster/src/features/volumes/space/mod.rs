@@ -123,7 +123,7 @@ impl BranchUsage {
         BranchUsage {
             branch,
             kept: state.retained_without_history(branch),
-            named: state.is_named(branch),
+            named: state.has_volume(branch),
             views: Usage::default(),
             savings: Savings::default(),
             taken: 0,
@@ -165,7 +165,7 @@ impl Measurement {
     /// Returns whether the volume still has the branches and views that this measurement counts.
     fn matches_views(&self, state: &MetaState) -> bool {
         let same = |c: &BranchUsage, b| {
-            c.branch == b && c.named == state.is_named(b) && c.kept == state.retained_without_history(b)
+            c.branch == b && c.named == state.has_volume(b) && c.kept == state.retained_without_history(b)
         };
         let mut now = state.branches_of(self.volume);
         self.branches.iter().all(|c| now.next().is_some_and(|b| same(c, b))) && now.next().is_none()

@@ -85,7 +85,7 @@ impl Site {
 
     fn stored(&self, (branch, shape): (BranchId, Shape)) -> u64 {
         let points = self.fleet.state.points_of(branch).count() as u64;
-        if self.fleet.state.is_named(branch) { points * shape.per_point + shape.new_data } else { 0 }
+        if self.fleet.state.has_volume(branch) { points * shape.per_point + shape.new_data } else { 0 }
     }
 
     fn used(&self) -> u64 {
