@@ -74,8 +74,8 @@ pub struct Config {
     pub power_loss_protected: Vec<PathBuf>,
     /// The number of threads that serve the drives and volumes.
     pub shards: ShardCount,
-    /// The load, in percent of a core, above which a shard moves a volume to an idle shard. 100 disables moves.
-    pub shard_saturation_percent: u8,
+    /// Has no effect. The key is accepted so that a file of version 0.3.0 still loads.
+    pub shard_saturation_percent: Option<u8>,
     /// The microseconds for which a busy shard polls before it sleeps, up to 1,000. See [`Config::poll_limit`].
     pub poll_micros: Option<u16>,
     /// A drive is failed if one of its I/Os takes longer than this many seconds. 0 disables the timeout.
@@ -116,7 +116,7 @@ impl Default for Config {
             metad_file: None,
             drives: Vec::new(),
             shards: ShardCount::Auto,
-            shard_saturation_percent: 85,
+            shard_saturation_percent: None,
             poll_micros: None,
             power_loss_protected: Vec::new(),
             // Twice the kernel's own timeout, so that a controller reset can succeed first.
@@ -168,9 +168,6 @@ impl Config {
 
     /// Checks the values and resolves relative paths against `base`. An error starts with the offending key.
     fn validate(self, base: &Path) -> Result<Config, String> {
-        if self.shard_saturation_percent > 100 {
-            return Err("shard_saturation_percent: must be at most 100".into());
-        }
         if self.poll_micros > Some(1000) {
             return Err("poll_micros: must be at most 1000".into());
         }
@@ -241,6 +238,11 @@ mod tests {
 
     fn parse(text: &str) -> Result<Config, String> {
         Config::parse(text, Path::new("/etc/blockd/blockd.toml")).map_err(|e| e.to_string())
+    }
+
+    #[test]
+    fn the_obsolete_key_of_version_0_3_0_is_accepted() {
+        parse("shard_saturation_percent = 85").unwrap();
     }
 
     #[test]
@@ -316,7 +318,6 @@ mod tests {
             ("metad = ['a:1']\npower_loss_protected = ['/dev/disk/by-id/../../sda']", "is not a stable name"),
             ("shards = 0", "shards: must be \"auto\" or a number from 1 to 16"),
             ("poll_micros = 1001", "poll_micros: must be at most 1000"),
-            ("shard_saturation_percent = 101", "shard_saturation_percent: must be at most 100"),
             ("shards = 17", "shards: must be"),
             ("shards = 'all'", "shards: must be"),
             ("metad = 3", "invalid type"),

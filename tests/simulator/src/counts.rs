@@ -187,7 +187,6 @@ counted! {
         MigrationCancelled = "ReadWriteMany migrations cancelled",
         TwoWriters = "ReadWriteMany migrations with two writers",
         Followed = "moves of replicas towards their guest",
-        SessionMoved = "moves of sessions between shards",
         LowLatency = "balance jobs that found low-latency volumes on slow drives",
         ShareAssigned = "changes of the server of a share",
     }

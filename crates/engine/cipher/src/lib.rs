@@ -16,8 +16,7 @@ pub fn new_cipher(key: &DataKey) -> Arc<dyn Cipher> {
     Arc::new(Xts { encryptor: Context::new(key, true).into(), decryptor: Context::new(key, false).into() })
 }
 
-/// The two directions need different key schedules. Two shards contend for a lock only while a lent session serves the
-/// reads of a live migration.
+/// The two directions need different key schedules. Each has a lock, because a [`Cipher`] must be `Sync`.
 struct Xts {
     encryptor: Mutex<Context>,
     decryptor: Mutex<Context>,

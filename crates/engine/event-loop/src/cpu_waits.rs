@@ -3,11 +3,12 @@
 //! The kernel's scheduler counts that time (`Documentation/scheduler/sched-stats.rst`). Unlike the delay of the event
 //! loop, it does not include the time for which a drive blocks the thread. A kernel without these counters reports no waits.
 
-use node::LOAD_INTERVAL;
 use proto::{Span, Time};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
+/// The shortest time between two samples.
+const SAMPLE_INTERVAL: Span = Span::secs(1);
 /// A shorter mean wait counts as none, so that the state machine of an idle host gets no events.
 const NEGLIGIBLE: Span = Span::micros(200);
 
@@ -56,7 +57,7 @@ impl CpuWaitMeter {
 
     /// Returns the mean wait since the previous sample, if a sample is due and the mean has changed.
     pub fn sample(&mut self, now: Time) -> Option<Span> {
-        if now.since(self.sampled_at) < LOAD_INTERVAL {
+        if now.since(self.sampled_at) < SAMPLE_INTERVAL {
             return None;
         }
         let current = self.read();

@@ -15,7 +15,6 @@ use crate::export::nbd::{Limits, Nbd};
 use crate::export::statistics::volume_name;
 use crate::export::{Exports, NodeWide};
 use crate::group::Group;
-use crate::load::LoadMeter;
 use crate::machine::StateMachine;
 use crate::mailbox::Mailbox;
 use crate::net::{Handshaker, Links, Target};
@@ -35,7 +34,6 @@ use proto::{DriveId, NodeId, ShardId, Span, Time};
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::os::fd::OwnedFd;
-use std::time::Duration;
 use store::IoResult;
 use store::event::DeviceSettings;
 
@@ -92,7 +90,6 @@ pub struct Shard<C> {
     stopped: bool,
     iterations: u64,
     polling: Polling,
-    load: LoadMeter,
     cpu_waits: CpuWaitMeter,
     /// When the buffer pool next measures its unused memory.
     trim_measure_at: Time,
@@ -133,7 +130,6 @@ impl<C: StateMachine> Shard<C> {
             stopped: false,
             iterations: 0,
             polling: Polling::default(),
-            load: LoadMeter::default(),
             cpu_waits: CpuWaitMeter::default(),
             trim_measure_at: Time::ZERO,
             trim_at: Time::ZERO,
@@ -254,13 +250,6 @@ impl<C: StateMachine> Shard<C> {
     /// further events.
     fn end_iteration(&mut self, now: Time) {
         self.iterations += 1;
-        // A shard that polls uses a whole core without being saturated.
-        let busy = || sys::thread_cpu_time().saturating_sub(Duration::from_nanos(self.ring.polled.0));
-        if self.id.count > 1
-            && let Some(percent) = self.load.sample(now, busy)
-        {
-            self.deliver(now, Event::Load { percent });
-        }
         if let Some(wait) = self.cpu_waits.sample(now) {
             self.deliver(now, Event::CpuWait(wait));
         }
@@ -455,7 +444,6 @@ impl<C: StateMachine> Shard<C> {
                 self.deliver_pending(now);
             }
             ToShard::Sibling(message) => self.receive_from_sibling(now, message),
-            ToShard::Mail(mail) => self.deliver(now, Event::Mail(mail)),
             ToShard::Dialled { link, socket } => {
                 self.pending.extend(self.links.dialled(&mut self.ring, link, socket));
                 self.deliver_pending(now);
@@ -564,10 +552,6 @@ impl<C: StateMachine> Shard<C> {
                     Some(siblings) => siblings.close(link),
                     None => _ = self.links.close(&mut self.ring, link),
                 },
-                Effect::Mail { to, mail } => {
-                    let siblings = self.siblings.as_ref().expect("only a shard in a group has siblings");
-                    siblings.shards.get(to).send(ToShard::Mail(mail));
-                }
                 Effect::Meta { token, request } => {
                     (self.control)(ToControl::Meta { token, request: *request })
                 }

@@ -17,7 +17,6 @@ pub mod drives;
 mod event_loop;
 pub mod export;
 pub mod group;
-mod load;
 pub mod machine;
 pub mod mailbox;
 pub mod net;

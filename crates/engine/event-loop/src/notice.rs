@@ -35,9 +35,6 @@ pub fn log(notice: &Notice) {
             let error = state.error.as_deref();
             info!(%request, %branch, verified_bytes, faulty_drives, error, "volume verification finished");
         }
-        Notice::SessionMoved { branch, name, shard } => {
-            info!(volume = name, %branch, shard, "session moved to another shard")
-        }
         Notice::SessionClosed { branch, reason } => {
             info!(%branch, reason = close_code(*reason), "session closed")
         }

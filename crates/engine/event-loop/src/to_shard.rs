@@ -56,8 +56,6 @@ pub enum ToShard {
     },
     /// Input on a link to another shard of this process.
     Sibling(crate::siblings::Message),
-    /// Messages from the state machine of another shard.
-    Mail(node::Mail),
     /// An attempt to connect to a node has ended.
     Dialled {
         /// The link.

@@ -1,6 +1,5 @@
 //! The interface between a node and its I/O layer: [`Event`]s go in, and [`Effect`]s come out.
 
-use crate::mail::Mail;
 use crate::status::describe_refusal;
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, WatchUpdate};
 use proto::{BranchId, ClusterId, DriveId, ExportId, Geometry, MountId, NodeId, ProcessNumber, Ticket};
@@ -131,23 +130,9 @@ pub enum Event {
         /// The token of the last part that it has received. If a later one is on its way, the event has no effect.
         after: u64,
     },
-    /// A sibling's [`Effect::Mail`] has arrived.
-    Mail(Mail),
-    /// Reports the shard's load, once per [`LOAD_INTERVAL`](crate::LOAD_INTERVAL). This may start a move of a session.
-    Load {
-        /// The share of one core that the shard has used, from 0 to 100.
-        percent: u8,
-    },
     /// Reports how long the shard's thread now waits for a CPU, on average, whenever it has work. Such waits prolong the
     /// latencies that the shard measures, and are not held against its drives.
     CpuWait(Span),
-    /// Tries to move a guest's session regardless of the load. [`Notice::SessionMoved`] follows if it succeeds.
-    MoveSession {
-        /// A branch that this shard owns.
-        branch: BranchId,
-        /// The index of a sibling, or that of this shard if the session is lent.
-        to: u8,
-    },
     /// metad has pushed an update on the node's watch stream.
     Watch(WatchUpdate),
     /// The first client of an export has selected it (`NBD_OPT_GO`). [`Effect::ExportOpened`] or
@@ -369,13 +354,6 @@ pub enum Effect {
         /// The request.
         request: Box<MetaRequest>,
     },
-    /// Passes [`Event::Mail`] to another shard of this process. Mail must not be lost or reordered.
-    Mail {
-        /// The index of that shard.
-        to: u8,
-        /// The messages.
-        mail: Mail,
-    },
     /// Looks up entries in the shared cache. The node waits only briefly for [`Event::SharedCacheValues`], which may
     /// be late or missing.
     SharedCacheGet {
@@ -509,15 +487,6 @@ pub enum Notice {
         node: Option<NodeId>,
         /// The reason.
         refusal: proto::Refusal,
-    },
-    /// A session has arrived from another shard.
-    SessionMoved {
-        /// The session's branch.
-        branch: BranchId,
-        /// The volume's name.
-        name: String,
-        /// The index of the shard that runs the session now.
-        shard: u8,
     },
     /// A session on this node has ended.
     SessionClosed {

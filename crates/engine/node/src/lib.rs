@@ -20,8 +20,7 @@
 //! A process may run several `Node`s, its *shards*, which have the same node ID and share no state. Each drive is added
 //! to one of them, and each branch is attached by the one that [`proto::ShardId::owns`] it. A shard reaches the drives
 //! of its siblings as it reaches those of other nodes, through links. The I/O layer passes every watch update to all
-//! shards, and all their requests to metad through one [`Combiner`]. It also carries their [`Mail`], by which a
-//! saturated shard lends a session to an idle one.
+//! shards, and all their requests to metad through one [`Combiner`].
 //!
 //! # Design
 //!
@@ -37,7 +36,6 @@
 //! | `metad` | requests to metad, and heartbeats |
 //! | `combiner` | merging the heartbeats and measurements of several shards |
 //! | `drive_retries` | deciding, for all shards, when a failed drive is mounted again |
-//! | `balancer`, `mail` | deciding which shard runs a session, and the messages between the shards |
 //! | `outbox` | the queues for effects and for work between the parts |
 //!
 //! Start with [`event`] for the interface, then read `node/mod.rs` and `attachment/mod.rs`. The reasons for the
@@ -46,13 +44,11 @@
 #![warn(missing_docs)]
 
 mod attachment;
-mod balancer;
 mod combiner;
 mod deadline;
 mod drive_retries;
 pub mod event;
 mod ids;
-mod mail;
 mod metad;
 mod node;
 mod outbox;
@@ -62,11 +58,9 @@ mod replica;
 mod status;
 mod token;
 
-pub use balancer::LOAD_INTERVAL;
 pub use combiner::{Combined, Combiner};
 pub use drive_retries::{DriveRetries, RETRIES_MAX, RetryRecord, RetryStatus};
 pub use event::{CacheSettings, Effect, Event, ExportError, ExportInfo, LinkId, NodeParams, ResumePoint};
-pub use mail::Mail;
 pub use node::Node;
 pub use read_cache::SHARED_VALUE_MAX;
 pub use status::{

@@ -10,7 +10,6 @@
 use crate::attachment::Instance;
 use crate::event::{Effect, Notice};
 use crate::ids::AttachmentId;
-use crate::mail::{Mail, Message};
 use crate::replica::DriveIndex;
 use proto::message::ReplyFrame;
 use proto::work::Unit;
@@ -29,8 +28,6 @@ pub(crate) enum Task {
     Reader(AttachmentId, Instance, ReaderEvent),
     /// Returns revoked leases. It is queued behind the events that make the sessions stop using them.
     ReturnLeases(NodeId, Vec<BranchId>),
-    /// Replaces the outgoing links to a node, in order to get a current handshake.
-    Redial(NodeId),
     /// A reply to deliver.
     Reply(Source, Box<ReplyFrame>),
 }
@@ -45,8 +42,6 @@ pub(crate) struct Outbox {
     /// Requests a maintenance pass over all parts after the current event. Plain guest I/O leaves this unset,
     /// which keeps the pass off the hot path.
     pub needs_maintenance: bool,
-    /// The messages for each sibling, which wait for the end of the iteration.
-    mail: Vec<(u8, Vec<Message>)>,
 }
 
 impl Outbox {
@@ -57,26 +52,6 @@ impl Outbox {
 
     pub fn notice(&mut self, notice: Notice) {
         self.emit(Effect::Notice(notice));
-    }
-
-    /// Queues a message for the shard with the index `to`.
-    pub fn post(&mut self, to: u8, message: Message) {
-        let position = self.mail.iter().position(|(shard, _)| *shard == to).unwrap_or_else(|| {
-            self.mail.push((to, Vec::new()));
-            self.mail.len() - 1
-        });
-        self.mail[position].1.push(message);
-    }
-
-    pub fn has_mail(&self) -> bool {
-        !self.mail.is_empty()
-    }
-
-    /// Emits the queued messages. `from` is the index of this shard.
-    pub fn send_mail(&mut self, from: u8) {
-        for (to, messages) in self.mail.drain(..) {
-            self.effects.push_back(Effect::Mail { to, mail: Mail { from, messages } });
-        }
     }
 
     /// Removes the next task if it is guest I/O for this session.

@@ -5,10 +5,9 @@ use crate::cluster::disk::disk_index;
 use crate::cluster::host::Input;
 use crate::cluster::net::{Endpoint, HostIndex, index_of, node_of};
 use crate::cluster::shards;
-use crate::counts::{Fault, Guest, Operator, Property};
+use crate::counts::{Fault, Guest, Property};
 use crate::directed::Trigger;
 use crate::world::{Scheduled, World, describe};
-use node::event::Notice::SessionMoved;
 use node::{Effect, Event, LinkId};
 use proto::Span;
 use proto::control::MetaRequest;
@@ -100,8 +99,7 @@ impl World {
                 }
                 _ => {}
             },
-            Effect::Notice(SessionMoved { .. }) => self.counts.operator(Operator::SessionMoved),
-            Effect::Notice(_) | Effect::Mail { .. } => {}
+            Effect::Notice(_) => {}
         }
     }
 

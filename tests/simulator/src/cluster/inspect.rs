@@ -61,8 +61,7 @@ impl World {
         let now = self.hosts[host].clock.local(self.now);
         let Some(session) = node.session(branch) else { return false };
         let required = session.required(chunk.0);
-        !required.is_empty()
-            && required.iter().all(|p| node.owner(branch).session_lease_until(p.drive, session) > now)
+        !required.is_empty() && required.iter().all(|p| node.owner(branch).lease_until(p.drive, branch) > now)
     }
     pub fn session_epoch(&self, host: HostIndex, branch: BranchId) -> Option<Epoch> {
         Some(self.session(host, branch)?.epoch())

@@ -3,21 +3,15 @@
 //! As the daemon does, this module gives each drive to one shard, passes metad's updates to all of them, combines their
 //! requests to metad, and opens an export again on the shard that its first one names. The links between siblings pass
 //! through the simulated network, so the shards see each other's messages after random delays.
-//!
-//! The simulator has no CPU load. Instead, guests' requests move their sessions between the shards at random.
 
 use crate::cluster::disk::disk_index;
-use crate::rng::Rng;
-use node::{Combined, Combiner, Effect, Event, ExportError, LinkId, Mail, Node, NodeParams};
-use proto::{BranchId, ExportId, Map, ShardId, Span, Time};
+use node::{Combined, Combiner, Effect, Event, ExportError, LinkId, Node, NodeParams};
+use proto::{BranchId, ExportId, Map, ShardId, Time};
 use std::collections::VecDeque;
 
 /// The position of the shard's index in the link IDs that the rest of the simulator sees.
 const LINK_SHIFT: u32 = 56;
 const LINK_MASK: u64 = 0xf << LINK_SHIFT;
-
-/// The longest time that mail takes from one shard to another, in microseconds.
-const MAIL_DELAY_MAX: u64 = 100;
 
 /// Returns the process-wide ID of a link that belongs to `shard`.
 pub fn link_of(shard: u8, link: LinkId) -> LinkId {
@@ -41,11 +35,6 @@ pub struct Shards {
     last_token: u64,
     /// Events that arose from effects. They are delivered once all effects have been drained.
     pending: VecDeque<(u8, Event)>,
-    /// The mail in transit, in order, with its arrival time and its recipient.
-    mail: VecDeque<(Time, u8, Mail)>,
-    /// The first guest request from this time on moves its session.
-    move_at: Time,
-    rng: Rng,
 }
 
 impl Shards {
@@ -67,9 +56,6 @@ impl Shards {
             waiters: Map::default(),
             last_token: 0,
             pending: VecDeque::new(),
-            mail: VecDeque::new(),
-            move_at: if count > 1 { now } else { Time::NEVER },
-            rng: Rng::new(params.seed),
         }
     }
 
@@ -86,23 +72,9 @@ impl Shards {
         &self.nodes[usize::from(ShardId::index_of(branch, self.count()))]
     }
 
-    /// Returns the session of `branch`, unless it is in transit between two shards.
+    /// Returns the session of `branch`.
     pub fn session(&self, branch: BranchId) -> Option<&replication::Session> {
-        match self.owner(branch).borrower(branch) {
-            Some(borrower) => self.nodes[usize::from(borrower)].borrowed_session(branch),
-            None => self.owner(branch).session(branch),
-        }
-    }
-
-    /// Lends the session behind `export` to a random shard, or recalls it.
-    fn move_session(&mut self, now: Time, export: ExportId) {
-        let Some(branch) = self.nodes.iter().find_map(|node| node.branch_of_export(export)) else { return };
-        let owner = ShardId::index_of(branch, self.count());
-        let key = self.rng.within(0, 1 << 16);
-        let to = if self.owner(branch).borrower(branch).is_some() { owner } else { self.pick(key) };
-        self.pending.push_back((owner, Event::MoveSession { branch, to }));
-        // Each move flushes, so frequent moves would hide the bugs that need unflushed writes.
-        self.move_at = now + Span::millis(self.rng.pick(&[5, 300, 2000, 8000]));
+        self.owner(branch).session(branch)
     }
 
     fn pick(&self, key: u64) -> u8 {
@@ -110,14 +82,6 @@ impl Shards {
     }
 
     pub fn handle(&mut self, now: Time, mut event: Event) {
-        while let Some((_, to, mail)) = self.mail.pop_front_if(|(at, ..)| *at <= now) {
-            self.nodes[usize::from(to)].handle(now, Event::Mail(mail));
-        }
-        if let Event::Guest { export, .. } = event
-            && now >= self.move_at
-        {
-            self.move_session(now, export);
-        }
         let shard = match &mut event {
             Event::AddDrive(node::event::DriveParams { handle, .. })
             | Event::Io { handle, .. }
@@ -170,7 +134,7 @@ impl Shards {
         loop {
             let next = (0..).zip(&mut self.nodes).find_map(|(shard, node)| Some((shard, node.poll()?)));
             if let Some((shard, effect)) = next {
-                if let Some(effect) = self.translate(now, shard, effect) {
+                if let Some(effect) = self.translate(shard, effect) {
                     return Some(effect);
                 }
             } else {
@@ -181,7 +145,7 @@ impl Shards {
     }
 
     /// Gives an effect of `shard` its process-wide IDs, or carries it out within the process.
-    fn translate(&mut self, now: Time, shard: u8, mut effect: Effect) -> Option<Effect> {
+    fn translate(&mut self, shard: u8, mut effect: Effect) -> Option<Effect> {
         match effect {
             Effect::Dial { ref mut link, .. }
             | Effect::Send { ref mut link, .. }
@@ -200,10 +164,6 @@ impl Shards {
                     return None;
                 }
             },
-            Effect::Mail { to, mail } => {
-                self.mail.push_back((now + Span::micros(self.rng.within(1, MAIL_DELAY_MAX)), to, mail));
-                return None;
-            }
             Effect::ExportRefused { export, error: ExportError::OtherShard(other) } => {
                 let (current, open) = self.exports.get_mut(&export).expect("the export is being opened");
                 *current = other;
@@ -222,8 +182,7 @@ impl Shards {
     }
 
     pub fn next_wake(&self) -> Time {
-        let mail = self.mail.front().map_or(Time::NEVER, |(at, ..)| *at);
-        self.nodes.iter().map(Node::next_wake).fold(mail, Time::min)
+        self.nodes.iter().map(Node::next_wake).fold(Time::NEVER, Time::min)
     }
 
     /// Returns a sent buffer to one of the shards.

@@ -416,7 +416,6 @@ impl Cluster {
                     self.deliver(*clock + Network::DELAY, peer, Event::LinkClosed { link });
                 }
             }
-            Effect::Mail { to, mail } => self.deliver(*clock + SIBLING_DELAY, (at.0, to), Event::Mail(mail)),
             Effect::Meta { token, request } => {
                 match self.hosts[at.0].combiner.submit(at.1, token, *request) {
                     Combined::Send { request, waiters } => {

@@ -104,7 +104,7 @@ pub fn code(e: &Event) -> u64 {
         Event::CacheEnabled { handle } => 44 << 32 | u64::from(*handle),
         Event::StopDrive { handle, .. } => 21 << 32 | u64::from(*handle),
         Event::GrowDrive { handle, .. } => 23 << 32 | u64::from(*handle),
-        Event::Mail(_) | Event::Load { .. } | Event::CpuWait(_) | Event::MoveSession { .. } => 45 << 32,
+        Event::CpuWait(_) => 45 << 32,
         Event::CacheSettings(_) => 14 << 32,
         Event::SharedCacheValues { token, .. } => 15 << 32 ^ *token,
     }
@@ -157,7 +157,6 @@ pub fn effect_code(e: &Effect) -> u64 {
         Effect::DriveMounted { .. } => 13 << 60,
         Effect::DriveGrown { .. } => 13 << 60 ^ 1 << 59,
         Effect::DriveFailed { .. } => 14 << 60,
-        Effect::Mail { to, .. } => u64::from(*to),
         Effect::Stopped => 15 << 60,
         Effect::SharedCacheGet { token, .. } => *token,
         Effect::SharedCachePut { entries } => entries.len() as u64,

@@ -75,8 +75,6 @@ pub struct Ring<T: Send + 'static> {
     sparse: bool,
     /// Number of `io_uring_enter` calls so far.
     pub enter_calls: u64,
-    /// The time spent polling for completions so far.
-    pub polled: Span,
 }
 
 /// Environment variable that turns all-zero writes into hole punches, for tests only. A volume full of zeroes
@@ -104,7 +102,6 @@ impl<T: Send> Ring<T> {
             dropping: false,
             sparse: std::env::var_os(SPARSE_ZEROES).is_some(),
             enter_calls: 0,
-            polled: Span(0),
         })
     }
 
@@ -382,15 +379,14 @@ impl<T: Send> Ring<T> {
             // The next call reports a lasting error.
             let _ = self.uring.submit();
         }
-        let start = crate::sys::now();
-        let mut now = start;
+        let end = crate::sys::now() + window;
         // The kernel defers most completions until the next system call, and sets this flag when it has some.
-        while !self.uring.submission().taskrun() && self.uring.completion().is_empty() && now < start + window
+        while !self.uring.submission().taskrun()
+            && self.uring.completion().is_empty()
+            && crate::sys::now() < end
         {
             std::hint::spin_loop();
-            now = crate::sys::now();
         }
-        self.polled.0 += now.since(start).0;
         self.submit_and_wait(wait.map(|wait| Span(wait.0 - window.0)))
     }
 

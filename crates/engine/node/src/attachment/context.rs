@@ -48,7 +48,6 @@ impl Context<'_> {
             Requester::Verification(id) => {
                 self.verifications.on_range_done(id, result, self.metad, self.outbox)
             }
-            Requester::Move => {}
             Requester::Peer(source, branch) => {
                 let reply = remote::read_reply(self.params.cluster, result);
                 let frame = ReplyFrame { token: ticket.0, branch, drive: DriveId(0), reply };

@@ -118,7 +118,7 @@ impl Attachment {
                 self.close_session(cx);
                 cx.outbox.needs_maintenance = true;
             }
-            Phase::Session(local) if local.is_serving() && local.moving.is_none() => {
+            Phase::Session(local) if local.is_serving() => {
                 local.send(cx.outbox, replication::Event::Guest(self.requests.start(request)));
             }
             Phase::Snapshot(snapshot) => {

@@ -47,8 +47,7 @@ impl Attachment {
 
     /// Requests the keys that the session's job is waiting for. Heartbeats make this run often enough without a timer.
     pub(super) fn request_keys_for_job(&mut self, cx: &mut Context, id: AttachmentId) {
-        let session = self.session().and_then(|local| local.runner.get());
-        if cx.now >= self.keys.retry_at && session.is_some_and(replication::Session::awaits_keys) {
+        if cx.now >= self.keys.retry_at && self.session().is_some_and(|local| local.session.awaits_keys()) {
             self.request_keys(cx, id);
         }
     }
@@ -78,7 +77,8 @@ impl Attachments {
         let attaching = match phase {
             Phase::Attaching(attaching) => attaching,
             Phase::Session(local) => {
-                return local.runner.get_mut().into_iter().for_each(|session| session.unlock(&keys.ring));
+                local.session.unlock(&keys.ring);
+                return;
             }
             Phase::Snapshot(_) | Phase::Remote(_) => return,
         };

@@ -14,14 +14,13 @@
 //! `Session` and `Remote` return to `Attaching` when they need a new session, and a `Session` that is handed over
 //! becomes `Remote`.
 //!
-//! [`Attachments`] owns all attachments and performs the transitions, which are in `attach`, `session`, `exports`,
-//! `migration` and `lending`. The other submodules each define one self-contained piece of state. The rest of the node
+//! [`Attachments`] owns all attachments and performs the transitions, which are in `attach`, `session`, `exports`
+//! and `migration`. The other submodules each define one self-contained piece of state. The rest of the node
 //! is reached through a [`Context`].
 //!
 //! # Invariants
 //!
-//! - A branch has at most one session on this node, and only the shard that owns it starts one. That shard may lend
-//!   the session to a sibling, where it gets an attachment without exports.
+//! - A branch has at most one session on this node, and only the shard that owns it starts one.
 //! - Every guest request is completed exactly once.
 //! - An open export never silently continues on a volume that another guest has written, or that has lost writes.
 //!   It is *broken* instead: all its requests fail until its clients disconnect. The same holds for an export
@@ -35,11 +34,9 @@ mod exports;
 mod handover;
 mod instances;
 mod keys;
-mod lending;
 mod migration;
 mod remote;
 mod requests;
-mod runner;
 mod session;
 mod stalls;
 mod verify;
@@ -169,12 +166,12 @@ impl Attachment {
             Phase::Remote(remote) => remote.next_wake(),
             // A verification keeps an idle session open. Its end triggers maintenance, so it needs no timer.
             Phase::Session(local) if local.closing || verifications.is_running(local.branch) => {
-                local.next_wake()
+                local.session.next_wake()
             }
             Phase::Session(local) => {
                 let idle = self.exports.is_empty() || self.is_blocked();
                 let close_at = self.idle_deadline(metad_has_leader).filter(|_| idle);
-                local.next_wake().min(close_at.unwrap_or(Time::NEVER))
+                local.session.next_wake().min(close_at.unwrap_or(Time::NEVER))
             }
         };
         self.exports.values().map(Export::deadline).fold(phase, Time::min)
@@ -336,7 +333,7 @@ impl Attachments {
         for snapshot in self.snapshots().filter(|snapshot| snapshot.reader.next_wake() <= now) {
             snapshot.send(outbox, ReaderEvent::Wake);
         }
-        for local in self.local_sessions().filter(|local| local.runner.next_wake() <= now) {
+        for local in self.local_sessions().filter(|local| local.session.next_wake() <= now) {
             local.send(outbox, replication::Event::Wake);
         }
     }
@@ -351,7 +348,6 @@ impl Attachments {
             self.expire_exports(cx, id);
             let needed = self.is_needed(id);
             let Some(attachment) = self.all.get_mut(&id) else { continue };
-            attachment.maintain_loan(cx);
             match attachment.phase {
                 Phase::Session(_) if needed && !attachment.is_blocked() => {
                     attachment.request_keys_for_job(cx, id)

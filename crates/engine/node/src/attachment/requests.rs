@@ -9,9 +9,6 @@ use replication::{GuestOp, GuestRequest};
 use std::collections::{BTreeSet, VecDeque};
 use store::Source;
 
-/// The bytes whose transfer is assumed to take as much CPU time as one small request.
-const BYTES_PER_WORK: u32 = 16 << 10;
-
 /// The origin of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Requester {
@@ -20,8 +17,6 @@ pub(super) enum Requester {
     Verification(RequestId),
     /// A remote attachment on another node. The request's ticket is the token for the reply.
     Peer(Source, BranchId),
-    /// The flush that precedes a move to another shard.
-    Move,
 }
 
 /// A request that has not completed.
@@ -46,21 +41,11 @@ pub(super) struct Requests {
     /// not take effect after the next client has read the block.
     abandoned_writes: BTreeSet<Ticket>,
     last_ticket: u64,
-    /// The requests submitted since `take_work`, weighted by their size.
-    work: u64,
 }
 
 impl Requests {
     pub fn queued(&self) -> usize {
         self.queued.len()
-    }
-
-    pub fn has_in_flight(&self) -> bool {
-        !self.in_flight.is_empty()
-    }
-
-    pub fn take_work(&mut self) -> u64 {
-        std::mem::take(&mut self.work)
     }
 
     pub fn has_queued_write(&self) -> bool {
@@ -91,9 +76,6 @@ impl Requests {
     /// Marks a request as in flight and returns it with a new internal ticket.
     pub fn start(&mut self, request: PendingRequest) -> GuestRequest {
         self.last_ticket += 1;
-        if let GuestOp::Read { len, .. } | GuestOp::Write { len, .. } = request.op {
-            self.work += u64::from(1 + len / BYTES_PER_WORK);
-        }
         let ticket = Ticket(self.last_ticket);
         let op = request.op.clone();
         self.in_flight.insert(ticket, request);

@@ -7,11 +7,9 @@
 use super::attach::Attaching;
 use super::exports::{self, Export};
 use super::requests::PendingRequest;
-use super::runner::{Move, Runner, comes_from_owner};
 use super::{Attachment, Attachments, Context, Instance, Phase, Verifications};
 use crate::event::{ExportInfo, Notice, ResumePoint};
 use crate::ids::AttachmentId;
-use crate::mail::{ToBorrower, ToOwner};
 use crate::metad::Purpose;
 use crate::outbox::{Outbox, Task};
 use crate::peer::{Endpoint, Leases};
@@ -28,9 +26,7 @@ use store::Source;
 
 /// A session running on this node.
 pub(super) struct LocalSession {
-    pub runner: Runner,
-    /// Set while requests are queued so that the session can move to another shard.
-    pub moving: Option<Move>,
+    pub session: Session,
     pub attachment: AttachmentId,
     pub instance: Instance,
     pub volume: VolumeId,
@@ -55,15 +51,9 @@ impl LocalSession {
         self.recovered && !self.closing
     }
 
-    pub fn next_wake(&self) -> Time {
-        self.runner.next_wake().min(self.moving.as_ref().map_or(Time::NEVER, |pending| pending.check_at))
-    }
-
-    /// Queues an event for the session. A borrower leaves metad's updates and the decision to close to the owner.
+    /// Queues an event for the session.
     pub fn send(&self, outbox: &mut Outbox, event: replication::Event) {
-        if !(self.runner.is_borrowed() && comes_from_owner(&event)) {
-            outbox.defer(Task::Session(self.attachment, self.instance, event));
-        }
+        outbox.defer(Task::Session(self.attachment, self.instance, event));
     }
 
     pub fn export_info(&self) -> ExportInfo {
@@ -79,7 +69,7 @@ impl LocalSession {
     }
 
     /// Announces all of this shard's connections to the session.
-    pub fn connect(&mut self, cx: &mut Context) {
+    fn connect(&mut self, cx: &mut Context) {
         self.reconnect_locally(cx);
         for handshake in cx.links.outgoing_handshakes() {
             self.send(cx.outbox, connected_event(handshake));
@@ -160,11 +150,9 @@ fn connected_event(handshake: Negotiated) -> replication::Event {
 }
 
 impl Attachment {
-    /// Asks the session, if there is one, to drain, flush and detach. A borrowed session is closed only by its owner.
+    /// Asks the session, if there is one, to drain, flush and detach.
     pub(super) fn close_session(&mut self, cx: &mut Context) {
-        self.end_move(cx);
-        if let Some(local) = self.session_mut().filter(|local| !local.closing && !local.runner.is_borrowed())
-        {
+        if let Some(local) = self.session_mut().filter(|local| !local.closing) {
             local.closing = true;
             local.send(cx.outbox, replication::Event::Close);
             cx.metad.expedite_heartbeat(cx.now);
@@ -208,9 +196,9 @@ impl Attachments {
         })
     }
 
-    /// Describes the sessions that this shard owns, including those that are recovering or closing.
+    /// Describes all sessions, including those that are recovering or closing.
     pub fn statuses(&self) -> impl Iterator<Item = SessionStatus> {
-        self.local_sessions().filter_map(|local| local.runner.status())
+        self.local_sessions().map(|local| local.session.status())
     }
 
     /// Returns the branch of each session, and the name that its volume had when the session began.
@@ -223,7 +211,7 @@ impl Attachments {
     pub fn heartbeat_statuses(&self, verifications: &Verifications) -> Vec<SessionStatus> {
         let status = |attachment: &Attachment| {
             let local = attachment.session()?;
-            let mut status = local.runner.status()?;
+            let mut status = local.session.status();
             let unused = attachment.kind == SessionKind::Guest && attachment.exports.is_empty();
             if unused && !verifications.is_running(local.branch) {
                 status.state = SessionState::Closing;
@@ -233,10 +221,9 @@ impl Attachments {
         self.all.values().filter_map(status).collect()
     }
 
-    /// Returns the session of `branch` and the epoch that it was started with, unless it is lent or borrowed.
+    /// Returns the session of `branch` and the epoch that it was started with.
     pub fn session(&self, branch: BranchId) -> Option<(&Session, Epoch)> {
-        let local = self.local_session(branch)?;
-        if let Runner::Own(session) = &local.runner { Some((session, local.epoch)) } else { None }
+        self.local_session(branch).map(|local| (&local.session, local.epoch))
     }
 
     /// Returns the instance that currently serves an attachment.
@@ -248,7 +235,8 @@ impl Attachments {
         }
     }
 
-    /// Passes an event to a session, unless that instance has ended.
+    /// Passes an event to a session, unless that instance has ended. Guest I/O is passed as one batch, together with the
+    /// guest I/O that follows it in `outbox`.
     pub fn deliver(
         &mut self,
         now: Time,
@@ -257,21 +245,28 @@ impl Attachments {
         outbox: &mut Outbox,
         event: replication::Event,
     ) {
-        if let Some(local) = self.all.get_mut(&id).and_then(Attachment::session_mut)
-            && local.instance == instance
-        {
-            local.runner.handle(now, &leases.for_session(local.epoch), outbox, (id, instance), event);
+        let Some(local) = self.all.get_mut(&id).and_then(Attachment::session_mut) else { return };
+        if local.instance != instance {
+            return;
+        }
+
+        let leases = leases.for_session(local.epoch);
+        if event.is_guest_io() {
+            let rest = std::iter::from_fn(|| outbox.take_guest_io((id, instance)));
+            local.session.handle_batch(now, &leases, std::iter::once(event).chain(rest));
+        } else {
+            local.session.handle(now, &leases, event);
         }
     }
 
-    /// Returns a session and its source, unless that instance has ended or is lent.
+    /// Returns a session and its source, unless that instance has ended.
     pub fn running_session(
         &mut self,
         id: AttachmentId,
         instance: Instance,
     ) -> Option<(&mut Session, Source)> {
         let local = self.all.get_mut(&id)?.session_mut().filter(|local| local.instance == instance)?;
-        Some((local.runner.get_mut()?, local.source))
+        Some((&mut local.session, local.source))
     }
 
     /// Returns a snapshot reader and its source, unless that instance has ended.
@@ -330,8 +325,7 @@ impl Attachments {
             closing: false,
             wait_reason: None,
             migration_peer: migration_peer.or(displaced.migration_peer),
-            moving: None,
-            runner: Runner::Own(Session::new(attached, cx.params.cluster, cx.params.node, cx.now)),
+            session: Session::new(attached, cx.params.cluster, cx.params.node, cx.now),
         };
         local.connect(cx);
         for event in self.early_updates.for_branch(branch) {
@@ -344,15 +338,14 @@ impl Attachments {
         if has_displaced_clients {
             attachment.require_epoch_check();
         }
-        let session = local.runner.get_mut().expect("a new session is not lent");
         if attachment.has_continuing_exports() {
-            session.mark_guests_continuing();
+            local.session.mark_guests_continuing();
             if let Some(proof) = attachment.flush_proof.take() {
-                session.inherit(*proof);
+                local.session.inherit(*proof);
             }
         }
         attachment.keys.ring = attachment.keys.ring.for_branches(keys.as_ref());
-        session.unlock(&attachment.keys.ring);
+        local.session.unlock(&attachment.keys.ring);
         attachment.requests.prepend(displaced.requests);
         attachment.phase = Phase::Session(local);
         attachment.last_session = Some((branch, epoch));
@@ -442,12 +435,9 @@ impl Attachments {
     /// Drops the session of an attachment, if it has one, and returns the attachment to `Attaching`.
     pub(super) fn end_session(&mut self, cx: &mut Context, id: AttachmentId, reason: CloseReason) {
         let Some(attachment) = self.all.get_mut(&id) else { return };
-        let Some(&LocalSession { branch, instance, source, ref runner, .. }) = attachment.session() else {
+        let Some(&LocalSession { branch, instance, source, .. }) = attachment.session() else {
             return;
         };
-        if let Runner::Lent(loan) = runner {
-            loan.post(cx.outbox, ToBorrower::End);
-        }
         self.by_branch.remove(&branch);
         self.instances.remove(instance);
         cx.leases.release(cx.now, cx.links, branch);
@@ -487,14 +477,6 @@ impl Attachments {
     pub fn on_session_effect(&mut self, cx: &mut Context, id: AttachmentId, effect: replication::Effect) {
         let attachment = self.all.get_mut(&id).expect("a running session has an attachment");
         let local = attachment.session_mut().expect("only a running session is polled");
-        if let Runner::Borrowed(session, owner) = &local.runner {
-            let has_closed = matches!(effect, replication::Effect::Closed { .. });
-            owner.forward(cx.now, cx.outbox, session, effect);
-            if has_closed {
-                self.remove_borrowed(cx, id);
-            }
-            return;
-        }
         match effect {
             replication::Effect::Complete { ticket, result } => attachment.on_completed(cx, ticket, result),
             replication::Effect::Meta { token, request } => {
@@ -567,8 +549,7 @@ impl Attachments {
 
     /// Queues the notice of a drive's flush for the sessions that it may concern.
     pub fn announce_flush(&self, outbox: &mut Outbox, event: &replication::Event) {
-        let waiting =
-            self.local_sessions().filter(|local| local.runner.get().is_some_and(Session::follows_flushes));
+        let waiting = self.local_sessions().filter(|local| local.session.follows_flushes());
         waiting.for_each(|local| local.send(outbox, event.clone()));
     }
 
@@ -626,12 +607,8 @@ impl Attachments {
                     && matches!(frame.reply, Reply::FenceReport(_) | Reply::Surveyed(_) | Reply::Done)
                 {
                     // The replica has accepted the session's epoch, so its node can grant a lease.
-                    if let Runner::Borrowed(_, owner) = &local.runner {
-                        owner.post(outbox, ToOwner::EpochAccepted(node, frame.drive));
-                    } else {
-                        outbox.needs_maintenance |=
-                            leases.track(now, (node, frame.drive), local.branch, local.epoch);
-                    }
+                    outbox.needs_maintenance |=
+                        leases.track(now, (node, frame.drive), local.branch, local.epoch);
                 }
                 local.send(outbox, replication::Event::Reply { node, frame });
             }
@@ -681,7 +658,7 @@ impl Attachments {
 
     /// Starts a verification if `branch` has a session on this node, and reports its state if it is known.
     pub fn start_verification(&self, cx: &mut Context, branch: BranchId, id: RequestId, repair: bool) {
-        if let Some(local) = self.local_session(branch).filter(|local| !local.runner.is_borrowed()) {
+        if let Some(local) = self.local_session(branch) {
             cx.verifications.start(id, branch, local.geometry.size, repair);
         }
         cx.verifications.report(id, cx.metad, cx.outbox);

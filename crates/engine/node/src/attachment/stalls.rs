@@ -12,7 +12,7 @@ impl Attachment {
     fn stall(&self, now: Time) -> Option<Stall> {
         let since = self.requests.oldest_guest_request().filter(|since| now.since(*since) >= STALL_AFTER)?;
         let (cause, peers) = match &self.phase {
-            Phase::Session(local) => local.runner.diagnose_stall(now, since),
+            Phase::Session(local) => local.session.diagnose_stall(now, since),
             Phase::Attaching(_) => (StallCause::Metad, Vec::new()),
             Phase::Snapshot(_) => (StallCause::SnapshotUnavailable, Vec::new()),
             Phase::Remote(remote) => (StallCause::Unresponsive, vec![remote.holder()]),

@@ -6,17 +6,14 @@
 //! - `peers`: handshakes, and replies from replicas.
 //! - `serve`: requests to the local replicas, and the effects of the stores.
 //! - `control`: responses and updates from metad.
-//! - `siblings`: loads and lent sessions of the other shards.
 //! - `shutdown`: the shutdown sequence.
 
 mod control;
 mod peers;
 mod serve;
 mod shutdown;
-mod siblings;
 
 use crate::attachment::{Attachments, Context, Instance, Verifications};
-use crate::balancer::Balancer;
 use crate::event::{Effect, Event, NodeParams};
 use crate::ids::AttachmentId;
 use crate::metad::MetadClient;
@@ -58,7 +55,6 @@ pub struct Node {
     corruption: CorruptionReporter,
     attachments: Attachments,
     verifications: Verifications,
-    balancer: Balancer,
     /// From this time on, handshakes are answered even if drives are still mounting.
     mount_deadline: Time,
     /// The next deadline as computed at the end of the last iteration. Any input clears it.
@@ -86,7 +82,6 @@ impl Node {
             corruption: CorruptionReporter::default(),
             attachments: Attachments::default(),
             verifications: Verifications::new(params.node),
-            balancer: Balancer::new(shard, 100),
             mount_deadline: now + MOUNT_WAIT,
             cached_deadline: None,
             shutdown: None,
@@ -98,11 +93,6 @@ impl Node {
     /// default, this node neither restricts its own sessions nor asks other nodes to.
     pub fn set_fair_share_window(&mut self, bytes: usize) {
         self.fair_share.set_window(bytes);
-    }
-
-    /// Sets the load, in percent of a core, above which this shard lends sessions. With 100, the default, it never does.
-    pub fn set_saturation_threshold(&mut self, percent: u8) {
-        self.balancer = Balancer::new(self.params.shard, percent);
     }
 
     /// Processes one event. The caller must then drain [`poll`](Node::poll). Guest requests and drive completions
@@ -117,7 +107,7 @@ impl Node {
         if !joins_batch {
             self.run_tasks(now);
             self.outbox.needs_maintenance |=
-                !matches!(event, Event::SharedCacheValues { .. } | Event::Mail(_) | Event::IterationEnd);
+                !matches!(event, Event::SharedCacheValues { .. } | Event::IterationEnd);
         }
         match event {
             Event::AddDrive(params) => {
@@ -143,13 +133,10 @@ impl Node {
             Event::LinkClosed { link } => self.on_link_lost(now, link),
             Event::Meta { token, response } => self.on_metad_response(now, token, response),
             Event::HeartbeatWanted { after } => self.metad.on_heartbeat_wanted(now, after),
-            Event::Mail(mail) => self.on_mail(now, mail),
-            Event::Load { percent } => self.on_load(now, percent),
             Event::CpuWait(wait) => {
                 self.links.set_cpu_wait(wait);
                 self.drives.set_cpu_wait(wait, &mut self.outbox);
             }
-            Event::MoveSession { branch, to } => self.move_session(now, branch, to),
             Event::Watch(update) => self.on_watch_update(now, update),
             Event::OpenExport { export, volume } => {
                 self.with_attachments(now, |attachments, cx| attachments.open_export(cx, export, volume));
@@ -194,7 +181,7 @@ impl Node {
     ///
     /// The time is in the past while input or output is waiting for [`Event::IterationEnd`].
     pub fn next_wake(&self) -> Time {
-        if self.links.has_output() || self.outbox.has_mail() || !self.outbox.tasks.is_empty() {
+        if self.links.has_output() || !self.outbox.tasks.is_empty() {
             return Time::ZERO;
         }
         self.cached_deadline.unwrap_or_else(|| self.next_deadline())
@@ -275,7 +262,6 @@ impl Node {
         }
         self.drives.finish_iteration();
         self.links.send_all(&mut self.outbox.effects);
-        self.outbox.send_mail(self.params.shard.index);
         self.cached_deadline = Some(deadline);
     }
 
@@ -326,10 +312,6 @@ impl Node {
                 Some(Task::Reader(id, instance, event)) => self.run_reader(now, id, instance, event),
                 Some(Task::ReturnLeases(node, branches)) => {
                     Leases::send_return(now, &mut self.links, node, branches)
-                }
-                Some(Task::Redial(node)) => {
-                    self.links.link_to(node).into_iter().for_each(|link| self.close_link(now, link));
-                    self.outbox.needs_maintenance = true;
                 }
                 Some(Task::Reply(source, frame)) => self.deliver(now, source, *frame),
                 None if let Some(output) = self.resyncs.poll() => self.route_resync_output(now, output),
@@ -472,19 +454,9 @@ impl Node {
         self.attachments.pending()
     }
 
-    /// Returns the session of `branch` if this shard owns and runs it, even if it is recovering or closing.
+    /// Returns the session of `branch` on this shard, even if it is still recovering or already closing.
     pub fn session(&self, branch: BranchId) -> Option<&Session> {
         self.attachments.session(branch).map(|(session, _)| session)
-    }
-
-    /// Returns the index of the shard to which this one has lent the session of `branch`.
-    pub fn borrower(&self, branch: BranchId) -> Option<u8> {
-        self.attachments.borrower(branch)
-    }
-
-    /// Returns the session of `branch` if this shard runs it for a sibling.
-    pub fn borrowed_session(&self, branch: BranchId) -> Option<&Session> {
-        self.attachments.borrowed_session(branch)
     }
 
     /// Describes the sessions as they are reported to metad in heartbeats.
@@ -510,12 +482,8 @@ impl Node {
     /// Returns until when the local session of `branch` may rely on its lease for `drive`, or `Time::ZERO` if it
     /// has none.
     pub fn lease_until(&self, drive: DriveId, branch: BranchId) -> Time {
-        self.session(branch).map_or(Time::ZERO, |session| self.session_lease_until(drive, session))
-    }
-
-    /// Like [`lease_until`](Node::lease_until), but also for a session that this shard has lent.
-    pub fn session_lease_until(&self, drive: DriveId, session: &Session) -> Time {
-        session.lease_until(drive, &self.leases.for_session(session.epoch()))
+        let Some((session, epoch)) = self.attachments.session(branch) else { return Time::ZERO };
+        session.lease_until(drive, &self.leases.for_session(epoch))
     }
 
     /// Returns the peers to which an outgoing link is established.

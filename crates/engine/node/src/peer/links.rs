@@ -325,11 +325,7 @@ impl Links {
     }
     /// Returns a link whose closing disconnects this shard from all its siblings, if it has dialled any.
     pub fn link_to_siblings(&self) -> Option<LinkId> {
-        self.link_to(self.me.node)
-    }
-    /// Returns a link whose closing ends all outgoing links to `node`, if there are any.
-    pub fn link_to(&self, node: NodeId) -> Option<LinkId> {
-        self.peers.get(&node)?.outgoing.links().next()
+        self.peers.get(&self.me.node)?.outgoing.links().next()
     }
     /// Returns whether a sibling has a link to this shard.
     pub fn serves_siblings(&self) -> bool {

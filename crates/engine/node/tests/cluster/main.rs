@@ -17,7 +17,6 @@ mod harness;
 mod health;
 mod history;
 mod last_copy;
-mod lending;
 mod lost_writes;
 mod membership_costs;
 mod migration;

@@ -18,9 +18,8 @@ pub(crate) struct Replica {
     pub state: MemberState,
     /// The replica has left the configuration, and its slot can be reused.
     pub vacant: bool,
-    /// The configuration that the replica was sent last, the connection that carried it, and the number of
-    /// times that the session had moved between shards by then.
-    pub(super) announced: (ConfigNumber, ConnectionNumber, u64),
+    /// The configuration that the replica was sent last, and the connection that carried it.
+    pub(super) announced: (ConfigNumber, ConnectionNumber),
     /// The drive's episode of doubt that this replica's last resync resolved.
     pub(super) resynced_episode: u64,
     /// The drive's episode of being uncompared in which this replica was last found to be current.
@@ -201,7 +200,7 @@ impl Chunk {
                 drive: peers.add_drive(now, member.location.drive, member.location.node),
                 state: member.state,
                 vacant: false,
-                announced: (ConfigNumber(0), ConnectionNumber(0), 0),
+                announced: (ConfigNumber(0), ConnectionNumber(0)),
                 resynced_episode: 0,
                 compared_episode: 0,
                 deficient: false,

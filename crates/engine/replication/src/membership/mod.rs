@@ -79,8 +79,6 @@ pub(crate) struct Membership {
     look_up_after: Time,
     /// The first degraded chunk whose configuration a new session has yet to announce.
     announce_from: Option<ChunkIndex>,
-    /// How often the session has moved to another shard. Each shard numbers its own connections.
-    moves: u64,
 }
 
 impl Index<ChunkIndex> for Membership {
@@ -367,13 +365,8 @@ impl Membership {
         on: ConnectionNumber,
     ) -> Option<Configuration> {
         let chunk = &mut self.chunks[chunk.get()];
-        let current = (chunk.number, on, self.moves);
+        let current = (chunk.number, on);
         (std::mem::replace(&mut chunk[slot].announced, current) != current).then(|| chunk.configuration())
-    }
-
-    /// Treats every configuration as unsent, because the numbers of earlier connections may recur.
-    pub fn forget_sent_configurations(&mut self) {
-        self.moves += 1;
     }
 
     pub fn mark_deficient(&mut self, chunk: ChunkIndex, slot: Slot) {
@@ -500,23 +493,5 @@ mod tests {
         }
         assert!(members.deficient_drives(ChunkIndex(0)).is_empty());
         assert_eq!(members.deficient_drives(ChunkIndex(1)).len(), 1, "this replica lacks other data too");
-    }
-
-    #[test]
-    fn a_move_makes_configurations_unsent_without_visiting_them() {
-        let location = ReplicaLocation { node: NodeId(1), drive: DriveId(1), incarnation: Incarnation(1) };
-        let member = Member { location, state: MemberState::InSync };
-        let configuration =
-            Configuration { number: ConfigNumber(1), members: [member].into_iter().collect() };
-        let chunk = ChunkIndex(0);
-        let mut members = Membership::default();
-        members.adopt(&mut Peers::default(), Time::ZERO, chunk, &configuration);
-        let slot = members[chunk].in_sync.iter().next().unwrap();
-        for _ in 0..3 {
-            assert!(members.take_unsent(chunk, slot, ConnectionNumber(1)).is_some());
-            assert!(members.take_unsent(chunk, slot, ConnectionNumber(1)).is_none());
-            let ((), work) = Work::measure(|| members.forget_sent_configurations());
-            assert_eq!(work.total(), 0);
-        }
     }
 }

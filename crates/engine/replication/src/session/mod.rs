@@ -9,12 +9,10 @@
 //! - [`reconfigure`]: membership changes, comparisons and resync attempts;
 //! - [`phases`]: recovery, seals and the end of the session;
 //! - [`connections`] and [`responses`]: input from nodes and from metad;
-//! - [`moving`]: continuing on another shard;
 //! - [`status`]: the read-only interface.
 
 mod connections;
 mod loading;
-mod moving;
 mod operations;
 mod phases;
 mod reconfigure;

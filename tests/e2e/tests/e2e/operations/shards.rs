@@ -1,10 +1,9 @@
 //! Nodes with several shards (`docs/guides/tuning.md`). `BLOCKD_TEST_SHARDS=2` runs all other tests with shards.
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use client::nbd_client::{Client, Settings};
 use e2e::{Cluster, Host, Json, eventually, prerequisites, qemu, vhost_user};
 use serde_json::Value;
-use std::time::{Duration, Instant};
 
 /// The volumes. Their branches are consecutive, so that each of three shards owns at least one.
 const VOLUMES: [&str; 4] = ["a", "b", "c", "d"];
@@ -108,54 +107,5 @@ fn volumes_are_served_by_their_shards_whatever_their_number() -> Result<()> {
     }
     shards(&cluster, "n1", 2, 2, 0)?;
     VOLUMES.iter().try_for_each(|volume| cluster.verify(volume))?;
-    cluster.destroy()
-}
-
-#[test]
-fn a_busy_volume_moves_to_an_idle_shard_and_returns_when_it_is_quiet() -> Result<()> {
-    let cluster = Host::shared()?.cluster(3).drive_size("256MiB").shards(2).start()?;
-    // A test cannot count on a whole core, so any load counts as saturation.
-    cluster.signal("n1", "TERM")?;
-    cluster.edit_config("n1", "", "shard_saturation_percent = 0\n")?;
-    cluster.start("n1")?;
-    let mut guests = Vec::new();
-    for volume in VOLUMES {
-        cluster.create_volume(volume, "16MiB")?;
-        guests.push((volume, connect(&cluster, "n1", volume)?));
-    }
-    // Shard 0 has the drive, so shard 1 stays idle while a volume of shard 0 is busy.
-    let first = shards(&cluster, "n1", 2, 1, 4)?.remove(0);
-    ensure!(first.list("drives")?.len() == 1, "{first}");
-    let owned = first.list("volumes")?;
-    let is_owned = |volume: &str| owned.iter().any(|name| name == volume);
-    let (volume, mut nbd) =
-        guests.into_iter().find(|(volume, _)| is_owned(volume)).context("shard 0 has no volume")?;
-    let mut vhost = vhost_user::Client::connect(&cluster.attach("n1", volume)?)?;
-
-    let mut round = 0_u8;
-    let mut exchange = || -> Result<()> {
-        round = round.wrapping_add(1);
-        nbd.write(0, &pattern(volume, round))?;
-        ensure!(vhost.read(0, LEN)? == pattern(volume, round), "vhost-user has read old data");
-        vhost.write(0, &pattern(volume, !round))?;
-        ensure!(nbd.read(0, LEN)? == pattern(volume, !round), "NBD has read old data");
-        Ok(())
-    };
-    let is_on = |shard: u8| -> Result<bool> {
-        let log = std::fs::read_to_string(cluster.dir().join("n1/log"))?;
-        let last = log.lines().rfind(|line| line.contains("session moved to another shard"));
-        Ok(last.is_some_and(|line| line.contains(&format!("shard={shard}"))))
-    };
-    // An attempt fails if its flush is slow, and the next one follows a minute later.
-    let deadline = Instant::now() + Duration::from_secs(200);
-    while !is_on(1)? {
-        ensure!(Instant::now() < deadline, "the volume has not moved");
-        exchange()?;
-    }
-    (0..20).try_for_each(|_| exchange())?;
-    cluster.verify(volume)?;
-    eventually(200, || is_on(0)?.then_some(()).context("the volume has not returned"))?;
-    exchange()?;
-    cluster.verify(volume)?;
     cluster.destroy()
 }

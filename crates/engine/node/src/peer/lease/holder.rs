@@ -113,12 +113,6 @@ impl Holder {
             .copied()
             .unwrap_or(Time::ZERO)
     }
-    /// Returns the drives for which a lease on `branch` has been granted.
-    pub fn covered(&self, branch: BranchId) -> impl Iterator<Item = (NodeId, DriveId)> {
-        let leases =
-            self.peers.iter().filter_map(move |(node, peer)| Some((*node, peer.leases.get(&branch)?)));
-        leases.flat_map(|(node, lease)| lease.until.keys().map(move |drive| (node, *drive)))
-    }
     /// Returns the nodes that are due for lease requests.
     pub fn due(&self, now: Time) -> Vec<NodeId> {
         let due = self.peers.iter().filter(|(_, peer)| peer.wants_leases() && peer.renew_at <= now);

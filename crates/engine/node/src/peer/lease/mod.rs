@@ -13,7 +13,6 @@ mod holder;
 pub(crate) use granter::{Fence, NotGranted};
 
 use super::Links;
-use crate::mail::{LeaseTable, SessionKey};
 use crate::metad::MetadClient;
 use crate::status::LeaseStatus;
 use granter::Granter;
@@ -180,13 +179,6 @@ impl Leases {
     pub fn send_return(now: Time, links: &mut Links, node: NodeId, branches: Vec<BranchId>) {
         let request = Request::LeaseReturn { branches };
         links.request_all_shards(now, node, &RequestFrame { token: 0, scope: Scope::default(), request });
-    }
-
-    /// Copies the leases of a session, including the implicit ones for this shard's `own` drives.
-    pub fn table(&self, (branch, epoch): SessionKey, own: impl Iterator<Item = DriveId>) -> LeaseTable {
-        let until = |(node, drive)| replication::Leases::until(&self.for_session(epoch), node, drive, branch);
-        let drives = own.map(|drive| (self.me, drive)).chain(self.holder.covered(branch));
-        LeaseTable(drives.map(|drive| (drive, until(drive))).collect())
     }
 
     /// Returns the leases that a session with the given epoch may rely on.

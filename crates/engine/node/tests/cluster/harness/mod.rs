@@ -5,7 +5,6 @@
 
 mod load;
 mod metad;
-mod process;
 
 pub use load::Load;
 
@@ -14,7 +13,6 @@ use fake_drive::Medium;
 use metad::Metad;
 use node::event::{DriveParams, Notice};
 use node::{Effect, Event, ExportError, ExportInfo, LinkId, Node, NodeParams};
-use process::Process;
 use proto::control::WatchUpdate;
 use proto::message::View;
 use proto::{
@@ -41,8 +39,6 @@ pub const HANDLE_STRIDE: u32 = 8;
 enum Input {
     Bytes(LinkId, Vec<u8>),
     Event(Event),
-    /// Mail for the spare shard.
-    Spare(node::Mail),
     /// The completion of an operation on the drive with this handle.
     Io(u32, IoId),
 }
@@ -53,9 +49,7 @@ type Connection = [(NodeId, LinkId); 2];
 /// A machine. It outlives the processes that run on it.
 #[derive(Default)]
 pub struct Host {
-    node: Option<Process>,
-    /// Whether the next process gets a second shard.
-    pub has_spare_shard: bool,
+    node: Option<Node>,
     process: ProcessNumber,
     boot_count: u8,
     pub media: Vec<Medium>,
@@ -98,8 +92,6 @@ pub struct Cluster {
     pub drive_delay: Span,
     /// The delay of metad's responses.
     pub metad_delay: Span,
-    /// The delay of mail between shards. Lowering it could reorder mail.
-    pub mail_delay: Span,
     /// The (sender, receiver) pairs between which the network drops everything.
     pub partitions: BTreeSet<(NodeId, NodeId)>,
     /// The bytes per second that each host can send, if that is limited.
@@ -172,7 +164,6 @@ impl Cluster {
             rng: Xoshiro256PlusPlus::seed_from_u64(7),
             drive_delay: Span(0),
             metad_delay: METAD_LATENCY,
-            mail_delay: Span::micros(10),
             partitions: BTreeSet::new(),
             bandwidth: None,
             mtu_mismatch: BTreeSet::new(),
@@ -198,11 +189,11 @@ impl Cluster {
     /// Sets the window of fair sharing on the running nodes.
     pub fn set_fair_share_window(&mut self, bytes: usize) {
         let nodes = self.hosts.values_mut().filter_map(|host| host.node.as_mut());
-        nodes.for_each(|node| node.main.set_fair_share_window(bytes));
+        nodes.for_each(|node| node.set_fair_share_window(bytes));
     }
 
     pub fn node(&self, node: u32) -> &Node {
-        &self.hosts[&NodeId(node)].node.as_ref().unwrap().main
+        self.hosts[&NodeId(node)].node.as_ref().unwrap()
     }
 
     /// Returns the store of the node's drive.
@@ -253,8 +244,8 @@ impl Cluster {
         let boot_id = [host.boot_count; 16];
         let seed = u64::from(number) << 32 | process.0;
         let new_cipher = |_: &_| unreachable!("these tests have no encrypted volume");
-        host.node = Some(Process::new(
-            &NodeParams {
+        host.node = Some(Node::new(
+            NodeParams {
                 cluster: CLUSTER,
                 node,
                 process,
@@ -264,7 +255,6 @@ impl Cluster {
                 new_cipher,
                 host_memory: 0,
             },
-            host.has_spare_shard,
             now,
         ));
         for handle in 0..u32::try_from(host.media.len()).unwrap() {
@@ -356,7 +346,7 @@ impl Cluster {
             let running =
                 self.hosts.values().filter(|host| !host.paused).filter_map(|host| host.node.as_ref());
             let next = running
-                .map(Process::next_wake)
+                .map(Node::next_wake)
                 .fold(queued.min(self.metad.next_wake()), Time::min)
                 .max(self.now);
             steps_without_time = if next == self.now { steps_without_time + 1 } else { 0 };
@@ -400,7 +390,6 @@ impl Cluster {
             match input {
                 Input::Bytes(link, bytes) => node.receive(self.now, link, &bytes),
                 Input::Event(event) => node.handle(self.now, event),
-                Input::Spare(mail) => node.spare.as_mut().unwrap().handle(self.now, Event::Mail(mail)),
                 Input::Io(handle, io) => {
                     let result = host.media[(handle % HANDLE_STRIDE) as usize].complete(io);
                     node.handle(self.now, Event::Io { handle, io, result });
@@ -432,7 +421,7 @@ impl Cluster {
     }
 
     fn drain_effects(&mut self, id: NodeId) {
-        while let Some(effect) = self.host(id.0).node.as_mut().and_then(Process::poll) {
+        while let Some(effect) = self.host(id.0).node.as_mut().and_then(Node::poll) {
             self.carry_out(id, effect);
         }
     }
@@ -448,9 +437,7 @@ impl Cluster {
                     self.schedule(Span(latency.0 + extra.0), id, Input::Io(handle, io));
                 }
             }
-            Effect::Dial { link, to, shard, address } => self.dial(id, link, (to, shard), &address),
-            Effect::Mail { to: 0, mail } => self.schedule(self.mail_delay, id, Input::Spare(mail)),
-            Effect::Mail { mail, .. } => self.schedule(self.mail_delay, id, Input::Event(Event::Mail(mail))),
+            Effect::Dial { link, to, address, .. } => self.dial(id, link, to, &address),
             Effect::Send { link, bytes } => self.send(id, link, &bytes.into_vec()),
             Effect::CloseLink { link } => {
                 self.seen.closed_links.insert((id, link));
@@ -489,13 +476,12 @@ impl Cluster {
         }
     }
 
-    fn dial(&mut self, from: NodeId, link: LinkId, (to, shard): (NodeId, u8), address: &str) {
-        assert!(from == to || address == format!("n{}:1", to.0));
+    fn dial(&mut self, from: NodeId, link: LinkId, to: NodeId, address: &str) {
+        assert_eq!(address, format!("n{}:1", to.0));
         if self.hosts[&to].node.is_none() || self.partitions.contains(&(from, to)) {
             return self.schedule(NETWORK_LATENCY, from, Input::Event(Event::LinkClosed { link }));
         }
-        let number = self.next_id();
-        let accepted = self.hosts[&to].node.as_ref().unwrap().accepted_link(shard, number);
+        let accepted = LinkId(1 << 63 | self.next_id());
         self.connections.push([(from, link), (to, accepted)]);
         self.schedule(NETWORK_LATENCY, to, Input::Event(Event::Accepted { link: accepted, peer: from }));
         self.schedule(NETWORK_LATENCY, from, Input::Event(Event::Dialled { link }));
@@ -656,7 +642,7 @@ impl Cluster {
     pub fn diagnostics(&self) -> String {
         let mut text = format!("now {:?}, refused {:?}\n", self.now, self.seen.refused);
         text.extend(self.seen.notices.iter().rev().take(40).map(|notice| format!("{notice:?}\n")));
-        for (id, node) in self.hosts.iter().filter_map(|(id, host)| Some((id, &host.node.as_ref()?.main))) {
+        for (id, node) in self.hosts.iter().filter_map(|(id, host)| Some((id, host.node.as_ref()?))) {
             let sessions = node.session_statuses();
             let attempts = node.attempts().collect::<Vec<_>>();
             text +=
