@@ -580,6 +580,14 @@ pub fn old_epoch(current: Epoch) -> MetaResponse {
     MetaResponse::Refused(MetaRefusal::OldEpoch { epoch: current })
 }
 
+/// Asserts that `result` is a refusal with this code, and that its message, cause or remedy contains `text`.
+#[track_caller]
+pub fn assert_refusal<T: std::fmt::Debug>(result: Result<T, AdminRefusal>, code: ErrorCode, text: &str) {
+    let failure = result.expect_err("the request is refused").failure();
+    assert_eq!(failure.code, code, "{failure}");
+    assert!(failure.to_string().contains(text), "{failure}");
+}
+
 pub fn err_changed(name: &str) -> AdminResult {
     Err(AdminRefusal::Changed { name: name.into() })
 }

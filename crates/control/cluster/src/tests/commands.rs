@@ -57,7 +57,7 @@ fn a_cluster_is_initialized_only_once() {
     assert_eq!(world.admin(node), Err(AdminRefusal::NoCluster));
     assert_eq!(world.admin(init.clone()), Ok(AdminResponse::Done));
     assert_eq!(world.state.header().cluster.as_ref().unwrap().id, ClusterId(5));
-    assert_eq!(world.admin(init), Err(AdminRefusal::ClusterExists { name: "c".into() }));
+    assert_refusal(world.admin(init), ErrorCode::CLUSTER_EXISTS, "Cluster c ");
     assert_eq!(world.admin(SettingSet { setting: Some(Setting::DownOut(20_000)) }), Ok(AdminResponse::Done));
     assert_eq!(world.state.settings().down_out_ms, 20_000);
 }
@@ -328,7 +328,6 @@ fn every_refusal_has_a_unique_code_a_message_a_cause_and_a_remedy() {
     let name = || "x".to_owned();
     let all = [
         AdminRefusal::NoCluster,
-        AdminRefusal::ClusterExists { name: name() },
         AdminRefusal::BadToken,
         AdminRefusal::UnknownSetting { key: name(), known: vec![name()] },
         AdminRefusal::BadSetting { key: name(), value: name(), low: name(), high: name() },
@@ -341,10 +340,8 @@ fn every_refusal_has_a_unique_code_a_message_a_cause_and_a_remedy() {
         AdminRefusal::Exists { noun: ObjectKind::Volume, name: name() },
         AdminRefusal::HoldsReplicas { noun: ObjectKind::Node, name: name(), replicas: 3 },
         AdminRefusal::NotDrained { noun: ObjectKind::Drive, name: name() },
-        AdminRefusal::HoldsSessions { name: name(), sessions: 2 },
         AdminRefusal::NodeUp { name: name() },
         AdminRefusal::DriveOnOtherNode { drive: DriveId(1), node: NodeId(1), name: name() },
-        AdminRefusal::RolledBackDrive { drive: DriveId(1) },
         AdminRefusal::Attached { name: name(), node: NodeId(3), node_name: "n3".into(), epoch: Epoch(41) },
         AdminRefusal::NotReady { name: name() },
         AdminRefusal::Shrink { name: name(), size: 2, to: 1 },
@@ -352,7 +349,6 @@ fn every_refusal_has_a_unique_code_a_message_a_cause_and_a_remedy() {
         AdminRefusal::TooFewDomains { need: 3, have: 2, nodes: 2, full: 0 },
         AdminRefusal::PlacementOutdated,
         AdminRefusal::OutcomeUnknown,
-        AdminRefusal::ReadmitWhileUp { name: name(), address: "a:1".into() },
         AdminRefusal::NodeIdentityMismatch {
             name: name(),
             node: NodeId(2),
@@ -377,17 +373,12 @@ fn every_refusal_has_a_unique_code_a_message_a_cause_and_a_remedy() {
         AdminRefusal::InUse { name: name(), node: NodeId(3), node_name: "n3".into(), epoch: Epoch(41) };
     assert_eq!(
         (in_use.code(), in_use.failure().message, in_use.code().exit()),
-        (all[18].code(), all[18].failure().message, all[18].code().exit())
+        (all[15].code(), all[15].failure().message, all[15].code().exit())
     );
     assert!(!in_use.failure().fix.contains("--force"), "resize has no --force option");
-    assert!(all[18].failure().fix.contains("blockctl volume delete x --force=REASON"));
-    let drive = AdminRefusal::RolledBackDrive { drive: DriveId(0xab_cdef) };
-    assert_eq!(
-        drive.failure().fix,
-        "blockctl drive add PATH, blockctl drive drain 0000000000abcdef, then blockctl drive remove 0000000000abcdef"
-    );
-    assert_eq!(all[18].failure().message, "Volume x is attached on host n3");
-    assert_eq!(all[22].failure().message, "The volume needs 3 hosts with a usable drive; available: 2");
+    assert!(all[15].failure().fix.contains("blockctl volume delete x --force=REASON"));
+    assert_eq!(all[15].failure().message, "Volume x is attached on host n3");
+    assert_eq!(all[19].failure().message, "The volume needs 3 hosts with a usable drive; available: 2");
 }
 
 #[test]

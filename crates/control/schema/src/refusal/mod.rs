@@ -4,25 +4,27 @@
 //! cause and a remedy. The message is a sentence that names the object. The cause and the remedy follow a label,
 //! so they start in lowercase. A remedy is a complete `blockctl` command where possible.
 //! `docs/reference/errors.md` lists the codes.
+//!
+//! To refuse a request, build a [`Failure`] where the condition is checked, and convert it with `into()`. Add a variant
+//! here only if several places return the refusal, or if code needs its fields. For example, the leader removes other
+//! projects' names from [`AdminRefusal::HasClones`], which it cannot do with a finished text.
 
 mod keys;
 mod pools;
-mod provisioning;
 mod records;
 
 pub use keys::KeyRefusal;
 pub use pools::PoolRefusal;
-pub use provisioning::ProvisioningRefusal;
 pub use records::RecordRefusal;
 
 use crate::access::AccessRefusal;
 use crate::catalog::CatalogRefusal;
 use crate::v1::Relative;
 use errors::{ErrorCode, Failure};
-use proto::compat::{Build, FeatureLevel};
+use proto::compat::FeatureLevel;
 use proto::names::NameError;
 use proto::text::{abbreviate, count as counted, format_date, format_size};
-use proto::{BranchId, ChunkIndex, ClusterId, DriveId, Epoch, NodeId, VolumeId};
+use proto::{ClusterId, DriveId, Epoch, NodeId};
 
 /// The kind of object that a refusal is about.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -61,7 +63,7 @@ errors::refusals! {
     /// The reason why an administrative request was refused.
     ///
     /// `name` is the name of the object concerned, and sizes are in bytes. The response cache stores only the code and
-    /// the texts, so a retry gets [`AdminRefusal::Leader`]. To recognize a refusal, compare its [`AdminRefusal::code`].
+    /// the texts, so a retry gets [`AdminRefusal::Other`]. To recognize a refusal, compare its [`AdminRefusal::code`].
     pub enum AdminRefusal {
         // The cluster.
         /// The cluster has not been initialized.
@@ -69,12 +71,6 @@ errors::refusals! {
             message: "The cluster is not initialized",
             cause: "a cluster must exist before hosts, drives or volumes are added",
             fix: "blockctl cluster init",
-        }
-        /// The cluster is already initialized.
-        ClusterExists { name: String } => CLUSTER_EXISTS {
-            message: format!("Cluster {name} already exists"),
-            cause: "a cluster can be initialized only once",
-            fix: "blockctl status",
         }
         /// The join token is unknown, has expired or was used by another daemon.
         BadToken => INVALID_JOIN_TOKEN {
@@ -99,12 +95,6 @@ errors::refusals! {
             message: format!("Invalid value \"{value}\" for {key}"),
             cause: format!("the value must be {}", choices(key).0),
             fix: format!("blockctl config set {key}={}", choices(key).1),
-        }
-        /// The change would put `warn_percent` above `full_percent`.
-        WarnAboveFull { warn: u64, full: u64 } => WARN_ABOVE_FULL {
-            message: format!("warn_percent ({warn}) would be above full_percent ({full})"),
-            cause: "writes would fail before the cluster warns",
-            fix: format!("raise full_percent first, or: blockctl config set warn_percent={full}"),
         }
         // Invalid arguments.
         /// The name violates the naming rules.
@@ -172,12 +162,6 @@ errors::refusals! {
             cause: "it must be drained first",
             fix: format!("blockctl {} drain {name}", noun.as_str()),
         }
-        /// The node cannot be removed because it holds sessions.
-        HoldsSessions { name: String, sessions: u64 } => NODE_HAS_ATTACHMENTS {
-            message: format!("Cannot remove host {name}: it holds {}", counted(sessions, "session")),
-            cause: "volumes are attached on the host",
-            fix: "move or stop the guests",
-        }
         /// The node cannot be removed because it is up.
         NodeUp { name: String } => NODE_RUNNING {
             message: format!("Cannot remove host {name}: it is up"),
@@ -196,13 +180,6 @@ errors::refusals! {
             message: format!("Drive {drive} was removed from the cluster"),
             cause: "its copies were moved to other drives",
             fix: "reformat it: blockctl drive add PATH --force=REASON",
-        }
-        /// The drive was restored from an image or copied.
-        RolledBackDrive { drive: DriveId } => DRIVE_ROLLED_BACK {
-            message: format!("Drive {drive} was restored from an image or copied"),
-            cause: "its mount history lacks the last mount that the cluster recorded, so its copies cannot be \
-                    trusted",
-            fix: format!("blockctl drive add PATH, blockctl drive drain {drive}, then blockctl drive remove {drive}"),
         }
         // Volumes.
         /// The volume cannot be deleted without force because a guest is attached.
@@ -245,12 +222,6 @@ errors::refusals! {
                 n => format!("add hosts, or ask for fewer copies: at most {n}"),
             },
         }
-        /// Enough nodes could hold the copies, but only `have` of them are up and a write needs `need`.
-        TooFewUp { need: u8, have: u32 } => TOO_FEW_NODES {
-            message: format!("New copies need {need} running hosts with a usable drive; available: {have}"),
-            cause: "the volume could not be written with fewer in-sync copies",
-            fix: "start the hosts that are down; see blockctl host list",
-        }
         /// These clones read from the volume and have more than `copies` copies.
         ClonesNeedCopies { name: String, copies: u8, clones: Vec<Relative> } => CLONES_NEED_COPIES {
             message: format!("Volume {name} has clones that need more than copies={copies}"),
@@ -268,12 +239,6 @@ errors::refusals! {
             message: "The outcome of the request is unknown",
             cause: "the cluster leader changed while the request was in progress",
             fix: "check whether the request took effect, and retry it if not",
-        }
-        /// The node cannot be readmitted, because a host at `address` is running as it.
-        ReadmitWhileUp { name: String, address: String } => READMIT_WHILE_UP {
-            message: format!("Cannot readmit host {name}: it is up"),
-            cause: format!("the machine at {address} is running as this host"),
-            fix: "stop blockd on that host, or give the new machine another name",
         }
         /// The node is registered with a different state directory, or with a newer process.
         NodeIdentityMismatch {
@@ -339,22 +304,10 @@ errors::refusals! {
                     deleted",
             fix: format!("check blockctl volume show {}, then retry", first_volume(names)),
         }
-        /// The sessions of these volumes of a snapshot group are unreachable or not serving yet.
-        GroupNotReady { names: Vec<String> } => GROUP_NOT_READY {
-            message: format!("Volumes of the snapshot group are not ready: {}", names.join(", ")),
-            cause: "their sessions are not serving or are unreachable",
-            fix: format!("check blockctl volume show {}, then retry", first_volume(names)),
-        }
         /// The snapshot is still being sealed.
         NotSealed { name: String } => SNAPSHOT_NOT_READY {
             message: format!("Snapshot {name} is still being created"),
             cause: "the volume's session is draining and flushing writes",
-            fix: format!("blockctl snapshot list {}", name.split('@').next().unwrap_or(name)),
-        }
-        /// The snapshot was renamed between the preparation of the command and its commit.
-        SnapshotChanged { name: String } => SNAPSHOT_CHANGED {
-            message: format!("Snapshot {name} was renamed concurrently"),
-            cause: "another request changed it first",
             fix: format!("blockctl snapshot list {}", name.split('@').next().unwrap_or(name)),
         }
         /// The snapshot is protected from deletion until the given time (Unix ms).
@@ -362,36 +315,6 @@ errors::refusals! {
             message: format!("Snapshot {name} is protected until {}", format_date(*until_ms)),
             cause: "a protected snapshot and its volume cannot be deleted",
             fix: format!("wait, or: blockctl snapshot protect {name} --until none --force=REASON"),
-        }
-        /// Shortening the snapshot's protection requires force.
-        ProtectionShortened { name: String, until_ms: u64 } => SNAPSHOT_PROTECTED {
-            message: format!("Snapshot {name} is protected until {}", format_date(*until_ms)),
-            cause: "protection can be extended, but not shortened",
-            fix: format!("wait, or: blockctl snapshot protect {name} --until none --force=REASON"),
-        }
-        /// The requested protection ends before the present time (both Unix ms).
-        ProtectionInPast { until_ms: u64, now_ms: u64 } => PROTECTION_IN_PAST {
-            message: format!("The protection would end in the past, at {}", format_date(*until_ms)),
-            cause: format!("the cluster's clock shows {}", format_date(*now_ms)),
-            fix: "give a later date, or a duration such as 30d",
-        }
-        /// The volume cannot be deleted because it has `count` snapshots.
-        HasSnapshots {
-            name: String,
-            count: u64,
-            /// The names of the oldest few.
-            snapshots: Vec<String>,
-        } => HAS_SNAPSHOTS {
-            message: match count {
-                1 => format!("Volume {name} has a snapshot"),
-                _ => format!("Volume {name} has {count} snapshots"),
-            },
-            cause: format!(
-                "snapshots: {}{}",
-                snapshots.join(", "),
-                if *count > snapshots.len() as u64 { ", ..." } else { "" }
-            ),
-            fix: format!("delete them, or: blockctl volume delete {name} --with-snapshots"),
         }
         /// The snapshot or volume cannot be deleted because clones depend on it.
         HasClones { name: String, clones: Vec<Relative> } => HAS_CLONES {
@@ -414,12 +337,6 @@ errors::refusals! {
             cause: "drives track a limited number of snapshots per volume",
             fix: format!("delete some snapshots; see blockctl snapshot list {name}"),
         }
-        /// The volume has reached the limit on safety snapshots. `oldest` is the name of one, without the volume.
-        TooManySafetySnapshots { name: String, max: u64, oldest: String } => TOO_MANY_SNAPSHOTS {
-            message: format!("Volume {name} has reached the limit of {max} safety snapshots"),
-            cause: "each rollback and rewind keeps the previous contents in a snapshot that never expires",
-            fix: format!("an administrator must delete one, such as the oldest: blockctl snapshot delete {name}@{oldest}"),
-        }
         /// The snapshot group is empty, too large, or lists a volume twice.
         BadGroup { max: u64 } => INVALID_GROUP {
             message: format!("A snapshot group needs 1 to {max} distinct volumes"),
@@ -432,27 +349,6 @@ errors::refusals! {
             cause: "keys follow the rules for names, values have at most 255 printable bytes, and at most 32 \
                     labels are allowed",
             fix: "for example: --label app=db",
-        }
-        /// The requested size `to` of a clone is less than the `size` of its source.
-        CloneSmaller { name: String, size: u64, to: u64 } => CLONE_TOO_SMALL {
-            message: format!("A clone of {name} ({size} bytes) cannot have the smaller size of {to} bytes"),
-            cause: "a clone must be at least as large as its source",
-            fix: format!("omit --size, or use --size {size}"),
-        }
-        /// No chunk of the volume is blocked by replicas in doubt, so there is no loss to accept.
-        NothingInDoubt { name: String } => NO_LOSS_TO_ACCEPT {
-            message: format!("Volume {name} has no data loss to accept"),
-            cause: "no chunk is blocked waiting for an offline copy after a power failure",
-            fix: format!(
-                "blockctl volume show {name}; if all in-sync copies are lost, see blockctl recovery accept-stale"
-            ),
-        }
-        /// The volume has no migration permit to withdraw.
-        NoMigration { name: String } => NO_MIGRATION {
-            message: format!("Volume {name} has no pending migration"),
-            cause: "none was permitted, the permission has expired, or the target has already opened the \
-                    volume",
-            fix: format!("blockctl volume show {name}"),
         }
         /// Every chunk has an in-sync replica on a drive that is up. `parent` names a volume from which this one
         /// inherits data, and for which that is not so.
@@ -469,44 +365,6 @@ errors::refusals! {
                 Some(parent) => format!("blockctl recovery accept-stale {parent} --dry-run"),
             },
         }
-        /// A drive with an in-sync replica is marked down, but may be running.
-        ReplicaMayBeReachable { name: String, drive: DriveId, node: String } => REPLICA_MAY_BE_REACHABLE {
-            message: format!("An in-sync copy of volume {name} may still be reachable on host {node}"),
-            cause: format!(
-                "drive {drive} is marked down, but its host reports it, other hosts reach that host, or the \
-                 cluster leader has only just started listening"
-            ),
-            fix: format!(
-                "wait for the drive to come up; if it is lost for good, power off host {node} and retry"
-            ),
-        }
-        /// A lost chunk has no stale replica to accept. `stale_on` names a node that has one on a drive that is down.
-        NoStaleReplica { name: String, chunk: ChunkIndex, stale_on: Option<String> } => NO_STALE_REPLICA {
-            message: format!("Chunk {} of volume {name} has no stale copy to accept", chunk.0),
-            cause: match stale_on {
-                Some(node) => format!("its stale copy on host {node} is down too"),
-                None => "none of its remaining copies has ever been complete".into(),
-            },
-            fix: match stale_on {
-                Some(node) => format!("start host {node}"),
-                None => {
-                    "copy the remaining data with blockctl recovery salvage VOLUME FILE --drives PATH, then \
-                     delete the volume".into()
-                }
-            },
-        }
-        /// The volume cannot be flattened because it has no parent link.
-        NotAClone { name: String } => NOT_A_CLONE {
-            message: format!("Volume {name} has no parent"),
-            cause: "it is not a clone, or it has been flattened",
-            fix: format!("blockctl volume show {name}"),
-        }
-        /// The job cannot be cancelled because it has ended.
-        JobFinished { name: String, state: String } => JOB_ENDED {
-            message: format!("Job {name} has already ended ({state})"),
-            cause: "only a running job can be cancelled",
-            fix: "blockctl job list",
-        }
         /// The volume's quota is lower than the number of snapshots that it `needs` with its plan.
         PolicyConflict { policy: String, name: String, needs: u64, max: u32 } => POLICY_EXCEEDS_QUOTA {
             message: format!(
@@ -518,50 +376,6 @@ errors::refusals! {
                 "retain fewer snapshots, or: blockctl volume quota {name} --snapshots {needs}, or set the \
                  quota with --manual-only"
             ),
-        }
-        /// A manual snapshot would exceed the volume's quota.
-        QuotaFull {
-            name: String,
-            max: u32,
-            manual: u64,
-            /// The part of the quota that is reserved for the plan.
-            reserved: u64,
-        } => SNAPSHOT_QUOTA {
-            message: format!("Volume {name} has reached its quota of {}", counted(max, "snapshot")),
-            cause: match reserved {
-                0 => format!("it has {}", counted(manual, "manual snapshot")),
-                _ => format!(
-                    "it has {}, and its plan reserves {reserved}",
-                    counted(manual, "manual snapshot")
-                ),
-            },
-            fix: format!(
-                "delete some snapshots (blockctl snapshot list {name}), or: blockctl volume quota {name} \
-                 --snapshots {}",
-                max.saturating_add(1)
-            ),
-        }
-        /// The volume cannot be restored because another volume has the name.
-        RestoreNameTaken { name: String, volume: VolumeId } => TRASHED_NAME_IN_USE {
-            message: format!("Cannot restore the volume: the name {name} is in use"),
-            cause: "another volume took the name after the deletion",
-            fix: format!("blockctl volume undelete {volume} --as {name}-restored"),
-        }
-        /// `word` is the name of one volume in the trash, and the ID of the volume named `other`.
-        AmbiguousTrashed { word: String, other: String } => AMBIGUOUS_IN_TRASH {
-            message: format!("\"{word}\" matches two volumes in the trash"),
-            cause: format!("{word} is the name of one volume and the ID of volume {other}"),
-            fix: format!("use @{word} to select by ID; see blockctl volume list --trash"),
-        }
-        /// A daemon is too old or too new for the cluster's feature level.
-        IncompatibleBuild { program: String, build: Build, level: FeatureLevel } => INCOMPATIBLE_RELEASE {
-            message: format!(
-                "{program} {} is too {} for this cluster",
-                build.version,
-                if build.levels.max < *level { "old" } else { "new" }
-            ),
-            cause: format!("it supports feature levels {}, and the cluster is at level {level}", build.levels),
-            fix: "install the release that the other hosts run; blockctl host list --versions shows it",
         }
         /// The request needs a higher feature level than the cluster has.
         LevelTooLow { needed: FeatureLevel, level: FeatureLevel } => FEATURE_LEVEL_TOO_LOW {
@@ -595,12 +409,6 @@ errors::refusals! {
             cause: format!("metadata was restored: {reason}"),
             fix: "start the hosts that are down; if a drive is permanently lost: blockctl recovery lose-drive DRIVE",
         }
-        /// The found branch depends on this other found branch, which must be adopted first.
-        ParentNotAdopted { name: String, branch: BranchId } => PARENT_NOT_ADOPTED {
-            message: format!("Parent volume {name} ({branch}) has not been adopted"),
-            cause: "metadata was restored, and contains neither the clone nor its parent",
-            fix: format!("blockctl recovery adopt {branch}"),
-        }
         /// Like `HasClones`, for a volume in the trash.
         TrashedHasClones { name: String, clones: Vec<Relative> } => HAS_CLONES {
             message: format!("Volume {name} in the trash has clones"),
@@ -614,24 +422,22 @@ errors::refusals! {
     nested {
         /// A change of access was refused.
         Access(refusal: AccessRefusal) => refusal.failure(),
-        /// A request for a container orchestrator was refused.
-        Provisioning(refusal: ProvisioningRefusal) => refusal.failure(),
         /// A request broke a rule or a quota of a project or class.
         Catalog(refusal: CatalogRefusal) => refusal.failure(),
-        /// A change of a pool or a placement was refused.
+        /// A placement has an invalid word.
         Pools(refusal: PoolRefusal) => refusal.failure(),
         /// A request broke a rule of encryption.
         Keys(refusal: KeyRefusal) => refusal.failure(),
         /// A change of versioned rows was refused, or a volume is held or in use.
         Record(refusal: RecordRefusal) => refusal.failure(),
         /// A refusal that has no variant of its own, or that comes from the response cache.
-        Leader(failure: Box<Failure>) => Failure::clone(failure),
+        Other(failure: Box<Failure>) => Failure::clone(failure),
     }
 }
 
 impl From<Failure> for AdminRefusal {
     fn from(failure: Failure) -> AdminRefusal {
-        AdminRefusal::Leader(Box::new(failure))
+        AdminRefusal::Other(Box::new(failure))
     }
 }
 

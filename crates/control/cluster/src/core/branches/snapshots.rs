@@ -8,7 +8,9 @@ use crate::core::leader::Core;
 use crate::core::tables::index::BranchSnapshots;
 use crate::state::MetaState;
 use crate::stored::{RewindPoint, Snapshot, SnapshotState};
+use errors::{ErrorCode, Failure};
 use proto::control::{MetaRefusal, MetaResponse, SnapshotInfo};
+use proto::text::format_date;
 use proto::work::Unit;
 use proto::{BranchId, Generation, Geometry, Level, VolumeId};
 use schema::refusal::{AdminRefusal, ObjectKind};
@@ -89,7 +91,12 @@ impl MetaState {
         let row = self.snapshots.get(&key).filter(live).ok_or_else(not_found)?;
         let full_name = self.snapshot_name(key.0, key.1);
         if row.name != name {
-            return Err(AdminRefusal::SnapshotChanged { name: full_name });
+            let volume = full_name.split('@').next().unwrap_or(&full_name);
+            let message = format!("Snapshot {full_name} was renamed concurrently");
+            let failure = Failure::new(ErrorCode::SNAPSHOT_CHANGED, message)
+                .cause("another request changed it first")
+                .fix(format!("blockctl snapshot list {volume}"));
+            return Err(failure.into());
         }
         if row.state() == SnapshotState::Sealing {
             return Err(AdminRefusal::NotSealed { name: full_name });
@@ -280,7 +287,11 @@ impl Core {
 /// Refuses a protection that has already ended. 0 stands for no protection.
 pub(crate) fn check_protection(at: u64, until_ms: u64) -> Result<(), AdminRefusal> {
     if (1..=at).contains(&until_ms) {
-        return Err(AdminRefusal::ProtectionInPast { until_ms, now_ms: at });
+        let message = format!("The protection would end in the past, at {}", format_date(until_ms));
+        let failure = Failure::new(ErrorCode::PROTECTION_IN_PAST, message)
+            .cause(format!("the cluster's clock shows {}", format_date(at)))
+            .fix("give a later date, or a duration such as 30d");
+        return Err(failure.into());
     }
     Ok(())
 }

@@ -11,6 +11,7 @@ use crate::core::tables::{index, page_of};
 use crate::state::MetaState;
 use crate::stored::{Branch, Class, Drive, Phase, Session, Trashed, Volume};
 use arrayvec::ArrayVec;
+use errors::{ErrorCode, Failure};
 use proto::control::{ChangeCause, SessionKind};
 use proto::limits::{COPIES_DEFAULT, MEMBERS_MAX};
 use proto::pages::{ChunkRun, PAGE_CHUNKS};
@@ -66,10 +67,14 @@ impl MetaState {
         let named = self.trash.iter().filter(|(_, t)| t.volume.name == word);
         let newest = named.max_by_key(|(_, t)| t.trashed_index).map(|(id, _)| *id);
         match (newest, of_id(word)) {
-            (Some(named), Some(other)) if named != other => Err(AdminRefusal::AmbiguousTrashed {
-                word: word.to_owned(),
-                other: self.trash[&other].volume.name.clone(),
-            }),
+            (Some(named), Some(other)) if named != other => {
+                let other = &self.trash[&other].volume.name;
+                let message = format!("\"{word}\" matches two volumes in the trash");
+                let failure = Failure::new(ErrorCode::AMBIGUOUS_IN_TRASH, message)
+                    .cause(format!("{word} is the name of one volume and the ID of volume {other}"))
+                    .fix(format!("use @{word} to select by ID; see blockctl volume list --trash"));
+                Err(failure.into())
+            }
             (named, other) => named.or(other).ok_or_else(|| not_trashed(word.to_owned())),
         }
     }

@@ -22,6 +22,7 @@ use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::registry::{REGISTERED, Registry, View};
 use crate::state::MetaState;
 use crate::stored::{BranchJob, JobCancel};
+use errors::{ErrorCode, Failure};
 use proto::JobId;
 use schema::refusal::{AdminRefusal, ObjectKind, RecordRefusal};
 use schema::rows::JobRow;
@@ -170,10 +171,13 @@ impl Apply for JobCancel {
     fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
         let row = state.find_job(self.job)?;
         if row.has_ended() {
-            return Err(AdminRefusal::JobFinished {
-                name: self.job.to_string(),
-                state: row.state().to_string(),
-            });
+            let name = self.job.to_string();
+            let state = row.state().to_string();
+            let failure =
+                Failure::new(ErrorCode::JOB_ENDED, format!("Job {name} has already ended ({state})"))
+                    .cause("only a running job can be cancelled")
+                    .fix("blockctl job list");
+            return Err(failure.into());
         }
         type_of(row).cancel(state, at, self.job)?;
         Ok(AdminResponse::Done)

@@ -15,6 +15,8 @@ use crate::stored::{
     Cluster, ClusterInit, Down, JobStarted, Node, NodeAdd, NodeAdded, NodeDown, NodeDrain, NodeMaintenance,
     NodeReadmit, NodeRegister, NodeRemove, NodeRename, NodeStopped, NodeUp,
 };
+use errors::{ErrorCode, Failure};
+use proto::text::count as counted;
 use proto::{DriveId, NodeId, ProcessNumber, PublicKeyId};
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
@@ -67,7 +69,11 @@ impl Apply for ClusterInit {
         let ClusterInit { cluster: id, ref name } = *self;
         check_name(name)?;
         if let Some(c) = &state.header.cluster {
-            return Err(AdminRefusal::ClusterExists { name: c.name.clone() });
+            let name = &c.name;
+            let failure = Failure::new(ErrorCode::CLUSTER_EXISTS, format!("Cluster {name} already exists"))
+                .cause("a cluster can be initialized only once")
+                .fix("blockctl status");
+            return Err(failure.into());
         }
         let cluster = Cluster { id, name: name.to_owned(), created_ms: at };
         state.header.cluster = Some(cluster);
@@ -201,7 +207,12 @@ impl Apply for NodeReadmit {
         let node = state.nodes.get_mut(&self.node).ok_or_else(|| no_node(self.node))?;
         let name = node.name.clone();
         if node.down.is_none() {
-            return Err(AdminRefusal::ReadmitWhileUp { name, address: node.address.clone() });
+            let address = &node.address;
+            let failure =
+                Failure::new(ErrorCode::READMIT_WHILE_UP, format!("Cannot readmit host {name}: it is up"))
+                    .cause(format!("the machine at {address} is running as this host"))
+                    .fix("stop blockd on that host, or give the new machine another name");
+            return Err(failure.into());
         }
         node.identity = PublicKeyId(0);
         node.process = ProcessNumber((node.process.0 / READMIT_PROCESS_STEP + 1) * READMIT_PROCESS_STEP);
@@ -307,7 +318,11 @@ impl Apply for NodeRemove {
         }
         let sessions = state.index.sessions.get(&id).map_or(0, |s| s.len() as u64);
         if sessions > 0 {
-            return Err(AdminRefusal::HoldsSessions { name, sessions });
+            let message = format!("Cannot remove host {name}: it holds {}", counted(sessions, "session"));
+            let failure = Failure::new(ErrorCode::NODE_HAS_ATTACHMENTS, message)
+                .cause("volumes are attached on the host")
+                .fix("move or stop the guests");
+            return Err(failure.into());
         }
         state.clients.remove(&id);
         state.end_move(at, MoveKind::DrainNode(id), JobState::Done);

@@ -7,6 +7,7 @@ use crate::core::tables::changelog::Change;
 use crate::state::MetaState;
 use crate::stored::setting_set::Setting;
 use crate::stored::{SettingSet, Settings};
+use errors::{ErrorCode, Failure};
 use proto::Span;
 use proto::limits::{FULL_PERCENT_DEFAULT, HEARTBEAT_INTERVAL};
 use proto::text::{format_ms, parse_duration, parse_size};
@@ -177,7 +178,11 @@ impl Settings {
             _ => (self.warn_percent, self.full_percent),
         };
         if warn > full {
-            return Err(AdminRefusal::WarnAboveFull { warn, full });
+            let message = format!("warn_percent ({warn}) would be above full_percent ({full})");
+            let failure = Failure::new(ErrorCode::WARN_ABOVE_FULL, message)
+                .cause("writes would fail before the cluster warns")
+                .fix(format!("raise full_percent first, or: blockctl config set warn_percent={full}"));
+            return Err(failure.into());
         }
         match setting {
             Setting::DownOut(n) => self.down_out_ms = n,

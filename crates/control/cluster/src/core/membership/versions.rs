@@ -9,6 +9,7 @@ use crate::core::hooks::Fact;
 use crate::core::tables::changelog::Change;
 use crate::state::MetaState;
 use crate::stored::{LevelRaise, NodeBuild};
+use errors::{ErrorCode, Failure};
 use proto::compat::{Build, FeatureLevel};
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
@@ -34,7 +35,18 @@ impl MetaState {
         if is_admitted {
             return Ok(());
         }
-        Err(AdminRefusal::IncompatibleBuild { program: program.into(), build: build.clone(), level })
+        let message = format!(
+            "{program} {} is too {} for this cluster",
+            build.version,
+            if build.levels.max < level { "old" } else { "new" }
+        );
+        let failure = Failure::new(ErrorCode::INCOMPATIBLE_RELEASE, message)
+            .cause(format!(
+                "it supports feature levels {}, and the cluster is at level {level}",
+                build.levels
+            ))
+            .fix("install the release that the other hosts run; blockctl host list --versions shows it");
+        Err(failure.into())
     }
 }
 

@@ -5,9 +5,11 @@ use crate::core::leader::Core;
 use crate::state::MetaState;
 use crate::stored::VolumeMove;
 use crate::stored::move_job::MoveKind;
+use errors::{ErrorCode, Failure};
 use proto::protobuf::Sorted;
+use proto::text::format_size;
 use proto::{BranchId, DriveId, VolumeId};
-use schema::refusal::{AdminRefusal, PoolRefusal};
+use schema::refusal::AdminRefusal;
 use schema::rows::Placement;
 use schema::v1::FailureDomain;
 use std::collections::{BTreeMap, BTreeSet};
@@ -110,7 +112,13 @@ impl Core {
         if need <= free {
             return Ok(());
         }
-        Err(PoolRefusal::NoCapacity { placement: placement.clone(), need, free }.into())
+        let message = format!("There is not enough space in {placement}");
+        let cause =
+            format!("about {} would have to move there, and {} fits", format_size(need), format_size(free));
+        let failure = Failure::new(ErrorCode::POOL_FULL, message)
+            .cause(cause)
+            .fix(format!("free space there, or: blockctl drive set --pool {} DRIVE...", placement.pool));
+        Err(failure.into())
     }
 
     /// Returns the most bytes by which a branch's replicas on a drive can grow when they are copied, because their

@@ -11,6 +11,7 @@ use crate::core::commands::validate::check_volume_name;
 use crate::core::hooks::Fact;
 use crate::state::MetaState;
 use crate::stored::{Adopt, Branch, Class, Discard, Phase, Volume};
+use errors::{ErrorCode, Failure};
 use proto::limits::COPIES_MAX;
 use proto::{BranchId, Epoch, Generation, Level, VolumeId, VolumeLabel};
 use schema::event::EventKind;
@@ -70,7 +71,12 @@ impl MetaState {
             if unknown(parent) {
                 let found = reconstructed(parent)?;
                 if !self.was_replaced_by_rollback(parent) {
-                    return Err(AdminRefusal::ParentNotAdopted { name: found.label.name, branch: parent });
+                    let name = found.label.name;
+                    let message = format!("Parent volume {name} ({parent}) has not been adopted");
+                    let failure = Failure::new(ErrorCode::PARENT_NOT_ADOPTED, message)
+                        .cause("metadata was restored, and contains neither the clone nor its parent")
+                        .fix(format!("blockctl recovery adopt {parent}"));
+                    return Err(failure.into());
                 }
                 new.push((parent, found));
             } else if !self.branches.contains_key(&parent) {

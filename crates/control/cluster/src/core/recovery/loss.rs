@@ -33,7 +33,14 @@ impl Core {
             state.branches_of(volume).flat_map(|b| std::iter::once(b).chain(below(b))).collect();
         branches.retain(|b| !of_another(b) && self.doubt(state, *b).is_some_and(|doubt| doubt.has_absent()));
         if branches.is_empty() {
-            return Err(AdminRefusal::NothingInDoubt { name });
+            let message = format!("Volume {name} has no data loss to accept");
+            let fix = format!(
+                "blockctl volume show {name}; if all in-sync copies are lost, see blockctl recovery accept-stale"
+            );
+            let failure = Failure::new(ErrorCode::NO_LOSS_TO_ACCEPT, message)
+                .cause("no chunk is blocked waiting for an offline copy after a power failure")
+                .fix(fix);
+            return Err(failure.into());
         }
         Ok(LossAccept { volume, reason, branches: branches.into_iter().collect() }.into())
     }

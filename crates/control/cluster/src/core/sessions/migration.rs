@@ -21,6 +21,7 @@ use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::state::MetaState;
 use crate::stored::{Attach, Branch, Follower, HandOver, Migrate, MigrationPermit, Phase, Reserved};
+use errors::{ErrorCode, Failure};
 use proto::bugs::Bug;
 use proto::control::{MetaRefusal, MetaResponse, RemoteSession, SessionKind};
 use proto::{BranchId, Epoch, NodeId};
@@ -162,7 +163,13 @@ impl Apply for Migrate {
         let from = state.guest_node(branch);
         let row = state.branches.get_mut(&branch).expect("a volume has a branch");
         if to.is_none() && row.pending_migration(uptime_ms).is_none() {
-            return Err(AdminRefusal::NoMigration { name });
+            let cause = "none was permitted, the permission has expired, or the target has already \
+                         opened the volume";
+            let failure =
+                Failure::new(ErrorCode::NO_MIGRATION, format!("Volume {name} has no pending migration"))
+                    .cause(cause)
+                    .fix(format!("blockctl volume show {name}"));
+            return Err(failure.into());
         }
         if to.is_some() && force.is_some() {
             row.end_migration();

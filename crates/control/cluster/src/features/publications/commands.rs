@@ -10,12 +10,13 @@ use crate::stored::{
     Claim, Publication, Retired, SnapshotRelease, VolumeClaim, VolumePublish, VolumeRename, VolumeRetire,
     VolumeUnclaim, VolumeUnpublish,
 };
+use errors::{ErrorCode, Failure};
 use proto::control::{MetaRefusal, MetaResponse};
 use proto::limits::NAME_MAX;
 use proto::{BranchId, LogIndex, NodeId, VolumeId};
 use schema::event::{EventKind, ProvisioningEvent};
 use schema::properties::{Property, Value};
-use schema::refusal::{AdminRefusal, ObjectKind, ProvisioningRefusal};
+use schema::refusal::{AdminRefusal, ObjectKind};
 
 fn split_ticket(export: &str) -> Option<(&str, u64)> {
     let (name, ticket) = export.split_once(':')?;
@@ -85,9 +86,28 @@ pub(crate) fn check_unpublished(state: &MetaState, volume: VolumeId) -> Result<(
     Err(already_published(state.live_name(volume)?, current))
 }
 
+/// Returns the refusal of a host's name that is empty, too long or not printable.
+pub(super) fn bad_host() -> AdminRefusal {
+    Failure::new(ErrorCode::INVALID_NAME, "Invalid host name")
+        .cause("a host name has 1 to 256 printable ASCII characters")
+        .fix("use the name of the Kubernetes node")
+        .into()
+}
+
 fn already_published(name: String, mut current: Publication) -> AdminRefusal {
     let host = current.hosts.pop_first().unwrap_or_default();
-    ProvisioningRefusal::Published { name, host, read_only: current.read_only }.into()
+    let message = format!(
+        "Volume {name} is published to host {host} for {}",
+        if current.read_only { "reading" } else { "writing" }
+    );
+    let fix = format!(
+        "stop its pods on that host; if Kubernetes no longer knows it, run \
+         blockctl volume detach --kubernetes {name}"
+    );
+    Failure::new(ErrorCode::PUBLISHED, message)
+        .cause("a volume can be used by one host that writes, or by several that read")
+        .fix(fix)
+        .into()
 }
 
 /// Prevents the writer's device from reconnecting, because the branch has changed behind it.
@@ -119,7 +139,12 @@ fn check_revision(state: &MetaState, volume: VolumeId, seen: Option<LogIndex>) -
     if let Some(seen) = seen
         && publication(state, volume).is_some_and(|current| current.revision != seen)
     {
-        return Err(ProvisioningRefusal::Outdated { name: state.live_name(volume)? }.into());
+        let name = state.live_name(volume)?;
+        let message = format!("The publication of volume {name} has changed since the request was made");
+        let failure = Failure::new(ErrorCode::RECORD_CHANGED, message)
+            .cause("a host or a device was added, which the request might fence")
+            .fix("read the publication again, and repeat the request if it still applies");
+        return Err(failure.into());
     }
     Ok(())
 }
@@ -127,11 +152,7 @@ fn check_revision(state: &MetaState, volume: VolumeId, seen: Option<LogIndex>) -
 /// Refuses a name that an orchestrator's host cannot have.
 pub(crate) fn check_host_name(host: &str) -> Result<(), AdminRefusal> {
     let is_printable = host.bytes().all(|byte| (b' '..=b'~').contains(&byte));
-    if (1..=HOST_MAX).contains(&host.len()) && is_printable {
-        Ok(())
-    } else {
-        Err(ProvisioningRefusal::BadHost.into())
-    }
+    if (1..=HOST_MAX).contains(&host.len()) && is_printable { Ok(()) } else { Err(bad_host()) }
 }
 
 /// Ends the session of the live volume's guest, and makes the replicas reject it. A refusal changes nothing.
@@ -191,9 +212,13 @@ impl Apply for VolumePublish {
             Some(current) if migratable && current.migration.is_some() => match current.hosts.len() {
                 1 => current,
                 _ => {
-                    return Err(
-                        ProvisioningRefusal::TwoHosts { name, hosts: Vec::from_iter(current.hosts) }.into()
-                    );
+                    let hosts = Vec::from_iter(current.hosts);
+                    let message =
+                        format!("Volume {name} is already published to the hosts {}", hosts.join(" and "));
+                    let failure = Failure::new(ErrorCode::PUBLISHED, message)
+                        .cause("ReadWriteMany admits only the source and the target of one live migration")
+                        .fix("wait until that migration has ended, or give each pod its own volume");
+                    return Err(failure.into());
                 }
             },
             Some(current) => return Err(already_published(name, current)),
@@ -268,13 +293,21 @@ impl Apply for VolumeClaim {
         let is_writer =
             |publication: &Publication| !publication.read_only && publication.hosts.contains(host);
         let Some(mut publication) = publication(state, volume).filter(is_writer) else {
-            let host = host.chars().take(HOST_MAX).collect();
-            return Err(ProvisioningRefusal::NotPublished { name, host }.into());
+            let host: String = host.chars().take(HOST_MAX).collect();
+            let message = format!("Volume {name} is not published to host {host} for writing");
+            let failure = Failure::new(ErrorCode::NOT_PUBLISHED, message)
+                .cause("it was never attached to that host, or has been detached from it")
+                .fix("delete the pod, so that Kubernetes attaches the volume again");
+            return Err(failure.into());
         };
         if !resume {
             publication.revise(state.applied());
         } else if publication.claims().all(|current| current.mapping != mapping) {
-            return Err(ProvisioningRefusal::Fenced { name }.into());
+            let failure =
+                Failure::new(ErrorCode::CLAIM_LOST, format!("The device for volume {name} is fenced"))
+                    .cause("the volume may have changed since the device last used it")
+                    .fix("delete the pod, so that the volume is mounted again");
+            return Err(failure.into());
         }
         publication.set_claim(host, Claim { mapping, ticket, branch: state.volumes[&volume].branch });
         set_publication(state, volume, publication);

@@ -3,15 +3,17 @@
 //! Like heartbeats, the hosts' reports are kept only in the leader's memory. A new or stalled leader therefore listens
 //! for a whole period before it fences a host. See `docs/decisions/0086-failover.md`.
 
+use super::commands::bad_host;
 use super::commands::publication;
 use super::rows::HOST_MAX;
 use crate::core::calls::call::Call;
 use crate::core::calls::ids::Identity;
 use crate::registry::Context;
 use crate::state::MetaState;
+use errors::{ErrorCode, Failure};
 use proto::control::SessionState;
 use proto::{Span, Time, VolumeId};
-use schema::refusal::{AdminRefusal, ProvisioningRefusal};
+use schema::refusal::AdminRefusal;
 use std::collections::BTreeMap;
 
 /// How long a host must be silent. That is six reports, and enough time to find a new leader.
@@ -28,7 +30,7 @@ impl Presence {
     /// Records the caller's report that the host is running.
     pub fn note(&mut self, now: Time, call: &Call, host: String) -> Result<(), AdminRefusal> {
         if host.len() > HOST_MAX {
-            return Err(ProvisioningRefusal::BadHost.into());
+            return Err(bad_host());
         }
         if !call.is_dry_run {
             self.record(now, host, identity_of(call));
@@ -56,7 +58,11 @@ impl Presence {
         let counts = |witness: &Identity| *witness == caller || is_granted(state, witness, volume);
         if has_session || now.since(cx.core.since) < SILENCE || self.is_recent(now, host, counts) {
             let name = state.volumes()[&volume].name.clone();
-            return Err(ProvisioningRefusal::HostAlive { name, host: host.into() }.into());
+            let message = format!("Host {host} keeps volume {name}, because it may still be running");
+            let failure = Failure::new(ErrorCode::HOST_ALIVE, message)
+                .cause("it has a volume open, or the leader has not yet seen it silent for 30 seconds")
+                .fix("wait, or give its Kubernetes node the taint node.kubernetes.io/out-of-service");
+            return Err(failure.into());
         }
         Ok(())
     }

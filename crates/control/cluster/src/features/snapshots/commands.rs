@@ -13,6 +13,8 @@ use crate::core::sessions::in_use::Part;
 use crate::features::publications;
 use crate::state::MetaState;
 use crate::stored::{SnapshotDelete, SnapshotLabel, SnapshotProtect, SnapshotRename};
+use errors::{ErrorCode, Failure};
+use proto::text::format_date;
 use proto::{BranchId, Generation, VolumeId};
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
@@ -103,7 +105,11 @@ impl Apply for SnapshotProtect {
         let full_name = state.snapshot_name(key.0, key.1);
         let shorter = until_ms < old;
         if shorter && self.force.is_none() {
-            return Err(AdminRefusal::ProtectionShortened { name: full_name, until_ms: old });
+            let message = format!("Snapshot {full_name} is protected until {}", format_date(old));
+            let failure = Failure::new(ErrorCode::SNAPSHOT_PROTECTED, message)
+                .cause("protection can be extended, but not shortened")
+                .fix(format!("wait, or: blockctl snapshot protect {full_name} --until none --force=REASON"));
+            return Err(failure.into());
         }
         state.protect_snapshot(at, key, until_ms);
         let forced = self.force.clone().filter(|_| shorter);
@@ -180,7 +186,20 @@ pub(crate) fn check_snapshots_allow_delete(
     }
     let (count, snapshots) = state.wanted_snapshots(volume, NAMES_SHOWN_MAX);
     if count > 0 {
-        return Err(AdminRefusal::HasSnapshots { name: name(), count, snapshots });
+        let name = name();
+        let message = match count {
+            1 => format!("Volume {name} has a snapshot"),
+            _ => format!("Volume {name} has {count} snapshots"),
+        };
+        let cause = format!(
+            "snapshots: {}{}",
+            snapshots.join(", "),
+            if count > snapshots.len() as u64 { ", ..." } else { "" }
+        );
+        let failure = Failure::new(ErrorCode::HAS_SNAPSHOTS, message)
+            .cause(cause)
+            .fix(format!("delete them, or: blockctl volume delete {name} --with-snapshots"));
+        return Err(failure.into());
     }
     Ok(())
 }

@@ -7,6 +7,7 @@ use crate::core::commands::validate::{check_chunk_shift, check_copies, check_siz
 use crate::features::{keys, projects};
 use crate::state::MetaState;
 use crate::stored::{ViewId, VolumeCreate};
+use errors::{ErrorCode, Failure};
 use proto::compat::FeatureLevel;
 use proto::{Geometry, Level};
 use schema::event::EventKind;
@@ -33,7 +34,13 @@ impl Parent {
             _ => state.snapshot_name(branch, generation),
         };
         if size < snapshot.size {
-            return Err(AdminRefusal::CloneSmaller { name, size: snapshot.size, to: size });
+            let least = snapshot.size;
+            let message =
+                format!("A clone of {name} ({least} bytes) cannot have the smaller size of {size} bytes");
+            let failure = Failure::new(ErrorCode::CLONE_TOO_SMALL, message)
+                .cause("a clone must be at least as large as its source")
+                .fix(format!("omit --size, or use --size {least}"));
+            return Err(failure.into());
         }
         Ok(Parent { level: Level { branch, generation, size: snapshot.size }, name, is_fork_point })
     }

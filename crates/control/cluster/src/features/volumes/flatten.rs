@@ -5,6 +5,7 @@ use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::state::MetaState;
 use crate::stored::branch_job::BranchWork;
 use crate::stored::{Consolidation, DetachParent, Flatten, JobStarted};
+use errors::{ErrorCode, Failure};
 use proto::control::MetaResponse;
 use schema::event::EventKind;
 use schema::refusal::AdminRefusal;
@@ -39,7 +40,10 @@ impl Apply for Flatten {
         }
         let row = &state.branches[&branch];
         if row.parent_link().is_none() {
-            return Err(AdminRefusal::NotAClone { name });
+            let failure = Failure::new(ErrorCode::NOT_A_CLONE, format!("Volume {name} has no parent"))
+                .cause("it is not a clone, or it has been flattened")
+                .fix(format!("blockctl volume show {name}"));
+            return Err(failure.into());
         }
         let job = state.start_job(at, branch, name, work);
         Ok(AdminResponse::of(&JobStarted { job }))

@@ -15,6 +15,7 @@ use crate::core::commands::op::Op;
 use crate::core::leader::Core;
 use crate::state::MetaState;
 use crate::stored::{SealAbort, SnapshotItem};
+use errors::{ErrorCode, Failure};
 use proto::control::SessionState;
 use proto::limits::HEARTBEAT_INTERVAL;
 use proto::{BranchId, Generation, LogIndex, Span, Time};
@@ -146,7 +147,12 @@ impl Core {
             }
             names.push(name(item));
         }
-        (!names.is_empty()).then_some(AdminRefusal::GroupNotReady { names })
+        let first = names.first()?;
+        let message = format!("Volumes of the snapshot group are not ready: {}", names.join(", "));
+        let failure = Failure::new(ErrorCode::GROUP_NOT_READY, message)
+            .cause("their sessions are not serving or are unreachable")
+            .fix(format!("check blockctl volume show {first}, then retry"));
+        Some(failure.into())
     }
 
     /// Returns whether the branch is cleanly detached, or its session was reported as serving within two

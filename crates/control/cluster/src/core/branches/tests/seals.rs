@@ -4,10 +4,12 @@
 //! See `docs/internals/consistency.md#snapshots`.
 
 use crate::stored::{RetentionListsAcked, SealAbort, Sealed, SnapshotState};
+use crate::testing::assert_refusal;
 use crate::testing::fleet::{Fleet, Purpose, drive};
 use crate::testing::message_of;
 use crate::testing::requests::snapshot_name;
 use crate::{AdminRefusal, AdminResponse, Op, Request, ServiceEvent, Token};
+use errors::ErrorCode;
 use proto::control::SessionKind;
 use proto::{BranchId, Generation, NodeId, Span};
 use schema::{rpc, v1};
@@ -244,8 +246,7 @@ fn a_group_waits_for_all_sessions_before_pausing_any_writes() {
     fleet.run(Span::secs(9));
     assert!(fleet.state.branches().values().all(|b| b.generation == Generation(2)));
     fleet.run(Span::secs(2));
-    let not_ready = AdminRefusal::GroupNotReady { names: vec!["x".into()] };
-    assert_eq!(take_response(&mut fleet, token), Some(Err(not_ready)));
+    assert_refusal(take_response(&mut fleet, token).unwrap(), ErrorCode::GROUP_NOT_READY, "not ready: x\n");
 }
 
 #[test]

@@ -11,6 +11,7 @@ use crate::core::placement::planner::relocate::placer_in;
 use crate::core::placement::pools::speed::Destination;
 use crate::state::MetaState;
 use crate::stored::Class;
+use errors::{ErrorCode, Failure};
 use proto::NodeId;
 use schema::refusal::AdminRefusal;
 use schema::rows::Placement;
@@ -52,7 +53,14 @@ impl Core {
         let plan = place(&mut placer_in(state, placement, candidates).without(avoided, class.copies()))
             .map_err(|TooFewNodes { have }| state.too_few_domains(placement, class.copies(), have, full))?;
         if up.len() < usize::from(class.min_in_sync()) {
-            return Err(AdminRefusal::TooFewUp { need: class.min_in_sync(), have: count(up.len()) });
+            let need = class.min_in_sync();
+            let have = count(up.len());
+            let message =
+                format!("New copies need {need} running hosts with a usable drive; available: {have}");
+            let failure = Failure::new(ErrorCode::TOO_FEW_NODES, message)
+                .cause("the volume could not be written with fewer in-sync copies")
+                .fix("start the hosts that are down; see blockctl host list");
+            return Err(failure.into());
         }
         Ok(plan)
     }

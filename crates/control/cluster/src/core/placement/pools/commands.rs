@@ -10,11 +10,13 @@ use crate::stored::{
     DriveAdd, DriveMediaSet, DrivePlacement, DriveSlowSet, JobStarted, Phase, Pool, PoolAssign, PoolDelete,
     VolumeMove, VolumePlacement,
 };
+use errors::{ErrorCode, Failure};
 use proto::text::text_if;
+use proto::text::{abbreviate, count as counted};
 use proto::{BranchId, DriveId, VolumeId};
 use schema::event::{EventKind, PoolEvent};
 use schema::placement::DEFAULT_POOL;
-use schema::refusal::{AdminRefusal, ObjectKind, PoolRefusal};
+use schema::refusal::{AdminRefusal, ObjectKind};
 use schema::rows::Placement;
 use schema::v1::{JobState, Media};
 use std::collections::{BTreeMap, BTreeSet};
@@ -126,7 +128,10 @@ impl Apply for PoolDelete {
         let pool = self.pool.as_str();
         state.check_pool_exists(pool)?;
         if pool == DEFAULT_POOL {
-            return Err(PoolRefusal::DefaultPool.into());
+            let failure = Failure::new(ErrorCode::POOL_IN_USE, "The default pool cannot be deleted")
+                .cause("it receives the drives that are in no other pool")
+                .fix("leave it empty");
+            return Err(failure.into());
         }
         let names_it =
             |row: &VolumePlacement| row.previous.iter().chain([&row.placement]).any(|p| p.pool == pool);
@@ -142,7 +147,10 @@ impl Apply for PoolDelete {
             .chain(state.pool_users(pool))
             .collect();
         if !users.is_empty() {
-            return Err(PoolRefusal::PoolInUse { pool: pool.into(), users }.into());
+            let failure = Failure::new(ErrorCode::POOL_IN_USE, format!("Pool {pool} is in use"))
+                .cause(format!("it is used by {}", abbreviate(&users)))
+                .fix("move or purge its volumes, then: blockctl drive set --pool default DRIVE...");
+            return Err(failure.into());
         }
         state.pools.remove(pool);
         state.log_event(at, EventKind::Pools(PoolEvent::Deleted { pool: pool.into() }));
@@ -197,7 +205,13 @@ impl MetaState {
         for drive in drives {
             self.check_drive_exists(*drive)?;
             if let Some(from) = from.as_ref().filter(|from| *from != self.pool_of(*drive)) {
-                return Err(PoolRefusal::NotInPool { drive: *drive, pool: from.clone() }.into());
+                let failure = Failure::new(
+                    ErrorCode::DRIVE_IN_OTHER_POOL,
+                    format!("Drive {drive} is not in pool {from}"),
+                )
+                .cause("it belongs to another pool")
+                .fix("blockctl drive list");
+                return Err(failure.into());
             }
         }
         if *keep_data { Ok(()) } else { self.check_dispensable(pool, drives) }
@@ -215,9 +229,16 @@ impl MetaState {
             let [after, before] = *domains.entry(placement.clone()).or_insert_with_key(count);
             let is_affected = displaced.contains(volume) || (after < before && placement.pool != pool);
             if is_affected && after < usize::from(need) {
-                return Err(
-                    PoolRefusal::DrivesNeeded { name: self.volume_label(*volume), placement, need }.into()
+                let name = self.volume_label(*volume);
+                let message = format!("Volume {name} cannot do without these drives");
+                let cause = format!(
+                    "{placement} would be left with fewer than {}",
+                    counted(need, placement.domain().noun())
                 );
+                let failure = Failure::new(ErrorCode::DRIVES_NEEDED, message).cause(cause).fix(
+                    "move the volume first, or use --keep-data if it should change pools with its drives",
+                );
+                return Err(failure.into());
             }
         }
         Ok(())
@@ -226,10 +247,17 @@ impl MetaState {
     fn check_new_pool(&self, pool: &str) -> Result<(), AdminRefusal> {
         check_name(pool)?;
         if self.pool_exists(pool) {
-            return Err(PoolRefusal::PoolExists { pool: pool.into() }.into());
+            let failure = Failure::new(ErrorCode::NAME_IN_USE, format!("A pool named {pool} already exists"))
+                .cause("names must be unique")
+                .fix(format!("to add drives to it: blockctl drive set --pool {pool} DRIVE..."));
+            return Err(failure.into());
         }
         if self.pools.len() >= POOLS_MAX {
-            return Err(PoolRefusal::TooManyPools { max: POOLS_MAX as u64 }.into());
+            let message = format!("The cluster already has {POOLS_MAX} pools");
+            let failure = Failure::new(ErrorCode::TOO_MANY_POOLS, message)
+                .cause("the number of pools is limited")
+                .fix("delete one that is not in use: blockctl pool list");
+            return Err(failure.into());
         }
         Ok(())
     }

@@ -7,7 +7,9 @@ use crate::core::placement::plan::Plan;
 use crate::state::MetaState;
 use crate::stored::VolumePlacement;
 use crate::stored::move_job::MoveKind;
+use errors::{ErrorCode, Failure};
 use proto::limits::COPIES_DEFAULT;
+use proto::text::{abbreviate, count as counted};
 use proto::{BranchId, Configuration, DriveId, JobId, Map, NodeId, VolumeId};
 use schema::placement::DEFAULT_POOL;
 use schema::refusal::{AdminRefusal, PoolRefusal};
@@ -158,7 +160,10 @@ impl MetaState {
         for zone in &placement.zones {
             check_name(zone)?;
             if !self.nodes.values().any(|node| node.zone == *zone) {
-                return Err(PoolRefusal::NoSuchZone { zone: zone.clone() }.into());
+                let failure = Failure::new(ErrorCode::NOT_FOUND, format!("No such zone: {zone}"))
+                    .cause("no host is configured with this zone")
+                    .fix("blockctl host list");
+                return Err(failure.into());
             }
         }
         match self.count_domains(placement, &BTreeSet::new()) {
@@ -174,7 +179,10 @@ impl MetaState {
         if self.pool_exists(pool) {
             Ok(())
         } else {
-            Err(PoolRefusal::NoSuchPool { pool: pool.into() }.into())
+            let failure = Failure::new(ErrorCode::NOT_FOUND, format!("No such pool: {pool}"))
+                .cause("the name is misspelled, or the pool was deleted")
+                .fix("blockctl pool list");
+            Err(failure.into())
         }
     }
 
@@ -187,9 +195,32 @@ impl MetaState {
             && self.has_pools()
             && self.drives_in(DEFAULT_POOL).count() == 0
         {
-            PoolRefusal::PoolRequired { pools: self.pools.keys().cloned().collect() }.into()
+            let pools = Vec::from_iter(self.pools.keys().cloned());
+            Failure::new(ErrorCode::POOL_REQUIRED, "The volume needs a pool")
+                .cause(format!("the default pool has no drives; all are in {}", abbreviate(&pools)))
+                .fix("choose one with --set pool=NAME, or through the volume's class or project")
+                .into()
         } else {
-            PoolRefusal::TooFewDomains { placement: placement.clone(), need, have, full }.into()
+            let message = format!(
+                "The volume needs {} with a usable drive in {placement}; available: {have}",
+                counted(need, placement.domain().noun())
+            );
+            let cause = format!(
+                "each copy needs its own {}{}; drives that are full or accept no more copies: {full}",
+                placement.domain().noun(),
+                if placement.domain() == FailureDomain::Zone {
+                    ", and hosts without a zone do not count"
+                } else {
+                    ""
+                }
+            );
+            Failure::new(ErrorCode::TOO_FEW_DOMAINS, message)
+                .cause(cause)
+                .fix(format!(
+                    "ask for fewer copies, or: blockctl drive set --pool {} DRIVE...",
+                    placement.pool
+                ))
+                .into()
         }
     }
 

@@ -19,6 +19,7 @@ use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::tables::changelog::Change;
 use crate::state::MetaState;
 use crate::stored::{Acceptance, SnapshotState, StaleAccept, Staleness, ViewId};
+use errors::{ErrorCode, Failure};
 use proto::limits::NAME_MAX;
 use proto::work::Unit;
 use proto::{
@@ -77,6 +78,23 @@ fn incomplete_views(choices: &[Choice]) -> Vec<ViewId> {
         Some(ViewId { branch: of_branch[0].branch, generation })
     };
     choices.chunk_by(|left, right| left.branch == right.branch).filter_map(oldest).collect()
+}
+
+/// Returns the refusal for a lost chunk that has no stale replica to accept. `stale_on` names a node that has one on a
+/// drive that is down.
+fn no_stale_replica(name: &str, chunk: ChunkIndex, stale_on: Option<String>) -> AdminRefusal {
+    let message = format!("Chunk {} of volume {name} has no stale copy to accept", chunk.0);
+    let failure = Failure::new(ErrorCode::NO_STALE_REPLICA, message);
+    let failure = match stale_on {
+        Some(node) => failure
+            .cause(format!("its stale copy on host {node} is down too"))
+            .fix(format!("start host {node}")),
+        None => failure.cause("none of its remaining copies has ever been complete").fix(
+            "copy the remaining data with blockctl recovery salvage VOLUME FILE --drives PATH, then \
+             delete the volume",
+        ),
+    };
+    failure.into()
 }
 
 impl MetaState {
@@ -182,11 +200,7 @@ impl MetaState {
                 let Some(choice) = self.choose(branch, chunk, &config, &down_drives) else {
                     let down = config.members.iter().find(|m| self.staleness_of(branch, chunk, m).is_some());
                     let stale_on = down.map(|member| self.node_name(member.location.node));
-                    return Err(AdminRefusal::NoStaleReplica {
-                        name: self.branch_name(branch),
-                        chunk,
-                        stale_on,
-                    });
+                    return Err(no_stale_replica(&self.branch_name(branch), chunk, stale_on));
                 };
                 choices.push(choice);
             }

@@ -7,6 +7,7 @@
 use crate::core::calls::lookup::find_volume;
 use crate::core::leader::Core;
 use crate::state::MetaState;
+use errors::{ErrorCode, Failure};
 use proto::{DriveId, VolumeId};
 use schema::refusal::AdminRefusal;
 
@@ -22,7 +23,18 @@ impl Core {
         match state.lost_drives(volume).into_iter().find(|drive| self.may_be_reachable(state, *drive)) {
             Some(drive) => {
                 let node = state.node_name(state.drives()[&drive].node);
-                Err(AdminRefusal::ReplicaMayBeReachable { name, drive, node })
+                let message =
+                    format!("An in-sync copy of volume {name} may still be reachable on host {node}");
+                let cause = format!(
+                    "drive {drive} is marked down, but its host reports it, other hosts reach that host, or the \
+                     cluster leader has only just started listening"
+                );
+                let fix = format!(
+                    "wait for the drive to come up; if it is lost for good, power off host {node} and retry"
+                );
+                let failure =
+                    Failure::new(ErrorCode::REPLICA_MAY_BE_REACHABLE, message).cause(cause).fix(fix);
+                Err(failure.into())
             }
             None => Ok(volume),
         }

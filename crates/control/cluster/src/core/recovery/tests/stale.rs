@@ -125,11 +125,9 @@ fn replica_that_was_never_complete_is_not_accepted() {
     world.set_member(branch, 0, 3, Stale);
     assert!(world.place(branch, 0, 4, None));
     (1..=3).for_each(|node| world.down(node));
-    let refusal =
-        |stale_on| AdminRefusal::NoStaleReplica { name: "v".into(), chunk: ChunkIndex(0), stale_on };
-    assert_eq!(world.state.stale_plan(volume), Err(refusal(Some("node-3".into()))));
+    assert_refusal(world.state.stale_plan(volume), ErrorCode::NO_STALE_REPLICA, "on host node-3 is down");
     assert!(world.prune(branch, 0, 3));
-    assert_eq!(world.state.stale_plan(volume), Err(refusal(None)));
+    assert_refusal(world.state.stale_plan(volume), ErrorCode::NO_STALE_REPLICA, "has ever been complete");
 }
 
 #[test]

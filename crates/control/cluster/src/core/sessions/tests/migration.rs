@@ -4,8 +4,10 @@
 //! See `docs/internals/consistency.md#live-migration`.
 
 use crate::stored::{Clients, HandOver, Migrate, UnflushedLost, VolumeDelete, VolumeRename};
+use crate::testing::assert_refusal;
 use crate::testing::{MIB, Takeover, World, attach_with, is_attached};
 use crate::{AdminRefusal, AdminResponse};
+use errors::ErrorCode;
 use proto::control::clients::{ClientReport, OpenView};
 use proto::control::{MetaRefusal, MetaResponse, RemoteSession, SessionKind};
 use proto::{BranchId, Epoch, NodeId, ProcessNumber, VolumeId};
@@ -59,7 +61,7 @@ fn a_permit_ends_when_revoked_expired_or_the_session_changes() {
     let (mut world, volume, branch) = attached_on_1();
     permit(&mut world, volume, Some(2)).expect("in use elsewhere");
     assert_eq!(permit(&mut world, volume, None), permit_issued(false));
-    assert_eq!(permit(&mut world, volume, None), Err(AdminRefusal::NoMigration { name: "v".into() }));
+    assert_refusal(permit(&mut world, volume, None), ErrorCode::NO_MIGRATION, "Volume v ");
     assert!(is_held(&world.attach(branch, 2, GUEST)));
     permit(&mut world, volume, Some(2)).expect("in use elsewhere");
     world.at_ms += 10 * 60 * 1000 + 1;

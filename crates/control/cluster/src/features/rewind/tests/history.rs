@@ -266,7 +266,7 @@ fn a_minute_that_the_clock_has_repeated_is_refused_with_both_states() {
     assert_eq!(fleet.code(rewind("v", 4)), Err(ErrorCode::AMBIGUOUS_MINUTE));
 
     let minute = format_minute(4 * MINUTE);
-    let Err(crate::AdminRefusal::Leader(failure)) = fleet.admin(clone_request(Some(&minute), "c")) else {
+    let Err(crate::AdminRefusal::Other(failure)) = fleet.admin(clone_request(Some(&minute), "c")) else {
         panic!("the clone was not refused");
     };
     let names = Vec::from_iter(failure.cause.split([' ', ',']).filter_map(|word| word.strip_prefix("v@")));

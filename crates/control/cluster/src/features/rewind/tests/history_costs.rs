@@ -3,10 +3,12 @@
 use crate::features::rewind;
 use crate::features::rewind::commands::POINTS_PER_COMMAND;
 use crate::stored::{HistoryDrop, HistoryRecord, Sweep, ViewId, VolumeDelete};
+use crate::testing::assert_refusal;
 use crate::testing::fleet::{Fleet, drive};
 use crate::testing::requests::snapshot_request;
 use crate::testing::{MIB, World};
-use crate::{AdminRefusal, MetaState, Op};
+use crate::{MetaState, Op};
+use errors::ErrorCode;
 use proto::work::{Unit, Work};
 use proto::{BranchId, Span};
 use schedule::calendar::MINUTE;
@@ -151,7 +153,7 @@ fn a_refused_deletion_counts_the_snapshots_without_visiting_them() {
     }
     world.longest_step = 0;
     let refused = world.admin(VolumeDelete { volume, force: None, with_snapshots: false });
-    assert!(matches!(refused, Err(AdminRefusal::HasSnapshots { count: 400, .. })), "{refused:?}");
+    assert_refusal(refused, ErrorCode::HAS_SNAPSHOTS, "has 400 snapshots");
     assert!(world.longest_step < 100, "{}", world.longest_step);
     world.compare();
 }

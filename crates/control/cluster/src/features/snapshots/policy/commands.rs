@@ -21,7 +21,9 @@ use crate::core::sessions::in_use::Part;
 use crate::features::{plans, projects};
 use crate::state::MetaState;
 use crate::stored::{PolicyRun, Quota, QuotaSet, RunOrigin, Snapshot, SnapshotState, TakeSnapshots};
+use errors::{ErrorCode, Failure};
 use proto::compat::FeatureLevel;
+use proto::text::count as counted;
 use proto::{BranchId, Generation, ScheduleId, VolumeId};
 use schedule::{Moment, Retention, Taken, Zone};
 use schema::catalog::CatalogRefusal;
@@ -133,7 +135,20 @@ fn check_quota(state: &MetaState, volume: VolumeId) -> Result<(), AdminRefusal> 
         return Ok(());
     }
     let reserved = taken - manual.min(taken);
-    Err(AdminRefusal::QuotaFull { name: state.live_name(volume)?, max: quota.max, manual, reserved })
+    let name = state.live_name(volume)?;
+    let max = quota.max;
+    let message = format!("Volume {name} has reached its quota of {}", counted(max, "snapshot"));
+    let cause = match reserved {
+        0 => format!("it has {}", counted(manual, "manual snapshot")),
+        _ => format!("it has {}, and its plan reserves {reserved}", counted(manual, "manual snapshot")),
+    };
+    let fix = format!(
+        "delete some snapshots (blockctl snapshot list {name}), or: blockctl volume quota {name} \
+         --snapshots {}",
+        max.saturating_add(1)
+    );
+    let failure = Failure::new(ErrorCode::SNAPSHOT_QUOTA, message).cause(cause).fix(fix);
+    Err(failure.into())
 }
 
 /// Refuses a snapshot with this purpose if it would exceed the limit that applies to it.
@@ -166,7 +181,16 @@ pub(crate) fn check_snapshot_bound(
             }
             let name = state.live_name(volume)?;
             let oldest = existing[0].name.clone();
-            Err(AdminRefusal::TooManySafetySnapshots { name, max: max as u64, oldest })
+            let message = format!("Volume {name} has reached the limit of {max} safety snapshots");
+            let failure = Failure::new(ErrorCode::TOO_MANY_SNAPSHOTS, message)
+                .cause(
+                    "each rollback and rewind keeps the previous contents in a snapshot that never expires",
+                )
+                .fix(format!(
+                    "an administrator must delete one, such as the oldest: \
+                     blockctl snapshot delete {name}@{oldest}"
+                ));
+            Err(failure.into())
         }
     }
 }

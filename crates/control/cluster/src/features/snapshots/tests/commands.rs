@@ -263,9 +263,9 @@ fn snapshots_are_renamed_labelled_protected_and_deleted() {
     assert_eq!(world.admin(rename("a", "b")), err_exists(ObjectKind::Snapshot, "v@b"));
     assert_eq!(world.refusal_code(rename("a", "-")), ErrorCode::INVALID_NAME);
     assert_eq!(world.admin(rename("a", "c")), Ok(AdminResponse::Done));
-    let changed = AdminRefusal::SnapshotChanged { name: "v@c".into() };
-    assert_eq!(world.admin(rename("a", "d")), Err(changed.clone()), "delayed command");
-    assert_eq!(world.admin(delete(branch, 1, "a")), Err(changed), "a delete by the old name is refused");
+    // A delayed rename, and a delete by the old name.
+    assert_refusal(world.admin(rename("a", "d")), ErrorCode::SNAPSHOT_CHANGED, "Snapshot v@c ");
+    assert_refusal(world.admin(delete(branch, 1, "a")), ErrorCode::SNAPSHOT_CHANGED, "Snapshot v@c ");
     let protect = |until_ms, force: Option<&str>| SnapshotProtect {
         branch,
         generation: g(1),
@@ -298,10 +298,12 @@ fn snapshots_are_renamed_labelled_protected_and_deleted() {
     assert_eq!(world.admin(label), Ok(AdminResponse::Done));
     assert_eq!(world.state.snapshots()[&(branch, g(1))].labels["app"], "db");
     assert_eq!(world.pending_lists(), [], "metadata changes need no retention lists");
-    let has =
-        AdminRefusal::HasSnapshots { name: "v".into(), count: 2, snapshots: vec!["c".into(), "b".into()] };
     let plain = VolumeDelete { volume, force: Some("x".into()), with_snapshots: false };
-    assert_eq!(world.admin(plain), Err(has));
+    assert_refusal(
+        world.admin(plain),
+        ErrorCode::HAS_SNAPSHOTS,
+        "v has 2 snapshots\ncause: snapshots: c, b\n",
+    );
     assert_eq!(world.admin(delete(branch, 1, "c")), Ok(AdminResponse::Done));
     assert_eq!(world.refusal_code(delete(branch, 1, "c")), ErrorCode::NOT_FOUND, "duplicate");
     assert_eq!(world.retained(branch), [2]);

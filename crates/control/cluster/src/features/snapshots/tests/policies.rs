@@ -191,10 +191,17 @@ fn a_quota_limits_manual_snapshots_and_policies() {
     assert_eq!(world.admin(quota(volume, 6, false)), Err(conflict(7, 6)));
     world.admin(quota(volume, 8, false)).expect("the policy fits the quota");
     world.snapshot(volume, "a").expect("one snapshot is left beside the policy's seven");
-    let full = |reserved, manual, max| AdminRefusal::QuotaFull { name: "v".into(), max, manual, reserved };
-    assert_eq!(world.snapshot(volume, "b"), Err(full(7, 1, 8)), "seven are reserved for the policy");
+    assert_refusal(
+        world.snapshot(volume, "b"),
+        ErrorCode::SNAPSHOT_QUOTA,
+        "8 snapshots\ncause: it has 1 manual snapshot, and its plan reserves 7",
+    );
     world.admin(quota(volume, 1, true)).expect("one manual snapshot fits");
-    assert_eq!(world.snapshot(volume, "b"), Err(full(0, 1, 1)));
+    assert_refusal(
+        world.snapshot(volume, "b"),
+        ErrorCode::SNAPSHOT_QUOTA,
+        "1 snapshot\ncause: it has 1 manual snapshot\n",
+    );
     // An attached policy runs even if the quota is used up.
     let op = run_slot(&world, volume, world.at_ms + DAY);
     world.admin(op).expect("sealed at once");
@@ -203,7 +210,11 @@ fn a_quota_limits_manual_snapshots_and_policies() {
     // The snapshots of a detached policy count as manual.
     detach(&mut world);
     world.admin(quota(volume, 3, false)).expect("no policy is attached");
-    assert_eq!(world.snapshot(volume, "c"), Err(full(0, 3, 3)));
+    assert_refusal(
+        world.snapshot(volume, "c"),
+        ErrorCode::SNAPSHOT_QUOTA,
+        "3 snapshots\ncause: it has 3 manual snapshots\n",
+    );
     // Deleting the volume deletes its policy binding and quota.
     room(&world).expect_err("three manual snapshots use up the quota");
     world.admin(quota(volume, 20, false)).expect("the quota is raised");

@@ -84,8 +84,8 @@ fn invalid_clone_requests_are_refused() {
     let not_found = |name: &str| err_not_found(ObjectKind::Snapshot, name);
     assert_eq!(world.admin(clone_op(branch, 2, "c", SIZE)), not_found("b1@g2"));
     assert_eq!(world.admin(clone_op(BranchId(9), 1, "c", SIZE)), not_found("b9@g1"));
-    let smaller = AdminRefusal::CloneSmaller { name: "v@a".into(), size: SIZE, to: 32 * MIB };
-    assert_eq!(world.admin(clone_op(branch, 1, "c", 32 * MIB)), Err(smaller));
+    let sizes = format!("v@a ({SIZE} bytes) cannot have the smaller size of {} bytes", 32 * MIB);
+    assert_refusal(world.admin(clone_op(branch, 1, "c", 32 * MIB)), ErrorCode::CLONE_TOO_SMALL, &sizes);
     assert!(matches!(world.admin(clone_op(branch, 1, "-", SIZE)), Err(AdminRefusal::BadName { .. })));
     assert!(matches!(world.admin(clone_op(branch, 1, "c", SIZE + 1)), Err(AdminRefusal::BadSize { .. })));
     assert_eq!(world.admin(clone_op(branch, 1, "v", SIZE)), err_exists(ObjectKind::Volume, "v"));

@@ -1,6 +1,7 @@
 //! Provisioning while a node is down, volumes with two copies, and `volume set`.
 
 use crate::stored::{Class, ClassChange};
+use crate::testing::assert_refusal;
 use crate::testing::fleet::Fleet;
 use crate::testing::requests::{
     clone_request, copies_request, create_request, drain_node_request, min_in_sync_request, resize_request,
@@ -104,7 +105,11 @@ fn creation_needs_as_many_running_nodes_as_a_write() {
     fleet.kill_until_down(2, 10);
     fleet.kill_until_down(3, 10);
     let create = |copies| create_request("v", 32 << 20, None, copies);
-    assert_eq!(fleet.admin(create(3)), Err(AdminRefusal::TooFewUp { need: 2, have: 1 }));
+    assert_refusal(
+        fleet.admin(create(3)),
+        ErrorCode::TOO_FEW_NODES,
+        "need 2 running hosts with a usable drive; available: 1",
+    );
     perform(&mut fleet, create(2));
     until_ready(&mut fleet, "v");
 }

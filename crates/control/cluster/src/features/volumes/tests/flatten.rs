@@ -7,6 +7,7 @@ use crate::testing::fleet::Fleet;
 use crate::testing::requests::{cancel_request, clone_request, flatten_request, snapshot_request};
 use crate::testing::*;
 use crate::{AdminRefusal, AdminResponse, Op};
+use errors::ErrorCode;
 use proto::control::{JobAssignment, JobBlocker, JobWork, MetaResponse};
 use proto::{BranchId, Generation, JobId, Level, Span, VolumeId};
 use schema::refusal::ObjectKind;
@@ -39,16 +40,18 @@ fn state(world: &World, job: u64) -> JobState {
 fn only_a_clone_can_be_flattened_and_by_one_job_at_a_time() {
     let mut world = World::with_nodes(3);
     let (volume, branch, clone_id, fork) = volume_with_clone(&mut world);
-    let not_a_clone = AdminRefusal::NotAClone { name: "v".into() };
-    assert_eq!(world.admin(Flatten { volume, branch }), Err(not_a_clone));
+    assert_refusal(world.admin(Flatten { volume, branch }), ErrorCode::NOT_A_CLONE, "Volume v ");
     assert_eq!(world.admin(Flatten { volume: clone_id, branch }), err_changed("c"));
     let started = Ok(AdminResponse::of(&JobStarted { job: JobId(1) }));
     assert_eq!(world.admin(flatten(clone_id, fork)), started);
     assert_eq!(world.admin(flatten(clone_id, fork)), started, "a retry returns the same job");
     assert_eq!(world.state.running_job(fork), Some(JobId(1)));
     assert_eq!(world.admin(JobCancel { job: JobId(1) }), Ok(AdminResponse::Done));
-    let finished = AdminRefusal::JobFinished { name: "j1".into(), state: "cancelled".into() };
-    assert_eq!(world.admin(JobCancel { job: JobId(1) }), Err(finished));
+    assert_refusal(
+        world.admin(JobCancel { job: JobId(1) }),
+        ErrorCode::JOB_ENDED,
+        "j1 has already ended (cancelled)",
+    );
     assert_eq!(world.admin(JobCancel { job: JobId(9) }), err_not_found(ObjectKind::Job, "j9"));
     assert_eq!(world.state.running_job(fork), None);
     let again = Ok(AdminResponse::of(&JobStarted { job: JobId(2) }));
@@ -93,8 +96,7 @@ fn detaching_from_the_parent_needs_the_current_epoch_and_job() {
         (attachment.job, attachment.views.parents, attachment.origin),
         (None, vec![], Some((branch, Generation(1))))
     );
-    let not_a_clone = AdminRefusal::NotAClone { name: "c".into() };
-    assert_eq!(world.admin(flatten(clone_id, fork)), Err(not_a_clone));
+    assert_refusal(world.admin(flatten(clone_id, fork)), ErrorCode::NOT_A_CLONE, "Volume c ");
 }
 
 #[test]

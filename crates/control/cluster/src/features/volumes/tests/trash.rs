@@ -100,10 +100,7 @@ fn a_trashed_volume_frees_its_name_and_is_restored_intact() {
     );
     // Another volume takes the name.
     let (other, _) = world.volume("v", SIZE, &[1, 2, 3]);
-    assert_eq!(
-        world.admin(restore(volume, "v")),
-        Err(AdminRefusal::RestoreNameTaken { name: "v".into(), volume })
-    );
+    assert_refusal(world.admin(restore(volume, "v")), ErrorCode::TRASHED_NAME_IN_USE, "the name v is in use");
     assert!(matches!(world.admin(restore(volume, "-")), Err(AdminRefusal::BadName { .. })));
     let restored = world.apply(Some(6), restore(volume, "w"));
     assert_eq!(restored, Response::Admin(Ok(volume_created(volume))));
@@ -128,7 +125,7 @@ fn protection_snapshots_and_guests_block_trashing() {
         .admin(SnapshotProtect { branch, generation, name, until_ms: 0, force: Some("x".into()) })
         .expect("by force");
     let plain = VolumeTrash { volume, force: None, with_snapshots: false, allow_clones: false };
-    assert!(matches!(world.admin(plain), Err(AdminRefusal::HasSnapshots { count: 1, .. })));
+    assert_refusal(world.admin(plain), ErrorCode::HAS_SNAPSHOTS, "has a snapshot");
     let epoch = world.guest(b, 1).epoch;
     assert!(matches!(world.admin(trash_op(volume)), Err(AdminRefusal::Attached { .. })));
     // Force fences the guest. After a restore the volume is reconciled, as after any unclean detach.

@@ -16,6 +16,7 @@ use crate::features::volumes::recover::sources_in_use;
 use crate::features::{keys, projects, snapshots};
 use crate::state::MetaState;
 use crate::stored::{TrashEvict, Trashed, Volume, VolumePurge, VolumeRestore, VolumeTrash, VolumeTrashed};
+use errors::{ErrorCode, Failure};
 use proto::{BranchId, DriveId, LogIndex, VolumeId};
 use schema::event::EventKind;
 use schema::refusal::AdminRefusal;
@@ -72,7 +73,11 @@ impl Apply for VolumeRestore {
         check_volume_name(name)?;
         let row = state.trash.get(&id).ok_or_else(|| not_trashed(id.to_string()))?;
         if state.index.volume_names.contains_key(name) {
-            return Err(AdminRefusal::RestoreNameTaken { name: name.to_owned(), volume: id });
+            let message = format!("Cannot restore the volume: the name {name} is in use");
+            let failure = Failure::new(ErrorCode::TRASHED_NAME_IN_USE, message)
+                .cause("another volume took the name after the deletion")
+                .fix(format!("blockctl volume undelete {id} --as {name}-restored"));
+            return Err(failure.into());
         }
         let was = row.volume.name.clone();
         state.undelete_volume(id, name);
