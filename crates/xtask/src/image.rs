@@ -15,7 +15,7 @@ use std::process::Command;
 const PROGRAM: &str = "blockd-csi";
 const PROGRAMS: [&str; 2] = [PROGRAM, "blockd-map"];
 /// The options with which cargo selects the programs of the image.
-pub const CRATES: &str = "-p csi -p kernel-devices";
+pub const CRATES: &str = "-p csi -p blockd-map";
 /// The chart's default. The host name keeps a kubelet that lacks the image from asking a public registry for it.
 pub const REPOSITORY: &str = "localhost/blockd-csi";
 /// Newer mkfs programs enable features that the kernels of older hosts cannot mount.

@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The options with which cargo selects the packages of the programs.
-pub const PACKAGES: &str = "-p blockd -p metad -p blockctl -p kernel-devices -p backupd -p shares";
+pub const PACKAGES: &str = "-p blockd -p metad -p blockctl -p blockd-map -p backupd -p shares";
 /// Debian requires a maintainer with an email address, and the project has none. RFC 2606 reserves `.invalid`, so mail to
 /// this address is never delivered. The field `Homepage` of a published package leads to the repository instead.
 const MAINTAINER: &str = "The blockd authors <noreply@blockd.invalid>";

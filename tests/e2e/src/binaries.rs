@@ -97,7 +97,7 @@ pub fn build_for_installation(programs: &[&str]) -> Result<PathBuf> {
     // The selected packages decide the libraries' features. A fixed selection lets all programs share one build of each
     // library. `--workspace` would also compile the simulator's seeded bugs into the daemons.
     let mut build = cargo(
-        "build --profile dist -p blockd -p metad -p blockctl -p kernel-devices -p backupd -p shares -p csi",
+        "build --profile dist -p blockd -p metad -p blockctl -p blockd-map -p backupd -p shares -p csi",
     );
     build.args(programs.iter().map(|name| format!("--bin={name}")));
     // Only blockd is on the data path, so only blockd gets link-time optimization. That step reads the libraries'

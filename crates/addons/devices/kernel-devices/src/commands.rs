@@ -4,7 +4,7 @@
 //! the state of blockd and of the device.
 
 use crate::directory::{self, Directory, ignore_missing};
-use crate::freeze;
+use crate::freezer;
 use crate::keeper::Keeper;
 use crate::launch;
 use crate::program::{POLL_INTERVAL, wait_until};
@@ -77,7 +77,7 @@ pub fn list(admin_socket: &Path) -> Result<Vec<Status>> {
 }
 
 /// Returns the mappings that have a directory, sorted by name.
-pub(crate) fn all(admin_socket: &Path) -> Result<Vec<Mapping>> {
+pub fn all(admin_socket: &Path) -> Result<Vec<Mapping>> {
     let path = directory::root(admin_socket);
     let mut names = Vec::new();
     let name = |entry: std::fs::DirEntry| directory::name_of_instance(&entry.file_name().to_string_lossy());
@@ -175,7 +175,7 @@ impl Mapping {
     }
 
     /// Starts the mapper of an existing mapping if it has died, unless a command is working on the mapping.
-    pub(crate) fn revive(&self) -> Result<()> {
+    pub fn revive(&self) -> Result<()> {
         let is_orphan = || self.active_record().map(|record| record.is_some() && !self.0.has_mapper());
         // An unmap may end before the lock is taken.
         if is_orphan()?
@@ -190,15 +190,15 @@ impl Mapping {
 
     /// Ends a freeze whose process has died. `mapper` is the path of `blockd-map`.
     fn thaw(&self, mapper: &Path) {
-        if let Err(error) = freeze::thaw_leftovers(&self.0, mapper) {
+        if let Err(error) = freezer::thaw_leftovers(&self.0, mapper) {
             tracing::warn!(volume = self.0.name, error = format!("{error:#}"), "cannot thaw the file system");
         }
     }
 
     /// Ends a freeze that no mapper is left to end. Only `blockd-map` may call this.
-    pub(crate) fn thaw_if_orphaned(&self) {
+    pub fn thaw_if_orphaned(&self) {
         if !self.0.has_mapper() {
-            self.thaw(freeze::OWN_PROGRAM.as_ref());
+            self.thaw(freezer::OWN_PROGRAM.as_ref());
         }
     }
 
@@ -325,7 +325,7 @@ impl Mapping {
     }
 
     /// Makes a remote mapping ask metad about its volume now. A local blockd reports changes by itself.
-    pub(crate) fn refresh(&self) {
+    pub fn refresh(&self) {
         self.0.wake();
     }
 

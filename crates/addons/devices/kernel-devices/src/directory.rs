@@ -27,6 +27,9 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+/// The names of the files of an overlay: its data, and the states of its blocks.
+pub const OVERLAY_FILES: [&str; 2] = ["overlay", "overlay.states"];
+
 const STATE: &str = "state.json";
 /// How long a new mapper waits for the lock on `alive`. [`Directory::has_mapper`] holds that lock for an instant.
 const ALIVE_WAIT: Duration = Duration::from_secs(1);
@@ -63,7 +66,9 @@ pub struct Directory {
     /// The name as it appears in file names and in the systemd unit. A colon replaces the slash after a project,
     /// because a unit's name can contain neither a slash nor the plus sign of [`proto::names::to_file_name`].
     pub instance: String,
+    /// The admin socket of the blockd that serves the volume.
     pub admin_socket: PathBuf,
+    /// The directory itself, which is beside that socket.
     pub path: PathBuf,
 }
 
@@ -76,11 +81,13 @@ impl Directory {
         is_valid_name(name).then(|| Directory { name: name.into(), instance, admin_socket, path })
     }
 
+    /// Reads the record. Returns `None` if there is none.
     pub fn load(&self) -> io::Result<Option<Record>> {
         let text = files::read_optional(&self.path.join(STATE))?;
         Ok(text.as_deref().map(serde_json::from_str).transpose()?)
     }
 
+    /// Replaces the record atomically.
     pub fn save(&self, record: &Record) -> io::Result<()> {
         files::replace(&self.path, STATE, &serde_json::to_string_pretty(record)?)
     }
@@ -116,6 +123,7 @@ impl Directory {
         Ok(Some(alive))
     }
 
+    /// Returns whether a process holds the lock of [`Self::become_mapper`].
     pub fn has_mapper(&self) -> bool {
         let alive = File::open(self.path.join("alive"));
         alive.is_ok_and(|alive| matches!(alive.try_lock_shared(), Err(TryLockError::WouldBlock)))
@@ -129,36 +137,42 @@ impl Directory {
         Ok(path)
     }
 
+    /// Asks the mapper to remove its device. The request stays if no mapper is running.
     pub fn request_unmap(&self) -> io::Result<()> {
         File::create(self.path.join("unmap"))?;
         self.wake();
         Ok(())
     }
 
+    /// Makes the mapper look for a request to unmap, and for a new size.
     pub fn wake(&self) {
         // This fails if no mapper is listening. The next one does the same work when it starts.
         let fifo = File::options().write(true).custom_flags(libc::O_NONBLOCK).open(self.path.join("wake"));
         let _ = fifo.and_then(|mut fifo| fifo.write_all(&[0]));
     }
 
+    /// Returns whether [`Self::request_unmap`] has been called since the last [`Self::clear`].
     pub fn unmap_requested(&self) -> bool {
         self.path.join("unmap").exists()
     }
 
     /// Deletes the record, and then its overlay and the request to unmap it.
     pub fn clear(&self) -> io::Result<()> {
-        let mut names = [STATE].into_iter().chain(crate::overlay::FILES).chain(["arrived", "unmap"]);
+        let mut names = [STATE].into_iter().chain(OVERLAY_FILES).chain(["arrived", "unmap"]);
         names.try_for_each(|name| ignore_missing(fs::remove_file(self.path.join(name))))
     }
 
+    /// Returns the path of the file that records that the guest has arrived on this host, and so has an owner file.
     pub fn arrived(&self) -> PathBuf {
         self.path.join("arrived")
     }
 
+    /// Returns the path of the file that [`crate::read_proof`] reads.
     pub fn proof(&self) -> PathBuf {
         self.path.join("proof")
     }
 
+    /// Returns the path of the log of a mapper that does not run under systemd.
     pub fn log(&self) -> PathBuf {
         self.path.join("log")
     }

@@ -16,6 +16,7 @@ pub const DEFAULT_SOCKET: &str = "/run/blockd/admin.sock";
 /// Holds `INSTANCE.json` with the [`Options`] of each persistent mapping.
 const PERSISTENT_DIR: &str = "/etc/blockd/map";
 const START_TIMEOUT: Duration = Duration::from_secs(10);
+const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the path of `blockd-map`, which is installed beside `blockctl`.
 pub fn mapper_program() -> PathBuf {
@@ -81,10 +82,12 @@ fn options_file(directory: &Directory) -> PathBuf {
     Path::new(PERSISTENT_DIR).join(format!("{}.json", directory.instance))
 }
 
+/// Returns whether the mapping is created again at boot.
 pub fn is_persistent(directory: &Directory) -> bool {
     is_packaged(directory) && options_file(directory).exists()
 }
 
+/// Returns the saved options of a persistent mapping, or `None` for any other.
 pub fn persistent_options(directory: &Directory) -> Result<Option<Options>> {
     let path = options_file(directory);
     let load = || Ok::<_, anyhow::Error>(serde_json::from_str(&fs::read_to_string(&path)?)?);
@@ -108,4 +111,11 @@ pub fn forget(directory: &Directory) -> Result<()> {
         systemctl("disable", directory)?;
     }
     ignore_missing(fs::remove_file(options_file(directory))).context(PERSISTENT_DIR)
+}
+
+/// Returns whether systemd is stopping the host.
+#[must_use]
+pub fn host_is_shutting_down() -> bool {
+    let state = program::output(Command::new("systemctl").arg("is-system-running"), SYSTEMCTL_TIMEOUT);
+    state.is_ok_and(|state| state.stdout.starts_with(b"stopping"))
 }

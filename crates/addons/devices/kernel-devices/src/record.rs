@@ -3,6 +3,7 @@
 //! Mappers outlive package upgrades, so a newer `blockctl` must be able to read an older record. Give new fields a
 //! default.
 
+use client::control::ControlError;
 use grpc::v1::ErrorDetail;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -86,21 +87,22 @@ impl Options {
     }
 
     /// Returns the publication, if the mapping service has made the mapping.
-    pub(crate) fn of_orchestrator(&self) -> Option<&Published> {
+    pub fn of_orchestrator(&self) -> Option<&Published> {
         self.published.as_ref().filter(|published| !published.is_share)
     }
 
-    pub(crate) fn is_remote(&self) -> bool {
+    /// Returns whether the device reaches the storage hosts over the network, without a local blockd.
+    pub fn is_remote(&self) -> bool {
         self.published.as_ref().is_some_and(|published| published.remote)
     }
 
     /// Returns whether the device shows a snapshot, and keeps writes on this host.
-    pub(crate) fn has_overlay(&self) -> bool {
+    pub fn has_overlay(&self) -> bool {
         matches!(self.published, Some(Published { snapshot: Some(Snapshot { has_overlay: true, .. }), .. }))
     }
 
     /// Returns whether the mapping service of a container has made the mapping. No other service selects NBD.
-    pub(crate) fn is_in_container(&self) -> bool {
+    pub fn is_in_container(&self) -> bool {
         self.is_remote() && self.method == Some(Method::Nbd)
     }
 }
@@ -109,22 +111,24 @@ impl Options {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Published {
     /// The host's name in the orchestrator.
-    pub(crate) host: String,
+    pub host: String,
     /// The directory in which the mapping service stores the credential.
-    pub(crate) credential: PathBuf,
+    pub credential: PathBuf,
     /// Whether the mapper connects to storage nodes over the network, instead of to a local blockd.
-    pub(crate) remote: bool,
+    pub remote: bool,
     /// The snapshot that the device shows in place of the volume.
-    pub(crate) snapshot: Option<Snapshot>,
+    pub snapshot: Option<Snapshot>,
     /// Whether the device belongs to the server of a share. It then uses [`Options::metads`] instead of a credential.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) is_share: bool,
+    pub is_share: bool,
 }
 
 /// A snapshot of a mapping's volume. The id reveals if its name passes to another snapshot.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Snapshot {
+pub struct Snapshot {
+    /// The name, without the volume.
     pub name: String,
+    /// The snapshot's ID, as metad reports it.
     pub id: Vec<u8>,
     /// Whether the device accepts writes, which stay on this host.
     pub has_overlay: bool,
@@ -165,7 +169,7 @@ pub struct Device {
 
 impl Device {
     /// Returns the kernel's name, such as `nbd64`.
-    pub(crate) fn name(self) -> String {
+    pub fn name(self) -> String {
         let prefix = match self.method {
             Method::Ublk => "ublkb",
             Method::Nbd => "nbd",
@@ -180,12 +184,13 @@ impl Device {
         Path::new("/dev").join(self.name())
     }
 
-    pub(crate) fn sysfs(self) -> PathBuf {
+    /// Returns the device's directory in sysfs.
+    pub fn sysfs(self) -> PathBuf {
         Path::new("/sys/block").join(self.name())
     }
 
     /// Returns the sysfs directories of the device and of its partitions.
-    pub(crate) fn sysfs_with_partitions(self) -> Vec<PathBuf> {
+    pub fn sysfs_with_partitions(self) -> Vec<PathBuf> {
         let entries = self.sysfs().read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
         std::iter::once(self.sysfs()).chain(entries.filter(|path| path.join("partition").exists())).collect()
     }
@@ -200,6 +205,15 @@ pub enum Problem {
     Refused { code: u32, exit_code: u32, message: String, cause: String, fix: String },
     /// Anything else.
     Other(String),
+}
+
+impl From<ControlError> for Problem {
+    fn from(error: ControlError) -> Problem {
+        match error {
+            ControlError::Refused(detail) => Problem::from(*detail),
+            other => Problem::Other(other.to_string()),
+        }
+    }
 }
 
 impl From<ErrorDetail> for Problem {
@@ -227,11 +241,11 @@ impl fmt::Display for Problem {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Record {
     /// Identifies the device to blockd and to the kernel. A new device gets a new id, because it has no cached data.
-    pub(crate) id: u64,
+    pub id: u64,
     /// The options that the user has requested.
     pub options: Options,
     /// Whether to keep trying if the device cannot be created. It is false if a command is waiting for the result.
-    pub(crate) retry: bool,
+    pub retry: bool,
     /// The lifecycle state.
     pub phase: Phase,
     /// The device. While the phase is `Starting`, it may not exist yet.
@@ -243,13 +257,14 @@ pub struct Record {
     /// Whether the kernel can change the device's size.
     pub resizable: bool,
     /// The process id of the blockd for which the recovery of a ublk device has been started but not ended.
-    pub(crate) recovering_for: Option<u32>,
+    pub recovering_for: Option<u32>,
     /// The latest problem, while it lasts.
     pub problem: Option<Problem>,
 }
 
 impl Record {
-    pub(crate) fn new(options: Options, retry: bool) -> std::io::Result<Record> {
+    /// Returns the record of a mapping that has no device yet, with a random ID.
+    pub fn new(options: Options, retry: bool) -> std::io::Result<Record> {
         Ok(Record {
             id: os::random_u64()?,
             read_only: options.read_only,
@@ -265,12 +280,12 @@ impl Record {
     }
 
     /// Returns whether the kernel must refuse writes to the device.
-    pub(crate) fn is_write_protected(&self) -> bool {
+    pub fn is_write_protected(&self) -> bool {
         self.read_only && !self.options.has_overlay()
     }
 
     /// Returns the text by which blockd and the kernel know this mapping (see `devices.proto`).
-    pub(crate) fn label(&self) -> String {
+    pub fn label(&self) -> String {
         format!("blockd-mapping-{:016x}", self.id)
     }
 }

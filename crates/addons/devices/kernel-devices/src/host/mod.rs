@@ -3,23 +3,22 @@
 //! The orchestrator's plugin runs in a container that can be replaced at any time, so it must not own devices. It asks
 //! `blockd-map serve` on the host instead, with a [`Client`]. The service keeps its state in files. Like `blockctl
 //! volume attach --device`, it starts one mapper per device, and those outlive it.
-//! On a host without the package, the service has a container of its own: see [`supervise`].
+//! On a host without the package, the service has a container of its own: see `blockd-map serve --container`.
 //! The service also runs the relays through which the host mounts [`shares`].
 //!
 //! Each call is one connection with one line of JSON in each direction. The plugin and the host's package are upgraded
 //! separately, so give new fields a default.
 
 mod caller;
-mod container;
-mod server;
 pub mod shares;
 
 pub use crate::record::Phase as State;
 pub use caller::Client;
-pub use container::supervise;
-pub use server::Server;
 pub use shares::{Relay, RelayRequest};
 
+use crate::commands;
+use crate::record::Problem;
+use errors::ErrorCode;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -92,19 +91,57 @@ pub struct Error {
 }
 
 impl Error {
-    fn new(kind: ErrorKind, message: impl Into<String>) -> Error {
+    /// Returns an error of this kind.
+    pub fn new(kind: ErrorKind, message: impl Into<String>) -> Error {
         Error { kind, message: message.into() }
     }
 
-    fn other(message: String) -> Error {
+    /// Returns an error of the kind [`ErrorKind::Other`].
+    #[must_use]
+    pub fn other(message: String) -> Error {
         Error::new(ErrorKind::Other, message)
+    }
+}
+
+impl From<Problem> for Error {
+    fn from(problem: Problem) -> Error {
+        match &problem {
+            Problem::Refused { code, exit_code, fix, .. } => {
+                let kind = match ErrorCode::received(*code) {
+                    ErrorCode::NOT_FOUND | ErrorCode::NOT_PUBLISHED => ErrorKind::NotPublished,
+                    _ if *exit_code == u32::from(errors::exit::STATE) => ErrorKind::Unavailable,
+                    _ => ErrorKind::Other,
+                };
+                Error::new(
+                    kind,
+                    if fix.is_empty() { problem.to_string() } else { format!("{problem}; {fix}") },
+                )
+            }
+            Problem::Other(message) => Error::new(ErrorKind::Unavailable, message),
+        }
+    }
+}
+
+impl From<commands::Error> for Error {
+    fn from(error: commands::Error) -> Error {
+        use commands::Error::{Broken, InUse, NotCreated, NotFlushed, Unfinished};
+        let message = error.to_string();
+        match error {
+            NotCreated(problem @ Problem::Refused { .. }) => problem.into(),
+            Broken { .. } => Error::new(ErrorKind::Fenced, message + "; unmap it first"),
+            InUse { .. } => Error::new(ErrorKind::InUse, message),
+            NotFlushed { .. } => Error::new(ErrorKind::Unavailable, message),
+            Unfinished { log, .. } => Error::new(ErrorKind::Unavailable, format!("{message}; see {log}")),
+            _ => Error::other(message),
+        }
     }
 }
 
 /// The line that a client sends. The response is the JSON of a `Result` with an [`Error`].
 #[derive(Serialize, Deserialize)]
 #[serde(tag = "call", rename_all = "snake_case")]
-enum Call {
+#[expect(missing_docs, reason = "each variant is the method of `Client` with its name")]
+pub enum Call {
     SetCredential { files: BTreeMap<String, String> },
     Info,
     Map(MapRequest),

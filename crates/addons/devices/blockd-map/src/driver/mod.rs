@@ -1,0 +1,51 @@
+//! The three ways to present a volume as a block device.
+
+mod fuse;
+mod nbd;
+mod ublk;
+
+use crate::context::Context;
+use anyhow::{Context as _, Result};
+use kernel_devices::record::{Device, Method};
+use std::process::Command;
+
+/// One kernel interface. A method may block while blockd is away, until `Connector::abort` and `Blockd::close`.
+pub trait Driver {
+    /// Creates a device with the size and mode in the record. After a failure, the caller removes the recorded device.
+    fn create(&mut self, context: &mut Context) -> Result<Device>;
+
+    /// Makes sure that this process holds what an existing device needs from its mapper, which a predecessor may have
+    /// left. Returns false if that is lost for good. This works without blockd.
+    fn take_over(&mut self, _: &Context, _: Device) -> Result<bool> {
+        Ok(true)
+    }
+
+    /// Returns whether the device exists and is this mapping's. The kernel reuses the numbers of removed devices.
+    fn owns(&mut self, context: &Context, device: Device) -> Result<bool>;
+
+    /// Connects the device to the current blockd, unless it is connected already. The caller retries after a failure.
+    fn connect(&mut self, context: &mut Context, device: Device) -> Result<()>;
+
+    /// Sets the device's size in bytes.
+    fn resize(&mut self, context: &Context, device: Device, size: u64) -> Result<()>;
+
+    /// Removes the device. If it is open, the kernel may keep a disconnected device until it is closed.
+    fn remove(&mut self, context: &Context, device: Device) -> Result<()>;
+}
+
+/// Returns the driver for `method`. Fails if the kernel lacks the interface.
+pub fn load(method: Method) -> Result<Box<dyn Driver>> {
+    Ok(match method {
+        Method::Ublk => Box::new(ublk::Ublk::open()?),
+        Method::Nbd => Box::new(nbd::KernelNbd::open()?),
+        Method::Fuse => Box::new(fuse::FuseLoop::default()),
+    })
+}
+
+/// Calls `open`, and once more after loading the kernel module if that fails.
+fn with_module<T>(module: &str, open: impl Fn() -> Result<T>) -> Result<T> {
+    open().or_else(|_| {
+        let _ = kernel_devices::program::run(Command::new("modprobe").arg(module));
+        open().with_context(|| format!("the kernel module {module} is not available"))
+    })
+}
