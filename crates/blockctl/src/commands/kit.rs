@@ -72,7 +72,7 @@ fn ask(prompt: &str) -> Result<String> {
 /// Asks for the passphrase of a kit, and decrypts the kit in this process.
 pub fn read(path: &Path) -> Result<v1::KitContents> {
     let file = std::fs::read(path).map_err(|error| Failure::io(path.display(), &error))?;
-    key_wrapping::kit::open(&file, &ask("Passphrase of the kit")?)
+    recovery_kit::open(&file, &ask("Passphrase of the kit")?)
 }
 
 async fn save(context: &Context, path: &Path) -> Result<Output> {
@@ -87,7 +87,7 @@ async fn save(context: &Context, path: &Path) -> Result<Output> {
     let mut confirmation = v1::ConfirmKitRequest { request_id: request_id(), ..Default::default() };
     if !context.dry_run {
         let passphrase = ask("New passphrase")?;
-        key_wrapping::kit::check_passphrase(&passphrase)?;
+        recovery_kit::check_passphrase(&passphrase)?;
         if std::io::stdin().is_terminal() && ask("Repeat it")? != passphrase {
             return Err(Failure::usage("the two passphrases differ", "run the command again"));
         }

@@ -1,14 +1,13 @@
 //! Generates and protects the data keys of encrypted volumes. The crate `cipher` encrypts blocks with them.
 //!
 //! - [`WrappingKeys`] wraps and unwraps data keys, with the keys that a file lists. metad and `blockd salvage` use it.
-//! - [`export`] is the file format for wrapped keys, and [`kit`] that of the recovery kit.
+//! - [`export`] is the file format for wrapped keys.
 //!
 //! The primitives for wrapping come from AWS-LC. `docs/decisions/0040-encryption.md` explains the design.
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
 pub mod export;
-pub mod kit;
 mod local;
 mod vault;
 mod wrapping;

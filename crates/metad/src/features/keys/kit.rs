@@ -7,7 +7,6 @@ use cluster::features::backups::kit::{contents, lacking};
 use errors::ErrorCode;
 use grpc::error::refusal;
 use grpc::v1;
-use key_wrapping::kit;
 use tokio::sync::Semaphore;
 use tonic::Status;
 
@@ -31,7 +30,7 @@ fn incomplete(cause: &str) -> Status {
 }
 
 pub(super) async fn save(metad: ClusterRpc, request: v1::SaveKitRequest) -> Result<v1::KitFile, Status> {
-    kit::check_passphrase(&request.passphrase).map_err(refusal)?;
+    recovery_kit::check_passphrase(&request.passphrase).map_err(refusal)?;
     metad.leadership.confirm().await?;
     let (names, wrapping_secrets) =
         metad.members.keys.names_and_secrets().await.map_err(|cause| incomplete(&cause))?;
@@ -51,12 +50,15 @@ pub(super) async fn save(metad: ClusterRpc, request: v1::SaveKitRequest) -> Resu
         ];
         return Err(refuse(ErrorCode::UNKNOWN_REPOSITORY, text));
     }
-    stretch(move || v1::KitFile { text: kit::seal(&gathered, &request.passphrase), parts: gathered.parts })
-        .await
+    stretch(move || v1::KitFile {
+        text: recovery_kit::seal(&gathered, &request.passphrase),
+        parts: gathered.parts,
+    })
+    .await
 }
 
 pub(super) async fn open(_: ClusterRpc, request: v1::OpenKitRequest) -> Result<v1::KitContents, Status> {
-    let opened = stretch(move || kit::open(request.text.as_bytes(), &request.passphrase)).await?;
+    let opened = stretch(move || recovery_kit::open(request.text.as_bytes(), &request.passphrase)).await?;
     // A browser has no use for these.
     Ok(v1::KitContents {
         metadata_key: String::new(),

@@ -214,9 +214,9 @@ fn the_key_of_a_repository_does_not_open_the_metadata() -> Result<()> {
     let restore =
         format!("backup restore .metadata --to-file meta --key-file key --url {}", url(&cluster, "repo"));
     cluster.command(&restore).outcome()?.mentions(&["--kit"])?;
-    let mut forged = key_wrapping::kit::open(&std::fs::read(cluster.path("kit"))?, PASSPHRASE).unwrap();
+    let mut forged = recovery_kit::open(&std::fs::read(cluster.path("kit"))?, PASSPHRASE).unwrap();
     forged.metadata_key = std::fs::read_to_string(cluster.path("key"))?;
-    std::fs::write(cluster.path("forged"), key_wrapping::kit::seal(&forged, PASSPHRASE))?;
+    std::fs::write(cluster.path("forged"), recovery_kit::seal(&forged, PASSPHRASE))?;
     with_passphrase(&cluster, "backup restore .metadata --to-file meta --kit forged")?.error_code("E2822")?;
     with_passphrase(&cluster, "backup restore .metadata --to-file meta --kit kit")?.success()?;
     // The command checks the file before it asks for confirmation.

@@ -1,6 +1,8 @@
 //! The file of a recovery kit: JSON, encrypted with a passphrase in the format of [age](https://age-encryption.org/v1).
 //!
 //! Both directions stretch the passphrase, which blocks the thread and takes 256 MiB of memory.
+#![forbid(unsafe_code)]
+#![warn(missing_docs)]
 
 use age::secrecy::SecretString;
 use age::{DecryptError, scrypt};
