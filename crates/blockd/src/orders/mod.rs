@@ -13,11 +13,11 @@ use crate::control::health;
 use crate::control::member::Member;
 use errors::{ErrorCode, Failure};
 use event_loop::clients::SharedClients;
-use grpc::package::Package;
 use grpc::v1::{HostAction, HostOrder, HostReply, HostState};
 use proto::DriveId;
 use std::path::PathBuf;
 use std::sync::Arc;
+use upgrade_client::Package;
 
 /// The state that all orders share.
 pub struct Orders {

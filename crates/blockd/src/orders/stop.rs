@@ -7,7 +7,6 @@ use super::reconnection;
 use crate::config::Config;
 use event_loop::clients::SharedClients;
 use event_loop::sys;
-use grpc::package::is_recent;
 use grpc::v1::{HostAction, HostOrder, HostState};
 use std::io::{self, Write};
 use std::os::unix::net::UnixStream;
@@ -17,6 +16,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use upgrade_client::is_recent;
 
 /// `blockd.service` sets this variable to promise that it restarts blockd.
 const SUPERVISED: &str = "BLOCKD_SUPERVISED";

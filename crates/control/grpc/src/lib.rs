@@ -2,7 +2,6 @@
 //!
 //! [`tls`] connects to metad, [`enroll`] obtains a certificate, and [`listener`] protects a server from hostile
 //! connections. [`https`] and [`tokens`] are the server and the authentication of the dashboard and the metrics pages.
-//! [`package`] passes the leader's orders for an upgrade to the host.
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
@@ -14,7 +13,6 @@ pub mod error;
 pub mod https;
 pub mod listener;
 pub mod loopback;
-pub mod package;
 pub mod pki;
 pub mod shares;
 pub mod tls;

@@ -5,7 +5,6 @@ use super::survey;
 use crate::rpc::execute::ClusterRpc;
 use cluster::features::hosts::procedure::Facts;
 use cluster::features::hosts::procedure::upgrade::HostFacts;
-use grpc::package::Package;
 use grpc::v1::raft_service_client::RaftServiceClient;
 use grpc::v1::{self, HostAction, HostOrder, HostState};
 use os::locked;
@@ -14,6 +13,7 @@ use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 use tonic::Status;
+use upgrade_client::Package;
 
 const WITNESS_TIMEOUT: Duration = Duration::from_secs(3);
 

@@ -7,13 +7,13 @@ use cluster::features::hosts::procedure::upgrade::{Unspared, halted_versions};
 use cluster::features::hosts::procedure::{Facts, Procedure, running};
 use cluster::stored::ProcedureStart;
 use errors::health_codes;
-use grpc::package::SOURCES;
 use grpc::v1::{self, HealthCheck, HostAction, JobKind};
 use os::locked;
 use proto::text::{abbreviate, list};
 use schema::rows::ProcedureStage as Stage;
 use std::time::{Duration, Instant};
 use tonic::Status;
+use upgrade_client::SOURCES;
 
 /// How often the leader asks the hosts for a pending restart.
 const INTERVAL: Duration = Duration::from_secs(5);

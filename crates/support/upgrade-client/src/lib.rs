@@ -2,9 +2,11 @@
 //!
 //! The helper, `deploy/debian/upgrade`, runs outside the daemons' sandboxes. It receives one fixed word, so no order
 //! can choose a source, a version or an option.
+#![forbid(unsafe_code)]
+#![warn(missing_docs)]
 
-use crate::v1::{HostAction, HostOrder, HostState, PackageRelease, PackageState, PackageTask};
 use proto::limits::STOP_ORDER_LIFETIME_MS;
+use schema::v1::{HostAction, HostOrder, HostState, PackageRelease, PackageState, PackageTask};
 use std::io::{self, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
