@@ -19,7 +19,7 @@ use cluster::{
     AdminRefusal, AdminResponse, Command, KeyChange, MetaState, Proposal, Response, Service, ServiceEffect,
     ServiceEvent, Token,
 };
-use grpc::shares::Shares;
+use grpc::allowances::Allowances;
 use os::clock::{raw_monotonic, thread_time};
 use proto::control::{MetaRequest, MetaResponse, SessionKind, WatchUpdate};
 use proto::{LogIndex, NodeId, ProcessNumber, RequestId, Time};
@@ -42,12 +42,12 @@ type Call = Box<dyn FnOnce(&mut Task) + Send>;
 
 /// Queues work. The task also applies the Raft log, so a project is charged for the time that its work takes.
 fn send(calls: &mpsc::UnboundedSender<Call>, call: impl FnOnce(&mut Task) + Send + 'static) {
-    let call: Call = match gate::share() {
+    let call: Call = match gate::allowance() {
         None => Box::new(call),
-        Some(share) => Box::new(move |task: &mut Task| {
+        Some(allowance) => Box::new(move |task: &mut Task| {
             let before = thread_time();
             call(task);
-            share.charge(thread_time().saturating_sub(before));
+            allowance.charge(thread_time().saturating_sub(before));
         }),
     };
     // If the task has ended, the caller notices through its closed response channel.
@@ -75,7 +75,7 @@ pub struct Driver {
     backup_changes: watch::Receiver<()>,
     /// Takes the audit entries that belong to no command.
     pub recorder: Arc<Recorder>,
-    pub shares: Arc<Shares>,
+    pub allowances: Arc<Allowances>,
 }
 
 /// A node's last two contacts with this leader. The opening of its current watch stream counts, and each heartbeat since.
@@ -119,7 +119,7 @@ impl Driver {
             watches: BTreeMap::new(),
         };
         tokio::spawn(task.run(machine, queue));
-        Driver { calls, roster, backup_changes, recorder: Arc::default(), shares: Arc::default() }
+        Driver { calls, roster, backup_changes, recorder: Arc::default(), allowances: Arc::default() }
     }
 
     /// Returns who has access, according to the local state.

@@ -135,7 +135,7 @@ impl App {
         let mut volumes = self.call(ListVolumesRequest {}, Rpc::list_volumes).await?.volumes;
         if let Some(project) = project {
             let count = u32::try_from(volumes.len()).unwrap_or(u32::MAX);
-            self.authenticator.shares.of(project).charge(LISTING_COST * count);
+            self.authenticator.allowances.of(project).charge(LISTING_COST * count);
         }
         volumes.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(shared.insert((Instant::now(), volumes.into())).1.clone())

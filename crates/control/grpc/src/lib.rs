@@ -5,6 +5,7 @@
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
+pub mod allowances;
 mod coalesce;
 pub mod codec;
 pub mod dry_run;
@@ -14,7 +15,6 @@ pub mod https;
 pub mod listener;
 pub mod loopback;
 pub mod pki;
-pub mod shares;
 pub mod tls;
 pub mod tokens;
 pub mod unary;

@@ -3,8 +3,8 @@
 //! Every request is checked with the metad leader, so a revocation takes effect at once. While there is no leader, the
 //! tokens that were in recent use still work for [`OUTAGE_GRACE`], because monitoring matters most during an outage.
 
+use crate::allowances::Allowances;
 use crate::pki::Fingerprint;
-use crate::shares::Shares;
 use crate::v1::{ApiToken, CheckApiTokenResponse};
 use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
@@ -74,7 +74,7 @@ struct Known {
 #[derive(Default)]
 pub struct Authenticator {
     /// Paces the requests of projects, because this server asks the leader about each in its own name.
-    pub shares: Shares,
+    pub allowances: Allowances,
     known: Mutex<Known>,
     /// Held during the lookup of an unknown token.
     unknown: tokio::sync::Mutex<()>,
@@ -96,7 +96,7 @@ impl Authenticator {
     ) -> Result<ApiToken, Rejection> {
         let project = self.known().tokens.get(&hash.0).and_then(|entry| entry.token.rights()?.project);
         if let Some(project) = project {
-            self.shares.of(&project).admit().await;
+            self.allowances.of(&project).admit().await;
         }
         let (remembered, has_just_failed) = {
             let mut known = self.known();
@@ -190,7 +190,7 @@ mod tests {
         let token = Some(ApiToken { role: "viewer:lab".into(), ..ApiToken::default() });
         let leader = || std::future::ready(Some(CheckApiTokenResponse { token: token.clone() }));
         server.check(hash, leader()).await.unwrap();
-        server.shares.of("lab").charge(Duration::from_hours(1));
+        server.allowances.of("lab").charge(Duration::from_hours(1));
         assert!(timeout(Duration::ZERO, server.check(hash, leader())).await.is_err());
     }
 

@@ -19,7 +19,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Server;
 
 const KEEPALIVE: Duration = Duration::from_secs(5);
-/// The open requests on one connection of a project. They use memory while they wait for its share.
+/// The open requests on one connection of a project. They use memory while they wait for its allowance.
 const PROJECT_REQUESTS_MAX: u32 = 256;
 
 type Queue = mpsc::Sender<io::Result<Stream<Connection, PeerInfo>>>;
@@ -113,7 +113,7 @@ impl Sorter {
         let queue = match member.map(|peer| self.gate.project_of(peer)) {
             None => &self.others,
             Some(Some(project)) => {
-                connection.end_probation_within(self.gate.driver.shares.of(&project).connections.clone());
+                connection.end_probation_within(self.gate.driver.allowances.of(&project).connections.clone());
                 &self.projects
             }
             Some(None) => {

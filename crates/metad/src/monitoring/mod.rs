@@ -1,4 +1,4 @@
-//! metad's share of monitoring. The crate `web` contains the logic.
+//! metad's part of monitoring. The crate `dashboard` contains the logic.
 //!
 //! - [`Observer`] is the leader's part. It receives the nodes' reports, and takes the samples.
 //! - `backups` evaluates the state of the backup daemons.

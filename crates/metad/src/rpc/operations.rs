@@ -67,9 +67,9 @@ async fn operate<T: Send + 'static, F: Future<Output = declarative::Result<T>>>(
     limit: &'static Semaphore,
     operation: impl FnOnce(Control) -> F + Send + 'static,
 ) -> Result<T, Status> {
-    // A project's calls may have to wait for its share, so it must not hold a permit that others need.
-    let permit: Box<dyn Send> = match gate::share() {
-        Some(share) => Box::new(share.operations.clone().acquire_owned().await.map_err(internal)?),
+    // A project's calls may have to wait for its allowance, so it must not hold a permit that others need.
+    let permit: Box<dyn Send> = match gate::allowance() {
+        Some(allowance) => Box::new(allowance.operations.clone().acquire_owned().await.map_err(internal)?),
         None => Box::new(limit.acquire().await.map_err(internal)?),
     };
     metad.leadership.confirm().await?;

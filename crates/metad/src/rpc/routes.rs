@@ -100,7 +100,7 @@ pub fn router(metad: ClusterRpc) -> axum::Router {
 }
 
 fn serve(metad: ClusterRpc, call: &'static Call, request: http::Request<Body>) -> Served {
-    let limits = if gate::share().is_some() { PROJECT_LIMITS } else { LIMITS };
+    let limits = if gate::allowance().is_some() { PROJECT_LIMITS } else { LIMITS };
     let handler: unary::Handler = match ROUTES.0.get(call.method.name()) {
         Some(Route::Unary(handler)) => Box::new(move |request| handler(metad, request.into_inner())),
         Some(Route::Stream(handler)) => {

@@ -5,7 +5,7 @@ use crate::features::health;
 use crate::rpc::execute::ClusterRpc;
 use crate::rpc::routes::Routes;
 use errors::ErrorCode;
-use grpc::shares::STREAMS_MAX;
+use grpc::allowances::STREAMS_MAX;
 use grpc::telemetry::REPORT_INTERVAL;
 use grpc::v1;
 use schema::rpc;
@@ -109,8 +109,9 @@ where
     T: Send + 'static,
     F: Future<Output = Result<T, Status>> + Send + 'static,
 {
-    let share = gate::share();
-    let permit = share.as_ref().map(|share| share.streams.clone().try_acquire_owned()).transpose();
+    let allowance = gate::allowance();
+    let permit =
+        allowance.as_ref().map(|allowance| allowance.streams.clone().try_acquire_owned()).transpose();
     let permit = permit.map_err(|_| too_many_streams())?;
     let mut applied = metad.leadership.applied();
     // A redirect or a refusal must be the call's own status, where a forwarding metad and the audit log see it.
@@ -128,8 +129,8 @@ where
             tokio::time::sleep(pace.start).await;
             let _ =
                 tokio::time::timeout(pace.end - pace.start, metad.leadership.applied_after(applied)).await;
-            if let Some(share) = &share {
-                share.admit().await;
+            if let Some(allowance) = &allowance {
+                allowance.admit().await;
             }
             applied = metad.leadership.applied();
             result = read(metad.clone(), request).await;

@@ -72,7 +72,9 @@ where
     F: Future<Output = Option<()>> + Send + 'static,
 {
     let (streams, limit) = match caller.project() {
-        Some(project) => (app.authenticator.shares.of(&project).streams.clone(), grpc::shares::STREAMS_MAX),
+        Some(project) => {
+            (app.authenticator.allowances.of(&project).streams.clone(), grpc::allowances::STREAMS_MAX)
+        }
         None => (app.streams.clone(), STREAMS_MAX),
     };
     let permit = streams.try_acquire_owned().map_err(|_| {

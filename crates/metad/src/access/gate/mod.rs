@@ -16,8 +16,8 @@ use axum::extract::Request;
 use axum::response::Response;
 use cluster::{Caller, Identity};
 use errors::ErrorCode;
+use grpc::allowances::Allowance;
 use grpc::pki::{Certificate, Subject};
-use grpc::shares::Share;
 use grpc::tokens::STALE_HEADER;
 use proto::NodeId;
 use schema::access::AccessRefusal;
@@ -58,8 +58,8 @@ struct Origin {
     token: Option<[u8; 32]>,
     /// The first objects that the handler has passed to the leader, for the record of a denial.
     object: Arc<OnceLock<String>>,
-    /// The share of the caller's project, if it is confined to one.
-    share: Option<Arc<Share>>,
+    /// The allowance of the caller's project, if it is confined to one.
+    allowance: Option<Arc<Allowance>>,
 }
 
 tokio::task_local! {
@@ -78,7 +78,7 @@ impl Origin {
             peer: None,
             token: None,
             object: Arc::default(),
-            share: None,
+            allowance: None,
         }
     }
 
@@ -140,9 +140,9 @@ impl Origin {
         request: Request,
     ) -> Response {
         if let Some((driver, project)) = driver.zip(self.caller.principal.project()) {
-            let share = driver.shares.of(project);
-            share.admit().await;
-            self.share = Some(share);
+            let allowance = driver.allowances.of(project);
+            allowance.admit().await;
+            self.allowance = Some(allowance);
             // A queue of requests must not outlast a revocation.
             admitted =
                 admitted.and_then(|()| ORIGIN.sync_scope(self.clone(), || check_again(&driver.roster())));
@@ -196,9 +196,9 @@ pub fn caller() -> Option<Caller> {
     ORIGIN.try_with(|origin| origin.caller.clone()).ok()
 }
 
-/// Returns the share of the project to which the current request's caller is confined.
-pub fn share() -> Option<Arc<Share>> {
-    ORIGIN.try_with(|origin| origin.share.clone()).ok().flatten()
+/// Returns the allowance of the project to which the current request's caller is confined.
+pub fn allowance() -> Option<Arc<Allowance>> {
+    ORIGIN.try_with(|origin| origin.allowance.clone()).ok().flatten()
 }
 
 /// Returns the rights of the current request's caller.

@@ -536,7 +536,7 @@ async fn a_project_uses_up_only_its_own_streams() {
         ClusterServiceClient::new(channel.clone()).watch_jobs(v1::ListJobsRequest::default()).await
     };
     let mut streams = Vec::new();
-    for _ in 0..grpc::shares::STREAMS_MAX {
+    for _ in 0..grpc::allowances::STREAMS_MAX {
         streams.push(watch(&ann).await.unwrap());
     }
     assert_eq!(code(watch(&colleague).await), 2615);

@@ -1,6 +1,6 @@
-//! Gives each project a bounded share of the leader, whose threads also run Raft.
+//! Gives each project a bounded allowance of the leader, whose threads also run Raft.
 //!
-//! A project that exceeds its share of the time waits, and delays no other caller.
+//! A project that exceeds its allowance of the time waits, and delays no other caller.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,39 +16,39 @@ const CONNECTIONS_MAX: usize = 512;
 const TIME_DIVISOR: u32 = 10;
 /// The charge for the work of a request that is not measured, such as its transport and its Raft messages.
 const REQUEST_COST: Duration = Duration::from_micros(500);
-/// How far a project may be ahead of its share. It lets a page of the dashboard make its requests at once.
+/// How far a project may be ahead of its allowance. It lets a page of the dashboard make its requests at once.
 const BURST: Duration = Duration::from_millis(100);
 
-/// The shares of the projects that have made a request. Only the cluster's administrators can add projects.
+/// The allowances of the projects that have made a request. Only the cluster's administrators can add projects.
 #[derive(Default)]
-pub struct Shares(Mutex<BTreeMap<String, Arc<Share>>>);
+pub struct Allowances(Mutex<BTreeMap<String, Arc<Allowance>>>);
 
-impl Shares {
-    /// Returns the share of a project.
+impl Allowances {
+    /// Returns the allowance of a project.
     #[must_use]
-    pub fn of(&self, project: &str) -> Arc<Share> {
+    pub fn of(&self, project: &str) -> Arc<Allowance> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        all.entry(project.into()).or_insert_with(|| Arc::new(Share::new())).clone()
+        all.entry(project.into()).or_insert_with(|| Arc::new(Allowance::new())).clone()
     }
 }
 
 /// The resources that all users and tokens of one project have together.
-pub struct Share {
+pub struct Allowance {
     /// Each event stream holds one permit.
     pub streams: Arc<Semaphore>,
     /// Each connection with a user's certificate holds one permit.
     pub connections: Arc<Semaphore>,
     /// Each call that needs a thread of its own holds the only permit.
     pub operations: Arc<Semaphore>,
-    /// The time at which the work so far is within the share.
+    /// The time at which the work so far is within the allowance.
     settled_at: Mutex<Instant>,
     /// Keeps the waiting requests in order, and wakes only the first.
     queue: tokio::sync::Mutex<()>,
 }
 
-impl Share {
-    fn new() -> Share {
-        Share {
+impl Allowance {
+    fn new() -> Allowance {
+        Allowance {
             streams: Arc::new(Semaphore::new(STREAMS_MAX)),
             connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
             operations: Arc::new(Semaphore::new(1)),
@@ -86,9 +86,9 @@ mod tests {
 
     #[tokio::test]
     async fn only_the_project_that_has_used_its_share_waits() {
-        let shares = Shares::default();
-        shares.of("ci").charge(Duration::from_hours(1));
-        assert!(timeout(Duration::ZERO, shares.of("ci").admit()).await.is_err());
-        assert!(timeout(Duration::ZERO, shares.of("prod").admit()).await.is_ok());
+        let allowances = Allowances::default();
+        allowances.of("ci").charge(Duration::from_hours(1));
+        assert!(timeout(Duration::ZERO, allowances.of("ci").admit()).await.is_err());
+        assert!(timeout(Duration::ZERO, allowances.of("prod").admit()).await.is_ok());
     }
 }
