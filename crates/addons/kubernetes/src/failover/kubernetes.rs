@@ -1,6 +1,6 @@
 //! The few requests to the Kubernetes API that the controller needs. All of them block.
 
-use super::plan::{Node, Pod};
+use super::selection::{Node, Pod};
 use crate::names::DRIVER;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};

@@ -8,7 +8,7 @@
 //! - Every step can be repeated, so all replicas of the controller run them without electing a leader.
 
 mod kubernetes;
-mod plan;
+mod selection;
 
 pub use kubernetes::Kubernetes;
 
@@ -17,7 +17,7 @@ use client::control::{ControlError, Rpc, request_id};
 use errors::ErrorCode;
 use grpc::v1::FenceHostRequest;
 use kubernetes::volume_in_use;
-use plan::{Detector, Node, Pod};
+use selection::{Detector, Node, Pod};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -75,7 +75,7 @@ impl Failover {
         let mut pods = self.kubernetes.pods(&node.name)?;
         let in_use = node.in_use.iter().filter_map(|entry| volume_in_use(entry));
         let mounted = Vec::from_iter(in_use.map(String::from));
-        let select = |pods: &mut [Pod], refused: &_| plan::select_volumes(pods, &mounted, refused);
+        let select = |pods: &mut [Pod], refused: &_| selection::select_volumes(pods, &mounted, refused);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let control = runtime.block_on(async { crate::credential::load(&self.credential) })?;
         let mut fenced = BTreeSet::new();

@@ -6,7 +6,7 @@
 mod decide;
 mod execute;
 mod observe;
-mod plan;
+mod prediction;
 mod site;
 mod space;
 mod storages;
@@ -15,7 +15,7 @@ mod tests;
 mod zfs;
 
 pub use decide::{Choices, Goal};
-pub use plan::{Plan, PlannedStep};
+pub use prediction::{Plan, PlannedStep};
 
 use crate::Result;
 use crate::nodes::{self, Node};
@@ -168,7 +168,7 @@ impl Adoption {
             let message = format!("no host with blockd has a guest {id}");
             return Err(Failure::usage(message, "check the IDs after --guest"));
         }
-        let mut plan = plan::predict(&site, &self.choices);
+        let mut plan = prediction::predict(&site, &self.choices);
         plan.compression =
             storages.compression_note(self.compresses).filter(|_| self.choices.goal == Goal::Adopt);
         for node in nodes.iter().filter(|node| !site.hosts.contains_key(&node.name)) {

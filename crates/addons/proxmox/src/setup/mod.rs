@@ -5,9 +5,9 @@
 //!
 //! `blockctl proxmox add-share` works in the same way, with its own survey and plan (`share`, `mount`).
 
+mod decide;
 mod disks;
 mod mount;
-mod plan;
 mod share;
 mod site;
 mod step;
@@ -22,7 +22,7 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};
 use step::Step;
 
-pub use plan::{Options, Plan};
+pub use decide::{Options, Plan};
 pub use share::ShareSetup;
 
 /// The state of all nodes, and the exclusive right to set them up.

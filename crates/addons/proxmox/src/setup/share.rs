@@ -1,8 +1,8 @@
 //! `blockctl proxmox add-share`, which mounts a share on all nodes and adds it as storage.
 
 use super::Lock;
+use super::decide::Plan;
 use super::mount::{Mount, MountState};
-use super::plan::Plan;
 use super::site::Storage;
 use super::step::Step;
 use crate::Result;

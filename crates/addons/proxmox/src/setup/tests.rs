@@ -1,7 +1,7 @@
 //! Tests of the plan.
 
+use super::decide::{Options, Plan};
 use super::disks::Disk;
-use super::plan::{Options, Plan};
 use super::site::{Host, PACKAGES, Site, Storage};
 use crate::firewall::Firewall;
 use crate::membership::Cluster;

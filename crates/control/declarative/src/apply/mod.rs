@@ -4,9 +4,9 @@
 //! plan twice: as a dry run, so that a mistake in the last entry changes nothing, and for real. No step deletes or
 //! shrinks an object, and nothing is stored between runs, so a run that fails midway can simply be repeated.
 
+mod changes;
 mod export;
 mod file;
-mod plan;
 mod protection;
 mod sections;
 mod shares;
@@ -16,11 +16,11 @@ mod volumes;
 pub use file::SCHEMA;
 
 use crate::Result;
+use changes::{Consent, Request, Step};
 use client::control::{Control, Rpc, dry_run_id, request_id};
 use errors::{ErrorCode, Failure, exit};
 use file::File;
 use grpc::v1;
-use plan::{Consent, Request, Step};
 use proto::text::count;
 use state::State;
 
@@ -94,7 +94,7 @@ impl<'a> Plan<'a> {
     pub async fn check(control: &'a Control, input: &Input<'a>, allow_moves: bool) -> Result<Plan<'a>> {
         let Input { source, file } = input;
         let state = State::fetch(control, Some(file)).await?;
-        let mut steps = plan::plan(file, &state).map_err(|problem| problem.in_file(source))?;
+        let mut steps = changes::plan(file, &state).map_err(|problem| problem.in_file(source))?;
         if let Some(step) = steps.iter().find(|step| step.consent == Consent::Move && !allow_moves) {
             let message = format!("{} {} needs a move", step.kind, step.name);
             let error = Failure::new(ErrorCode::APPLY_MOVES_DATA, message)

@@ -1,7 +1,7 @@
 //! The section `plans`: its form, its steps and its export.
 
+use super::changes::{Consent, Planner, Request, Step, transition};
 use super::file::{File, Problem, Text};
-use super::plan::{Consent, Planner, Request, Step, transition};
 use crate::values;
 use grpc::v1::{self, ConfigKind as Kind};
 use proto::text::{count, format_minute, format_ms};

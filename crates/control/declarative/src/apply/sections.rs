@@ -3,8 +3,8 @@
 //! They also know the keys that descriptions of other storage systems have. [`check`] refuses all those that blockd
 //! cannot honour in one error, which says what to write instead of each.
 
+use super::changes::{Consent, Planner, Request, Step, transition};
 use super::file::{File, Problem, Properties, Text, size_text};
-use super::plan::{Consent, Planner, Request, Step, transition};
 use super::state::{State, is_named, pool_of};
 use crate::values::{self, parse_age, parse_price, parse_selector};
 use grpc::v1::{self, ConfigKind as Kind};
@@ -644,7 +644,7 @@ lifecycle:
 ";
 
     fn steps(yaml: &str, state: &State) -> Result<Vec<Step>, Problem> {
-        super::super::plan::plan(&File::parse(yaml)?, state)
+        super::super::changes::plan(&File::parse(yaml)?, state)
     }
 
     #[test]

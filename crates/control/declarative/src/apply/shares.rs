@@ -1,7 +1,7 @@
 //! The field `share` of a volume's entry.
 
+use super::changes::{Request, Step, transition};
 use super::file::Text;
-use super::plan::{Request, Step, transition};
 use crate::shares::{host_words, parse_hosts};
 use grpc::v1::{self, ConfigKind as Kind};
 use serde::{Deserialize, Serialize};

@@ -1,8 +1,8 @@
 //! Tests of the parser, the plan and the export, without a cluster.
 
+use super::changes::{Consent, Request, Step, plan};
 use super::export::export;
 use super::file::File;
-use super::plan::{Consent, Request, Step, plan};
 use super::protection::{announce, is_announced};
 use super::state::{State, VolumeState};
 use errors::{ErrorCode, Failure};

@@ -1,7 +1,7 @@
 //! The steps for the volumes of the file.
 
+use super::changes::{Consent, Planner, Request, Step, transition, unchangeable};
 use super::file::{Problem, Text, Volume, is_same_value, size_text};
-use super::plan::{Consent, Planner, Request, Step, transition, unchangeable};
 use super::state::{VolumeState, inherited};
 use grpc::v1::{self, ConfigKind as Kind};
 use proto::names::project_of;

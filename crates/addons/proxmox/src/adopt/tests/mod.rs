@@ -4,7 +4,7 @@ mod zfs;
 
 use super::decide::{Choices, Goal, Next, Step, next};
 use super::observe::{Report, parse_guest, parse_section};
-use super::plan::{apply, copy, extend, predict, rehearse};
+use super::prediction::{apply, copy, extend, predict, rehearse};
 use super::site::{Allocation, Comparison, Disk, GIB, Guest, Host, Kind, MoveNote, Pool, Side, Site, Volume};
 use super::storages::Storages;
 use proptest::prelude::*;
