@@ -1,6 +1,6 @@
 //! Replays every saved input against its fuzz target.
 
-use cluster::core::placement::plan::Plan;
+use cluster::core::placement::new_chunks::Plan;
 use cluster::{Command, Op, stored};
 use proto::{ClusterId, DriveId, Geometry, NodeId, PublicKeyId, VolumeId};
 use std::path::Path;

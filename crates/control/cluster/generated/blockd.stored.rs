@@ -4636,7 +4636,7 @@ pub struct VolumeCreate {
     #[prost(message, required, tag = "3")]
     pub class: Class,
     #[prost(message, required, tag = "4")]
-    pub plan: crate::core::placement::plan::Plan,
+    pub plan: crate::core::placement::new_chunks::Plan,
     /// For a clone, the snapshot from which it reads its unwritten blocks.
     #[prost(message, optional, tag = "5")]
     pub parent: ::core::option::Option<ViewId>,
@@ -4725,7 +4725,7 @@ pub struct VolumeResize {
     #[prost(uint64, required, tag = "3")]
     pub to: u64,
     #[prost(message, required, tag = "4")]
-    pub plan: crate::core::placement::plan::Plan,
+    pub plan: crate::core::placement::new_chunks::Plan,
 }
 impl ::prost::Name for VolumeResize {
     const NAME: &'static str = "VolumeResize";
@@ -4918,7 +4918,7 @@ pub struct Rollback {
     #[prost(message, required, tag = "4")]
     pub generation: ::proto::Generation,
     #[prost(message, required, tag = "5")]
-    pub plan: crate::core::placement::plan::Plan,
+    pub plan: crate::core::placement::new_chunks::Plan,
     /// The safety snapshot of the current branch. The rollback is refused if a session was opened after that snapshot,
     /// because the snapshot could then lack writes.
     #[prost(message, optional, tag = "6")]
@@ -5736,7 +5736,7 @@ pub struct RewindItem {
     pub point: ViewId,
     /// The placement of the new branch.
     #[prost(message, required, tag = "4")]
-    pub plan: crate::core::placement::plan::Plan,
+    pub plan: crate::core::placement::new_chunks::Plan,
 }
 impl ::prost::Name for RewindItem {
     const NAME: &'static str = "RewindItem";
@@ -6511,7 +6511,7 @@ pub struct RecoverStep {
     pub version: u64,
     /// For a rollback, the placement of each new branch.
     #[prost(message, repeated, tag = "3")]
-    pub plans: ::prost::alloc::vec::Vec<crate::core::placement::plan::Plan>,
+    pub plans: ::prost::alloc::vec::Vec<crate::core::placement::new_chunks::Plan>,
     /// Fails the job with this error instead.
     #[prost(message, optional, tag = "4")]
     pub failure: ::core::option::Option<::schema::v1::ErrorDetail>,

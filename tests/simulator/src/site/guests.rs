@@ -4,7 +4,7 @@ use super::cluster::{Address, Cluster, HOSTS, Output, SHARDS, drive_of};
 use super::hardware::Hardware;
 use crate::cluster::net::HostIndex;
 use crate::rng::Rng;
-use cluster::core::placement::plan::Plan;
+use cluster::core::placement::new_chunks::Plan;
 use cluster::stored::{self, Phase};
 use proto::limits::{BLOCK, CHUNK_SHIFT_MIN, LEASE_EXPIRY_WAIT};
 use proto::{BranchId, ExportId, Geometry, Map, PageBuf, Payload, ShardId, SnapshotId, Span, Ticket, Time};

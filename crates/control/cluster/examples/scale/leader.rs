@@ -5,7 +5,7 @@
 use crate::cluster::{Cluster, PROCESS, drives_of};
 use crate::session::{self, Session};
 use crate::{Results, cpu_seconds};
-use cluster::core::placement::plan::Plan;
+use cluster::core::placement::new_chunks::Plan;
 use cluster::core::placement::planner::placement::{Candidate, Placer};
 use cluster::stored::setting_set::Setting;
 use cluster::stored::{

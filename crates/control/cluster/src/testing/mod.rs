@@ -8,7 +8,7 @@ pub(crate) mod fleet;
 pub(crate) mod plans;
 pub(crate) mod requests;
 
-use crate::core::placement::plan::Plan;
+use crate::core::placement::new_chunks::Plan;
 use crate::stored::{
     AckedList, Assign, Attach, BackupChange, Class, ClassChange, ClusterInit, Created, Detach, DriveAdd,
     DriveMounted, DriveMove, JobStarted, NodeAdd, NodeAdded, NodeDown, NodeUp, Place, PlaceItem, Propose,

@@ -4,7 +4,7 @@
 //! commands.
 
 use crate::core::commands::event::EVENTS_MAX;
-use crate::core::placement::plan::Plan;
+use crate::core::placement::new_chunks::Plan;
 use crate::stored::setting_set::Setting;
 use crate::stored::{
     Assign, ClusterInit, Created, LogEntry, Phase, Pool, Propose, Release, Replacement, SettingSet,

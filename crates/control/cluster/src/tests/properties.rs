@@ -3,7 +3,7 @@
 //! One test applies random commands, including duplicate and delayed ones, and checks invariants between each
 //! state and the next. Another injects random failures into a [`Fleet`] and checks that the cluster heals.
 
-use crate::core::placement::plan::Plan;
+use crate::core::placement::new_chunks::Plan;
 use crate::stored::branch_job::BranchWork;
 use crate::stored::{
     AckedList, Assign, Attach, Branch, BranchJob, Class, Created, Detach, DetachParent, DriveMounted,

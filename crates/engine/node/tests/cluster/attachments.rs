@@ -1,7 +1,7 @@
 //! Attaching: late responses from metad, renamed and deleted volumes, and writes of disconnected clients.
 
 use super::*;
-use cluster::core::placement::plan::Plan;
+use cluster::core::placement::new_chunks::Plan;
 
 /// Longer than the node's resend interval, and shorter than the I/O layer's timeout.
 const SLOW_RESPONSE: Span = Span::millis(2500);

@@ -1,7 +1,7 @@
 //! Clients that reconnect after their node has restarted. They continue only if the volume has not changed.
 
 use super::*;
-use cluster::core::placement::plan::Plan;
+use cluster::core::placement::new_chunks::Plan;
 
 /// Reconnects the client of export `previous` to node 1 as export `export`. Returns whether it may continue.
 #[track_caller]

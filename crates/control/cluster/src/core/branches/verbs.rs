@@ -5,7 +5,7 @@
 use crate::core::branches::chunks::Chunks;
 use crate::core::branches::layouts::LayoutRuns;
 use crate::core::hooks::Fact;
-use crate::core::placement::plan::Plan;
+use crate::core::placement::new_chunks::Plan;
 use crate::core::tables::changelog::Change;
 use crate::core::tables::{index, page_of};
 use crate::state::MetaState;

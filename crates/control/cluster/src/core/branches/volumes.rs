@@ -4,7 +4,7 @@
 //! rules beforehand, and logs the event.
 
 use crate::core::hooks::Fact;
-use crate::core::placement::plan::Plan;
+use crate::core::placement::new_chunks::Plan;
 use crate::core::tables::changelog::Change;
 use crate::state::MetaState;
 use crate::stored::{Class, Phase, Trashed, Volume};

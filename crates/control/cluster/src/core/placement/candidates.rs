@@ -1,7 +1,7 @@
 //! Lists the drives that can take replicas, and plans new chunks on them.
 
 use crate::core::leader::Core;
-use crate::core::placement::plan::Plan;
+use crate::core::placement::new_chunks::Plan;
 use crate::core::placement::planner::placement::Candidate;
 use crate::core::placement::pools::speed::Destination;
 use crate::state::MetaState;

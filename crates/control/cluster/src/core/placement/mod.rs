@@ -2,8 +2,8 @@
 
 mod candidates;
 mod moves;
+pub mod new_chunks;
 pub(crate) mod pacing;
-pub mod plan;
 mod planned;
 pub mod planner;
 pub mod pools;

@@ -51,7 +51,7 @@ pub use rows::property_edits;
 
 use crate::core::hooks::{Fact, Hooks};
 use crate::core::leader::Notice;
-use crate::core::placement::plan::Plan;
+use crate::core::placement::new_chunks::Plan;
 use crate::registry::{Context, Feature, Phase, Registry};
 use crate::state::MetaState;
 use crate::stored::{

@@ -10,7 +10,7 @@ use crate::core::calls::lookup::{find_node, find_volume};
 use crate::core::calls::scope::changes_readers;
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::validate::{check_chunk_shift, check_copies, check_size, check_volume_name};
-use crate::core::placement::plan::Plan;
+use crate::core::placement::new_chunks::Plan;
 use crate::core::sessions::in_use::Part;
 use crate::features::backups::context::BackupContext;
 use crate::features::backups::quota::check_leftovers;

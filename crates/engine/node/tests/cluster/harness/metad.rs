@@ -4,7 +4,7 @@
 //! messages for tests to inspect, and shortcuts for admin commands with a fixed placement.
 
 use super::{CLUSTER, DRIVE_SIZE, drive_of};
-use cluster::core::placement::plan::Plan;
+use cluster::core::placement::new_chunks::Plan;
 use cluster::stored::setting_set::Setting;
 use cluster::stored::{self, Branch, Class, Phase, SnapshotItem};
 use cluster::{

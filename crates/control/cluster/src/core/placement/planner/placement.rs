@@ -13,7 +13,7 @@
 //! writes share a journal batch, a message and a wake-up (`docs/decisions/0009-adjacent-chunk-placement.md`).
 //! A large volume is still spread over the cluster.
 
-use crate::core::placement::plan::Plan;
+use crate::core::placement::new_chunks::Plan;
 use proto::{DriveId, NodeId};
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 

@@ -5,7 +5,7 @@
 //! then on they are like any replica that has missed writes: resynced when their node returns, or replaced.
 
 use crate::core::leader::Core;
-use crate::core::placement::plan::Plan;
+use crate::core::placement::new_chunks::Plan;
 use crate::core::placement::planner::placement::{Candidate, Placer, TooFewNodes};
 use crate::core::placement::planner::relocate::placer_in;
 use crate::core::placement::pools::speed::Destination;

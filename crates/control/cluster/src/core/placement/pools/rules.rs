@@ -3,7 +3,7 @@
 use crate::core::branches::layouts::Layout;
 use crate::core::commands::total;
 use crate::core::commands::validate::check_name;
-use crate::core::placement::plan::Plan;
+use crate::core::placement::new_chunks::Plan;
 use crate::state::MetaState;
 use crate::stored::VolumePlacement;
 use crate::stored::move_job::MoveKind;

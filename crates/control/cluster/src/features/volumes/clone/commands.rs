@@ -15,7 +15,7 @@ use crate::core::branches::seal::commands::{SNAPSHOTS_MAX, SnapshotOwner};
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::check_name;
-use crate::core::placement::plan::Plan;
+use crate::core::placement::new_chunks::Plan;
 use crate::features::{backups, keys, projects};
 use crate::state::MetaState;
 use crate::stored::{

@@ -15,7 +15,7 @@ use crate::core::calls::lookup::{find_snapshot, find_volume};
 use crate::core::commands::answer::Response;
 use crate::core::commands::op::Op;
 use crate::core::commands::validate::{check_copies, check_size};
-use crate::core::placement::plan::Plan;
+use crate::core::placement::new_chunks::Plan;
 use crate::core::placement::pools::speed::Destination;
 use crate::features::projects;
 use crate::features::rewind::find_source;

@@ -6,7 +6,7 @@
 use super::{pending, swap};
 use crate::core::calls::call::Result;
 use crate::core::calls::ids::ProposalKey;
-use crate::core::placement::plan::Plan;
+use crate::core::placement::new_chunks::Plan;
 use crate::features::volumes::clone::plan_rollback;
 use crate::registry::Context;
 use crate::stored::{

@@ -4,7 +4,7 @@
 //! property test checks that a branch or generation is retained exactly as long as another branch reads from
 //! it.
 
-use crate::core::placement::plan::Plan;
+use crate::core::placement::new_chunks::Plan;
 use crate::stored::{
     Assign, Attach, Detach, ForkPoint, ForkPointDrop, Phase, Quota, QuotaSet, Rollback, SealAbort,
     SnapshotCreate, SnapshotDelete, SnapshotItem, SnapshotState, VolumeCreate, VolumeDelete, VolumePurge,
