@@ -20,7 +20,7 @@ const PROSE: &str = "and or on to for if in with then first there again instead 
 /// After these, `blockctl` is a Perl function, a Cargo package or the start of an alias.
 const OTHER_USES: [&str; 3] = ["qw(", "-p ", "alias blockctl='"];
 
-pub fn is_among(word: &str, list: &str) -> bool {
+fn is_among(word: &str, list: &str) -> bool {
     list.split(' ').any(|listed| listed == word)
 }
 
@@ -170,7 +170,7 @@ fn is_excused(advice: &Advice, error: &clap::Error) -> bool {
     }
 }
 
-pub fn files(path: PathBuf) -> Vec<PathBuf> {
+fn files(path: PathBuf) -> Vec<PathBuf> {
     if is_among(&path.file_name().unwrap().to_string_lossy(), SKIPPED) {
         return Vec::new();
     }

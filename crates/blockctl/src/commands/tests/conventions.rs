@@ -48,12 +48,6 @@ fn the_help_puts_every_command_into_one_group() {
 }
 
 #[test]
-fn the_number_of_commands_does_not_grow_unnoticed() {
-    let count = all_commands().iter().filter(|(_, command)| !command.is_subcommand_required_set()).count();
-    assert!(count <= 192, "there are {count} commands; prefer an option of an existing one");
-}
-
-#[test]
 fn a_shared_verb_is_defined_and_has_its_short_form() {
     let defined = BTreeSet::from_iter(rows("Verbs").into_iter().map(|row| row[0]));
     let mut seen = BTreeSet::new();

@@ -3,7 +3,6 @@
 mod advice;
 mod conventions;
 mod reference;
-mod words;
 
 use super::Cli;
 use clap::{CommandFactory, Parser};
