@@ -15,7 +15,6 @@
 //! | `watch` | `--watch`, which repeats a request and shows its results |
 //! | `prelude` | the imports that the commands share |
 //! | `claim` | `--kubernetes`, which hands a restored volume to a claim |
-//! | `old_names` | the names that commands and options had in 0.2.0 |
 //! | `values` | parsers for argument values |
 //! | `runtime` | the async runtime, and signals |
 //! | `local` | connections to a node's admin socket |
@@ -56,7 +55,6 @@ mod error;
 mod helm;
 mod host;
 mod local;
-mod old_names;
 mod output;
 mod prelude;
 mod progress;
@@ -80,15 +78,7 @@ pub fn main() -> ExitCode {
     }
     let args: Vec<String> = std::env::args_os().map(|arg| arg.to_string_lossy().into()).collect();
     let definition = commands::help::arrange(Cli::command(), args.iter().any(|arg| arg == "--help-all"));
-    let parsed =
-        old_names::parse(definition, std::env::args_os().collect()).and_then(|(matches, warnings)| {
-            let cli = Cli::from_arg_matches(&matches)?;
-            // In the other formats, a script parses standard error.
-            if cli.context.format == Format::Table {
-                warnings.iter().for_each(|warning| eprintln!("{warning}"));
-            }
-            Ok(cli)
-        });
+    let parsed = definition.try_get_matches().and_then(|matches| Cli::from_arg_matches(&matches));
     let Cli { context, command } = match parsed {
         Ok(cli) => cli,
         Err(error) => {

@@ -1,4 +1,4 @@
-//! A new cluster restores what version 0.2.0 wrote, with the commands of `docs/guides/upgrade.md`.
+//! A new cluster restores what version 0.2.0 wrote.
 //!
 //! `tests/fixtures/restorable/README.md` describes the files.
 
