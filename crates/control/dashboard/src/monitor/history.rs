@@ -216,7 +216,7 @@ impl History {
         let mut checks = sample.status.iter().flat_map(|status| &status.checks);
         // A wrong clock would make the whole history look outdated. A few seconds do no harm.
         let is_far_off = sample.nodes.iter().any(|node| node.clock_offset_ms.unsigned_abs() > 60_000);
-        if checks.any(|check| check.code == health_codes::CLOCK_SKEW && (is_far_off || !check.derived)) {
+        if is_far_off && checks.any(|check| check.code == health_codes::CLOCK_SKEW) {
             return;
         }
         let secs = sample.time_ms / 1000;

@@ -79,8 +79,6 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
         return;
     }
 
-    // The leader's own check cannot tell which host is wrong.
-    report.findings.retain(|finding| finding.code != health_codes::CLOCK_SKEW);
     let plan = "plans and lifecycle rules pause if the leader's clock is off by more than a minute";
     let finding = |summary| Finding::new(Area::Clocks, health_codes::CLOCK_SKEW, summary).plan(plan);
     if votes(&reference) * 2 <= clocks.len() {

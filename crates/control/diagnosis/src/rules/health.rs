@@ -4,10 +4,7 @@ use crate::evidence::Evidence;
 use crate::report::{Area, Finding, Grade, Rank, Report, Scope};
 use errors::{ErrorCode, exit, health_codes};
 use grpc::v1::{Health, HealthCheck, NodeProblem, NodeProblemKind, ProblemSubject};
-use proto::text::{approximate_duration, count};
-
-/// The age at which a request counts as stalled, as in `VOLUME_STALLED`.
-const STALLED_MS: u64 = 5000;
+use proto::text::count;
 
 pub fn check(evidence: &Evidence, report: &mut Report) {
     // The same rules derive the other checks again, from newer evidence.
@@ -22,7 +19,7 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
             .next(format!("blockctl repository set {name} --url URL")),
         _ => finding,
     });
-    check_requests(evidence, report);
+    summarize_attachments(evidence, report);
     for examination in evidence.examinations.iter().flatten() {
         let name = evidence.node_name(examination.node);
         for problem in &examination.problems {
@@ -168,24 +165,9 @@ pub fn convert(check: &HealthCheck) -> Finding {
     Finding { object: object_of(check).map(String::from), check: Some(check.clone()), ..finding }
 }
 
-/// Checks the age of the requests in flight. The leader omits a stall while it has no heartbeat from the node.
-fn check_requests(evidence: &Evidence, report: &mut Report) {
+/// Summarizes the sessions and their oldest request. The leader reports a request that has stalled.
+fn summarize_attachments(evidence: &Evidence, report: &mut Report) {
     let volumes = &evidence.sample.volumes;
-    for volume in volumes.iter().filter(|volume| volume.oldest_request_ms >= STALLED_MS) {
-        let nodes = volume.nodes.join(", ");
-        let age = approximate_duration(volume.oldest_request_ms / 1000);
-        let summary = format!("A request to volume {} on {nodes} has been in flight for {age}", volume.name);
-        let name = volume.name.split('@').next().unwrap_or_default();
-        let scope = Scope::Volume(name.into());
-        // The heartbeats are newer than these reports, which would keep an error in the status after its end.
-        if !evidence.is_status && !report.has(health_codes::VOLUME_STALLED, &scope) {
-            let finding = Finding::new(Area::Attachments, health_codes::VOLUME_STALLED, summary)
-                .error()
-                .about(Rank::Symptom, scope);
-            let remedy = "the volume's details give the reason why it waits";
-            report.findings.push(finding.remedy(remedy).next(format!("blockctl volume show {name}")));
-        }
-    }
     let summary = if evidence.has_leader() {
         let sessions = count(evidence.nodes().map(|node| node.sessions).sum::<u32>(), "session");
         match volumes.iter().map(|volume| volume.oldest_request_ms).max() {

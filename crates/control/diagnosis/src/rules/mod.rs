@@ -3,6 +3,9 @@
 //! [`health`] first converts the leader's health checks. Each other module then summarizes its areas, adds causes and
 //! remedies to those findings, and adds the findings that the leader cannot know. Finally, [`chain`] puts each
 //! cause before its consequences.
+//!
+//! Each finding is computed in one place. A rule here must not repeat a health check of the leader; it adds to that
+//! check with `Report::refine`.
 
 mod certificates;
 mod chain;

@@ -453,7 +453,6 @@ fn the_odd_clock_is_named_even_if_it_is_the_leaders() {
     assert_eq!(evidence.verdict().summary, "The clock of h4 is 10m behind the other hosts' clocks");
 
     evidence.metads.get_mut(&1).unwrap().clock_offset_ms = 600_000;
-    evidence.add_check(Health::Warn, "CLOCK_SKEW", "The clock of the cluster leader is 600 s ahead");
     assert_eq!(evidence.codes(), ["CLOCK_SKEW"]);
     assert_eq!(
         evidence.verdict().summary,

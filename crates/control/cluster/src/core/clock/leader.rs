@@ -9,9 +9,7 @@ use crate::core::calls::ids::ProposalKey;
 use crate::core::leader::Core;
 use crate::state::MetaState;
 use crate::stored::Tick;
-use errors::health_codes;
 use proto::{NodeId, Span, Time};
-use schema::v1::{Health, HealthCheck};
 use std::collections::BTreeMap;
 
 /// Samples older than this are ignored.
@@ -121,22 +119,6 @@ impl Core {
             Some(ms) => ms.unsigned_abs() <= SKEW_MAX_MS,
             None => state.nodes().is_empty(),
         }
-    }
-
-    /// Adds a health warning if the leader's clock is skewed.
-    pub(crate) fn clock_check(&self, checks: &mut Vec<HealthCheck>) {
-        let Some(ms) = self.clocks.median_ms(self.now).filter(|ms| ms.unsigned_abs() > SKEW_MAX_MS) else {
-            return;
-        };
-        let by = ms.unsigned_abs() / 1000;
-        let direction = if ms > 0 { "behind" } else { "ahead of" };
-        checks.push(HealthCheck {
-            health: Health::Warn.into(),
-            code: health_codes::CLOCK_SKEW.into(),
-            text: format!("The clock of the cluster leader is {by} s {direction} the hosts' clocks"),
-            action: "synchronize the clocks (NTP); plans and lifecycle rules are paused until then".into(),
-            ..Default::default()
-        });
     }
 }
 

@@ -85,7 +85,6 @@ pub(super) fn cluster_view(view: &View) -> Result<v1::ClusterStatus, AdminRefusa
     report_checks(core, state, &mut checks);
     core.comparison_checks(state, &mut checks);
     core.kept_checks(state, &mut checks);
-    core.clock_check(&mut checks);
     checks.extend(core.versions_check());
     view.feature_checks(&mut checks);
     let space: Vec<(u64, u64)> = state.drives().keys().map(|d| core.space(state, *d)).collect();

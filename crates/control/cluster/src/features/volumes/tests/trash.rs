@@ -329,7 +329,6 @@ fn the_trash_expires_on_time_despite_clock_skew() {
     // By the leader's clock the volume has expired.
     fleet.run(Span::secs(590));
     assert_eq!(fleet.state.trash().len(), 1);
-    assert_eq!(fleet.health_codes(), ["CLOCK_SKEW"]);
     fleet.run(Span::secs(20));
     assert!(fleet.state.trash().is_empty());
 }
