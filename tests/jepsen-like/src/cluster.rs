@@ -3,7 +3,7 @@
 
 use crate::faults::corruption::corrupt;
 use crate::faults::network::address;
-use crate::faults::plan::{METADS, Process, TargetState, forgetful, machine};
+use crate::faults::schedule::{METADS, Process, TargetState, forgetful, machine};
 use crate::options::{Options, skip};
 use crate::rng::Rng;
 use anyhow::{Result, bail};
@@ -31,7 +31,7 @@ const FLUSH_HOLD: Duration = Duration::from_millis(500);
 const READY_TIMEOUT_SECS: u64 = 60;
 /// The timeout of a command. It exceeds every wait that the commands themselves perform.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
-/// The timeout of status queries on the nemesis's path, which must not delay the plan.
+/// The timeout of status queries on the nemesis's path, which must not delay the schedule.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The stream of random numbers that chooses the numbers of shards.
 const SHARDS_STREAM: u64 = 0x5ad;

@@ -2,7 +2,7 @@
 //!
 //! The program reruns itself inside private namespaces (`sandbox`), so it never touches the host's network or
 //! other processes. Start reading at `run`, which sets up the `cluster`, starts the guests in `workload`, and
-//! lets the nemesis in `faults` execute a plan derived from the seed. The guests record a `history`.
+//! lets the nemesis in `faults` execute a schedule derived from the seed. The guests record a `history`.
 //! `verdict` checks it with the same `oracle` crate as the simulator, and `report` renders it as HTML.
 
 mod cluster;
@@ -39,8 +39,8 @@ fn start(options: Options) -> Result<u8> {
         let verdict = verdict::check_history(&history::read(file)?, &run::VOLUMES);
         return Ok(run::print_verdict(&verdict));
     }
-    if options.plan {
-        for fault in faults::plan::plan(options.seed, options.nodes, options.length_ms()) {
+    if options.schedule {
+        for fault in faults::schedule::schedule(options.seed, options.nodes, options.length_ms()) {
             println!("{:6} ms, for {:5} ms: {fault}", fault.at_ms, fault.length_ms);
         }
         return Ok(0);

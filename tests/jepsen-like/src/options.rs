@@ -21,7 +21,7 @@ pub struct Options {
     /// Duration of fault injection, in seconds
     #[arg(long)]
     pub seconds: Option<u64>,
-    /// Seed for the fault plan and the guests' requests
+    /// Seed for the fault schedule and the guests' requests
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
     /// Number of nodes
@@ -42,9 +42,9 @@ pub struct Options {
     /// Only check a saved history file
     #[arg(long, value_name = "FILE")]
     pub judge: Option<PathBuf>,
-    /// Only print the fault plan of the seed
+    /// Only print the fault schedule of the seed
     #[arg(long)]
-    pub plan: bool,
+    pub schedule: bool,
     /// The cluster's directory. Set when the program reruns itself inside the sandbox.
     #[arg(long, hide = true)]
     pub inside: Option<PathBuf>,

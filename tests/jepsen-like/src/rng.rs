@@ -4,7 +4,7 @@ use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 
 /// A SplitMix64 generator. Ranges and shuffles are derived here instead of with `rand`, whose results may
-/// change between versions, because a recorded seed must keep producing the same plan.
+/// change between versions, because a recorded seed must keep producing the same schedule.
 #[derive(Clone, Debug)]
 pub struct Rng(SplitMix64);
 

@@ -5,7 +5,7 @@ use crate::cluster::{Cluster, ClusterHandle};
 use crate::faults::full;
 use crate::faults::nemesis::{ExecutedFault, Nemesis};
 use crate::faults::network::Network;
-use crate::faults::plan::{self, LONG_RUN_MS};
+use crate::faults::schedule::{self, LONG_RUN_MS};
 use crate::history::{self, History, micros};
 use crate::options::{EXIT_ANOMALY, Options, skip};
 use crate::report::Report;
@@ -87,10 +87,10 @@ pub fn run(options: &Options, dir: &Path) -> Result<u8> {
         executed: Vec::new(),
         unexpected_exits: Vec::new(),
     };
-    let plan = plan::plan(options.seed, options.nodes, options.length_ms());
+    let schedule = schedule::schedule(options.seed, options.nodes, options.length_ms());
     let result = std::thread::scope(|s| {
         test.guests(s, dir);
-        let result = nemesis.run(&plan);
+        let result = nemesis.run(&schedule);
         test.faults_ended.store(true, Ordering::Relaxed);
         test.history.mark_faults_ended();
         test.check_progress();
@@ -164,7 +164,7 @@ impl<'a> TestRun<'a> {
     }
 
     fn connector<'s>(&'s self, volume: usize, guest: u32, stop: &'s AtomicBool) -> Connector<'s> {
-        // Allow twice the planned duration, because the plan pauses during corruption faults.
+        // Allow twice the scheduled duration, because the schedule pauses during corruption faults.
         let until = self.start + 2 * Duration::from_millis(self.options.length_ms()) + MARGIN;
         Connector {
             attachment: &self.attachments[volume],

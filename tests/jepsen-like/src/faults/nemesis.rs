@@ -1,10 +1,10 @@
-//! Executes the fault plan. Whenever the set of active faults changes, the nemesis brings the network and the
+//! Executes the fault schedule. Whenever the set of active faults changes, the nemesis brings the network and the
 //! processes into the state that those faults require.
 
 use crate::cluster::Cluster;
 use crate::faults::full::Threshold;
 use crate::faults::network::Network;
-use crate::faults::plan::{Fault, Kind, TargetState};
+use crate::faults::schedule::{Fault, Kind, TargetState};
 use crate::history::{History, micros};
 use crate::rng::Rng;
 use crate::workload::attachment::Attachment;
@@ -53,9 +53,9 @@ pub struct Nemesis<'a> {
 }
 
 impl Nemesis<'_> {
-    /// Executes the plan and returns when the last fault has ended.
-    pub fn run(&mut self, plan: &[Fault]) -> Result<()> {
-        let mut todo = plan.iter().cloned().peekable();
+    /// Executes the schedule and returns when the last fault has ended.
+    pub fn run(&mut self, schedule: &[Fault]) -> Result<()> {
+        let mut todo = schedule.iter().cloned().peekable();
         // Indexes into `executed`.
         let mut active: Vec<usize> = Vec::new();
         let mut waited = Duration::ZERO;

@@ -3,7 +3,7 @@
 //!
 //! The operator's commands run on the bridge and are never partitioned.
 
-use crate::faults::plan::TargetState;
+use crate::faults::schedule::TargetState;
 use anyhow::Result;
 use e2e::Run;
 use e2e::namespaces::{Switch, command_on, create_nodes};

@@ -3,7 +3,7 @@
 
 use super::measure::Op;
 use crate::faults::nemesis::ExecutedFault;
-use crate::faults::plan::Kind;
+use crate::faults::schedule::Kind;
 use crate::workload::attachment::Move;
 use history_checker::VolumeNumber;
 use std::collections::BTreeMap;

@@ -4,7 +4,7 @@ mod chart;
 mod measure;
 
 use crate::faults::nemesis::ExecutedFault;
-use crate::faults::plan::Kind;
+use crate::faults::schedule::Kind;
 use crate::history::Line;
 use crate::verdict::Verdict;
 use crate::workload::attachment::Move;
@@ -127,7 +127,7 @@ fn escape(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::faults::plan::Fault;
+    use crate::faults::schedule::Fault;
 
     #[test]
     fn page_is_self_contained_and_lists_anomalies() {

@@ -1,7 +1,7 @@
 //! The register and log workloads. Every written block is stamped with its operation's ID, and the `oracle`
 //! crate checks the recorded reads for linearizability.
 
-use crate::faults::plan::SPACE_WAIT_MS;
+use crate::faults::schedule::SPACE_WAIT_MS;
 use crate::history::History;
 use crate::rng::Rng;
 use crate::workload::attachment::{Connector, Placement};

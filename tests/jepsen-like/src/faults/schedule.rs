@@ -1,4 +1,4 @@
-//! The fault plan, a pure function of the seed, and the cluster state that a set of active faults requires.
+//! The fault schedule, a pure function of the seed, and the cluster state that a set of active faults requires.
 
 use crate::rng::Rng;
 use serde::{Deserialize, Serialize};
@@ -44,7 +44,7 @@ pub enum Kind {
     Slow,
     /// Lowers the full threshold, so that the drives refuse new allocations.
     Full,
-    /// Corrupts one drive, which is chosen when the fault starts. The plan pauses until the repair is
+    /// Corrupts one drive, which is chosen when the fault starts. The schedule pauses until the repair is
     /// complete, because another fault could leave a corrupt replica as the last one.
     Corruption,
     /// Moves the guests to the listed node. Some keep using the old node for a while.
@@ -92,7 +92,7 @@ impl Kind {
     }
 }
 
-/// One planned fault.
+/// One scheduled fault.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Fault {
     /// The start time, relative to the start of the run.
@@ -119,7 +119,7 @@ impl std::fmt::Display for Fault {
 }
 
 /// Returns the faults of a run, sorted by start time. All of them end within `length_ms`.
-pub fn plan(seed: u64, nodes: u32, length_ms: u64) -> Vec<Fault> {
+pub fn schedule(seed: u64, nodes: u32, length_ms: u64) -> Vec<Fault> {
     let mut all = lane(&mut Rng::new(seed, 1), nodes, WARMUP_MS, length_ms, &Kind::MAIN, (1_000, 4_000));
     // Faults overlap only after the first third of the run.
     all.extend(lane(&mut Rng::new(seed, 2), nodes, length_ms / 3, length_ms, &Kind::SECOND, (4_000, 20_000)));
@@ -144,7 +144,7 @@ fn corruption_faults(others: &[Fault]) -> Vec<Fault> {
     all
 }
 
-/// Plans a sequence of non-overlapping faults of the given kinds, separated by pauses within the range `gap`.
+/// Schedules a sequence of non-overlapping faults of the given kinds, separated by pauses within the range `gap`.
 fn lane(
     rng: &mut Rng,
     nodes: u32,
@@ -280,14 +280,14 @@ mod tests {
     const MINUTES: u64 = 60_000;
 
     #[test]
-    fn plan_depends_only_on_the_seed() {
-        assert_eq!(plan(7, 5, 5 * MINUTES), plan(7, 5, 5 * MINUTES));
-        assert_ne!(plan(7, 5, 5 * MINUTES), plan(8, 5, 5 * MINUTES));
-        // A recorded seed must keep producing the same plan in later versions.
-        let first: Vec<String> = plan(1, 5, 20_000).iter().map(|f| format!("{} {f}", f.at_ms)).collect();
-        assert_eq!(first, PLAN_OF_SEED_1);
+    fn schedule_depends_only_on_the_seed() {
+        assert_eq!(schedule(7, 5, 5 * MINUTES), schedule(7, 5, 5 * MINUTES));
+        assert_ne!(schedule(7, 5, 5 * MINUTES), schedule(8, 5, 5 * MINUTES));
+        // A recorded seed must keep producing the same schedule in later versions.
+        let first: Vec<String> = schedule(1, 5, 20_000).iter().map(|f| format!("{} {f}", f.at_ms)).collect();
+        assert_eq!(first, SCHEDULE_OF_SEED_1);
     }
-    const PLAN_OF_SEED_1: [&str; 6] = [
+    const SCHEDULE_OF_SEED_1: [&str; 6] = [
         "2786 all killed",
         "3679 guests move (n4)",
         "6785 slow link (n5)",
@@ -297,9 +297,9 @@ mod tests {
     ];
 
     #[test]
-    fn plan_includes_every_kind_and_ends_in_time() {
+    fn schedule_includes_every_kind_and_ends_in_time() {
         for seed in 0..200 {
-            let all = plan(seed, 5, 3 * MINUTES);
+            let all = schedule(seed, 5, 3 * MINUTES);
             let kinds: BTreeSet<Kind> = all.iter().map(|f| f.kind).collect();
             assert_eq!(kinds.len(), Kind::MAIN.len() + 2, "seed {seed}: {kinds:?}");
             for corrupt in all.iter().filter(|f| f.kind == Kind::Corruption) {
