@@ -1,11 +1,10 @@
 //! A development cluster in a temporary directory, controlled through `blockctl`.
 
-use crate::{Host, Json, Outcome, Process, Run, eventually, files};
+use crate::{Host, Json, Outcome, Process, Run, eventually, files, watchdog};
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use std::io::Write;
 use std::os::unix::net::UnixStream;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -89,14 +88,9 @@ impl ClusterBuilder {
 }
 
 /// Starts a shell that removes the cluster if this process dies without running destructors, as on Ctrl-C.
-/// The shell notices the death as the end of its standard input.
 fn start_watchdog(host: &Host, dir: &Path, work_dir: &Path) -> Result<Process> {
-    let script = r#"read -r line; "$0" --dir "$1" dev down --wipe --yes; rm -rf "$2""#;
-    let mut shell = Command::new("sh");
-    shell.args(["-c", script]).arg(host.bin_dir().join("blockctl")).arg(dir).arg(work_dir);
-    // In a process group of its own, the shell does not receive the terminal's signals.
-    shell.process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
-    shell.start_uncaptured()
+    let mut shell = watchdog(r#""$0" --dir "$1" dev down --wipe --yes; rm -rf "$2""#);
+    shell.arg(host.bin_dir().join("blockctl")).arg(dir).arg(work_dir).start_uncaptured()
 }
 
 /// A running cluster with the metads `m1` to `m3` and the nodes `n1`, `n2` and so on.

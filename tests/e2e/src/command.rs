@@ -4,6 +4,7 @@ use anyhow::{Context, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use std::fmt;
+use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, ExitStatus, Stdio};
 
 /// Shorthands for [`Command`].
@@ -57,6 +58,17 @@ impl Run for Command {
 fn command_line(command: &Command) -> String {
     let words = std::iter::once(command.get_program()).chain(command.get_args());
     words.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ")
+}
+
+/// Returns a shell that runs `script` if this process dies without running destructors, as on Ctrl-C. Further
+/// arguments become `$0`, `$1` and so on. Dropping the started [`Process`] cancels the script.
+pub fn watchdog(script: &str) -> Command {
+    let mut shell = Command::new("sh");
+    // The shell notices the death as the end of its standard input.
+    shell.arg("-c").arg(format!("read -r line; {script}"));
+    // In a process group of its own, the shell does not receive the terminal's signals.
+    shell.process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
+    shell
 }
 
 /// Sends `signal` to the process `pid`.

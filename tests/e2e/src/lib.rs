@@ -67,7 +67,7 @@ pub mod webdriver;
 pub mod webhook;
 
 pub use cluster::{Cluster, ClusterBuilder};
-pub use command::{Outcome, Process, Run, io_counter, process_memory, send_signal};
+pub use command::{Outcome, Process, Run, io_counter, process_memory, send_signal, watchdog};
 pub use host::Host;
 pub use json::Json;
 pub use shares::ShareDaemon;

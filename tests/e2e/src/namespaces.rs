@@ -3,9 +3,9 @@
 //! The sandbox's first program is its process 1. However that exits, the kernel then kills all its descendants, and
 //! removes their mounts and networks.
 
-use crate::{Host, Run};
+use crate::{Host, Run, prerequisites};
 use anyhow::{Context, Result};
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 /// The programs that create the sandbox and its networks, and that inject faults into them.
 pub const TOOLS: [&str; 6] = ["ip", "tc", "nft", "unshare", "nsenter", "setpriv"];
@@ -18,6 +18,18 @@ pub fn sandbox() -> Command {
     // If this process is killed, `unshare` is killed too, and with it process 1.
     command.words("--pdeathsig KILL unshare --net --mount --pid --fork --kill-child=KILL --mount-proc");
     command
+}
+
+/// Returns the reason why this machine cannot create the sandbox and its networks, if there is one.
+pub fn unavailable() -> Option<String> {
+    if let Some(packages) = prerequisites::missing_packages(&TOOLS) {
+        return Some(format!("programs are missing; run: apt-get install {packages}"));
+    }
+    // Try the kernel's features: veth, bridges, nftables and traffic shaping.
+    let script = "ip link add v0 type veth peer name v1 && ip link add br0 type bridge && \
+                  nft add table inet t && tc qdisc add dev v0 root tbf rate 1mbit burst 16kb latency 1s";
+    let error = sandbox().args(["sh", "-c", script]).stdin(Stdio::null()).run().err()?;
+    Some(format!("cannot create network namespaces; run as root: {error:#}").replace('\n', " "))
 }
 
 /// Returns whether [`rerun_test`] has started this process.

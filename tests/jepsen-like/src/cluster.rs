@@ -1,5 +1,8 @@
 //! Sets up and controls the cluster's processes: three metads and one blockd per node, each in its node's
 //! network namespace.
+//!
+//! [`e2e::Cluster`] cannot serve here. Its daemons share the loopback interface, so they cannot be partitioned. It also
+//! waits until a restarted daemon is ready, which never happens while another fault has taken the quorum away.
 
 use crate::faults::corruption::corrupt;
 use crate::faults::network::address;

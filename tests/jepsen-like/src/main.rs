@@ -1,26 +1,25 @@
 //! A Jepsen-style test: injects faults into a cluster of real processes and checks what its clients observed.
 //!
-//! The program reruns itself inside private namespaces (`sandbox`), so it never touches the host's network or
-//! other processes. Start reading at `run`, which sets up the `cluster`, starts the guests in `workload`, and
-//! lets the nemesis in `faults` execute a schedule derived from the seed. The guests record a `history`.
-//! `verdict` checks it with the same `oracle` crate as the simulator, and `report` renders it as HTML.
+//! The program reruns itself inside the private namespaces of [`e2e::namespaces`], so it never touches the host's
+//! network or other processes. Start reading at `run`, which sets up the `cluster`, starts the guests in `workload`,
+//! and lets the nemesis in `faults` execute a schedule derived from the seed. The guests record a `history`, which
+//! `verdict` checks with the same `history-checker` as the simulator.
 
 mod cluster;
 mod faults;
 mod history;
 mod options;
-mod report;
 mod rng;
 mod run;
-mod sandbox;
 mod verdict;
 mod workload;
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
-use e2e::binaries;
+use e2e::{Run, binaries, namespaces};
 use options::{EXIT_ERROR, EXIT_SKIPPED, Options};
-use std::process::ExitCode;
+use std::path::Path;
+use std::process::{ExitCode, Stdio};
 
 const PROGRAMS: [&str; 4] = ["blockd", "metad", "blockctl", "powercut-fs"];
 
@@ -52,7 +51,7 @@ fn start(options: Options) -> Result<u8> {
 }
 
 fn outside(options: &Options) -> Result<u8> {
-    if let Some(why) = sandbox::missing() {
+    if let Some(why) = namespaces::unavailable() {
         println!("SKIPPED: {why}");
         return Ok(EXIT_SKIPPED);
     }
@@ -67,8 +66,21 @@ fn outside(options: &Options) -> Result<u8> {
         out.unwrap_or_else(|| binaries::target_dir().join(format!("jepsen-like/seed-{}", options.seed)));
     let out = std::path::absolute(out)?;
     std::fs::create_dir_all(&out).with_context(|| out.display().to_string())?;
-    let folder = sandbox::Folder::new()?;
-    let status = sandbox::run_inside(&[("--binaries", &bin_dir), ("--out", &out), ("--inside", &folder.0)])?;
-    let code = status.code().and_then(|c| u8::try_from(c).ok());
+    rerun_in_sandbox(&bin_dir, &out)
+}
+
+/// Runs this program again as process 1 of a sandbox, and returns its exit code.
+fn rerun_in_sandbox(bin_dir: &Path, out: &Path) -> Result<u8> {
+    let dir = tempfile::Builder::new().prefix("jepsen-like-").tempdir()?;
+    // After Ctrl-C, the daemons may still be exiting, and writing to the directory.
+    let _cleanup = e2e::watchdog(r#"sleep 2; rm -rf "$0""#).arg(dir.path()).start_uncaptured()?;
+
+    let mut sandbox = namespaces::sandbox();
+    sandbox.arg(std::env::current_exe().context("cannot locate this program")?);
+    sandbox.args(std::env::args_os().skip(1));
+    sandbox.arg("--binaries").arg(bin_dir).arg("--out").arg(out).arg("--inside").arg(dir.path());
+    let status = sandbox.stdin(Stdio::null()).status().context("setpriv")?;
+
+    let code = status.code().and_then(|code| u8::try_from(code).ok());
     Ok(code.unwrap_or(EXIT_ERROR))
 }

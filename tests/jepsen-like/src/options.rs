@@ -36,7 +36,7 @@ pub struct Options {
     /// Build and use optimized programs
     #[arg(long)]
     pub release: bool,
-    /// Directory for the history, faults, logs and report (default: target/jepsen-like/seed-SEED)
+    /// Directory for the history, the faults and the logs (default: target/jepsen-like/seed-SEED)
     #[arg(long, value_name = "DIR")]
     pub out: Option<PathBuf>,
     /// Only check a saved history file

@@ -6,9 +6,8 @@ use crate::faults::full;
 use crate::faults::nemesis::{ExecutedFault, Nemesis};
 use crate::faults::network::Network;
 use crate::faults::schedule::{self, LONG_RUN_MS};
-use crate::history::{self, History, micros};
+use crate::history::{self, History};
 use crate::options::{EXIT_ANOMALY, Options, skip};
-use crate::report::Report;
 use crate::rng::Rng;
 use crate::verdict::{Verdict, check_history};
 use crate::workload::attachment::{Attachment, Connector};
@@ -100,7 +99,6 @@ pub fn run(options: &Options, dir: &Path) -> Result<u8> {
     });
     let executed = nemesis.executed;
     let mut anomalies = nemesis.unexpected_exits;
-    let length = micros(test.start);
     test.read_all()?;
     anomalies.extend(operator::check_commands(&test.handle));
     anomalies.extend(cluster.unexpected_exits()?);
@@ -116,8 +114,11 @@ pub fn run(options: &Options, dir: &Path) -> Result<u8> {
     anomalies.into_iter().for_each(|description| test.history.anomaly(description));
     cluster.keep_logs(&out.join("logs"))?;
     result?;
-    let verdict = test.conclude(out, &executed, length)?;
-    eprintln!("report.html, history.jsonl, faults.jsonl and logs are in {}", out.display());
+    let verdict = test.conclude(out, &executed)?;
+    for (activity, count) in test.history.counters() {
+        eprintln!("{activity}: {count}");
+    }
+    eprintln!("the history, the faults and the logs are in {}", out.display());
     Ok(print_verdict(&verdict))
 }
 
@@ -296,25 +297,15 @@ impl<'a> TestRun<'a> {
     }
 
     /// Checks the history and writes the result files.
-    fn conclude(&self, out: &Path, executed: &[ExecutedFault], length: u64) -> Result<Verdict> {
+    fn conclude(&self, out: &Path, executed: &[ExecutedFault]) -> Result<Verdict> {
         let lines = self.history.take();
         history::write(&out.join("history.jsonl"), &lines)?;
         history::write(&out.join("faults.jsonl"), executed)?;
+        for (name, attachment) in VOLUMES.iter().zip(&self.attachments) {
+            history::write(&out.join(format!("moves-{name}.jsonl")), &attachment.moves())?;
+        }
         let mut verdict = check_history(&lines, &VOLUMES);
         self.history.findings().into_iter().for_each(|f| verdict.add(f.us, f.description));
-        let moves: Vec<_> = self.attachments.iter().take(VOLUMES.len()).map(Attachment::moves).collect();
-        let report = Report {
-            seed: self.options.seed,
-            nodes: self.options.nodes,
-            length,
-            volumes: &VOLUMES,
-            lines: &lines,
-            executed,
-            moves: &moves,
-            verdict: &verdict,
-            done: &self.history.counters(),
-        };
-        std::fs::write(out.join("report.html"), report.page())?;
         Ok(verdict)
     }
 }

@@ -11,6 +11,7 @@ use crate::rng::Rng;
 use client::nbd_client::{Client, Error, Settings};
 use client::uri::Uri;
 use nbd::Errno;
+use serde::Serialize;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -26,14 +27,14 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const RETRY_PERIODS: [Duration; 3] = [Duration::ZERO, Duration::from_millis(1_500), Duration::from_secs(8)];
 
 /// One period of attachment to a node.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 pub struct Placement {
     pub client: u32,
     pub node: u32,
 }
 
 /// The start of a `Placement`, in microseconds since the start of the run.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 pub struct Move {
     pub us: u64,
     pub at: Placement,
