@@ -668,7 +668,7 @@ impl Scenario {
         // Guests cannot use the store's emergency reserve, which is two extents on a drive of this size.
         let usable = self.extents[node] + 2;
         let suffices = |size: &u64| {
-            store::layout::Layout::plan(*size, Some(self.journal))
+            store::layout::Layout::for_size(*size, Some(self.journal))
                 .is_ok_and(|layout| u64::from(layout.usable_extents()) >= usable)
         };
         (self.journal + usable * EXTENT as u64..)

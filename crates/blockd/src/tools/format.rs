@@ -175,7 +175,7 @@ pub fn format(path: &Path, options: &FormatOptions) -> Result<Formatted, FormatE
 }
 
 fn layout(path: &Path, size: u64, slices: u8) -> Result<Layout, FormatError> {
-    let planned = if slices == 1 { Layout::plan(size, None) } else { mkfs::slice_layout(size, slices) };
+    let planned = if slices == 1 { Layout::for_size(size, None) } else { mkfs::slice_layout(size, slices) };
     planned.map_err(|source| match source {
         LayoutError::TooSmall if slices > 1 => FormatError::TooManySlices { path: path.into(), size, slices },
         _ => FormatError::Layout { path: path.into(), size, source },

@@ -58,7 +58,7 @@ fn main() {
     let size = 4u64 << 30;
     let mut drive = Drive {
         medium: common::formatted(size, None, false),
-        region: Layout::plan(size, None).expect("the size is valid").regions[0],
+        region: Layout::for_size(size, None).expect("the size is valid").regions[0],
         data: Payload::copy_of(&[7; limits::EXTENT]),
         queue: VecDeque::new(),
     };

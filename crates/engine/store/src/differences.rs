@@ -49,12 +49,16 @@ pub fn have_same_base(source: &[ViewEntry], target: &[ViewEntry], base: Generati
 
 /// Returns the fetches for each extent that differs above `base` in two pages that cover the same extents. Each
 /// fetch must be applied before the next one of its extent.
-pub fn plan(source: &[ViewEntry], target: &[ViewEntry], base: Generation) -> BTreeMap<u32, VecDeque<Fetch>> {
+pub fn fetches(
+    source: &[ViewEntry],
+    target: &[ViewEntry],
+    base: Generation,
+) -> BTreeMap<u32, VecDeque<Fetch>> {
     Unit::Item.count(source.len() + target.len());
     let place = |entry: &&ViewEntry| (entry.extent, newest_generation(entry.view));
     let [mut source, mut target] =
         [source, target].map(|page| page.iter().filter(|entry| entry.view != View::At(base)).peekable());
-    let mut plan: BTreeMap<u32, VecDeque<Fetch>> = BTreeMap::new();
+    let mut fetches: BTreeMap<u32, VecDeque<Fetch>> = BTreeMap::new();
     // The latest entry of each replica. It also describes the later views of its extent.
     let mut latest: [Option<&ViewEntry>; 2] = [None; 2];
     while let Some(next) = source.peek().into_iter().chain(target.peek()).copied().min_by_key(place) {
@@ -63,12 +67,12 @@ pub fn plan(source: &[ViewEntry], target: &[ViewEntry], base: Generation) -> BTr
         let on_target = target.next_if(|entry| place(entry) == place(&next));
         latest = [on_source.or(latest[0]), on_target.or(latest[1])];
         let [wanted, stored] = latest.map(|entry| entry.filter(|entry| entry.extent == extent));
-        if plan.contains_key(&extent) || !are_equal(wanted, stored) {
+        if fetches.contains_key(&extent) || !are_equal(wanted, stored) {
             let blocks = blocks_to_fetch(on_source, on_target.is_some());
-            plan.entry(extent).or_default().push_back(Fetch { extent, view, blocks });
+            fetches.entry(extent).or_default().push_back(Fetch { extent, view, blocks });
         }
     }
-    plan
+    fetches
 }
 
 /// Equal versions do not imply equal data, so the hash is needed. The hash is built from 32-bit checksums and can

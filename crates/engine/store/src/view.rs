@@ -32,8 +32,8 @@ use proto::{
 };
 use std::collections::BTreeMap;
 
-/// The most branches that [`Store::history_shares`] returns.
-const HISTORY_SHARES_MAX: usize = 8;
+/// The most branches that [`Store::history_by_branch`] returns.
+const HISTORY_BRANCHES_MAX: usize = 8;
 
 /// The state of a block according to the store's metadata.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -484,18 +484,18 @@ impl Store {
     /// Returns up to eight branches whose sparse layers take the most memory, each with its bytes, largest first.
     ///
     /// The bytes are an estimate, which gives each layer the average size.
-    pub fn history_shares(&self) -> Vec<(BranchId, u64)> {
+    pub fn history_by_branch(&self) -> Vec<(BranchId, u64)> {
         let Some(disk) = self.cx.replayed() else { return Vec::new() };
         let total = u128::from(disk.table.census().sparse_layers.max(1));
-        let share = |(index, branch): (_, &Branch)| {
+        let estimate = |(index, branch): (_, &Branch)| {
             let layers = disk.table.branch_totals(index).sparse_layers;
             let bytes = u128::from(disk.table.sparse_bytes()) * u128::from(layers) / total;
             (layers > 0).then(|| (branch.record.branch, u64::try_from(bytes).unwrap_or(u64::MAX)))
         };
-        let mut shares = Vec::from_iter(disk.records.indexed_branches().filter_map(share));
-        shares.sort_unstable_by_key(|(branch, bytes)| (std::cmp::Reverse(*bytes), *branch));
-        shares.truncate(HISTORY_SHARES_MAX);
-        shares
+        let mut largest = Vec::from_iter(disk.records.indexed_branches().filter_map(estimate));
+        largest.sort_unstable_by_key(|(branch, bytes)| (std::cmp::Reverse(*bytes), *branch));
+        largest.truncate(HISTORY_BRANCHES_MAX);
+        largest
     }
 
     /// Returns the positions of the drive's zones, or `None` until the mount has read the metadata.

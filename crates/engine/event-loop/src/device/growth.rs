@@ -92,7 +92,7 @@ mod tests {
             handle: 0,
             count,
             offset: u64::from(index) * GIB,
-            layout: Layout::plan(GIB, None).unwrap(),
+            layout: Layout::for_size(GIB, None).unwrap(),
         };
         (0..count).map(slice).collect()
     }

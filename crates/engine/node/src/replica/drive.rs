@@ -620,7 +620,7 @@ impl Drive {
                 bytes: usage.history_bytes,
                 limit: usage.history_limit,
                 padded_layers: usage.padded_layers,
-                shares: self.store.history_shares(),
+                shares: self.store.history_by_branch(),
                 is_freeing: self.store.is_freeing(),
             };
             status.damage = self.store.damage_reports();

@@ -462,7 +462,7 @@ impl Resyncs {
             return self.list_page(key);
         }
 
-        let unfinished = differences::plan(source, target, query.base);
+        let unfinished = differences::fetches(source, target, query.base);
         resync.compared = end;
         if unfinished.is_empty() {
             self.list_page(key);

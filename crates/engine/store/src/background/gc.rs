@@ -17,7 +17,7 @@
 //! - A drop entry follows the retention list that justifies it in the journal.
 
 use crate::background::bad_blocks::BadBlockReporter;
-use crate::background::merge::{MergeOutcome, MergePlan, move_markers};
+use crate::background::merge::{MergeCandidate, MergeOutcome, move_markers};
 use crate::background::schedule::GcSchedule;
 use crate::context::{Context, Phase};
 use crate::format::entry::DROP_EXTENTS;
@@ -362,10 +362,10 @@ impl GarbageCollector {
             });
             *effort = effort.saturating_sub(if is_needed { 1 } else { LEVEL_EFFORT });
             if !is_needed
-                && let Some(plan) = self.examine(cx, deps, replica, (generation, extent), &mut findings)
+                && let Some(candidate) = self.examine(cx, deps, replica, (generation, extent), &mut findings)
             {
                 *effort = effort.saturating_sub(LEVEL_EFFORT);
-                self.merge(cx, deps, plan, &mut findings);
+                self.merge(cx, deps, candidate, &mut findings);
             }
         }
 
@@ -381,7 +381,7 @@ impl GarbageCollector {
         replica: ReplicaIndex,
         (generation, extent): (Generation, u32),
         findings: &mut Findings,
-    ) -> Option<MergePlan> {
+    ) -> Option<MergeCandidate> {
         let level = cx.disk().level(replica, extent, generation);
 
         // With no view in between, this level may hide the next older one or take over its blocks.
@@ -419,14 +419,20 @@ impl GarbageCollector {
             self.postpone(cx, replica, generation, extent);
             return None;
         }
-        MergePlan::find(cx, deps.allocator, replica, extent, level)
+        MergeCandidate::find(cx, deps.allocator, replica, extent, level)
     }
 
     /// Starts a merge, adds it to `findings`, or postpones it. An applied merge schedules its target.
-    fn merge(&mut self, cx: &mut Context, deps: &mut Deps<'_>, plan: MergePlan, findings: &mut Findings) {
-        let MergePlan { replica, extent, source, target, .. } = plan;
+    fn merge(
+        &mut self,
+        cx: &mut Context,
+        deps: &mut Deps<'_>,
+        candidate: MergeCandidate,
+        findings: &mut Findings,
+    ) {
+        let MergeCandidate { replica, extent, source, target, .. } = candidate;
         let generations = (source.generation, target.generation);
-        if plan.lacks_space(cx, deps.allocator) {
+        if candidate.lacks_space(cx, deps.allocator) {
             self.has_skipped_merge = true;
             return;
         }
@@ -436,20 +442,20 @@ impl GarbageCollector {
             // The target's drop may be among the findings, and would take the merged blocks with it.
             self.schedule(cx, replica, target.generation, extent);
             self.postpone(cx, replica, source.generation, extent);
-        } else if plan.is_busy(cx) || !findings.merging.insert(extent) {
+        } else if candidate.is_busy(cx) || !findings.merging.insert(extent) {
             self.postpone(cx, replica, source.generation, extent);
-        } else if plan.moves_marker() {
+        } else if candidate.moves_marker() {
             findings
                 .moved_markers
                 .entry((generations, extent / EXTENTS_PER_WINDOW))
                 .or_default()
                 .push(extent);
-        } else if !plan.copies() {
+        } else if !candidate.copies() {
             findings.merges.entry((generations, extent / DROP_EXTENTS)).or_default().push(extent);
-        } else if self.has_merge_capacity(cx, deps.allocator, &plan) {
+        } else if self.has_merge_capacity(cx, deps.allocator, &candidate) {
             // The merge is counted first, because a read that needs no I/O finishes at once.
             self.merges_in_flight += 1;
-            let job = plan.lock_and_prepare_read(cx);
+            let job = candidate.lock_and_prepare_read(cx);
             if let Some(job) = deps.reader.start(cx, deps.reporter, job) {
                 self.on_merge_read(cx, &job);
             }
@@ -494,9 +500,9 @@ impl GarbageCollector {
         }
     }
 
-    fn has_merge_capacity(&self, cx: &Context, allocator: &Allocator, plan: &MergePlan) -> bool {
+    fn has_merge_capacity(&self, cx: &Context, allocator: &Allocator, candidate: &MergeCandidate) -> bool {
         let has_space = cx.disk().free_extents() > allocator.headroom(cx.disk());
-        let yields = plan.target_is_writable() && has_space && self.are_guests_active(cx.now);
+        let yields = candidate.target_is_writable() && has_space && self.are_guests_active(cx.now);
         self.merges_in_flight < if yields { MAX_MERGES_UNDER_LOAD } else { MAX_MERGES }
     }
 }

@@ -32,7 +32,7 @@ use proto::{Generation, Incarnation, Version};
 
 /// A merge that is possible in one chain.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct MergePlan {
+pub(crate) struct MergeCandidate {
     pub replica: ReplicaIndex,
     pub extent: u32,
     pub source: Level,
@@ -44,7 +44,7 @@ pub(crate) struct MergePlan {
 
 /// A merge whose blocks are being read.
 pub(crate) struct Merge {
-    plan: MergePlan,
+    candidate: MergeCandidate,
     /// Detects that the replica was deleted and its index reused during the read.
     incarnation: Incarnation,
     source_version: Version,
@@ -74,7 +74,7 @@ pub(crate) fn move_markers(
     cx.set_markers(replica, target, extents, version, true);
 }
 
-impl MergePlan {
+impl MergeCandidate {
     /// Plans the merge of `source`, which has no garbage, into the next newer level of its chain.
     pub fn find(
         cx: &Context,
@@ -82,7 +82,7 @@ impl MergePlan {
         replica: ReplicaIndex,
         extent: u32,
         source: Level,
-    ) -> Option<MergePlan> {
+    ) -> Option<MergeCandidate> {
         let disk = cx.disk();
         let branch = disk.records.branch_of(replica);
 
@@ -127,7 +127,7 @@ impl MergePlan {
                 && !target_is_writable
                 && allocator.can_add_markers(cx, replica, target.generation, &[extent])
         };
-        (blocks != 0 || marker_can_move()).then_some(MergePlan {
+        (blocks != 0 || marker_can_move()).then_some(MergeCandidate {
             replica,
             extent,
             source,
@@ -190,7 +190,8 @@ impl MergePlan {
             _ => ResolvedBlock::ABSENT,
         });
         let incarnation = disk.records.replica(self.replica).record.incarnation;
-        let merge = Merge { plan: self, incarnation, source_version: disk.version(self.source.layer), lock };
+        let merge =
+            Merge { candidate: self, incarnation, source_version: disk.version(self.source.layer), lock };
         ReadJob::new(Purpose::Merge(Box::new(merge)), 0, blocks.collect())
     }
 }
@@ -198,7 +199,7 @@ impl MergePlan {
 impl Merge {
     /// Queues the entry that adds the blocks read by `job` to the target, if the merge is still possible.
     pub fn queue_entry(&self, cx: &mut Context, job: &ReadJob) -> MergeOutcome {
-        let MergePlan { replica, extent, target, .. } = self.plan;
+        let MergeCandidate { replica, extent, target, .. } = self.candidate;
         let disk = cx.disk();
         let live = disk.records.is_live(replica)
             && disk.records.replica(replica).record.incarnation == self.incarnation;

@@ -154,7 +154,7 @@ impl Packer {
             let entry = cx.disk().table.get(layer);
             if entry.age == Age::Fresh {
                 cx.disk_mut().table.set_age(layer, Age::Quiet);
-            } else if self.plan(cx, layer, &entry).is_some() {
+            } else if self.work_for(cx, layer, &entry).is_some() {
                 cx.disk_mut().table.set_age(layer, Age::Due);
             }
         }
@@ -173,7 +173,7 @@ impl Packer {
     }
 
     /// Returns the work that a layer calls for. It reads nothing, so packing may still turn out to save no space.
-    fn plan(&self, cx: &Context, layer: LayerId, entry: &TableEntry) -> Option<Work> {
+    fn work_for(&self, cx: &Context, layer: LayerId, entry: &TableEntry) -> Option<Work> {
         let disk = cx.disk();
         let blocks = entry.states.data_mask().count_ones();
         if entry.allocation != Allocation::Owned || blocks == 0 || !disk.records.is_live(entry.replica) {
@@ -237,7 +237,7 @@ impl Packer {
         layer: LayerId,
     ) -> Examined {
         let entry = cx.disk().table.get(layer);
-        let work = self.plan(cx, layer, &entry);
+        let work = self.work_for(cx, layer, &entry);
         // A layer with a bad block waits for its repair, which changes the layer and so starts its ageing again.
         let Some(work) = work.filter(|work| *work == Work::Thin || !cx.disk().has_bad_block(layer)) else {
             cx.disk_mut().table.set_age(layer, Age::Fresh);

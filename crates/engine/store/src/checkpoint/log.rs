@@ -23,13 +23,13 @@ pub const CHANGES_PER_STEP: usize = 256;
 const SWEPT_PER_STEP: usize = 4096;
 /// The most bytes that a round should append.
 const ROUND_BYTES_MAX: usize = 4 << 20;
-/// The estimated bytes that a change will append, with its share of the sweep.
+/// The estimated bytes that a change will append, with its portion of the sweep.
 const BYTES_PER_CHANGE: usize = 128;
 
 /// How much of the open round the log has after a step.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Logged {
-    /// It has every change and their share of the sweep, so the round can be cut.
+    /// It has every change and their portion of the sweep, so the round can be cut.
     Fully,
     Partly,
 }
@@ -221,7 +221,7 @@ impl Disk {
         self.log.append(|out| record.encode(out), may_seal)
     }
 
-    /// Appends a bounded number of changes, and their share of the sweep.
+    /// Appends a bounded number of changes, and their portion of the sweep.
     pub(crate) fn log_step(&mut self) -> Logged {
         for _ in 0..CHANGES_PER_STEP {
             let length = if let Some(slot) = self.records.take_dirty() {

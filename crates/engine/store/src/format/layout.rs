@@ -157,7 +157,7 @@ impl Layout {
     ///
     /// Fails if the drive exceeds 128 TiB, has room for fewer than 16 extents, or is smaller than
     /// [`DRIVE_MIN`] while `journal` is `None`.
-    pub fn plan(size: u64, journal: Option<u64>) -> Result<Layout, LayoutError> {
+    pub fn for_size(size: u64, journal: Option<u64>) -> Result<Layout, LayoutError> {
         if journal.is_none() && size < DRIVE_MIN {
             return Err(LayoutError::TooSmall);
         }
@@ -197,7 +197,7 @@ impl Layout {
         let total = u64::from(self.extents) + added;
         let slots = narrow(total / 2)?.min(SLOTS_MAX).max(self.slots);
         let size = total * EXTENT as u64;
-        // This lets the map take about 1/256 of the drive's size. A short log needs a larger share for its slack.
+        // This lets the map take about 1/256 of the drive's size. A short log needs a larger portion for its slack.
         let for_map = (size / 48).min(1 << 30).max(size / 128);
         let log_bytes = total * LOG_BYTES_PER_EXTENT + u64::from(slots) * LOG_BYTES_PER_SLOT + for_map;
         let log_pages = log_bytes.div_ceil(PAGE).max(LOG_PAGES_MIN).saturating_sub(self.log_pages().into());
@@ -349,7 +349,7 @@ impl Layout {
         first + region.extents - physical
     }
 
-    /// Returns true if the zones are disjoint, fit the drive and respect the bounds that [`Layout::plan`] uses.
+    /// Returns true if the zones are disjoint, fit the drive and respect the bounds that [`Layout::for_size`] uses.
     pub fn is_valid(&self) -> bool {
         let Some(last) = self.regions.last().filter(|last| last.end <= SIZE_MAX / PAGE) else { return false };
         let mut zones =
@@ -380,7 +380,7 @@ mod tests {
     proptest! {
         #[test]
         fn growth_moves_nothing(size in DRIVE_MIN..1 << 44, steps in prop::collection::vec((0..1u64 << 30, 28..40u32), 0..8)) {
-            let mut layout = Layout::plan(size, None).unwrap();
+            let mut layout = Layout::for_size(size, None).unwrap();
             prop_assert!(layout.is_valid() && layout.end() <= size && layout.capacity() > size / 10 * 9);
             for (gap, shift) in steps {
                 let grown = layout.grown(layout.end() + gap, (1 << shift) + gap).unwrap();
@@ -397,7 +397,7 @@ mod tests {
 
     #[test]
     fn every_checksum_page_has_a_place_of_its_own() {
-        let mut layout = Layout::plan(DRIVE_MIN, None).unwrap();
+        let mut layout = Layout::for_size(DRIVE_MIN, None).unwrap();
         for extents in [40, 40, 100, 1000] {
             layout = layout.grown(layout.end(), extents * EXTENT as u64).unwrap();
         }
@@ -417,9 +417,9 @@ mod tests {
 
     #[test]
     fn impossible_sizes_are_refused() {
-        assert_eq!(Layout::plan(DRIVE_MIN - 1, None), Err(LayoutError::TooSmall));
-        assert_eq!(Layout::plan(SIZE_MAX + 1, None), Err(LayoutError::TooLarge));
-        let mut layout = Layout::plan(DRIVE_MIN, None).unwrap();
+        assert_eq!(Layout::for_size(DRIVE_MIN - 1, None), Err(LayoutError::TooSmall));
+        assert_eq!(Layout::for_size(SIZE_MAX + 1, None), Err(LayoutError::TooLarge));
+        let mut layout = Layout::for_size(DRIVE_MIN, None).unwrap();
         assert_eq!(layout.grown(DRIVE_MIN - PAGE, DRIVE_MIN), Err(LayoutError::Overlap));
         assert_eq!(layout.grown(DRIVE_MIN, 1 << 20), Err(LayoutError::TooSmall));
         for _ in 1..REGIONS_MAX {

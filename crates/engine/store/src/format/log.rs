@@ -381,7 +381,7 @@ mod tests {
     use proto::{BranchId, ChunkIndex, Incarnation};
 
     fn layout() -> Layout {
-        Layout::plan(128 << 40, None).unwrap()
+        Layout::for_size(128 << 40, None).unwrap()
     }
 
     fn encoded(record: &LogRecord) -> Vec<u8> {

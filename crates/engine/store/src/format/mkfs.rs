@@ -56,7 +56,7 @@ pub enum FormatStep {
 ///
 /// Fails if the drive is too small or too large.
 pub fn format(params: &FormatParams) -> Result<Vec<FormatStep>, LayoutError> {
-    let layout = Layout::plan(params.size, params.journal)?;
+    let layout = Layout::for_size(params.size, params.journal)?;
     Ok(vec![
         FormatStep::Zero { offset: 0, length: layout.regions[0].start * BLOCK as u64 },
         FormatStep::Flush,
@@ -79,7 +79,7 @@ pub fn slice_bytes(size: u64, count: u8) -> u64 {
 ///
 /// Fails if a slice would be too small or too large for a drive.
 pub fn slice_layout(size: u64, count: u8) -> Result<Layout, LayoutError> {
-    Layout::plan(slice_bytes(size, count), None)
+    Layout::for_size(slice_bytes(size, count), None)
 }
 
 /// Returns the steps that format a device as `count` slices. `params.drive` must come from [`DriveId::for_sliced`], and

@@ -10,7 +10,7 @@ use crate::ids::LayerId;
 use crate::replica::describe::Description;
 use crate::state::Disk;
 use crate::table::Allocation;
-use crate::table::rows::{extents_of, page_of};
+use crate::table::rows::{layers_of, page_of};
 use proto::{Map, Time};
 use std::collections::{BTreeSet, VecDeque};
 
@@ -68,7 +68,7 @@ impl Collected {
                 loads += 1;
 
                 // This load also brings the other missing rows of the page.
-                from = extents_of(page_of(layer)).end;
+                from = layers_of(page_of(layer)).end;
             }
         }
     }

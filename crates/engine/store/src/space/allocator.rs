@@ -23,7 +23,7 @@ use crate::event::{Notice, Source};
 use crate::format::states::mask_of;
 use crate::ids::{LayerId, ReplicaIndex};
 use crate::replica::records::Branch;
-use crate::space::markers::ZeroPlan;
+use crate::space::markers::ZeroNeeds;
 use crate::state::Disk;
 use crate::write::op::ReplyTo;
 use proto::bugs::Bug;
@@ -285,13 +285,13 @@ impl Allocator {
             .then(|| cx.disk_mut().reserve_home(replica, extent, generation))
     }
 
-    /// Responds to a credit request, or queues it if space is about to be freed. `gc_freeing` is true if the
+    /// Responds to a credit request, or queues it if space is about to be freed. `is_freeing` is true if the
     /// garbage collector, a deletion or the packer is working on space that it will free.
     pub fn request_credits(
         &mut self,
         cx: &mut Context,
         request: CreditRequest,
-        gc_freeing: bool,
+        is_freeing: bool,
     ) -> Result<(), Refusal> {
         let CreditRequest { to, scope, wanted, probe, .. } = request;
         let now = cx.now;
@@ -316,7 +316,7 @@ impl Allocator {
             // free space stays available for writes that do need one.
             u32::from(wanted > 0 && available > 0 && self.credits < free / 2)
         } else if probe.is_some() {
-            let Some(granted) = self.grant_for_write(cx, request, demand, gc_freeing)? else {
+            let Some(granted) = self.grant_for_write(cx, request, demand, is_freeing)? else {
                 return Ok(());
             };
             granted
@@ -388,7 +388,7 @@ impl Allocator {
         cx: &Context,
         request: CreditRequest,
         demand: Demand,
-        gc_freeing: bool,
+        is_freeing: bool,
     ) -> Result<Option<u32>, Refusal> {
         let disk = cx.disk();
         let frees_older = demand == Demand::UntilMerge;
@@ -405,7 +405,7 @@ impl Allocator {
             let returning =
                 disk.free_extents() + disk.promised_pages.div_ceil(16) + cx.intake.large_count() as u64;
             let space_pending = cx.now < self.borrowed_until
-                || gc_freeing
+                || is_freeing
                 || (returning > full_at && returning + self.credits > promised);
             let expects_space = (frees_older || space_pending) && !Bug::RefuseFreed.fires();
             if expects_space && cx.now < request.deadline {
@@ -426,14 +426,14 @@ impl Allocator {
     }
 
     /// Evaluates the waiting credit requests again, because space may be free or their time may be up.
-    pub fn retry_waiting(&mut self, cx: &mut Context, gc_freeing: bool) {
+    pub fn retry_waiting(&mut self, cx: &mut Context, is_freeing: bool) {
         if self.waiting.is_empty() {
             return;
         }
         // The reclaimer runs after a flush.
         cx.flusher.request_if(cx.disk().journal.applied() > cx.disk().journal.flushed());
         for request in std::mem::take(&mut self.waiting) {
-            if let Err(refusal) = self.request_credits(cx, request, gc_freeing) {
+            if let Err(refusal) = self.request_credits(cx, request, is_freeing) {
                 cx.refuse(request.to, refusal, Version::ZERO);
             }
         }
@@ -489,7 +489,7 @@ impl Allocator {
         let now = cx.now;
         self.reservations
             .retain(|old| old.expires > now && !(old.replica == replica && old.range.overlaps(range)));
-        let ZeroPlan { partial, whole, .. } = disk.plan_zero(replica, generation, range);
+        let ZeroNeeds { partial, whole, .. } = disk.needs_of_zero(replica, generation, range);
         let (extents, slots) = if self.can_add_markers(cx, replica, generation, &whole) {
             (partial.len() as u64, disk.marker_slots_needed(replica, generation, &whole))
         } else if optional && !whole.is_empty() {

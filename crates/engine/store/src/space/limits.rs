@@ -4,7 +4,7 @@
 //! bounds sparse layers, which it can remove only by giving them whole extents. The table log must be able to store
 //! all of these and the packed layers, so they share its *room*:
 //!
-//! | Records | Share of the room |
+//! | Records | Portion of the room |
 //! | --- | --- |
 //! | Packed layers | New ones only while they and the sparse layers take less than 5/8 |
 //! | Sparse layers | 7/8, less the packed layers |

@@ -30,7 +30,7 @@ const SPARE_MARKERS: usize = 65_536;
 /// Extents that already have a layer in the discard's generation are not listed, and neither are
 /// extents whose zeroes would hide nothing.
 #[derive(Default)]
-pub(crate) struct ZeroPlan {
+pub(crate) struct ZeroNeeds {
     /// Partly covered extents, which need a layer.
     pub partial: Vec<u32>,
     /// Fully covered extents, which need a new marker.
@@ -83,17 +83,17 @@ impl Disk {
     }
 
     /// Determines what a discard of `range` has to store.
-    pub(crate) fn plan_zero(
+    pub(crate) fn needs_of_zero(
         &self,
         replica: ReplicaIndex,
         generation: Generation,
         range: BlockRange,
-    ) -> ZeroPlan {
+    ) -> ZeroNeeds {
         let state = self.records.replica(replica);
         // In a clone, every zero hides the parent. During a resync, an older view may yet be fetched below
         // the zero, and another member may have data there and never receive the discard.
         let always_hides = state.attempt.is_some() || self.has_parent(replica);
-        let mut plan = ZeroPlan::default();
+        let mut needs = ZeroNeeds::default();
         let mut classify = |extent: u32| {
             if self.find(replica, extent, generation).is_some() {
                 return;
@@ -104,11 +104,11 @@ impl Disk {
             // During a resync, newly zeroed blocks must be distinguishable from an older marker, which a
             // fetch may clear.
             if has_marker && (whole || state.attempt.is_none()) {
-                plan.marked.push(extent);
+                needs.marked.push(extent);
             } else if (always_hides || has_marker || self.has_older(replica, extent, generation))
                 && (state.attempt.is_some() || !self.rests_on_marker(replica, extent, generation))
             {
-                if whole { &mut plan.whole } else { &mut plan.partial }.push(extent);
+                if whole { &mut needs.whole } else { &mut needs.partial }.push(extent);
             }
         };
         let end = range.end().div_ceil(BLOCKS_PER_EXTENT);
@@ -119,7 +119,7 @@ impl Disk {
             // table yet, which is safe because they have nothing below them.
             state.index.range(range.extent(), end).for_each(|(extent, _)| classify(extent));
         }
-        plan
+        needs
     }
 }
 

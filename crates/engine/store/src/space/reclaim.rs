@@ -40,7 +40,7 @@ enum Verdict {
 /// An entry of the table that may have no purpose left.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Candidate {
-    Extent(LayerId),
+    Layer(LayerId),
     /// The marker of a logical extent in one generation. Its entry may be shared, and may be replaced.
     Marker(ReplicaIndex, Generation, u32),
 }
@@ -49,7 +49,7 @@ impl Candidate {
     /// Returns the logical extent and the current table entry, if there still is one.
     fn resolve(self, disk: &Disk) -> Option<(u32, LayerId)> {
         match self {
-            Candidate::Extent(layer) => Some((disk.table.get(layer).extent.into(), layer)),
+            Candidate::Layer(layer) => Some((disk.table.get(layer).extent.into(), layer)),
             Candidate::Marker(replica, ..) if !disk.records.is_live(replica) => None,
             Candidate::Marker(replica, generation, extent) => {
                 Some((extent, disk.find_marker(replica, extent, generation)?))
@@ -73,7 +73,7 @@ impl Reclaimer {
     /// Queues a layer if it holds no data.
     pub fn add_if_empty(&mut self, disk: &Disk, layer: LayerId) {
         if !disk.has_data(layer) {
-            self.push(Candidate::Extent(layer));
+            self.push(Candidate::Layer(layer));
         }
     }
 
@@ -162,7 +162,7 @@ impl Reclaimer {
                 // The range is locked or there is no room for markers. Try again after the next flush.
                 let retry = extents.iter().filter_map(|extent| cx.disk().find(replica, *extent, generation));
                 for layer in retry {
-                    self.push(Candidate::Extent(layer));
+                    self.push(Candidate::Layer(layer));
                 }
             }
         }

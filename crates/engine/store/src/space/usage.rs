@@ -292,26 +292,26 @@ impl ChainCount {
         let taken = u64::from(table.pages(layer, entry));
         counter.usage.saved += u64::from(entry.states.data_blocks()).saturating_sub(taken);
 
-        // A frame's share of the pages is rounded to whole pages. The start varies, so that the errors of many layers cancel.
+        // A frame's portion of the pages is rounded to whole pages. The start varies, so that the errors of many layers cancel.
         let mut position = usize::try_from(entry.digest % total as u64).expect("below 64 KiB");
         let mut outdated = 0;
         for block in 0..BLOCKS_PER_EXTENT {
             let before = position / total;
             position += lengths.bytes(block) * pages;
-            let share = u32::try_from(position / total - before).expect("a home has at most 16 pages");
+            let portion = u32::try_from(position / total - before).expect("a home has at most 16 pages");
             let hidden = self.hidden_by[block as usize];
             if loose >> block & 1 == 1 {
                 counter.add_pages(1, entry.generation, hidden);
             }
             if (entry.states.data_mask() & !loose) >> block & 1 == 0 {
-                outdated += share;
+                outdated += portion;
             } else if let Some(successor) = self.successors[block as usize].take() {
                 // The successor is compressed only once it has been merged into this layer. Deleting the frame's
                 // snapshots therefore frees a whole page.
-                counter.add_pages(share, successor, None);
+                counter.add_pages(portion, successor, None);
                 counter.add_pages(1, entry.generation, hidden);
             } else {
-                counter.add_pages(share, entry.generation, hidden);
+                counter.add_pages(portion, entry.generation, hidden);
             }
         }
         let (generation, hidden) = self.readers(entry);

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, VecDeque};
 const SEGMENT: u32 = 1024;
 /// The memory of one entry in bytes.
 pub const ENTRY_BYTES: u64 = size_of::<Stored>() as u64;
-/// The memory of one owner in bytes, with its share of the search tree.
+/// The memory of one owner in bytes, with its portion of the search tree.
 pub const OWNER_BYTES: u64 = 64;
 
 /// A layer with this many data blocks takes less than 1.5 times their size in a plain home.

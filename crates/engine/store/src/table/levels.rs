@@ -5,7 +5,7 @@ use proto::work::Unit;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-/// The approximate memory of one word in bytes, with its share of the search tree.
+/// The approximate memory of one word in bytes, with its portion of the search tree.
 const WORD_BYTES: usize = 32;
 
 /// A set of levels of one replica, ordered by generation and then by logical extent.

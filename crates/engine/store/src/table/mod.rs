@@ -370,14 +370,14 @@ impl Table {
 
     /// Estimates the percentage of the layers that precede `layer`, given that all plain homes are below `homes_end`.
     pub fn percent_before(&self, layer: LayerId, homes_end: u32) -> u64 {
-        let share = |count: u64, position: u32, end: u32| {
+        let portion = |count: u64, position: u32, end: u32| {
             count * u64::from(position.min(end)) / u64::from(end.max(1))
         };
         let Census { homes, packed_layers, sparse_layers, .. } = self.census;
         let position = |kind: Kind| layer.0.saturating_sub(kind.first().0);
-        let before = share(homes, layer.0, homes_end)
-            + share(packed_layers, position(Kind::Packed), self.packed_numbers.end())
-            + share(sparse_layers, position(Kind::Sparse), self.sparse_numbers.end());
+        let before = portion(homes, layer.0, homes_end)
+            + portion(packed_layers, position(Kind::Packed), self.packed_numbers.end())
+            + portion(sparse_layers, position(Kind::Sparse), self.sparse_numbers.end());
         before * 100 / self.census.layers().max(1)
     }
 

@@ -73,7 +73,7 @@ pub fn page_of(layer: LayerId) -> u32 {
 }
 
 /// Returns the numbers of the layers that a page covers.
-pub fn extents_of(page: u32) -> Range<u32> {
+pub fn layers_of(page: u32) -> Range<u32> {
     page * ROWS_PER_PAGE..(page + 1) * ROWS_PER_PAGE
 }
 
@@ -125,7 +125,7 @@ impl Rows {
 
     /// Returns the extents whose rows a page must have, with their digests.
     fn expected(&self, table: &Table, page: u32) -> impl Iterator<Item = (u32, u64)> {
-        extents_of(page).filter_map(|physical| {
+        layers_of(page).filter_map(|physical| {
             let entry = table.get(LayerId(physical));
             let stored =
                 matches!(entry.allocation, Allocation::Owned | Allocation::Freed).then_some(entry.digest);
@@ -193,7 +193,7 @@ impl Rows {
             _ if self.expected(table, page).next().is_none() => (0, PageBuf::zeroed(1)),
             _ => return None,
         };
-        for physical in extents_of(page) {
+        for physical in layers_of(page) {
             if let Some(new) = self.new.get(&physical)
                 && (new.round != open || Bug::ChecksumsAhead.fires())
             {
@@ -211,7 +211,7 @@ impl Rows {
         let mut pages = Vec::from_iter(self.writing.drain());
         pages.sort_unstable_by_key(|(page, _)| *page);
         for (page, written) in pages {
-            for physical in extents_of(page) {
+            for physical in layers_of(page) {
                 if self.new.get(&physical).is_some_and(|new| new.round != open) {
                     self.new.remove(&physical);
                 }

@@ -11,7 +11,7 @@ use crate::ids::{LayerId, ReplicaIndex};
 use crate::read::ReadJob;
 use crate::replica::waiting::Collected;
 use crate::space::allocator::{Budget, CreditRequest};
-use crate::space::markers::ZeroPlan;
+use crate::space::markers::ZeroNeeds;
 use crate::store::Store;
 use crate::write::intake::{BlockedRequest, ExtentRange};
 use crate::write::op::{Completion, Op, ReplyTo, reply_address};
@@ -204,8 +204,8 @@ impl Store {
         let generation = record.generation;
 
         let reserved = allocator.redeem_reservation(replica, generation, range);
-        let ZeroPlan { partial: mut to_allocate, whole: mut to_mark, marked } =
-            cx.disk().plan_zero(replica, generation, range);
+        let ZeroNeeds { partial: mut to_allocate, whole: mut to_mark, marked } =
+            cx.disk().needs_of_zero(replica, generation, range);
         if !allocator.can_add_markers(cx, replica, generation, &to_mark) {
             to_allocate.append(&mut to_mark);
         }

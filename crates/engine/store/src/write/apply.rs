@@ -32,7 +32,7 @@ impl Store {
             KIND_DROP => {
                 for extent in entry::selected_extents(&op.raw) {
                     if let Some(layer) = self.cx.disk().find(op.replica, extent, op.generation()) {
-                        self.free_extent(layer);
+                        self.free_layer(layer);
                     }
                 }
             }
@@ -122,7 +122,7 @@ impl Store {
                 );
                 return cx.disk_mut().unreserve(op.layer);
             }
-            self.free_extent(old);
+            self.free_layer(old);
         }
 
         // A chain has one layer per generation, so the new one could not be linked before the old one was
@@ -277,7 +277,7 @@ impl Store {
     }
 
     /// Frees a layer. Its pages can be reused after the next checkpoint.
-    fn free_extent(&mut self, layer: LayerId) {
+    fn free_layer(&mut self, layer: LayerId) {
         let disk = self.cx.disk_mut();
         let extent = disk.table.get(layer).extent.into();
         let newer = disk.free_layer(layer);

@@ -240,7 +240,7 @@ impl Context {
         self.intake.unlock(op.lock);
         self.intake.on_ended(op);
         if op.layer.is_some() {
-            self.release_extent(op.layer, !op.is_large());
+            self.end_pending_write(op.layer, !op.is_large());
         }
         self.release_zeroed(op);
     }
@@ -257,13 +257,13 @@ impl Context {
     /// Ends a discard's pending writes to the layers in its range.
     pub fn release_zeroed(&mut self, op: &Op) {
         for layer in op.zeroed.iter().flatten() {
-            self.release_extent(*layer, true);
+            self.end_pending_write(*layer, true);
         }
     }
 
     /// Ends a pending write. If the layer is still only reserved and no other operation needs it, it is
     /// freed. `linked` is false for a large write, whose layer enters its chain only when it is applied.
-    fn release_extent(&mut self, layer: LayerId, linked: bool) {
+    fn end_pending_write(&mut self, layer: LayerId, linked: bool) {
         let last = self.intake.remove_pending_write(layer);
         let disk = self.disk_mut();
         if last && disk.table.get(layer).allocation == Allocation::Reserved {

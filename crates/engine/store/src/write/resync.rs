@@ -184,7 +184,7 @@ impl Store {
         }
 
         // This is the only step that can be refused, so it precedes the entries that remove blocks.
-        let layer = choose_extent(cx, allocator, replica, &fetched, masks)?;
+        let layer = choose_layer(cx, allocator, replica, &fetched, masks)?;
         assert!(
             layer.is_some() || masks.data | masks.bad == 0,
             "fetched blocks without a layer would be lost"
@@ -344,7 +344,7 @@ fn layers_since_previous_view(
 
 /// Finds or reserves the layer for fetched blocks. Returns [`LayerId::NONE`] if there is
 /// nothing to store, or if a zero marker suffices.
-fn choose_extent(
+fn choose_layer(
     cx: &mut Context,
     allocator: &Allocator,
     replica: ReplicaIndex,

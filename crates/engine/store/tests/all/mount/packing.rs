@@ -380,7 +380,7 @@ fn history_is_padded_only_at_its_limit_and_only_until_there_is_memory_again() {
     assert_eq!(volume.used_pages(), 800, "the block map does not limit the history");
 
     let bytes = volume.bench.store.usage().history_bytes;
-    assert_eq!(volume.bench.store.history_shares(), [(BRANCH, bytes)]);
+    assert_eq!(volume.bench.store.history_by_branch(), [(BRANCH, bytes)]);
     volume.bench.event(Event::HistoryLimit { bytes });
     volume.bench.rest();
     let usage = volume.bench.store.usage();

@@ -296,7 +296,7 @@ impl Bench {
     /// Returns the fetches that make this replica equal to `source`.
     pub fn plan(&mut self, source: &mut Bench, base: u32, views: &Generations) -> Vec<Fetch> {
         let [source, target] = [source, self].map(|bench| bench.manifest(base, views).unwrap());
-        differences::plan(&source, &target, g(base)).into_values().flatten().collect()
+        differences::fetches(&source, &target, g(base)).into_values().flatten().collect()
     }
     /// Fetches one extent from `source`. `step` is an element of [`resync_steps`]. Returns false if the
     /// source has withdrawn the view.

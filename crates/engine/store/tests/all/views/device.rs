@@ -34,7 +34,7 @@ fn free(bench: &mut Bench, extents: impl Iterator<Item = u32>) {
 
 /// Returns the physical extents whose first block is discarded.
 fn discarded(bench: &Bench) -> Vec<u32> {
-    let layout = Layout::plan(bench.medium.size(), Some(1 << 20)).unwrap();
+    let layout = Layout::for_size(bench.medium.size(), Some(1 << 20)).unwrap();
     (0..layout.extents)
         .filter(|extent| bench.medium.is_discarded(layout.data(Page { physical: *extent, index: 0 })))
         .collect()

@@ -128,7 +128,9 @@ fn resync(
     interleave(source, target);
     let Some(on_source) = source.manifest(base.0, &views) else { return false };
     assert!(differences::have_same_base(&on_source, &on_target, base), "{on_source:?} {on_target:?}");
-    for (done, fetch) in differences::plan(&on_source, &on_target, base).into_values().flatten().enumerate() {
+    for (done, fetch) in
+        differences::fetches(&on_source, &on_target, base).into_values().flatten().enumerate()
+    {
         interleave(source, target);
         let step = *steps.iter().find(|step| step.0 == fetch.view).unwrap();
         if done == stop || !target.fetch_blocks(source, number, step, fetch) {
