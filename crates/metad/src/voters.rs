@@ -1,4 +1,4 @@
-//! Chooses the voters among the enrolled metads. See `docs/decisions/0031-voters-and-copies-follow-the-hosts.md`.
+//! Chooses the voters among the enrolled metads. See `docs/design/metadata-servers.md#voters`.
 //!
 //! The leader looks at the group periodically and makes at most one change. [`next_change`] decides, and
 //! [`Members`] makes the change with the same checks as for an administrator. The leader also completes the removal of

@@ -2,7 +2,7 @@
 //!
 //! Each encrypted volume has one *data key*. metad stores it only as a [`WrappedKey`], and unwraps it for the node that
 //! attaches the volume. The state machines perform no cryptography themselves: the I/O layer gives them a
-//! [`NewCipher`]. See `docs/decisions/0040-encryption.md`.
+//! [`NewCipher`]. See `docs/design/security.md#encryption`.
 
 use crate::ids::BranchId;
 use serde::{Deserialize, Serialize};

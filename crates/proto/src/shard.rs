@@ -1,6 +1,6 @@
 //! Shards: the threads among which a node divides its drives and volumes.
 //!
-//! See `docs/decisions/0042-shards.md`.
+//! See `docs/design/event-loop.md#shards`.
 
 use crate::ids::BranchId;
 use crate::limits::SHARDS_MAX;

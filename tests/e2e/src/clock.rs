@@ -1,7 +1,7 @@
 //! Accelerates time for the programs of a cluster, which load `tools/instruments/clock.c`.
 //!
 //! The date names rewind points and makes schedules due, and the uptime expires history. See
-//! `docs/decisions/0103-the-aged-site.md`.
+//! `docs/design/building.md#the-aged-site`.
 
 use crate::{Host, binaries};
 use anyhow::Result;

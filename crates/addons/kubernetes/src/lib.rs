@@ -6,7 +6,7 @@
 //!
 //! The driver keeps no state. Each call compares its request with what metad, the mapping service and the mount table
 //! report, and does what is missing. It can therefore be repeated after the driver was killed at any point. See
-//! `docs/decisions/0036-csi.md`.
+//! `docs/design/kubernetes.md#the-driver`.
 //!
 //! | module | purpose |
 //! | --- | --- |

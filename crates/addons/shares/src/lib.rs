@@ -6,7 +6,7 @@
 //! ```
 //!
 //! The leader decides which shares the [`daemon`] serves. A [`Server`] can be replaced by another one on any host, and its
-//! clients keep their open files and their locks. See `docs/decisions/0133-serving-a-share.md`.
+//! clients keep their open files and their locks. See `docs/design/shares.md#the-server`.
 //!
 //! | module | purpose |
 //! | --- | --- |

@@ -1,4 +1,4 @@
-//! Takes over a drive from another node of the cluster (`docs/decisions/0065-moving-drives.md`).
+//! Takes over a drive from another node of the cluster (`docs/design/drives.md#moving-a-drive`).
 //!
 //! metad decides first, and the superblocks change afterwards. Every step can be repeated, so the operator completes
 //! an interrupted adoption by running the command again.

@@ -5426,7 +5426,7 @@ impl ::prost::Name for Claim {
         "/blockd.stored.Claim".into()
     }
 }
-/// The state of a publication that admits two hosts. See `docs/decisions/0087-read-write-many.md`.
+/// The state of a publication that admits two hosts. See `docs/design/kubernetes.md#live-migration`.
 #[derive(Clone, PartialEq, Eq, ::prost::Message)]
 pub struct Migration {
     /// The host of `Publication.claim`, while that is set.

@@ -3,7 +3,7 @@
 //! All decisions are made by `node::Node`, a state machine without I/O. This crate turns its effects into system calls,
 //! and their completions into events. Each shard owns one io_uring ([`ring`]), through which it serves its guests
 //! ([`export`]), its links to other shards ([`net`]) and its [`drives`]. The shards of one node reach each other over
-//! links, as they reach other nodes. See `docs/decisions/0042-shards.md`.
+//! links, as they reach other nodes. See `docs/design/event-loop.md#shards`.
 //!
 //! Start reading at [`Shard::run`]. Unsafe code is confined to [`ring`], [`sys`] and `shared_memory`.
 #![warn(missing_docs)]

@@ -1,4 +1,4 @@
-//! Decides whether and when a failed drive is mounted again (`docs/decisions/0108-retrying-drives.md`).
+//! Decides whether and when a failed drive is mounted again (`docs/design/drives.md#retrying-a-failed-drive`).
 //!
 //! A process has one [`DriveRetries`] for all its shards, because the slices of a drive fail and are mounted together.
 //! All IDs are those of whole drives. The I/O layer finds the device, checks its identity, and stores the

@@ -2,7 +2,7 @@
 //!
 //! openraft starts an election whenever heartbeats stop arriving. A member that the others cannot connect to
 //! receives none, but its own requests get through, so it would depose every leader. openraft's election timer
-//! is therefore disabled, and this module replaces it. See `docs/decisions/0027-metad-elections.md`.
+//! is therefore disabled, and this module replaces it. See `docs/design/metadata-servers.md#elections`.
 //!
 //! - Before an election, a member *probes* the voters. A voter supports it if the voter has no leader either,
 //!   has no newer log, and can connect back to the member. This is Raft's pre-vote with a reachability check.

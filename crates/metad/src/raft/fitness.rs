@@ -2,7 +2,7 @@
 //!
 //! Raft's heartbeats are small and need no disk, so they pass between members that cannot commit anything. The voters
 //! therefore *check* each other with large messages, and report their [`MetadCondition`]. `peer_checks` does the I/O.
-//! See `docs/decisions/0107-a-leader-gives-way.md`.
+//! See `docs/design/metadata-servers.md#an-unfit-leader`.
 //!
 //! A decision can only withhold messages, or move the start of an election, so Raft's safety depends on none of them.
 

@@ -1,4 +1,4 @@
-//! The schedule on which all resyncs of a cluster copy data (`docs/decisions/0046-rebuild-pacing.md`).
+//! The schedule on which all resyncs of a cluster copy data (`docs/design/failures.md#pacing`).
 
 use crate::time::Span;
 use serde::{Deserialize, Serialize};

@@ -23,7 +23,7 @@ pub enum WatchUpdate {
     Assigned(Vec<BranchId>),
     /// A maintenance session that was started by the command that created a branch, to create its replica
     /// records. This is the only update that grants an epoch, so a node uses it at most once
-    /// (`docs/decisions/0018-create-opens-a-session.md`).
+    /// (`docs/design/snapshots.md#the-first-session`).
     SessionCreated(Box<Attached>),
     /// The configurations of some chunks have changed, and the session should request them.
     ChunksChanged {
@@ -50,7 +50,7 @@ pub enum WatchUpdate {
         index: LogIndex,
     },
     /// A seal was requested, confirmed or aborted, or a snapshot was deleted. The session confirms the state
-    /// with [`MetaRequest::Views`] before it acts (`docs/decisions/0013-seal-confirmation.md`).
+    /// with [`MetaRequest::Views`] before it acts (`docs/design/snapshots.md#confirming-a-seal`).
     Views {
         /// The branch that the message concerns.
         branch: BranchId,

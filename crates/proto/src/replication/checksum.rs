@@ -3,7 +3,7 @@
 //! The checksum is the low half of the block's 64-bit [XXH3] hash, seeded with the cluster's ID. The function is
 //! part of the disk format and of the protocol, so it must never change.
 //!
-//! It is deliberately not a CRC (`docs/decisions/0006-block-checksum.md`). File system metadata, database
+//! It is deliberately not a CRC (`docs/design/store.md#the-block-checksum`). File system metadata, database
 //! pages and fio's verify headers often end with their own CRC. Because a CRC is linear, two blocks that
 //! differ only in such a part always have the same outer CRC of that polynomial, and a resync would consider
 //! them equal. The seed has a similar purpose: guests do not know it, so their data cannot depend on it.

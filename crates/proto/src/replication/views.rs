@@ -2,7 +2,7 @@
 //!
 //! The branch's session receives [`BranchViews`], and the drives that store the branch receive a
 //! [`RetentionList`]. See `docs/internals/consistency.md#snapshots` for the rules, and
-//! `docs/decisions/0010-retention-lists.md` for why retention lists also say which replicas are complete.
+//! `docs/design/snapshots.md#retention-lists` for why retention lists also say which replicas are complete.
 
 use crate::generations::Generations;
 use crate::ids::{BranchId, ChunkIndex, Generation, Incarnation, LogIndex};
@@ -75,7 +75,7 @@ pub struct Sealing {
 ///
 /// The head never decreases, and a session ignores states that are not newer than the one it has. It acts on
 /// a state only if metad returned it under the session's own epoch
-/// (`docs/decisions/0013-seal-confirmation.md`).
+/// (`docs/design/snapshots.md#confirming-a-seal`).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct BranchViews {
     /// The commit index of this state.

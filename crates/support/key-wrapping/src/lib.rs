@@ -3,7 +3,7 @@
 //! - [`WrappingKeys`] wraps and unwraps data keys, with the keys that a file lists. metad and `blockd salvage` use it.
 //! - [`export`] is the file format for wrapped keys.
 //!
-//! The primitives for wrapping come from AWS-LC. `docs/decisions/0040-encryption.md` explains the design.
+//! The primitives for wrapping come from AWS-LC. `docs/design/security.md#encryption` explains the design.
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 

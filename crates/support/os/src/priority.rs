@@ -3,7 +3,7 @@
 //! metad uses little CPU but must run promptly. On a busy machine, every step of Raft waits in the run queue. A
 //! command takes about a dozen steps, and a leader whose heartbeats are late gets replaced. metad therefore runs ahead
 //! of ordinary threads, as cluster membership daemons commonly do. Without `CAP_SYS_NICE` the priority stays
-//! unchanged. See `docs/decisions/0019-metad-priority.md`.
+//! unchanged. See `docs/design/metadata-servers.md#priority`.
 
 use std::io;
 

@@ -1,4 +1,4 @@
-//! `cargo xtask release`: builds everything that a release publishes. See `docs/decisions/0095-releases.md`.
+//! `cargo xtask release`: builds everything that a release publishes. See `docs/design/building.md#releases`.
 //!
 //! A *draft* can be built from any source, and is signed with a throwaway key. A *final* release must have no
 //! [`obstacles`]. It is signed with the project's key, or not at all if the project has none.

@@ -1,4 +1,5 @@
-//! Mounts the share of a NAS for this process alone. `docs/decisions/0117-mounting-a-nas.md` explains the design.
+//! Mounts the share of a NAS for this process alone.
+//! `docs/design/protection.md#repositories-on-a-nas` explains the design.
 //!
 //! The mount is in no mount table, and only a file descriptor leads to it. No other program can therefore hang on it or
 //! unmount it, and no local directory can take its place. The kernel removes it when the descriptor is closed.

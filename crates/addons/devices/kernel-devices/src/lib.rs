@@ -2,7 +2,7 @@
 //!
 //! Each mapping has a process of its own, the *mapper* (`blockd-map`), and a directory with its state. This library is
 //! what the mapper has in common with the programs that use it: `blockctl`, the CSI driver and the share daemon. It
-//! contains no device driver. See `docs/decisions/0034-kernel-devices.md`.
+//! contains no device driver. See `docs/design/attaching.md#kernel-devices`.
 //!
 //! | module | purpose |
 //! | --- | --- |

@@ -1,4 +1,4 @@
-//! Moves the pods of dead nodes. See `docs/decisions/0086-failover.md`.
+//! Moves the pods of dead nodes. See `docs/design/kubernetes.md#dead-hosts`.
 //!
 //! # Invariants
 //!

@@ -1,7 +1,7 @@
 //! Moves a cluster from local LVM-thin or ZFS to blockd without a spare drive, and back.
 //!
 //! A run observes the cluster, decides one step with the pure function in `decide`, carries it out, and repeats. The
-//! printed plan comes from the same function. Decisions 0076 and 0123 give the reasons and risks.
+//! printed plan comes from the same function. See `docs/design/proxmox.md#adoption-in-place`.
 
 mod decide;
 mod execute;

@@ -2,7 +2,7 @@
 //!
 //! Raw free space divided by the number of copies overstates it, because the copies of a chunk must be in different
 //! failure domains. Every usable capacity that blockd shows comes from [`summarize`].
-//! `docs/decisions/0075-usable-capacity.md` explains how balancing makes that space reachable.
+//! `docs/design/placement.md#usable-capacity` explains how balancing makes that space reachable.
 
 use grpc::v1::{self, CapacitySummary, Drive, Node, Pool};
 use proto::capacity::{guest_limit, usable_bytes};

@@ -11,7 +11,8 @@ use proto::text::{count, drive_id, format_size};
 
 /// How many times slower than the median of the other drives a slow drive is.
 const SLOW_FACTOR: f64 = 10.0;
-/// A drive is never slow below these latencies. The higher one applies to few operations, as in decision 0021.
+/// A drive is never slow below these latencies. The higher one applies to few operations.
+/// See `docs/design/failures.md#slow-replicas`.
 const FLOOR_SECONDS: f64 = 0.020;
 const FLOOR_SECONDS_FEW: f64 = 0.050;
 const MANY_PER_SECOND: f64 = 8.0;

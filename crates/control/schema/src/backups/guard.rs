@@ -1,6 +1,6 @@
 //! The two conditions for every automatic deletion: the clock must be credible, and the metadata must be current.
 //!
-//! `docs/decisions/0060-guarded-deletions.md` has the reasons.
+//! `docs/design/protection.md#automatic-deletions` has the reasons.
 
 use crate::backups::state::BackupState;
 use crate::rows::{Period, Timeline};

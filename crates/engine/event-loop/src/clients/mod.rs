@@ -3,7 +3,7 @@
 //! A guest caches data, so it must not continue on a volume that has changed behind it. The state machine decides
 //! that from a [`ResumePoint`]. [`Clients`] keeps that point for each [`ClientId`] and export name, for all kinds of
 //! export. The control thread stores the records in the state directory. See
-//! `docs/decisions/0026-client-records.md`.
+//! `docs/design/attaching.md#recognizing-a-guest`.
 //!
 //! # Invariants
 //!

@@ -2,7 +2,7 @@
 //!
 //! No byte may belong to two slices, so new ranges begin beyond the last byte that any slice uses. A plan depends only on
 //! the slices' present layouts, and the smallest slices get the most. A new plan therefore completes an interrupted one.
-//! See `docs/decisions/0073-growing-drives.md`.
+//! See `docs/design/drives.md#growth`.
 
 use proto::DriveId;
 use proto::limits::BLOCK;

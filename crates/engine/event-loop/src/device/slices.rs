@@ -1,7 +1,7 @@
 //! Drives with several slices: equal ranges of one device, each a complete store that any shard can serve.
 //!
 //! The slices share the device's lock and claim, which are released when the last one is closed. They are mounted
-//! together and fail together. See `docs/decisions/0043-slices.md`.
+//! together and fail together. See `docs/design/drives.md#slices`.
 
 use super::Drive;
 use proto::limits::BLOCK;

@@ -37,7 +37,7 @@ impl Header {
     ///
     /// A write always has a payload. Extended headers require it to set `NBD_CMD_FLAG_PAYLOAD_LEN`, but QEMU
     /// 10.0 and earlier do not, and QEMU's own server accepts that
-    /// (`docs/decisions/0005-nbd-extended-writes.md`).
+    /// (`docs/design/attaching.md#nbd-writes`).
     pub fn payload(&self, mode: Mode) -> u64 {
         let marked = mode == Mode::Extended && self.flags & cflag::PAYLOAD_LEN != 0;
         if marked || self.command == cmd::WRITE { self.length } else { 0 }

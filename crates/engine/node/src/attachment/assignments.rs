@@ -44,7 +44,7 @@ impl Assignments {
     ///
     /// No two sessions may share an epoch, but two metad leaders can announce the same initial session. Branch ids
     /// increase, so remembering the highest one is enough to reject duplicates. See
-    /// `docs/decisions/0018-create-opens-a-session.md`.
+    /// `docs/design/snapshots.md#the-first-session`.
     pub fn claim_created(&mut self, now: Time, branch: BranchId) -> bool {
         if branch <= self.newest_created {
             return false;

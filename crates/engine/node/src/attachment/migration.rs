@@ -17,7 +17,7 @@
 //! See `docs/internals/consistency.md#live-migration`.
 //!
 //! A volume that was opened with a ticket moves only one way, and metad decides by the ticket whether a guest may
-//! continue. See `docs/decisions/0087-read-write-many.md`.
+//! continue. See `docs/design/kubernetes.md#live-migration`.
 
 use super::attach::Attaching;
 use super::handover::Claim;

@@ -4,7 +4,7 @@
 //! The difference is time in queues. Once per *round*, in which one window of data arrives, the size moves towards the
 //! one at which that time equals a tolerance. The size thus follows the speed of whichever link, core or drive is slowest.
 //!
-//! See `docs/decisions/0126-windows-follow-delay.md`.
+//! See `docs/design/write-path.md#windows-follow-the-delay`.
 
 use proto::{Span, Time};
 use std::ops::RangeInclusive;

@@ -1,7 +1,7 @@
 //! Finds out whether the peer's process still runs when a link that has carried I/O falls quiet.
 //!
 //! A missing acknowledgement does not tell a busy drive from a dead host. A ping does, because the peer's event loop
-//! answers it without waiting for a drive. See `docs/decisions/0091-shorter-failover.md`.
+//! answers it without waiting for a drive. See `docs/design/failures.md#dead-replicas`.
 
 use proto::{Span, Time};
 

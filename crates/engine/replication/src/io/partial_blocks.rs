@@ -1,7 +1,7 @@
 //! The blocks that the guest has just written in part, so that the next partial write need not read them.
 //!
 //! A log on a disk with 512-byte sectors appends to the same block several times. Each append would otherwise wait for
-//! a read, which may cross the network (`docs/decisions/0130-partial-blocks.md`).
+//! a read, which may cross the network (`docs/design/write-path.md#partial-blocks`).
 //!
 //! Invariant: a kept block equals the last write to it that was sent, and all required replicas have acknowledged that
 //! write. Every write forgets its blocks when it is sent, so one that fails leaves nothing behind. A block is kept and

@@ -6,7 +6,7 @@
 //!
 //! The session acts only on views that metad returned in response to a request under this session's epoch. A
 //! notification merely triggers such a request. Otherwise a session that has been replaced could start a
-//! generation that its successor does not know of (decision 0013 in `docs/decisions/`).
+//! generation that its successor does not know of (`docs/design/snapshots.md#confirming-a-seal`).
 //!
 //! Invariants:
 //!

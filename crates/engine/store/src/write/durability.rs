@@ -6,7 +6,7 @@
 //!
 //! This knowledge only shortens the responses to sessions. Cleaning, checkpoints and the reuse of space still
 //! wait for real flushes. A drive that was wrongly declared as protected can therefore lose its newest writes,
-//! but its metadata stays consistent. See `docs/decisions/0044-flushes-and-writeback.md`.
+//! but its metadata stays consistent. See `docs/design/write-path.md#flushes`.
 
 use crate::event::DeviceSettings;
 use crate::journal::Journal;

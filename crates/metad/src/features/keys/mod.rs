@@ -1,7 +1,7 @@
 //! Wraps and unwraps the data keys of encrypted volumes, and watches whether every metad could.
 //!
 //! The key file is read for each operation, so a change of it needs no restart. metad keeps no unwrapped key beyond the
-//! request that needs it. `docs/decisions/0040-encryption.md` explains the design.
+//! request that needs it. `docs/design/security.md#encryption` explains the design.
 
 mod calls;
 pub mod file;

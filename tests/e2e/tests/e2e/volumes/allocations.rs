@@ -4,7 +4,8 @@ use anyhow::{Result, ensure};
 use e2e::{Cluster, Host, prerequisites};
 use std::time::Duration;
 
-/// The sum over all nodes. Only small lists are allocated, which costs too little to pool them (decision 0093).
+/// The sum over all nodes. Only small lists are allocated, which costs too little to pool them
+/// (`docs/design/event-loop.md#batching`).
 /// A write at depth 1 needs the most: 73, or 82 with two shards.
 const ALLOCATIONS_MAX: f64 = 100.0;
 /// Long enough that one heartbeat more or less does not matter.

@@ -1,5 +1,5 @@
 //! The daemon's work on a host of Proxmox VE: it reports the configurations of the local guests, freezes VMs for
-//! snapshots, and takes the steps of restores. See `docs/decisions/0114-proxmox-guests.md`.
+//! snapshots, and takes the steps of restores. See `docs/design/proxmox.md#guests-configurations`.
 //!
 //! Only the helper understands the files of Proxmox VE. It takes long to start, so it runs only after they have changed.
 

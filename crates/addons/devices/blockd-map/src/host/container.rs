@@ -1,7 +1,8 @@
 //! Process 1 of the mapping service's container. It does what systemd does for the package.
 //!
 //! The mappers end with the container. The kernel holds the requests of their NBD devices meanwhile, and their records
-//! are in a directory of the host, so the next container continues them. See `docs/decisions/0084-mapping-pod.md`.
+//! are in a directory of the host, so the next container continues them.
+//! See `docs/design/kubernetes.md#the-mapping-pod`.
 //!
 //! # Invariants
 //!

@@ -7,7 +7,7 @@
 //! records that a drive has not yet acknowledged a recent enough list. A branch that never had a snapshot
 //! needs a list only when its label or size changes, or its only copy has moved.
 //!
-//! A list also names the drive's incomplete replicas; `docs/decisions/0010-retention-lists.md` explains why.
+//! A list also names the drive's incomplete replicas; `docs/design/snapshots.md#retention-lists` explains why.
 
 use crate::core::commands::op::{Apply, HoldRule};
 use crate::core::tables::changelog::Change;

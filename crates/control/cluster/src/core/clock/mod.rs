@@ -3,7 +3,7 @@
 //! The *uptime* is the time for which metad has been running since the cluster was initialized. Leaders count
 //! it on their monotonic clocks (`core/clock/leader.rs`), and every command carries it. It stands still while all
 //! metads are stopped, so it never advances faster than real time, whatever happens to the wall clock. See
-//! `docs/decisions/0028-timers-count-uptime.md`.
+//! `docs/design/control-plane.md#uptime`.
 
 mod commands;
 pub(crate) mod leader;

@@ -1,4 +1,4 @@
-//! Keeps each drive's errors until an administrator clears them (`docs/decisions/0110-lasting-damage.md`).
+//! Keeps each drive's errors until an administrator clears them (`docs/design/drives.md#error-counts`).
 //!
 //! Heartbeats carry totals that start from zero with each process. The drive's row remembers the totals that it has
 //! counted, and adds only their growth. A repeated heartbeat, a new leader and a cleared row therefore count nothing twice.

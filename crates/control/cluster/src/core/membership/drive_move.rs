@@ -1,4 +1,4 @@
-//! Moves a drive to another node (`docs/decisions/0065-moving-drives.md`).
+//! Moves a drive to another node (`docs/design/drives.md#moving-a-drive`).
 //!
 //! The command repeats the checks that depend only on the state. The leader adds what it knows from heartbeats.
 //!

@@ -2,7 +2,7 @@
 //!
 //! Each slice has a row of its own, and placement, liveness and recovery treat it as a drive. Administrators see and
 //! change only whole drives. The grouping needs no stored state, because it follows from the IDs
-//! (`docs/decisions/0043-slices.md`).
+//! (`docs/design/drives.md#slices`).
 
 use crate::state::MetaState;
 use proto::DriveId;

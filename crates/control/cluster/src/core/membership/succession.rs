@@ -6,7 +6,7 @@
 //! metad runs under another kernel, which shows that the original lives even while its blockd is stopped.
 //!
 //! Nothing here is replicated. A process says in each request how it was answered before, and a clone records the
-//! verdict in its state directory. See `docs/decisions/0109-clones-and-addresses.md`.
+//! verdict in its state directory. See `docs/design/metadata-servers.md#cloned-hosts`.
 
 use crate::core::leader::Core;
 use crate::state::MetaState;

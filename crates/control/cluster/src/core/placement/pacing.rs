@@ -1,4 +1,4 @@
-//! Decides for how much of the time resyncs may copy data (`docs/decisions/0046-rebuild-pacing.md`).
+//! Decides for how much of the time resyncs may copy data (`docs/design/failures.md#pacing`).
 //!
 //! All resyncs copy in the same part of a short cycle. Each node compares its guests' latency in the pause with that
 //! in the whole cycle, and reports the *cost*: the percentage of their speed that they would lose if resyncs never

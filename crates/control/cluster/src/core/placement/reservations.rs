@@ -1,4 +1,4 @@
-//! The one account of the space that jobs may take (`docs/decisions/0067-guests-come-first.md`).
+//! The one account of the space that jobs may take (`docs/design/placement.md#guests-come-first`).
 //!
 //! Jobs may fill a drive up to its *ceiling*, which lies [`GUEST_MARGIN_PERCENT`] below `full_percent`. A job reserves
 //! what it has yet to write, and keeps renewing that. Guests are not bound by reservations. If they take the space, the

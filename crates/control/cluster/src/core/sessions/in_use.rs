@@ -1,7 +1,7 @@
 //! The test of whether data is in use, which every action that destroys data must pass.
 //!
 //! Sessions do not suffice for it: the reader of a snapshot has none, and an idle guest has none after its blockd has
-//! restarted. Each node therefore reports its clients. See `docs/decisions/0064-in-use.md`.
+//! restarted. Each node therefore reports its clients. See `docs/design/attaching.md#volumes-in-use`.
 
 use crate::core::commands::op::{Apply, HoldRule};
 use crate::core::hooks::Fact;

@@ -1,5 +1,5 @@
 //! Decides what a recovery kit contains, and whether one is outdated. metad adds the secrets of its key file, and
-//! encrypts the result. See `docs/decisions/0116-recovery-kit.md`.
+//! encrypts the result. See `docs/design/protection.md#the-recovery-kit`.
 
 use super::context::BackupContext;
 use super::plan::Plan;

@@ -7,7 +7,7 @@
 //! A plan fails with a conflict if a row that it depends on has changed before it is applied. The dispatcher then runs the
 //! handler again, which makes a new plan.
 //!
-//! `backup_daemons.proto` has the daemons' view, and `docs/decisions/0041-backups.md` the reasons.
+//! `backup_daemons.proto` has the daemons' view, and `docs/design/protection.md#the-backup-daemon` the reasons.
 //!
 //! # Invariants
 //!

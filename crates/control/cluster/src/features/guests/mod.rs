@@ -2,7 +2,7 @@
 //!
 //! A report that differs from the previous one becomes a numbered *record*, and begins a *period* at the head of each
 //! of its disks. A snapshot or a rewind point has the record of the period in which it lies, so no seal and no clock is
-//! involved. See `docs/decisions/0114-proxmox-guests.md`.
+//! involved. See `docs/design/proxmox.md#guests-configurations`.
 //!
 //! # Invariants
 //!

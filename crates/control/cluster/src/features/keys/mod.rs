@@ -1,7 +1,7 @@
 //! The wrapped data keys of encrypted volumes, and which branch uses which key.
 //!
 //! The state never holds an unwrapped key: metad's I/O layer wraps a key before it proposes it, and unwraps it for a
-//! node. See `docs/decisions/0040-encryption.md`.
+//! node. See `docs/design/security.md#encryption`.
 //!
 //! # Invariants
 //!

@@ -1,4 +1,4 @@
-//! Protection plans, and the guests to which they apply. See `docs/decisions/0113-plans.md`.
+//! Protection plans, and the guests to which they apply. See `docs/design/protection.md#plans`.
 //!
 //! A plan does no work itself. The command that sets it writes the schedules that `features/snapshots/` and
 //! `features/backups/` run, and gives each volume the window that `features/rewind/` records.

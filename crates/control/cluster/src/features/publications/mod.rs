@@ -8,7 +8,7 @@
 //! **Retired volumes.** A volume that is deleted while it has snapshots stays under another name, so that they remain
 //! usable. It goes to the trash with its last snapshot.
 //!
-//! See `docs/decisions/0037-publications.md`, and [`Migration`](crate::stored::Migration) for the volumes that two hosts
+//! See `docs/design/kubernetes.md#publications`, and [`Migration`](crate::stored::Migration) for the volumes that two hosts
 //! may have open.
 //!
 //! # Invariants

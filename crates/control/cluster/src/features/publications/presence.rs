@@ -1,7 +1,7 @@
 //! Decides whether a host of a container orchestrator is dead, and may lose its volumes without an administrator.
 //!
 //! Like heartbeats, the hosts' reports are kept only in the leader's memory. A new or stalled leader therefore listens
-//! for a whole period before it fences a host. See `docs/decisions/0086-failover.md`.
+//! for a whole period before it fences a host. See `docs/design/kubernetes.md#dead-hosts`.
 
 use super::commands::bad_host;
 use super::commands::publication;

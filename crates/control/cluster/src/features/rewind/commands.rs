@@ -1,5 +1,5 @@
 //! The rewind history: a hidden snapshot, called a *point*, for every minute with changes. The leader decides when
-//! points are recorded, extended and dropped (`recorder.rs`). See `docs/decisions/0071-rewind.md`.
+//! points are recorded, extended and dropped (`recorder.rs`). See `docs/design/protection.md#rewind`.
 //!
 //! # Invariants
 //!

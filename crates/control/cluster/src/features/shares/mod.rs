@@ -2,7 +2,7 @@
 //!
 //! Each node's share daemon reports every second, and gets the shares that it must serve in the response. The leader
 //! chooses a share's *server* among those nodes, and [publishes](super::publications) the volume to it. A move is
-//! therefore the same fence as that of a Kubernetes host. See `docs/decisions/0134-placing-shares.md`.
+//! therefore the same fence as that of a Kubernetes host. See `docs/design/shares.md#choosing-the-host`.
 //!
 //! | module | purpose |
 //! | --- | --- |

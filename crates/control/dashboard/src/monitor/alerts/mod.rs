@@ -1,4 +1,4 @@
-//! Alerts about the cluster's health. `docs/decisions/0112-incidents.md` explains the design.
+//! Alerts about the cluster's health. `docs/design/monitoring.md#alerts` explains the design.
 //!
 //! The [`Tracker`] measures how long each problem lasts beyond any [`PlannedWork`]. [`incidents`] groups the lasting
 //! ones, and decides when a target needs a [`Message`], which [`send()`] delivers. metad drives these parts, and stores

@@ -2,7 +2,7 @@
 //!
 //! Each connection of a hypervisor is one device. A thread per connection speaks the control protocol ([`serve`]),
 //! because its messages block and map memory. That thread configures the device on the shard, which does all I/O. The
-//! `virtio` module parses the queues. See `docs/decisions/0033-vhost-user-blk.md`.
+//! `virtio` module parses the queues. See `docs/design/attaching.md#vhost-user-blk`.
 //!
 //! # Invariants
 //!

@@ -1,7 +1,7 @@
 //! The TLS 1.3 record layer of an established connection (RFC 8446, section 5).
 //!
 //! rustls performs the handshake and derives all keys. This module encrypts from the caller's memory and decrypts in
-//! place, which saves the copies and allocations of rustls's own record layer (`docs/decisions/0045-data-path-copies.md`).
+//! place, which saves the copies and allocations of rustls's own record layer (`docs/design/event-loop.md#tls`).
 //!
 //! # Invariants
 //!

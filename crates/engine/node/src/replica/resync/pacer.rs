@@ -1,4 +1,4 @@
-//! Decides when resyncs may copy data (`docs/decisions/0046-rebuild-pacing.md`).
+//! Decides when resyncs may copy data (`docs/design/failures.md#pacing`).
 //!
 //! Time is divided into cycles. Resyncs copy at full speed for a share of each cycle, and pause for the rest. metad
 //! aligns the cycles of all nodes, so in the pause no resync disturbs any drive, link or core of the cluster. The

@@ -2,7 +2,7 @@
 //!
 //! During a live migration, the TPM emulators of both hosts save their state, and the one that loses does so last. Its
 //! write would take the session from the running guest. The gate therefore *holds* the writes of a host that lacks the
-//! guest's *owner file* in an overlay. See `docs/decisions/0121-tpm-migration.md`.
+//! guest's *owner file* in an overlay. See `docs/design/proxmox.md#tpm-state`.
 //!
 //! # Invariants
 //!

@@ -7,7 +7,7 @@
 //! The leader starts the job (`core/branches/consolidate/`). This module decides what it may copy: only data that no
 //! other volume or snapshot reads, so that a completed job never leaves more data than it found.
 //!
-//! See `docs/decisions/0024-zeroes-and-hidden-layers.md`.
+//! See `docs/design/snapshots.md#hidden-layers`.
 
 use crate::core::commands::op::{Apply, HoldRule};
 use crate::state::MetaState;

@@ -4,7 +4,7 @@
 //! session reports that all writes to older generations are drained and flushed. If that takes too long, the
 //! leader aborts the seal. The snapshots of a group are all sealed by one command, or all aborted.
 //!
-//! The head never decreases, and an aborted seal is never confirmed (`docs/decisions/0011-aborted-seals.md`).
+//! The head never decreases, and an aborted seal is never confirmed (`docs/design/snapshots.md#aborted-seals`).
 //! A session can therefore act on any seal notification, however late it arrives, and every command here is
 //! idempotent.
 

@@ -2,7 +2,7 @@
 //!
 //! The property `follow_after` turns this on. This module times how long each guest has stayed, and starts *rounds* of
 //! moves. `loads.rs` chooses the moves, and they are carried out like those of a balance job. See
-//! `docs/decisions/0089-following-the-guest.md` and `docs/decisions/0131-a-local-copy.md`.
+//! `docs/design/placement.md#a-local-copy`.
 //!
 //! # Invariants
 //!

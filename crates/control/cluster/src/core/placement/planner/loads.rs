@@ -2,7 +2,7 @@
 //!
 //! There are two kinds of move. Both stay within a pool, and either keep a chunk on a copyset or stay within
 //! one node. Only a move for space off a drive that is nearly full may leave the copysets
-//! (`docs/decisions/0075-usable-capacity.md`).
+//! (`docs/design/placement.md#usable-capacity`).
 //!
 //! - A *move for space* takes a large replica to a drive that is clearly emptier afterwards than the source
 //!   was before. Each one lowers the higher of two fill levels, so these moves come to an end, and the
@@ -19,7 +19,7 @@
 //! on a drive that is nearly full.
 //!
 //! A round may always have a few moves. Unless it has a move for space, it grows into a *batch* for as long as its
-//! replicas hold little data (`docs/decisions/0100-empty-chunks.md`).
+//! replicas hold little data (`docs/design/failures.md#empty-chunks`).
 
 use crate::core::branches::chunks::is_healthy;
 use crate::core::commands::total;

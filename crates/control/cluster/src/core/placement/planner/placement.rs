@@ -10,7 +10,7 @@
 //! next chunk goes to the copyset whose fullest drive has the most free space per replica.
 //!
 //! Adjacent chunks share their drives in runs of a few GiB. When a session writes to fewer drives, more
-//! writes share a journal batch, a message and a wake-up (`docs/decisions/0009-adjacent-chunk-placement.md`).
+//! writes share a journal batch, a message and a wake-up (`docs/design/placement.md#adjacent-chunks`).
 //! A large volume is still spread over the cluster.
 
 use crate::core::placement::new_chunks::Plan;

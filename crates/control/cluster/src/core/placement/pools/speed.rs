@@ -1,4 +1,4 @@
-//! Queries: which drives have slow flushes, and which volumes avoid them (`docs/decisions/0090-slow-drives.md`).
+//! Queries: which drives have slow flushes, and which volumes avoid them (`docs/design/placement.md#slow-drives`).
 //!
 //! Unlike a placement, avoidance is only the leader's preference. No command is refused because of it, so a wrong
 //! measurement cannot block a rebuild.

@@ -323,7 +323,7 @@ impl Site {
     }
 }
 
-/// With `--nocapture`, this prints the figures of `docs/decisions/0131-a-local-copy.md`.
+/// With `--nocapture`, this prints the figures of `docs/design/placement.md#effect-on-copysets`.
 #[test]
 fn a_site_gets_local_copies_and_can_still_rebuild_a_node() {
     let mut placed = Site::new(60, true);

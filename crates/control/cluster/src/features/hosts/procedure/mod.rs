@@ -2,7 +2,7 @@
 //! replacement.
 //!
 //! The metad leader gathers [`Facts`], calls [`Procedure::step`], stores any progress with a [`ProcedureStep`], and only
-//! then performs the returned [`Action`]. See `docs/decisions/0082-procedures.md`.
+//! then performs the returned [`Action`]. See `docs/design/control-plane.md#procedures`.
 //!
 //! # Invariants
 //!

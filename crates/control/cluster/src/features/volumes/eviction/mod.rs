@@ -1,4 +1,4 @@
-//! Makes rewind histories and the trash give way on a full drive (`docs/decisions/0067-guests-come-first.md`).
+//! Makes rewind histories and the trash give way on a full drive (`docs/design/placement.md#guests-come-first`).
 //!
 //! A session whose write finds a drive full keeps asking the leader whether to wait. The decisions are made in response
 //! to those requests. Without a waiting write, only two things go, above `critical_percent`: the trash of a project that

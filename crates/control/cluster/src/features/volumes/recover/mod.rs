@@ -10,7 +10,7 @@
 //!
 //! `subject.rs` finds the volumes behind a name, `points.rs` computes their points, and `timeline.rs` shows and selects
 //! those. `start.rs` checks all privileges and starts the job. `runner.rs` decides when a step is due, and `steps.rs`
-//! applies it together with the job's checkpoint. See `docs/decisions/0115-one-restore.md`.
+//! applies it together with the job's checkpoint. See `docs/design/protection.md#restoring`.
 //!
 //! # Invariants
 //!

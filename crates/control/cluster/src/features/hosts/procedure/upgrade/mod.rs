@@ -1,7 +1,7 @@
 //! The decisions of an upgrade, and of the restarts that follow an installation with apt.
 //!
 //! Only one procedure that stops hosts can exist, so its job is the grant through which the hosts take turns. See
-//! `docs/decisions/0118-upgrades.md`.
+//! `docs/design/control-plane.md#upgrades`.
 //!
 //! # Invariants
 //!

@@ -1,7 +1,7 @@
 package PVE::Storage::Custom::Blockd::BlockSize;
 
 # Announces physical blocks of 4 KiB for the disks that were created empty on a blockd storage. See
-# docs/decisions/0130-partial-blocks.md.
+# docs/design/proxmox.md#block-sizes.
 #
 # Proxmox VE has no option for the block size, and drops a disk with an option that it does not know.
 # Such a disk therefore gets a *mark*, which is the pair of options "shared=0,snapshot=0". Both only

@@ -1,7 +1,7 @@
 package PVE::Storage::Custom::Blockd::Internals;
 
 # Lists what the plugin and "blockctl proxmox adopt" need from Proxmox VE beyond the methods of its
-# storage API, and compares that with the installed code. See docs/decisions/0122-proxmox-versions.md.
+# storage API, and compares that with the installed code. See docs/design/proxmox.md#dependence-on-internals.
 #
 # The check needs neither a quorum nor blockd, and touches no guest. This module must load even if
 # Proxmox VE's modules do not.

@@ -4,7 +4,7 @@ package PVE::Storage::Custom::Blockd::Tpm;
 #
 # swtpm writes on both nodes of a live migration, whatever its outcome. Proxmox VE decides that
 # outcome by moving the VM's configuration file, so each device writes to the volume only while its
-# node has that file. See docs/decisions/0121-tpm-migration.md.
+# node has that file. See docs/design/proxmox.md#tpm-state.
 
 use v5.36;
 
