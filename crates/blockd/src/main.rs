@@ -68,7 +68,7 @@ fn run() -> anyhow::Result<ExitCode> {
     logging::write_in_background().context("cannot start the thread that writes the log")?;
     let outcome = startup::run(&config, arguments.config, log, |params| {
         let mut node = node::Node::new(params, sys::now());
-        node.set_fair_share_window((config.fair_share_window_kib as usize) << 10);
+        node.set_stream_window((config.fair_share_window_kib as usize) << 10);
         node
     })?;
     tracing::info!(clean = (outcome == StopOutcome::Clean), "blockd stopped");

@@ -45,7 +45,7 @@ impl Shards {
             let seed = params.seed ^ u64::from(index) << 40;
             let mut node = Node::new(NodeParams { shard, seed, ..params.clone() }, now);
             // Half of the processes have fair sharing, with its smallest useful window.
-            node.set_fair_share_window(if params.seed.is_multiple_of(2) { proto::limits::EXTENT } else { 0 });
+            node.set_stream_window(if params.seed.is_multiple_of(2) { proto::limits::EXTENT } else { 0 });
             node
         };
         Shards {

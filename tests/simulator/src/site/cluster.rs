@@ -26,7 +26,7 @@ const SLICE_BYTES: u64 = 16 << 30;
 /// An eighth of the default, because each mount reads the whole journal.
 const JOURNAL_BYTES: u64 = 16 << 20;
 /// The daemon's default for `fair_share_window_kib`.
-const FAIR_SHARE_WINDOW: usize = 128 << 10;
+const STREAM_WINDOW: usize = 128 << 10;
 /// Data crosses the network in pieces of at most this many bytes.
 const SEGMENT: usize = 32 << 10;
 /// The bytes that the daemon takes from one link, and from one guest, in one iteration.
@@ -225,7 +225,7 @@ impl Cluster {
             host_memory: 0,
         };
         let mut node = Node::new(params, self.now);
-        node.set_fair_share_window(FAIR_SHARE_WINDOW);
+        node.set_stream_window(STREAM_WINDOW);
         let inbox = VecDeque::new();
         Shard { node, medium, inbox, busy_until: self.now, is_scheduled: false, timer: Time::NEVER }
     }

@@ -18,7 +18,7 @@ use crate::event::{Effect, Event, NodeParams};
 use crate::ids::AttachmentId;
 use crate::metad::MetadClient;
 use crate::outbox::{Outbox, Task};
-use crate::peer::{Endpoints, FairShare, Leases, Links};
+use crate::peer::{Endpoints, Leases, Links, StreamLimiter};
 use crate::read_cache::{self, ReadCache};
 use crate::replica::{CorruptionReporter, Drives, ReadBacks, Resyncs, UsageScans};
 use crate::status::{CacheStats, DriveView, LeaseStatus, LinkStatus, PendingAttachment};
@@ -44,7 +44,7 @@ pub struct Node {
     outbox: Outbox,
     metad: MetadClient,
     links: Links,
-    fair_share: FairShare,
+    stream_limiter: StreamLimiter,
     endpoints: Endpoints,
     leases: Leases,
     read_cache: ReadCache,
@@ -71,7 +71,7 @@ impl Node {
             outbox: Outbox::default(),
             metad: MetadClient::new(params.seed),
             links: Links::new(identity),
-            fair_share: FairShare::default(),
+            stream_limiter: StreamLimiter::default(),
             endpoints: Endpoints::new(),
             leases: Leases::new(params.node, now),
             read_cache: ReadCache::new(params.cluster),
@@ -91,8 +91,8 @@ impl Node {
 
     /// Sets the bytes that a streaming volume may always have in flight, however long small requests wait. With 0, the
     /// default, this node neither restricts its own sessions nor asks other nodes to.
-    pub fn set_fair_share_window(&mut self, bytes: usize) {
-        self.fair_share.set_window(bytes);
+    pub fn set_stream_window(&mut self, bytes: usize) {
+        self.stream_limiter.set_window(bytes);
     }
 
     /// Processes one event. The caller must then drain [`poll`](Node::poll). Guest requests and drive completions
@@ -336,7 +336,7 @@ impl Node {
         let Some((session, ..)) = self.attachments.running_session(id, instance) else { return false };
         let accepts = |node| self.links.accepts_write(node, session.branch());
         session.next_write_targets().is_some_and(|mut nodes| nodes.all(accepts))
-            && self.fair_share.accepts_write(now, session)
+            && self.stream_limiter.accepts_write(now, session)
     }
 
     /// Passes an event to a session and handles its effects. Effects after `Closed` are dropped with the session.
@@ -383,8 +383,8 @@ impl Node {
         mut frame: Box<RequestFrame>,
     ) {
         frame.token = instance.wire_token(frame.token);
-        if self.fair_share.observe(now, &frame) {
-            self.fair_share.restrict(now, frame.scope.branch);
+        if self.stream_limiter.observe(now, &frame) {
+            self.stream_limiter.restrict(now, frame.scope.branch);
         }
         let is_local = node == self.params.node;
         // Readers consider their own node to be always connected, so they need a refusal while a sibling is not.

@@ -170,7 +170,7 @@ impl Node {
                 self.on_lease_reply(now, node, frame.token, &NotGranted { refused, unknown });
             }
             Reply::Revoke { branches } => self.on_leases_revoked(node, branches),
-            Reply::Busy if frame.token == 0 => self.fair_share.restrict(now, frame.branch),
+            Reply::Busy if frame.token == 0 => self.stream_limiter.restrict(now, frame.branch),
             _ if frame.token >= token::CACHE_BASE => {
                 self.read_cache.on_reply(now, node, &frame);
                 self.drain_read_cache(now);

@@ -95,7 +95,7 @@ impl Node {
         self.resyncs.on_guest_io(now);
         let is_sibling =
             || self.params.shard.count > 1 && matches!(self.endpoints.get(source), Some(Endpoint::Link(_)));
-        if (node != self.params.node || is_sibling()) && self.fair_share.observe(now, &frame) {
+        if (node != self.params.node || is_sibling()) && self.stream_limiter.observe(now, &frame) {
             self.reply(now, source, 0, frame.scope, Reply::Busy);
         }
         self.submit_to_store(now, source, frame);

@@ -141,7 +141,7 @@ impl Link {
         self.out.tail()
     }
 
-    /// Returns whether the link takes a share of the node's window.
+    /// Returns whether the link takes a part of the node's window.
     pub fn is_busy(&self) -> bool {
         self.window.awaits_receipt()
     }
@@ -156,32 +156,32 @@ impl Link {
         self.requests.accepts_write(branch)
     }
 
-    /// Sends or queues a request. Here and below, `share` is the link's share of the node's window in bytes.
-    pub fn request(&mut self, now: Time, share: usize, frame: Box<RequestFrame>) {
+    /// Sends or queues a request. Here and below, `allowance` is the link's allowance from the node's window in bytes.
+    pub fn request(&mut self, now: Time, allowance: usize, frame: Box<RequestFrame>) {
         if matches!(frame.request, Request::Read { .. } | Request::Write { .. } | Request::Flush) {
             self.probe.on_io(now);
         }
         let must_wait = match frame.request {
             Request::Lease { .. } | Request::LeaseReturn { .. } | Request::Ping => false,
-            Request::Write { .. } | Request::Repair { .. } if !self.window.has_room(share) => true,
+            Request::Write { .. } | Request::Repair { .. } if !self.window.has_room(allowance) => true,
             _ => !self.requests.is_empty(),
         };
         if must_wait {
             self.requests.push(now, frame);
         } else {
-            self.send_request(now, share, now, &frame);
+            self.send_request(now, allowance, now, &frame);
         }
     }
 
     /// Sends the oldest queued request if the window has room, and returns its branch.
-    pub fn send_queued_request(&mut self, now: Time, share: usize) -> Option<BranchId> {
-        let (queued_at, frame) = self.window.has_room(share).then(|| self.requests.pop())??;
-        self.send_request(now, share, queued_at, &frame);
+    pub fn send_queued_request(&mut self, now: Time, allowance: usize) -> Option<BranchId> {
+        let (queued_at, frame) = self.window.has_room(allowance).then(|| self.requests.pop())??;
+        self.send_request(now, allowance, queued_at, &frame);
         Some(frame.scope.branch)
     }
 
-    fn send_request(&mut self, now: Time, share: usize, queued_at: Time, frame: &RequestFrame) {
-        self.encode(now, share, queued_at, |out| out.push_request(frame));
+    fn send_request(&mut self, now: Time, allowance: usize, queued_at: Time, frame: &RequestFrame) {
+        self.encode(now, allowance, queued_at, |out| out.push_request(frame));
         // A digest can take seconds. If a series of such requests kept postponing the ping, the link would time out.
         if self.awaiting_since.is_none() || matches!(frame.request, Request::Ping) {
             self.last_sent = now;
@@ -189,7 +189,7 @@ impl Link {
         self.awaiting_since = self.awaiting_since.or(Some(now));
     }
     /// Sends or queues a reply. Consecutive acknowledgements from one drive are merged into a single frame.
-    pub fn reply(&mut self, now: Time, share: usize, frame: ReplyFrame) {
+    pub fn reply(&mut self, now: Time, allowance: usize, frame: ReplyFrame) {
         if matches!(frame.reply, Reply::ReadDone { .. } | Reply::Refused { .. }) {
             self.reads.finish(now, frame.token);
         }
@@ -200,42 +200,42 @@ impl Link {
                 self.acks_drive = frame.drive;
             }
             self.acks.extend(acks);
-        } else if is_data && (self.reads.has_replies() || !self.window.has_room(share)) {
+        } else if is_data && (self.reads.has_replies() || !self.window.has_room(allowance)) {
             self.reads.push_reply(now, frame);
         } else {
-            self.send_reply(now, share, &frame);
+            self.send_reply(now, allowance, &frame);
         }
     }
 
-    fn send_reply(&mut self, now: Time, share: usize, frame: &ReplyFrame) {
+    fn send_reply(&mut self, now: Time, allowance: usize, frame: &ReplyFrame) {
         self.flush_acks();
-        self.encode(now, share, now, |out| out.push_reply(frame));
+        self.encode(now, allowance, now, |out| out.push_reply(frame));
     }
 
     /// Appends a frame to the output and charges it to the window.
-    fn encode(&mut self, now: Time, share: usize, queued_at: Time, encode: impl FnOnce(&mut Frames)) {
+    fn encode(&mut self, now: Time, allowance: usize, queued_at: Time, encode: impl FnOnce(&mut Frames)) {
         let start = self.out.len();
         encode(&mut self.out);
-        if self.window.on_sent(now, share, queued_at, self.out.len() - start) {
+        if self.window.on_sent(now, allowance, queued_at, self.out.len() - start) {
             frame::encode_mark(self.out.tail());
         }
     }
 
     /// Handles a receipt, and sends the read data that then fits. Returns the link's delay if it is long.
-    pub fn on_receipt(&mut self, now: Time, share: usize, cpu_wait: Span) -> Option<Span> {
+    pub fn on_receipt(&mut self, now: Time, allowance: usize, cpu_wait: Span) -> Option<Span> {
         let delay = self.window.on_receipt(now, cpu_wait);
-        while self.window.has_room(share)
+        while self.window.has_room(allowance)
             && let Some(frame) = self.reads.pop_reply()
         {
-            self.send_reply(now, share, &frame);
+            self.send_reply(now, allowance, &frame);
         }
         delay
     }
 
     /// Notifies the peer of its reads that are waiting, if that is due.
-    pub fn notify_waiting_reads(&mut self, now: Time, share: usize) {
+    pub fn notify_waiting_reads(&mut self, now: Time, allowance: usize) {
         if self.reads.notify_at() <= now {
-            self.reads.notify(now).iter().for_each(|frame| self.send_reply(now, share, frame));
+            self.reads.notify(now).iter().for_each(|frame| self.send_reply(now, allowance, frame));
         }
     }
     /// Encodes the batched acknowledgements.
@@ -298,17 +298,17 @@ mod tests {
     #[test]
     fn acks_overtake_read_data_that_waits_for_the_window() {
         let now = Time::ZERO;
-        let share = 1 << 20;
+        let allowance = 1 << 20;
         let mut link = Link::new(LinkId(1), Role::Acceptor { from: NodeId(2) }, Phase::AwaitingHello, now);
         let checksums = vec![Checksum::default(); 256];
         let payload = PageBuf::zeroed(256).freeze();
         let data =
             ReplyFrame { reply: Reply::ReadDone { runs: Vec::new(), checksums, payload }, ..ack(5, 0) };
         for frame in [data.clone(), data.clone(), data, ack(5, 1)] {
-            link.reply(now, share, frame);
+            link.reply(now, allowance, frame);
         }
         assert_eq!(sent_kinds(&mut link), [Kind::ReadDone, Kind::Mark, Kind::Acks]);
-        link.on_receipt(now, share, Span(0));
+        link.on_receipt(now, allowance, Span(0));
         assert_eq!(sent_kinds(&mut link), [Kind::ReadDone, Kind::Mark]);
     }
 

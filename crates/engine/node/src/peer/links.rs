@@ -131,7 +131,7 @@ pub(crate) struct Links {
     spare_bytes: usize,
     /// Links with output to send at the end of this event loop iteration.
     dirty: Vec<LinkId>,
-    /// The number of links that share the node's window.
+    /// The number of links among which the node's window is divided.
     busy: usize,
     /// The number of links on which requests wait for the window.
     backlogged: usize,
@@ -241,7 +241,8 @@ impl Links {
             }
             (Message::Receipt, role) if was_up => {
                 let cpu_wait = self.cpu_wait;
-                let delay = self.update(id, |link, share| link.on_receipt(now, share, cpu_wait)).flatten();
+                let delay =
+                    self.update(id, |link, allowance| link.on_receipt(now, allowance, cpu_wait)).flatten();
                 if delay.is_some() {
                     self.congested_until = now + RESPONSE_TIMEOUT;
                 }
@@ -342,21 +343,21 @@ impl Links {
     /// not connected.
     pub fn request(&mut self, now: Time, node: NodeId, frame: Box<RequestFrame>) -> bool {
         let Some(id) = self.bundle(node).and_then(|bundle| bundle.link_for(&frame)) else { return false };
-        self.update(id, |link, share| link.request(now, share, frame));
+        self.update(id, |link, allowance| link.request(now, allowance, frame));
         true
     }
 
     /// Queues a request to one shard of `node`, or drops it if the node is not connected.
     pub fn request_shard(&mut self, now: Time, node: NodeId, shard: u8, frame: Box<RequestFrame>) {
         if let Some(id) = self.bundle(node).and_then(|bundle| bundle.link_to(shard)) {
-            self.update(id, |link, share| link.request(now, share, frame));
+            self.update(id, |link, allowance| link.request(now, allowance, frame));
         }
     }
 
     /// Queues a request to every shard of `node`, or drops it if the node is not connected.
     pub fn request_all_shards(&mut self, now: Time, node: NodeId, frame: &RequestFrame) {
         for id in Vec::from_iter(self.bundle(node).into_iter().flat_map(Bundle::links)) {
-            self.update(id, |link, share| link.request(now, share, frame.clone().into()));
+            self.update(id, |link, allowance| link.request(now, allowance, frame.clone().into()));
         }
     }
 
@@ -369,7 +370,7 @@ impl Links {
 
     /// Sends the oldest request that waits for the link's window, if there is room now. Returns its branch.
     pub fn send_queued_request(&mut self, now: Time, id: LinkId) -> Option<BranchId> {
-        self.update(id, |link, share| link.send_queued_request(now, share))?
+        self.update(id, |link, allowance| link.send_queued_request(now, allowance))?
     }
 
     /// Takes a read that was held back and may be served now, with its source and its sender.
@@ -382,16 +383,16 @@ impl Links {
     }
     /// Queues a reply, or drops it if the link has closed.
     pub fn reply(&mut self, now: Time, id: LinkId, frame: ReplyFrame) {
-        self.update(id, |link, share| link.reply(now, share, frame));
+        self.update(id, |link, allowance| link.reply(now, allowance, frame));
     }
 
-    /// Calls `action` with a link and its share of the node's window, and then updates `dirty` and the counts.
+    /// Calls `action` with a link and its allowance from the node's window, and then updates `dirty` and the counts.
     fn update<T>(&mut self, id: LinkId, action: impl FnOnce(&mut Link, usize) -> T) -> Option<T> {
         let link = self.links.get_mut(&id)?;
         let had_output = link.has_output();
         let others_busy = self.busy - usize::from(link.is_busy());
         self.backlogged -= usize::from(link.is_backlogged());
-        let result = action(link, window::share(others_busy + 1));
+        let result = action(link, window::allowance(others_busy + 1));
         self.backlogged += usize::from(link.is_backlogged());
         self.busy = others_busy + usize::from(link.is_busy());
         if link.has_output() && !had_output {
@@ -442,12 +443,12 @@ impl Links {
         let needs_ping = |link: &Link, after: Span| link.ping_at(after) <= now && link.peer() != Some(me);
         let ping_due = self.links.values().any(|link| needs_ping(link, PING_INTERVAL));
         for &id in &ids {
-            self.update(id, |link, share| {
-                link.notify_waiting_reads(now, share);
+            self.update(id, |link, allowance| {
+                link.notify_waiting_reads(now, allowance);
                 let probes = link.peer() != Some(me) && link.probe.start(now);
                 if probes || (ping_due && needs_ping(link, PING_COALESCE_AFTER)) {
                     let ping = RequestFrame { token: 0, scope: Scope::default(), request: Request::Ping };
-                    link.request(now, share, ping.into());
+                    link.request(now, allowance, ping.into());
                 }
             });
         }

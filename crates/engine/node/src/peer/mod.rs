@@ -3,16 +3,16 @@
 mod bundle;
 mod delay_window;
 mod endpoints;
-mod fair_share;
 mod lease;
 mod link;
 mod links;
 mod probe;
 mod read_queue;
 mod request_queue;
+mod stream_limiter;
 mod window;
 
 pub(crate) use endpoints::{Endpoint, Endpoints};
-pub(crate) use fair_share::FairShare;
 pub(crate) use lease::{Fence, Leases, NotGranted};
 pub(crate) use links::{ClosedLink, Incoming, Links};
+pub(crate) use stream_limiter::StreamLimiter;

@@ -16,7 +16,7 @@ const WINDOW_MIN: usize = 256 << 10;
 const MARKS_PER_WINDOW: usize = 4;
 /// The largest window in bytes. It sustains 2 GB/s at a round-trip time of 1 ms.
 const WINDOW_MAX: usize = 2 << 20;
-/// The bytes that the busy links of a node share. They take 34 ms on a network interface of 1 Gbit/s.
+/// The bytes that are divided among the busy links of a node. They take 34 ms on a network interface of 1 Gbit/s.
 const NODE_WINDOW: usize = 4 << 20;
 /// A delay above this indicates a slower network, or a peer that many nodes send to at once.
 const LONG_DELAY: Span = Span::millis(100);
@@ -25,8 +25,8 @@ const QUEUE_TOLERANCE: Span = Span::micros(500);
 /// The waits for a CPU that a mark and its receipt may meet on a busy host. A smaller window would not shorten them.
 const CPU_WAITS: u64 = 4;
 
-/// Returns each link's share of the node's window, in bytes, while `busy_links` links await receipts.
-pub(super) fn share(busy_links: usize) -> usize {
+/// Returns each link's allowance from the node's window, in bytes, while `busy_links` links await receipts.
+pub(super) fn allowance(busy_links: usize) -> usize {
     (NODE_WINDOW / busy_links.max(1)).max(WINDOW_MIN)
 }
 
@@ -62,11 +62,11 @@ impl Window {
         }
     }
 
-    /// Returns whether another frame of any size may be sent, given the link's [`share`].
-    pub fn has_room(&self, share: usize) -> bool {
+    /// Returns whether another frame of any size may be sent, given the link's [`allowance`].
+    pub fn has_room(&self, allowance: usize) -> bool {
         // The data of one read can exceed the window. Without a second frame, the link would idle during each receipt.
         let needs_second_frame = self.marks.len() < 2 && !self.is_congested;
-        self.unconfirmed < share && (self.unconfirmed < self.limit.size() || needs_second_frame)
+        self.unconfirmed < allowance && (self.unconfirmed < self.limit.size() || needs_second_frame)
     }
 
     pub fn awaits_receipt(&self) -> bool {
@@ -74,10 +74,10 @@ impl Window {
     }
 
     /// Accounts for a frame that was handed to the link at `queued_at`. Returns whether a mark must follow it.
-    pub fn on_sent(&mut self, now: Time, share: usize, queued_at: Time, bytes: usize) -> bool {
+    pub fn on_sent(&mut self, now: Time, allowance: usize, queued_at: Time, bytes: usize) -> bool {
         self.unconfirmed += bytes;
         self.unmarked += bytes;
-        let mark_due = self.unmarked >= (self.limit.size().min(share) / MARKS_PER_WINDOW).min(WINDOW_MIN);
+        let mark_due = self.unmarked >= (self.limit.size().min(allowance) / MARKS_PER_WINDOW).min(WINDOW_MIN);
         if mark_due {
             self.marks.push_back(Mark { bytes: std::mem::take(&mut self.unmarked), queued_at, sent_at: now });
         }
@@ -110,8 +110,8 @@ mod tests {
     /// Sends frames of 64 KiB until the window is full, and returns the number of bytes sent.
     fn fill(window: &mut Window, now: Time, busy_links: usize) -> usize {
         let mut bytes = 0;
-        while window.has_room(share(busy_links)) {
-            window.on_sent(now, share(busy_links), now, 64 << 10);
+        while window.has_room(allowance(busy_links)) {
+            window.on_sent(now, allowance(busy_links), now, 64 << 10);
             bytes += 64 << 10;
         }
         assert!(window.awaits_receipt(), "nothing would ever open this window");
@@ -165,8 +165,8 @@ mod tests {
             let (mut window, mut now) = grown();
             run(&mut window, &mut now, delay, Span(0));
             window.limit = DelayWindow::new(WINDOW_MIN..=WINDOW_MAX);
-            while window.has_room(share(1)) {
-                window.on_sent(now, share(1), now, 1 << 20);
+            while window.has_room(allowance(1)) {
+                window.on_sent(now, allowance(1), now, 1 << 20);
             }
             assert_eq!(window.marks.len(), frames);
         }

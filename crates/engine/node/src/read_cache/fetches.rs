@@ -18,8 +18,8 @@ const _: () = assert!(BLOCKS_MAX as usize * BLOCK == FRAME_PAYLOAD_MAX);
 pub(super) enum Stage {
     /// In the shared cache. The range consists of whole extents.
     Shared,
-    /// On the replica. With `share`, the shared cache lacked the blocks and will receive them.
-    Replica { share: bool },
+    /// On the replica. With `fills_shared`, the shared cache lacked the blocks and will receive them.
+    Replica { fills_shared: bool },
 }
 
 pub(super) struct Fetch {

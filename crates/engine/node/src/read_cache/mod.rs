@@ -222,7 +222,7 @@ impl ReadCache {
             |token: &u64| self.fetches.get_mut(*token).is_some_and(|fetch| fetch.stage != Stage::Shared);
         if !is_confirmed && !tokens.iter().any(&mut reaches_replica) {
             // One block is enough to show that the view still exists.
-            let probe = read.fetch(BlockRange::new(range.first, 1), Stage::Replica { share: false });
+            let probe = read.fetch(BlockRange::new(range.first, 1), Stage::Replica { fills_shared: false });
             tokens.push(self.start(now, probe));
         }
         self.read_ahead(now, &read);
@@ -309,7 +309,7 @@ impl ReadCache {
         // The shared cache has whole extents. For a small read, a replica is as fast and transfers much less.
         let (range, stage) = match self.settings.shared && range.count >= BLOCKS_PER_EXTENT {
             true => (blocks_of(extents_of(range)), Stage::Shared),
-            false => (range, Stage::Replica { share: false }),
+            false => (range, Stage::Replica { fills_shared: false }),
         };
         let piece = |first: u32| BlockRange::new(first, fetches::BLOCKS_MAX.min(range.end() - first));
         let pieces = (range.first..range.end()).step_by(fetches::BLOCKS_MAX as usize).map(piece);
@@ -353,7 +353,7 @@ impl ReadCache {
         match missing.first().zip(missing.last()) {
             Some((first, last)) => {
                 let range = blocks_of(*first..last + 1);
-                self.start(now, Fetch { range, stage: Stage::Replica { share: true }, ..fetch });
+                self.start(now, Fetch { range, stage: Stage::Replica { fills_shared: true }, ..fetch });
             }
             None => self.on_fetched(fetch),
         }
@@ -383,7 +383,7 @@ impl ReadCache {
         self.confirmed.insert(fetch.origin.view(), now);
         self.stats.fetched_bytes += u64::from(fetch.range.count) * BLOCK as u64;
         extents.iter().for_each(|extent| self.deliver(now, &fetch, extent));
-        if fetch.stage == (Stage::Replica { share: true }) {
+        if fetch.stage == (Stage::Replica { fills_shared: true }) {
             let complete = extents.iter().filter(|extent| extent.is_complete());
             let entries =
                 complete.map(|extent| (fetch.origin.shared_name(extent.index), extent.encode())).collect();
@@ -450,7 +450,7 @@ impl ReadCache {
         }
         for fetch in self.fetches.remove_if(|fetch| fetch.deadline <= now) {
             if fetch.stage == Stage::Shared {
-                self.start(now, Fetch { stage: Stage::Replica { share: false }, ..fetch });
+                self.start(now, Fetch { stage: Stage::Replica { fills_shared: false }, ..fetch });
             } else {
                 fetch.waiting.iter().for_each(|id| drop(self.reads.remove(id)));
             }

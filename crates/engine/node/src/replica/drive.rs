@@ -209,7 +209,7 @@ impl Drive {
         outbox.defer(Task::Store(self.index, event));
     }
 
-    /// Gives the store its share of `limit`, the bytes of memory for the block maps of all slices of its device.
+    /// Gives the store its portion of `limit`, the bytes of memory for the block maps of all slices of its device.
     ///
     /// The limit is `None` after a restart until metad reports it, and may be far above the default. The store then gets
     /// room for twice the map that it has mounted, so that the cleaner does not rewrite those blocks for nothing.

@@ -145,7 +145,7 @@ impl Drives {
         let drive = Drive::new(now, index, params, store, node.boot_id);
         drive.send(outbox, store::Event::Device(settings));
         drive.send(outbox, store::Event::FullThreshold { percent: self.full_percent });
-        // The drive's share depends on its id. Until the mount has read that, the store must not pad anything.
+        // The drive's portion depends on its id. Until the mount has read that, the store must not pad anything.
         drive.send(outbox, store::Event::HistoryLimit { bytes: u64::MAX });
         drive.limit_map(outbox, self.map_limit);
         if retried.is_some() {
@@ -305,11 +305,11 @@ impl Drives {
     ) {
         let bytes = bytes.unwrap_or(self.default_history_memory);
         let total: u128 = capacities.iter().map(|(_, capacity)| u128::from(*capacity)).sum();
-        let share = |&(id, capacity): &(DriveId, u64)| {
-            let share = (u128::from(bytes) * u128::from(capacity)).checked_div(total)?;
-            Some((id, u64::try_from(share).ok()?))
+        let portion = |&(id, capacity): &(DriveId, u64)| {
+            let portion = (u128::from(bytes) * u128::from(capacity)).checked_div(total)?;
+            Some((id, u64::try_from(portion).ok()?))
         };
-        self.history_limits = capacities.iter().filter_map(share).collect();
+        self.history_limits = capacities.iter().filter_map(portion).collect();
         for drive in self.all_mounted() {
             if let Some(limit) = drive.id().and_then(|id| self.history_limits.get(&id)) {
                 drive.limit_history(outbox, Some(*limit));

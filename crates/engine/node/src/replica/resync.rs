@@ -313,7 +313,7 @@ impl Resyncs {
     fn remove(&mut self, key: AttemptKey) {
         let Some(resync) = self.attempts.remove(&key) else { return };
 
-        // Late replies will find no token, so the attempt's share of the window must be returned here.
+        // Late replies will find no token, so the attempt's part of the window must be returned here.
         self.tokens.retain(|_, (owner, _)| *owner != key);
         if let Stage::Fetching { unfinished, queued } = &resync.stage {
             self.in_flight -= unfinished.len() - queued.len();

@@ -389,7 +389,7 @@ fn with_stream(window: usize, node: u32, others: [u32; 3]) -> (Cluster, Vec<Gues
     cluster.run(Span::millis(300));
     cluster.open(node, 2, "v1");
     cluster.bandwidth = Some(10 * BANDWIDTH);
-    cluster.set_fair_share_window(window);
+    cluster.set_stream_window(window);
     (cluster, vec![Guest::writer(0, MIB, 8)])
 }
 

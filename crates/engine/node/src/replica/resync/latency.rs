@@ -129,7 +129,7 @@ impl GuestLatency {
         self.current.all.latency += f64::from(self.in_flight) * elapsed;
         self.current.quiet.latency += f64::from(self.in_flight) * quiet;
         self.current.waiting += f64::from(self.in_flight > 0) * elapsed;
-        self.current.copying += cycles.share() * elapsed;
+        self.current.copying += cycles.fraction() * elapsed;
         self.measured_until = Some(now);
     }
 

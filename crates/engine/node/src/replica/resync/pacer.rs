@@ -1,14 +1,14 @@
 //! Decides when resyncs may copy data (`docs/design/failures.md#pacing`).
 //!
-//! Time is divided into cycles. Resyncs copy at full speed for a share of each cycle, and pause for the rest. metad
+//! Time is divided into cycles. Resyncs copy at full speed for a fraction of each cycle, and pause for the rest. metad
 //! aligns the cycles of all nodes, so in the pause no resync disturbs any drive, link or core of the cluster. The
-//! pacer has the latency of this node's guests measured in each part of the cycle. metad derives the share from the
+//! pacer has the latency of this node's guests measured in each part of the cycle. metad derives the fraction from the
 //! results of all nodes.
 //!
-//! metad sends no schedule while it has no leader. The share is then fixed while replicas
+//! metad sends no schedule while it has no leader. The fraction is then fixed while replicas
 //! on this node or on a source serve guests, and unlimited otherwise.
 //!
-//! Whatever the share, and however late the node wakes up, resyncs may start reads at least once in each cycle.
+//! Whatever the fraction, and however late the node wakes up, resyncs may start reads at least once in each cycle.
 
 use super::latency::GuestLatency;
 use proto::control::rebuild::RebuildSchedule;
@@ -16,9 +16,9 @@ use proto::{Span, Time};
 
 /// How long a schedule stays in force. metad repeats it much sooner while any chunk is unhealthy.
 const SCHEDULE_TTL: Span = Span::secs(30);
-/// The cycle and the share beside guests, without a schedule.
+/// The cycle and the fraction beside guests, without a schedule.
 pub(super) const FALLBACK_CYCLE: Span = Span::millis(500);
-const FALLBACK_SHARE_PERCENT: u64 = 25;
+const FALLBACK_COPY_PERCENT: u64 = 25;
 /// How long guests count as active after a request or a `Busy` reply. A source sends that reply only in response to
 /// a read, so it must outlast a pause.
 const GUESTS_ACTIVE_FOR: Span = Span::millis(600);
@@ -63,7 +63,7 @@ impl Cycles {
     }
 
     /// Returns the fraction of the time in which resyncs copy.
-    pub fn share(self) -> f64 {
+    pub fn fraction(self) -> f64 {
         self.copying as f64 / self.length as f64
     }
 }
@@ -97,8 +97,8 @@ impl Pacer {
     fn cycles(&self, now: Time) -> Cycles {
         self.scheduled(now).unwrap_or_else(|| {
             let has_guests = now < self.guests_until.max(self.source_busy_until);
-            let share = if has_guests { FALLBACK_SHARE_PERCENT } else { 100 };
-            Cycles { length: FALLBACK_CYCLE.0, copying: FALLBACK_CYCLE.0 * share / 100, offset: 0 }
+            let percent = if has_guests { FALLBACK_COPY_PERCENT } else { 100 };
+            Cycles { length: FALLBACK_CYCLE.0, copying: FALLBACK_CYCLE.0 * percent / 100, offset: 0 }
         })
     }
 
@@ -199,7 +199,7 @@ mod tests {
         assert_eq!(copy(&mut pacer, expired + 1000..expired + 1500).len(), 500, "the guests have stopped");
     }
 
-    /// Runs a guest for ten cycles with a share of 25 %. It has one request at a time, and waits for `think` µs after
+    /// Runs a guest for ten cycles with a fraction of 25 %. It has one request at a time, and waits for `think` µs after
     /// each. Returns the reported cost.
     fn cost_of(think: u64, latency_when_copying: u64, latency_in_pause: u64) -> Option<u16> {
         let mut pacer = Pacer::default();

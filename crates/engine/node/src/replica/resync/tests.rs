@@ -273,7 +273,7 @@ fn a_running_resync_pauses_and_resumes_with_the_schedule() {
         apply(&mut resyncs, paused, 16);
     }
     assert_eq!((drain(&mut resyncs).len(), resyncs.next_wake()), (0, NOW + schedule.cycle));
-    // A larger share takes effect at once.
+    // A larger fraction takes effect at once.
     resyncs
         .set_schedule(paused, RebuildSchedule { share_percent: 60, elapsed: Span::millis(30), ..schedule });
     resyncs.advance(paused);

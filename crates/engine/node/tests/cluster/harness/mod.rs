@@ -187,9 +187,9 @@ impl Cluster {
     }
 
     /// Sets the window of fair sharing on the running nodes.
-    pub fn set_fair_share_window(&mut self, bytes: usize) {
+    pub fn set_stream_window(&mut self, bytes: usize) {
         let nodes = self.hosts.values_mut().filter_map(|host| host.node.as_mut());
-        nodes.for_each(|node| node.set_fair_share_window(bytes));
+        nodes.for_each(|node| node.set_stream_window(bytes));
     }
 
     pub fn node(&self, node: u32) -> &Node {

@@ -36,7 +36,7 @@ struct Restriction {
 }
 
 #[derive(Default)]
-pub(crate) struct FairShare {
+pub(crate) struct StreamLimiter {
     /// The smallest window in bytes. 0 turns fair sharing off.
     window_min: usize,
     /// Until when the last small request counts as recent.
@@ -48,7 +48,7 @@ pub(crate) struct FairShare {
     restricted: Map<BranchId, Restriction>,
 }
 
-impl FairShare {
+impl StreamLimiter {
     pub fn set_window(&mut self, bytes: usize) {
         self.window_min = bytes;
     }
