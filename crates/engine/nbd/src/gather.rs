@@ -15,12 +15,15 @@ impl Gather {
         *input = &input[n..];
         self.buffer.len() == need
     }
+
     pub fn bytes(&self) -> &[u8] {
         &self.buffer
     }
+
     pub fn clear(&mut self) {
         self.buffer.clear();
     }
+
     /// Returns the buffered bytes and empties the buffer.
     pub fn take(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.buffer)

@@ -49,15 +49,18 @@ impl MemoryDisk {
             snapshots: BTreeMap::new(),
         }
     }
+
     /// Records a snapshot for change tracking. The disk's content at this point is not preserved.
     pub fn snapshot(&mut self, name: &str) {
         self.snapshots.insert(name.to_owned(), Generation(self.generation));
         self.generation += 1;
     }
+
     /// Returns the size in bytes.
     pub fn size(&self) -> u64 {
         self.size
     }
+
     /// Executes an operation. It must lie within the disk, which [`Server`] has already checked.
     pub fn apply(&mut self, op: Op) -> Reply {
         match op {
@@ -174,6 +177,7 @@ fn unknown(name: &str) -> Refused {
 fn to_usize(n: u64) -> usize {
     usize::try_from(n).expect("within a block")
 }
+
 fn to_u32(n: u64) -> u32 {
     u32::try_from(n).expect("a request's blocks fit 32 bits")
 }

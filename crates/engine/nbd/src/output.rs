@@ -39,10 +39,12 @@ impl Piece {
             Piece::Data { len, .. } | Piece::Zeroes { len } => *len,
         }
     }
+
     /// Returns whether the piece has no bytes.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
+
     /// Appends a copy of the piece's bytes to `out`.
     pub fn append_to(&self, out: &mut Vec<u8>) {
         match self {
@@ -68,19 +70,24 @@ impl Output {
     pub fn len(&self) -> usize {
         self.bytes
     }
+
     pub fn put(&mut self, bytes: &[u8]) {
         self.tail.extend_from_slice(bytes);
         self.bytes += bytes.len();
     }
+
     pub fn u16(&mut self, v: u16) {
         self.put(&v.to_be_bytes());
     }
+
     pub fn u32(&mut self, v: u32) {
         self.put(&v.to_be_bytes());
     }
+
     pub fn u64(&mut self, v: u64) {
         self.put(&v.to_be_bytes());
     }
+
     pub fn zeroes(&mut self, len: usize) {
         if len <= BLOCK {
             self.tail.resize(self.tail.len() + len, 0);
@@ -89,6 +96,7 @@ impl Output {
             self.push(Piece::Zeroes { len });
         }
     }
+
     pub fn data(&mut self, payload: Payload, skip: usize, len: usize) {
         assert!(skip + len <= payload.len(), "data range exceeds the payload");
         if len <= INLINE_MAX {
@@ -97,11 +105,13 @@ impl Output {
             self.push(Piece::Data { payload, skip, len });
         }
     }
+
     fn push(&mut self, piece: Piece) {
         self.queue_tail();
         self.bytes += piece.len();
         self.queue.push_back(piece);
     }
+
     /// Moves the current `tail` to the queue.
     fn queue_tail(&mut self) {
         if !self.tail.is_empty() {
@@ -109,6 +119,7 @@ impl Output {
             self.queue.push_back(Piece::Bytes(std::mem::replace(&mut self.tail, next_tail)));
         }
     }
+
     pub fn poll(&mut self) -> Option<Piece> {
         if self.queue.is_empty() {
             self.queue_tail();
@@ -117,6 +128,7 @@ impl Output {
         self.bytes -= piece.len();
         Some(piece)
     }
+
     /// Takes back a buffer that `poll` returned, for reuse.
     pub fn recycle(&mut self, mut buffer: Vec<u8>) {
         /// Several buffers are in use while the client reads slowly.
@@ -126,6 +138,7 @@ impl Output {
             self.spare.push(buffer);
         }
     }
+
     /// Copies all queued output to the end of `out`.
     pub fn drain_into(&mut self, out: &mut Vec<u8>) {
         while let Some(piece) = self.poll() {

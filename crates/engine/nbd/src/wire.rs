@@ -266,6 +266,7 @@ impl Errno {
             Errno::Other(n) => n,
         }
     }
+
     /// Returns the error for a non-zero value on the wire.
     pub const fn from_code(code: u32) -> Errno {
         match code {
@@ -314,20 +315,25 @@ impl<'a> Reader<'a> {
         self.0 = tail;
         Some(head)
     }
+
     pub fn u16(&mut self) -> Option<u16> {
         self.take(2).and_then(|b| b.try_into().ok()).map(u16::from_be_bytes)
     }
+
     pub fn u32(&mut self) -> Option<u32> {
         self.take(4).and_then(|b| b.try_into().ok()).map(u32::from_be_bytes)
     }
+
     pub fn u64(&mut self) -> Option<u64> {
         self.take(8).and_then(|b| b.try_into().ok()).map(u64::from_be_bytes)
     }
+
     /// Reads a string that is preceded by its 32-bit length. See `text` for the restrictions.
     pub fn string(&mut self) -> Option<&'a str> {
         let len = self.u32()? as usize;
         text(self.take(len)?)
     }
+
     pub fn is_empty(self) -> bool {
         self.0.is_empty()
     }

@@ -86,6 +86,7 @@ impl Transmission {
             next: 1,
         }
     }
+
     pub fn in_flight(&self) -> usize {
         self.pending.len()
     }

@@ -82,6 +82,7 @@ impl Handshake {
         greet(out);
         Handshake { state: State::Flags, tls: false, ..Handshake::after_starttls(false) }
     }
+
     pub fn after_starttls(no_zeroes: bool) -> Handshake {
         Handshake {
             state: State::Option,
@@ -94,9 +95,11 @@ impl Handshake {
             draining: false,
         }
     }
+
     pub fn wants_input(&self, out: &Output) -> bool {
         !matches!(self.state, State::Waiting(_)) && out.len() < REPLIES_MAX
     }
+
     pub fn drain(&mut self) {
         self.draining = true;
     }

@@ -181,13 +181,16 @@ impl ReadPiece {
             ReadPiece::Data { len, .. } => *len,
         }
     }
+
     /// Returns whether the piece has no bytes.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
+
     fn is_zero(&self) -> bool {
         matches!(self, ReadPiece::Zero { .. })
     }
+
     fn send(&self, out: &mut Output) {
         match self {
             ReadPiece::Zero { bytes } => out.zeroes(*bytes as usize),

@@ -18,6 +18,7 @@ impl Header {
     pub fn size(mode: Mode) -> usize {
         if mode == Mode::Extended { wire::EXTENDED_REQUEST_LEN } else { wire::COMPACT_REQUEST_LEN }
     }
+
     /// Returns `None` if the magic number is wrong, in which case framing is lost.
     pub fn decode(mode: Mode, bytes: &[u8]) -> Option<Header> {
         let extended = mode == Mode::Extended;
@@ -33,6 +34,7 @@ impl Header {
             length: if extended { r.u64()? } else { u64::from(r.u32()?) },
         })
     }
+
     /// Returns the number of payload bytes that follow the header.
     ///
     /// A write always has a payload. Extended headers require it to set `NBD_CMD_FLAG_PAYLOAD_LEN`, but QEMU

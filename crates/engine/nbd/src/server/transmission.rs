@@ -113,6 +113,7 @@ impl Transmission {
             pieces: Vec::new(),
         }
     }
+
     /// A new request is read only within the limits. A payload is always read, because its memory is already
     /// allocated.
     pub fn wants_input(&self, out: &Output) -> bool {
@@ -126,17 +127,21 @@ impl Transmission {
             State::Closed => false,
         }
     }
+
     pub fn in_flight(&self) -> usize {
         self.pending.len()
     }
+
     /// Returns the size in bytes of the buffer for a payload that is still arriving.
     pub fn awaited(&self) -> usize {
         if let State::Payload { end, .. } = &self.state { end.next_multiple_of(BLOCK) } else { 0 }
     }
+
     pub fn lend_payload(&mut self, min: usize) -> Option<(PageBuf, Range<usize>)> {
         let State::Payload { buffer, at, end, .. } = &mut self.state else { return None };
         Some((buffer.take_if(|_| *end - *at >= min)?, *at..*end))
     }
+
     pub fn return_payload(&mut self, pages: PageBuf, len: usize, queries: &mut VecDeque<Query>) {
         // The connection may have begun to close meanwhile.
         let State::Payload { buffer, at, end, .. } = &mut self.state else { return };
@@ -150,20 +155,25 @@ impl Transmission {
             self.finish_write(queries);
         }
     }
+
     pub fn pause(&mut self, paused: bool) {
         self.paused = paused;
     }
+
     /// Returns whether no request is in flight and no payload is arriving.
     pub fn is_idle(&self) -> bool {
         self.pending.is_empty() && matches!(self.state, State::Header)
     }
+
     /// Sets the size against which later requests are validated.
     pub fn resize(&mut self, size: u64) {
         self.export.size = size;
     }
+
     pub fn export(&self) -> &Export {
         &self.export
     }
+
     /// Stops reading. Requests in flight still get their replies.
     pub fn close(&mut self) {
         self.state = State::Closed;

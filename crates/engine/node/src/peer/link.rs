@@ -97,6 +97,7 @@ impl Link {
             acks_drive: DriveId(0),
         }
     }
+
     pub fn is_up(&self) -> bool {
         matches!(self.phase, Phase::Up(_))
     }
@@ -125,6 +126,7 @@ impl Link {
             Time::NEVER
         }
     }
+
     /// Returns the node that was dialled or, on an incoming link, the sender of a valid `Hello`.
     pub fn peer(&self) -> Option<NodeId> {
         match (&self.phase, self.role) {
@@ -133,9 +135,11 @@ impl Link {
             _ => None,
         }
     }
+
     pub fn has_output(&self) -> bool {
         !self.out.is_empty() || !self.acks.is_empty()
     }
+
     /// Returns the output buffer, for encoding handshake frames and receipts.
     pub fn output_buffer(&mut self) -> &mut Vec<u8> {
         self.out.tail()
@@ -188,6 +192,7 @@ impl Link {
         }
         self.awaiting_since = self.awaiting_since.or(Some(now));
     }
+
     /// Sends or queues a reply. Consecutive acknowledgements from one drive are merged into a single frame.
     pub fn reply(&mut self, now: Time, allowance: usize, frame: ReplyFrame) {
         if matches!(frame.reply, Reply::ReadDone { .. } | Reply::Refused { .. }) {
@@ -238,6 +243,7 @@ impl Link {
             self.reads.notify(now).iter().for_each(|frame| self.send_reply(now, allowance, frame));
         }
     }
+
     /// Encodes the batched acknowledgements.
     fn flush_acks(&mut self) {
         if self.acks.is_empty() {
@@ -247,12 +253,14 @@ impl Link {
         let frame = ReplyFrame { token: 0, branch: BranchId(0), drive: self.acks_drive, reply: acks };
         self.out.push_reply(&frame);
     }
+
     /// Takes all queued output and continues with the empty buffer `spare`.
     pub fn take_output(&mut self, spare: Vec<u8>) -> Frames {
         debug_assert!(spare.is_empty(), "the spare buffer must be empty");
         self.flush_acks();
         std::mem::replace(&mut self.out, spare.into())
     }
+
     /// Records that bytes have arrived, which resets the timeouts.
     pub fn on_bytes_received(&mut self, now: Time) {
         self.last_received = now;

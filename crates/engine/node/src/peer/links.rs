@@ -165,21 +165,26 @@ impl Links {
             earliest: EarliestDeadline::default(),
         }
     }
+
     /// Allocates a connection number. Numbers increase across all connections of the process, including those
     /// of a session to its own node.
     pub fn next_connection(&mut self) -> ConnectionNumber {
         self.next_connection += 1;
         ConnectionNumber(self.next_connection - 1)
     }
+
     pub fn level(&self) -> FeatureLevel {
         self.level
     }
+
     pub fn set_level(&mut self, level: FeatureLevel) {
         self.level = level;
     }
+
     pub fn set_cpu_wait(&mut self, wait: Span) {
         self.cpu_wait = wait;
     }
+
     /// Applies metad's node table. A peer whose address has changed is redialled without backoff.
     pub fn set_nodes(&mut self, now: Time, nodes: &[NodeSummary]) {
         let me = self.me.node;
@@ -194,11 +199,13 @@ impl Links {
             peer.listed = true;
         }
     }
+
     /// Every step of dialling, handshaking and closing passes through here.
     fn peer(&mut self, node: NodeId) -> &mut Peer {
         self.earliest.reset();
         self.peers.entry(node).or_insert_with(|| Peer::new(Bundle::new(None)))
     }
+
     /// Records that bytes have arrived on a link, which resets its timeouts. Returns the peer if it had missed a probe.
     pub fn on_bytes_received(&mut self, now: Time, id: LinkId) -> Option<NodeId> {
         let link = self.links.get_mut(&id)?;
@@ -209,6 +216,7 @@ impl Links {
         }
         link.peer().filter(|_| probe == Probe::Missed)
     }
+
     /// Decodes the next message from `input` and advances the handshake if the message belongs to it.
     ///
     /// Returns `None` when `input` is used up or the link has closed. While `stopping`, new connections are
@@ -280,6 +288,7 @@ impl Links {
             _ => failed(node, Refusal::Invalid, true),
         })
     }
+
     fn on_read_held(&mut self, id: LinkId) -> Incoming {
         if !self.holding.contains(&id) {
             self.holding.push(id);
@@ -287,16 +296,19 @@ impl Links {
         self.earliest.lower(self.links[&id].reads.notify_at());
         Incoming::Handled
     }
+
     /// Returns the outgoing links to `node`, if all of them are up.
     fn bundle(&self, node: NodeId) -> Option<&Bundle> {
         self.peers.get(&node).map(|peer| &peer.outgoing).filter(|bundle| bundle.is_up())
     }
+
     /// Returns the other nodes with an established connection in either direction.
     pub fn reachable_peers(&self) -> Vec<NodeId> {
         let reachable =
             self.peers.iter().filter(|(_, peer)| peer.outgoing.is_up() || !peer.accepted.is_empty());
         reachable.map(|(node, _)| *node).filter(|node| *node != self.me.node).collect()
     }
+
     /// Returns the result of the handshakes with `node`, with the drives of all its shards, if it is connected. For this
     /// node, these are the drives of the siblings.
     pub fn handshake_with(&self, node: NodeId) -> Option<Negotiated> {
@@ -307,31 +319,38 @@ impl Links {
             Negotiated { connection: merged.connection.max(next.connection), ..merged }
         })
     }
+
     /// Returns the results of the handshakes with all other nodes that are connected.
     pub fn outgoing_handshakes(&self) -> Vec<Negotiated> {
         let others = self.peers.keys().filter(|node| **node != self.me.node);
         others.filter_map(|node| self.handshake_with(*node)).collect()
     }
+
     /// Returns the shard of each drive of `node`, if it is connected.
     pub fn drive_shards(&self, node: NodeId) -> BTreeMap<DriveId, u8> {
         self.bundle(node).into_iter().flat_map(Bundle::drives).collect()
     }
+
     /// Returns whether another shard of this process has listed `drive`, even if it is not connected at present.
     pub fn is_on_sibling(&self, drive: DriveId) -> bool {
         self.me.shard.count > 1 && self.peers[&self.me.node].outgoing.shard_of(drive).is_some()
     }
+
     /// Returns whether the links to the siblings are up.
     pub fn reaches_siblings(&self) -> bool {
         self.bundle(self.me.node).is_some()
     }
+
     /// Returns a link whose closing disconnects this shard from all its siblings, if it has dialled any.
     pub fn link_to_siblings(&self) -> Option<LinkId> {
         self.peers.get(&self.me.node)?.outgoing.links().next()
     }
+
     /// Returns whether a sibling has a link to this shard.
     pub fn serves_siblings(&self) -> bool {
         self.peers.get(&self.me.node).is_some_and(|peer| !peer.accepted.is_empty())
     }
+
     /// Stops dialling the siblings. The caller must then close [`link_to_siblings`](Self::link_to_siblings).
     pub fn leave_siblings(&mut self) {
         if let Some(peer) = self.peers.get_mut(&self.me.node) {
@@ -381,6 +400,7 @@ impl Links {
             Some((link.source?, link.peer()?, link.reads.release(now)?))
         })
     }
+
     /// Queues a reply, or drops it if the link has closed.
     pub fn reply(&mut self, now: Time, id: LinkId, frame: ReplyFrame) {
         self.update(id, |link, allowance| link.reply(now, allowance, frame));
@@ -401,6 +421,7 @@ impl Links {
         self.earliest.lower(Links::timer(self.me.node, link));
         Some(result)
     }
+
     /// Keeps a sent buffer for reuse, unless it is very large or enough are kept already.
     pub fn recycle(&mut self, mut buffer: Vec<u8>) {
         // A sibling returns buffers only with its replies, so each request in flight may need its own.
@@ -412,12 +433,14 @@ impl Links {
             self.spare.push(buffer);
         }
     }
+
     /// Emits one `Effect::Send` for each link with queued output.
     pub fn send_all(&mut self, out: &mut VecDeque<Effect>) {
         let mut dirty = std::mem::take(&mut self.dirty);
         dirty.drain(..).for_each(|id| self.send(id, out));
         self.dirty = dirty;
     }
+
     fn send(&mut self, id: LinkId, out: &mut VecDeque<Effect>) {
         if let Some(link) = self.links.get_mut(&id).filter(|link| link.has_output()) {
             let spare = self.spare.pop().unwrap_or_default();
@@ -426,6 +449,7 @@ impl Links {
             out.push_back(Effect::Send { link: id, bytes });
         }
     }
+
     /// Returns whether any link has queued output.
     pub fn has_output(&self) -> bool {
         !self.dirty.is_empty()
@@ -456,6 +480,7 @@ impl Links {
         ids.retain(|id| Links::deadline(me, &self.links[id]) <= now);
         ids
     }
+
     /// Returns the node that has just missed a probe, and has sent nothing on any other link either.
     ///
     /// No node is reported while the network is busy or a second node is late, because the fault may then be on this
@@ -477,12 +502,14 @@ impl Links {
         // Two nodes would excuse each other, so all remaining entries name the same node.
         missed.into_iter().find(|&(sent_at, node)| !is_excused(sent_at, node)).map(|(_, node)| node)
     }
+
     /// Returns the other node that the link is dialling, unless so many attempts have failed that no session still
     /// waits for the outcome.
     pub fn awaited_dial(&self, id: LinkId) -> Option<NodeId> {
         let node = self.links.get(&id).filter(|link| link.phase == Phase::Dialling)?.peer()?;
         (node != self.me.node && self.peers.get(&node)?.backoff < RECONNECT_GRACE).then_some(node)
     }
+
     /// Returns the time at which the link times out unless it receives something.
     fn deadline(me: NodeId, link: &Link) -> Time {
         match (&link.phase, link.role) {
@@ -501,18 +528,21 @@ impl Links {
     fn undialled(&self) -> impl Iterator<Item = (&NodeId, &Peer)> {
         self.peers.iter().filter(|(_, peer)| peer.listed && peer.outgoing.next_undialled().is_some())
     }
+
     /// Returns the time of the next dial, ping, notification or timeout.
     pub fn next_wake(&self) -> Time {
         let dials = self.undialled().map(|(_, peer)| peer.dial_at);
         let links = self.links.values().map(|link| Links::timer(self.me.node, link));
         dials.chain(links).min().unwrap_or(Time::NEVER)
     }
+
     /// Like [`next_wake`](Self::next_wake), but cheap. The result may be too early until the next `maintain`.
     pub fn earliest_wake(&self) -> Time {
         let earliest = self.earliest.get(|| self.next_wake());
         debug_assert!(earliest <= self.next_wake(), "a link's timer would be missed");
         earliest
     }
+
     fn timer(me: NodeId, link: &Link) -> Time {
         let ping_at = if link.peer() == Some(me) {
             Time::NEVER
@@ -534,6 +564,7 @@ impl Links {
             out.push_back(Effect::Dial { link, to: node, shard, address: peer.address.clone() });
         }
     }
+
     /// Sends the `Hello` on an outgoing link whose TCP connection has been established.
     pub fn on_dialled(&mut self, now: Time, id: LinkId, out: &mut VecDeque<Effect>) {
         let Some(link) = self.links.get_mut(&id).filter(|link| link.phase == Phase::Dialling) else { return };
@@ -543,6 +574,7 @@ impl Links {
         frame::encode_hello(link.output_buffer(), &self.me.initiate(to, connection));
         self.send(id, out);
     }
+
     pub fn on_accepted(&mut self, now: Time, id: LinkId, from: NodeId) {
         self.earliest.reset();
         self.links.insert(id, Link::new(id, Role::Acceptor { from }, Phase::AwaitingHello, now));
@@ -571,10 +603,12 @@ impl Links {
         }
         Ok(())
     }
+
     /// Returns the incoming links whose `Hello` has not been answered yet.
     pub fn pending_handshakes(&self) -> Vec<LinkId> {
         self.matching(|link| matches!(link.phase, Phase::AwaitingDrives(_)))
     }
+
     /// Returns `false` if the same shard, or a newer process, has since sent a `Hello` on a newer connection.
     pub fn is_newest(&self, id: LinkId) -> bool {
         let Some(agreed) = self.links.get(&id).and_then(Link::negotiated) else { return false };
@@ -583,6 +617,7 @@ impl Links {
         });
         newest || Bug::OldConnection.fires()
     }
+
     /// Answers the `Hello` of a pending link and makes it the incoming link of the peer's shard. The caller must
     /// first close the links returned by `superseded_by`.
     pub fn admit(
@@ -608,6 +643,7 @@ impl Links {
         self.peer(agreed.peer).accepted.insert(agreed.shard.index, id);
         *agreed
     }
+
     /// Returns the incoming links that admitting `id` would replace: that of the same shard, and all those of an older
     /// process, which may have divided the branches among its shards differently.
     pub fn superseded_by(&self, id: LinkId) -> Vec<LinkId> {
@@ -618,6 +654,7 @@ impl Links {
             accepted.filter(|old| *old != id && self.links[old].negotiated().is_some_and(is_replaced));
         replaced.filter(|_| !Bug::OldConnection.fires()).collect()
     }
+
     /// Marks an outgoing link as up after a valid response to its `Hello`. Fails if the response does not fit the
     /// other links of the bundle.
     fn on_hello_response(
@@ -653,6 +690,7 @@ impl Links {
         }
         self.close(now, id, out)
     }
+
     /// Closes a link from this side. Returns its description if it was up.
     pub fn close(&mut self, now: Time, id: LinkId, out: &mut VecDeque<Effect>) -> Option<ClosedLink> {
         if self.links.contains_key(&id) {
@@ -660,6 +698,7 @@ impl Links {
         }
         self.on_closed(now, id, out)
     }
+
     /// Removes a closed link. If it was outgoing, closes the rest of its bundle and schedules the redial. Returns a
     /// description if the incoming link or the bundle was up.
     pub fn on_closed(&mut self, now: Time, id: LinkId, out: &mut VecDeque<Effect>) -> Option<ClosedLink> {
@@ -681,26 +720,31 @@ impl Links {
         }
         was_up.then_some(ClosedLink { peer: node, dialled: true, source: None })
     }
+
     fn remove(&mut self, id: LinkId) -> Option<Link> {
         let link = self.links.remove(&id)?;
         self.busy -= usize::from(link.is_busy());
         self.backlogged -= usize::from(link.is_backlogged());
         Some(link)
     }
+
     /// Returns the ids of all links.
     pub fn all(&self) -> Vec<LinkId> {
         self.matching(|_| true)
     }
+
     /// Returns the ids of the established incoming links.
     pub fn incoming(&self) -> Vec<LinkId> {
         self.matching(|link| link.is_up() && link.source.is_some())
     }
+
     fn matching(&self, filter: impl Fn(&Link) -> bool) -> Vec<LinkId> {
         let mut ids: Vec<LinkId> =
             self.links.values().filter(|link| filter(link)).map(|link| link.id).collect();
         ids.sort_unstable();
         ids
     }
+
     /// Returns the link from the shard of `node` that holds the leases of `branch`.
     pub fn incoming_from(&self, node: NodeId, branch: BranchId) -> Option<LinkId> {
         let owns = |id: &LinkId| self.links[id].negotiated().is_some_and(|agreed| agreed.shard.owns(branch));

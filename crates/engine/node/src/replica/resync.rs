@@ -127,10 +127,12 @@ impl Resync {
             if let Stage::Fetching { unfinished, .. } = &self.stage { unfinished.len() } else { 0 };
         unfinished + (self.progress.extents() - self.compared) as usize
     }
+
     /// Returns whether an extent is waiting to be read.
     fn has_queued(&self) -> bool {
         matches!(&self.stage, Stage::Fetching { queued, .. } if !queued.is_empty())
     }
+
     /// Returns the progress that the next attempt may rely on, if there is any.
     fn into_progress(mut self) -> Option<Progress> {
         // Extents finish in any order, but progress is a prefix. It ends at the first one with a fetch outstanding.
@@ -181,31 +183,38 @@ impl Resyncs {
     pub fn poll(&mut self) -> Option<Output> {
         self.out.pop_front()
     }
+
     /// Adopts metad's schedule, also for the attempts that are running.
     pub fn set_schedule(&mut self, now: Time, schedule: RebuildSchedule) {
         self.pacer.set_schedule(now, schedule);
     }
+
     /// Records that a guest of this node has submitted a request.
     pub fn on_guest_request(&mut self, now: Time) {
         self.pacer.on_guest_request(now);
     }
+
     /// Records that a request of a guest of this node has completed.
     pub fn on_guest_completion(&mut self, now: Time) {
         self.pacer.on_guest_completion(now);
     }
+
     /// Returns the percentage of their speed that this node's guests would lose if resyncs never paused.
     pub fn cost_to_guests(&self, now: Time) -> Option<u16> {
         self.pacer.cost(now)
     }
+
     /// Records that a replica on this node has received a read or write of any node's guest.
     pub fn on_guest_io(&mut self, now: Time) {
         self.pacer.on_replica_io(now);
     }
+
     /// Returns whether nodes that fetch from this one must be sent `Busy`: its replicas serve guests, and metad has
     /// sent no schedule.
     pub fn serves_guests(&self, now: Time) -> bool {
         self.pacer.must_report_busy(now)
     }
+
     /// Returns the branch and parameters of each attempt, and its number of extents to compare or fetch.
     pub fn attempts(&self) -> impl Iterator<Item = (BranchId, &ResyncAttempt, usize)> + '_ {
         self.attempts.iter().map(|(key, resync)| (key.branch, &resync.attempt, resync.extents_left()))
@@ -242,6 +251,7 @@ impl Resyncs {
         };
         self.attempts.insert(AttemptKey { session, branch, number }, resync);
     }
+
     /// Starts the comparison on `ResyncFetch`. `start` is the result of [`store::Store::resync_start`] for the target.
     pub fn compare(
         &mut self,
@@ -278,21 +288,25 @@ impl Resyncs {
         };
         self.list_page(key);
     }
+
     /// Drops an attempt on `ResyncEnd`.
     pub fn end(&mut self, session: Source, branch: BranchId, number: u64) {
         self.remove(AttemptKey { session, branch, number });
     }
+
     /// Drops the attempts that were begun on a connection that has closed.
     pub fn on_connection_closed(&mut self, session: Source) {
         self.matching(|key, _| key.session == session).into_iter().for_each(|key| self.remove(key));
         self.interrupted.retain(|_, earlier| earlier.session != session);
     }
+
     /// Fails the running attempts that fetch from `node`, which has become unreachable.
     pub fn on_source_lost(&mut self, node: NodeId) {
         self.fail_matching(Refusal::OldConnection, |resync| {
             resync.attempt.source.node == node && !matches!(resync.stage, Stage::Begun)
         });
     }
+
     /// Fails the attempts and discards the progress on a drive that has failed or was mounted again, because it may
     /// have lost the fetched blocks.
     pub fn forget_drive(&mut self, drive: DriveId) {
@@ -309,6 +323,7 @@ impl Resyncs {
     fn matching(&self, filter: impl Fn(&AttemptKey, &Resync) -> bool) -> Vec<AttemptKey> {
         self.attempts.iter().filter(|(key, resync)| filter(key, resync)).map(|(key, _)| *key).collect()
     }
+
     /// Drops an unfinished attempt, and keeps its progress.
     fn remove(&mut self, key: AttemptKey) {
         let Some(resync) = self.attempts.remove(&key) else { return };
@@ -325,23 +340,27 @@ impl Resyncs {
             self.interrupted.insert((target.drive, key.branch, chunk), interrupted);
         }
     }
+
     fn fail(&mut self, key: AttemptKey, refusal: Refusal) {
         // The reply needs the attempt's token, so it comes first.
         self.reply_to_session(key, Reply::ResyncFailed { number: key.number, refusal });
         self.remove(key);
     }
+
     fn reply_to_session(&mut self, key: AttemptKey, reply: Reply) {
         let Some(resync) = self.attempts.get(&key) else { return };
         let frame =
             ReplyFrame { token: resync.token, branch: key.branch, drive: resync.attempt.target.drive, reply };
         self.out.push_back(Output::Reply { source: key.session, frame });
     }
+
     fn token(&mut self, key: AttemptKey, purpose: Purpose) -> u64 {
         self.last_token += 1;
         let token = token::RESYNC_BASE + self.last_token;
         self.tokens.insert(token, (key, purpose));
         token
     }
+
     fn request(&mut self, key: AttemptKey, purpose: Purpose, request: Request) {
         let token = self.token(key, purpose);
         let Some(Resync { attempt, .. }) = self.attempts.get(&key) else { return };
@@ -370,6 +389,7 @@ impl Resyncs {
                 && self.attempts.get(key).is_some_and(|resync| resync.attempt.source.node == node)
         })
     }
+
     /// Handles a reply from the source or the local store. `Busy` and `Queued` precede the real reply.
     pub fn on_reply(&mut self, now: Time, token: u64, reply: Reply) {
         match reply {
@@ -392,6 +412,7 @@ impl Resyncs {
             _ => self.fail(key, Refusal::Invalid),
         }
     }
+
     /// Requests the target's next page, or finishes the attempt if no extent is left.
     fn list_page(&mut self, key: AttemptKey) {
         let resync = self.attempts.get_mut(&key).expect("the attempt exists");
@@ -416,6 +437,7 @@ impl Resyncs {
         resync.stage = Stage::Comparing { query: query.clone(), target: Vec::new() };
         self.request(key, Purpose::TargetPage, Request::Manifest(query));
     }
+
     /// Asks the source for the extents that the target's page covers.
     fn on_target_page(&mut self, key: AttemptKey, entries: Vec<ViewEntry>, end: u32) {
         let Some(resync) = self.attempts.get_mut(&key) else { return };
@@ -430,6 +452,7 @@ impl Resyncs {
         let request = Request::Manifest(query.clone());
         self.request(key, Purpose::SourcePage, request);
     }
+
     fn on_equal_page(&mut self, now: Time, key: AttemptKey) {
         let Some(resync) = self.attempts.get_mut(&key) else { return };
         let Stage::Comparing { query, .. } = &resync.stage else { return };
@@ -437,6 +460,7 @@ impl Resyncs {
         self.list_page(key);
         self.report_progress(now, key);
     }
+
     /// Starts fetching the differences below `end`. The rest of the target's page will be listed again.
     fn on_source_page(&mut self, now: Time, key: AttemptKey, source: &[ViewEntry], end: u32) {
         let Some(resync) = self.attempts.get_mut(&key) else { return };
@@ -472,6 +496,7 @@ impl Resyncs {
         self.report_progress(now, key);
         self.advance(now);
     }
+
     /// Validates the blocks read from the source and passes them to the local store.
     fn on_read(
         &mut self,
@@ -520,6 +545,7 @@ impl Resyncs {
         };
         self.out.push_back(Output::Apply { drive: resync.attempt.target.drive, fetched: Box::new(fetched) });
     }
+
     /// Handles the store's result for a fetched extent.
     pub fn on_applied(&mut self, now: Time, token: u64, result: Result<u32, Refusal>) {
         let Some((key, Purpose::Apply(extent))) = self.tokens.remove(&token) else { return };
@@ -545,6 +571,7 @@ impl Resyncs {
         self.report_progress(now, key);
         self.advance(now);
     }
+
     /// Reports progress to the session, at most once per `PROGRESS_INTERVAL`.
     ///
     /// Progress is also reported while comparing equal pages, because the session aborts an attempt that stays silent.
@@ -564,6 +591,7 @@ impl Resyncs {
         let progress = Reply::ResyncProgress { number: key.number, bytes_done, bytes_left, bytes_moved };
         self.reply_to_session(key, progress);
     }
+
     /// Reads the next extent of the attempt whose turn it is, so that no attempt starves and times out. Returns false
     /// if no extent is queued.
     fn start_read(&mut self) -> bool {
@@ -586,6 +614,7 @@ impl Resyncs {
         self.request(key, Purpose::Read(fetch), read);
         true
     }
+
     /// Starts as many reads as the window and the pacer allow.
     pub fn advance(&mut self, now: Time) {
         if self.pacer.may_copy(now) {
@@ -594,6 +623,7 @@ impl Resyncs {
             }
         }
     }
+
     /// Returns when the pause ends, if reads are waiting for that. Otherwise completions drive the resync and no
     /// timer is needed.
     pub fn next_wake(&self) -> Time {
@@ -603,6 +633,7 @@ impl Resyncs {
             Time::NEVER
         }
     }
+
     fn finish(&mut self, key: AttemptKey) {
         let Some(&Resync { bytes_moved, .. }) = self.attempts.get(&key) else { return };
         self.reply_to_session(key, Reply::ResyncFetched { number: key.number, bytes_moved });

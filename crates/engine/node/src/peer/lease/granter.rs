@@ -66,15 +66,18 @@ impl Granter {
     pub fn new(started: Time) -> Granter {
         Granter { started, grantees: BTreeMap::new(), known: Map::default() }
     }
+
     /// Returns the newest known epoch of `branch`, or zero if there is none.
     pub fn known(&self, branch: BranchId) -> Epoch {
         self.known.get(&branch).copied().unwrap_or(Epoch(0))
     }
+
     /// Records an epoch that a local drive has stored or is about to store.
     pub fn record_epoch(&mut self, branch: BranchId, epoch: Epoch) {
         let known = self.known.entry(branch).or_insert(epoch);
         *known = epoch.max(*known);
     }
+
     /// Records the newest process of `node`. A new process implies that the old one has exited, so its leases
     /// are dropped.
     pub fn on_connected(&mut self, node: NodeId, process: ProcessNumber) {
@@ -84,6 +87,7 @@ impl Granter {
             grantee.process = process;
         }
     }
+
     /// Grants or renews the leases that `node` requests, and returns the exceptions.
     pub fn grant(&mut self, now: Time, node: NodeId, epochs: &[(BranchId, Epoch)]) -> NotGranted {
         let grantee = self.grantees.entry(node).or_default();
@@ -100,6 +104,7 @@ impl Granter {
         grantee.grants.retain(|_, c| now < c.granted_at + LEASE_EXPIRY_WAIT);
         not_granted
     }
+
     pub fn on_returned(&mut self, node: NodeId, branches: &[BranchId]) {
         if let Some(grantee) = self.grantees.get_mut(&node) {
             for branch in branches {
@@ -107,12 +112,14 @@ impl Granter {
             }
         }
     }
+
     /// Records the fence's epoch, which stops renewals for older epochs. Returns the nodes that must be asked
     /// to return their lease.
     pub fn on_fence(&mut self, now: Time, fence: Fence) -> Vec<NodeId> {
         self.record_epoch(fence.branch, fence.epoch);
         self.conflicting_leases(now, fence).map(|(node, _)| node).collect()
     }
+
     /// Returns the unexpired leases that other nodes hold for older epochs of the branch.
     fn conflicting_leases(&self, now: Time, fence: Fence) -> impl Iterator<Item = (NodeId, Grant)> + '_ {
         self.grantees.iter().filter(move |(n, _)| **n != fence.holder).filter_map(move |(&n, g)| {
@@ -120,6 +127,7 @@ impl Granter {
             (grant.epoch < fence.epoch && now < grant.granted_at + LEASE_EXPIRY_WAIT).then_some((n, grant))
         })
     }
+
     /// Returns the earliest time at which the fence may be passed to the store. The wait gets shorter if a
     /// lease is returned early.
     pub fn clear_at(&self, now: Time, fence: Fence) -> Time {
@@ -139,6 +147,7 @@ impl Granter {
         let clear_at = leases.max(restart_grace);
         if Bug::FenceBeforeLease.fires_if(|| clear_at > now) { now } else { clear_at }
     }
+
     /// Returns the unexpired leases as (holder, branch, epoch, time of the last grant).
     pub fn active(&self, now: Time) -> impl Iterator<Item = LeaseStatus> + '_ {
         self.grantees.iter().flat_map(move |(&node, grantee)| {
@@ -167,6 +176,7 @@ mod tests {
         granter.record_epoch(BRANCH, Epoch(1));
         granter
     }
+
     fn refused() -> NotGranted {
         NotGranted { refused: vec![BRANCH], unknown: vec![] }
     }
@@ -175,6 +185,7 @@ mod tests {
     fn request(granter: &mut Granter, now: Time, epoch: u32) -> NotGranted {
         granter.grant(now, NodeId(1), &[(BRANCH, Epoch(epoch))])
     }
+
     fn fence(epoch: u32, holder: u32) -> Fence {
         let stored = Some((Epoch(1), NodeId(1)));
         Fence { branch: BRANCH, epoch: Epoch(epoch), holder: NodeId(holder), stored }

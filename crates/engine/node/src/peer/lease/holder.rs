@@ -71,6 +71,7 @@ impl Holder {
         peer.renew_at = now;
         peer.pending.clear();
     }
+
     /// Forgets the unanswered requests to `node`. Leases already granted stay valid until they expire.
     pub fn on_disconnected(&mut self, node: NodeId) {
         if let Some(peer) = self.peers.get_mut(&node) {
@@ -78,10 +79,12 @@ impl Holder {
             peer.pending.clear();
         }
     }
+
     /// Returns whether the latest handshake with `node` has listed `drive`.
     pub fn is_listed(&self, node: NodeId, drive: DriveId) -> bool {
         self.peers.get(&node).is_some_and(|peer| peer.shards.contains_key(&drive))
     }
+
     /// Starts requesting a lease from the shard of `drive`, which has accepted a local session's `epoch`. Returns `false`
     /// if the lease was already being requested.
     pub fn track(
@@ -104,6 +107,7 @@ impl Holder {
         }
         is_new
     }
+
     /// Returns when the lease that covers `drive` for exactly this epoch expires, or `Time::ZERO` if there is none.
     pub fn valid_until(&self, (node, drive): (NodeId, DriveId), branch: BranchId, epoch: Epoch) -> Time {
         let lease = self.peers.get(&node).and_then(|peer| peer.leases.get(&branch));
@@ -113,11 +117,13 @@ impl Holder {
             .copied()
             .unwrap_or(Time::ZERO)
     }
+
     /// Returns the nodes that are due for lease requests.
     pub fn due(&self, now: Time) -> Vec<NodeId> {
         let due = self.peers.iter().filter(|(_, peer)| peer.wants_leases() && peer.renew_at <= now);
         due.map(|(node, _)| *node).collect()
     }
+
     pub fn next_wake(&self) -> Time {
         self.peers
             .values()
@@ -126,6 +132,7 @@ impl Holder {
             .min()
             .unwrap_or(Time::NEVER)
     }
+
     /// Records and returns the requests to the shards of `node`. `new_token` allocates their tokens.
     pub fn start_requests(
         &mut self,
@@ -150,6 +157,7 @@ impl Holder {
         peer.pending.extend(requests.iter().cloned());
         requests
     }
+
     /// Applies the reply to the request with `token`.
     pub fn on_reply(
         &mut self,
@@ -188,6 +196,7 @@ impl Holder {
         }
         changes
     }
+
     /// Drops the leases from `node` and stops renewing them, if they are for an epoch older than `newer`.
     pub fn on_revoked(&mut self, node: NodeId, branch: BranchId, newer: Epoch) {
         if let Some(peer) = self.peers.get_mut(&node)
@@ -196,6 +205,7 @@ impl Holder {
             peer.leases.remove(&branch);
         }
     }
+
     /// Drops all leases on `branch`. Returns the connected nodes to which they should be returned.
     pub fn forget(&mut self, branch: BranchId) -> Vec<NodeId> {
         let mut granters = Vec::new();

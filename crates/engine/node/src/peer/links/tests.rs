@@ -14,18 +14,21 @@ fn identity(node: u32) -> Identity {
 fn node(n: u32) -> NodeSummary {
     NodeSummary { node: NodeId(n), name: String::new(), address: format!("a{n}"), up: true }
 }
+
 fn new_links() -> (Links, VecDeque<Effect>) {
     let mut links = Links::new(identity(1));
 
     links.set_nodes(T0, &[node(1), node(2)]);
     (links, VecDeque::new())
 }
+
 fn dialled(out: &mut VecDeque<Effect>) -> Option<LinkId> {
     match out.pop_front()? {
         Effect::Dial { link, to: NodeId(2), address, .. } if address == "a2" => Some(link),
         other => panic!("{other:?}"),
     }
 }
+
 fn agreed(process: u64, connection: u64) -> Negotiated {
     Negotiated {
         protocol: frame::PROTOCOL_VERSION,

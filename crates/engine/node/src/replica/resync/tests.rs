@@ -16,6 +16,7 @@ fn location(n: u32) -> ReplicaLocation {
         incarnation: Incarnation(u64::from(n)),
     }
 }
+
 fn attempt(number: u64) -> ResyncAttempt {
     ResyncAttempt {
         number,
@@ -34,15 +35,18 @@ fn attempt(number: u64) -> ResyncAttempt {
         size: 64 << 20,
     }
 }
+
 /// Returns all pending output, in order.
 fn drain(resyncs: &mut Resyncs) -> Vec<Output> {
     std::iter::from_fn(|| resyncs.poll()).collect()
 }
+
 /// Delivers `ResyncFetch` for a target that claims to hold the views up to `claimed`.
 fn compare(resyncs: &mut Resyncs, session: Source, number: u64, claimed: u32) {
     let scope = Scope { drive: location(2).drive, branch: BRANCH, chunk: ChunkIndex(2), ..Scope::default() };
     resyncs.compare(session, &scope, number, 77, Some((EXTENTS, Generation(claimed))));
 }
+
 fn started(attempt: ResyncAttempt) -> Resyncs {
     let mut resyncs = Resyncs::default();
     resyncs.begin(SESSION, BRANCH, attempt);
@@ -50,6 +54,7 @@ fn started(attempt: ResyncAttempt) -> Resyncs {
     compare(&mut resyncs, SESSION, 7, 0);
     resyncs
 }
+
 /// Returns the tokens of the requests to the source and to the local store.
 fn tokens(outs: &[Output]) -> (Vec<u64>, Vec<u64>) {
     let mut source = vec![];
@@ -72,6 +77,7 @@ fn tokens(outs: &[Output]) -> (Vec<u64>, Vec<u64>) {
     }
     (source, target)
 }
+
 /// Returns the replies to the session, and panics on any other output.
 fn session_replies(outs: Vec<Output>) -> Vec<Reply> {
     let reply = |out| match out {
@@ -100,6 +106,7 @@ fn apply(resyncs: &mut Resyncs, now: Time, blocks: u32) -> Box<store::event::Fet
     resyncs.on_applied(now, fetched.token, Ok(blocks));
     fetched
 }
+
 /// Answers the requests for one page, and returns the query that the source received.
 fn answer(resyncs: &mut Resyncs, on_source: Reply, on_target: Vec<ViewEntry>) -> ManifestQuery {
     let Some(Output::Target(RequestFrame { token, request: Request::Manifest(query), .. })) = resyncs.poll()
@@ -115,15 +122,19 @@ fn answer(resyncs: &mut Resyncs, on_source: Reply, on_target: Vec<ViewEntry>) ->
     resyncs.on_reply(NOW, frame.token, on_source);
     *query
 }
+
 fn page(entries: Vec<ViewEntry>, end: u32) -> Reply {
     Reply::Manifest { entries, end }
 }
+
 fn entry(extent: u32, hash: u64) -> ViewEntry {
     ViewEntry { extent, view: View::Head, blocks: u16::MAX, version: Version::new(Epoch(1), 1), hash }
 }
+
 fn at(generation: u32) -> View {
     View::At(Generation(generation))
 }
+
 /// Returns an attempt that writes generation 99.
 fn with_views(views: &[u32]) -> ResyncAttempt {
     ResyncAttempt {
@@ -132,6 +143,7 @@ fn with_views(views: &[u32]) -> ResyncAttempt {
         ..attempt(7)
     }
 }
+
 /// Finishes an attempt with equal pages, and returns the base and the end of each.
 fn remaining_pages(resyncs: &mut Resyncs) -> Vec<(u32, u32)> {
     let mut pages = Vec::new();
@@ -141,11 +153,13 @@ fn remaining_pages(resyncs: &mut Resyncs) -> Vec<(u32, u32)> {
     }
     pages
 }
+
 fn listed(on_source: Vec<ViewEntry>, on_target: Vec<ViewEntry>) -> Resyncs {
     let mut resyncs = started(attempt(7));
     answer(&mut resyncs, page(on_source, EXTENTS), on_target);
     resyncs
 }
+
 fn data(seq: u64) -> Reply {
     let payload = Payload::copy_of(&[8; 4096]);
     let version = Version::new(Epoch(2), seq);
