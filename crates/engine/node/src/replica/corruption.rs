@@ -1,8 +1,9 @@
-//! Reports bad blocks to metad's event log.
+//! Reports bad blocks to the cluster's event log, which metad, the metadata service, keeps.
 //!
-//! Stores report the bad blocks that they find and repair, and sessions report blocks that are bad on every
-//! replica. This module adds them up and sends one report at a time. Retries reuse the report's request id, so
-//! metad counts each report once. See `docs/internals/consistency.md#corruption-and-repair`.
+//! The store of each drive reports the bad blocks that it finds and repairs. A *session*, the writer of a *branch* (a
+//! volume's data), reports the blocks that are bad on every replica. This module adds them up, and sends one report at a
+//! time when `Node` runs its timers. Retries reuse the report's request id, so metad counts each report once. It repairs
+//! nothing itself. See `docs/internals/consistency.md#corruption-and-repair`.
 
 use crate::metad::{MetadClient, Purpose, RESEND_INTERVAL};
 use crate::outbox::Outbox;
@@ -56,10 +57,15 @@ impl CorruptionReporter {
         let (Notice::BadBlock { branch, .. } | Notice::Repaired { branch, .. }) = notice else { return };
         self.start_batch(now);
         let (found, repaired) = self.on_drives.entry((*branch, drive)).or_default();
-        *(if matches!(notice, Notice::Repaired { .. }) { repaired } else { found }) += 1;
+        if matches!(notice, Notice::Repaired { .. }) {
+            *repaired += 1;
+        } else {
+            *found += 1;
+        }
     }
 
-    /// Counts a block that is bad on every replica. `offset` is its byte offset in the volume.
+    /// Counts a block that is bad on every replica. `block` ends with its number within the chunk, and `offset` is
+    /// its byte offset in the volume.
     pub fn on_unrecoverable(&mut self, now: Time, block: (BranchId, ChunkIndex, u32), offset: u64) {
         if now >= self.expire_at {
             self.expire_at = now + EXPIRY_INTERVAL;
@@ -68,9 +74,11 @@ impl CorruptionReporter {
         if self.recent.len() >= RECENT_MAX || self.recent.contains_key(&block) {
             return;
         }
+
         self.start_batch(now);
         self.recent.insert(block, now);
-        let (count, first_offset) = self.unrecoverable.entry(block.0).or_insert((0, offset));
+        let (branch, ..) = block;
+        let (count, first_offset) = self.unrecoverable.entry(branch).or_insert((0, offset));
         *count += 1;
         *first_offset = offset.min(*first_offset);
     }
@@ -89,10 +97,13 @@ impl CorruptionReporter {
         if self.next_wake() > now {
             return;
         }
-        if self.in_flight.is_none() {
-            self.in_flight =
-                self.take_report().map(|(branch, corruption)| (metad.new_request_id(), branch, corruption));
+
+        if self.in_flight.is_none()
+            && let Some((branch, corruption)) = self.take_report()
+        {
+            self.in_flight = Some((metad.new_request_id(), branch, corruption));
         }
+
         let Some((request, branch, corruption)) = self.in_flight else { return };
         self.send_at = now + RESEND_INTERVAL;
         let report = MetaRequest::Corruption { request, branch, corruption };
@@ -101,9 +112,9 @@ impl CorruptionReporter {
 
     /// Completes the current report unless metad was unavailable.
     pub fn on_response(&mut self, now: Time, request: RequestId, response: &MetaResponse) {
-        if *response != MetaResponse::Unavailable
-            && self.in_flight.take_if(|(id, ..)| *id == request).is_some()
-        {
+        let is_current = self.in_flight.is_some_and(|(id, ..)| id == request);
+        if is_current && *response != MetaResponse::Unavailable {
+            self.in_flight = None;
             self.send_at = now;
         }
     }

@@ -1,10 +1,22 @@
 //! One local drive: its store, its lifecycle, and the reports that metad needs about it.
 //!
+//! The *store* is the state machine that keeps the drive's *replicas*, its copies of chunks of volumes. `Node` passes every
+//! request for the drive through [`Drive::admit`] and [`Drive::submit`]. The requests come from *sessions*. A session is
+//! the only writer of a *branch* (a volume's data), and metad, the metadata service, gives each new session a higher
+//! *epoch*. A *fence* is the request that makes a drive refuse all older epochs.
+//!
+//! # Confirmation
+//!
 //! The store mounts the drive, and the node then sends the drive's mount history to metad. metad confirms the
 //! mount unless the history shows that the drive was restored from an image or copied. A drive serves once it
 //! is confirmed. It also serves before that if it was last mounted in the same boot, so that blockd can
-//! restart while metad is down. The store enforces this rule itself. See
-//! `docs/internals/consistency.md#the-drive`.
+//! restart while metad is down. The store enforces this rule itself. See `docs/internals/consistency.md#the-drive`.
+//!
+//! # Inventories
+//!
+//! After metad has been restored from a backup, it asks each drive for an *inventory*: a list of its branches and replicas.
+//! The restored metad rebuilds its state from these lists, so the drive then refuses the requests of older sessions
+//! that would make its list wrong.
 
 use super::DriveIndex;
 use super::flush_timer::FlushTimer;
@@ -222,7 +234,7 @@ impl Drive {
     }
 
     /// Gives the mounted store `limit` bytes of history memory. Until metad reports the limit, the store gets room for
-    /// twice its present use, so that a restart pads nothing.
+    /// twice its present use, so that a restart does not make it trade space on the drive for memory.
     pub(super) fn limit_history(&self, outbox: &mut Outbox, limit: Option<u64>) {
         let least = HISTORY_BYTES_DEFAULT / u64::from(self.params.slices);
         let bytes = limit.unwrap_or_else(|| least.max(2 * self.store.usage().history_bytes));
@@ -249,16 +261,17 @@ impl Drive {
     /// Checks whether the store may receive a request.
     pub(super) fn admit(&self, frame: &RequestFrame) -> Result<(), Refusal> {
         match self.state {
+            // A drive that was restored from an image lacks acknowledged writes, and would serve old data.
             StoreState::Mounted if self.confirmation == Confirmation::RolledBack => {
                 Err(Refusal::DriveNotConfirmed)
             }
-            StoreState::Mounted => self.invalidates_inventory(frame).map_or(Ok(()), Err),
+            StoreState::Mounted => self.check_against_inventory(frame),
             StoreState::Failed => Err(Refusal::DriveFailed),
             StoreState::Mounting | StoreState::Closed => Err(Refusal::NoDrive),
         }
     }
 
-    /// Returns a refusal if the request would contradict the inventory reported to a restored metad.
+    /// Refuses a request that would contradict the inventory reported to a restored metad.
     ///
     /// Sessions from before the restore may keep writing. But they can also carry decisions of the lost metad that
     /// the restored one never learns, and those must not take effect:
@@ -268,36 +281,46 @@ impl Drive {
     /// - Data written to a new replica, or beyond the reported size, would be lost.
     ///
     /// See `docs/internals/consistency.md#metadata-loss`.
-    fn invalidates_inventory(&self, frame: &RequestFrame) -> Option<Refusal> {
-        let branch = frame.scope.branch;
-        let epoch = frame.scope.epoch;
+    fn check_against_inventory(&self, frame: &RequestFrame) -> Result<(), Refusal> {
+        let Scope { branch, chunk, epoch, .. } = frame.scope;
         // The restored metad has granted this epoch itself. Without a restore, every epoch passes.
         if epoch >= self.restored_epoch {
-            return None;
+            return Ok(());
         }
 
-        let resized = |size| self.store.branch(branch).is_none_or(|stored| stored.size != size);
+        let changes_size = |size| self.store.branch(branch).is_none_or(|stored| stored.size != size);
         match &frame.request {
-            Request::ResyncBegin { attempt } => resized(attempt.size).then_some(Refusal::ResyncAborted),
-            Request::Survey { size, .. } => resized(*size).then_some(Refusal::ResyncAborted),
+            Request::ResyncBegin { attempt } if changes_size(attempt.size) => {
+                return Err(Refusal::ResyncAborted);
+            }
+            Request::Survey { size, .. } if changes_size(*size) => return Err(Refusal::ResyncAborted),
             Request::Create { info, chunks } => {
                 let adds_replica = chunks.iter().any(|new| self.store.replica(branch, new.chunk).is_none());
-                (adds_replica || resized(info.geometry.size)).then_some(Refusal::UnknownReplica)
+                if adds_replica || changes_size(info.geometry.size) {
+                    return Err(Refusal::UnknownReplica);
+                }
             }
-            // A session that the inventory already shows may repeat its fence.
-            Request::Fence { .. } => self
-                .stored_epoch(branch)
-                .is_some_and(|(stored, _)| epoch > stored)
-                .then_some(Refusal::OldEpoch),
+            Request::Fence { .. } => {
+                // A session that the inventory already shows may repeat its fence.
+                if let Some((stored_epoch, _)) = self.stored_epoch(branch)
+                    && epoch > stored_epoch
+                {
+                    return Err(Refusal::OldEpoch);
+                }
+            }
             Request::Configure { configuration } => {
+                // A configuration lists a chunk's replicas. Those that are in-sync have every acknowledged write.
                 let stays_in_sync =
                     |location| configuration.in_sync().any(|member| member.location == location);
-                let stored = self.store.configuration(branch, frame.scope.chunk)?;
-                let drops_member = stored.in_sync().any(|member| !stays_in_sync(member.location));
-                drops_member.then_some(Refusal::OldEpoch)
+                if let Some(stored) = self.store.configuration(branch, chunk)
+                    && stored.in_sync().any(|member| !stays_in_sync(member.location))
+                {
+                    return Err(Refusal::OldEpoch);
+                }
             }
-            _ => None,
+            _ => {}
         }
+        Ok(())
     }
 
     /// Returns a fence to submit right after `frame`, if that request brings a new epoch to the drive.
@@ -330,8 +353,9 @@ impl Drive {
     /// Queues an admitted request for the store.
     pub fn submit(&mut self, outbox: &mut Outbox, source: Source, mut frame: Box<RequestFrame>) {
         if frame.scope.epoch < self.restored_epoch {
-            // The watermarks may refer to an in-sync set that the restored metad does not know. Without them, the
-            // next session reconciles all of these writes.
+            // Watermarks tell the drive up to which write all in-sync replicas agree. This session may have dropped a
+            // replica that the restored metad still considers in-sync. Without the watermarks, the next session
+            // compares these writes on all replicas.
             frame.scope.watermarks = Watermarks::default();
         }
         self.sources.insert(source);
@@ -419,38 +443,67 @@ impl Drive {
 
     /// Sends the reports and the confirmation request that are due.
     pub(super) fn maintain(&mut self, now: Time, node: NodeId, metad: &mut MetadClient, outbox: &mut Outbox) {
-        let drive = self.id().unwrap_or(DriveId(0));
         self.advance_inventory(now, node, metad, outbox);
-        if self.report_retention_at <= now {
-            for (branch, index) in std::mem::take(&mut self.stored_retention) {
-                metad.notify(outbox, MetaRequest::RetentionStored { drive, branch, index });
-            }
+        self.report_retention(now, metad, outbox);
+        self.report_deleted(now, metad, outbox);
+        self.request_confirmation(now, node, metad, outbox);
+    }
+
+    /// Tells metad which retention lists (the snapshots to keep of a branch) the drive has stored.
+    fn report_retention(&mut self, now: Time, metad: &mut MetadClient, outbox: &mut Outbox) {
+        if now < self.report_retention_at {
+            return;
         }
-        if !self.deleted.is_empty() && self.report_deleted_at <= now {
-            self.report_deleted_at = now + RESEND_INTERVAL;
-            let count = self.deleted.len().min(REPLICAS_MAX);
-            let purpose = Purpose::ReportDeleted(self.index, count);
-            let request = MetaRequest::Deleted { drive, replicas: self.deleted[..count].to_vec() };
-            let token = metad.request(outbox, purpose, request);
-            if let Some(previous) = self.deleted_token.replace(token) {
-                metad.take(previous);
-            }
+        let drive = self.id().unwrap_or(DriveId(0));
+        for (branch, index) in std::mem::take(&mut self.stored_retention) {
+            metad.notify(outbox, MetaRequest::RetentionStored { drive, branch, index });
         }
-        if let (StoreState::Mounted, Some(mount)) = (self.state, &self.mount)
-            && matches!(self.confirmation, Confirmation::Pending { send_at, .. } if send_at <= now)
-        {
-            let request = MetaRequest::DriveMounted {
-                node,
-                drive,
-                mounts: mount.mounts.clone(),
-                capacity: mount.capacity,
-                replicas: mount.replicas.clone(),
-                path: self.params.path.clone(),
-            };
-            // Earlier requests stay outstanding, so that a slow metad can still confirm the drive.
-            let token = Some(metad.request(outbox, Purpose::ConfirmDrive(self.index), request));
-            self.confirmation = Confirmation::Pending { send_at: now + RESEND_INTERVAL, token };
+    }
+
+    /// Reports the oldest deleted replicas. They stay in the list until metad acknowledges the report.
+    fn report_deleted(&mut self, now: Time, metad: &mut MetadClient, outbox: &mut Outbox) {
+        if self.deleted.is_empty() || now < self.report_deleted_at {
+            return;
         }
+        self.report_deleted_at = now + RESEND_INTERVAL;
+
+        let drive = self.id().unwrap_or(DriveId(0));
+        let count = self.deleted.len().min(REPLICAS_MAX);
+        let request = MetaRequest::Deleted { drive, replicas: self.deleted[..count].to_vec() };
+        let token = metad.request(outbox, Purpose::ReportDeleted(self.index, count), request);
+
+        // Each acknowledgement removes a prefix of the list. If two reports were outstanding, the second
+        // acknowledgement could remove replicas that were never reported.
+        if let Some(previous) = self.deleted_token.replace(token) {
+            metad.take(previous);
+        }
+    }
+
+    /// Sends the mount history of a mounted drive to metad, until there is a verdict on it.
+    fn request_confirmation(
+        &mut self,
+        now: Time,
+        node: NodeId,
+        metad: &mut MetadClient,
+        outbox: &mut Outbox,
+    ) {
+        let (StoreState::Mounted, Some(mount)) = (self.state, &self.mount) else { return };
+        let Confirmation::Pending { send_at, .. } = self.confirmation else { return };
+        if now < send_at {
+            return;
+        }
+
+        let request = MetaRequest::DriveMounted {
+            node,
+            drive: mount.drive,
+            mounts: mount.mounts.clone(),
+            capacity: mount.capacity,
+            replicas: mount.replicas.clone(),
+            path: self.params.path.clone(),
+        };
+        // Earlier requests stay outstanding, so that a slow metad can still confirm the drive.
+        let token = Some(metad.request(outbox, Purpose::ConfirmDrive(self.index), request));
+        self.confirmation = Confirmation::Pending { send_at: now + RESEND_INTERVAL, token };
     }
 
     /// Handles the response to a report of the first `count` deleted replicas.
@@ -493,13 +546,15 @@ impl Drive {
             MetaResponse::Refused(refusal) => {
                 self.confirmation = retry_after(REFUSED_RETRY_INTERVAL);
                 // The request is retried indefinitely, so log only when the reason changes.
-                if self.refusal.replace(refusal.clone()).as_ref() != Some(refusal) {
+                if self.refusal.as_ref() != Some(refusal) {
+                    self.refusal = Some(refusal.clone());
                     outbox.notice(Notice::DriveNotConfirmed { drive, refusal: refusal.clone() });
                 }
             }
             _ => self.confirmation = retry_after(RETRY_INTERVAL),
         }
         self.update_status(now);
+
         let confirmed = self.is_mounted() && self.confirmation == Confirmation::Confirmed;
         if confirmed {
             self.send(outbox, store::Event::Confirmed);
@@ -508,7 +563,7 @@ impl Drive {
     }
 
     /// Begins to report the drive's contents to a metad whose epochs start at `min_epoch`. From now on, and so between
-    /// the steps of the inventory too, requests from older epochs are checked by `invalidates_inventory`.
+    /// the steps of the inventory too, requests from older epochs are checked by `check_against_inventory`.
     pub fn report_inventory(&mut self, now: Time, min_epoch: Epoch) {
         // metad repeats its request, which must not keep a long inventory from ending.
         if self.inventory.is_some() && self.restored_epoch == min_epoch {
@@ -536,6 +591,7 @@ impl Drive {
         {
             self.inventory = Some(Inventory::Sending { parts, next: 0 });
         }
+
         let Some(Inventory::Sending { parts, next }) = &mut self.inventory else { return };
         let mount = self.mount.as_ref().expect("the drive is mounted");
         let request = MetaRequest::Inventory {
@@ -549,6 +605,7 @@ impl Drive {
             branches: std::mem::take(&mut parts[*next as usize]),
         };
         metad.notify(outbox, request);
+
         *next += 1;
         if *next as usize == parts.len() {
             self.inventory = None;
@@ -575,9 +632,15 @@ impl Drive {
     }
 
     /// Describes the drive for peers. Returns `None` if it was never mounted or is closed.
+    ///
+    /// A branch is *in doubt* if the drive may have lost unflushed writes of it. It is *uncompared* if its replicas have not
+    /// been compared with their peers since a crash.
     pub(super) fn hello(&self) -> Option<DriveHello> {
+        if self.state == StoreState::Closed {
+            return None;
+        }
         Some(DriveHello {
-            drive: self.id().filter(|_| self.state != StoreState::Closed)?,
+            drive: self.id()?,
             failed: self.state == StoreState::Failed,
             serving: self.is_serving(),
             in_doubt: if self.is_mounted() { self.store.in_doubt() } else { Vec::new() },
@@ -587,7 +650,10 @@ impl Drive {
 
     /// Describes the drive for a heartbeat. Returns `None` if it was never mounted, is closed or was removed.
     pub(super) fn heartbeat_status(&self, round: u64) -> Option<DriveStatus> {
-        let mount = self.mount.as_ref().filter(|_| self.failure != Some(Failure::Removed))?;
+        if self.failure == Some(Failure::Removed) {
+            return None;
+        }
+        let mount = self.mount.as_ref()?;
         let DriveHello { drive, failed, serving, in_doubt, uncompared } = self.hello()?;
         let mut status = DriveStatus {
             drive,
@@ -609,6 +675,7 @@ impl Drive {
             largest: Vec::new(),
             history: HistoryMemory::default(),
         };
+
         if self.is_mounted() {
             let usage = self.store.usage();
             // Overwrites on a full drive use a reserve beyond the capacity.
@@ -665,11 +732,13 @@ impl Drive {
             journal: JournalUsage::default(),
             corruption: CorruptionCounters::default(),
             map: MapUsage::default(),
-            layout: self.store.layout().filter(|_| self.is_mounted()).cloned(),
+            layout: None,
         };
+
         if self.is_mounted() {
             let usage = self.store.usage();
             let block = BLOCK as u64;
+            view.layout = self.store.layout().cloned();
             view.journal = JournalUsage {
                 used_bytes: usage.journal_used * block,
                 size_bytes: usage.journal_capacity * block,

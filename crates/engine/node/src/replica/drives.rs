@@ -1,5 +1,10 @@
 //! The set of local drives.
 //!
+//! `Node` adds a drive here when the I/O layer has opened it, and looks it up for each request, each completed I/O and each
+//! command from metad, the metadata service. Every drive has a *store*, the state machine that keeps its *replicas* (copies
+//! of chunks of volumes). Two of metad's commands free data: a *delete command* names replicas to erase, and a *retention
+//! list* names the snapshots of a volume that must be kept. This module only forwards them, and the store checks them.
+//!
 //! A drive is addressed in three ways: by the I/O layer's handle, by the [`DriveId`] in its superblock (known
 //! only once it is mounted), and internally by [`DriveIndex`]. This module keeps those mappings, the settings that
 //! apply to all drives, and metad's commands for drives that are not mounted yet.
@@ -125,8 +130,12 @@ impl Drives {
         outbox: &mut Outbox,
     ) -> DriveIndex {
         assert!(!self.by_handle.contains_key(&params.handle), "drive handle {} is in use", params.handle);
+
         // A failed drive keeps its entry. Each new mount would otherwise cost the memory of one more drive.
-        self.all.iter_mut().for_each(Drive::release_if_failed);
+        for drive in &mut self.all {
+            drive.release_if_failed();
+        }
+
         let store = Store::new(MountParams {
             size: params.size,
             boot_id: Self::effective_boot_id(node, &params),
@@ -137,17 +146,21 @@ impl Drives {
             volatile_cache: params.volatile_cache,
             now,
         });
+
         // A retry after a failed mount reuses the slot, which nothing else refers to, so retries do not pile up.
         let retried = self.all.iter().position(|drive| drive.failed_to_mount(&params.path));
         let index = DriveIndex(retried.unwrap_or(self.all.len()));
         self.by_handle.insert(params.handle, index);
         let settings = params.settings;
         let drive = Drive::new(now, index, params, store, node.boot_id);
+
         drive.send(outbox, store::Event::Device(settings));
         drive.send(outbox, store::Event::FullThreshold { percent: self.full_percent });
-        // The drive's portion depends on its id. Until the mount has read that, the store must not pad anything.
+        // The drive's portion depends on its id. Until the mount has read that, the store gets no limit. A store
+        // above its limit saves memory by giving each small write a whole 64 KiB extent, which wastes space.
         drive.send(outbox, store::Event::HistoryLimit { bytes: u64::MAX });
         drive.limit_map(outbox, self.map_limit);
+
         if retried.is_some() {
             let previous = std::mem::replace(&mut self[index], drive);
             self.by_handle.remove(&previous.handle());
@@ -163,11 +176,16 @@ impl Drives {
     /// does not hold if the disk was unplugged. Its sequence number is mixed in, so that this looks like a power loss.
     fn effective_boot_id(node: &NodeParams, params: &DriveParams) -> [u8; 16] {
         let mut boot_id = node.boot_id;
-        boot_id.iter_mut().zip(params.disk_sequence.to_le_bytes()).for_each(|(byte, mask)| *byte ^= mask);
+        for (byte, mask) in boot_id.iter_mut().zip(params.disk_sequence.to_le_bytes()) {
+            *byte ^= mask;
+        }
         boot_id
     }
 
     /// Returns whether a drive has failed under this or an earlier process.
+    ///
+    /// Its store must then mount as after a power loss, because the drive may have lost its write cache. Otherwise a
+    /// guest's next flush would succeed without the lost writes.
     fn has_failed(&self, params: &DriveParams) -> bool {
         let failed_here = self.all.iter().any(|drive| drive.failed_while_mounted(&params.path));
         if failed_here {
@@ -197,14 +215,20 @@ impl Drives {
             let earlier = self[previous].health();
             self[index].continue_counts(earlier);
         }
+
         self.by_id.insert(id, index);
         let drive = &mut self.all[index.0];
         drive.on_mounted(now, mount);
+
+        // Read leases are granted only for the newest known epoch (session number) of a volume. Without the drive's
+        // records, this node could renew the lease of a session that the drive has already fenced.
         for (branch, epoch) in drive.store().epochs() {
             leases.record_epoch(branch, epoch);
         }
-        if let Some((index, replicas)) = self.deferred_deletes.remove(&id) {
-            drive.send(outbox, store::Event::Delete { replicas, index });
+
+        // The store now gets the commands and settings that arrived before it was mounted.
+        if let Some((log_index, replicas)) = self.deferred_deletes.remove(&id) {
+            drive.send(outbox, store::Event::Delete { replicas, index: log_index });
         }
         for list in self.deferred_retention.remove(&id).unwrap_or_default().into_values() {
             drive.send(outbox, store::Event::Retention(list));
@@ -213,6 +237,7 @@ impl Drives {
         drive.send(outbox, store::Event::SettleTime(self.settle_time));
         drive.limit_map(outbox, self.map_limit);
         drive.limit_history(outbox, self.history_limits.get(&id).copied());
+
         outbox.emit(Effect::DriveMounted { handle: drive.handle(), drive: id });
         true
     }
@@ -240,12 +265,15 @@ impl Drives {
 
     /// Notifies the stores that have received requests from `source` that it has closed.
     pub fn on_source_closed(&mut self, source: Source, outbox: &mut Outbox) {
-        self.all.iter_mut().for_each(|drive| drive.on_source_closed(outbox, source));
+        for drive in &mut self.all {
+            drive.on_source_closed(outbox, source);
+        }
     }
 
     // Commands from metad.
 
-    /// Deletes replicas on a drive, or defers the command until the drive is mounted.
+    /// Deletes replicas on a drive, or defers the command until the drive is mounted. `index` is the
+    /// position in metad's Raft log to which the command belongs.
     pub fn delete_replicas(
         &mut self,
         id: DriveId,
@@ -255,7 +283,10 @@ impl Drives {
     ) {
         match self.mounted(id) {
             Some(drive) => drive.send(outbox, store::Event::Delete { replicas, index }),
-            None => drop(self.deferred_deletes.insert(id, (index, replicas))),
+            // Replacing an earlier command is harmless, because metad repeats it until the drive reports the deletion.
+            None => {
+                self.deferred_deletes.insert(id, (index, replicas));
+            }
         }
     }
 
@@ -266,6 +297,8 @@ impl Drives {
                 drive.send(outbox, store::Event::Retention(list));
                 continue;
             }
+
+            // An older list must not replace a newer one, because it lacks the snapshots that were taken since.
             let deferred = self.deferred_retention.entry(id).or_default();
             if deferred.get(&list.branch).is_none_or(|previous| previous.index < list.index) {
                 deferred.insert(list.branch, list);
@@ -274,29 +307,45 @@ impl Drives {
     }
 
     pub fn set_settle_time(&mut self, time: Span, outbox: &mut Outbox) {
-        if std::mem::replace(&mut self.settle_time, time) != time {
-            self.all_mounted().for_each(|drive| drive.send(outbox, store::Event::SettleTime(time)));
+        if self.settle_time == time {
+            return;
+        }
+        self.settle_time = time;
+        for drive in self.all_mounted() {
+            drive.send(outbox, store::Event::SettleTime(time));
         }
     }
 
     pub fn set_scrub_period(&mut self, period: Span, outbox: &mut Outbox) {
-        if std::mem::replace(&mut self.scrub_period, period) != period {
-            self.all_mounted().for_each(|drive| drive.send(outbox, store::Event::Scrub { period }));
+        if self.scrub_period == period {
+            return;
+        }
+        self.scrub_period = period;
+        for drive in self.all_mounted() {
+            drive.send(outbox, store::Event::Scrub { period });
         }
     }
 
     pub fn set_full_percent(&mut self, percent: u8, outbox: &mut Outbox) {
         self.full_percent = percent;
-        self.all.iter().for_each(|drive| drive.send(outbox, store::Event::FullThreshold { percent }));
+        for drive in &self.all {
+            drive.send(outbox, store::Event::FullThreshold { percent });
+        }
     }
 
+    /// Limits each drive's block map, the index in memory of its small overwrites.
     pub fn set_map_limit(&mut self, bytes: u64, outbox: &mut Outbox) {
-        if self.map_limit.replace(bytes) != Some(bytes) {
-            self.all.iter().for_each(|drive| drive.limit_map(outbox, Some(bytes)));
+        if self.map_limit == Some(bytes) {
+            return;
+        }
+        self.map_limit = Some(bytes);
+        for drive in &self.all {
+            drive.limit_map(outbox, Some(bytes));
         }
     }
 
     /// Divides `bytes` of history memory, or else the default, in proportion to the `capacities` of the host's drives.
+    /// That memory indexes the small writes that follow snapshots.
     pub fn set_history_limit(
         &mut self,
         bytes: Option<u64>,
@@ -310,6 +359,7 @@ impl Drives {
             Some((id, u64::try_from(portion).ok()?))
         };
         self.history_limits = capacities.iter().filter_map(portion).collect();
+
         for drive in self.all_mounted() {
             if let Some(limit) = drive.id().and_then(|id| self.history_limits.get(&id)) {
                 drive.limit_history(outbox, Some(*limit));
@@ -360,7 +410,9 @@ impl Drives {
 
     /// Sends the confirmation requests and reports that are due.
     pub fn maintain(&mut self, now: Time, node: NodeId, metad: &mut MetadClient, outbox: &mut Outbox) {
-        self.all.iter_mut().for_each(|drive| drive.maintain(now, node, metad, outbox));
+        for drive in &mut self.all {
+            drive.maintain(now, node, metad, outbox);
+        }
     }
 
     pub fn next_wake(&self) -> Time {

@@ -1,5 +1,8 @@
 //! Measures how long a drive takes to make a small write durable, by timing a few of its store's operations.
 //!
+//! Each `Drive` shows its timer all I/O on the way to and from the device. The median goes into the node's heartbeats, from
+//! which the cluster finds its slow drives.
+//!
 //! The timed operations are those that a guest's commit waits for: flushes and FUA writes, or plain writes on a
 //! write-through drive. The timer causes no I/O, so an idle drive keeps its last result.
 
@@ -53,19 +56,27 @@ impl FlushTimer {
             self.cpu_delay = *delay;
         }
         if let store::Event::Io { io, .. } = event
-            && let Some((_, submitted_at)) = self.timed.take_if(|(timed, _)| *timed == *io)
+            && let Some((timed_io, submitted_at)) = self.timed
+            && timed_io == *io
         {
-            if self.samples.len() == SAMPLES_MAX {
-                self.samples.pop_front();
-            }
-            // The drive's own time is somewhere in this range, so only the rest may move the median. Subtracting the
-            // whole delay would instead make the drives of the other hosts look slow.
-            let shortest = now.since(submitted_at + self.cpu_delay);
-            let longest = now.since(submitted_at);
-            let expected = self.median().or_else(|| self.samples.iter().copied().min()).unwrap_or(longest);
-            self.samples.push_back(expected.clamp(shortest, longest));
-            self.next_sample = now + INTERVAL;
+            self.timed = None;
+            self.add_sample(now, submitted_at);
         }
+    }
+
+    fn add_sample(&mut self, now: Time, submitted_at: Time) {
+        if self.samples.len() == SAMPLES_MAX {
+            self.samples.pop_front();
+        }
+
+        // Up to `cpu_delay` of the latency may be a wait for a CPU, so the drive's own time lies between `shortest` and
+        // `longest`. The sample is the value in that range that is closest to the median. Subtracting the whole delay
+        // would instead make the drives of the other hosts look slow.
+        let shortest = now.since(submitted_at + self.cpu_delay);
+        let longest = now.since(submitted_at);
+        let expected = self.median().or_else(|| self.samples.iter().copied().min()).unwrap_or(longest);
+        self.samples.push_back(expected.clamp(shortest, longest));
+        self.next_sample = now + INTERVAL;
     }
 
     /// Observes an operation on its way to the drive.
@@ -82,6 +93,7 @@ impl FlushTimer {
             IoOp::Flush => std::mem::take(&mut self.unflushed_blocks),
             IoOp::Read { .. } | IoOp::Discard { .. } => return,
         };
+
         if self.now >= self.next_sample && self.timed.is_none() && (1..=BLOCKS_MAX).contains(&durable_blocks)
         {
             self.timed = Some((io, self.now));
@@ -91,9 +103,17 @@ impl FlushTimer {
     /// Returns the median of the samples, or `None` while there are too few.
     pub fn median(&self) -> Option<Span> {
         let count = self.samples.len();
+        if count < SAMPLES_MIN {
+            return None;
+        }
+
+        // The selection reorders its input, so it works on a copy.
         let mut copy = [Span(0); SAMPLES_MAX];
-        copy.iter_mut().zip(&self.samples).for_each(|(slot, sample)| *slot = *sample);
-        (count >= SAMPLES_MIN).then(|| *copy[..count].select_nth_unstable(count / 2).1)
+        for (slot, sample) in copy.iter_mut().zip(&self.samples) {
+            *slot = *sample;
+        }
+        let (_, median, _) = copy[..count].select_nth_unstable(count / 2);
+        Some(*median)
     }
 }
 

@@ -1,9 +1,14 @@
 //! Carries out metad's orders to read back replicas (`docs/internals/consistency.md#erasing-replicas`).
 //!
-//! metad erases a replica that has left its chunk only after a read-back has shown that the chunk does not need it. Each
-//! drive reads one replica at a time, in steps of 1 MiB. If a step finds bad blocks, the chunk's other replicas, the
+//! A *replica* is one drive's copy of a chunk of a volume, and its *incarnation* is the number that identifies it. When a
+//! rebuild or a drain has moved a replica, the old one may have the only intact version of a block. metad, the metadata
+//! service, therefore erases it only after a *read-back*: a remaining replica reads all its blocks, in all *views* (the
+//! snapshots and the current state). `Node` passes metad's orders to [`ReadBacks`], and routes its [`Output`].
+//!
+//! Each drive reads one replica at a time, in steps of 1 MiB. If a step finds bad blocks, the chunk's other replicas, the
 //! *donors*, are asked for them in turn. A donor's block is used only if it has the checksum that the bad block should
-//! have, so it does not matter which writes the donor has missed. For the same reason, no session takes part.
+//! have, so it does not matter which writes the donor has missed. For the same reason, the volume's writer takes no part.
+//! The result lists the donors that are *unneeded*, which permits metad to erase them.
 //!
 //! # Invariants
 //!
@@ -87,7 +92,8 @@ struct Reading {
     /// The position of the next step, or `None` after the last one.
     next: Option<ReadBackPosition>,
     suspects: Vec<Suspect>,
-    /// Whether the store has refused a repair of the current step because the block's layer has changed.
+    /// Whether the store has refused a repair of the current step because a write or a merge of snapshots has
+    /// changed the block's extent meanwhile.
     has_outdated_repair: bool,
     /// The donors that have yet to be asked for `suspects`.
     unasked: VecDeque<ReplicaLocation>,
@@ -107,6 +113,20 @@ struct DriveWork {
     /// The results that await a flush, and when that flush is due.
     finished: Vec<ReadBackResult>,
     flush_at: Time,
+}
+
+impl DriveWork {
+    /// Starts the flush that precedes the report of the finished read-backs.
+    fn flush_if_due(&mut self, now: Time, drive: DriveId, calls: &mut Calls) {
+        let Some(last) = self.finished.last() else { return };
+        if now < self.flush_at {
+            return;
+        }
+        // A flush covers the whole drive, but a request must name some replica.
+        let replica = last.replica;
+        let results = std::mem::take(&mut self.finished);
+        calls.call_store(drive, replica, Purpose::Flush(results), Request::Flush);
+    }
 }
 
 /// The requests of all read-backs.
@@ -150,6 +170,8 @@ impl ReadBacks {
             if work.current.as_ref().is_some_and(|reading| reading.order == order) {
                 continue;
             }
+
+            // A newer order for a replica takes the place of the one that waits.
             if let Some(queued) = work.queue.iter_mut().find(|queued| queued.replica == order.replica) {
                 *queued = order;
             } else if work.queue.len() < QUEUE_MAX {
@@ -172,6 +194,7 @@ impl ReadBacks {
         );
     }
 
+    /// Treats the outstanding requests that satisfy `matches` as refused.
     fn fail_calls(&mut self, now: Time, matches: impl Fn(DriveId, &Purpose) -> bool) {
         let failed = self.calls.purposes.iter().filter(|(_, (drive, purpose))| matches(*drive, purpose));
         for token in Vec::from_iter(failed.map(|(token, _)| *token)) {
@@ -202,13 +225,7 @@ impl ReadBacks {
     pub fn advance(&mut self, now: Time) {
         for drive in Vec::from_iter(self.drives.keys().copied()) {
             let work = self.drives.get_mut(&drive).expect("the drive was just listed");
-            if let Some(last) = work.finished.last()
-                && now >= work.flush_at
-            {
-                let replica = last.replica;
-                let results = std::mem::take(&mut work.finished);
-                self.calls.call_store(drive, replica, Purpose::Flush(results), Request::Flush);
-            }
+            work.flush_if_due(now, drive, &mut self.calls);
             if now < work.wake_at {
                 continue;
             }
@@ -220,6 +237,7 @@ impl ReadBacks {
             // The store fails the drive if it does not respond, so a step needs no timeout.
             work.wake_at = Time::NEVER;
             if reading.outstanding > 0 {
+                // The donor's deadline has passed.
                 self.fail_calls(now, |owner, purpose| {
                     owner == drive && matches!(purpose, Purpose::Salvage(..) | Purpose::Repair(_))
                 });
@@ -251,9 +269,12 @@ impl ReadBacks {
             }
         };
 
+        // A repeated step reads the same bytes again.
         if reading.repeats == 0 {
             reading.result.bytes += step.bytes;
         }
+
+        // A step is inconclusive if a bad block has moved on the drive while it was being read.
         if step.is_inconclusive {
             if reading.try_repeat() {
                 work.wake_at = now + REPEAT_PAUSE;
@@ -281,6 +302,7 @@ impl ReadBacks {
         }
         let Some((drive, purpose)) = self.calls.purposes.remove(&token) else { return };
         if let Purpose::Flush(results) = purpose {
+            // After a failed flush, the repairs may not be durable, so the results are dropped.
             if reply == Reply::Flushed {
                 self.report(drive, results);
             }
@@ -297,8 +319,8 @@ impl ReadBacks {
             (Purpose::Repair(index), reply) => reading.suspects[index].is_repaired = reply == Reply::Done,
             (Purpose::Salvage(donor, view, range), Reply::ReadDone { runs, checksums, payload }) => {
                 match decode(range, &runs, &checksums, &payload) {
-                    Some(offers) => reading.on_offers(drive, donor, (view, range), &offers, &mut self.calls),
-                    None => _ = reading.silent.insert(donor.incarnation),
+                    Some(offers) => reading.on_offers(drive, donor, view, range, &offers, &mut self.calls),
+                    None => reading.give_up_on(donor),
                 }
             }
             // The donor was never created, or has been erased.
@@ -307,9 +329,11 @@ impl ReadBacks {
                     suspect.denied_by.push(donor.incarnation);
                 }
             }
-            (Purpose::Salvage(donor, ..), _) => _ = reading.silent.insert(donor.incarnation),
+            // Any other failure is not a denial. The donor may have the block, and must be kept.
+            (Purpose::Salvage(donor, ..), _) => reading.give_up_on(donor),
             (Purpose::Step(_) | Purpose::Flush(_), _) => unreachable!("these are handled elsewhere"),
         }
+
         if reading.outstanding == 0 {
             self.continue_step(now, drive, PAUSE_MIN);
         }
@@ -319,8 +343,10 @@ impl ReadBacks {
     fn continue_step(&mut self, now: Time, drive: DriveId, pause: Span) {
         let work = self.drives.get_mut(&drive).expect("the caller has looked it up");
         let reading = work.current.as_mut().expect("the caller has looked it up");
-        // Another donor would not help. Only a new step finds the block's current layer and version.
-        if std::mem::take(&mut reading.has_outdated_repair) && reading.try_repeat() {
+
+        // Another donor would not help. Only a new step finds the block's current place and version.
+        let has_outdated_repair = std::mem::take(&mut reading.has_outdated_repair);
+        if has_outdated_repair && reading.try_repeat() {
             work.wake_at = now + REPEAT_PAUSE;
             return;
         }
@@ -329,13 +355,7 @@ impl ReadBacks {
             return;
         }
 
-        for suspect in reading.suspects.drain(..).filter(|suspect| !suspect.is_repaired) {
-            reading.result.is_intact = false;
-            reading
-                .result
-                .unneeded
-                .retain(|donor| suspect.denied_by.contains(donor) || Bug::EraseUnreadableDonor.fires());
-        }
+        reading.record_unrepaired_blocks();
         work.wake_at = now + pause.max(PAUSE_MIN);
         if let Some(next) = reading.next {
             reading.position = next;
@@ -343,14 +363,18 @@ impl ReadBacks {
             return;
         }
 
+        // That was the last step. The result waits for a flush, which later read-backs can share.
         if work.queue.is_empty() {
             work.flush_at = now;
         } else if work.finished.is_empty() {
             work.flush_at = now + GATHER_FOR;
         }
-        work.finished.extend(work.current.take().map(|reading| reading.result));
+        if let Some(reading) = work.current.take() {
+            work.finished.push(reading.result);
+        }
     }
 
+    /// Reports results whose repairs have been flushed.
     fn report(&mut self, drive: DriveId, results: Vec<ReadBackResult>) {
         for result in results.iter().filter(|result| result.is_intact) {
             let StoredReplica { branch, chunk, .. } = result.replica;
@@ -361,6 +385,7 @@ impl ReadBacks {
 }
 
 impl Reading {
+    /// Starts with all donors unneeded. Each block that stays bad removes the donors that may have it.
     fn new(order: ReadBackOrder) -> Reading {
         let result = ReadBackResult {
             replica: order.replica,
@@ -393,6 +418,23 @@ impl Reading {
         true
     }
 
+    /// Stops asking a donor that has failed to respond.
+    fn give_up_on(&mut self, donor: ReplicaLocation) {
+        self.silent.insert(donor.incarnation);
+    }
+
+    /// Adds the blocks of the current step that are still bad to the result.
+    fn record_unrepaired_blocks(&mut self) {
+        for suspect in self.suspects.drain(..).filter(|suspect| !suspect.is_repaired) {
+            self.result.is_intact = false;
+            // Only a denial makes a donor unneeded. A donor with read errors for a minute cannot supply the block now,
+            // but erasing it would destroy the last intact version.
+            self.result
+                .unneeded
+                .retain(|donor| suspect.denied_by.contains(donor) || Bug::EraseUnreadableDonor.fires());
+        }
+    }
+
     fn start_step(&mut self, now: Time, drive: DriveId, calls: &mut Calls) {
         let token = calls.begin(drive, Purpose::Step(now));
         let event = store::Event::ReadBack { token, replica: self.order.replica, from: self.position };
@@ -410,6 +452,7 @@ impl Reading {
             let first = range.first.min(block);
             *range = BlockRange::new(first, range.end().max(block + 1) - first);
         }
+
         self.unasked.retain(|donor| !self.silent.contains(&donor.incarnation));
         let Some(donor) = self.unasked.pop_front() else { return false };
 
@@ -429,7 +472,8 @@ impl Reading {
         &mut self,
         drive: DriveId,
         donor: ReplicaLocation,
-        (view, range): (View, BlockRange),
+        view: View,
+        range: BlockRange,
         offers: &[Option<Offer>],
         calls: &mut Calls,
     ) {
@@ -446,6 +490,7 @@ impl Reading {
                 }
                 // The donor cannot read its copy now, but read errors can pass.
                 Some(Offer { checksum, data: None }) if *checksum == bad.checksum => {}
+                // The donor has no such block, or another version of it.
                 _ => suspect.denied_by.push(donor.incarnation),
             }
         }

@@ -1,11 +1,16 @@
 //! The target's side of a resync: comparing a stale replica with its source and fetching the differences.
 //!
-//! The session drives the resync (`docs/internals/consistency.md#resync`), but the data flows directly from
-//! the source node to this one. Each attempt goes through these steps:
+//! A *replica* is one drive's copy of a chunk of a *branch* (a volume's data). A resync overwrites a stale or new replica,
+//! the *target*, until it equals an up-to-date one, the *source*. It covers every *view* of the chunk: each snapshot, and
+//! the writable *head*. Views are numbered by *generation*, and taking a snapshot *seals* the head's generation.
+//!
+//! The branch's *session*, its only writer, drives the resync (`docs/internals/consistency.md#resync`). A newer session
+//! has a higher *epoch*. `Node` passes the session's requests to [`Resyncs`], and routes its [`Output`], so the data
+//! flows directly from the source's node to this one. Each attempt goes through these steps:
 //!
 //! 1. `ResyncBegin` registers the attempt. Nothing happens until the session sends `ResyncFetch`.
-//! 2. The target lists a page of its manifest, above the newest view that it already holds. The source lists the same
-//!    extents, or only confirms that they are equal.
+//! 2. The target lists a page of its *manifest*: the hashes of its 64 KiB extents in each view above the newest one
+//!    that it already holds. The source lists the same extents, or only confirms that they are equal.
 //! 3. The blocks that differ are read from the source and handed to the local store: several extents at once, but the
 //!    views of each extent in order. The next page follows.
 //! 4. After the last page, `ResyncFetched` reports completion to the session.
@@ -22,7 +27,8 @@
 //! - `ResyncFetched` is sent only after the store has applied every extent that differed.
 //! - An attempt is dropped silently when the session's connection closes.
 //! - An attempt fails when the source restarts or the connection to it is lost.
-//! - Progress covers only sealed views, and does not outlast the epoch, the configuration or the target's mount.
+//! - Progress covers only sealed views. It does not outlast the epoch, the chunk's *configuration* (its numbered list of
+//!   replicas) or the target's mount.
 
 mod latency;
 mod pacer;
@@ -145,9 +151,10 @@ impl Resync {
         };
 
         // The target misses the writes between two attempts, so its head does not count.
-        let held = match Bug::KeepAttempt.fires_if(|| finished > 0) {
-            true => self.attempt.generation,
-            false => self.attempt.views.last()?,
+        let held = if Bug::KeepAttempt.fires_if(|| finished > 0) {
+            self.attempt.generation
+        } else {
+            self.attempt.views.last()?
         };
         self.progress.record(finished, held);
         Some(self.progress)
@@ -232,10 +239,13 @@ impl Resyncs {
         }
 
         let older = self.matching(|key, resync| {
-            let same = resync.attempt.target == attempt.target && resync.attempt.chunk == attempt.chunk;
-            key.branch == branch && (same || resync.attempt.epoch < attempt.epoch)
+            let has_same_target =
+                resync.attempt.target == attempt.target && resync.attempt.chunk == attempt.chunk;
+            key.branch == branch && (has_same_target || resync.attempt.epoch < attempt.epoch)
         });
-        older.into_iter().for_each(|key| self.remove(key));
+        for key in older {
+            self.remove(key);
+        }
 
         // Nothing is listed yet. The source may still lack writes that the target will never be sent.
         let number = attempt.number;
@@ -252,7 +262,8 @@ impl Resyncs {
         self.attempts.insert(AttemptKey { session, branch, number }, resync);
     }
 
-    /// Starts the comparison on `ResyncFetch`. `start` is the result of [`store::Store::resync_start`] for the target.
+    /// Starts the comparison on `ResyncFetch`. `start` is the result of [`store::Store::resync_start`] for the target:
+    /// its number of extents, and the generation up to which its drive claims to hold all views.
     pub fn compare(
         &mut self,
         session: Source,
@@ -276,11 +287,13 @@ impl Resyncs {
         resync.token = token;
         let ResyncAttempt { epoch, configuration, compare_all, .. } = resync.attempt;
         resync.progress = match self.interrupted.remove(&(drive, branch, chunk)) {
-            // Otherwise the earlier source may have been found outdated, or a stale replica may have been accepted.
+            // Under another epoch or configuration, the earlier source may have been found outdated, or an operator may
+            // have accepted a stale replica. The blocks that were fetched from that source would then be wrong.
             Some(earlier) if earlier.epoch == epoch && earlier.configuration == configuration => {
                 earlier.progress
             }
-            // The target may have lost flushed writes, so its claim to hold sealed views is worthless.
+            // With `compare_all`, the target may have lost flushed writes of a snapshot. If its claim were believed, they
+            // would never be copied.
             _ if compare_all && !Bug::ClaimUncomparedViews.is_enabled() => {
                 Progress::new(extents, Generation(0))
             }
@@ -296,7 +309,9 @@ impl Resyncs {
 
     /// Drops the attempts that were begun on a connection that has closed.
     pub fn on_connection_closed(&mut self, session: Source) {
-        self.matching(|key, _| key.session == session).into_iter().for_each(|key| self.remove(key));
+        for key in self.matching(|key, _| key.session == session) {
+            self.remove(key);
+        }
         self.interrupted.retain(|_, earlier| earlier.session != session);
     }
 
@@ -316,7 +331,9 @@ impl Resyncs {
     }
 
     fn fail_matching(&mut self, refusal: Refusal, filter: impl Fn(&Resync) -> bool) {
-        self.matching(|_, resync| filter(resync)).into_iter().for_each(|key| self.fail(key, refusal));
+        for key in self.matching(|_, resync| filter(resync)) {
+            self.fail(key, refusal);
+        }
     }
 
     /// Returns the keys of the attempts that satisfy `filter`.
@@ -354,15 +371,17 @@ impl Resyncs {
         self.out.push_back(Output::Reply { source: key.session, frame });
     }
 
-    fn token(&mut self, key: AttemptKey, purpose: Purpose) -> u64 {
+    /// Records an outstanding request, and returns the token that its reply will carry.
+    fn begin_call(&mut self, key: AttemptKey, purpose: Purpose) -> u64 {
         self.last_token += 1;
         let token = token::RESYNC_BASE + self.last_token;
         self.tokens.insert(token, (key, purpose));
         token
     }
 
+    /// Sends a request to the target or to the source, depending on its purpose.
     fn request(&mut self, key: AttemptKey, purpose: Purpose, request: Request) {
-        let token = self.token(key, purpose);
+        let token = self.begin_call(key, purpose);
         let Some(Resync { attempt, .. }) = self.attempts.get(&key) else { return };
         let is_target = purpose == Purpose::TargetPage;
         let location = if is_target { attempt.target } else { attempt.source };
@@ -376,10 +395,9 @@ impl Resyncs {
             ..Scope::default()
         };
         let frame = RequestFrame { token, scope, request };
-        self.out.push_back(match is_target {
-            true => Output::Target(frame),
-            false => Output::Source { node: location.node, frame },
-        });
+        let output =
+            if is_target { Output::Target(frame) } else { Output::Source { node: location.node, frame } };
+        self.out.push_back(output);
     }
 
     /// Returns whether the outstanding request `token` was sent to `node` as the source of its attempt.
@@ -393,7 +411,10 @@ impl Resyncs {
     /// Handles a reply from the source or the local store. `Busy` and `Queued` precede the real reply.
     pub fn on_reply(&mut self, now: Time, token: u64, reply: Reply) {
         match reply {
-            Reply::Busy => return self.pacer.on_source_busy(now),
+            Reply::Busy => {
+                self.pacer.on_source_busy(now);
+                return;
+            }
             Reply::Queued => return,
             _ => {}
         }
@@ -420,8 +441,13 @@ impl Resyncs {
             matches!(&resync.stage, Stage::Fetching { unfinished, .. } if !unfinished.is_empty());
         assert!(!is_fetching, "the target would be promoted without the unfinished extents of this page");
 
-        // A query has one base, so a page never spans extents that hold different views.
-        let Some((end, held)) = resync.progress.range_of(resync.compared) else { return self.finish(key) };
+        // The base is the view above which the query lists changes. A query has only one, so a page never spans extents
+        // that hold different views.
+        let Some((end, held)) = resync.progress.range_of(resync.compared) else {
+            self.finish(key);
+            return;
+        };
+
         let ResyncAttempt { ref views, include_head, .. } = resync.attempt;
         // The newest view that the target has held may have been deleted since.
         let base = views.before(Generation(held.0.saturating_add(1))).unwrap_or(Generation(0));
@@ -453,6 +479,7 @@ impl Resyncs {
         self.request(key, Purpose::SourcePage, request);
     }
 
+    /// Moves on after the source has confirmed that its page equals the target's.
     fn on_equal_page(&mut self, now: Time, key: AttemptKey) {
         let Some(resync) = self.attempts.get_mut(&key) else { return };
         let Stage::Comparing { query, .. } = &resync.stage else { return };
@@ -471,7 +498,8 @@ impl Resyncs {
             || end > query.extents.end
             || source.iter().any(|entry| !covered.contains(&entry.extent))
         {
-            return self.fail(key, Refusal::Invalid);
+            self.fail(key, Refusal::Invalid);
+            return;
         }
 
         // The source's page may be shorter. The target's entries beyond it would look like data to be removed.
@@ -480,10 +508,12 @@ impl Resyncs {
             && !differences::have_same_base(source, target, query.base)
             && !Bug::TrustResyncBase.fires()
         {
-            // The in-sync replicas no longer have the history that the target once shared with them.
+            // The source no longer has the history that the target once shared with it, as after a metadata restore
+            // without some drives. The target would keep writes that the source lacks, so all views are compared.
             resync.progress = Progress::new(resync.progress.extents(), Generation(0));
             resync.compared = 0;
-            return self.list_page(key);
+            self.list_page(key);
+            return;
         }
 
         let unfinished = differences::fetches(source, target, query.base);
@@ -506,20 +536,24 @@ impl Resyncs {
         checksums: Vec<Checksum>,
         payload: Payload,
     ) {
-        // Another source or a repair may supply the block. The session accepts the loss only after several
-        // attempts.
-        let lossy = self.attempts.get(&key).is_some_and(|resync| resync.attempt.accept_bad_blocks);
-        if !lossy && runs.iter().any(|r| r.state == BlockState::Bad) {
-            return self.fail(key, Refusal::BadBlock);
+        // A block that the source cannot read would become a bad block on the target too. Another source or a repair may
+        // still supply it, so the session accepts that loss only after several attempts.
+        let accepts_bad_blocks =
+            self.attempts.get(&key).is_some_and(|resync| resync.attempt.accept_bad_blocks);
+        if !accepts_bad_blocks && runs.iter().any(|run| run.state == BlockState::Bad) {
+            self.fail(key, Refusal::BadBlock);
+            return;
         }
+
         // The runs come from a peer, and must describe exactly the requested blocks.
-        if runs.iter().map(|r| u64::from(r.count)).sum::<u64>() != u64::from(fetch.range().count) {
-            return self.fail(key, Refusal::Invalid);
+        if runs.iter().map(|run| u64::from(run.count)).sum::<u64>() != u64::from(fetch.range().count) {
+            self.fail(key, Refusal::Invalid);
+            return;
         }
 
         // The extent keeps its place in the window until it is applied, which bounds the payloads in memory.
         let Fetch { extent, view, blocks } = fetch;
-        let token = self.token(key, Purpose::Apply(extent));
+        let token = self.begin_call(key, Purpose::Apply(extent));
         let Some(resync) = self.attempts.get_mut(&key) else { return };
         resync.bytes_moved += payload.len() as u64;
         let generation = match view {
@@ -538,7 +572,7 @@ impl Resyncs {
             generation,
             previous_view: resync.attempt.views.before(generation).unwrap_or(Generation(0)),
             blocks,
-            version: runs.iter().map(|r| r.version).max().unwrap_or(Version::ZERO),
+            version: runs.iter().map(|run| run.version).max().unwrap_or(Version::ZERO),
             runs,
             checksums,
             payload,
@@ -550,7 +584,8 @@ impl Resyncs {
     pub fn on_applied(&mut self, now: Time, token: u64, result: Result<u32, Refusal>) {
         let Some((key, Purpose::Apply(extent))) = self.tokens.remove(&token) else { return };
         if let Err(refusal) = result {
-            return self.fail(key, refusal);
+            self.fail(key, refusal);
+            return;
         }
 
         let Some(resync) = self.attempts.get_mut(&key) else { return };
@@ -634,11 +669,12 @@ impl Resyncs {
         }
     }
 
+    /// Reports to the session that the target has applied every difference.
     fn finish(&mut self, key: AttemptKey) {
         let Some(&Resync { bytes_moved, .. }) = self.attempts.get(&key) else { return };
         self.reply_to_session(key, Reply::ResyncFetched { number: key.number, bytes_moved });
-        // Unlike `remove`, this keeps no progress. The data is not flushed yet: the session sees to that before the
-        // promotion.
+        // Unlike `remove`, this keeps no progress. The data is not flushed yet: the session sees to that before it
+        // declares the target up to date.
         self.attempts.remove(&key);
     }
 }

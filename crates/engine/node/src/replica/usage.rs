@@ -1,5 +1,9 @@
 //! Measures the space that a volume's replicas use on the local drives, for `blockctl volume show --space`.
 //!
+//! metad, the metadata service, sends each node a list of its *replicas* (a drive's copies of the volume's chunks), and adds
+//! up the results. A replica stores its data in *extents* of 64 KiB. The scan attributes each extent to the *views* that read
+//! it, which are the volume's current state and its snapshots.
+//!
 //! A scan reads only the stores' in-memory tables. It runs in short slices, so that it does not delay guest I/O.
 //! Results are not kept: if one is lost, metad repeats the request and the scan runs again.
 
@@ -55,8 +59,12 @@ impl Scan {
                 let usage = self.take_usage(budget);
                 self.totals.add_replica(&usage, replica.count_views);
             }
-            Some(Err(_)) | None => drop(self.take_usage(budget)),
+            // The replica or its drive has gone. A partial count must not be added to the next replica.
+            Some(Err(_)) | None => {
+                self.take_usage(budget);
+            }
         }
+
         self.replica += 1;
         self.next_extent = 0;
     }
@@ -97,6 +105,7 @@ impl UsageScans {
         if self.queue.len() == QUEUE_MAX || self.queue.iter().any(|scan| scan.request.id == request.id) {
             return;
         }
+
         let counter = new_counter(&request);
         self.queue.push_back(Scan {
             request,
@@ -121,14 +130,17 @@ impl UsageScans {
         }
         let Some(mut scan) = self.queue.pop_front() else { return };
         self.next_slice_at = now + SLICE_INTERVAL;
+
         let mut budget = SLICE_EXTENTS;
         while let Some(replica) = scan.request.replicas.get(scan.replica).copied() {
             if budget == 0 {
-                return self.queue.push_front(scan);
+                self.queue.push_front(scan);
+                return;
             }
             budget = budget.saturating_sub(REPLICA_COST);
             scan.advance(drives, replica, &mut budget);
         }
+
         let measured = MeasureResult { id: scan.request.id, totals: scan.totals };
         metad.notify(outbox, MetaRequest::Measured { node, measured });
     }

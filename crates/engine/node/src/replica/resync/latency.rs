@@ -1,5 +1,9 @@
 //! Measures how much resyncs slow down the guests of this node.
 //!
+//! Resyncs, which copy data to stale replicas, run in cycles: they copy for a fraction of each cycle, and then pause. The
+//! second half of the pause is the *quiet part*. The pacer reports each guest request and completion here, and the node's
+//! heartbeats carry the resulting cost to the metadata service, which adjusts the fraction.
+//!
 //! Latency is measured from a guest's request to its completion, so it includes every drive, link and core on the
 //! way. No request is timed individually. By Little's law, the mean latency is the number of requests in flight,
 //! integrated over time, divided by the number of completions.
@@ -43,6 +47,7 @@ struct Totals {
 }
 
 impl Totals {
+    /// Adds a finished cycle, and lowers the weight of the earlier ones.
     fn append(&mut self, cycle: &Totals) {
         let add = |past: &mut f64, new: f64| *past = *past * DECAY + new;
         for (past, new) in [(&mut self.all, cycle.all), (&mut self.quiet, cycle.quiet)] {
@@ -53,6 +58,7 @@ impl Totals {
         add(&mut self.copying, cycle.copying);
     }
 
+    /// Returns the time that the guests have lost, in percent of the time for copying.
     fn cost(&self) -> f64 {
         // Without a quiet part the quiet latency is zero, which blames resyncs for all waiting.
         let mean = |requests: Requests| requests.latency / requests.completions.max(1.0);
@@ -86,7 +92,9 @@ impl GuestLatency {
         self.in_flight = self.in_flight.saturating_sub(1);
         if let Some(now) = self.measured_until {
             self.current.all.completions += 1.0;
-            self.current.quiet.completions += f64::from(now > self.quiet_start);
+            if now > self.quiet_start {
+                self.current.quiet.completions += 1.0;
+            }
         }
     }
 
@@ -128,7 +136,9 @@ impl GuestLatency {
         let quiet = now.since(from.max(self.quiet_start)).0 as f64;
         self.current.all.latency += f64::from(self.in_flight) * elapsed;
         self.current.quiet.latency += f64::from(self.in_flight) * quiet;
-        self.current.waiting += f64::from(self.in_flight > 0) * elapsed;
+        if self.in_flight > 0 {
+            self.current.waiting += elapsed;
+        }
         self.current.copying += cycles.fraction() * elapsed;
         self.measured_until = Some(now);
     }

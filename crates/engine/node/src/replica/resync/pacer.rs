@@ -1,5 +1,8 @@
 //! Decides when resyncs may copy data (`docs/design/failures.md#pacing`).
 //!
+//! A *resync* copies data to a stale or new replica, and competes with guests for drives and links. The node that receives the
+//! data asks its [`Pacer`] before it starts reads from the *source* replica. metad, the metadata service, sets the schedule.
+//!
 //! Time is divided into cycles. Resyncs copy at full speed for a fraction of each cycle, and pause for the rest. metad
 //! aligns the cycles of all nodes, so in the pause no resync disturbs any drive, link or core of the cluster. The
 //! pacer has the latency of this node's guests measured in each part of the cycle. metad derives the fraction from the
@@ -40,7 +43,9 @@ impl Cycles {
     pub fn new(now: Time, schedule: RebuildSchedule) -> Cycles {
         let length = schedule.cycle.clamp(CYCLE_MIN, CYCLE_MAX).0;
         let copying = length * u64::from(schedule.share_percent.min(100)) / 100;
-        Cycles { length, copying, offset: (schedule.elapsed.0 % length + length - now.0 % length) % length }
+        // The nodes' clocks differ, so the schedule states how much of the current cycle has elapsed.
+        let offset = (schedule.elapsed.0 % length + length - now.0 % length) % length;
+        Cycles { length, copying, offset }
     }
 
     fn position(self, now: Time) -> u64 {
@@ -133,10 +138,13 @@ impl Pacer {
         latency.cost()
     }
 
+    /// Records that a local replica has received a request of any node's guest.
     pub fn on_replica_io(&mut self, now: Time) {
         self.guests_until = now + GUESTS_ACTIVE_FOR;
     }
 
+    /// Returns whether the nodes that copy from this one must be told that its replicas serve guests. With a schedule, they
+    /// pause anyway.
     pub fn must_report_busy(&self, now: Time) -> bool {
         now < self.guests_until && self.scheduled(now).is_none()
     }

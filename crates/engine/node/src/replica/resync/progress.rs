@@ -1,6 +1,10 @@
-//! The views that the target of a resync already holds, for each extent of its chunk.
+//! Records which snapshots the target of a resync already holds, for each 64 KiB extent of its chunk.
 //!
-//! A sealed view never changes, so it needs to be synchronized only once. An attempt that follows an aborted one
+//! A resync copies a chunk from an up-to-date replica to a stale one, the *target*. It compares each *view* of the chunk: the
+//! snapshots and the current state. Views are numbered by *generation*. Taking a snapshot *seals* the current generation and
+//! aborts the running attempt, so with frequent snapshots a long resync would never end if each attempt started over.
+//!
+//! A sealed view never changes, so it needs to be copied only once. An attempt that follows an aborted one therefore
 //! compares only the newer views of the extents that were finished.
 
 use proto::Generation;
@@ -36,6 +40,7 @@ impl Progress {
 
     /// Records that the extents below `end` hold the views up to `held`.
     pub fn record(&mut self, end: u32, held: Generation) {
+        // The new range replaces those that end before it, and shortens the next one.
         self.ranges = self.ranges.split_off(&end);
         self.ranges.insert(end, held);
     }
