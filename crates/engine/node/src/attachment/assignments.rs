@@ -1,4 +1,8 @@
 //! The branches whose maintenance session metad has assigned to this node.
+//!
+//! A *branch* is a volume's data. Only its *session*, the single writer, can resync its replicas or run a job on it. If the
+//! volume has no guest, metad, the metadata service, therefore assigns a *maintenance session* to some node. `Attachments`
+//! keeps that list here, and requests a session for each branch on it.
 
 use proto::{BranchId, Span, Time};
 use std::collections::BTreeMap;
@@ -42,7 +46,7 @@ impl Assignments {
 
     /// Assigns a new branch and returns `true`, unless its initial session may have been claimed before.
     ///
-    /// No two sessions may share an epoch, but two metad leaders can announce the same initial session. Branch ids
+    /// No two sessions may share an epoch (a session's number), but two metad leaders can announce the same initial session. Branch ids
     /// increase, so remembering the highest one is enough to reject duplicates. See
     /// `docs/design/snapshots.md#the-first-session`.
     pub fn claim_created(&mut self, now: Time, branch: BranchId) -> bool {

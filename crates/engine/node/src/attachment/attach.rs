@@ -1,12 +1,16 @@
 //! The `Attaching` phase: asking metad for a session, or for the location of a snapshot.
 //!
+//! A *session* is the only writer of a *branch*, the data to which a volume's name currently points. metad, the metadata
+//! service, grants each session under a new *epoch*. An *attachment* is a volume's state on this node, and its *exports* are
+//! the handles of local clients. The node's timer pass sends the requests, and metad's responses come back here.
+//!
 //! A request is resent with the same request id until metad responds, and metad gives every copy the same
 //! response. Refusals are cached too, so a retry after a refusal needs a new id.
 //!
 //! An attachment with open or resuming exports asks for its previous branch and names its previous epoch. It
 //! therefore never gets another volume of the same name, and metad refuses it if another guest has attached in
-//! between. An attachment with a ticket first presents that in place of the branch, because only the ticket tells the
-//! two devices of a migratable publication apart.
+//! between. A volume that Kubernetes has published is opened with a *ticket*. Such an attachment first presents the ticket
+//! in place of the branch, because only the ticket tells the two devices of a live migration apart.
 
 use super::remote::{Departure, Remote};
 use super::{Attachment, Attachments, Context, Phase};
@@ -16,6 +20,7 @@ use crate::metad::{Purpose, RESEND_INTERVAL, RETRY_INTERVAL};
 use crate::status::{PendingAttachment, describe_refusal};
 use proto::bugs::Bug;
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, SessionKind, VolumeRef};
+use proto::keys::BranchKeys;
 use proto::limits::{DISCONNECT_NOTICE_DELAY, EXPORT_OPEN_TIMEOUT};
 use proto::{BranchId, Epoch, NodeId, RequestId, ShardId, Span, Time};
 
@@ -65,7 +70,8 @@ enum AfterRefusal {
 }
 
 impl Attaching {
-    pub fn new(cx: &mut Context, resuming: bool) -> Attaching {
+    /// Begins to wait for a session.
+    pub fn new(cx: &mut Context) -> Attaching {
         Attaching {
             request_id: cx.metad.new_request_id(),
             target: None,
@@ -73,7 +79,7 @@ impl Attaching {
             token: None,
             send_at: cx.now,
             since: cx.now,
-            resuming,
+            resuming: false,
             force: false,
             was_remote: false,
             is_ticket_unknown: false,
@@ -81,6 +87,11 @@ impl Attaching {
             fallback: None,
             refusal: None,
         }
+    }
+
+    /// Begins to wait for the next session of guests that are already using the volume.
+    pub fn resuming(cx: &mut Context) -> Attaching {
+        Attaching { resuming: true, ..Attaching::new(cx) }
     }
 
     pub fn next_wake(&self) -> Time {
@@ -98,7 +109,10 @@ impl Attaching {
         // A source that gets the session back has nothing to announce, but a target announces its first write.
         self.force = remote.needs_session() && (is_lost || remote.accepts_new_exports());
         self.handed_over_by = (departure == Departure::HandedOver).then_some(remote.holder());
-        self.fallback = (!(is_lost && self.force)).then(|| Box::new(remote));
+
+        // A guest that takes the session from a lost holder has no holder to return to.
+        let takes_over = is_lost && self.force;
+        self.fallback = if takes_over { None } else { Some(Box::new(remote)) };
     }
 
     /// Starts over as a first attach, after the open exports were broken.
@@ -139,24 +153,30 @@ impl Attaching {
         self.since + DISCONNECT_NOTICE_DELAY + age <= self.first_sent
     }
 
+    /// Records a refusal, and decides whether to ask again.
     fn on_refused(&mut self, cx: &mut Context, refusal: &MetaRefusal) -> AfterRefusal {
         self.request_id = cx.metad.new_request_id();
         self.refusal = Some(refusal.clone());
-        if let Some(remote) =
-            self.fallback.take_if(|_| matches!(refusal, MetaRefusal::AttachedElsewhere { .. }))
+        if matches!(refusal, MetaRefusal::AttachedElsewhere { .. })
+            && let Some(remote) = self.fallback.take()
         {
             return AfterRefusal::ReturnToRemote(remote);
         }
-        let resumes_by_ticket = matches!(self.target, Some((VolumeRef::Name(_), Some(_))));
-        let by_branch = matches!(self.target.take(), Some((VolumeRef::Branch(_), _)));
+
+        let target = self.target.take();
+        let resumes_by_ticket = matches!(target, Some((VolumeRef::Name(_), Some(_))));
+        let by_branch = matches!(target, Some((VolumeRef::Branch(_), _)));
         match refusal {
+            // The guest would continue on a disk that has changed since its last session.
             MetaRefusal::Superseded { .. } => AfterRefusal::BreakExports,
             MetaRefusal::NoSuchVolume if resumes_by_ticket => {
                 self.is_ticket_unknown = true;
                 AfterRefusal::Retry
             }
+            // The volume was deleted. Another one may have its name by now, which the guest must not write to.
             MetaRefusal::NoSuchVolume if by_branch => AfterRefusal::BreakExports,
             MetaRefusal::AttachedElsewhere { .. } if self.resuming => AfterRefusal::GiveUp,
+            // The holder's last client may have just left. Only a newer heartbeat shows that the volume is still in use.
             MetaRefusal::AttachedElsewhere { live: true, in_use_ms_ago, .. }
                 if !in_use_ms_ago.is_some_and(|age| self.was_waiting_by(Span::millis(age))) =>
             {
@@ -190,24 +210,27 @@ impl Attachment {
     pub(super) fn request_attach(&mut self, cx: &mut Context, id: AttachmentId) {
         let snapshot = self.snapshot_name();
         let has_ticket = self.ticket().is_some();
-        let resumed = self.last_session.filter(|_| self.has_continuing_exports());
+        let resumed = self.resumed_session();
         let Phase::Attaching(attaching) = &mut self.phase else { return };
         if attaching.send_at > cx.now {
             return;
         }
+
         let request = if let Some((volume, snapshot)) = snapshot {
             let view = self.exports.values().find_map(|export| export.resumed_view());
             MetaRequest::Snapshot { volume, snapshot, view }
         } else {
-            if attaching.target.is_none() {
-                attaching.first_sent = cx.now;
-            }
             let by_ticket = has_ticket && !attaching.is_ticket_unknown;
             if has_ticket {
                 // metad takes this as the target's first write, which fences the source of the migration.
                 attaching.force = by_ticket && attaching.was_remote && self.requests.has_queued_write();
             } else if self.is_provisional {
+                // The previous session was not allowed to write until metad had learned that the guest runs here.
                 attaching.force = self.requests.has_queued_write();
+            }
+
+            if attaching.target.is_none() {
+                attaching.first_sent = cx.now;
             }
             let target = attaching.target.get_or_insert_with(|| match resumed {
                 Some((_, epoch)) if by_ticket => (self.volume.clone(), Some(epoch)),
@@ -215,6 +238,9 @@ impl Attachment {
                 None => (self.volume.clone(), None),
             });
             let (volume, resume_epoch) = target.clone();
+
+            let keys = self.keys.ring.held();
+            let names_shard = cx.params.shard.count > 1 && !Bug::AttachOnAnyShard.is_enabled();
             MetaRequest::Attach {
                 request: attaching.request_id,
                 volume,
@@ -223,11 +249,11 @@ impl Attachment {
                 kind: self.kind,
                 force: attaching.force && resume_epoch.is_some(),
                 resume_epoch,
-                keys: Some(self.keys.ring.held()).filter(|keys| !keys.is_empty()),
-                shard: Some(cx.params.shard)
-                    .filter(|shard| shard.count > 1 && !Bug::AttachOnAnyShard.is_enabled()),
+                keys: (!keys.is_empty()).then_some(keys),
+                shard: names_shard.then_some(cx.params.shard),
             }
         };
+
         // Earlier copies stay outstanding, and the first response to arrive is used.
         attaching.token =
             Some(cx.metad.request(cx.outbox, Purpose::Attach(id, attaching.request_id), request));
@@ -274,6 +300,18 @@ fn branch_of(response: &MetaResponse) -> Option<BranchId> {
     }
 }
 
+/// Returns the keys of an encrypted volume that the attachment must have before it acts on a response.
+fn keys_needed_by(response: &MetaResponse) -> Option<&BranchKeys> {
+    match response {
+        MetaResponse::Refused(MetaRefusal::KeysNeeded { keys }) => Some(keys),
+        // The attachment can lack these keys if the name has passed to another volume since metad checked them.
+        MetaResponse::Attached(new) if new.kind == SessionKind::Guest => new.keys.as_ref(),
+        MetaResponse::RemoteSession(session) => session.keys.as_ref(),
+        MetaResponse::Snapshot(snapshot) => snapshot.keys.as_ref(),
+        _ => None,
+    }
+}
+
 impl Attachments {
     /// Handles metad's response to an attach request or snapshot lookup.
     pub fn on_attach_response(
@@ -286,8 +324,12 @@ impl Attachments {
     ) {
         let attaching = match self.all.get_mut(&id).map(|attachment| &mut attachment.phase) {
             Some(Phase::Attaching(attaching)) if attaching.request_id == request_id => attaching,
-            _ => return self.release_unused_epoch(cx, &response),
+            _ => {
+                self.release_unused_epoch(cx, &response);
+                return;
+            }
         };
+
         // The timeout of an earlier copy is irrelevant while a later one is outstanding.
         if matches!(response, MetaResponse::Unavailable)
             && attaching.token.is_some_and(|latest| latest != token)
@@ -296,28 +338,31 @@ impl Attachments {
         }
         attaching.token = None;
         attaching.send_at = cx.now + RETRY_INTERVAL;
-        // A resuming client is on the shard of the branch that it knows. If its name denotes another one, it is broken.
+
+        // Only the shard that owns a branch may attach it. Otherwise two shards could fence each other in turn. A
+        // resuming client is already on the shard of the branch that it knows, and is broken if it gets another one.
         let is_new = !self.all[&id].has_continuing_exports();
-        if let Some(branch) = branch_of(&response).filter(|branch| is_new && !cx.params.shard.owns(*branch))
+        if is_new
+            && let Some(branch) = branch_of(&response)
+            && !cx.params.shard.owns(branch)
             && !Bug::AttachOnAnyShard.fires()
         {
             let error = ExportError::OtherShard(ShardId::index_of(branch, cx.params.shard.count));
             self.release_unused_epoch(cx, &response);
             self.refuse_exports(cx, id, Time::NEVER, &error);
-            return self.remove(cx, id);
+            self.remove(cx, id);
+            return;
         }
-        let needed = match &response {
-            MetaResponse::Refused(MetaRefusal::KeysNeeded { keys }) => Some(keys),
-            // These can lack keys if the name has passed to another volume since metad checked them.
-            MetaResponse::Attached(new) if new.kind == SessionKind::Guest => new.keys.as_ref(),
-            MetaResponse::RemoteSession(session) => session.keys.as_ref(),
-            MetaResponse::Snapshot(snapshot) => snapshot.keys.as_ref(),
-            _ => None,
-        };
-        let attachment = self.all.get_mut(&id).expect("the attachment was found above");
-        if needed.is_some() && !attachment.require_keys(cx, id, needed) {
-            return self.release_unused_epoch(cx, &response);
+
+        if let Some(needed) = keys_needed_by(&response) {
+            let attachment = self.all.get_mut(&id).expect("the attachment was found above");
+            let has_keys = attachment.require_keys(cx, id, needed);
+            if !has_keys {
+                self.release_unused_epoch(cx, &response);
+                return;
+            }
         }
+
         match response {
             MetaResponse::Attached(attached) => self.start_session(cx, id, *attached),
             MetaResponse::RemoteSession(session) => self.start_remote(cx, id, *session),
@@ -339,18 +384,24 @@ impl Attachments {
     }
 
     fn on_attach_refused(&mut self, cx: &mut Context, id: AttachmentId, refusal: &MetaRefusal) {
-        if let MetaRefusal::AttachedElsewhere { node, epoch, .. } = refusal
-            && self.join_remote(cx, id, *node, *epoch)
-        {
-            return;
+        // This node may already forward another client's requests to that session, as the target of a live migration.
+        if let MetaRefusal::AttachedElsewhere { node, epoch, .. } = refusal {
+            let has_joined = self.join_remote(cx, id, *node, *epoch);
+            if has_joined {
+                return;
+            }
         }
+
         let Some(attachment) = self.all.get_mut(&id) else { return };
         let Phase::Attaching(attaching) = &mut attachment.phase else { return };
         if has_unreachable_holder(cx, refusal) {
             // The usual time for an open begins only when the holder has gone.
             let deadline = (cx.now + EXPORT_OPEN_TIMEOUT).min(attaching.since + TAKEOVER_TIMEOUT);
-            attachment.exports.values_mut().for_each(|export| export.wait_until(deadline));
+            for export in attachment.exports.values_mut() {
+                export.wait_until(deadline);
+            }
         }
+
         match attaching.on_refused(cx, refusal) {
             AfterRefusal::ReturnToRemote(mut remote) => {
                 remote.resume(cx.now);

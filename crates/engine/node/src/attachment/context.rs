@@ -1,4 +1,7 @@
 //! The parts of the node that attachments use.
+//!
+//! An *attachment* is the state of a volume that is in use on this node. `Node` owns the attachments beside its links, drives
+//! and other parts. It lends those parts as a [`Context`] for each call, so that the attachments need no reference to it.
 
 use super::Verifications;
 use super::remote;
@@ -29,7 +32,8 @@ pub(crate) struct Context<'a> {
 }
 
 impl Context<'_> {
-    /// Closes a source and drops its held fences, its resync attempts and its state in the stores.
+    /// Closes a source, which is the identity of a link, session or snapshot reader at the local drives. Drops its fences
+    /// that wait for leases, its resync attempts and its state in the stores.
     pub fn close_source(&mut self, source: Source) {
         self.endpoints.close(source);
         self.leases.on_source_closed(source);

@@ -1,9 +1,16 @@
 //! Opening and closing exports, and the path of a guest request through an attachment.
 //!
-//! All exports of a volume share one attachment and its session. Requests that arrive while there is no serving
+//! An *export* is the I/O layer's handle on a volume or snapshot that clients have opened, for example over NBD. `Node`
+//! passes its open, its requests and its close to this module. All exports of a volume share one *attachment*, the volume's
+//! state on this node, and its *session*, which replicates the writes. Requests that arrive while there is no serving
 //! session are queued, so the guest sees a pause rather than an error.
 //!
-//! A client that reconnects *resumes*: its export waits like a new one, but is checked and broken like an open one.
+//! A guest caches data, so it must not continue on a volume that has changed behind its back. Its export is then *broken*:
+//! all its requests fail. A client that reconnects *resumes* from a [`ResumePoint`], which names the *branch* (the volume's
+//! data) and the *epoch* (the session's number) that it last used. Its export waits like a new one, but is checked and
+//! broken like an open one.
+//!
+//! A write is *abandoned* if its export has closed while it was in flight. No export opens until such writes have ended.
 
 use super::requests::{PendingRequest, Requester};
 use super::{Attachment, Attachments, Context, Phase, remote};
@@ -75,13 +82,22 @@ impl Attachment {
     /// Opens the waiting exports if the volume can be served. Also notifies the open exports of a new session, and
     /// if the volume has grown while they had none.
     pub(super) fn open_waiting_exports(&mut self, outbox: &mut Outbox) {
+        // A killed guest restarts and checks its file system. A write of its previous life must not land after that.
+        if self.requests.abandoned_writes() > 0 {
+            return;
+        }
+        // The guest may have migrated to another node. A new client here would be a second writer.
+        if self.yields_to_target() {
+            return;
+        }
+
         let info = match &self.phase {
-            _ if self.requests.abandoned_writes() > 0 || self.yields_to_target() => return,
             Phase::Session(local) if local.is_serving() => local.export_info(),
             Phase::Remote(remote) if remote.accepts_new_exports() => remote.export_info().clone(),
             Phase::Snapshot(snapshot) => snapshot.export_info(),
             _ => return,
         };
+
         let ExportInfo { geometry, point, .. } = info;
         for (&export, state) in &mut self.exports {
             let Export::Open { size, point: reported } = state else {
@@ -93,7 +109,8 @@ impl Attachment {
                 *size = geometry.size;
                 outbox.emit(Effect::ExportResized { export, geometry });
             }
-            if std::mem::replace(reported, point) != point {
+            if *reported != point {
+                *reported = point;
                 outbox.emit(Effect::ExportContinued { export, point });
             }
         }
@@ -112,7 +129,8 @@ impl Attachment {
     /// Passes a request to whatever serves the attachment, or queues it.
     pub(super) fn submit(&mut self, cx: &mut Context, request: PendingRequest) {
         match &mut self.phase {
-            // metad must first learn that the guest runs here. The next attach request tells it.
+            // The source of a live migration may still take the volume back from a provisional session, and would resume on
+            // a changed disk. metad must first learn that the guest runs here, and the next attach request tells it.
             Phase::Session(local) if self.is_provisional && local.is_serving() && request.op.writes() => {
                 self.requests.enqueue(request);
                 self.close_session(cx);
@@ -149,6 +167,7 @@ impl Attachment {
             assert!(self.requests.op(ticket).is_some(), "{ticket} is not in flight");
             return;
         }
+
         let had_abandoned_writes = self.requests.abandoned_writes() > 0;
         let request = self.requests.finish(ticket).expect("a ticket is completed only once");
         // The requester of a withdrawn write has disconnected, so the I/O layer needs no separate error for it.
@@ -160,6 +179,8 @@ impl Attachment {
             (result, ..) => result,
         };
         cx.complete(&request, result);
+
+        // The last abandoned write has ended, so the next client may open the volume.
         if had_abandoned_writes && self.requests.abandoned_writes() == 0 {
             if !self.exports.is_empty() && !self.yields_to_target() {
                 self.idle_since = None;
@@ -229,26 +250,37 @@ impl Attachments {
     ) {
         assert!(!self.by_export.contains_key(&export), "{export} is opened twice");
         if self.stopping {
-            return cx.outbox.emit(Effect::ExportRefused { export, error: ExportError::ShuttingDown });
+            cx.outbox.emit(Effect::ExportRefused { export, error: ExportError::ShuttingDown });
+            return;
         }
+
         let id = match resumes {
-            Some(ResumePoint::Fenced) => return self.break_exports(cx, vec![export], VecDeque::new()),
+            Some(ResumePoint::Fenced) => {
+                self.break_exports(cx, vec![export], VecDeque::new());
+                return;
+            }
+            // The I/O layer opens the export again on the shard (thread) that owns the branch.
             Some(ResumePoint::Volume { branch, .. } | ResumePoint::Snapshot { branch, .. })
                 if !cx.params.shard.owns(branch) =>
             {
                 let error = ExportError::OtherShard(ShardId::index_of(branch, cx.params.shard.count));
-                return cx.outbox.emit(Effect::ExportRefused { export, error });
+                cx.outbox.emit(Effect::ExportRefused { export, error });
+                return;
             }
             // Snapshot attachments are not shared, because the name may refer to a different snapshot by now.
             _ if volume.contains('@') => self.create(cx, VolumeRef::Name(volume), SessionKind::Guest),
             Some(ResumePoint::Volume { branch, epoch }) => self.find_or_resume(cx, volume, (branch, epoch)),
+            // The client has seen a snapshot, but now names a volume.
             Some(ResumePoint::Snapshot { .. }) => {
-                return self.break_exports(cx, vec![export], VecDeque::new());
+                self.break_exports(cx, vec![export], VecDeque::new());
+                return;
             }
             None => self.find_or_create(cx, volume),
         };
+
         let deadline = cx.now + EXPORT_OPEN_TIMEOUT;
         let attachment = self.add_exports(id, [(export, Export::Waiting { deadline, resumes })]);
+        // Heartbeats have reported the idle session as closing, which is no longer true.
         if attachment.idle_since.is_some() {
             cx.metad.expedite_heartbeat(cx.now);
         }
@@ -269,6 +301,7 @@ impl Attachments {
             (Phase::Remote(_), _) | (_, VolumeRef::Branch(_)) => false,
             (_, VolumeRef::Name(requested)) => *requested == name,
         };
+
         let mut guests = self.all.iter_mut().filter(|(_, attachment)| attachment.kind == SessionKind::Guest);
         match guests.find(|(_, attachment)| has_name(attachment)) {
             Some((id, attachment)) => {
@@ -296,6 +329,7 @@ impl Attachments {
         if let Some((id, _)) = self.all.iter().find(|(_, attachment)| continues(attachment)) {
             return *id;
         }
+
         let id = self.create(cx, VolumeRef::Name(name), SessionKind::Guest);
         self.all.get_mut(&id).expect("the attachment was just created").last_session = Some(session);
         id
@@ -327,6 +361,7 @@ impl Attachments {
             attachment.idle_since = Some(cx.now);
             cx.metad.expedite_heartbeat(cx.now);
         }
+
         for request in attachment.requests.take_queued_of(export) {
             cx.complete(&request, Err(GuestError::SessionClosed));
         }
@@ -346,9 +381,13 @@ impl Attachments {
             op: request.op,
             arrived: cx.now,
         };
-        let id = self.by_export.get(&export).copied();
-        id.into_iter().for_each(|id| self.touch(id));
-        match id.and_then(|id| self.all.get_mut(&id)) {
+        let Some(&id) = self.by_export.get(&export) else {
+            self.fail(cx, &request);
+            return;
+        };
+
+        self.touch(id);
+        match self.all.get_mut(&id) {
             Some(attachment) => attachment.submit(cx, request),
             None => self.fail(cx, &request),
         }
@@ -408,6 +447,7 @@ impl Attachments {
         if let Phase::Attaching(attaching) = &mut attachment.phase {
             attaching.restart(cx.now);
         }
+
         // Waiting exports send no requests, so all requests can be failed.
         let broken = take_continuing(&mut attachment.exports);
         let requests = attachment.requests.take_all();
@@ -430,7 +470,9 @@ impl Attachments {
             self.broken_exports.insert(export);
             cx.outbox.emit(Effect::ExportBroken { export });
         }
-        requests.iter().for_each(|request| self.fail(cx, request));
+        for request in &requests {
+            self.fail(cx, request);
+        }
     }
 
     /// Returns the branch that an export is attached to, locally or remotely.

@@ -1,9 +1,14 @@
-//! The holder's record of which node gets its session next, during live migration.
+//! Records which node gets a volume's session next, during live migration.
 //!
-//! A remote attachment sends `HandOver` when its guest writes, which closes the session at once. It also keeps
-//! renewing an `HandOverWhenIdle` request, which asks for the session when the holder's own guests have left. Both are
-//! answered only after the session has closed: with `Done` if the requester may now attach, and otherwise with a
-//! refusal.
+//! The *session* is the volume's only writer, and this state belongs to the node that runs it, the *holder*. The other node
+//! of the migration has the volume open without a session, and sends two kinds of requests:
+//!
+//! - `HandOver`, when its guest writes. That node becomes the *target*, and the session closes at once.
+//! - `HandOverWhenIdle`, which it keeps renewing. That node is the *standby*, and gets the session when the holder's own
+//!   guests have left.
+//!
+//! Both are answered only after the session has closed: with `Done` if the requester may now attach, and otherwise with a
+//! refusal. The session closes with a *detach* request to the metadata service, which names the target.
 
 use super::Context;
 use proto::message::Reply;
@@ -22,11 +27,12 @@ pub(super) struct Claim {
 }
 
 impl Claim {
-    fn reply(self, cx: &mut Context, branch: BranchId, granted: bool) {
-        let reply = match granted {
-            true => Reply::Done,
-            false => Reply::Refused { refusal: Refusal::ShuttingDown, version: Version::ZERO },
-        };
+    fn grant(self, cx: &mut Context, branch: BranchId) {
+        cx.reply_to_peer(self.source, self.token, branch, Reply::Done);
+    }
+
+    fn refuse(self, cx: &mut Context, branch: BranchId) {
+        let reply = Reply::Refused { refusal: Refusal::ShuttingDown, version: Version::ZERO };
         cx.reply_to_peer(self.source, self.token, branch, reply);
     }
 }
@@ -74,8 +80,11 @@ impl Handover {
     /// A former standby is refused if the volume is `needed_locally` again. Once a node has been named the choice is
     /// final, because metad may have committed it even if the request has to be resent.
     pub fn commit(&mut self, cx: &mut Context, branch: BranchId, needed_locally: bool) -> Option<NodeId> {
-        if let Some(claim) = self.target.take_if(|_| self.revocable && needed_locally) {
-            claim.reply(cx, branch, false);
+        if self.revocable
+            && needed_locally
+            && let Some(claim) = self.target.take()
+        {
+            claim.refuse(cx, branch);
         }
         self.revocable = false;
         self.target.map(|claim| claim.node)
@@ -84,16 +93,25 @@ impl Handover {
     /// Answers all requests after the session has closed. Returns the new holder if the close was `clean`.
     pub fn finish(&mut self, cx: &mut Context, branch: BranchId, clean: bool) -> Option<NodeId> {
         if let Some((claim, _)) = self.standby.take() {
-            claim.reply(cx, branch, false);
+            claim.refuse(cx, branch);
         }
         let target = self.target.take()?;
-        target.reply(cx, branch, clean);
-        clean.then_some(target.node)
+        if clean {
+            target.grant(cx, branch);
+            Some(target.node)
+        } else {
+            target.refuse(cx, branch);
+            None
+        }
     }
 
     /// Refuses all requests, because another local session is replacing this one.
     pub fn refuse_all(&mut self, cx: &mut Context, branch: BranchId) {
-        let standby = self.standby.take().map(|(claim, _)| claim);
-        self.target.take().into_iter().chain(standby).for_each(|claim| claim.reply(cx, branch, false));
+        if let Some(claim) = self.target.take() {
+            claim.refuse(cx, branch);
+        }
+        if let Some((claim, _)) = self.standby.take() {
+            claim.refuse(cx, branch);
+        }
     }
 }

@@ -1,10 +1,13 @@
 //! Obtains the data keys of encrypted volumes from metad.
 //!
+//! An *attachment* is a volume's state on this node, and its *session* is the volume's writer, which encrypts and decrypts the
+//! data. metad, the metadata service, stores each key in wrapped form, and unwraps it through a key file or a key service.
+//!
 //! A guest gets its keys before it gets a session: metad refuses the attach until the node lists all of them. A key
 //! service that is down therefore never costs another node its session. The attachment keeps the keys until it is
 //! removed, so it can get further sessions without the key service.
 //!
-//! A maintenance session starts without keys, and gets them only if a job has to read or write the volume's data.
+//! A maintenance session, which has no guest, starts without keys, and gets them only if a job has to read or write the volume's data.
 
 use super::{Attachment, Attachments, Context, Phase};
 use crate::event::ExportError;
@@ -29,13 +32,8 @@ pub(super) struct Keys {
 impl Attachment {
     /// Returns whether the attachment has the keys of these branches. If not, it requests them, and postpones its next
     /// attach request until they have arrived. It forgets all other keys.
-    pub(super) fn require_keys(
-        &mut self,
-        cx: &mut Context,
-        id: AttachmentId,
-        needed: Option<&BranchKeys>,
-    ) -> bool {
-        self.keys.ring = self.keys.ring.for_branches(needed);
+    pub(super) fn require_keys(&mut self, cx: &mut Context, id: AttachmentId, needed: &BranchKeys) -> bool {
+        self.keys.ring = self.keys.ring.for_branches(Some(needed));
         if self.keys.ring.is_locked() {
             self.request_keys(cx, id);
             if let Phase::Attaching(attaching) = &mut self.phase {
@@ -65,7 +63,9 @@ impl Attachments {
         let Some(Attachment { keys, phase, exports, .. }) = self.all.get_mut(&id) else { return };
         let (delay, failure) = match response {
             MetaResponse::Keys(received) => {
-                received.iter().for_each(|(id, key)| keys.ring.insert(*id, (cx.params.new_cipher)(key)));
+                for (key_id, key) in &received {
+                    keys.ring.insert(*key_id, (cx.params.new_cipher)(key));
+                }
                 (Span(0), None)
             }
             MetaResponse::Refused(refusal @ MetaRefusal::KeyUnavailable { .. }) => {
@@ -74,6 +74,7 @@ impl Attachments {
             _ => (RETRY_INTERVAL, None),
         };
         keys.retry_at = cx.now + delay;
+
         let attaching = match phase {
             Phase::Attaching(attaching) => attaching,
             Phase::Session(local) => {
@@ -84,6 +85,7 @@ impl Attachments {
         };
         let error = failure.as_ref().map(ExportError::from_refusal);
         attaching.on_keys_response(keys.retry_at, failure);
+
         // A new client learns the reason at once. A guest that has used the volume before keeps waiting.
         let Some(error) = error else { return };
         for (export, _) in exports.extract_if(.., |_, state| !state.has_seen_data()) {

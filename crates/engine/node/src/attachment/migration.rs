@@ -1,5 +1,9 @@
 //! Live migration: a volume that is open on two nodes, with one session that moves between them.
 //!
+//! A *session* is the only writer of a *branch* (a volume's data). It runs on one node, the *holder*, and metad, the metadata
+//! service, gives each new session a higher *epoch*. An *attachment* is a volume's state on one node, and an *export* is a
+//! local client's handle on it. `Node` calls this module for the migration requests of other nodes, and for their replies.
+//!
 //! The target's hypervisor opens the volume and reads from it long before the guest moves:
 //!
 //! 1. metad lets the target open the volume as a [`Remote`] attachment. Its reads are forwarded to the node that
@@ -16,8 +20,9 @@
 //! guest takes the volume, for example by force, the remote side's exports break.
 //! See `docs/internals/consistency.md#live-migration`.
 //!
-//! A volume that was opened with a ticket moves only one way, and metad decides by the ticket whether a guest may
-//! continue. See `docs/design/kubernetes.md#live-migration`.
+//! A volume that Kubernetes has published to a node is opened with a *ticket*, which identifies that node's device. It
+//! moves only one way, and metad decides by the ticket whether a guest may continue.
+//! See `docs/design/kubernetes.md#live-migration`.
 
 use super::attach::Attaching;
 use super::handover::Claim;
@@ -53,6 +58,9 @@ pub(super) enum EpochCheck {
 impl LocalSession {
     /// Returns whether a remote attachment on `node` with the given epoch belongs to this session. It does if it was
     /// opened during this session, or if it handed the session over.
+    ///
+    /// Suppose a hung guest is replaced by force, and then wakes up and requests the session. Without this check, two
+    /// guests would write one disk.
     fn is_paired_with(&self, node: NodeId, epoch: Epoch) -> bool {
         self.epoch == epoch
             || self
@@ -90,8 +98,9 @@ impl Attachment {
         }
     }
 
+    /// Starts serving the exports through the holder.
     pub(super) fn become_remote(&mut self, cx: &mut Context, mut remote: Remote) {
-        remote.ticket_accepted_at = self.ticket().map(|_| cx.now);
+        remote.ticket_accepted_at = if self.ticket().is_some() { Some(cx.now) } else { None };
         self.phase = Phase::Remote(remote);
         self.is_provisional = false;
         self.idle_since = None;
@@ -116,7 +125,7 @@ impl Attachment {
 
     /// Stops forwarding and asks metad for the session.
     fn leave_remote(&mut self, cx: &mut Context, departure: Departure) {
-        let previous = std::mem::replace(&mut self.phase, Phase::Attaching(Attaching::new(cx, true)));
+        let previous = std::mem::replace(&mut self.phase, Phase::Attaching(Attaching::resuming(cx)));
         let (Phase::Remote(remote), Phase::Attaching(attaching)) = (previous, &mut self.phase) else {
             unreachable!("only a remote attachment leaves its holder");
         };
@@ -134,23 +143,31 @@ impl Attachments {
     /// Opens a volume whose session is on another node, as metad has permitted.
     pub(super) fn start_remote(&mut self, cx: &mut Context, id: AttachmentId, session: RemoteSession) {
         let RemoteSession { volume, branch, name, geometry, node, epoch, .. } = session;
-        if !self.join_remote(cx, id, node, epoch)
-            && let Some(attachment) = self.all.get_mut(&id)
-        {
-            // A guest that continues keeps its epoch. The holder's new session may yet find that writes were lost, which
-            // supersedes only the guests of older epochs.
-            let continues = attachment.has_continuing_exports() && attachment.ticket().is_none();
-            let resumed = attachment.last_session.filter(|(previous, _)| continues && *previous == branch);
-            let own_epoch = resumed.map_or(epoch, |(_, epoch)| epoch);
-            attachment.last_session = Some((branch, own_epoch));
-            let point = ResumePoint::Volume { branch, epoch: own_epoch };
-            let info = ExportInfo { volume, name, branch, geometry, read_only: false, point };
-            let mut remote = Remote::new(node, info);
-            if resumed.is_some() {
-                remote.follow(cx.now, epoch);
-            }
-            attachment.become_remote(cx, remote);
+        let has_joined = self.join_remote(cx, id, node, epoch);
+        if has_joined {
+            return;
         }
+        let Some(attachment) = self.all.get_mut(&id) else { return };
+
+        // A guest that continues keeps its epoch. The holder's new session may yet find that writes were lost, which
+        // supersedes only the guests of older epochs.
+        let continues = attachment.has_continuing_exports() && attachment.ticket().is_none();
+        let kept_epoch = match attachment.last_session {
+            Some((previous_branch, previous_epoch)) if continues && previous_branch == branch => {
+                Some(previous_epoch)
+            }
+            _ => None,
+        };
+        let own_epoch = kept_epoch.unwrap_or(epoch);
+        attachment.last_session = Some((branch, own_epoch));
+
+        let point = ResumePoint::Volume { branch, epoch: own_epoch };
+        let info = ExportInfo { volume, name, branch, geometry, read_only: false, point };
+        let mut remote = Remote::new(node, info);
+        if kept_epoch.is_some() {
+            remote.follow(cx.now, epoch);
+        }
+        attachment.become_remote(cx, remote);
     }
 
     /// Merges the attachment `id` into an existing remote attachment for the same volume, holder and epoch. Returns
@@ -173,6 +190,7 @@ impl Attachments {
                 && remote.export_info().name == *name
         };
         let Some((&other, _)) = self.all.iter().find(|(_, other)| joinable(other)) else { return false };
+
         let mut joining = self.all.remove(&id).expect("the joining attachment exists");
         let joined = self.add_exports(other, joining.exports);
         joined.idle_since = None;
@@ -203,7 +221,8 @@ impl Attachments {
     pub fn on_remote_read(
         &mut self,
         cx: &mut Context,
-        (source, node): (Source, NodeId),
+        source: Source,
+        node: NodeId,
         frame: &RequestFrame,
         offset: u64,
         len: u32,
@@ -217,6 +236,7 @@ impl Attachments {
         if !local.is_paired_with(node, frame.scope.epoch) {
             return Err(Refusal::OldEpoch);
         }
+
         match attachment.epoch_check {
             EpochCheck::Passed => {}
             // The peer repeats a read that is refused in this way.
@@ -228,12 +248,14 @@ impl Attachments {
                 return Err(Refusal::ShuttingDown);
             }
         }
+
         // The peer requests whole blocks, but the volume may end within its last one. The reply is padded with zeroes.
         let size = local.geometry.size;
         if offset >= size || offset + u64::from(len) > size.next_multiple_of(BLOCK as u64) {
             return Err(Refusal::Invalid);
         }
         let len = u32::try_from(size - offset).map_or(len, |rest| rest.min(len));
+
         let requester = Requester::Peer(source, branch);
         let ticket = Ticket(frame.token);
         let request =
@@ -259,7 +281,8 @@ impl Attachments {
     pub fn on_handover_request(
         &mut self,
         cx: &mut Context,
-        (source, node): (Source, NodeId),
+        source: Source,
+        node: NodeId,
         frame: &RequestFrame,
     ) -> Result<(), Refusal> {
         let branch = frame.scope.branch;
@@ -274,13 +297,17 @@ impl Attachments {
             if !immediate || reattaching {
                 return Err(Refusal::ShuttingDown);
             }
+
+            // This node has no session to hand over, so the peer may ask metad for one.
             cx.reply_to_peer(source, frame.token, branch, Reply::Done);
             return Ok(());
         };
+
         let local = attachment.session().filter(|local| local.recovered).ok_or(Refusal::ShuttingDown)?;
         if !local.is_paired_with(node, frame.scope.epoch) {
             return Err(Refusal::OldEpoch);
         }
+
         let claim = Claim { node, source, token: frame.token };
         if immediate {
             attachment.handover.set_target(claim);

@@ -1,26 +1,31 @@
 //! Attachments: the volumes and snapshots that are in use on this node.
 //!
+//! An *export* is the I/O layer's handle on a volume that a client has opened. A *session* is the state machine that
+//! replicates the volume's writes, and is the only writer of its *branch* (the volume's data). metad, the metadata service,
+//! grants each session under a higher *epoch*, which *fences* the previous one: the replicas refuse its requests.
+//!
 //! An [`Attachment`] exists from the first request to use a volume until its last session has closed. It holds the
 //! exports that share the volume and their pending requests, and it outlives individual sessions. If a session is
 //! fenced by anything but another guest, the attachment obtains a new one and resubmits the requests, so the guest
-//! sees only a pause.
+//! sees only a pause. A *maintenance* attachment has no exports. metad assigns it so that a volume without a guest has a
+//! session for resyncs and jobs.
 //!
 //! ```text
 //!                      +--> Session    the volume is served by a `replication::Session` on this node
 //!   new --> Attaching -+--> Remote     the session is on another node (live migration)
-//!                      +--> Snapshot   a snapshot is served by a `replication::Reader`
+//!                      +--> Snapshot   a snapshot is served by a `replication::SnapshotReader`
 //! ```
 //!
 //! `Session` and `Remote` return to `Attaching` when they need a new session, and a `Session` that is handed over
 //! becomes `Remote`.
 //!
-//! [`Attachments`] owns all attachments and performs the transitions, which are in `attach`, `session`, `exports`
-//! and `migration`. The other submodules each define one self-contained piece of state. The rest of the node
-//! is reached through a [`Context`].
+//! [`Attachments`] owns all attachments, and `Node` calls it for all events of exports and sessions. It performs the
+//! transitions, which are in `attach`, `session`, `exports` and `migration`. The other submodules each define one
+//! self-contained piece of state. The rest of the node is reached through a [`Context`].
 //!
 //! # Invariants
 //!
-//! - A branch has at most one session on this node, and only the shard that owns it starts one.
+//! - A branch has at most one session on this node, and only the shard (thread) that owns the branch starts one.
 //! - Every guest request is completed exactly once.
 //! - An open export never silently continues on a volume that another guest has written, or that has lost writes.
 //!   It is *broken* instead: all its requests fail until its clients disconnect. The same holds for an export
@@ -92,7 +97,8 @@ struct Attachment {
     /// The branch and epoch of the latest session that served the open and resuming exports. They may continue only
     /// if no other guest has attached since.
     last_session: Option<(BranchId, Epoch)>,
-    /// Whether the latest session must not write. See [`Attached::is_provisional`].
+    /// Whether the latest session must not write, because the source of a live migration may still take the volume back.
+    /// See [`Attached::is_provisional`].
     is_provisional: bool,
     /// Passes from a session that has ended without unflushed writes to the next one.
     flush_proof: Option<Box<replication::FlushProof>>,
@@ -123,6 +129,11 @@ impl Attachment {
         self.exports.values().any(Export::has_seen_data)
     }
 
+    /// Returns the branch and epoch from which the open and resuming exports continue, if there are any.
+    fn resumed_session(&self) -> Option<(BranchId, Epoch)> {
+        if self.has_continuing_exports() { self.last_session } else { None }
+    }
+
     /// Returns the branch of a maintenance attachment.
     fn maintained_branch(&self) -> Option<BranchId> {
         match (&self.volume, self.kind) {
@@ -137,7 +148,8 @@ impl Attachment {
         name.split_once('@').map(|(volume, snapshot)| (volume.to_owned(), snapshot.to_owned()))
     }
 
-    /// Returns the ticket of a volume that was opened as `NAME:TICKET`.
+    /// Returns the ticket of a volume that was opened as `NAME:TICKET`. It identifies the device to which Kubernetes
+    /// has published the volume.
     fn ticket(&self) -> Option<&str> {
         let VolumeRef::Name(name) = &self.volume else { return None };
         name.split_once(':').map(|(_, ticket)| ticket)
@@ -169,8 +181,8 @@ impl Attachment {
                 local.session.next_wake()
             }
             Phase::Session(local) => {
-                let idle = self.exports.is_empty() || self.is_blocked();
-                let close_at = self.idle_deadline(metad_has_leader).filter(|_| idle);
+                let is_idle = self.exports.is_empty() || self.is_blocked();
+                let close_at = if is_idle { self.idle_deadline(metad_has_leader) } else { None };
                 local.session.next_wake().min(close_at.unwrap_or(Time::NEVER))
             }
         };
@@ -214,7 +226,7 @@ impl Attachments {
         let attachment = Attachment {
             volume,
             kind,
-            phase: Phase::Attaching(Attaching::new(cx, false)),
+            phase: Phase::Attaching(Attaching::new(cx)),
             last_session: None,
             is_provisional: false,
             flush_proof: None,
@@ -239,6 +251,7 @@ impl Attachments {
             self.instances.remove(snapshot.instance);
             cx.close_source(snapshot.source);
         }
+
         let broken = if self.stopping { Vec::new() } else { exports::take_open(&mut attachment.exports) };
         self.break_exports(cx, broken, attachment.requests.take_all());
         for &export in attachment.exports.keys() {
@@ -276,7 +289,11 @@ impl Attachments {
     /// the branch's assignment makes the node request another session.
     pub fn on_session_created(&mut self, cx: &mut Context, attached: Attached) {
         let branch = attached.branch;
-        if !self.stopping && !self.is_attached(branch) && self.assignments.claim_created(cx.now, branch) {
+        if self.stopping || self.is_attached(branch) {
+            return;
+        }
+        let is_first_claim = self.assignments.claim_created(cx.now, branch);
+        if is_first_claim {
             let id = self.create(cx, VolumeRef::Branch(branch), SessionKind::Maintenance);
             self.start_session(cx, id, attached);
         }
@@ -287,6 +304,7 @@ impl Attachments {
         let scan = || self.scan_timers(metad_has_leader, verifications);
         let earliest = self.earliest.get(scan).min(self.touched_timers(metad_has_leader, verifications));
         debug_assert!(earliest <= proto::work::uncounted(scan), "an attachment's timer would be missed");
+
         if self.all.len() < COALESCE_TIMERS_FROM {
             return earliest;
         }
@@ -344,6 +362,7 @@ impl Attachments {
         for (branch, _) in due {
             self.create(cx, VolumeRef::Branch(branch), SessionKind::Maintenance);
         }
+
         for id in self.ids() {
             self.expire_exports(cx, id);
             let needed = self.is_needed(id);

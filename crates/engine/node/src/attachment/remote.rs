@@ -1,12 +1,17 @@
-//! The `Remote` phase: serving exports through the session on another node, the *holder*.
+//! The `Remote` phase: serving a volume through the session on another node, the *holder*.
 //!
-//! Reads are forwarded to the holder. The first write requests the session, and all later requests queue behind
-//! that write. Nothing is written in this phase, so a flush completes at once: earlier writes were flushed by the
-//! handover.
+//! During a live migration, a volume is open on two nodes, but only one runs its *session*, the single writer. Each new session
+//! has a higher *epoch*. On the other node, the guest's requests come to [`Remote::submit`], and the node's timer pass calls
+//! [`Remote::maintain`] to send them on.
 //!
-//! metad is involved only when the holder releases the session or stops responding. In the latter case a writing
-//! guest takes the session by force, while a reading guest learns where the session is now, or gets a provisional one.
-//! A guest with a ticket also asks metad before it reads, because the holder does not know whether that ticket is current.
+//! Reads are forwarded to the holder. The first write requests a *handover* of the session, and all later requests queue
+//! behind that write. Nothing is written in this phase, so a flush completes at once: earlier writes were flushed by the
+//! handover. A *standby request* asks for the session in case the holder's guests leave before any write.
+//!
+//! metad, the metadata service, is involved only when the holder releases the session or stops responding. In the latter
+//! case a writing guest takes the session by force. A reading guest learns where the session is now, or gets a provisional
+//! one, which may not write. A volume that Kubernetes has published is opened with a *ticket*. Its guest also asks metad
+//! before it reads, because the holder does not know whether that ticket is current.
 
 use super::Context;
 use super::requests::{PendingRequest, Requests};
@@ -165,7 +170,13 @@ impl Remote {
         let after = |time: Option<Time>, delay: Span| time.map_or(Time::NEVER, |time| time + delay);
         let resend = after(self.standby_sent_at, STANDBY_RENEW_INTERVAL)
             .min(after(self.handover_sent_at, HANDOVER_RESEND_INTERVAL));
-        let recovered = after(self.unavailable_since.and(self.standby_sent_at), RETRY_INTERVAL);
+        // A standby request that is not refused by this time shows that the holder is back.
+        let recovered = if self.unavailable_since.is_some() {
+            after(self.standby_sent_at, RETRY_INTERVAL)
+        } else {
+            Time::NEVER
+        };
+
         // Nothing is sent during a pause.
         self.paused_until
             .unwrap_or(resend)
@@ -202,24 +213,34 @@ impl Remote {
             GuestOp::Write { .. } | GuestOp::Discard { .. } | GuestOp::WriteZeroes { .. }
         );
         let is_ticket_expired = self.ticket_accepted_at.is_some_and(|at| cx.now >= at + TICKET_VALIDITY);
+
         match request.op {
             // The holder would take an empty read for a protocol violation, and close the link.
-            GuestOp::Read { len: 0, .. } => return cx.complete(&request, Err(GuestError::Invalid)),
+            GuestOp::Read { len: 0, .. } => {
+                cx.complete(&request, Err(GuestError::Invalid));
+                return;
+            }
             GuestOp::Read { .. } if is_ticket_expired => {
                 self.needs_ticket_check = true;
                 requests.enqueue(request);
             }
             GuestOp::Read { .. } if !self.needs_session => {
-                self.reads.insert(requests.start(request).ticket, Read::default());
+                let started = requests.start(request);
+                self.reads.insert(started.ticket, Read::default());
             }
-            GuestOp::Flush if !self.needs_session => return cx.complete(&request, Ok(GuestReply::Done)),
+            GuestOp::Flush if !self.needs_session => {
+                cx.complete(&request, Ok(GuestReply::Done));
+                return;
+            }
             // Reporting the whole range as allocated, or as changed, is always safe.
             GuestOp::Map { offset, len } | GuestOp::Changes { offset, len, .. } if !self.needs_session => {
                 let blocks = offset.saturating_add(len).div_ceil(BLOCK as u64) - offset / BLOCK as u64;
-                return cx.complete(&request, Ok(GuestReply::Map(vec![data_run(blocks)])));
+                cx.complete(&request, Ok(GuestReply::Map(vec![data_run(blocks)])));
+                return;
             }
             GuestOp::Verify { .. } if !self.needs_session => {
-                return cx.complete(&request, Err(GuestError::SessionClosed));
+                cx.complete(&request, Err(GuestError::SessionClosed));
+                return;
             }
             _ => requests.enqueue(request),
         }
@@ -229,15 +250,9 @@ impl Remote {
     /// Runs the timers and sends the requests that are due. `epoch` is that of the attachment's last session.
     pub fn maintain(&mut self, cx: &mut Context, epoch: Epoch, requests: &Requests) -> Option<Departure> {
         let now = cx.now;
-        let elapsed = |time: Option<Time>, delay: Span| time.is_some_and(|time| time + delay <= now);
-        // An accepted standby request gets no reply, so the absence of a refusal shows that the holder is back.
-        if elapsed(self.standby_sent_at, RETRY_INTERVAL) {
-            self.unavailable_since = None;
-        }
-        let handover_due = self.needs_session && cx.metad.has_leader();
-        self.handover_due_since = handover_due.then(|| self.handover_due_since.unwrap_or(now));
-        if elapsed(self.handover_due_since, HANDOVER_TIMEOUT)
-            || elapsed(self.unavailable_since, self.holder_timeout())
+        self.update_timeouts(now, cx.metad.has_leader());
+        if has_elapsed(now, self.handover_due_since, HANDOVER_TIMEOUT)
+            || has_elapsed(now, self.unavailable_since, self.holder_timeout())
         {
             return Some(Departure::HolderLost);
         }
@@ -245,22 +260,51 @@ impl Remote {
         if self.needs_ticket_check && self.reads.is_empty() && !self.needs_session {
             return Some(Departure::TicketExpired);
         }
+
         if self.paused_until.is_some_and(|until| now < until) {
             return None;
         }
         self.paused_until = None;
-        if elapsed(self.standby_sent_at, STANDBY_RENEW_INTERVAL) {
+        self.forget_requests_to_resend(now);
+        self.send_requests(cx, epoch, requests);
+        None
+    }
+
+    /// Starts and stops the timeouts after which the holder counts as lost.
+    fn update_timeouts(&mut self, now: Time, metad_has_leader: bool) {
+        // An accepted standby request gets no reply, so the absence of a refusal shows that the holder is back.
+        if has_elapsed(now, self.standby_sent_at, RETRY_INTERVAL) {
+            self.unavailable_since = None;
+        }
+
+        // metad commits a handover, so the time without a leader is not held against the holder.
+        if self.needs_session && metad_has_leader {
+            self.handover_due_since.get_or_insert(now);
+        } else {
+            self.handover_due_since = None;
+        }
+    }
+
+    /// Stops waiting for the standby and handover requests that are due to be sent again.
+    fn forget_requests_to_resend(&mut self, now: Time) {
+        if has_elapsed(now, self.standby_sent_at, STANDBY_RENEW_INTERVAL) {
             self.outstanding.retain(|_, purpose| *purpose != Purpose::Standby);
         }
-        if elapsed(self.handover_sent_at, HANDOVER_RESEND_INTERVAL) {
+        if has_elapsed(now, self.handover_sent_at, HANDOVER_RESEND_INTERVAL) {
             self.handover_sent_at = None;
             self.outstanding.retain(|_, purpose| *purpose != Purpose::Handover);
         }
+    }
+
+    fn send_requests(&mut self, cx: &mut Context, epoch: Epoch, requests: &Requests) {
+        let now = cx.now;
         let epoch = self.followed_epoch.unwrap_or(epoch);
         let scope = Scope { branch: self.info.branch, epoch, ..Scope::default() };
         for (purpose, request) in self.unsent_requests(requests) {
             let token = cx.metad.next_peer_token();
-            if !cx.links.request(now, self.holder, RequestFrame { token, scope, request }.into()) {
+            let is_connected =
+                cx.links.request(now, self.holder, RequestFrame { token, scope, request }.into());
+            if !is_connected {
                 self.on_unavailable(now);
                 break;
             }
@@ -271,7 +315,6 @@ impl Remote {
                 Purpose::Read(_) => {}
             }
         }
-        None
     }
 
     /// Returns the requests that should be outstanding and are not.
@@ -284,12 +327,13 @@ impl Remote {
         if self.needs_session {
             unsent.push((Purpose::Handover, Request::HandOver));
         } else {
-            unsent.extend(self.reads.iter().filter_map(|(&ticket, Read { received, .. })| {
-                let &GuestOp::Read { offset, len } = requests.op(ticket)? else { return None };
+            for (&ticket, Read { received, .. }) in &self.reads {
+                let Some(&GuestOp::Read { offset, len }) = requests.op(ticket) else { continue };
                 let (offset, len) = next_read_range(offset + total_bytes(received), offset + u64::from(len));
-                Some((Purpose::Read(ticket), Request::GuestRead { offset, len }))
-            }));
+                unsent.push((Purpose::Read(ticket), Request::GuestRead { offset, len }));
+            }
         }
+
         unsent.retain(|(purpose, _)| !self.outstanding.values().any(|sent| sent == purpose));
         unsent
     }
@@ -307,6 +351,7 @@ impl Remote {
         if purpose == Purpose::Handover {
             self.handover_sent_at = None;
         }
+
         match (purpose, &frame.reply) {
             (Purpose::Handover | Purpose::Standby, Reply::Done) => return Some(Departure::HandedOver),
             (Purpose::Read(ticket), Reply::ReadDone { checksums, payload, .. })
@@ -318,16 +363,15 @@ impl Remote {
             }
             // The holder's own guest would get the same error.
             (Purpose::Read(ticket), Reply::Refused { refusal: Refusal::BadBlock, .. }) => {
-                self.reads.remove(&ticket);
-                cx.complete(&requests.finish(ticket)?, Err(GuestError::Io));
+                self.fail_read(cx, requests, ticket);
             }
+            // The volume may have grown, and the holder may not have learned of that yet.
             (Purpose::Read(ticket), Reply::Refused { refusal: Refusal::Invalid, .. }) => {
                 let since = *self.reads.get_mut(&ticket)?.invalid_since.get_or_insert(cx.now);
                 if cx.now < since + INVALID_READ_TIMEOUT {
                     self.paused_until = Some(cx.now + RETRY_INTERVAL);
                 } else {
-                    self.reads.remove(&ticket);
-                    cx.complete(&requests.finish(ticket)?, Err(GuestError::Io));
+                    self.fail_read(cx, requests, ticket);
                 }
             }
             // The holder now runs another session. metad decides whether this guest may continue.
@@ -340,6 +384,13 @@ impl Remote {
             }
         }
         None
+    }
+
+    fn fail_read(&mut self, cx: &mut Context, requests: &mut Requests, ticket: Ticket) {
+        self.reads.remove(&ticket);
+        if let Some(request) = requests.finish(ticket) {
+            cx.complete(&request, Err(GuestError::Io));
+        }
     }
 
     /// Appends block-aligned data to a forwarded read, and completes the read if that was its last part.
@@ -356,6 +407,8 @@ impl Remote {
         else {
             return;
         };
+
+        // The payload consists of whole blocks, but the guest's read may begin or end within one.
         let position = offset + total_bytes(received);
         let end = offset + u64::from(len);
         let skip = position % BLOCK as u64;
@@ -363,12 +416,18 @@ impl Remote {
         let narrow = |bytes: u64| u32::try_from(bytes).expect("a frame's payload is smaller than 4 GiB");
         let payload = keys.decrypt(self.info.branch, position, payload);
         received.push(ReadPiece::Data { payload, skip: narrow(skip), len: narrow(usable) });
-        if position + usable >= end
-            && let Some((read, request)) = self.reads.remove(&ticket).zip(requests.finish(ticket))
-        {
+
+        if position + usable >= end {
+            let read = self.reads.remove(&ticket).expect("the read was found above");
+            let request = requests.finish(ticket).expect("the request was found above");
             cx.complete(&request, Ok(GuestReply::Read(read.received)));
         }
     }
+}
+
+/// Returns whether a timer has been started at `since`, and has run for `delay`.
+fn has_elapsed(now: Time, since: Option<Time>, delay: Span) -> bool {
+    since.is_some_and(|since| since + delay <= now)
 }
 
 /// Encrypts the result of a forwarded read at `offset` again, because the link to the other node may not be encrypted.

@@ -1,6 +1,9 @@
 //! The I/O requests of one attachment that have not completed.
 //!
-//! A request is kept while a session works on it, so that it can be resubmitted if the session is replaced.
+//! An *attachment* is a volume's state on this node. Its requests come mostly from *exports*, the handles of local clients,
+//! and are served by its *session*, which replicates the writes. A request is *queued* while there is no session, and *in
+//! flight* while a session works on it. It is kept even then, so that it can be resubmitted if the session is replaced. A
+//! [`Ticket`] matches a request with its completion.
 //!
 //! Invariant: until it completes, a request is either queued or in flight, never both.
 
@@ -59,6 +62,7 @@ impl Requests {
     /// Returns when the oldest pending request of an export arrived.
     pub fn oldest_guest_request(&self) -> Option<Time> {
         let is_guest = |request: &&PendingRequest| matches!(request.requester, Requester::Export(_));
+        // The queue is in order of arrival, so only its first guest request matters.
         let pending = self.in_flight.values().filter(is_guest).chain(self.queued.iter().find(is_guest));
         pending.map(|request| request.arrived).min()
     }

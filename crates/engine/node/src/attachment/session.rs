@@ -1,8 +1,13 @@
 //! The `Session` and `Snapshot` phases: starting, driving and ending sessions and snapshot readers.
 //!
-//! A guest session that is fenced attaches again by itself, unless another guest has had the volume. A maintenance
-//! session runs while metad assigns it to this node, and is displaced by a guest session. A snapshot reader needs
-//! no epoch and no lease, because its data never changes.
+//! A *session* is the state machine that replicates the writes of one *branch* (a volume's data), and is its only writer. An
+//! *attachment* is the volume's state on this node, and its *exports* are the handles of local clients. This module starts a
+//! session when metad, the metadata service, has granted an *epoch* for it, feeds it events, and handles its effects.
+//!
+//! A session with a higher epoch *fences* the older one, whose requests the replicas then refuse. A guest session that is
+//! fenced attaches again by itself, unless another guest has had the volume. In that case the exports are *broken*: their
+//! requests fail. A maintenance session has no guest. It runs while metad assigns it to this node, and is displaced by a
+//! guest session. A snapshot reader needs no epoch, because its data never changes.
 
 use super::attach::Attaching;
 use super::exports::{self, Export};
@@ -17,6 +22,7 @@ use proto::control::{
     Attached, MetaRequest, SessionKind, SessionState, SessionStatus, SnapshotInfo, VolumeRef,
 };
 use proto::handshake::Negotiated;
+use proto::keys::BranchKeys;
 use proto::message::{Reply, ReplyFrame};
 use proto::{BranchId, Epoch, ExportId, Geometry, Level, NodeId, RequestId, Time, VolumeId};
 use replication::event::WaitReason;
@@ -152,11 +158,37 @@ fn connected_event(handshake: Negotiated) -> replication::Event {
 impl Attachment {
     /// Asks the session, if there is one, to drain, flush and detach.
     pub(super) fn close_session(&mut self, cx: &mut Context) {
-        if let Some(local) = self.session_mut().filter(|local| !local.closing) {
-            local.closing = true;
-            local.send(cx.outbox, replication::Event::Close);
-            cx.metad.expedite_heartbeat(cx.now);
+        let Some(local) = self.session_mut() else { return };
+        if local.closing {
+            return;
         }
+        local.closing = true;
+        local.send(cx.outbox, replication::Event::Close);
+        cx.metad.expedite_heartbeat(cx.now);
+    }
+
+    /// Returns the node that has just handed the session over, and the epoch at the handover.
+    fn migration_peer(&self) -> Option<(NodeId, Epoch)> {
+        // A published volume never returns to the device that has handed it over.
+        if self.ticket().is_some() {
+            return None;
+        }
+        let Phase::Attaching(attaching) = &self.phase else { return None };
+        // The previous holder is paired only with the guest that had the volume open at the time of the handover.
+        let (_, epoch) = self.resumed_session()?;
+        Some((attaching.handed_over_by()?, epoch))
+    }
+
+    /// Passes a new session the keys, and the previous session's proof that the guests' writes were flushed.
+    fn prepare_session(&mut self, session: &mut Session, keys: Option<&BranchKeys>) {
+        if self.has_continuing_exports() {
+            session.mark_guests_continuing();
+            if let Some(proof) = self.flush_proof.take() {
+                session.inherit(*proof);
+            }
+        }
+        self.keys.ring = self.keys.ring.for_branches(keys);
+        session.unlock(&self.keys.ring);
     }
 
     /// Closes a session that no open export uses, once its idle delay has passed.
@@ -170,6 +202,7 @@ impl Attachment {
             if too_early || cx.verifications.is_running(local.branch) {
                 return;
             }
+            // The guest has left, so a migration's target that waits for the session may have it.
             if !self.has_source_guest() {
                 self.handover.promote_standby(cx.now);
             }
@@ -240,7 +273,8 @@ impl Attachments {
     pub fn deliver(
         &mut self,
         now: Time,
-        (id, instance): (AttachmentId, Instance),
+        id: AttachmentId,
+        instance: Instance,
         leases: &Leases,
         outbox: &mut Outbox,
         event: replication::Event,
@@ -290,25 +324,28 @@ impl Attachments {
         let branch = attached.branch;
         let epoch = attached.epoch;
         let attachment = &self.all[&id];
-        let resumed = attachment.last_session.filter(|_| attachment.has_continuing_exports());
-        if resumed.is_some_and(|(previous, _)| previous != branch) {
-            // This is not the branch that the open exports were using.
+        let resumed = attachment.resumed_session();
+
+        // The open exports were using another branch, so their guest would continue on a different disk.
+        if let Some((previous_branch, _)) = resumed
+            && previous_branch != branch
+        {
             cx.metad.release_epoch(cx.now, branch, epoch);
-            return self.break_open_exports(cx, id);
+            self.break_open_exports(cx, id);
+            return;
         }
-        // The previous holder is paired only with the guest that had the volume open at the time of the handover.
-        let migration_peer = match &attachment.phase {
-            // A published volume never returns to the device that has handed it over.
-            _ if attachment.ticket().is_some() => None,
-            Phase::Attaching(attaching) => attaching.handed_over_by().zip(resumed.map(|(_, epoch)| epoch)),
-            _ => None,
-        };
+
+        let migration_peer = attachment.migration_peer();
         let displaced = match self.local_session(branch) {
             // The response is late, and a newer session is already running.
-            Some(running) if running.epoch >= epoch => return self.remove(cx, id),
+            Some(running) if running.epoch >= epoch => {
+                self.remove(cx, id);
+                return;
+            }
             Some(running) => self.displace(cx, running.attachment, id, epoch),
             None => Displaced::default(),
         };
+
         let instance = self.instances.allocate(id);
         let keys = attached.keys.clone();
         let is_provisional = attached.is_provisional;
@@ -332,21 +369,16 @@ impl Attachments {
             local.send(cx.outbox, event);
         }
         self.by_branch.insert(branch, id);
+
         let name = local.name.clone();
         let has_displaced_clients = !displaced.exports.is_empty();
         let attachment = self.add_exports(id, displaced.exports);
         if has_displaced_clients {
             attachment.require_epoch_check();
         }
-        if attachment.has_continuing_exports() {
-            local.session.mark_guests_continuing();
-            if let Some(proof) = attachment.flush_proof.take() {
-                local.session.inherit(*proof);
-            }
-        }
-        attachment.keys.ring = attachment.keys.ring.for_branches(keys.as_ref());
-        local.session.unlock(&attachment.keys.ring);
+        attachment.prepare_session(&mut local.session, keys.as_ref());
         attachment.requests.prepend(displaced.requests);
+
         attachment.phase = Phase::Session(local);
         attachment.last_session = Some((branch, epoch));
         attachment.is_provisional = is_provisional;
@@ -368,12 +400,14 @@ impl Attachments {
         let branch = local.branch;
         let migration_peer = local.migration_peer;
         let consecutive = local.epoch.next() == Some(epoch);
+
         attachment.handover.refuse_all(cx, branch);
         self.end_session(cx, id, CloseReason::Fenced);
         let mut attachment = self.all.remove(&id).expect("ending a session keeps its attachment");
         attachment.requeue_requests(cx);
         let mut exports = attachment.exports;
         let requests = attachment.requests.take_queued();
+
         if consecutive && has_same_ticket {
             return Displaced { exports, requests, migration_peer };
         }
@@ -396,6 +430,7 @@ impl Attachments {
         if *current == name {
             return;
         }
+
         let old_name = std::mem::replace(current, name);
         let waiting: Vec<_> = exports.extract_if(.., |_, state| !state.has_seen_data()).collect();
         if !waiting.is_empty() {
@@ -410,9 +445,12 @@ impl Attachments {
         let Some((volume, snapshot)) = attachment.snapshot_name() else { return };
         let Some(&Level { branch, generation, .. }) = info.levels.first() else { return };
         let point = ResumePoint::Snapshot { branch, generation, id: info.id };
+        // A client that resumes must not read another snapshot that has since taken the name.
         if attachment.exports.values().any(|export| export.expects_other_than(point)) {
-            return self.break_open_exports(cx, id);
+            self.break_open_exports(cx, id);
+            return;
         }
+
         let instance = self.instances.allocate(id);
         let mut snapshot = LocalReader {
             attachment: id,
@@ -428,6 +466,7 @@ impl Attachments {
             snapshot.send(cx.outbox, ReaderEvent::Connected { node: handshake.peer });
         }
         snapshot.send(cx.outbox, ReaderEvent::Wake);
+
         attachment.phase = Phase::Snapshot(snapshot);
         attachment.open_waiting_exports(cx.outbox);
     }
@@ -443,7 +482,10 @@ impl Attachments {
         cx.leases.release(cx.now, cx.links, branch);
         cx.close_source(source);
         cx.outbox.notice(Notice::SessionClosed { branch, reason });
-        attachment.phase = Phase::Attaching(Attaching::new(cx, reason == CloseReason::Fenced));
+
+        let attaching =
+            if reason == CloseReason::Fenced { Attaching::resuming(cx) } else { Attaching::new(cx) };
+        attachment.phase = Phase::Attaching(attaching);
         attachment.idle_since = None;
     }
 
@@ -512,10 +554,17 @@ impl Attachments {
         cx.leases.release(cx.now, cx.links, branch);
         // This is the last chance to report the session's resync statistics.
         cx.metad.expedite_heartbeat(cx.now);
-        let needed = self.is_needed(id) && self.all[&id].has_source_guest();
-        let attachment = self.all.get_mut(&id).filter(|_| clean);
-        let target = attachment.and_then(|attachment| attachment.handover.commit(cx, branch, needed));
-        target.map_or(request, |to| MetaRequest::HandOver { branch, epoch, to })
+
+        // Only a clean detach may hand the session over. Otherwise the target could serve writes that are not flushed.
+        if !clean {
+            return request;
+        }
+        let is_needed_locally = self.is_needed(id) && self.all[&id].has_source_guest();
+        let Some(attachment) = self.all.get_mut(&id) else { return request };
+        match attachment.handover.commit(cx, branch, is_needed_locally) {
+            Some(to) => MetaRequest::HandOver { branch, epoch, to },
+            None => request,
+        }
     }
 
     /// Handles an effect of the snapshot reader of the attachment `id`. The node routes `Send` itself.
@@ -544,13 +593,16 @@ impl Attachments {
 
     /// Queues an event for every session.
     pub fn broadcast(&self, outbox: &mut Outbox, event: &replication::Event) {
-        self.local_sessions().for_each(|local| local.send(outbox, event.clone()));
+        for local in self.local_sessions() {
+            local.send(outbox, event.clone());
+        }
     }
 
     /// Queues the notice of a drive's flush for the sessions that it may concern.
     pub fn announce_flush(&self, outbox: &mut Outbox, event: &replication::Event) {
-        let waiting = self.local_sessions().filter(|local| local.session.follows_flushes());
-        waiting.for_each(|local| local.send(outbox, event.clone()));
+        for local in self.local_sessions().filter(|local| local.session.follows_flushes()) {
+            local.send(outbox, event.clone());
+        }
     }
 
     /// Passes an update from metad to the session of `branch`, or to all sessions if `branch` is `None`.
@@ -560,11 +612,13 @@ impl Attachments {
         branch: Option<BranchId>,
         event: replication::Event,
     ) {
+        // The update may have overtaken the response that will start a session, so it is kept for that session.
         if self.all.values().any(|attachment| matches!(attachment.phase, Phase::Attaching(_))) {
             self.early_updates.record(branch, &event);
         } else {
             self.early_updates.clear();
         }
+
         match branch {
             Some(branch) => self.send_to_branch(outbox, branch, event),
             None => self.broadcast(outbox, &event),
@@ -601,6 +655,7 @@ impl Attachments {
         };
         let Some((id, token)) = recipient else { return };
         frame.token = token;
+
         match self.all.get(&id).map(|attachment| &attachment.phase) {
             Some(Phase::Session(local)) => {
                 if local.branch == frame.branch
@@ -620,14 +675,19 @@ impl Attachments {
     /// Announces a new outgoing link to all snapshot readers and sessions.
     pub fn on_link_up(&self, outbox: &mut Outbox, handshake: Negotiated) {
         let node = handshake.peer;
-        self.snapshots().for_each(|snapshot| snapshot.send(outbox, ReaderEvent::Connected { node }));
+        for snapshot in self.snapshots() {
+            snapshot.send(outbox, ReaderEvent::Connected { node });
+        }
         self.broadcast(outbox, &connected_event(handshake));
     }
 
     /// Announces the loss of the outgoing link to `node` to all attachments.
     pub fn on_link_down(&mut self, outbox: &mut Outbox, node: NodeId) {
         self.broadcast(outbox, &replication::Event::Disconnected { node });
-        self.snapshots().for_each(|snapshot| snapshot.send(outbox, ReaderEvent::Disconnected { node }));
+        for snapshot in self.snapshots() {
+            snapshot.send(outbox, ReaderEvent::Disconnected { node });
+        }
+
         for attachment in self.all.values_mut() {
             if let Phase::Remote(remote) = &mut attachment.phase
                 && remote.holder() == node
@@ -640,10 +700,9 @@ impl Attachments {
 
     /// Makes every session learn the current set of local drives.
     pub fn on_drives_changed(&mut self, cx: &mut Context) {
-        self.all
-            .values_mut()
-            .filter_map(Attachment::session_mut)
-            .for_each(|local| local.reconnect_locally(cx));
+        for local in self.all.values_mut().filter_map(Attachment::session_mut) {
+            local.reconnect_locally(cx);
+        }
     }
 
     /// Makes all sessions and snapshot readers give up on their requests to the other shards.

@@ -1,7 +1,8 @@
-//! Finds the guests whose I/O is stalled, for the cluster's health.
+//! Finds the guests whose I/O is stalled. The node's heartbeats report them, for the cluster's health.
 //!
-//! The test is the age of the oldest request, so a stall is noticed whatever its cause, and also while the
-//! attachment has no session. This module only observes.
+//! The test is the age of the oldest request of an *attachment*, the state of a volume that is in use on this node. A stall is
+//! therefore noticed whatever its cause, and also while the volume still waits for the metadata service (metad) to grant it
+//! a session. The report names the likely cause and the nodes involved. This module only observes.
 
 use super::{Attachment, Attachments, Phase};
 use proto::Time;
@@ -10,7 +11,11 @@ use proto::control::health::{STALL_AFTER, Stall, StallCause};
 
 impl Attachment {
     fn stall(&self, now: Time) -> Option<Stall> {
-        let since = self.requests.oldest_guest_request().filter(|since| now.since(*since) >= STALL_AFTER)?;
+        let since = self.requests.oldest_guest_request()?;
+        if now.since(since) < STALL_AFTER {
+            return None;
+        }
+
         let (cause, peers) = match &self.phase {
             Phase::Session(local) => local.session.diagnose_stall(now, since),
             Phase::Attaching(_) => (StallCause::Metad, Vec::new()),

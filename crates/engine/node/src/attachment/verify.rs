@@ -1,7 +1,11 @@
 //! Tracks the progress of `blockctl volume verify`.
 //!
-//! The branch's session reads and compares all replicas, one range at a time. The node reports the state to metad
-//! whenever metad repeats the order, and at the end. It keeps the result until newer ones displace it.
+//! metad, the metadata service, sends the order to the node that runs the *session* (the only writer) of the volume's
+//! *branch* (its data). The session reads and compares all replicas. This module submits one range at a time to it, like a
+//! guest's request, and adds up the findings for each drive.
+//!
+//! The node reports the state to metad whenever metad repeats the order, and at the end. It keeps the result until newer
+//! ones displace it.
 
 use super::requests::{PendingRequest, Requester};
 use crate::event::Notice;
@@ -99,10 +103,13 @@ impl Verifications {
             Ok(GuestReply::Verified { findings, bytes }) => {
                 // The volume may have grown since the verification began.
                 status.verified_bytes = status.total_bytes.min(status.verified_bytes + bytes);
+                // The session skips empty space, so it can cover more than was requested.
                 let is_sparse = bytes > 2 * *range_bytes;
                 *range_bytes =
                     if is_sparse { RANGE_BYTES_MIN } else { RANGE_BYTES_MAX.min(2 * *range_bytes) };
-                findings.into_iter().for_each(|finding| count(&mut status.faulty, finding));
+                for finding in findings {
+                    count(&mut status.faulty, finding);
+                }
                 status.finished = status.verified_bytes == status.total_bytes;
             }
             Ok(_) => unreachable!("a session completes `Verify` with `Verified`"),
@@ -111,7 +118,8 @@ impl Verifications {
                 status.finished = true;
             }
         }
-        // Maintenance submits the next range, or closes the session if it is now idle.
+
+        // The node's next timer pass submits the next range, or closes the session if it is now idle.
         outbox.needs_maintenance = true;
         if status.finished {
             outbox.notice(Notice::Verified { request: id, state: Box::new(status.clone()) });
@@ -124,10 +132,16 @@ impl Verifications {
 
 /// Adds a finding to the totals of its drive. Findings arrive in the order of their offsets.
 fn count(faulty: &mut Vec<FaultyDrive>, Finding { offset, drive, corrupt }: Finding) {
-    let index = faulty.binary_search_by_key(&drive, |totals| totals.drive).unwrap_or_else(|index| {
-        faulty.insert(index, FaultyDrive { drive, first_offset: offset, ..FaultyDrive::default() });
-        index
-    });
-    let totals = &mut faulty[index];
-    *(if corrupt { &mut totals.corrupt_extents } else { &mut totals.differing_extents }) += 1;
+    let index = match faulty.binary_search_by_key(&drive, |totals| totals.drive) {
+        Ok(index) => index,
+        Err(index) => {
+            faulty.insert(index, FaultyDrive { drive, first_offset: offset, ..FaultyDrive::default() });
+            index
+        }
+    };
+    if corrupt {
+        faulty[index].corrupt_extents += 1;
+    } else {
+        faulty[index].differing_extents += 1;
+    }
 }

@@ -1,4 +1,10 @@
 //! Routes metad's responses and watch updates to the parts that they concern, and builds heartbeats.
+//!
+//! metad is the cluster's metadata service. It responds to the node's requests, and pushes *watch updates* without being
+//! asked: changes to the attached volumes, commands for the drives, and settings. This module decides nothing itself.
+//!
+//! A *branch* is a volume's data, and its *session* is its only writer. Every shard (thread) of the process receives every
+//! update, and acts on those for its own branches and drives.
 
 use super::Node;
 use crate::metad::Purpose;
@@ -77,6 +83,7 @@ impl Node {
         if self.is_for_sibling(&update) {
             return;
         }
+
         let Node { attachments, drives, outbox, .. } = self;
         let me = self.params.node;
         match update {
@@ -87,6 +94,7 @@ impl Node {
             // The I/O layer throttles requests before they reach the node.
             WatchUpdate::Limits(_) => {}
 
+            // The branches for which this node must run a session without a guest, for example to resync a replica.
             WatchUpdate::Assigned(mut branches) => {
                 branches.retain(|branch| self.params.shard.owns(*branch));
                 attachments.set_assignments(now, &branches);
@@ -102,6 +110,7 @@ impl Node {
                 });
             }
 
+            // Changes that a running session must learn.
             WatchUpdate::Down(drives) => {
                 attachments.on_metad_update(outbox, None, replication::Event::DrivesDown { drives })
             }
@@ -132,6 +141,7 @@ impl Node {
                 attachments.on_metad_update(outbox, Some(branch), replication::Event::Job { index, job });
             }
 
+            // Commands and settings for the drives.
             WatchUpdate::Delete { drive, replicas, index } => {
                 drives.delete_replicas(drive, replicas, index, outbox)
             }

@@ -1,5 +1,11 @@
 //! The [`Node`] state machine, which coordinates the parts of a node.
 //!
+//! A node is the data plane of one blockd thread. It serves local guests through *sessions*, each of which is the only writer
+//! of a *branch* (a volume's data) and replicates its writes. It also serves the sessions of all nodes through the *stores* of
+//! its drives. The I/O layer calls [`Node::handle`] for each event, and carries out the effects from [`Node::poll`].
+//!
+//! Guest I/O takes a short path. Anything else requests a *maintenance pass*, in which every part runs its timers.
+//!
 //! The parts own the state and the rules. This module dispatches events to them, runs the tasks that they queue for
 //! each other, and schedules maintenance. Its submodules route messages between the parts:
 //!
@@ -106,9 +112,10 @@ impl Node {
         let joins_batch = matches!(event, Event::Io { .. } | Event::Guest { .. });
         if !joins_batch {
             self.run_tasks(now);
-            self.outbox.needs_maintenance |=
-                !matches!(event, Event::SharedCacheValues { .. } | Event::IterationEnd);
+            let is_routine = matches!(event, Event::SharedCacheValues { .. } | Event::IterationEnd);
+            self.outbox.needs_maintenance |= !is_routine;
         }
+
         match event {
             Event::AddDrive(params) => {
                 let index = self.drives.add(now, &self.params, params, &mut self.outbox);
@@ -162,6 +169,7 @@ impl Node {
             Event::IterationEnd => self.end_iteration(now),
             Event::Shutdown => self.begin_shutdown(now),
         }
+
         if !joins_batch {
             self.finish_input(now);
         }
@@ -236,6 +244,7 @@ impl Node {
             self.maintain(now);
             self.cached_deadline = None;
         }
+
         // Checking after every event, rather than once per iteration, would slow down the simulator.
         #[cfg(debug_assertions)]
         if let Some(deadline) = self.cached_deadline {
@@ -253,6 +262,7 @@ impl Node {
         // This comes before the deadline is computed, because a store with an open batch is always due.
         self.run_tasks(now);
         self.attachments.finish_iteration(self.metad.has_leader(), &self.verifications);
+
         // Guest I/O alone needs no maintenance, but a shutdown advances on I/O completions.
         let forced = self.outbox.needs_maintenance || self.shutdown.is_some();
         let mut deadline = if forced { now } else { self.next_deadline() };
@@ -260,6 +270,7 @@ impl Node {
             self.maintain(now);
             deadline = self.next_deadline();
         }
+
         self.drives.finish_iteration();
         self.links.send_all(&mut self.outbox.effects);
         self.cached_deadline = Some(deadline);
@@ -267,9 +278,28 @@ impl Node {
 
     /// Lets every part run its timers and make whatever progress it can. This is cheap when nothing is due.
     fn maintain(&mut self, now: Time) {
-        let me = self.params.node;
         self.run_tasks(now);
         self.outbox.needs_maintenance = false;
+
+        self.maintain_links(now);
+        self.wake_due(now);
+
+        self.release_fences(now);
+        self.leases.renew(now, &mut self.links, &mut self.metad);
+        self.with_attachments(now, Attachments::maintain);
+        self.report_to_metad(now);
+
+        self.resyncs.advance(now);
+        self.read_backs.advance(now);
+        self.run_tasks(now);
+
+        self.advance_shutdown(now);
+        self.run_tasks(now);
+        self.attachments.reset_timers();
+    }
+
+    /// Dials and pings the peers, closes the links that have timed out, and answers handshakes.
+    fn maintain_links(&mut self, now: Time) {
         for link in self.links.maintain(now, &mut self.outbox.effects) {
             self.close_link(now, link);
         }
@@ -277,27 +307,28 @@ impl Node {
             self.attachments.broadcast(&mut self.outbox, &replication::Event::NodeGone { node });
         }
         self.answer_handshakes(now);
+    }
+
+    /// Runs the timers of the read cache, the stores, the snapshot readers and the sessions.
+    fn wake_due(&mut self, now: Time) {
         // This precedes the readers' timeouts, so that a reader that retries does not join a fetch that has timed out.
         self.read_cache.maintain(now);
         self.drain_read_cache(now);
+
         self.drives.wake_due(now, &mut self.outbox);
         self.attachments.wake_due(now, &mut self.outbox);
         self.run_tasks(now);
-        self.release_fences(now);
-        self.leases.renew(now, &mut self.links, &mut self.metad);
-        self.with_attachments(now, Attachments::maintain);
+    }
+
+    /// Advances the verifications and scans that metad has ordered, and sends it the reports that are due.
+    fn report_to_metad(&mut self, now: Time) {
+        let me = self.params.node;
         self.drives.maintain(now, me, &mut self.metad, &mut self.outbox);
         self.with_attachments(now, Attachments::advance_verifications);
         self.usage_scans.maintain(now, me, &self.drives, &mut self.metad, &mut self.outbox);
         self.corruption.maintain(now, &mut self.metad, &mut self.outbox);
         self.metad.send_releases(now, &mut self.outbox);
         self.send_heartbeat(now);
-        self.resyncs.advance(now);
-        self.read_backs.advance(now);
-        self.run_tasks(now);
-        self.advance_shutdown(now);
-        self.run_tasks(now);
-        self.attachments.reset_timers();
     }
 
     /// Runs queued tasks and routes the output of resyncs and read-backs until nothing is left.
@@ -331,7 +362,7 @@ impl Node {
         }
     }
 
-    /// Returns whether a write waits in the session, and both fair sharing and the links to its replicas accept it.
+    /// Returns whether a write waits in the session, and both the stream limiter and the links to its replicas accept it.
     fn may_send_write(&mut self, now: Time, id: AttachmentId, instance: Instance) -> bool {
         let Some((session, ..)) = self.attachments.running_session(id, instance) else { return false };
         let accepts = |node| self.links.accepts_write(node, session.branch());
@@ -341,7 +372,7 @@ impl Node {
 
     /// Passes an event to a session and handles its effects. Effects after `Closed` are dropped with the session.
     fn step_session(&mut self, now: Time, id: AttachmentId, instance: Instance, event: replication::Event) {
-        self.attachments.deliver(now, (id, instance), &self.leases, &mut self.outbox, event);
+        self.attachments.deliver(now, id, instance, &self.leases, &mut self.outbox, event);
         while let Some((session, source)) = self.attachments.running_session(id, instance)
             && let Some(effect) = session.poll()
         {
@@ -386,8 +417,10 @@ impl Node {
         if self.stream_limiter.observe(now, &frame) {
             self.stream_limiter.restrict(now, frame.scope.branch);
         }
+
         let is_local = node == self.params.node;
-        // Readers consider their own node to be always connected, so they need a refusal while a sibling is not.
+        // Snapshot readers consider their own node to be always connected. While the sibling shard with the drive is
+        // disconnected, they need a refusal, which `serve` gives for a drive that this shard lacks.
         let is_cut_off = || frame.scope.epoch == READER_EPOCH && !self.links.reaches_siblings();
         if is_local && (!self.links.is_on_sibling(frame.scope.drive) || is_cut_off()) {
             self.serve(now, source, node, frame);

@@ -1,4 +1,10 @@
 //! Routes input from links, completes handshakes, and passes replies from replicas to their requesters.
+//!
+//! A *link* is one TCP connection between two nodes. The node that dials sends requests on it, and the other one replies. The
+//! I/O layer passes all received bytes to [`Node::receive`]. Requests continue in `serve`, and replies are routed here.
+//!
+//! Most replies go to a *session*, the only writer of a *branch* (a volume's data), or to a snapshot reader. Others concern
+//! *leases*: a replica's node promises a session not to accept a newer one for a few seconds, so that it may serve reads.
 
 use super::Node;
 use crate::attachment::Attachments;
@@ -6,7 +12,7 @@ use crate::event::{LinkId, Notice};
 use crate::outbox::Task;
 use crate::peer::{ClosedLink, Endpoint, Incoming, NotGranted};
 use crate::token;
-use proto::message::{Reply, ReplyFrame, Request};
+use proto::message::{Ack, Reply, ReplyFrame, Request};
 use proto::{BranchId, DriveId, Epoch, NodeId, Refusal, Span, Time};
 
 impl Node {
@@ -18,49 +24,42 @@ impl Node {
         if let Some(node) = self.links.on_bytes_received(now, link) {
             self.attachments.broadcast(&mut self.outbox, &replication::Event::NodeBack { node });
         }
+
         // If a message closes the link, the remaining bytes are discarded.
         while let Some(incoming) = self.links.decode(now, link, &mut bytes, self.shutdown.is_some()) {
-            self.outbox.needs_maintenance |= matches!(
-                incoming,
-                Incoming::Hello
-                    | Incoming::Connecting
-                    | Incoming::Connected(_)
-                    | Incoming::Refused { was_up: false, .. }
-            );
-            let joins_batch = match &incoming {
-                Incoming::Request { frame, .. } => {
-                    matches!(frame.request, Request::Write { .. } | Request::Read { .. })
-                }
-                Incoming::Reply { frame, .. } => matches!(frame.reply, Reply::ReadDone { .. }),
-                _ => false,
-            };
-            if !joins_batch {
+            self.outbox.needs_maintenance |= is_handshake_step(&incoming);
+            if joins_batch(&incoming) {
+                self.on_incoming(now, link, incoming);
+            } else {
+                // Other messages take effect in order: after the batch so far, and before the next message.
                 self.run_tasks(now);
-            }
-            match incoming {
-                Incoming::Request { source, peer, frame } => self.serve(now, source, peer, frame),
-                Incoming::Reply { peer, frame } => self.on_reply(now, peer, frame),
-                Incoming::Receipt { peer, delay } => self.on_receipt(now, link, peer, delay),
-                Incoming::Handled | Incoming::Connecting => {}
-                Incoming::Hello => self.answer_handshakes(now),
-                Incoming::Connected(node) => self.on_connected(now, node),
-                Incoming::Refused { node, refusal, notify_peer: true, .. } => {
-                    self.refuse_link(now, link, node, refusal)
-                }
-                Incoming::Refused { node, refusal, .. } => {
-                    self.outbox.notice(Notice::HandshakeRefused { node, refusal });
-                    self.close_link(now, link);
-                }
-                Incoming::BadFrame { node, error } => {
-                    self.outbox.notice(Notice::BadFrame { node, error });
-                    self.close_link(now, link);
-                }
-            }
-            if !joins_batch {
+                self.on_incoming(now, link, incoming);
                 self.run_tasks(now);
             }
         }
         self.finish_input(now);
+    }
+
+    fn on_incoming(&mut self, now: Time, link: LinkId, incoming: Incoming) {
+        match incoming {
+            Incoming::Request { source, peer, frame } => self.serve(now, source, peer, frame),
+            Incoming::Reply { peer, frame } => self.on_reply(now, peer, frame),
+            Incoming::Receipt { peer, delay } => self.on_receipt(now, link, peer, delay),
+            Incoming::Handled | Incoming::Connecting => {}
+            Incoming::Hello => self.answer_handshakes(now),
+            Incoming::Connected(node) => self.on_connected(now, node),
+            Incoming::Refused { node, refusal, notify_peer: true, .. } => {
+                self.refuse_link(now, link, node, refusal)
+            }
+            Incoming::Refused { node, refusal, .. } => {
+                self.outbox.notice(Notice::HandshakeRefused { node, refusal });
+                self.close_link(now, link);
+            }
+            Incoming::BadFrame { node, error } => {
+                self.outbox.notice(Notice::BadFrame { node, error });
+                self.close_link(now, link);
+            }
+        }
     }
 
     /// Notifies the parts that all outgoing links to `node` are up.
@@ -92,12 +91,15 @@ impl Node {
         if self.drives.any_mounting() && now < self.mount_deadline {
             return;
         }
+
         for link in self.links.pending_handshakes() {
             if !self.links.is_newest(link) {
                 self.refuse_link(now, link, None, Refusal::OldConnection);
                 continue;
             }
-            // Close the older connections first, so that their pending requests are dropped before any new one arrives.
+
+            // Close the older connections first. Otherwise a write that was delayed on one of them could arrive after
+            // the session has resent and then overwritten it.
             for older in self.links.superseded_by(link) {
                 self.close_link(now, older);
             }
@@ -154,23 +156,16 @@ impl Node {
             // The response to a link's ping.
             return;
         }
-        self.outbox.needs_maintenance |= !matches!(
-            frame.reply,
-            Reply::Acks(_)
-                | Reply::ReadDone { .. }
-                | Reply::FlushBegun { .. }
-                | Reply::FlushDone { .. }
-                | Reply::Flushed
-                | Reply::Credit { .. }
-                | Reply::Busy
-                | Reply::Queued
-        );
+        self.outbox.needs_maintenance |= !is_routine(&frame.reply);
+
         match frame.reply {
             Reply::Leased { refused, unknown } => {
                 self.on_lease_reply(now, node, frame.token, &NotGranted { refused, unknown });
             }
             Reply::Revoke { branches } => self.on_leases_revoked(node, branches),
             Reply::Busy if frame.token == 0 => self.stream_limiter.restrict(now, frame.branch),
+
+            // The parts of the node, in descending order of their token ranges.
             _ if frame.token >= token::CACHE_BASE => {
                 self.read_cache.on_reply(now, node, &frame);
                 self.drain_read_cache(now);
@@ -185,6 +180,7 @@ impl Node {
                     });
                 }
             }
+            // Only the node that was asked may supply data for a local replica.
             reply if frame.token >= token::READ_BACK_BASE => {
                 if self.read_backs.is_donor(node, frame.token) {
                     self.on_read_back_reply(now, frame.token, reply);
@@ -195,6 +191,7 @@ impl Node {
                     self.resyncs.on_reply(now, frame.token, reply);
                 }
             }
+
             // The drive has completed one session's flush request without a flush.
             Reply::FlushBegun { .. } | Reply::FlushDone { .. } if frame.branch != BranchId(0) => {
                 let branch = frame.branch;
@@ -208,31 +205,34 @@ impl Node {
             Reply::DriveState { .. } => {
                 self.attachments.broadcast(&mut self.outbox, &replication::Event::Reply { node, frame });
             }
-            Reply::Acks(acks)
-                if acks.first().is_some_and(|first| acks.iter().all(|a| a.branch == first.branch)) =>
-            {
-                let branch = acks[0].branch;
-                let frame = ReplyFrame { token: 0, branch, drive: frame.drive, reply: Reply::Acks(acks) };
-                self.attachments.send_to_branch(
-                    &mut self.outbox,
-                    branch,
-                    replication::Event::Reply { node, frame },
-                );
-            }
-            // One frame can acknowledge the writes of several sessions.
-            Reply::Acks(acks) => {
-                for acks in acks.chunk_by(|a, b| a.branch == b.branch) {
-                    let branch = acks[0].branch;
-                    let reply = Reply::Acks(acks.to_vec());
-                    let frame = ReplyFrame { token: 0, branch, drive: frame.drive, reply };
-                    let event = replication::Event::Reply { node, frame };
-                    self.attachments.send_to_branch(&mut self.outbox, branch, event);
-                }
-            }
+            Reply::Acks(acks) => self.route_acks(node, frame.drive, acks),
             _ => self.attachments.route_reply(now, node, frame, &mut self.leases, &mut self.outbox),
         }
     }
 
+    /// Passes a drive's acknowledgements of writes to their sessions. One frame can have those of several sessions.
+    fn route_acks(&mut self, node: NodeId, drive: DriveId, acks: Vec<Ack>) {
+        let Some(first_branch) = acks.first().map(|ack| ack.branch) else { return };
+        let mut send = |branch, acks| {
+            let frame = ReplyFrame { token: 0, branch, drive, reply: Reply::Acks(acks) };
+            self.attachments.send_to_branch(
+                &mut self.outbox,
+                branch,
+                replication::Event::Reply { node, frame },
+            );
+        };
+
+        // A frame for a single session needs no copy.
+        if acks.iter().all(|ack| ack.branch == first_branch) {
+            send(first_branch, acks);
+            return;
+        }
+        for run in acks.chunk_by(|a, b| a.branch == b.branch) {
+            send(run[0].branch, run.to_vec());
+        }
+    }
+
+    /// Notifies the sessions that have gained a lease from `node`, and fences those that it has refused one.
     fn on_lease_reply(&mut self, now: Time, node: NodeId, token: u64, not_granted: &NotGranted) {
         let changes = self.leases.on_reply(now, node, token, not_granted);
         for (branch, epoch) in changes.gained {
@@ -253,6 +253,46 @@ impl Node {
             self.leases.on_revoked(node, branch, newer);
             self.attachments.revoke(&mut self.outbox, node, branch, newer);
         }
+
+        // The return is queued behind the sessions' events. Otherwise a session could still serve a read while the newer
+        // one writes.
         self.outbox.defer(Task::ReturnLeases(node, revoked.into_iter().map(|(branch, _)| branch).collect()));
     }
+}
+
+/// Returns whether a message advances or ends a handshake, after which further dials may be due.
+fn is_handshake_step(incoming: &Incoming) -> bool {
+    matches!(
+        incoming,
+        Incoming::Hello
+            | Incoming::Connecting
+            | Incoming::Connected(_)
+            | Incoming::Refused { was_up: false, .. }
+    )
+}
+
+/// Returns whether a message carries reads or writes, which the stores and sessions handle in batches.
+fn joins_batch(incoming: &Incoming) -> bool {
+    match incoming {
+        Incoming::Request { frame, .. } => {
+            matches!(frame.request, Request::Write { .. } | Request::Read { .. })
+        }
+        Incoming::Reply { frame, .. } => matches!(frame.reply, Reply::ReadDone { .. }),
+        _ => false,
+    }
+}
+
+/// Returns whether a reply is so frequent that it must not cause a maintenance pass.
+fn is_routine(reply: &Reply) -> bool {
+    matches!(
+        reply,
+        Reply::Acks(_)
+            | Reply::ReadDone { .. }
+            | Reply::FlushBegun { .. }
+            | Reply::FlushDone { .. }
+            | Reply::Flushed
+            | Reply::Credit { .. }
+            | Reply::Busy
+            | Reply::Queued
+    )
 }

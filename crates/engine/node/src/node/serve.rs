@@ -1,8 +1,13 @@
 //! Routes requests to the local replicas, and the effects of their stores.
 //!
-//! Requests come from other nodes, and from this node's own sessions, snapshot readers and resyncs. Most go straight
-//! to a store. A fence first waits for older leases, and requests about leases, resyncs and live migration go to the
-//! part that owns that state.
+//! A *store* is the state machine of one drive. It keeps *replicas*, which are copies of chunks of a *branch* (a volume's
+//! data). Requests come from other nodes, and from this node's own sessions, snapshot readers and resyncs. Each sender has
+//! a [`Source`], to which the replies go.
+//!
+//! Most requests go straight to a store. The main exception is a *fence*. A branch has one writer, its *session*, and each
+//! new session has a higher *epoch*. Its fence makes the drive refuse the older epochs. An older session may still hold a
+//! *lease*, this node's promise not to accept a newer one, and serve reads on the strength of it. The fence therefore
+//! waits until that lease has ended. Requests about leases, resyncs and live migration go to the part that owns that state.
 
 use super::{Node, Shutdown};
 use crate::event::{Effect, Notice};
@@ -31,31 +36,32 @@ impl Node {
                 self.release_fences(now);
             }
             Request::Ping => self.reply(now, source, token, Scope::default(), Reply::Done),
-            Request::GuestRead { .. } | Request::HandOver | Request::HandOverWhenIdle => {
-                let result = self.with_attachments(now, |attachments, cx| match frame.request {
-                    Request::GuestRead { offset, len } => {
-                        attachments.on_remote_read(cx, (source, node), &frame, offset, len)
-                    }
-                    _ => attachments.on_handover_request(cx, (source, node), &frame),
+
+            // Live migration.
+            &Request::GuestRead { offset, len } => {
+                let result = self.with_attachments(now, |attachments, cx| {
+                    attachments.on_remote_read(cx, source, node, &frame, offset, len)
                 });
-                result.unwrap_or_else(|refusal| self.refuse(now, source, &frame, refusal));
+                if let Err(refusal) = result {
+                    self.refuse(now, source, &frame, refusal);
+                }
             }
+            Request::HandOver | Request::HandOverWhenIdle => {
+                let result = self.with_attachments(now, |attachments, cx| {
+                    attachments.on_handover_request(cx, source, node, &frame)
+                });
+                if let Err(refusal) = result {
+                    self.refuse(now, source, &frame, refusal);
+                }
+            }
+
+            // A fence does not wait for the leases of its own holder, so a node must not name another as the holder.
             Request::Fence { holder, .. } if *holder != node => {
                 self.refuse(now, source, &frame, Refusal::Invalid)
             }
             Request::Fence { .. } => self.on_fence(now, source, node, frame),
-            // A resync attempt is bound to the processes of its source and target, and does not survive a restart.
-            Request::ResyncBegin {
-                attempt: proto::message::ResyncAttempt { target_process: process, .. },
-            }
-            | Request::Read { source_process: Some(process), .. }
-                if *process != self.params.process =>
-            {
-                self.refuse(now, source, &frame, Refusal::ResyncAborted);
-            }
-            Request::Manifest(query)
-                if query.source_process.is_some_and(|process| process != self.params.process) =>
-            {
+
+            request if self.is_for_another_process(request) => {
                 self.refuse(now, source, &frame, Refusal::ResyncAborted);
             }
             Request::ResyncBegin { attempt } => {
@@ -78,6 +84,7 @@ impl Node {
                 self.metad.expedite_heartbeat(now);
                 self.submit_to_store(now, source, frame);
             }
+
             Request::Write { .. } | Request::Read { source_process: None, .. } => {
                 self.serve_guest_io(now, source, node, frame);
             }
@@ -88,6 +95,20 @@ impl Node {
             }
             _ => self.submit_to_store(now, source, frame),
         }
+    }
+
+    /// Returns whether the request belongs to a resync attempt that began under another process of this node.
+    ///
+    /// An attempt does not survive a restart of its source or its target, because either may have lost writes that it
+    /// had acknowledged.
+    fn is_for_another_process(&self, request: &Request) -> bool {
+        let expected = match request {
+            Request::ResyncBegin { attempt } => Some(attempt.target_process),
+            Request::Read { source_process, .. } => *source_process,
+            Request::Manifest(query) => query.source_process,
+            _ => None,
+        };
+        expected.is_some_and(|process| process != self.params.process)
     }
 
     /// Serves a guest's read or write. A session behind a link is asked to slow down if it is crowding out others.
@@ -127,7 +148,10 @@ impl Node {
 
     /// Submits a request that can store a new epoch, and has the drive record that `holder` runs the session.
     fn submit_with_holder(&mut self, now: Time, source: Source, holder: NodeId, frame: Box<RequestFrame>) {
-        let fence = self.drives.admit(&frame).ok().and_then(|drive| drive.holder_fence(holder, &frame));
+        let fence = match self.drives.admit(&frame) {
+            Ok(drive) => drive.holder_fence(holder, &frame),
+            Err(_) => None,
+        };
         self.submit_to_store(now, source, frame);
         if let Some(fence) = fence {
             // No resync has the fence's token, so its report is discarded.
@@ -140,19 +164,23 @@ impl Node {
     fn on_fence(&mut self, now: Time, source: Source, holder: NodeId, frame: Box<RequestFrame>) {
         let Scope { branch, epoch, .. } = frame.scope;
         let stored = match self.drives.admit(&frame) {
-            Ok(_) if self.leases.is_outdated(branch, epoch) => Err(Refusal::OldEpoch),
-            admitted => admitted.map(|drive| drive.stored_epoch(branch)),
-        };
-        match stored {
-            Ok(stored) => {
-                let fence = Fence { branch, epoch, holder, stored };
-                self.leases.hold_fence(now, &mut self.links, source, fence, frame);
-                // An older local session must stop before the store sees the new epoch.
-                self.attachments.revoke(&mut self.outbox, self.params.node, branch, epoch);
-                self.release_fences(now);
+            Ok(drive) => drive.stored_epoch(branch),
+            Err(refusal) => {
+                self.refuse(now, source, &frame, refusal);
+                return;
             }
-            Err(refusal) => self.refuse(now, source, &frame, refusal),
+        };
+        // The newer epoch may be known only from another drive of this node, or from a fence that is still held.
+        if self.leases.is_outdated(branch, epoch) {
+            self.refuse(now, source, &frame, Refusal::OldEpoch);
+            return;
         }
+
+        let fence = Fence { branch, epoch, holder, stored };
+        self.leases.hold_fence(now, &mut self.links, source, fence, frame);
+        // An older local session must stop before the store sees the new epoch.
+        self.attachments.revoke(&mut self.outbox, self.params.node, branch, epoch);
+        self.release_fences(now);
     }
 
     /// Passes the fences that no lease blocks any more to their stores.
@@ -202,13 +230,15 @@ impl Node {
         }
     }
 
+    /// Routes a message of a resync whose target replica is on this shard.
     pub(super) fn route_resync_output(&mut self, now: Time, output: ResyncOutput) {
         let me = self.params.node;
         match output {
             ResyncOutput::Source { node, frame }
                 if node != me || self.links.is_on_sibling(frame.scope.drive) =>
             {
-                if !self.links.request(now, node, frame.into()) {
+                let is_connected = self.links.request(now, node, frame.into());
+                if !is_connected {
                     self.resyncs.on_source_lost(node);
                 }
             }
@@ -223,6 +253,7 @@ impl Node {
         }
     }
 
+    /// Routes a message of a read-back, which checks a replica before metad erases another one of its chunk.
     pub(super) fn route_read_back_output(&mut self, now: Time, output: ReadBackOutput) {
         let me = self.params.node;
         match output {
@@ -241,7 +272,8 @@ impl Node {
             ReadBackOutput::Donor { node, frame }
                 if node != me || self.links.is_on_sibling(frame.scope.drive) =>
             {
-                if !self.links.request(now, node, frame.into()) {
+                let is_connected = self.links.request(now, node, frame.into());
+                if !is_connected {
                     self.read_backs.on_node_lost(now, node);
                     self.outbox.needs_maintenance = true;
                 }
@@ -270,15 +302,16 @@ impl Node {
                 Io { io, op } => self.outbox.emit(Effect::Io { handle: drive.handle(), io, op }),
                 Reply { source, frame } => self.deliver(now, source, frame),
                 Broadcast { frame } => {
-                    drive.sources().into_iter().for_each(|source| self.deliver(now, source, frame.clone()));
+                    for source in drive.sources() {
+                        self.deliver(now, source, frame.clone());
+                    }
                 }
                 FetchApplied { token, result } => self.resyncs.on_applied(now, token, result),
                 ReadBack { token, result } => self.read_backs.on_step(now, token, result),
                 Mounted(mount) => self.on_drive_mounted(now, index, *mount),
                 Failed(failure) => {
                     drive.on_failed(now, &mut self.outbox, failure);
-                    self.resyncs.forget_drive(drive.id().unwrap_or(DriveId(0)));
-                    self.read_backs.forget_drive(drive.id().unwrap_or(DriveId(0)));
+                    self.forget_background_work(index);
                     self.metad.expedite_heartbeat(now);
                 }
                 Grown(result) => {
@@ -293,6 +326,14 @@ impl Node {
         }
     }
 
+    /// Drops the resyncs and read-backs of a drive that has failed or was mounted again. The drive may have lost the
+    /// unflushed blocks that they have written.
+    fn forget_background_work(&mut self, index: DriveIndex) {
+        let drive = self.drives[index].id().unwrap_or(DriveId(0));
+        self.resyncs.forget_drive(drive);
+        self.read_backs.forget_drive(drive);
+    }
+
     fn on_store_notice(&mut self, now: Time, index: DriveIndex, notice: store::event::Notice) {
         let drive = self.drives[index].id();
         if let Some(drive) = drive {
@@ -302,14 +343,17 @@ impl Node {
     }
 
     fn on_drive_mounted(&mut self, now: Time, index: DriveIndex, mount: store::event::MountInfo) {
-        if !self.drives.on_mounted(now, index, mount, &mut self.leases, &mut self.outbox) {
+        let is_in_service = self.drives.on_mounted(now, index, mount, &mut self.leases, &mut self.outbox);
+        if !is_in_service {
             return;
         }
-        self.resyncs.forget_drive(self.drives[index].id().unwrap_or(DriveId(0)));
-        self.read_backs.forget_drive(self.drives[index].id().unwrap_or(DriveId(0)));
+        self.forget_background_work(index);
+
         if self.shutdown.is_some_and(Shutdown::has_reached_drives) {
-            return self.drives[index].send(&mut self.outbox, store::Event::Close);
+            self.drives[index].send(&mut self.outbox, store::Event::Close);
+            return;
         }
+
         // Sessions learn a node's drives only from the handshake, so all of them have to reconnect. For
         // the local ones, that is a real reconnect only if the links to the siblings are replaced too.
         for link in self.links.incoming().into_iter().chain(self.links.link_to_siblings()) {

@@ -1,8 +1,12 @@
 //! The shutdown sequence: first the sessions close, then the drives, then the links.
 //!
-//! Sessions need the drives and links in order to drain, flush, return their leases and detach cleanly. That
-//! includes the drives of the other shards. A shard signals that its sessions have closed by closing its links to its
-//! siblings, and it keeps its drives open until they have all done the same.
+//! `Event::Shutdown` begins the sequence, each of the node's timer passes advances it, and `Effect::Stopped` ends it.
+//!
+//! A *session*, the writer of an attached volume, needs the drives and links in order to finish its writes, flush them and
+//! detach cleanly. That includes the drives of the *siblings*, the other shards (threads) of this process. If a sibling
+//! closed its drives first, the session could not flush, and a clean stop would mark replicas as stale. A shard therefore
+//! signals that its sessions have closed by closing its links to its siblings, and it keeps its drives open until they have
+//! all done the same.
 
 use super::Node;
 use crate::attachment::Attachments;
@@ -57,13 +61,17 @@ impl Node {
                 self.close_link(now, link);
             }
         }
+
         if let Some(Shutdown::AwaitingSiblings { deadline }) = self.shutdown
             && (!self.links.serves_siblings() || deadline <= now)
         {
             self.shutdown = Some(Shutdown::ClosingDrives);
-            self.drives.all_mounted().for_each(|drive| drive.send(&mut self.outbox, store::Event::Close));
+            for drive in self.drives.all_mounted() {
+                drive.send(&mut self.outbox, store::Event::Close);
+            }
             self.run_tasks(now);
         }
+
         if self.shutdown == Some(Shutdown::ClosingDrives) && self.drives.all_mounted().next().is_none() {
             self.shutdown = Some(Shutdown::Stopped);
             self.links.send_all(&mut self.outbox.effects);
