@@ -1,5 +1,8 @@
-//! Continues the passes over chunks and snapshots that are too long for one command: after a drive was moved, rolled back
-//! or removed (`core/membership/`), and after a metadata restore or the acceptance of stale replicas (`core/recovery/`).
+//! The *backlog*: passes over chunks and snapshots that are too long for one Raft command.
+//!
+//! Such passes follow the move, rollback or removal of a drive (`core/membership/`), and a metadata restore or the
+//! acceptance of stale replicas (`core/recovery/`). Those modules implement the passes. This one orders them, and
+//! limits the work of each command, so that a large volume cannot stall metad.
 //!
 //! The command that causes the work takes the first step, which is enough for small volumes. The leader proposes a
 //! [`BacklogStep`] for each further one. All progress is in stored rows, so a new leader or a restarted metad continues
@@ -36,23 +39,45 @@ impl MetaState {
         has_work.then(|| BacklogStep { number: self.header.last_backlog_step.unwrap_or(0) + 1 })
     }
 
-    /// Takes one step.
+    /// Takes one step, which visits about [`STEP_CHUNKS`] chunks.
     pub(crate) fn work_on_backlog(&mut self, at: u64) {
         let mut visited = 0;
         while visited < STEP_CHUNKS {
-            // An acceptance needs the rows of all snapshots, and the configurations as they were at its command.
-            // Examinations come last, because the other passes change the rows from which branches are reconstructed.
-            let cost = self
-                .name_next_snapshots(at)
-                .or_else(|| self.accept_next(at))
-                .or_else(|| self.readdress_next(at))
-                .or_else(|| self.demote_next(at))
-                .or_else(|| self.drop_next_found())
-                .or_else(|| self.forget_next_garbage())
-                .or_else(|| self.examine_next(at));
-            let Some(chunks) = cost else { break };
+            let Some(chunks) = self.advance_first_pass(at) else { break };
             visited += chunks.max(VISIT_MIN);
         }
+    }
+
+    /// Advances the first pass that has work. Returns the cost in chunks, or `None` if no pass has any work.
+    fn advance_first_pass(&mut self, at: u64) -> Option<usize> {
+        // Create the rows of snapshots that a recovery has found on the drives.
+        if let Some(cost) = self.name_next_snapshots(at) {
+            return Some(cost);
+        }
+        // Accept stale replicas in place of lost ones. That needs the rows of all snapshots, and the configurations as
+        // they were at its command, so it runs before the passes that change them.
+        if let Some(cost) = self.accept_next(at) {
+            return Some(cost);
+        }
+        // Enter the new node of a moved drive into the configurations.
+        if let Some(cost) = self.readdress_next(at) {
+            return Some(cost);
+        }
+        // Mark the replicas of a rolled-back drive as stale.
+        if let Some(cost) = self.demote_next(at) {
+            return Some(cost);
+        }
+        // Drop the records of replicas that a recovery has found on the drives.
+        if let Some(cost) = self.drop_next_found() {
+            return Some(cost);
+        }
+        // Drop the deletion queue of a removed drive.
+        if let Some(cost) = self.forget_next_garbage() {
+            return Some(cost);
+        }
+        // Reconstruct branches from the drives' reports. This comes last, because the other passes change the rows from
+        // which branches are reconstructed.
+        self.examine_next(at)
     }
 }
 
@@ -64,6 +89,7 @@ impl Apply for BacklogStep {
     }
 
     fn apply(&self, state: &mut MetaState, at: u64) -> bool {
+        // The leader repeats its proposals, so this step may have been taken already.
         if state.next_backlog_step() != Some(*self) {
             return false;
         }
@@ -88,11 +114,13 @@ impl BacklogTimer {
 }
 
 impl Core {
+    /// Proposes the next step, if there is one. The leader calls this after each event.
     pub(crate) fn maintain_backlog(&mut self, state: &MetaState) {
         let Some(step) = state.next_backlog_step() else {
             self.backlog = BacklogTimer::default();
             return;
         };
+        // A new step is proposed at once, and the same step only after the delay.
         if self.backlog.proposed == Some(step) && self.now < self.backlog.next_wake() {
             return;
         }

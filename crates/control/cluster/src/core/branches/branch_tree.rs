@@ -1,8 +1,13 @@
 //! The tree of branches formed by parent links, and the removal of unreferenced branches.
 //!
-//! A branch exists while a volume points at it, a snapshot names one of its generations, or another branch is
-//! forked from it. The replicas of an erased branch are queued for deletion (`garbage.rs`). Its parent's
-//! drives get new retention lists (`retention.rs`).
+//! A *branch* is one line of a volume's history, divided into *generations* by its snapshots. A clone or a rollback
+//! creates a *fork*: a branch that reads its unwritten blocks from one generation of its parent. A [`Level`] names such
+//! a generation.
+//!
+//! A branch exists while a volume points at it, a snapshot names one of its generations, or another branch is forked
+//! from it. Commands call this module after they have removed such a reference. The replicas of an erased branch are
+//! queued for deletion (`garbage.rs`). Its parent's drives get new retention lists, which let them free the generation
+//! that only this fork read (`retention.rs`).
 //!
 //! A fork always has a higher ID than its parent, so parent links cannot form a cycle.
 
@@ -15,7 +20,7 @@ use proto::{BranchId, Generation, Level, VolumeId};
 impl MetaState {
     /// Returns the chain of parent views that supply the branch's unwritten blocks, nearest first.
     pub fn levels_below(&self, branch: BranchId) -> Vec<Level> {
-        let link = |b: BranchId| self.branches.get(&b).and_then(Branch::parent_link);
+        let link = |fork: BranchId| self.branches.get(&fork).and_then(Branch::parent_link);
         std::iter::successors(link(branch), |level| link(level.branch)).collect()
     }
 
@@ -27,24 +32,35 @@ impl MetaState {
 
     /// Returns the generations of the volume's branches that other branches are forked from.
     pub(crate) fn fork_points(&self, volume: VolumeId) -> impl Iterator<Item = (BranchId, Generation)> + '_ {
-        let of = |b: BranchId| self.index.forks.range((b, Generation(0))..=(b, Generation(u32::MAX)));
-        self.branches_of(volume).flat_map(of).map(|(key, _)| *key)
+        let forks_of =
+            |branch| self.index.forks.range((branch, Generation(0))..=(branch, Generation(u32::MAX)));
+        self.branches_of(volume).flat_map(forks_of).map(|(key, _)| *key)
     }
 
     /// Erases the branch if nothing references it, and then each ancestor that becomes unreferenced.
     pub(crate) fn erase_if_unreferenced(&mut self, branch: BranchId) {
         let mut next = Some(branch);
-        while let Some(b) = next.filter(|b| self.is_unreferenced(*b)) {
-            next = self.erase_branch(b);
+        while let Some(candidate) = next
+            && self.is_unreferenced(candidate)
+        {
+            next = self.erase_branch(candidate);
         }
     }
 
+    /// Returns whether the branch exists and nothing can read it any more.
     fn is_unreferenced(&self, branch: BranchId) -> bool {
-        self.branches.contains_key(&branch)
-            && !self.has_volume(branch)
-            && self.retained(branch).is_empty()
-            && !self.is_frozen(branch)
-            && self.found_forks(branch, None).is_empty()
+        if !self.branches.contains_key(&branch) {
+            return false;
+        }
+
+        // A volume reads the head, or a snapshot or a fork reads an older generation.
+        if self.has_volume(branch) || !self.retained(branch).is_empty() {
+            return false;
+        }
+
+        // After a metadata restore, the drives may know snapshots and forks that were created after the backup. A
+        // frozen branch still awaits their reports, and a found fork has been reported but has no row yet.
+        !self.is_frozen(branch) && self.found_forks(branch, None).is_empty()
     }
 
     /// Erases the branch of a deleted volume, and then each ancestor that becomes unreferenced.
@@ -62,35 +78,48 @@ impl MetaState {
         let epoch = row.epoch;
         let link = row.parent_link();
         let volume = row.volume;
-        if let Some(s) = row.session {
-            self.record_change(Change::Fenced(s.node, branch, epoch.next().unwrap_or(epoch)));
+
+        if let Some(session) = row.session {
+            self.record_change(Change::Fenced(session.node, branch, epoch.next().unwrap_or(epoch)));
         }
         self.set_session(branch, None);
         self.set_assigned(branch, None);
+
         self.discard_chunks(branch);
         self.drop_branch_lists(branch);
         self.discard_found(branch);
+
         self.frozen.remove(&branch);
         self.readdressing.remove(&branch);
         self.damage.remove(&branch);
         self.branches.remove(&branch);
         self.announce(Fact::BranchRemoved(branch));
+
         self.index.unhealthy.remove(&branch);
         self.index.unclosed.remove(&branch);
         self.index.branches.remove(&(volume, branch));
-        link.map(|level| self.release(level, branch))
+
+        let parent = link?;
+        self.release(parent, branch);
+        Some(parent.branch)
     }
 
     /// Links a branch to one of its ancestors, or to none, and erases the ancestors that become unreferenced.
+    ///
+    /// The branch's session must have copied all data that the branch reads from the skipped ancestors.
     pub(crate) fn relink(&mut self, branch: BranchId, onto: Option<Level>) {
         let row = self.branches.get_mut(&branch).expect("the caller looked it up");
         let old = row.parent_link().expect("the caller checked for a link");
-        row.parent = onto.or(row.parent);
+
+        // A branch without a link keeps `parent` as a record of its origin.
         row.parent_linked = onto.is_some();
         if let Some(level) = onto {
+            row.parent = Some(level);
             self.index.forks.entry((level.branch, level.generation)).or_default().insert(branch);
         }
         self.views_changed(branch);
+
+        // The new link must exist by now, or its target could be erased together with the old parent.
         let parent = self.release(old, branch);
         self.erase_if_unreferenced(parent);
     }
@@ -104,6 +133,8 @@ impl MetaState {
         if forks.is_empty() {
             self.index.forks.remove(&key);
         }
+
+        // The drives may free the generation unless a snapshot or another fork still reads it.
         if !self.retained(level.branch).contains(level.generation) {
             self.queue_retention_lists(level.branch);
             self.views_changed(level.branch);

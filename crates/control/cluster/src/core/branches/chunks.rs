@@ -1,7 +1,14 @@
 //! The chunk configurations of one branch, held in memory as encoded pages.
 //!
+//! A *chunk* is a piece of a volume and the unit of placement. Its *configuration* lists its replicas, the *members*,
+//! with their states. The configuration's number rises with each change. It is 0 while the chunk is *uncreated*: its
+//! drives are chosen, but have not stored their records of the replicas yet.
+//!
 //! A cluster can have 16 million chunks, and all must fit in memory. They therefore stay in the encoding of
-//! [`proto::pages`], and are decoded on each access.
+//! [`proto::pages`], and are decoded on each access. A *page* holds [`PAGE_CHUNKS`] consecutive chunks, and is one row
+//! of metad's database. It consists of *runs* of adjacent chunks with the same drives and states.
+//!
+//! Commands change chunks through `MetaState::set_chunks`, which also maintains the indexes.
 
 use crate::core::branches::layouts::LayoutRuns;
 use crate::state::MetaState;
@@ -36,10 +43,10 @@ pub struct Chunks {
 
 /// Returns whether a chunk is healthy: its records exist, and it has exactly `copies` members, all in-sync
 /// and none leaving. Whether their drives are up is not considered.
-pub fn is_healthy(c: &Configuration, copies: u8) -> bool {
-    c.number > ConfigNumber(0)
-        && c.members.len() == usize::from(copies)
-        && c.members.iter().all(|m| m.state == MemberState::InSync)
+pub fn is_healthy(config: &Configuration, copies: u8) -> bool {
+    config.number > ConfigNumber(0)
+        && config.members.len() == usize::from(copies)
+        && config.members.iter().all(|member| member.state == MemberState::InSync)
 }
 
 impl Chunks {
@@ -51,26 +58,32 @@ impl Chunks {
     pub fn count(&self) -> u32 {
         self.count
     }
+
     /// Returns the number of chunks for which [`is_healthy`] is false.
     pub fn unhealthy(&self) -> u32 {
         self.unhealthy + self.uncreated
     }
+
     /// Returns the number of chunks whose replica records do not exist yet.
     pub fn uncreated(&self) -> u32 {
         self.uncreated
     }
+
     /// Returns the desired number of copies.
     pub(crate) fn copies(&self) -> u8 {
         self.copies
     }
+
     /// Returns the number of pages.
     pub fn pages(&self) -> u32 {
         u32::try_from(self.pages.len()).expect("chunk indexes are 32 bits")
     }
+
     /// Returns the total encoded size in bytes.
     pub fn bytes(&self) -> usize {
         self.pages.iter().map(|p| p.encoded.0.len()).sum()
     }
+
     /// Returns the encoded page, or `None` if it does not exist.
     pub fn row(&self, page: u32) -> Option<Arc<[u8]>> {
         self.pages.get(page as usize).map(|p| p.encoded.0.clone())
@@ -117,7 +130,9 @@ impl Chunks {
     /// Returns the layouts of all chunks.
     pub(crate) fn layouts(&self) -> LayoutRuns {
         let mut layouts = LayoutRuns::default();
-        self.runs().for_each(|run| layouts.push_many(&run.first, self.copies, run.chunks));
+        for run in self.runs() {
+            layouts.push_many(&run.first, self.copies, run.chunks);
+        }
         layouts
     }
 
@@ -162,11 +177,12 @@ impl Chunks {
     pub(crate) fn set(&mut self, changes: &BTreeMap<ChunkIndex, Configuration>) -> Vec<u32> {
         let mut changed = Vec::new();
         let mut rest = changes.iter().peekable();
+        // Each page is decoded and encoded once, with all its changes.
         while let Some((first, _)) = rest.peek() {
             let page = first.0 / PAGE_CHUNKS;
             let mut configs: Vec<Configuration> = self.page(page).into_iter().map(|(_, c)| c).collect();
-            while let Some((c, new)) = rest.next_if(|(c, _)| c.0 / PAGE_CHUNKS == page) {
-                configs[(c.0 % PAGE_CHUNKS) as usize] = new.clone();
+            while let Some((chunk, new)) = rest.next_if(|(chunk, _)| chunk.0 / PAGE_CHUNKS == page) {
+                configs[(chunk.0 % PAGE_CHUNKS) as usize] = new.clone();
             }
             self.put_page(page, ChunkPage::encode(configs.into_iter().map(ChunkRun::from)));
             changed.push(page);
@@ -185,6 +201,7 @@ impl Chunks {
         // The runs of the page that is being filled.
         let mut open = Vec::from_iter(self.pages.iter().skip(first as usize).flat_map(|p| p.encoded.runs()));
         for run in new {
+            // A run is split at the end of each page.
             let mut done = 0;
             while done < run.chunks {
                 let page = self.count / PAGE_CHUNKS;
@@ -197,6 +214,7 @@ impl Chunks {
                 }
             }
         }
+
         if !open.is_empty() {
             self.put_page(self.count / PAGE_CHUNKS, ChunkPage::encode(open));
         }
@@ -249,6 +267,7 @@ impl Chunks {
                 new.unhealthy += run.chunks;
             }
         }
+
         self.unhealthy += new.unhealthy;
         self.uncreated += new.uncreated;
         match self.pages.get_mut(page as usize) {
@@ -282,9 +301,12 @@ impl Cursor {
     pub(crate) fn get_in(&mut self, chunks: &Chunks, chunk: ChunkIndex) -> Option<Configuration> {
         let page = &chunks.pages.get((chunk.0 / PAGE_CHUNKS) as usize)?.encoded;
         let position = chunk.0 % PAGE_CHUNKS;
-        if self.page.as_ref().is_some_and(|previous| Arc::ptr_eq(&previous.0, &page.0)) {
+
+        let is_same_page = self.page.as_ref().is_some_and(|previous| Arc::ptr_eq(&previous.0, &page.0));
+        if is_same_page {
             proto::work::Unit::Chunk.count(1);
-            return self.decoded.get_or_insert_with(|| page.iter().collect()).get(position as usize).cloned();
+            let decoded = self.decoded.get_or_insert_with(|| page.iter().collect());
+            return decoded.get(position as usize).cloned();
         }
         *self = Cursor { page: Some(page.clone()), decoded: None };
         page.get(position)

@@ -1,15 +1,21 @@
-//! The queue of replicas to erase.
+//! The queue of replicas to erase, which the code calls *garbage*.
 //!
-//! A replica that leaves its chunk's configuration is recorded here until its node confirms the deletion. The leader
-//! orders that deletion only once the chunk no longer needs the replica (`core/recovery/erasure`).
-//! Replicas are identified by their incarnation, which is never reused, so a delayed deletion cannot hit a
-//! live replica.
+//! A *replica* is one drive's copy of one chunk of a *branch*, which is one line of a volume's history. The chunk's
+//! *configuration* lists the replicas that are its members. A replica becomes garbage in these steps:
+//!
+//! 1. It leaves the configuration, or its branch is erased. The same command *discards* it into this queue.
+//! 2. The leader orders the deletion, but only once the chunk no longer needs the replica. If the branch still exists,
+//!    that takes a *read-back*: all blocks of a remaining replica have been read (`core/recovery/erasure`).
+//! 3. The node confirms the deletion, and [`ReplicasDeleted`] removes the entry.
+//!
+//! Replicas are identified by their *incarnation*, a number that is never reused, so a delayed deletion cannot hit a
+//! live replica. The queue has one row for each drive, branch and *page* of [`PAGE_CHUNKS`] chunks.
 //!
 //! A large branch has too many replicas to queue in the command that erases it. Its pages of chunks therefore outlive
 //! it, until further commands have *swept* them into the queue. The same commands remove the stored rows of its
 //! snapshots, and its records of stale replicas.
 
-use crate::core::branches::chunks::Cursor;
+use crate::core::branches::chunks::{Chunks, Cursor};
 use crate::core::commands::op::{Apply, HoldRule};
 use crate::core::tables::changelog::Change;
 use crate::core::tables::page_of;
@@ -19,11 +25,17 @@ use proto::control::StoredReplica;
 use proto::pages::PAGE_CHUNKS;
 use proto::{BranchId, ChunkIndex, Configuration, DriveId, Incarnation, LogIndex, Member, ReplicaLocation};
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 
 /// The most pages that one command sweeps: 1,024 chunks.
 const SWEEP_PAGES: usize = 16;
 /// The most rows of snapshots and rewind points that one sweep removes.
 const SWEEP_SNAPSHOTS: usize = 256;
+
+/// Returns the keys of all rows in the drive's queue.
+fn pages_of(drive: DriveId) -> RangeInclusive<(DriveId, BranchId, u32)> {
+    (drive, BranchId(0), 0)..=(drive, BranchId(u64::MAX), u32::MAX)
+}
 
 impl GarbagePage {
     /// Returns the replicas in order.
@@ -44,6 +56,7 @@ impl MetaState {
         let replicas = self.drives_of(branch).into_iter().map(|(drive, count)| (drive.0, count)).collect();
         let chunks = self.chunks.remove(&branch).expect("every branch has chunks");
         self.index.remove_chunks(branch);
+
         // One command may erase many branches, but sweeps at most one large one.
         let may_begin = self.unswept.is_empty();
         self.unswept.insert(branch, Unswept { copies: chunks.copies().into(), replicas, step: 0 });
@@ -64,27 +77,48 @@ impl MetaState {
         let mut rest = self.unswept.remove(&branch).expect("the caller knows that the branch is unswept");
         let mut chunks = self.unswept_chunks.remove(&branch).expect("an unswept branch has its chunks");
         rest.step += 1;
+
+        self.sweep_pages(branch, &mut chunks, &mut rest);
+        self.sweep_snapshots(branch);
+
+        // The row in `unswept` must outlast the last snapshot row. Without it, a restarted metad would not hide those
+        // rows.
+        if chunks.pages() == 0 && !self.snapshots.has_stored_rows(branch) {
+            self.snapshots.forget_erased(branch);
+        } else {
+            self.unswept.insert(branch, rest);
+            self.unswept_chunks.insert(branch, chunks);
+        }
+    }
+
+    /// Takes up to [`SWEEP_PAGES`] pages from the end of `chunks`, and queues their replicas for deletion.
+    fn sweep_pages(&mut self, branch: BranchId, chunks: &mut Chunks, rest: &mut Unswept) {
         for _ in 0..SWEEP_PAGES {
-            let Some(page) = chunks.pop_page() else { break };
-            self.changed_pages.insert((branch, chunks.pages()));
-            self.staleness.remove(&(branch, chunks.pages()));
-            for (chunk, config) in page {
+            let Some(configs) = chunks.pop_page() else { break };
+            let page = chunks.pages();
+            self.changed_pages.insert((branch, page));
+            self.staleness.remove(&(branch, page));
+
+            for (chunk, config) in configs {
                 for member in &config.members {
                     self.discard(branch, chunk, member.location);
-                    rest.replicas.entry(member.location.drive.0).and_modify(|count| *count -= 1);
+                    if let Some(count) = rest.replicas.get_mut(&member.location.drive.0) {
+                        *count -= 1;
+                    }
                 }
             }
         }
+
         for drive in rest.replicas.keys() {
             self.record_change(Change::Garbage(DriveId(*drive)));
         }
+    }
+
+    /// Removes up to [`SWEEP_SNAPSHOTS`] snapshot rows of an erased branch.
+    fn sweep_snapshots(&mut self, branch: BranchId) {
         for _ in 0..SWEEP_SNAPSHOTS {
             let Some((key, row)) = self.snapshots.pop_erased(branch) else { break };
             self.index.remove_snapshot(key, &row);
-        }
-        if chunks.pages() > 0 || !self.snapshots.try_forget(branch) {
-            self.unswept.insert(branch, rest);
-            self.unswept_chunks.insert(branch, chunks);
         }
     }
 
@@ -103,10 +137,7 @@ impl MetaState {
     pub(crate) fn awaits_sweep(&self, cursor: &mut Cursor, drive: DriveId, replica: &StoredReplica) -> bool {
         let Some(chunks) = self.unswept_chunks.get(&replica.branch) else { return false };
         let Some(config) = cursor.get_in(chunks, replica.chunk) else { return false };
-        config
-            .members
-            .iter()
-            .any(|m| m.location.drive == drive && m.location.incarnation == replica.incarnation)
+        has_member(&config, drive, replica.incarnation)
     }
 
     /// Returns whether the drive has to erase replicas of the branch, now or after a sweep.
@@ -121,12 +152,8 @@ impl MetaState {
         if !self.drives.contains_key(&location.drive) {
             return;
         }
-        let key = (location.drive, branch, page_of(chunk));
-        self.garbage
-            .entry(key)
-            .or_default()
-            .replicas
-            .insert(ReplicaId { chunk, incarnation: location.incarnation });
+        let page = self.garbage.entry((location.drive, branch, page_of(chunk))).or_default();
+        page.replicas.insert(ReplicaId { chunk, incarnation: location.incarnation });
     }
 
     /// Returns up to `max` replicas that the drive has to erase.
@@ -135,11 +162,9 @@ impl MetaState {
     }
 
     fn queued_replicas(&self, drive: DriveId) -> impl Iterator<Item = StoredReplica> {
-        self.garbage.range((drive, BranchId(0), 0)..=(drive, BranchId(u64::MAX), u32::MAX)).flat_map(
-            |(key, page)| {
-                page.iter().map(|(chunk, incarnation)| StoredReplica { branch: key.1, chunk, incarnation })
-            },
-        )
+        self.garbage.range(pages_of(drive)).flat_map(|(&(_, branch, _), page)| {
+            page.iter().map(move |(chunk, incarnation)| StoredReplica { branch, chunk, incarnation })
+        })
     }
 
     /// Returns the branches of which the drive has garbage, beginning with `first`. Their pages are not visited.
@@ -170,7 +195,7 @@ impl MetaState {
         erased.flat_map(move |branch| self.garbage_of(drive, branch, 0))
     }
 
-    /// Returns the rest of the drive's garbage in order, as far as it follows `after`.
+    /// Returns the drive's garbage in branches that still exist, in order and beginning after the replica `after`.
     pub(crate) fn garbage_of_existing_branches(
         &self,
         drive: DriveId,
@@ -234,12 +259,13 @@ impl MetaState {
 
     /// Returns whether this is a removed replica that may be erased only after a read-back.
     pub(crate) fn is_protected(&self, drive: DriveId, replica: &StoredReplica) -> bool {
-        self.chunks.contains_key(&replica.branch)
-            && self.is_in_garbage(drive, replica)
-            && !self.is_given_up(drive, replica)
+        // While the branch exists, the removed replica may have the only intact version of a block.
+        let branch_exists = self.chunks.contains_key(&replica.branch);
+        branch_exists && self.is_in_garbage(drive, replica) && !self.is_given_up(drive, replica)
     }
 
-    /// Marks those of the replicas as given up that are still protected.
+    /// Records an administrator's consent to erase the replicas without a read-back. Skips those that are not
+    /// protected.
     pub(crate) fn give_up(&mut self, drive: DriveId, replicas: &[StoredReplica]) {
         for replica in replicas {
             if self.is_protected(drive, replica) {
@@ -271,40 +297,49 @@ impl MetaState {
     /// Returns the drives that have replicas to erase.
     pub fn garbage_drives(&self) -> BTreeSet<DriveId> {
         let mut drives = BTreeSet::new();
+        // The search jumps from the first row of one drive to that of the next, because a queue can be long.
         let mut from = (DriveId(0), BranchId(0), 0);
-        while let Some((key, _)) = self.garbage.range(from..).next() {
-            if !self.garbage_drops.contains_key(&key.0) {
-                drives.insert(key.0);
+        while let Some((&(drive, ..), _)) = self.garbage.range(from..).next() {
+            // The rest of a removed drive's queue is only waiting to be dropped.
+            if !self.garbage_drops.contains_key(&drive) {
+                drives.insert(drive);
             }
-            let Some(next) = key.0.0.checked_add(1) else { break };
+            let Some(next) = drive.0.checked_add(1) else { break };
             from = (DriveId(next), BranchId(0), 0);
         }
         drives
     }
 
-    /// Returns whether this metadata placed the replica and no configuration contains it any more.
-    pub fn is_orphan(&self, cursor: &mut Cursor, drive: DriveId, r: &StoredReplica) -> bool {
-        // It is not yet known which replicas a frozen branch needs.
-        self.was_placed(r) && !self.is_member(cursor, drive, r) && !self.is_frozen(r.branch)
+    /// Returns whether a replica that a drive has reported is a leftover, which may be queued for deletion.
+    pub fn is_orphan(&self, cursor: &mut Cursor, drive: DriveId, replica: &StoredReplica) -> bool {
+        // Metadata that was restored from a backup does not know the volumes that were created later. Their replicas
+        // are in no configuration, but must not be erased.
+        if !self.was_placed(replica) {
+            return false;
+        }
+        if self.is_member(cursor, drive, replica) {
+            return false;
+        }
+        // The configurations of a frozen branch come from that backup. It is not yet known which replicas it needs.
+        !self.is_frozen(replica.branch)
     }
 
     /// Returns whether the replica on `drive` is a member of its chunk's configuration.
-    pub fn is_member(&self, cursor: &mut Cursor, drive: DriveId, r: &StoredReplica) -> bool {
-        cursor.get(self, r.branch, r.chunk).is_some_and(|c| {
-            c.members.iter().any(|m| m.location.drive == drive && m.location.incarnation == r.incarnation)
-        })
+    pub fn is_member(&self, cursor: &mut Cursor, drive: DriveId, replica: &StoredReplica) -> bool {
+        let Some(config) = cursor.get(self, replica.branch, replica.chunk) else { return false };
+        has_member(&config, drive, replica.incarnation)
     }
 
     /// Returns whether the replica's incarnation was allocated in this metadata's own history.
-    pub fn was_placed(&self, r: &StoredReplica) -> bool {
-        let given = r.incarnation.0 != 0 && r.incarnation.0 <= self.header.last_incarnation;
-        given && !self.is_lost_incarnation(r.incarnation)
+    pub fn was_placed(&self, replica: &StoredReplica) -> bool {
+        let is_in_allocated_range = (1..=self.header.last_incarnation).contains(&replica.incarnation.0);
+        // That range includes the numbers that lost metadata may have allocated.
+        is_in_allocated_range && !self.is_lost_incarnation(replica.incarnation)
     }
 
     /// Returns the number of replicas that the drive has to erase.
     pub fn garbage_count(&self, drive: DriveId) -> u64 {
-        let range = (drive, BranchId(0), 0)..=(drive, BranchId(u64::MAX), u32::MAX);
-        let queued = self.garbage.range(range).map(|(_, page)| page.replicas.len() as u64);
+        let queued = self.garbage.range(pages_of(drive)).map(|(_, page)| page.replicas.len() as u64);
         let unswept = self.unswept.values().filter_map(|rest| rest.replicas.get(&drive.0));
         queued.chain(unswept.map(|count| u64::from(*count))).sum()
     }
@@ -312,8 +347,8 @@ impl MetaState {
     /// Drops the first pages of a removed drive's deletion queue, and leaves the others to the backlog. They have no
     /// effect meanwhile, because the drive gets no orders and its ID is never accepted again.
     pub(crate) fn forget_garbage(&mut self, drive: DriveId, removal: RemovedDrive) {
-        let range = (drive, BranchId(0), 0)..=(drive, BranchId(u64::MAX), u32::MAX);
-        let keys: Vec<_> = self.garbage.range(range).map(|(k, _)| *k).take(SWEEP_PAGES).collect();
+        let keys: Vec<_> = self.garbage.range(pages_of(drive)).map(|(k, _)| *k).take(SWEEP_PAGES).collect();
+        // More pages may follow. The row makes the backlog continue with them.
         if keys.len() == SWEEP_PAGES {
             self.garbage_drops.insert(drive, removal);
         }
@@ -335,6 +370,14 @@ impl MetaState {
     }
 }
 
+/// Returns whether this incarnation on the drive is a member of the configuration.
+fn has_member(config: &Configuration, drive: DriveId, incarnation: Incarnation) -> bool {
+    config
+        .members
+        .iter()
+        .any(|member| member.location.drive == drive && member.location.incarnation == incarnation)
+}
+
 impl Apply for Sweep {
     type Output = bool;
 
@@ -344,12 +387,16 @@ impl Apply for Sweep {
 
     fn apply(&self, state: &mut MetaState, at: u64) -> bool {
         let Sweep { branch, step } = *self;
+        // A duplicate or delayed command names a step that has been taken.
         if state.next_unswept() != Some((branch, step)) {
             return false;
         }
         state.sweep(branch);
-        // Drives may have reported other replicas of the branch. Its adoption, and that of its forks, has waited.
-        if !state.unswept.contains_key(&branch) && state.found_of(branch).next().is_some() {
+
+        // After a metadata restore, drives may have reported other replicas of the branch. Its adoption, and that of
+        // its forks, has waited for the end of the sweep.
+        let is_swept = !state.unswept.contains_key(&branch);
+        if is_swept && state.found_of(branch).next().is_some() {
             state.restart_examination(at);
         }
         true
@@ -367,18 +414,24 @@ impl Apply for ReplicasDeleted {
     fn apply(&self, state: &mut MetaState, _: u64) -> bool {
         let ReplicasDeleted { drive, ref replicas } = *self;
         let mut changed = false;
-        for r in replicas {
-            let key = (drive, r.branch, page_of(r.chunk));
+        for replica in replicas {
+            let key = (drive, replica.branch, page_of(replica.chunk));
+            let id = ReplicaId::from(replica);
+
+            // Deletions are ordered until they are confirmed, so a report may be a duplicate.
             let Some(page) = state.garbage.get_mut(&key) else { continue };
-            if !page.replicas.remove(&ReplicaId::from(r)) {
+            let was_queued = page.replicas.remove(&id);
+            if !was_queued {
                 continue;
             }
-            page.given_up.retain(|id| *id != ReplicaId::from(r));
+
+            page.given_up.retain(|other| *other != id);
             if page.replicas.is_empty() {
                 state.garbage.remove(&key);
             }
             changed = true;
         }
+
         if changed {
             state.record_change(Change::Garbage(drive));
         }

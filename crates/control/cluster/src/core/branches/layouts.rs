@@ -1,5 +1,8 @@
 //! An index of all chunks by their *layout*: the drives and states of their members.
 //!
+//! A *chunk* is a piece of a volume's data, and its *members* are the replicas that its configuration lists. The
+//! commands that change chunks update this index (`verbs.rs`). It is not stored, but rebuilt when the state is loaded.
+//!
 //! Chunks are placed on few combinations of drives, so millions of chunks have only thousands of layouts. A question
 //! about the whole cluster, such as what a failed node has left degraded, is answered once per layout instead of once
 //! per chunk.
@@ -52,7 +55,9 @@ pub(crate) struct LayoutRuns(Vec<(Layout, u32)>);
 impl LayoutRuns {
     pub fn of<'a>(configs: impl IntoIterator<Item = &'a Configuration>, copies: u8) -> LayoutRuns {
         let mut runs = LayoutRuns::default();
-        configs.into_iter().for_each(|config| runs.push(config, copies));
+        for config in configs {
+            runs.push(config, copies);
+        }
         runs
     }
 
@@ -68,6 +73,7 @@ impl LayoutRuns {
         self.push_many(config, copies, 1);
     }
 
+    /// Appends `count` chunks with the layout of `config`.
     pub(crate) fn push_many(&mut self, config: &Configuration, copies: u8, count: u32) {
         let layout = Layout::of(config, copies);
         match self.0.last_mut() {
@@ -86,7 +92,9 @@ impl LayoutRuns {
 pub(crate) fn count_replicas<'a>(layouts: impl Iterator<Item = (&'a Layout, u32)>) -> BTreeMap<DriveId, u32> {
     let mut replicas = BTreeMap::new();
     for (layout, chunks) in layouts {
-        layout.drives().for_each(|drive| *replicas.entry(drive).or_default() += chunks);
+        for drive in layout.drives() {
+            *replicas.entry(drive).or_default() += chunks;
+        }
     }
     replicas
 }
@@ -95,6 +103,7 @@ pub(crate) fn count_replicas<'a>(layouts: impl Iterator<Item = (&'a Layout, u32)
 /// entries, and a tree is several times slower to read.
 type Counts<K> = Vec<(K, u32)>;
 
+/// Adds `chunks` to the number under `key`.
 fn increase<K: Ord>(counts: &mut Counts<K>, key: K, chunks: u32) {
     match counts.binary_search_by(|(other, _)| other.cmp(&key)) {
         Ok(i) => counts[i].1 += chunks,
@@ -102,6 +111,7 @@ fn increase<K: Ord>(counts: &mut Counts<K>, key: K, chunks: u32) {
     }
 }
 
+/// Subtracts `chunks` from the number under `outer` and `inner`, and removes the entries that become empty.
 fn decrease<A: Ord, B: Ord>(map: &mut BTreeMap<A, Counts<B>>, outer: &A, inner: &B, chunks: u32) {
     let counts = map.get_mut(outer).expect("counted before");
     let i = counts.binary_search_by(|(other, _)| other.cmp(inner)).expect("counted before");

@@ -1,4 +1,18 @@
-//! The branches that hold the data of volumes: their chunks, their sealed generations and their erasure.
+//! The branches that hold the data of volumes: their chunks, their snapshots and their erasure.
+//!
+//! A volume is a name that points at a *branch*, which is one line of its history and the object that is replicated. A
+//! clone or a rollback creates a *fork*: a branch that reads its unwritten blocks from a snapshot of its *parent*.
+//!
+//! - In space, a branch consists of *chunks*. The *configuration* of a chunk lists its replicas and their states
+//!   (`chunks.rs`, `layouts.rs`, `survey.rs`).
+//! - In time, it consists of *generations*. Guests write only the newest one, the *head*. Taking a snapshot *seals* the
+//!   head and starts the next generation (`seal/`, `snapshots.rs`).
+//!
+//! Commands change volumes and branches through `volumes.rs` and `verbs.rs`. Data is freed in two ways:
+//!
+//! - `garbage.rs` queues whole replicas for deletion, after they have left their chunk or `branch_tree.rs` has erased
+//!   their branch.
+//! - `retention.rs` tells the drives which generations are still needed, and the drives free the others.
 
 pub(crate) mod backlog;
 mod branch_tree;

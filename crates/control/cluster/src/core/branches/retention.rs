@@ -1,13 +1,18 @@
 //! Tracks which generations of a branch are retained, and which drives still have to learn that.
 //!
-//! The branch's session gets this information as *views*. Each drive that stores the branch gets a *retention
-//! list*, and frees the data that no retained generation references.
+//! A *branch* is one line of a volume's history, and each snapshot ends one of its *generations*. A generation is
+//! *retained* while a snapshot names it or a *fork*, such as a clone, reads from it. The branch's session, which is its
+//! only writer, gets this information as *views*. Each drive that stores the branch gets a *retention list*, and frees
+//! the data that no retained generation references. A generation that is missing from a list is therefore lost.
 //!
-//! Lists are computed from the rows when they are sent, and are never stored. A `pending_lists` row only
-//! records that a drive has not yet acknowledged a recent enough list. A branch that never had a snapshot
-//! needs a list only when its label or size changes, or its only copy has moved.
+//! Lists are computed from the rows when the leader sends them (`core/sessions/watch.rs`), and are never stored. A
+//! `pending_lists` row only records that a drive has not yet acknowledged a recent enough list. A branch that never had
+//! a snapshot needs a list only when its label or size changes, or its only copy has moved. The *label* has the
+//! volume's name and properties, so that they can be recovered from the drives.
 //!
-//! A list also names the drive's incomplete replicas; `docs/design/snapshots.md#retention-lists` explains why.
+//! Snapshots are read without a session, from any replica that is *complete*: it has all retained generations. A list
+//! therefore also names the drive's incomplete replicas, which are stale or have left their chunk;
+//! `docs/design/snapshots.md#retention-lists` explains why.
 
 use crate::core::commands::op::{Apply, HoldRule};
 use crate::core::tables::changelog::Change;
@@ -66,15 +71,20 @@ impl ListDraft {
 
     /// Returns the next page that may have an incomplete replica.
     fn next_page(&self, state: &MetaState) -> Option<u32> {
-        let branch = self.list.branch;
+        // If the drive had a stale replica, every page of configurations is visited.
         if self.pages.len() > self.next as usize {
             return Some(self.next);
         }
+
+        // Otherwise only the pages matter in which the drive has garbage, or replicas that a recovery has found.
+        let branch = self.list.branch;
         let mut discarded =
             state.garbage.range((self.drive, branch, self.next)..=(self.drive, branch, u32::MAX));
         let mut found =
             state.found_pages.range((branch, self.drive, self.next)..=(branch, self.drive, u32::MAX));
-        discarded.next().map(|(key, _)| key.2).into_iter().chain(found.next().map(|(key, _)| key.2)).min()
+        let next_discarded = discarded.next().map(|(&(_, _, page), _)| page);
+        let next_found = found.next().map(|(&(_, _, page), _)| page);
+        [next_discarded, next_found].into_iter().flatten().min()
     }
 
     /// Adds the stale members in a page, and returns the number of visited runs and replicas.
@@ -85,6 +95,7 @@ impl ListDraft {
         let mut visited = 0;
         for run in encoded.runs() {
             visited += 1;
+            // All chunks of a run have the same drives and states, and differ only in their incarnations.
             if stale_on(&run.first, drive).is_some() {
                 let replica =
                     |offset: u32| Some((ChunkIndex(first + offset), stale_on(&run.at(offset), drive)?));
@@ -106,7 +117,9 @@ impl ListDraft {
             Unit::Chunk.count(discarded.replicas.len());
             self.list.incomplete.extend(discarded.iter());
         }
-        // A leftover can move to the queue between two steps, so both are read in the same one.
+
+        // A leftover is a replica that a recovery has found outside the configurations. It can move to the queue of
+        // garbage between two steps, so both are read in the same one.
         if let Some(found) = state.found_pages.get(&(branch, self.drive, page)) {
             visited += found.replicas.len();
             let leftovers = state.leftovers(branch, self.drive, page);
@@ -132,7 +145,11 @@ impl MetaState {
     /// points.
     pub fn retained(&self, branch: BranchId) -> Generations {
         let mut retained = self.snapshot_sets(branch).map(|sets| sets.all.clone()).unwrap_or_default();
-        self.forked_generations(branch).for_each(|generation| retained.insert(generation));
+        for generation in self.forked_generations(branch) {
+            retained.insert(generation);
+        }
+        // A recovery has found these snapshots on the drives, and has yet to create their rows. A list without them
+        // would free their blocks.
         if let Some(unnamed) = self.unnamed.get(&branch) {
             retained = retained.union(&unnamed.generations().expect("loading checks the ranges"));
         }
@@ -200,7 +217,8 @@ impl MetaState {
     pub fn retention_list(&self, branch: BranchId, drive: DriveId) -> Option<RetentionList> {
         let mut unlimited = usize::MAX;
         let mut draft = self.begin_list(branch, drive, &mut unlimited)?;
-        draft.advance(self, &mut unlimited).then_some(draft.list)
+        let is_finished = draft.advance(self, &mut unlimited);
+        is_finished.then_some(draft.list)
     }
 
     /// Begins the current list of a branch for one drive, and subtracts the visited entries from `budget`.
@@ -223,6 +241,7 @@ impl MetaState {
             label: self.label(branch),
             size: if row.pending_placement().is_none() { row.geometry.size } else { 0 },
         };
+
         // While one node is away, the lists of all other drives need no look at the chunks.
         let has_stale = self.index.layouts.examples(branch).any(|config| stale_on(&config, drive).is_some());
         let pages = if has_stale { self.chunks[&branch].encoded() } else { Vec::new() };
@@ -269,13 +288,17 @@ impl MetaState {
         if drives.is_empty() {
             return;
         }
+
         // A session that has yet to learn of a change of the compression creates replicas with the old value.
         let may_be_mislabelled = self.branches.get(&branch).is_some_and(|row| row.compression.is_some());
-        let any = self.has_views(branch) || self.may_have_copied_deleted_views(branch) || may_be_mislabelled;
+        let needs_lists =
+            self.has_views(branch) || self.may_have_copied_deleted_views(branch) || may_be_mislabelled;
+
         for drive in drives {
-            if !self.index.uses.get(drive).is_some_and(|u| u.contains_key(&branch)) {
+            let stores_branch = self.index.uses.get(drive).is_some_and(|uses| uses.contains_key(&branch));
+            if !stores_branch {
                 self.pending_lists.remove(&(*drive, branch));
-            } else if any {
+            } else if needs_lists {
                 self.queue_retention_list(*drive, branch);
             }
         }
@@ -335,7 +358,9 @@ impl Apply for RetentionListsAcked {
             self.lists.iter().filter(|list| state.acks_pending_list(list.drive, list.branch, list.index));
         let keys = Vec::from_iter(current.map(|list| (list.drive, list.branch)));
         let has_cleared = !keys.is_empty();
-        // Replicas of these branches may have waited for the lists. See `MetaState::awaits_successor`.
+
+        // The source of a moved only copy is not erased before the target has a list (`MetaState::awaits_successor`).
+        // Such deletions may now be ordered.
         for drive in state.garbage_drives() {
             if keys.iter().any(|(_, branch)| state.has_garbage_of(drive, *branch)) {
                 state.record_change(Change::Garbage(drive));

@@ -1,4 +1,12 @@
-//! The methods of the rows in `state.proto`.
+//! The methods of the rows about branches, which `state.proto` defines and documents.
+//!
+//! - A [`Branch`] is one line of a volume's history. Its row has its size, its *generations* (the intervals between its
+//!   snapshots), and its *session*, which is its only writer. Each session has a higher *epoch* than the previous one.
+//! - A [`Class`] has the replication settings of a branch, above all its number of copies.
+//! - A [`Snapshot`] names one generation, and a [`ViewId`] is its key.
+//!
+//! The row of a branch also remembers its recent guests. A guest caches what it has read and written, so one that has
+//! lost its session may *resume* only if no other guest can have changed the disk since. Otherwise it is *superseded*.
 
 use crate::stored::{
     Branch, Class, ClassChange, GuestAttach, MigrationPermit, Phase, Session, Snapshot, ViewId,
@@ -8,18 +16,18 @@ use proto::limits::{COPIES_DEFAULT, min_in_sync_default};
 use proto::{BranchId, Epoch, Generation, Geometry, Level, NodeId, VolumeId};
 use schema::v1::SnapshotPurpose;
 
-/// Protobuf has no bytes as numbers. A count that is too large stays invalid.
+/// Converts a stored count, because protobuf has no 8-bit integers. A count that is too large stays invalid.
 fn narrow(count: u32) -> u8 {
     count.try_into().unwrap_or(u8::MAX)
 }
 
 impl Class {
-    /// Returns the field `copies`.
+    /// Returns the desired number of copies of each chunk.
     pub fn copies(self) -> u8 {
         narrow(self.copies)
     }
 
-    /// Returns the field `min_in_sync`.
+    /// Returns the configured number of in-sync replicas below which writes wait.
     pub fn min_in_sync(self) -> u8 {
         narrow(self.min_in_sync)
     }
@@ -77,12 +85,12 @@ impl Branch {
         }
     }
 
-    /// Returns the field `min_in_force`.
+    /// Returns the `min_in_sync` that writes obey. It lags behind a raised setting until every chunk meets that.
     pub fn min_in_force(&self) -> u8 {
         narrow(self.min_in_force)
     }
 
-    /// Returns `latest_guest` and `other_guest`.
+    /// Returns the node and epoch of the newest guest attach, and then those of the newest one from any other node.
     pub fn guests(&self) -> [Option<(NodeId, Epoch)>; 2] {
         [self.latest_guest, self.other_guest].map(|guest| guest.map(|guest| (guest.node, guest.epoch)))
     }
@@ -112,47 +120,72 @@ impl Branch {
         let below = self.sealing.map_or(self.generation, |s| s.generation);
         (self.unsealed..below).contains(&generation)
     }
+
     /// Returns the newest guest attach from another node if it is later than `after`, the last epoch that the
     /// guest on `node` held. In that case the guest must not resume, because the contents may have changed.
     pub fn superseded(&self, node: NodeId, after: Option<Epoch>) -> Option<(NodeId, Epoch)> {
         let after = after?;
         // Two entries suffice: they name different nodes, so at least one differs from `node`.
-        self.guests().into_iter().flatten().find(|(n, _)| *n != node).filter(|(_, e)| *e > after)
+        let (other, epoch) = self.guests().into_iter().flatten().find(|(other, _)| *other != node)?;
+        (epoch > after).then_some((other, epoch))
     }
+
     /// Records the attach of a guest that may write. Unless that is the source of a migration, the migration ends.
     pub(crate) fn note_guest(&mut self, node: NodeId, epoch: Epoch) {
-        self.follower = self.follower.filter(|follower| follower.source == node);
+        if self.follower.is_some_and(|follower| follower.source != node) {
+            self.follower = None;
+        }
         if self.latest_guest.is_some_and(|latest| latest.node != node) {
             self.other_guest = self.latest_guest;
         }
         self.latest_guest = Some(GuestAttach { node, epoch });
     }
+
     /// Records a live migration. The guest on `to` knows everything that the guest on `from` wrote, so the
     /// attach on `from` must not supersede it.
     pub(crate) fn note_handover(&mut self, from: NodeId, to: NodeId) {
-        let third = self.guests().into_iter().flatten().find(|(n, _)| *n != from && *n != to);
-        // A guest on `to` from before the chain of handovers knows nothing of those writes, and stays
-        // superseded.
-        let others = third.into_iter().chain([(from, self.handover_chain_start)]);
-        self.set_guests([Some((to, self.epoch)), others.max_by_key(|(_, epoch)| *epoch)]);
+        // The attach on `from` is backdated to the start of the chain of handovers. A guest on `to` from before that
+        // chain knows nothing of the writes since, and stays superseded.
+        let source = (from, self.handover_chain_start);
+        let third_node = self.guests().into_iter().flatten().find(|(node, _)| *node != from && *node != to);
+        let newest_other = match third_node {
+            Some((node, epoch)) if epoch > self.handover_chain_start => (node, epoch),
+            _ => source,
+        };
+        self.set_guests([Some((to, self.epoch)), Some(newest_other)]);
     }
+
     /// Returns the number of the placement whose replica records a session still has to create.
     pub fn pending_placement(&self) -> Option<u32> {
         (self.phase() != Phase::Ready).then_some(self.placement)
     }
+
     /// Returns the parent view, unless the branch has been flattened.
     pub fn parent_link(&self) -> Option<Level> {
-        self.parent.filter(|_| self.parent_linked)
+        if self.parent_linked { self.parent } else { None }
     }
+
     /// Returns the node on which a guest is attached, or for which the volume is reserved at the given uptime.
     pub fn in_use_on(&self, uptime_ms: u64) -> Option<NodeId> {
         let reserved = self.reserved_for.filter(|to| uptime_ms <= to.until_uptime_ms).map(|to| to.node);
         self.guest().map(|s| s.node).or(reserved)
     }
+
     /// Returns the migration permit unless it has expired at the given uptime.
     pub fn pending_migration(&self, uptime_ms: u64) -> Option<MigrationPermit> {
         self.migration.filter(|permit| uptime_ms <= permit.until_uptime_ms)
     }
+
+    /// Returns whether the session with this epoch is the current one: it has neither ended nor been replaced.
+    pub(crate) fn has_session_in(&self, epoch: Epoch) -> bool {
+        self.epoch == epoch && self.session.is_some()
+    }
+
+    /// Returns whether the branch has no session, and its last one has completed and flushed all its writes.
+    pub(crate) fn is_cleanly_detached(&self) -> bool {
+        self.clean && self.session.is_none()
+    }
+
     /// Returns the current session if it serves a guest.
     pub fn guest(&self) -> Option<&Session> {
         self.session.as_ref().filter(|s| s.kind == SessionKind::Guest)
@@ -176,6 +209,7 @@ impl Snapshot {
         if self.protect_until_ms > wall_ms {
             return Some(self.protect_until_ms);
         }
+        // The wall clock may have jumped ahead, so the protection must also have ended by the cluster's uptime.
         let left = self.protect_until_uptime_ms.saturating_sub(uptime_ms);
         (left > 0).then(|| wall_ms.saturating_add(left))
     }

@@ -1,7 +1,12 @@
 //! The table of snapshots, in which all rows of a branch can be hidden at once.
 //!
+//! A row's key is a *view*: a branch, which is one line of a volume's history, and the generation that the snapshot has
+//! sealed. Besides named snapshots, the table has two internal kinds. A *fork point* is taken in order to clone a
+//! volume, and a *rewind point* holds a volume's state at the start of a minute.
+//!
 //! The snapshots of a volume must disappear with it, but there may be too many to remove in one command. Their rows and
-//! their entries in the index therefore stay until they are swept (`garbage.rs`), and no lookup finds them meanwhile.
+//! their entries in the index therefore stay until further commands have *swept* them (`garbage.rs`), and no lookup
+//! finds them meanwhile.
 //!
 //! Invariant: between commands, the hidden branches are those of the table `unswept`. A restart thus hides the same rows.
 
@@ -25,7 +30,8 @@ pub struct SnapshotTable {
 impl SnapshotTable {
     /// Looks up the snapshot of a view.
     pub fn get(&self, key: &Key) -> Option<&Snapshot> {
-        self.rows.get(key).filter(|_| !self.is_erased(key.0))
+        let row = self.rows.get(key)?;
+        if self.is_erased(key.0) { None } else { Some(row) }
     }
 
     /// Returns whether the view has a snapshot.
@@ -97,9 +103,15 @@ impl SnapshotTable {
         Some((key, self.rows.remove(&key)?))
     }
 
-    /// Forgets an erased branch. Returns false, and keeps it hidden, if it still has rows.
-    pub(crate) fn try_forget(&mut self, branch: BranchId) -> bool {
-        self.newest_stored(branch).is_none() && self.erased.remove(&branch)
+    /// Returns whether the branch has any rows, even hidden ones.
+    pub(crate) fn has_stored_rows(&self, branch: BranchId) -> bool {
+        self.newest_stored(branch).is_some()
+    }
+
+    /// Forgets an erased branch. It must have no rows left, because they would become visible again.
+    pub(crate) fn forget_erased(&mut self, branch: BranchId) {
+        let was_erased = self.erased.remove(&branch);
+        debug_assert!(was_erased, "only an erased branch is swept");
     }
 
     fn newest_stored(&self, branch: BranchId) -> Option<Key> {

@@ -1,6 +1,14 @@
-//! Looks up, changes and removes the rows of sealed generations: named snapshots, fork points and rewind points.
+//! Looks up, changes and removes the rows of snapshots.
 //!
-//! `seal/` creates these rows. The features decide when they go.
+//! A snapshot names one *generation* of a *branch*, which is one line of a volume's history. That pair is its key, and
+//! is also called a *view*. It is *sealed* once all its writes are flushed. Administrators see the *visible* snapshots.
+//! The *hidden* ones include *fork points*, which are taken in order to clone a volume, and *rewind points* ("points"),
+//! which hold a volume's state at the start of a minute.
+//!
+//! A snapshot can be *protected* from deletion until a date. The protection also has an end in the cluster's uptime, so
+//! that a jump of the wall clock cannot shorten it.
+//!
+//! `seal/` creates these rows. The features decide when they are deleted, and check the protection first.
 
 use crate::core::branches::snapshot_table::SnapshotTable;
 use crate::core::calls::ids::ProposalKey;
@@ -36,12 +44,13 @@ impl MetaState {
         let mut protected = Vec::new();
         for branch in self.branches_of(volume) {
             let Some(sets) = self.snapshot_sets(branch) else { continue };
-            // A protection lasts until it has ended on both clocks.
-            for (_, generation) in
-                sets.protected_by_date.last().into_iter().chain(sets.protected_by_uptime.last())
-            {
+            // A protection lasts until it has ended on both clocks, so each clock has a candidate.
+            let candidates = [sets.protected_by_date.last(), sets.protected_by_uptime.last()];
+            for (_, generation) in candidates.into_iter().flatten() {
                 let row = &self.snapshots[&(branch, *generation)];
-                protected.extend(row.protected_until(at, self.uptime_ms()).map(|until_ms| (row, until_ms)));
+                if let Some(until_ms) = row.protected_until(at, self.uptime_ms()) {
+                    protected.push((row, until_ms));
+                }
             }
         }
         protected.into_iter().max_by_key(|(_, until_ms)| *until_ms)
@@ -87,8 +96,12 @@ impl MetaState {
     /// Returns the snapshot if it is visible, sealed, and still has the expected name.
     pub(crate) fn sealed_snapshot(&self, key: SnapshotKey, name: &str) -> Result<&Snapshot, AdminRefusal> {
         let not_found = || AdminRefusal::NotFound { noun: ObjectKind::Snapshot, name: name.to_owned() };
-        let live = |s: &&Snapshot| !s.is_hidden() && self.volumes.contains_key(&s.volume);
-        let row = self.snapshots.get(&key).filter(live).ok_or_else(not_found)?;
+        let row = self.snapshots.get(&key).ok_or_else(not_found)?;
+        // The snapshots of a volume in the trash are out of reach too.
+        if row.is_hidden() || !self.volumes.contains_key(&row.volume) {
+            return Err(not_found());
+        }
+
         let full_name = self.snapshot_name(key.0, key.1);
         if row.name != name {
             let volume = full_name.split('@').next().unwrap_or(&full_name);
@@ -138,11 +151,13 @@ impl MetaState {
     /// A volume that was rolled back to its own snapshot is not listed. Its parent link retains the
     /// generation, so the snapshot may be deleted.
     pub fn clones_of(&self, key: SnapshotKey) -> Vec<Relative> {
-        let own = self.branches.get(&key.0).map(|b| b.volume);
+        let (branch, generation) = key;
+        let volume_of = |branch: &BranchId| self.branches.get(branch).map(|row| row.volume);
         let forks = self.index.forks.get(&key).into_iter().flatten();
-        let others = forks.filter(|b| self.branches.get(b).map(|b| b.volume) != own);
-        let known = others.map(|b| self.relative(*b));
-        known.chain(self.found_clones(key.0, Some(key.1))).collect()
+        let known =
+            forks.filter(|fork| volume_of(fork) != volume_of(&branch)).map(|fork| self.relative(*fork));
+        // After a metadata restore, the drives may have reported clones that have no rows yet.
+        known.chain(self.found_clones(branch, Some(generation))).collect()
     }
 
     /// Returns the name of a volume, or a refusal if it is missing or in the trash.
@@ -152,11 +167,11 @@ impl MetaState {
 
     /// Returns `volume@snapshot`, or `branch@generation` if there is no such snapshot.
     pub fn snapshot_name(&self, branch: BranchId, generation: Generation) -> String {
-        let Some(s) = self.snapshots.get(&(branch, generation)) else {
+        let Some(row) = self.snapshots.get(&(branch, generation)) else {
             return format!("{branch}@{generation}");
         };
-        let volume = self.any_volume(s.volume).map_or_else(|| s.volume.to_string(), |v| v.name.clone());
-        format!("{volume}@{}", s.name)
+        let volume = self.any_volume(row.volume).map_or_else(|| row.volume.to_string(), |v| v.name.clone());
+        format!("{volume}@{}", row.name)
     }
 
     /// Describes the level from which a clone reads. A fork point has no name that a user could give.
@@ -187,6 +202,8 @@ impl MetaState {
         let Some((id, _)) = self.volume_named(volume) else {
             return MetaResponse::Refused(MetaRefusal::NoSuchVolume);
         };
+
+        // After a metadata restore, the volume's snapshots may be incomplete, or its name may belong to another volume.
         if self.is_frozen(self.volumes[&id].branch)
             || self.has_unnamed_snapshots(id)
             || self.may_be_reclaimed(volume)
@@ -196,21 +213,23 @@ impl MetaState {
         if self.is_accepting_stale(id) {
             return MetaResponse::Refused(MetaRefusal::NotReady);
         }
-        let readable = |s: &Snapshot| s.state() == SnapshotState::Sealed && !s.is_hidden();
-        let found = self.snapshot_named(id, snapshot).filter(|(_, s)| readable(s));
-        let Some(((branch, generation), s)) = found else {
+
+        let Some(((branch, generation), row)) = self.snapshot_named(id, snapshot) else {
             return MetaResponse::Refused(MetaRefusal::NoSuchSnapshot);
         };
+        if row.state() != SnapshotState::Sealed || row.is_hidden() {
+            return MetaResponse::Refused(MetaRefusal::NoSuchSnapshot);
+        }
+
+        let mut levels = vec![Level { branch, generation, size: row.size }];
+        levels.extend(self.levels_below(branch));
         let chunk_shift = self.branches[&branch].geometry.chunk_shift;
         MetaResponse::Snapshot(Box::new(SnapshotInfo {
             volume: id,
-            geometry: Geometry { size: s.size, chunk_shift },
-            levels: [Level { branch, generation, size: s.size }]
-                .into_iter()
-                .chain(self.levels_below(branch))
-                .collect(),
+            geometry: Geometry { size: row.size, chunk_shift },
+            levels,
             keys: self.keys_to_read(branch),
-            id: s.id.0,
+            id: row.id.0,
         }))
     }
 
@@ -232,9 +251,12 @@ impl MetaState {
         let uptime_ms = self.uptime_ms();
         let until_uptime_ms = self.protection_uptime(at, until_ms);
         let row = self.snapshots.get_mut(&key).expect("the caller looked it up");
-        // After a jump of the wall clock, a later date can correspond to an earlier uptime.
+
+        // After a jump of the wall clock, a later date can correspond to an earlier uptime. An extension must not
+        // shorten the protection on that clock.
         let is_shorter = row.protected_until(at, uptime_ms).is_some_and(|old| until_ms < old);
         let at_least = if is_shorter { 0 } else { row.protect_until_uptime_ms };
+
         self.index.remove_snapshot(key, row);
         row.protect_until_ms = until_ms;
         row.protect_until_uptime_ms = until_uptime_ms.max(at_least);
@@ -267,9 +289,10 @@ impl MetaState {
         self.index.sealing.remove(&branch);
     }
 
+    /// Removes the row of a snapshot, if it exists. The drives keep its data until they get a new retention list.
     pub(crate) fn remove_snapshot(&mut self, branch: BranchId, generation: Generation) {
-        if let Some(s) = self.snapshots.remove(&(branch, generation)) {
-            self.index.remove_snapshot((branch, generation), &s);
+        if let Some(row) = self.snapshots.remove(&(branch, generation)) {
+            self.index.remove_snapshot((branch, generation), &row);
         }
     }
 }
@@ -278,6 +301,7 @@ impl Core {
     /// Returns whether a point of the branch is proposed or being sealed. Any other seal would be refused meanwhile.
     pub(crate) fn is_recording(&self, state: &MetaState, branch: BranchId) -> bool {
         let row = &state.branches()[&branch];
+        // The proposal for a group of volumes has the key of its first member.
         let first = self.proposed_with.get(&row.volume).copied();
         first.is_some_and(|first| self.is_in_flight(ProposalKey::HistoryRecord(first)))
             || row.sealing.is_some_and(|seal| state.is_rewind_point((branch, seal.generation)))

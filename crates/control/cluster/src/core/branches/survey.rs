@@ -1,6 +1,11 @@
 //! Summarizes the redundancy of a branch, taking into account which drives are down.
 //!
-//! A survey decodes no chunk, because it uses the index of layouts.
+//! A *branch* holds the data of a volume, in *chunks* that are each replicated on several drives. A *survey* counts the
+//! chunks that lack copies, for status output and health checks. It changes nothing.
+//!
+//! A survey decodes no chunk. It uses the index of *layouts*, which counts the chunks that have their replicas on the
+//! same drives and in the same states. Chunks with configuration number 0 are skipped, because their replicas do not
+//! exist yet.
 
 use crate::core::branches::layouts::count_replicas;
 use crate::state::MetaState;
@@ -45,21 +50,28 @@ impl Survey {
         Survey { min_usable: row.class.copies(), ..Survey::default() }
     }
 
-    /// Counts `chunks` chunks that have `good` usable replicas each.
-    fn count(&mut self, row: &Branch, good: u8, chunks: u32) {
+    /// Counts `chunks` chunks that have `usable` usable replicas each.
+    fn count(&mut self, row: &Branch, usable: u8, chunks: u32) {
         let copies = row.class.copies();
         let min = row.min_in_force();
         // The replicas needed after a node failure: `min_in_sync` if the class has a copy to spare, and at
         // least one.
         let need = min.min(copies.saturating_sub(1)).max(1);
         let count_if = |condition: bool| if condition { chunks } else { 0 };
-        self.degraded += count_if(good < copies);
-        self.below_min += count_if(good < min);
-        self.single += count_if(good == 1 && min == 1 && copies > 1);
-        self.unavailable += count_if(good == 0);
-        self.fragile += count_if(good.saturating_sub(1) < need && copies > 1);
-        self.min_usable = self.min_usable.min(good);
+        self.degraded += count_if(usable < copies);
+        self.below_min += count_if(usable < min);
+        self.single += count_if(usable == 1 && min == 1 && copies > 1);
+        self.unavailable += count_if(usable == 0);
+        self.fragile += count_if(usable.saturating_sub(1) < need && copies > 1);
+        self.min_usable = self.min_usable.min(usable);
     }
+}
+
+/// Some chunks of one branch that have the same number of usable replicas.
+struct ChunkGroup {
+    branch: BranchId,
+    usable: u8,
+    chunks: u32,
 }
 
 impl MetaState {
@@ -85,29 +97,39 @@ impl MetaState {
     /// Surveys every branch that has an unhealthy or a degraded chunk. The results lack the `faults`, and do not count
     /// the chunks of a branch with one copy as fragile.
     pub fn survey_all(&self) -> Vec<(BranchId, &Branch, Survey)> {
-        let mut counts = Vec::from_iter(self.index.unhealthy.iter().map(|branch| (*branch, u8::MAX, 0)));
+        // An unhealthy branch gets a survey even if none of its chunks is degraded, as during a move.
+        let placeholder = |branch: &BranchId| ChunkGroup { branch: *branch, usable: u8::MAX, chunks: 0 };
+        let mut groups = Vec::from_iter(self.index.unhealthy.iter().map(placeholder));
         for (layout, branches) in self.index.layouts.iter() {
             let config = layout.example();
-            let good = self.usable_copies(&config);
-            if config.number.0 > 0 && good < layout.copies {
-                counts.extend(branches.iter().map(|(branch, chunks)| (*branch, good, *chunks)));
+            let usable = self.usable_copies(&config);
+            if config.number.0 > 0 && usable < layout.copies {
+                groups.extend(branches.iter().map(|&(branch, chunks)| ChunkGroup { branch, usable, chunks }));
             }
         }
-        counts.sort_by_key(|(branch, ..)| *branch);
+        groups.sort_by_key(|group| group.branch);
+
+        // The rows are in the same order as the groups, so one pass over them finds all.
         let mut rows = self.branches.iter();
-        let survey = |counts: &[(BranchId, u8, u32)]| {
-            let (&branch, row) = rows.find(|(id, _)| **id == counts[0].0).expect("both are in order");
+        let mut surveys = Vec::new();
+        for of_branch in groups.chunk_by(|a, b| a.branch == b.branch) {
+            let branch = of_branch[0].branch;
+            let (_, row) = rows.find(|(id, _)| **id == branch).expect("both are in order");
             let mut survey = Survey::new(row);
-            counts.iter().for_each(|(_, good, chunks)| survey.count(row, *good, *chunks));
-            (branch, row, survey)
-        };
-        counts.chunk_by(|a, b| a.0 == b.0).map(survey).collect()
+            for group in of_branch {
+                survey.count(row, group.usable, group.chunks);
+            }
+            surveys.push((branch, row, survey));
+        }
+        surveys
     }
 
     /// Returns since when (Unix ms) branches have been getting more copies, if that is the only reason why any is degraded.
     pub fn raising_copies_since(&self) -> Option<u64> {
         let unhealthy = self.index.unhealthy.iter().filter_map(|branch| self.branches.get(branch));
-        let since = unhealthy.filter_map(|row| row.raised_from.and(row.unhealthy_since)).min()?;
+        let raised = unhealthy.filter(|row| row.raised_from.is_some());
+        let since = raised.filter_map(|row| row.unhealthy_since).min()?;
+
         let has_lost_nothing = self.survey_all().iter().all(|(_, row, survey)| {
             u32::from(survey.min_usable) >= row.raised_from.unwrap_or(row.class.copies)
         });
@@ -131,14 +153,18 @@ impl MetaState {
     /// Counts a chunk's usable replicas. Those on the same node count as one copy, because they fail together.
     fn usable_copies(&self, config: &Configuration) -> u8 {
         let is_usable = |member: &Member| member.in_sync() && !self.drive_down(member.location.drive);
-        let is_first = |(i, member): &(usize, &Member)| {
-            let earlier = &config.members[..*i];
-            is_usable(member)
-                && !earlier.iter().any(|m| m.location.node == member.location.node && is_usable(m))
-        };
-        u8::try_from(config.members.iter().enumerate().filter(is_first).count()).expect("few members")
+        let mut copies = 0;
+        for (position, member) in config.members.iter().enumerate() {
+            let is_counted =
+                |earlier: &Member| earlier.location.node == member.location.node && is_usable(earlier);
+            if is_usable(member) && !config.members[..position].iter().any(is_counted) {
+                copies += 1;
+            }
+        }
+        copies
     }
 
+    /// Adds the faults of `chunks` chunks with this configuration to the survey.
     fn note_faults(&self, survey: &mut Survey, config: &Configuration, copies: u8, chunks: u32) {
         for member in &config.members {
             let fault = match member.state {

@@ -1,6 +1,14 @@
-//! The operations through which commands look up volumes and modify their branches.
+//! The operations through which commands look up volumes, and change the chunks, sessions and settings of their
+//! branches.
 //!
-//! They keep a branch's row, its chunk pages, the index and the change log consistent.
+//! A volume points at a *branch*, which is one line of its history. A branch consists of *chunks*, and each chunk's
+//! *configuration* lists its replicas with their states. Only the branch's *session* writes them. It serves a guest, or
+//! is a *maintenance session* that metad has *assigned* to a node in order to create or resync replicas. Each session
+//! has a higher *epoch* than its predecessor, and replicas refuse older epochs.
+//!
+//! The operations run while a command is applied, after that command has checked its rules. They keep a branch's row,
+//! its pages of chunks, the index and the change log consistent. The leader reads the change log, and informs the
+//! nodes.
 
 use crate::core::branches::chunks::Chunks;
 use crate::core::branches::layouts::LayoutRuns;
@@ -32,6 +40,17 @@ pub const ASSIGNED_MAX_AWAITED: usize = 2 * ASSIGNED_MAX;
 
 /// A node ID that no node has. Recording it as the newest guest prevents all earlier guests from resuming.
 pub(crate) const NO_NODE: NodeId = NodeId(0);
+
+/// The drives that a change of chunk configurations concerns.
+#[derive(Default)]
+struct AffectedDrives {
+    /// Their replica was added, created or removed, or has entered or left the in-sync set.
+    changed: BTreeSet<DriveId>,
+    /// They have a replica to erase.
+    vacated: BTreeSet<DriveId>,
+    /// They have taken over the only copy of a chunk.
+    successors: BTreeSet<DriveId>,
+}
 
 impl MetaState {
     // Lookups.
@@ -140,15 +159,22 @@ impl MetaState {
     /// Checks that the plan covers `chunks` chunks, and that each group has `copies` usable drives on
     /// distinct nodes.
     pub(crate) fn check_plan(&self, plan: &Plan, chunks: u32, copies: u8) -> Result<(), AdminRefusal> {
-        let valid = |group: &Vec<DriveId>| {
+        let is_usable =
+            |drive: &DriveId| self.drives.get(drive).is_some_and(|row| !row.retired && !row.rolled_back);
+        let is_valid = |group: &Vec<DriveId>| {
             let nodes: BTreeSet<NodeId> =
-                group.iter().filter_map(|d| self.drives.get(d)).map(|d| d.node).collect();
-            let usable = |d: &DriveId| self.drives.get(d).is_some_and(|r| !r.retired && !r.rolled_back);
-            group.len() == usize::from(copies) && nodes.len() == group.len() && group.iter().all(usable)
+                group.iter().filter_map(|drive| self.drives.get(drive)).map(|row| row.node).collect();
+            group.len() == usize::from(copies) && nodes.len() == group.len() && group.iter().all(is_usable)
         };
-        let complete = plan.chunks.len() == chunks as usize
-            && plan.chunks.iter().all(|g| usize::from(*g) < plan.groups.len());
-        if complete && plan.groups.iter().all(valid) { Ok(()) } else { Err(AdminRefusal::PlacementOutdated) }
+        let is_complete = plan.chunks.len() == chunks as usize
+            && plan.chunks.iter().all(|group| usize::from(*group) < plan.groups.len());
+
+        // The leader chose the drives before it proposed the command, and they may have changed since.
+        if is_complete && plan.groups.iter().all(is_valid) {
+            Ok(())
+        } else {
+            Err(AdminRefusal::PlacementOutdated)
+        }
     }
 
     /// Appends the plan's chunks with configuration number 0, which means that their records do not exist
@@ -166,6 +192,7 @@ impl MetaState {
             layouts.push_many(&first, copies, chunks);
             runs.push(ChunkRun { first, chunks });
         }
+
         self.index.add_chunks(branch, layouts);
         let chunks = self.chunks.get_mut(&branch).expect("the caller created the branch");
         for page in chunks.append_runs(runs) {
@@ -192,54 +219,61 @@ impl MetaState {
         if changes.is_empty() {
             return;
         }
-        let mut page: Vec<(ChunkIndex, Configuration)> = Vec::new();
-        let mut moved: BTreeSet<DriveId> = BTreeSet::new();
-        let mut vacated: BTreeSet<DriveId> = BTreeSet::new();
-        let mut successors: BTreeSet<DriveId> = BTreeSet::new();
+
         let copies = self.chunks[&branch].copies();
+        let mut affected = AffectedDrives::default();
         let mut replaced = LayoutRuns::default();
-        for (chunk, new) in changes {
-            if page.first().is_none_or(|(first, _)| page_of(*first) != page_of(*chunk)) {
-                page = self.chunks[&branch].page(page_of(*chunk));
+        // The changes are in order, so each page is decoded once.
+        let mut page: Vec<(ChunkIndex, Configuration)> = Vec::new();
+        for (&chunk, new) in changes {
+            if page.first().is_none_or(|(first, _)| page_of(*first) != page_of(chunk)) {
+                page = self.chunks[&branch].page(page_of(chunk));
             }
             let (_, old) = &page[(chunk.0 % PAGE_CHUNKS) as usize];
             assert!(new.number >= old.number, "configuration numbers never decrease");
-            let drives = |c: &Configuration| {
-                c.members.iter().map(|m| m.location.drive).collect::<ArrayVec<DriveId, MEMBERS_MAX>>()
-            };
-            if drives(old) != drives(new) {
+
+            if member_drives(old) != member_drives(new) {
                 self.index.remove_replicas(branch, old);
                 self.index.add_replicas(branch, new);
             }
             replaced.push(old, copies);
-            self.note_staleness(Some(at), (branch, *chunk), old, new);
-            moved.extend(drives_with_changed_membership(old, new));
-            for m in &old.members {
-                if !new.members.iter().any(|n| n.location == m.location) {
-                    self.discard(branch, *chunk, m.location);
-                    vacated.insert(m.location.drive);
-                    if copies == 1 {
-                        successors.extend(new.in_sync().map(|member| member.location.drive));
-                    }
+            self.note_staleness(Some(at), (branch, chunk), old, new);
+            affected.changed.extend(drives_with_changed_membership(old, new));
+
+            for removed in removed_members(old, new) {
+                self.discard(branch, chunk, removed);
+                affected.vacated.insert(removed.drive);
+                if copies == 1 {
+                    affected.successors.extend(new.in_sync().map(|member| member.location.drive));
                 }
             }
         }
-        // An entry for each replica would overflow the change log, and every node would be sent the full state.
-        for drive in vacated {
-            self.record_change(Change::Garbage(drive));
-        }
+
         self.index.layouts.remove(branch, replaced);
         self.index.layouts.add(branch, LayoutRuns::of(changes.values(), copies));
         let chunks = self.chunks.get_mut(&branch).expect("every branch has chunks");
         for page in chunks.set(changes) {
             self.changed_pages.insert((branch, page));
         }
-        self.queue_lists_for_changed(branch, &moved);
-        // The removed replicas are erased when these lists are acknowledged. See `MetaState::awaits_successor`.
-        for drive in successors {
+
+        self.inform_drives(branch, affected);
+        self.update_branch_health(at, branch);
+    }
+
+    /// Has the leader send deletions and retention lists to the drives whose replicas have changed.
+    fn inform_drives(&mut self, branch: BranchId, affected: AffectedDrives) {
+        // An entry for each replica would overflow the change log, and every node would be sent the full state.
+        for drive in affected.vacated {
+            self.record_change(Change::Garbage(drive));
+        }
+
+        self.queue_lists_for_changed(branch, &affected.changed);
+
+        // The source of a moved only copy is erased only when the target has stored this list. Until then, no other
+        // drive knows the snapshots if the metadata is lost. See `MetaState::awaits_successor`.
+        for drive in affected.successors {
             self.queue_retention_list(drive, branch);
         }
-        self.update_branch_health(at, branch);
     }
 
     /// Records whether the branch has unhealthy chunks, and since when, after its chunks or class changed.
@@ -259,6 +293,7 @@ impl MetaState {
         self.record_change(Change::Branch(branch));
     }
 
+    /// Logs that the replicas of `chunks` chunks on the drive have become stale.
     pub(crate) fn log_stale(
         &mut self,
         at: u64,
@@ -284,17 +319,20 @@ impl MetaState {
         let creator = nodes.filter(|n| load(n) < ASSIGNED_MAX_AWAITED).min_by_key(load);
         self.set_assigned(branch, creator);
         let Some(node) = creator else { return };
+
         let process = self.nodes[&node].process;
         // A node that has never run has no process number. It is only assigned, and attaches by itself.
         if process > ProcessNumber(0)
             && let Some(epoch) = self.next_epoch(branch)
         {
             let session = Session { node, process, kind: SessionKind::Maintenance, since_ms: at };
-            self.open_session(at, branch, epoch, session, false);
+            let forced = false;
+            self.open_session(at, branch, epoch, session, forced);
             self.record_change(Change::Opened(branch, epoch));
         }
     }
 
+    /// Records or clears the branch's session. It leaves the epoch alone, so it fences nothing.
     pub(crate) fn set_session(&mut self, branch: BranchId, session: Option<Session>) {
         let row = self.branches.get_mut(&branch).expect("the caller looked it up");
         let old = std::mem::replace(&mut row.session, session);
@@ -316,6 +354,7 @@ impl MetaState {
         self.record_change(Change::Branch(branch));
     }
 
+    /// Chooses the node that should run a maintenance session for the branch, or withdraws that assignment.
     pub(crate) fn set_assigned(&mut self, branch: BranchId, node: Option<NodeId>) {
         let row = self.branches.get_mut(&branch).expect("the caller looked it up");
         let old = std::mem::replace(&mut row.assigned, node);
@@ -338,12 +377,16 @@ impl MetaState {
         let Some(next) = self.next_epoch(branch) else { return };
         let row = self.branches.get_mut(&branch).expect("the caller looked it up");
         let Some(session) = row.session else { return };
+
+        // metad refuses the old session's proposals from now on. It may have had writes in flight, so the next session
+        // must reconcile the replicas.
         row.epoch = next;
         row.clean = false;
         self.set_session(branch, None);
         self.record_change(Change::Fenced(session.node, branch, next));
     }
 
+    /// Sets whether the next session may open even if unflushed writes were lost.
     pub(crate) fn set_loss_accepted(&mut self, branch: BranchId, accepted: bool) {
         if let Some(row) = self.branches.get_mut(&branch) {
             row.loss_accepted = accepted;
@@ -363,10 +406,13 @@ impl MetaState {
     /// Returns the branch's new number of copies if that is automatic and can be raised now.
     pub fn raised_copies(&self, branch: BranchId) -> Option<u8> {
         let row = self.branches.get(&branch)?;
-        let may_change = row.class.awaits_nodes() && row.phase() == Phase::Ready && !self.is_frozen(branch);
-        may_change
-            .then(|| self.automatic_copies_in(&self.placement(row.volume)))
-            .filter(|copies| *copies > row.class.copies())
+        if !row.class.awaits_nodes() || row.phase() != Phase::Ready || self.is_frozen(branch) {
+            return None;
+        }
+
+        // The number only rises. Otherwise the loss of a node would lower the redundancy of all volumes.
+        let copies = self.automatic_copies_in(&self.placement(row.volume));
+        (copies > row.class.copies()).then_some(copies)
     }
 
     /// Returns the most automatic copies that any placement can have.
@@ -393,7 +439,9 @@ impl MetaState {
             row.raised_from = Some(row.class.copies);
         }
         row.class = class;
+        // A lower minimum applies at once. A higher one would block writes until the new replicas are in-sync.
         row.min_in_force = row.min_in_force.min(class.min_in_sync);
+
         let chunks = self.chunks.get_mut(&branch).expect("every branch has chunks");
         let layouts = LayoutRuns::with_copies(self.index.layouts.of(branch), class.copies());
         self.index.layouts.remove_branch(branch);
@@ -445,17 +493,30 @@ pub(crate) fn uncreated(places: impl IntoIterator<Item = ReplicaLocation>) -> Co
     Configuration { number: ConfigNumber(0), members }
 }
 
+fn member_drives(config: &Configuration) -> ArrayVec<DriveId, MEMBERS_MAX> {
+    config.members.iter().map(|member| member.location.drive).collect()
+}
+
+/// Returns the replicas that are members of `old` but not of `new`.
+fn removed_members(old: &Configuration, new: &Configuration) -> impl Iterator<Item = ReplicaLocation> {
+    let locations = old.members.iter().map(|member| member.location);
+    locations.filter(|location| !new.members.iter().any(|member| member.location == *location))
+}
+
 /// Returns the drives whose replica was added, created or removed, or entered or left the in-sync set.
 fn drives_with_changed_membership(
     old: &Configuration,
     new: &Configuration,
 ) -> ArrayVec<DriveId, { 2 * MEMBERS_MAX }> {
     let created = (old.number == ConfigNumber(0)) != (new.number == ConfigNumber(0));
-    let state = |c: &Configuration, p: &ReplicaLocation| {
-        c.members.iter().find(|m| m.location == *p).map(Member::in_sync)
+    // `None` stands for a replica that is no member.
+    let is_in_sync = |config: &Configuration, location: &ReplicaLocation| {
+        config.members.iter().find(|member| member.location == *location).map(Member::in_sync)
     };
-    let places = old.members.iter().chain(&new.members).map(|m| m.location);
-    places.filter(|p| created || state(old, p) != state(new, p)).map(|p| p.drive).collect()
+    let locations = old.members.iter().chain(&new.members).map(|member| member.location);
+    let changed =
+        locations.filter(|location| created || is_in_sync(old, location) != is_in_sync(new, location));
+    changed.map(|location| location.drive).collect()
 }
 
 pub(crate) fn no_volume(id: VolumeId) -> AdminRefusal {

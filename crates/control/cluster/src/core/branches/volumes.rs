@@ -1,7 +1,12 @@
 //! The operations through which features add, rename, resize and remove volumes.
 //!
-//! They keep the rows, the index of names and the labels on the drives consistent. The calling command checks its
-//! rules beforehand, and logs the event.
+//! A volume is a name that points at a *branch*, which holds the data. A rollback points it at a new branch, and the
+//! old one stays while a snapshot or a clone reads it. A deleted volume may first go to the *trash*, where it keeps its
+//! data but gives up its name. The other volumes are *live*.
+//!
+//! The operations keep the rows, the index of names and the labels on the drives consistent. A *label* is a drive's
+//! record of a volume's name, from which lost metadata can be rebuilt. The calling command checks its rules beforehand,
+//! above all that the volume is not in use, and logs the event.
 
 use crate::core::hooks::Fact;
 use crate::core::placement::new_chunks::Plan;
@@ -60,6 +65,7 @@ impl MetaState {
         let branch = self.volumes[&id].branch;
         let volume = self.remove_volume(id);
         self.forget_usage(id);
+        // The end is also recorded as an uptime, so that a jump of the wall clock cannot purge the volume early.
         let until_ms = at.saturating_add(retention_ms);
         let until_uptime_ms = self.uptime_ms().saturating_add(retention_ms);
         let trashed_index = self.applied();
@@ -98,10 +104,13 @@ impl MetaState {
     pub(crate) fn erase_branches(&mut self, id: VolumeId, head: BranchId) {
         // Newest first, because a fork must be erased before its parent.
         let branches = Vec::from_iter(self.branches_of(id).rev());
+
+        // Snapshots and an unfinished recovery would keep the branches alive.
         for branch in &branches {
             self.forget_snapshots(*branch);
             self.frozen.remove(branch);
         }
+
         self.remove_branch(head);
         for branch in branches {
             self.erase_if_unreferenced(branch);
@@ -114,17 +123,21 @@ impl MetaState {
         let volume = self.volumes.get_mut(&id).expect("the caller looked it up");
         let old = std::mem::replace(&mut volume.branch, new);
         self.set_compression(id, self.branches[&old].compression());
+
         self.end_job(at, old, JobState::Aborted);
         self.end_session(old);
         self.set_assigned(old, None);
+
+        // The last head becomes an older generation without a snapshot, so the drives will free it.
         let row = self.branches.get_mut(&old).expect("every volume has a branch");
         row.generation = Generation(row.generation.0 + 1);
-        if row.clean && row.session.is_none() {
+        if row.is_cleanly_detached() {
             row.unsealed = row.generation;
         } else {
             // Replicas may differ in the last head until a maintenance session has closed the branch cleanly.
             self.index.unclosed.insert(old);
         }
+
         self.queue_retention_lists(old);
         self.views_changed(old);
         self.erase_if_unreferenced(old);
@@ -150,6 +163,7 @@ impl MetaState {
         let row = self.branches.get_mut(&branch).expect("the caller looked it up");
         assert_eq!(row.geometry.size, from, "the size cannot change while a shrink job runs");
         row.geometry.size = to;
+        // A guest that was cut off from its session must not return to a disk that lacks its data.
         self.invalidate_earlier_guests(branch);
         self.end_job(at, branch, JobState::Done);
         self.record_change(Change::Resized(branch));
@@ -163,12 +177,22 @@ impl MetaState {
         mut check: impl FnMut(&MetaState, &T) -> Result<(BranchId, u64), AdminRefusal>,
     ) -> Result<(), AdminRefusal> {
         let mut actual_sizes = Vec::new();
-        let checked: Result<(), AdminRefusal> = items.iter().try_for_each(|item| {
-            let (branch, size) = check(self, item)?;
-            let row = self.branches.get_mut(&branch).expect("the check looked it up");
-            actual_sizes.push((branch, std::mem::replace(&mut row.geometry.size, size)));
-            Ok(())
-        });
+        let mut checked = Ok(());
+        for item in items {
+            match check(self, item) {
+                Ok((branch, size)) => {
+                    let row = self.branches.get_mut(&branch).expect("the check looked it up");
+                    actual_sizes.push((branch, row.geometry.size));
+                    row.geometry.size = size;
+                }
+                Err(refusal) => {
+                    checked = Err(refusal);
+                    break;
+                }
+            }
+        }
+
+        // In reverse, because several items may name the same branch.
         for (branch, size) in actual_sizes.into_iter().rev() {
             self.branches.get_mut(&branch).expect("changed above").geometry.size = size;
         }

@@ -1,12 +1,20 @@
-//! Creating snapshots by sealing a generation.
+//! The commands that create snapshots by sealing a generation.
 //!
-//! A snapshot request increments the branch's head generation at once. The snapshot becomes sealed when the
-//! session reports that all writes to older generations are drained and flushed. If that takes too long, the
-//! leader aborts the seal. The snapshots of a group are all sealed by one command, or all aborted.
+//! Guests write the newest *generation* of a volume's branch, its *head*. To *seal* it, the branch's session *drains*
+//! its writes in flight and flushes them, and writes the next generation from then on. A snapshot is the name of a
+//! sealed generation.
 //!
-//! The head never decreases, and an aborted seal is never confirmed (`docs/design/snapshots.md#aborted-seals`).
-//! A session can therefore act on any seal notification, however late it arrives, and every command here is
-//! idempotent.
+//! 1. [`SnapshotCreate`] increments the head at once, and adds the snapshot in the state `Sealing`.
+//! 2. [`Sealed`] is the session's report that all writes to older generations are drained and flushed. It completes the
+//!    snapshot. A branch whose last session has detached cleanly needs no report.
+//! 3. If that takes too long, the leader proposes [`SealAbort`], which removes the snapshot. A late report then becomes
+//!    [`AbortedSealFlushed`].
+//!
+//! The snapshots of a *group* capture several volumes at one instant. They are all sealed by one command, or all
+//! aborted.
+//!
+//! The head never decreases, and an aborted seal is never confirmed (`docs/design/snapshots.md#aborted-seals`). A session
+//! can therefore act on any seal notification, however late it arrives, and every command here is idempotent.
 
 use crate::core::branches::snapshots::check_protection;
 use crate::core::calls::call::invalid;
@@ -21,7 +29,7 @@ use crate::stored::{
     SnapshotItem, SnapshotState, SnapshotsStarted, ViewId, Volume,
 };
 use proto::control::{MetaRefusal, MetaResponse};
-use proto::{BranchId, Epoch, Generation, ScheduleId};
+use proto::{BranchId, Epoch, Generation, LogIndex, ScheduleId};
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
 use schema::snapshots::Creator;
@@ -30,6 +38,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The maximum number of snapshots of one volume.
 pub const SNAPSHOTS_MAX: usize = 10_000;
+
 /// The reason why a snapshot is created.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum SnapshotOwner<'a> {
@@ -74,6 +83,17 @@ impl<'a> SnapshotOwner<'a> {
 /// The maximum number of volumes in a snapshot group.
 pub const GROUP_MAX: usize = 256;
 
+/// The properties that all snapshots of one request have in common.
+struct SealRequest<'a> {
+    at: u64,
+    owner: SnapshotOwner<'a>,
+    labels: &'a BTreeMap<String, String>,
+    protect_until_ms: u64,
+    protect_until_uptime_ms: u64,
+    /// The log index of the command, if it seals several volumes.
+    group: Option<LogIndex>,
+}
+
 impl MetaState {
     /// Starts sealing the given volumes. If all of them are cleanly detached, the seal completes immediately.
     pub(crate) fn begin_seal(
@@ -85,70 +105,98 @@ impl MetaState {
         owner: SnapshotOwner,
     ) -> Decision {
         let branches: BTreeSet<BranchId> = items.iter().map(|i| i.branch).collect();
-        let minute_ms = if let SnapshotOwner::History(minute_ms) = owner { Some(minute_ms) } else { None };
         if items.is_empty() || items.len() > GROUP_MAX || branches.len() != items.len() {
             return Err(AdminRefusal::BadGroup { max: GROUP_MAX as u64 });
         }
         // Validate every item first, so that a refusal changes nothing.
         for item in items {
-            match (owner, self.trash.get(&item.volume)) {
-                // A restore can copy a volume that is in the trash.
-                (SnapshotOwner::ForkPoint, Some(trashed)) => self.check_item_of(&trashed.volume, item)?,
-                _ => self.check_item(item)?,
-            }
-            if !owner.is_allowed_on_hold() {
-                self.check_not_held(item.volume)?;
-            }
+            self.check_item_for(owner, item)?;
         }
-        let group = (items.len() > 1).then_some(self.header.applied);
-        let protect_until_uptime_ms = self.protection_uptime(at, protect_until_ms);
-        let started = items.iter().map(|item| {
-            let row = self.branches.get_mut(&item.branch).expect("checked above");
-            let generation = row.generation;
-            row.generation = Generation(generation.0 + 1);
-            let drained = row.clean && row.session.is_none();
-            row.sealing = Some(Seal { generation, group, drained: drained && group.is_some() });
-            let snapshot = Snapshot {
-                volume: item.volume,
-                name: item.name.clone(),
-                id: item.id,
-                size: row.geometry.size,
-                state: SnapshotState::Sealing.into(),
-                group,
-                labels: labels.clone(),
-                marks: owner.marks().cloned(),
-                protect_until_ms,
-                protect_until_uptime_ms,
-                created_ms: at,
-                purpose: owner.purpose().into(),
-                policy: match owner {
-                    SnapshotOwner::Policy { policy, slot_ms, local_ms } => {
-                        let binding = self.schedule_runs[&(item.volume, policy)].attached;
-                        Some(RunOrigin { schedule: policy, binding, slot_ms, local_ms })
-                    }
-                    _ => None,
-                },
-                sealed_in: Epoch::default(),
-                rewind: minute_ms.map(|first_ms| RewindPoint {
-                    first_ms,
-                    last_ms: first_ms,
-                    uptime_ms: 0,
-                    detached_in: drained.then_some(row.epoch),
-                }),
-            };
-            self.index.add_snapshot((item.branch, generation), &snapshot);
-            self.snapshots.insert((item.branch, generation), snapshot);
-            self.index.sealing.insert(item.branch);
-            self.views_changed(item.branch);
-            (item.branch, generation, drained)
-        });
-        let started: Vec<(BranchId, Generation, bool)> = started.collect();
-        if started.iter().all(|(.., drained)| *drained) {
+
+        let request = SealRequest {
+            at,
+            owner,
+            labels,
+            protect_until_ms,
+            protect_until_uptime_ms: self.protection_uptime(at, protect_until_ms),
+            group: (items.len() > 1).then_some(self.header.applied),
+        };
+        let mut views = Vec::new();
+        for item in items {
+            views.push(self.start_seal(item, &request));
+        }
+
+        if branches.iter().all(|branch| self.branches[branch].is_cleanly_detached()) {
             self.finish_seal(at, &branches);
         }
-        let views =
-            started.into_iter().map(|(branch, generation, _)| ViewId { branch, generation }).collect();
         Ok(AdminResponse::of(&SnapshotsStarted { views }))
+    }
+
+    /// Starts the next generation of one branch, and adds the snapshot that names the previous one.
+    fn start_seal(&mut self, item: &SnapshotItem, request: &SealRequest) -> ViewId {
+        let SealRequest { at, owner, labels, protect_until_ms, protect_until_uptime_ms, group } = *request;
+
+        let row = self.branches.get_mut(&item.branch).expect("the item was checked");
+        let generation = row.generation;
+        let is_drained = row.is_cleanly_detached();
+        row.generation = Generation(generation.0 + 1);
+        // Only the member of a group stays drained while it waits. Any other seal is then complete.
+        row.sealing = Some(Seal { generation, group, drained: is_drained && group.is_some() });
+
+        let policy = match owner {
+            SnapshotOwner::Policy { policy, slot_ms, local_ms } => {
+                let binding = self.schedule_runs[&(item.volume, policy)].attached;
+                Some(RunOrigin { schedule: policy, binding, slot_ms, local_ms })
+            }
+            _ => None,
+        };
+        let rewind = match owner {
+            SnapshotOwner::History(minute_ms) => Some(RewindPoint {
+                first_ms: minute_ms,
+                last_ms: minute_ms,
+                uptime_ms: 0,
+                detached_in: is_drained.then_some(row.epoch),
+            }),
+            _ => None,
+        };
+        let snapshot = Snapshot {
+            volume: item.volume,
+            name: item.name.clone(),
+            id: item.id,
+            size: row.geometry.size,
+            state: SnapshotState::Sealing.into(),
+            group,
+            labels: labels.clone(),
+            marks: owner.marks().cloned(),
+            protect_until_ms,
+            protect_until_uptime_ms,
+            created_ms: at,
+            purpose: owner.purpose().into(),
+            policy,
+            sealed_in: Epoch::default(),
+            rewind,
+        };
+
+        let view = ViewId { branch: item.branch, generation };
+        self.index.add_snapshot(view.key(), &snapshot);
+        self.snapshots.insert(view.key(), snapshot);
+        self.index.sealing.insert(item.branch);
+        self.views_changed(item.branch);
+        view
+    }
+
+    /// Like [`MetaState::check_item`], with the rules that depend on the snapshot's owner.
+    fn check_item_for(&self, owner: SnapshotOwner, item: &SnapshotItem) -> Result<(), AdminRefusal> {
+        match (owner, self.trash.get(&item.volume)) {
+            // A restore can copy a volume that is in the trash.
+            (SnapshotOwner::ForkPoint, Some(trashed)) => self.check_item_of(&trashed.volume, item)?,
+            _ => self.check_item(item)?,
+        }
+        // The contents of a held volume are absent, or a job is still writing them.
+        if !owner.is_allowed_on_hold() {
+            self.check_not_held(item.volume)?;
+        }
+        Ok(())
     }
 
     /// Checks that the volume can start a seal for this snapshot now.
@@ -158,6 +206,7 @@ impl MetaState {
 
     fn check_item_of(&self, volume: &Volume, item: &SnapshotItem) -> Result<(), AdminRefusal> {
         let name = || volume.name.clone();
+        // The volume was rolled back after the request was built, so it has other contents than the caller meant.
         if volume.branch != item.branch {
             return Err(AdminRefusal::Changed { name: name() });
         }
@@ -165,6 +214,7 @@ impl MetaState {
         if self.index.snapshots.contains_key(&(item.volume, item.name.clone())) {
             return Err(AdminRefusal::Exists { noun: ObjectKind::Snapshot, name: full });
         }
+
         let row = &self.branches[&item.branch];
         if row.phase() == Phase::Creating {
             return Err(AdminRefusal::NotReady { name: name() });
@@ -174,8 +224,9 @@ impl MetaState {
         }
         self.check_not_shrinking(item.branch)?;
         self.check_not_frozen(item.branch)?;
-        let many = self.snapshot_count(item.volume) >= SNAPSHOTS_MAX;
-        if many || row.generation.0 == u32::MAX {
+
+        let is_at_limit = self.snapshot_count(item.volume) >= SNAPSHOTS_MAX;
+        if is_at_limit || row.generation.0 == u32::MAX {
             return Err(AdminRefusal::TooManySnapshots { name: name(), max: SNAPSHOTS_MAX as u64 });
         }
         Ok(())
@@ -185,8 +236,9 @@ impl MetaState {
     pub(crate) fn on_clean_close(&mut self, at: u64, branch: BranchId) {
         let row = &self.branches[&branch];
         if row.sealing.is_some() {
-            self.drained(at, branch);
+            self.note_drained(at, branch);
         } else if row.unsealed < row.generation {
+            // An aborted seal or a rollback has left older generations open. No session can write them any more.
             self.branches.get_mut(&branch).expect("looked up above").unsealed = row.generation;
             self.index.unclosed.remove(&branch);
             self.queue_retention_lists(branch);
@@ -196,23 +248,28 @@ impl MetaState {
 
     /// Records that the generation being sealed is durable on all required drives. Completes the seal, unless
     /// other members of its group are outstanding.
-    fn drained(&mut self, at: u64, branch: BranchId) {
+    fn note_drained(&mut self, at: u64, branch: BranchId) {
         let row = self.branches.get_mut(&branch).expect("looked up by the caller");
-        let Some(seal) = row.sealing.as_mut().filter(|s| !s.drained) else { return };
-        if seal.group.is_none() {
-            return self.finish_seal(at, &BTreeSet::from([branch]));
+        let Some(seal) = &mut row.sealing else { return };
+        if seal.drained {
+            return;
         }
+        if seal.group.is_none() {
+            self.finish_seal(at, &BTreeSet::from([branch]));
+            return;
+        }
+
         seal.drained = true;
         let group = seal.group;
-        let all = self.seal_group(branch, group);
-        let is_drained = |b: &BranchId| self.branches[b].sealing.is_some_and(|s| s.drained);
-        if all.iter().all(is_drained) {
-            self.finish_seal(at, &all);
+        let members = self.seal_group(branch, group);
+        let is_drained = |member: &BranchId| self.branches[member].sealing.is_some_and(|seal| seal.drained);
+        if members.iter().all(is_drained) {
+            self.finish_seal(at, &members);
         }
     }
 
     /// Returns the branch and all others in the same snapshot group.
-    fn seal_group(&self, branch: BranchId, group: Option<proto::LogIndex>) -> BTreeSet<BranchId> {
+    fn seal_group(&self, branch: BranchId, group: Option<LogIndex>) -> BTreeSet<BranchId> {
         let same =
             |b: &&BranchId| group.is_some() && self.branches[*b].sealing.is_some_and(|s| s.group == group);
         self.index.sealing.iter().filter(same).chain([&branch]).copied().collect()
@@ -221,53 +278,69 @@ impl MetaState {
     /// Marks the snapshots as sealed, and applies the retention rules of the policies that created them.
     pub(crate) fn finish_seal(&mut self, at: u64, branches: &BTreeSet<BranchId>) {
         let mut names = Vec::new();
-        let mut origin = Vec::new();
-        for branch in branches {
-            let row = self.branches.get_mut(branch).expect("the caller looked it up");
-            let seal = row.sealing.take().expect("the branch has a seal in progress");
-            row.unsealed = row.generation;
-            // An attached guest keeps writing in the same epoch, so the epoch cannot prove that the snapshot
-            // equals the volume.
-            let sealed_in = if row.guest().is_some() { Epoch::default() } else { row.epoch };
-            let key = (*branch, seal.generation);
-            let snapshot = self.snapshots.get_mut(&key).expect("a seal has a snapshot");
-            snapshot.set_state(SnapshotState::Sealed);
-            snapshot.sealed_in = sealed_in;
-            self.index.sealing.remove(branch);
-            self.queue_retention_lists(*branch);
-            self.views_changed(*branch);
-            let s = &self.snapshots[&key];
-            origin.extend(s.policy.map(|origin| (s.volume, origin)));
-            if !s.is_hidden() {
-                names.push(self.snapshot_name(key.0, key.1));
+        let mut scheduled_runs = Vec::new();
+        for &branch in branches {
+            let view = self.mark_sealed(branch);
+            let snapshot = &self.snapshots[&view.key()];
+            if let Some(origin) = snapshot.policy {
+                scheduled_runs.push((snapshot.volume, origin));
             }
-            self.announce(Fact::Sealed(key));
+            if !snapshot.is_hidden() {
+                names.push(self.snapshot_name(branch, view.generation));
+            }
+            self.announce(Fact::Sealed(view.key()));
         }
+
         if !names.is_empty() {
             self.log_event(at, EventKind::SnapshotSealed { names });
         }
-        for (volume, origin) in origin {
+        // Older snapshots are pruned in response, so this waits until the whole group is sealed.
+        for (volume, origin) in scheduled_runs {
             self.announce(Fact::RunSealed { at, volume, origin });
         }
+    }
+
+    /// Completes the seal of one branch, and returns the view of its snapshot.
+    fn mark_sealed(&mut self, branch: BranchId) -> ViewId {
+        let row = self.branches.get_mut(&branch).expect("the caller looked it up");
+        let seal = row.sealing.take().expect("the branch has a seal in progress");
+        row.unsealed = row.generation;
+
+        let view = ViewId { branch, generation: seal.generation };
+        let snapshot = self.snapshots.get_mut(&view.key()).expect("a seal has a snapshot");
+        snapshot.set_state(SnapshotState::Sealed);
+        // An attached guest keeps writing in the same epoch, so the epoch cannot prove that the snapshot
+        // equals the volume.
+        snapshot.sealed_in = if row.guest().is_some() { Epoch::default() } else { row.epoch };
+
+        self.index.sealing.remove(&branch);
+        self.queue_retention_lists(branch);
+        self.views_changed(branch);
+        view
     }
 
     /// Aborts the seal and its group, unless it has completed. `unsealed` is not advanced, because a session
     /// that never learned of the seal still writes the older generation.
     pub(crate) fn apply_seal_abort(&mut self, at: u64, branch: BranchId, generation: Generation) -> bool {
-        let seal = self.branches.get(&branch).and_then(|b| b.sealing);
-        let Some(seal) = seal.filter(|s| s.generation == generation) else { return false };
+        let Some(seal) = self.branches.get(&branch).and_then(|row| row.sealing) else { return false };
+        // A late command must not abort the next seal of the branch.
+        if seal.generation != generation {
+            return false;
+        }
+
         let mut names = Vec::new();
         for branch in self.seal_group(branch, seal.group) {
             let row = self.branches.get_mut(&branch).expect("indexed as being sealed");
             let seal = row.sealing.take().expect("indexed as being sealed");
             self.index.sealing.remove(&branch);
-            let s = &self.snapshots[&(branch, seal.generation)];
-            let run = s.policy.map(|origin| (s.volume, origin));
-            if !s.is_hidden() {
+
+            let snapshot = &self.snapshots[&(branch, seal.generation)];
+            if !snapshot.is_hidden() {
                 names.push(self.snapshot_name(branch, seal.generation));
             }
-            if let Some((volume, origin)) = run {
-                self.release_slot(volume, origin);
+            // The schedule that asked for the snapshot will try again.
+            if let Some(origin) = snapshot.policy {
+                self.release_slot(snapshot.volume, origin);
             }
             self.remove_snapshot(branch, seal.generation);
             self.views_changed(branch);
@@ -334,9 +407,9 @@ impl Apply for Sealed {
         let Some(row) = state.branches.get(&branch) else {
             return MetaResponse::Refused(MetaRefusal::NoSuchVolume);
         };
-        let current = row.epoch == epoch && row.session.is_some();
-        if current && row.sealing.is_some_and(|s| s.generation == generation) {
-            state.drained(at, branch);
+        // Only the current session can vouch for the generation, because a successor may rewrite it while reconciling.
+        if row.has_session_in(epoch) && row.sealing.is_some_and(|seal| seal.generation == generation) {
+            state.note_drained(at, branch);
         }
         state.current_views(branch)
     }
@@ -361,10 +434,14 @@ impl Apply for AbortedSealFlushed {
         HoldRule::Free
     }
 
+    /// Handles a session's report about a seal that was aborted. No snapshot results, but the generation is closed now,
+    /// and the drives learn that from their next retention lists.
     fn apply(&self, state: &mut MetaState, _: u64) -> MetaResponse {
         let AbortedSealFlushed { branch, epoch, generation } = *self;
-        let row = state.branches.get_mut(&branch).filter(|b| b.epoch == epoch && b.session.is_some());
-        if let Some(row) = row.filter(|b| b.is_left_unsealed(generation)) {
+        if let Some(row) = state.branches.get_mut(&branch)
+            && row.has_session_in(epoch)
+            && row.is_left_unsealed(generation)
+        {
             row.unsealed = Generation(generation.0 + 1);
             if row.unsealed == row.generation {
                 state.index.unclosed.remove(&branch);

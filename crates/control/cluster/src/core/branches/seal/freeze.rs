@@ -1,8 +1,12 @@
-//! Has the host of a mounted file system freeze it around each snapshot. `AwaitFreezeRequest` describes the protocol.
+//! The leader has the host of a mounted file system freeze it around each snapshot, so that the snapshot contains the
+//! host's cached writes. This has nothing to do with the frozen branches of a metadata restore.
 //!
-//! A *round* covers one freeze and one snapshot of a volume. The snapshot is marked as quiesced only if the host has
-//! reported the freeze before the snapshot was proposed, and has kept it until the snapshot was sealed. A round that
-//! fails delays its snapshot, but never prevents it.
+//! A host that has a volume as a block device, a *mapping*, keeps an `AwaitFreezeRequest` open. The request reports the
+//! state of the file system, and its response is the next *order*: the number of a round to freeze for, or 0 to thaw.
+//!
+//! A *round* covers one freeze and one snapshot of a volume. The snapshot is marked as *quiesced* only if the host has
+//! reported the freeze before the snapshot was proposed, and has kept it until the snapshot was *sealed*, which means
+//! that its writes are flushed. A round that fails delays its snapshot, but never prevents it.
 //!
 //! Nothing here needs to survive a leader change: the hosts thaw, and the snapshots stay unmarked.
 
@@ -33,17 +37,24 @@ struct Target {
     id: u128,
 }
 
+/// The progress of a round. A successful one passes through all phases but `Failed`, in this order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
+    /// The host has not acknowledged the order yet.
     Ordered,
+    /// The host is writing back its cache.
     Freezing,
+    /// The host has reported the freeze, so the snapshot may be proposed.
     Frozen,
     /// The snapshot goes ahead without a freeze.
     Failed,
+    /// The snapshot is proposed, and the host must stay frozen.
     Sealing(Target),
+    /// The snapshot is sealed. The host has to report that it thawed on this order, and not earlier.
     Thawing(Target),
     /// The freeze has outlasted the seal.
     Confirmed(Target),
+    /// The mark "quiesced" is proposed.
     Marking(Target),
     Ended,
 }
@@ -68,7 +79,10 @@ impl Round {
 
     fn target(&self) -> Option<Target> {
         match self.phase {
-            Phase::Sealing(t) | Phase::Thawing(t) | Phase::Confirmed(t) | Phase::Marking(t) => Some(t),
+            Phase::Sealing(target)
+            | Phase::Thawing(target)
+            | Phase::Confirmed(target)
+            | Phase::Marking(target) => Some(target),
             _ => None,
         }
     }
@@ -86,6 +100,7 @@ impl Round {
         };
     }
 
+    /// Ends or fails the round if a timeout has passed.
     fn on_time(&mut self, now: Time) {
         self.phase = match self.phase {
             _ if self.target().is_none() && now >= self.wanted + UNWANTED_TIMEOUT => Phase::Ended,
@@ -153,8 +168,12 @@ impl Core {
         {
             round.on_report(request.state());
         }
+
         let held = Some((token, request.round));
         self.freezes.listeners.insert(key, Listener { seen: self.now, is_agent: request.is_agent, held });
+
+        // A host that lacks the volume's ID or is still freezing gets its response at once, as does one with an
+        // outdated order.
         let may_wait = request.volume_id != 0 && request.state() != FreezeState::Freezing;
         if !may_wait || self.freezes.order(key) != request.round {
             self.send_order(key);
@@ -163,26 +182,30 @@ impl Core {
 
     /// Responds to the device's request, if one is held back.
     fn send_order(&mut self, key: (VolumeId, u64)) {
-        if let Some((token, _)) =
-            self.freezes.listeners.get_mut(&key).and_then(|listener| listener.held.take())
-        {
-            let order = v1::FreezeOrder { volume_id: key.0.0, round: self.freezes.order(key) };
-            self.respond(token, &order);
-        }
+        let Some(listener) = self.freezes.listeners.get_mut(&key) else { return };
+        let Some((token, _)) = listener.held.take() else { return };
+        let (volume, _) = key;
+        let order = v1::FreezeOrder { volume_id: volume.0, round: self.freezes.order(key) };
+        self.respond(token, &order);
     }
 
     /// Returns the device through which a host may have mounted the volume.
     fn mounting_device(&self, state: &MetaState, volume: VolumeId) -> Option<u64> {
-        if state.branches()[&state.volumes()[&volume].branch].session?.kind != SessionKind::Guest {
+        let row = &state.branches()[&state.volumes()[&volume].branch];
+        if row.session?.kind != SessionKind::Guest {
             return None;
         }
+
+        // Unless the volume is published to a host, only the requests for orders reveal its device.
         let listeners = &self.freezes.listeners;
         let Some(publication) = state.publication(volume) else {
             let latest = listeners
                 .range((volume, 0)..=(volume, u64::MAX))
                 .max_by_key(|(_, listener)| (listener.is_agent, listener.seen));
-            return latest.map(|(key, _)| key.1);
+            return latest.map(|(&(_, mapping), _)| mapping);
         };
+
+        // The publication names the device. Its host may not have found a new leader yet.
         let mapping = publication.claim?.mapping;
         let is_new_leader = self.now < self.leader_since + LISTENER_TIMEOUT;
         (is_new_leader || listeners.contains_key(&(volume, mapping))).then_some(mapping)
@@ -215,33 +238,46 @@ impl Core {
         }
     }
 
+    /// Advances all rounds, and sends the orders that have changed. The leader calls this after each event.
     pub(crate) fn maintain_freezes(&mut self, state: &MetaState) {
-        let now = self.now;
         for (volume, mut round) in std::mem::take(&mut self.freezes.rounds) {
-            round.on_time(now);
+            round.on_time(self.now);
             self.follow_snapshot(state, &mut round);
             if round.phase != Phase::Ended {
                 self.freezes.rounds.insert(volume, round);
             }
+
             let key = (volume, round.mapping);
             let held = self.freezes.listeners.get(&key).and_then(|listener| listener.held);
-            if held.is_some_and(|(_, known)| known != self.freezes.order(key)) {
+            if held.is_some_and(|(_, known_order)| known_order != self.freezes.order(key)) {
                 self.send_order(key);
             }
         }
-        if now >= self.freezes.next_tick {
-            self.freezes.next_tick = now + TICK;
-            let overdue = self.freezes.listeners.iter().filter(|(_, listener)| now >= listener.seen + HOLD);
-            for key in Vec::from_iter(overdue.map(|(key, _)| *key)) {
-                self.send_order(key);
-            }
-            self.freezes.listeners.retain(|_, listener| now < listener.seen + LISTENER_TIMEOUT);
+
+        if self.now >= self.freezes.next_tick {
+            self.freezes.next_tick = self.now + TICK;
+            self.expire_listeners();
         }
+    }
+
+    /// Answers the requests that have been held for [`HOLD`], and forgets the hosts that no longer ask.
+    fn expire_listeners(&mut self) {
+        let now = self.now;
+        let overdue = self.freezes.listeners.iter().filter(|(_, listener)| now >= listener.seen + HOLD);
+        for key in Vec::from_iter(overdue.map(|(key, _)| *key)) {
+            self.send_order(key);
+        }
+        self.freezes.listeners.retain(|_, listener| now < listener.seen + LISTENER_TIMEOUT);
     }
 
     /// Orders the thaw once the round's snapshot is sealed, and marks the snapshot once the host has confirmed.
     fn follow_snapshot(&mut self, state: &MetaState, round: &mut Round) {
-        let Some(target) = round.target().filter(|target| !self.is_pending(target.proposal)) else { return };
+        let Some(target) = round.target() else { return };
+        if self.is_pending(target.proposal) {
+            return;
+        }
+
+        // The snapshot is missing if its command was refused or its seal was aborted.
         let mut later = state
             .snapshots()
             .range((target.branch, target.generation)..=(target.branch, Generation(u32::MAX)));
@@ -250,6 +286,7 @@ impl Core {
             round.phase = Phase::Ended;
             return;
         };
+
         let key = ProposalKey::Quiesced(branch);
         match round.phase {
             Phase::Sealing(_) if snapshot.state() == SnapshotState::Sealed => {
@@ -273,10 +310,10 @@ impl Core {
     /// Sends the hosts to the next leader, which lets them thaw.
     pub(crate) fn abandon_freezes(&mut self) {
         self.freezes.rounds.clear();
-        for (token, _) in
-            std::mem::take(&mut self.freezes.listeners).into_values().filter_map(|listener| listener.held)
-        {
-            self.respond_not_leader(token);
+        for listener in std::mem::take(&mut self.freezes.listeners).into_values() {
+            if let Some((token, _)) = listener.held {
+                self.respond_not_leader(token);
+            }
         }
     }
 }

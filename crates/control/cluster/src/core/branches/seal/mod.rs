@@ -1,10 +1,14 @@
-//! The leader's side of taking snapshots. The replicated side is `core/branches/seal/commands.rs`.
+//! The leader's side of taking snapshots. The replicated side is `commands.rs`.
 //!
-//! This module makes a call wait while an earlier seal is in progress or the sessions of its group are not
-//! ready, and aborts seals that time out.
+//! A snapshot *seals* the generation that guests are writing: the volume's session, which is its only writer, completes
+//! and flushes its writes, and then reports that to metad. A *group* is a set of volumes that are sealed at one
+//! instant. A *rewind point* is a hidden snapshot that the cluster takes each minute.
 //!
-//! Nothing here needs to survive a leader change. A new leader times each seal from when it first sees it,
-//! and a client that gets "outcome unknown" retries with the same request ID.
+//! This module makes a call wait while an earlier seal is in progress, the sessions of its group are not ready, or a
+//! host is freezing its file system (`freeze.rs`). It also aborts seals that time out.
+//!
+//! Nothing here needs to survive a leader change. A new leader times each seal from when it first sees it, and a client
+//! that gets "outcome unknown" retries with the same request ID.
 
 pub(crate) mod commands;
 pub(crate) mod freeze;
@@ -31,6 +35,7 @@ type Key = (BranchId, Generation);
 
 #[derive(Debug, Default)]
 pub(crate) struct SealTracker {
+    /// The log index as of which `in_flight` is current.
     seen: LogIndex,
     /// For each branch with a seal in progress: the generation, and when to abort.
     in_flight: BTreeMap<BranchId, (Generation, Time)>,
@@ -41,11 +46,13 @@ pub(crate) struct SealTracker {
 }
 
 impl SealTracker {
+    /// Notes that a proposal was applied or has failed, so that its branches may be proposed again.
     pub(crate) fn ended(&mut self, proposal: Proposal) {
         for branch in self.proposed.remove(&proposal).unwrap_or_default() {
             self.proposed_branches.remove(&branch);
         }
     }
+
     pub(crate) fn next_wake(&self) -> Time {
         self.in_flight.values().map(|(_, due)| *due).min().unwrap_or(Time::NEVER)
     }
@@ -78,6 +85,7 @@ impl Core {
         if call.is_dry_run {
             return Ok(Reply::Propose(op));
         }
+
         // Every volume is asked, so that the hosts of a group freeze in parallel.
         let mut must_wait = false;
         for item in items {
@@ -86,6 +94,7 @@ impl Core {
         if must_wait {
             return Ok(Reply::Suspend(self.now + timeout));
         }
+
         self.propose_for_admin(call.token, call.id, op);
         self.seal_proposed(state, items);
         Ok(Reply::Later)
@@ -133,13 +142,16 @@ impl Core {
         if items.len() < 2 {
             return None;
         }
+
         // The sessions of a group pause until all have drained, so all must be ready before the seal starts.
         let mut names = Vec::new();
         for item in items {
             if self.can_seal_now(state, item.branch) {
                 continue;
             }
-            if state.branches()[&item.branch].session.is_none_or(|s| state.node_down(s.node)) {
+            let session = state.branches()[&item.branch].session;
+            let needs_session = session.is_none_or(|session| state.node_down(session.node));
+            if needs_session {
                 if is_dry_run {
                     continue;
                 }
@@ -165,6 +177,7 @@ impl Core {
         alive && status.is_some_and(|s| s.state == SessionState::Serving)
     }
 
+    /// Times the seals in progress, and aborts the overdue ones. The leader calls this after each event.
     pub(crate) fn maintain_seals(&mut self, state: &MetaState) {
         if self.seals.seen != state.applied() {
             self.seals.seen = state.applied();
@@ -176,10 +189,13 @@ impl Core {
     /// Starts a timer for each new seal, and drops the timers of seals that have ended.
     fn notice_seals(&mut self, state: &MetaState) {
         let now = self.now;
-        let seal = |b: &BranchId| state.branches().get(b).and_then(|r| r.sealing);
-        self.seals.in_flight.retain(|b, (g, _)| seal(b).is_some_and(|s| s.generation == *g));
+        let seal_of = |branch: &BranchId| state.branches().get(branch).and_then(|row| row.sealing);
+        self.seals.in_flight.retain(|branch, (generation, _)| {
+            seal_of(branch).is_some_and(|seal| seal.generation == *generation)
+        });
+
         for branch in &state.index().sealing {
-            let seal = seal(branch).expect("indexed as being sealed");
+            let seal = seal_of(branch).expect("indexed as being sealed");
             let is_point = state.is_rewind_point((*branch, seal.generation));
             let limit = if is_point && seal.group.is_some() { GROUP_POINT_TIMEOUT } else { SEAL_TIMEOUT };
             self.seals.in_flight.entry(*branch).or_insert((seal.generation, now + limit));
@@ -189,15 +205,21 @@ impl Core {
     fn abort_overdue_seals(&mut self, state: &MetaState) {
         let now = self.now;
         let late = self.seals.in_flight.iter().filter(|(_, (_, due))| *due <= now);
-        let late: Vec<Key> = late.map(|(b, (g, _))| (*b, *g)).collect();
-        let mut groups = BTreeSet::new();
+        let late: Vec<Key> = late.map(|(branch, (generation, _))| (*branch, *generation)).collect();
+
+        let mut aborted_groups = BTreeSet::new();
         for (branch, generation) in late {
             self.seals.in_flight.insert(branch, (generation, now + ABORT_RETRY));
-            let group = state.branches().get(&branch).and_then(|r| r.sealing).and_then(|s| s.group);
+
             // One command aborts the whole group.
-            if group.is_none_or(|g| groups.insert(g)) {
-                self.propose_internal(ProposalKey::Seal(branch), SealAbort { branch, generation }.into());
+            let seal = state.branches().get(&branch).and_then(|row| row.sealing);
+            if let Some(group) = seal.and_then(|seal| seal.group) {
+                let is_first_member = aborted_groups.insert(group);
+                if !is_first_member {
+                    continue;
+                }
             }
+            self.propose_internal(ProposalKey::Seal(branch), SealAbort { branch, generation }.into());
         }
     }
 

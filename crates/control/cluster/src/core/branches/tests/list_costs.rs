@@ -1,4 +1,6 @@
 //! The retention list of a drive with many stale replicas.
+//!
+//! The tests apply commands directly to the replicated state, with `World`.
 
 use crate::ServiceEffect;
 use crate::core::leader::Core;

@@ -1,6 +1,8 @@
 //! Snapshot creation through the leader service: waiting for sessions to seal, timeouts, snapshot groups, and
 //! the delivery of retention lists.
 //!
+//! The tests run the leader against fake nodes, with `Fleet`.
+//!
 //! See `docs/internals/consistency.md#snapshots`.
 
 use crate::stored::{RetentionListsAcked, SealAbort, Sealed, SnapshotState};
