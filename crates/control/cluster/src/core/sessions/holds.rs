@@ -1,4 +1,8 @@
 //! Holds, which keep guests and most commands away from a volume whose contents are absent or belong to a job.
+//!
+//! A volume is *on hold* while it is a standby, is cold, or is being restored or imported. Its *holder* is the job that
+//! fills it. The holder opens the volume with the hold's *ticket*, a secret number, and marks its calls with
+//! `as_holder`. `MetaState::apply` checks each other command against the [`HoldRule`] of its operation.
 
 use crate::core::commands::command::Command;
 use crate::core::commands::op::HoldRule;
@@ -33,6 +37,7 @@ impl MetaState {
             }
             self.invalidate_earlier_guests(branch);
         }
+
         let kind = hold.as_ref().map(Hold::kind);
         let previous = match hold {
             Some(hold) => self.holds.insert(volume, hold),

@@ -1,7 +1,13 @@
 //! The test of whether data is in use, which every action that destroys data must pass.
 //!
-//! Sessions do not suffice for it: the reader of a snapshot has none, and an idle guest has none after its blockd has
-//! restarted. Each node therefore reports its clients. See `docs/design/attaching.md#volumes-in-use`.
+//! A guest that writes a volume has its *session*, which metad records. Sessions do not suffice for the test: the
+//! reader of a snapshot has none, and an idle guest has none after its blockd has restarted. Each node therefore
+//! reports the volumes and snapshots that its *clients* have open, and [`Clients`] stores that report. See
+//! `docs/design/attaching.md#volumes-in-use`.
+//!
+//! A report names a volume by its *branch*, which holds its current contents, and by the *epoch*, or number, of the
+//! session that the client last used. A client does not count if a guest on another node has attached since, because it
+//! may not resume anyway.
 
 use crate::core::commands::op::{Apply, HoldRule};
 use crate::core::hooks::Fact;
@@ -27,6 +33,8 @@ impl MetaState {
     /// Refuses a part of a volume that a guest, a reader or an orchestrator's host is using.
     pub fn check_unused(&self, volume: VolumeId, part: Part) -> Result<(), AdminRefusal> {
         let Some(row) = self.any_volume(volume) else { return Ok(()) };
+
+        // A guest that writes the volume does not use its snapshots.
         if !matches!(part, Part::Snapshot(_)) {
             // The guest of a share is its server, which no advice about guests would stop.
             if self.is_share(volume) {
@@ -40,6 +48,8 @@ impl MetaState {
             }
             self.check_unused_by_features(volume)?;
         }
+
+        // A client may have the part open without a session.
         let Some((node, view)) = self.client_of(volume, part) else { return Ok(()) };
         let node = self.node_name(node);
         Err(AdminRefusal::Record(match view {
@@ -57,22 +67,30 @@ impl MetaState {
 
     /// Returns a reported client that has the part open, with its node.
     pub fn client_of(&self, volume: VolumeId, part: Part) -> Option<(NodeId, OpenView)> {
-        let guest = || self.reported_guest(self.volumes.get(&volume)?.branch);
-        let reader = |(branch, generation): (BranchId, Generation)| {
-            let view = OpenView::Snapshot(branch, generation);
-            let (node, _) = self.clients.iter().find(|(_, report)| report.views.contains(&view))?;
-            Some((*node, view))
-        };
         match part {
-            Part::Contents => guest(),
-            Part::Snapshot(key) => reader(key),
-            Part::Whole => guest().or_else(|| {
-                self.branches_of(volume).find_map(|branch| reader(self.oldest_open_snapshot(branch)?))
-            }),
+            Part::Contents => self.guest_of_live_volume(volume),
+            Part::Snapshot(key) => self.reader_of(key),
+            Part::Whole => self.guest_of_live_volume(volume).or_else(|| self.reader_of_any_snapshot(volume)),
         }
     }
 
-    /// Searches the nodes' reports, which are much shorter than a branch's list of snapshots can be.
+    fn guest_of_live_volume(&self, volume: VolumeId) -> Option<(NodeId, OpenView)> {
+        self.reported_guest(self.volumes.get(&volume)?.branch)
+    }
+
+    fn reader_of(&self, (branch, generation): (BranchId, Generation)) -> Option<(NodeId, OpenView)> {
+        let view = OpenView::Snapshot(branch, generation);
+        let (node, _) = self.clients.iter().find(|(_, report)| report.views.contains(&view))?;
+        Some((*node, view))
+    }
+
+    fn reader_of_any_snapshot(&self, volume: VolumeId) -> Option<(NodeId, OpenView)> {
+        self.branches_of(volume).find_map(|branch| self.reader_of(self.oldest_open_snapshot(branch)?))
+    }
+
+    /// Returns the oldest visible snapshot of the branch that a client has open.
+    ///
+    /// It searches the nodes' reports, which are much shorter than a branch's list of snapshots can be.
     fn oldest_open_snapshot(&self, branch: BranchId) -> Option<(BranchId, Generation)> {
         let visible = &self.snapshot_sets(branch)?.visible;
         let views =
@@ -91,13 +109,20 @@ impl MetaState {
     /// Returns a reported guest of the branch, unless that guest could not resume anyway.
     pub fn reported_guest(&self, branch: BranchId) -> Option<(NodeId, OpenView)> {
         let row = self.branches.get(&branch)?;
-        let writers = row.guests().into_iter().flatten().map(|(node, _)| {
-            (node, row.superseded(node, Some(Epoch(0))).map_or(Epoch(0), |(_, epoch)| epoch))
-        });
-        let follower = row.follower.map(|follower| (follower.node, follower.since));
-        writers
-            .chain(follower)
-            .find_map(|(node, oldest)| Some((node, self.reported_on(node, branch, oldest)?)))
+
+        for (node, _) in row.guests().into_iter().flatten() {
+            // A client may resume only if it is not older than the newest attach from another node.
+            let newest_elsewhere = row.superseded(node, Some(Epoch(0)));
+            let oldest = newest_elsewhere.map_or(Epoch(0), |(_, epoch)| epoch);
+            if let Some(view) = self.reported_on(node, branch, oldest) {
+                return Some((node, view));
+            }
+        }
+
+        // The target of a live migration has the volume open before it first attaches.
+        let follower = row.follower?;
+        let view = self.reported_on(follower.node, branch, follower.since)?;
+        Some((follower.node, view))
     }
 
     /// Returns a reported client on `node` that has used the branch in the epoch `oldest` or later.
@@ -110,21 +135,28 @@ impl MetaState {
     /// in-sync replicas of some chunk are on nodes that are down, because those may be cut off together with the guest.
     pub(crate) fn may_serve_while_cut_off(&self, branch: BranchId) -> bool {
         let Some(guest) = self.branches.get(&branch).and_then(|row| row.guest()) else { return false };
-        let may_run = self
-            .nodes
-            .get(&guest.node)
-            .is_some_and(|node| node.down.is_some() && node.process <= guest.process && !node.is_stopped());
+        let Some(node) = self.nodes.get(&guest.node) else { return false };
+        if node.down.is_none() {
+            return false;
+        }
+
+        // The session has certainly ended if its blockd has restarted, or has announced its stop.
+        if node.process > guest.process || node.is_stopped() {
+            return false;
+        }
+
         let is_out_of_reach =
             |config: Configuration| config.in_sync().all(|member| self.node_down(member.location.node));
-        may_run && self.index.layouts.examples(branch).any(is_out_of_reach)
+        self.index.layouts.examples(branch).any(is_out_of_reach)
     }
 
     /// Returns the node on which a guest has the branch attached, or is expected to attach it.
     pub fn guest_node(&self, branch: BranchId) -> Option<NodeId> {
-        self.branches
-            .get(&branch)?
-            .in_use_on(self.uptime_ms())
-            .or_else(|| Some(self.reported_guest(branch)?.0))
+        if let Some(node) = self.branches.get(&branch)?.in_use_on(self.uptime_ms()) {
+            return Some(node);
+        }
+        let (node, _) = self.reported_guest(branch)?;
+        Some(node)
     }
 
     /// Returns the node's latest report of its clients.
@@ -142,17 +174,21 @@ impl Apply for Clients {
 
     fn apply(&self, state: &mut MetaState, at: u64) -> bool {
         let Clients { node, ref report } = *self;
+        // A delayed report could hide a client that has opened a volume since.
         let is_outdated = state.client_report(node).is_some_and(|known| known.sequence > report.sequence);
         if is_outdated || !state.nodes.contains_key(&node) {
             return false;
         }
+
         let old = state.clients.insert(node, report.clone()).map(|old| old.views).unwrap_or_default();
-        for view in old.difference(&report.views) {
-            // Readers do not count, or a volume with daily backups would never age.
+        let closed = old.difference(&report.views);
+        for view in closed {
+            // The volume was last used now. Readers do not count, or a volume with daily backups would never age.
             if let OpenView::Volume(branch, _) = view
                 && let Some(volume) = state.branches.get(branch).map(|row| row.volume)
             {
-                state.note_activity(volume, false);
+                let is_attach = false;
+                state.note_activity(volume, is_attach);
             }
             // A backup may have been all that kept a retired volume out of the trash.
             if let OpenView::Snapshot(branch, generation) = *view

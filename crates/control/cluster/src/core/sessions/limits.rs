@@ -1,7 +1,8 @@
-//! Keeps the nodes' tables of volume limits up to date.
+//! Keeps the nodes' tables of volume limits up to date. A limit caps the I/O of a volume, and the nodes enforce it.
 //!
-//! A node receives the whole table when it opens its watch stream, and afterwards only the differences. Volumes
-//! without limits are not listed.
+//! The leader sends the table over each node's *watch stream*, the connection on which it pushes updates (`watch.rs`).
+//! A node receives the whole table when it opens that stream, and afterwards only the differences. Volumes without
+//! limits are not listed.
 
 use crate::state::MetaState;
 use proto::VolumeId;
@@ -22,6 +23,8 @@ impl SentLimits {
         let table = all.filter(|(_, limits)| limits.is_limited()).collect();
         let old = std::mem::replace(&mut self.table, table);
         let new = &self.table;
+
+        // The default, which is unlimited, tells a node to drop its entry.
         let lifted = old.keys().filter(|id| !new.contains_key(id)).map(|&id| (id, Limits::default()));
         let changed = new.iter().filter(|&(id, limits)| old.get(id) != Some(limits));
         let volumes: Vec<_> = lifted.chain(changed.map(|(&id, &limits)| (id, limits))).collect();

@@ -1,5 +1,9 @@
 //! Live migration: opening an attached volume on a second node, and handing its session over.
 //!
+//! A *session* is the only writer of a volume's branch, and its *epoch* is its number. The node that has the session is
+//! the *holder*. The guest moves from the *source* node to the *target* node. A guest that has lost its session may
+//! *resume* with a new one, unless it is *superseded*: a guest on another node has attached since.
+//!
 //! 1. An administrator permits one node to open the volume while a guest has it attached elsewhere.
 //! 2. That node tries to attach. It learns where the session is, and forwards its reads there. This consumes
 //!    the permit.
@@ -19,8 +23,9 @@
 
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
+use crate::core::sessions::session::Admission;
 use crate::state::MetaState;
-use crate::stored::{Attach, Branch, Follower, HandOver, Migrate, MigrationPermit, Phase, Reserved};
+use crate::stored::{Attach, Branch, Detach, Follower, HandOver, Migrate, MigrationPermit, Phase, Reserved};
 use errors::{ErrorCode, Failure};
 use proto::bugs::Bug;
 use proto::control::{MetaRefusal, MetaResponse, RemoteSession, SessionKind};
@@ -38,10 +43,9 @@ const RESERVATION_MS: u64 = 10 * 1000;
 impl Branch {
     /// Returns whether the request resumes the follower.
     pub(super) fn is_from_follower(&self, request: &Attach) -> bool {
-        request.kind == SessionKind::Guest
-            && self.follower.is_some_and(|follower| {
-                follower.node == request.node && request.after.is_some_and(|after| after >= follower.since)
-            })
+        let (Some(follower), Some(last_epoch)) = (self.follower, request.after) else { return false };
+        // A client on the same node from before the migration is another guest.
+        request.kind == SessionKind::Guest && follower.node == request.node && last_epoch >= follower.since
     }
 
     /// Returns whether the follower has the session.
@@ -79,12 +83,20 @@ impl MetaState {
         let uptime_ms = self.uptime_ms();
         let session = self.remote_session(branch);
         let row = self.branches.get_mut(&branch)?;
-        row.migration.filter(|m| m.to == node && uptime_ms <= m.until_uptime_ms).and(row.guest())?;
+
+        let has_permit = row.pending_migration(uptime_ms).is_some_and(|permit| permit.to == node);
+        if !has_permit || row.guest().is_none() {
+            return None;
+        }
+        // The volume is growing. The permit stays, so that the node can try again.
         let Some(session) = session else { return Some(MetaResponse::Refused(MetaRefusal::NotReady)) };
         row.migration = None;
+
         // A second attempt on the same node may share the attachment of the first, and with it the older epoch.
-        let earlier = row.follower.filter(|follower| follower.node == node);
-        let since = earlier.map_or(session.epoch, |follower| follower.since);
+        let since = match row.follower {
+            Some(earlier) if earlier.node == node => earlier.since,
+            _ => session.epoch,
+        };
         row.end_migration();
         row.follower = Some(Follower { node, source: session.node, since });
         Some(MetaResponse::RemoteSession(session))
@@ -93,20 +105,25 @@ impl MetaState {
     /// Resumes the follower. Its request has `force` if a write is waiting.
     pub(super) fn attach_follower(&mut self, at: u64, branch: BranchId, request: &Attach) -> MetaResponse {
         let is_held = self.blocking_holder(branch, request).is_some();
+        // A follower that only reads must not fence the source, where the guest may still run. It reads through the
+        // source's session.
         if is_held && !request.force {
             let session = self.remote_session(branch);
             return session.map_or(MetaResponse::Refused(MetaRefusal::NotReady), MetaResponse::RemoteSession);
         }
+
         let row = &self.branches[&branch];
         // A source also hands over an idle session if its guest is merely slow to reconnect.
         let is_handed_over = row.guest().is_none() && row.in_use_on(self.uptime_ms()) == Some(request.node);
         let source_client =
             row.follower.and_then(|follower| self.reported_on(follower.source, branch, Epoch(0)));
         let has_source_left = is_handed_over && source_client.is_none();
+
+        // Unless the guest has certainly moved, the session is provisional and the source may take it back.
         if request.force || has_source_left || Bug::ReaderFencesSource.fires() {
             self.branches.get_mut(&branch).expect("looked up above").promote_follower();
         }
-        self.grant_session(at, branch, request, false, is_held)
+        self.grant_session(at, branch, request, Admission { is_takeover: false, is_forced: is_held })
     }
 
     /// Returns the location of the guest's session, unless that does not expose the volume's new size yet.
@@ -135,8 +152,21 @@ impl MetaState {
 
     /// Returns whether the node has a valid forced permit.
     pub(crate) fn may_take_over(&self, branch: BranchId, node: NodeId) -> bool {
-        let target = self.branches.get(&branch).and_then(|b| b.migration);
-        target.is_some_and(|m| m.force && m.to == node && self.uptime_ms() <= m.until_uptime_ms)
+        let permit = self.branches.get(&branch).and_then(|row| row.pending_migration(self.uptime_ms()));
+        permit.is_some_and(|permit| permit.force && permit.to == node)
+    }
+
+    /// Ends the guest's session on `node`, and reserves the volume for that node. Its guest continues with a new
+    /// session, and any remote attachment elsewhere is invalidated.
+    fn restart_session_on(&mut self, at: u64, branch: BranchId, node: NodeId) {
+        let epoch = self.branches[&branch].epoch;
+        self.apply_release(at, branch, epoch);
+
+        let until_uptime_ms = self.uptime_ms() + RESERVATION_MS;
+        let row = self.branches.get_mut(&branch).expect("the caller looked it up");
+        row.note_guest(node, row.epoch);
+        row.handover_chain_start = row.epoch;
+        row.reserved_for = Some(Reserved { node, until_uptime_ms });
     }
 }
 
@@ -156,9 +186,12 @@ impl Apply for Migrate {
         state.check_not_held(id)?;
         let name = volume.name.clone();
         let branch = volume.branch;
-        if let Some(node) = to.filter(|n| !state.nodes.contains_key(n)) {
+        if let Some(node) = to
+            && !state.nodes.contains_key(&node)
+        {
             return Err(AdminRefusal::NotFound { noun: ObjectKind::Node, name: node.to_string() });
         }
+
         let uptime_ms = state.uptime_ms();
         let from = state.guest_node(branch);
         let row = state.branches.get_mut(&branch).expect("a volume has a branch");
@@ -171,35 +204,41 @@ impl Apply for Migrate {
                     .fix(format!("blockctl volume show {name}"));
             return Err(failure.into());
         }
-        if to.is_some() && force.is_some() {
+
+        // A forced permit overrides a migration in progress.
+        let is_forced = force.is_some();
+        if is_forced && to.is_some() {
             row.end_migration();
         }
-        let attached = row.guest().is_some();
-        let target = to.filter(|to| from.is_some_and(|from| from != *to));
-        let until_uptime_ms = uptime_ms + PERMIT_VALID_MS;
+
+        // The target needs a permit only if the volume is in use on another node.
+        let target = match (from, to) {
+            (Some(from), Some(to)) if from != to => Some(to),
+            _ => None,
+        };
         row.migration = target.map(|to| MigrationPermit {
             to,
-            until_uptime_ms,
+            until_uptime_ms: uptime_ms + PERMIT_VALID_MS,
             until_ms: at + PERMIT_VALID_MS,
-            force: force.is_some(),
+            force: is_forced,
         });
-        let epoch = row.epoch;
+        let is_attached = row.guest().is_some();
+
         if let (Some(from), Some(to)) = (from, to)
-            && (from != to || force.is_some())
+            && (from != to || is_forced)
         {
             let from = state.node_name(from);
             let to = state.node_name(to);
             state.log_event(at, EventKind::MigrationAllowed { name, from, to, force: force.clone() });
         }
-        if let Some(node) = from.filter(|_| force.is_some() && from == to && attached) {
-            // The target already holds the volume. It continues with a new session, and any remote attachment
-            // elsewhere is invalidated.
-            state.apply_release(at, branch, epoch);
-            let row = state.branches.get_mut(&branch).expect("looked up above");
-            row.note_guest(node, row.epoch);
-            row.handover_chain_start = row.epoch;
-            row.reserved_for = Some(Reserved { node, until_uptime_ms: uptime_ms + RESERVATION_MS });
+
+        // A migrated guest that has only read is still attached through the holder's session. Forcing the volume onto
+        // the holder must cut that guest off.
+        let is_forced_onto_holder = is_forced && is_attached && from == to;
+        if is_forced_onto_holder && let Some(holder) = from {
+            state.restart_session_on(at, branch, holder);
         }
+
         Ok(AdminResponse::of(&v1::ConditionResponse { reached: target.is_some() }))
     }
 }
@@ -211,10 +250,13 @@ impl Apply for HandOver {
         HoldRule::Free
     }
 
+    /// Ends the holder's session, which has completed and flushed its writes, and reserves the volume for the target.
     fn apply(&self, state: &mut MetaState, at: u64) -> MetaResponse {
         let HandOver { branch, epoch, to } = *self;
-        let from = state.branches.get(&branch).and_then(|b| b.guest()).map(|s| s.node);
-        let response = state.apply_detach(at, branch, epoch, true);
+        let from = state.branches.get(&branch).and_then(Branch::guest).map(|session| session.node);
+        let response = state.apply_detach(at, &Detach { branch, epoch, clean: true });
+
+        // A duplicate finds no session, and must not renew the reservation.
         if let (Some(from), MetaResponse::Ok) = (from, &response) {
             let until_uptime_ms = state.uptime_ms() + RESERVATION_MS;
             let row = state.branches.get_mut(&branch).expect("it had a session");
@@ -222,7 +264,9 @@ impl Apply for HandOver {
             if row.follower.is_none_or(|follower| follower.node != to) {
                 row.note_handover(from, to);
             }
+            // Otherwise a third node could attach the volume, or it could be deleted, before the target attaches.
             row.reserved_for = Some(Reserved { node: to, until_uptime_ms });
+
             let name = state.branch_name(branch);
             let from = state.node_name(from);
             let to = state.node_name(to);

@@ -1,6 +1,17 @@
 //! Sessions and fencing: which node may write a volume, and which replicas are in-sync.
 //!
-//! `session.rs` has the rules on which consistency depends.
+//! A *session* is the only writer of a volume's branch. It runs on one node, either for a guest or, as a *maintenance
+//! session*, in order to create or resync replicas. Each session gets a higher *epoch* than its predecessor. Replicas
+//! and metad refuse older epochs, which *fences* the predecessor.
+//!
+//! | File | Subject |
+//! | --- | --- |
+//! | `session.rs` | Attach, detach and changes of the in-sync set. Consistency depends on these rules |
+//! | `migration.rs` | Handing a session over to another node during a live migration |
+//! | `in_use.rs`, `holds.rs` | What keeps a volume from being deleted, changed or attached |
+//! | `requests.rs` | The leader's handling of the requests of nodes |
+//! | `watch.rs`, `limits.rs` | The updates that the leader pushes to nodes |
+//! | `status.rs` | The state of sessions according to heartbeats |
 
 pub(crate) mod holds;
 pub mod in_use;

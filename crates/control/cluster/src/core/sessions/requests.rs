@@ -1,4 +1,11 @@
-//! Handles the requests of nodes. A read is answered from the state, and any other request becomes a command.
+//! The leader's handling of the requests of nodes: heartbeats, reports about drives, and the requests of sessions.
+//!
+//! A *session* is the only writer of a volume's *branch*, and names itself by the branch and its *epoch*, or number. A
+//! read is answered from the state. Most other requests become a command, whose result is the response; the command
+//! checks the epoch. A few requests go to a feature as a [`Notice`], or only update the leader's memory.
+//!
+//! After a metadata restore, a branch is *frozen* or *withheld* until the drives have reported what they know about it.
+//! metad decides nothing about such a branch.
 
 use crate::core::calls::ids::Token;
 use crate::core::calls::lookup::nodes_and_zones;
@@ -18,6 +25,7 @@ use proto::keys::DataKeyId;
 use proto::{BranchId, DriveId, NodeId, VolumeId};
 
 impl Core {
+    /// Handles a request from the node `from`. The response goes to `token`, now or when a command has been applied.
     pub(crate) fn node_request(
         &mut self,
         state: &MetaState,
@@ -25,34 +33,23 @@ impl Core {
         token: Token,
         request: MetaRequest,
     ) {
-        let refused = match &request {
-            _ if !self.leader => Some(MetaResponse::Unavailable),
-            // Granting an epoch to the wrong shard would fence the session that the right one may be running.
-            MetaRequest::Attach { volume, shard: Some(shard), .. }
-                if state.resolve(volume).is_some_and(|branch| !shard.owns(branch)) =>
-            {
-                state.resolve(volume).map(|branch| MetaResponse::Refused(MetaRefusal::OtherShard { branch }))
-            }
-            MetaRequest::Attach { volume, .. } if is_frozen(state, volume) => {
-                Some(MetaResponse::Refused(MetaRefusal::Frozen))
-            }
-            MetaRequest::Attach { volume, kind: SessionKind::Guest, keys, .. } => {
-                let needed = state.resolve(volume).and_then(|branch| state.keys_to_read(branch));
-                let is_held = |key: &DataKeyId| keys.iter().flatten().any(|held| held == key);
-                let needed = needed.filter(|needed| !needed.values().all(is_held));
-                needed.map(|keys| MetaResponse::Refused(MetaRefusal::KeysNeeded { keys }))
-            }
-            // After a restore, respond as if there were no leader, so that a running session keeps serving.
-            r if session_branch(r).is_some_and(|b| state.is_withheld(b)) => Some(MetaResponse::Unavailable),
-            _ => None,
-        };
-        match refused {
-            Some(response) => self.respond_to_node(token, response),
-            None if self.retries.join(from, token, &request) => {}
-            None => self.dispatch_node_request(state, from, token, request),
+        if !self.leader {
+            self.respond_to_node(token, MetaResponse::Unavailable);
+            return;
+        }
+        if let Some(refusal) = early_refusal(state, &request) {
+            self.respond_to_node(token, refusal);
+            return;
+        }
+
+        // The retry of a request that is still in progress gets the response to that request.
+        let has_joined = self.retries.join(from, token, &request);
+        if !has_joined {
+            self.dispatch_node_request(state, from, token, request);
         }
     }
 
+    /// Records a heartbeat in the leader's memory. A refusal tells the node to correct its registration or its drives.
     fn heartbeat(&mut self, state: &MetaState, from: NodeId, request: MetaRequest) -> MetaResponse {
         let MetaRequest::Heartbeat {
             node,
@@ -68,14 +65,18 @@ impl Core {
         else {
             unreachable!("the caller matched the variant")
         };
+
         // A superseded process reacts by registering again, and that refusal tells its operator the reason.
         if node != from || state.nodes().get(&node).is_none_or(|row| process < row.process) {
             return MetaResponse::Refused(MetaRefusal::UnknownNode);
         }
+
+        // Restored metadata may lack a drive, or have it on its former node.
         let has_moved_since = |drive| state.is_on_other_node(drive, node) && state.awaits_inventory(drive);
         let missing = drives.iter().any(|d| state.may_be_added_since(d.drive) || has_moved_since(d.drive));
         drives.retain(|d| !state.is_on_other_node(d.drive, node));
         let removed = drives.iter().map(|d| d.drive).find(|d| state.was_removed(*d));
+
         let now = self.now;
         self.resyncs.observe(now, state);
         self.resyncs.record_heartbeat(state, &sessions);
@@ -83,11 +84,13 @@ impl Core {
         self.note_corruption(&drives);
         self.note_drive_health(state, node, &drives);
         self.note_uncompared(&drives);
+
         let reaches = reachable.into_iter().collect();
         let flush_latencies = flush_latencies.into_iter().collect();
         let heartbeat =
             LastHeartbeat { at: now, process, drives, reaches, sessions, stalls, state_dir, flush_latencies };
         self.liveness.record_heartbeat(node, heartbeat);
+
         match removed {
             // This makes the node close the drive.
             Some(drive) => MetaResponse::Refused(MetaRefusal::Removed { drive }),
@@ -114,8 +117,11 @@ impl Core {
                 self.propose_attach(token, request, op.into(), guest_age);
             }
             MetaRequest::Clients { node, report } => {
-                let known = state.client_report(node);
-                if known.map_or(report.views.is_empty(), |known| known.views == report.views) {
+                let is_unchanged = match state.client_report(node) {
+                    Some(known) => known.views == report.views,
+                    None => report.views.is_empty(),
+                };
+                if is_unchanged {
                     self.respond_to_node(token, MetaResponse::Ok);
                 } else {
                     self.propose_for_node(token, None, Clients { node, report }.into());
@@ -132,11 +138,13 @@ impl Core {
             }
             MetaRequest::Views { branch, .. } => self.respond_to_node(token, state.current_views(branch)),
             MetaRequest::Sealed { branch, epoch, generation } => {
-                let after_abort =
-                    state.branches().get(&branch).is_some_and(|b| b.is_left_unsealed(generation));
-                let op = match after_abort {
-                    true => AbortedSealFlushed { branch, epoch, generation }.into(),
-                    false => Sealed { branch, epoch, generation }.into(),
+                // An aborted seal is never confirmed, but the report still closes its generation.
+                let was_aborted =
+                    state.branches().get(&branch).is_some_and(|row| row.is_left_unsealed(generation));
+                let op = if was_aborted {
+                    AbortedSealFlushed { branch, epoch, generation }.into()
+                } else {
+                    Sealed { branch, epoch, generation }.into()
                 };
                 self.propose_for_node(token, None, op);
             }
@@ -253,24 +261,64 @@ impl Core {
             self.candidates(state, 1).into_iter().filter(|c| !failed.contains(&c.drive)).collect();
         let mut placer = placer_in(state, &state.placement(row.volume), candidates);
         placer.avoid(state.avoided_drives(branch));
-        let mut out = Vec::new();
-        for (chunk, c) in chunks.range(reported).filter(|(_, c)| c.number.0 == 0) {
-            let mut drives: Vec<DriveId> =
-                c.members.iter().map(|m| m.location.drive).filter(|d| !failed.contains(d)).collect();
-            if drives.len() == c.members.len() {
+
+        let copies = row.class.copies();
+        let mut replacements = Vec::new();
+        let uncreated = chunks.range(reported).filter(|(_, config)| config.number.0 == 0);
+        for (chunk, config) in uncreated {
+            let placed_on = config.members.iter().map(|member| member.location.drive);
+            let mut drives = Vec::from_iter(placed_on.filter(|drive| !failed.contains(drive)));
+            if drives.len() == config.members.len() {
                 continue;
             }
-            while drives.len() < usize::from(row.class.copies()) {
+
+            while drives.len() < usize::from(copies) {
                 let (nodes, zones) = nodes_and_zones(state, &drives);
-                let Some(d) = placer.place_replica(row.class.copies(), &nodes, &zones, failed) else { break };
-                drives.push(d);
+                let Some(drive) = placer.place_replica(copies, &nodes, &zones, failed) else { break };
+                drives.push(drive);
             }
-            if drives.len() == usize::from(row.class.copies()) {
-                out.push(Replacement { chunk, drives });
+            // Without enough drives the chunk keeps its placement, and the command decides whether it can start
+            // degraded.
+            if drives.len() == usize::from(copies) {
+                replacements.push(Replacement { chunk, drives });
             }
         }
-        out
+        replacements
     }
+}
+
+/// Returns the response to a request that must not become a command.
+fn early_refusal(state: &MetaState, request: &MetaRequest) -> Option<MetaResponse> {
+    if let MetaRequest::Attach { volume, shard, kind, keys, .. } = request {
+        let branch = state.resolve(volume);
+
+        // A shard is one of the node's data threads. Granting an epoch to the wrong shard would fence the session that
+        // the right one may be running.
+        if let (Some(shard), Some(branch)) = (shard, branch)
+            && !shard.owns(branch)
+        {
+            return Some(MetaResponse::Refused(MetaRefusal::OtherShard { branch }));
+        }
+        if is_frozen(state, volume) {
+            return Some(MetaResponse::Refused(MetaRefusal::Frozen));
+        }
+
+        // A guest needs the keys of an encrypted volume before it gets the session.
+        if *kind == SessionKind::Guest {
+            let needed = state.keys_to_read(branch?)?;
+            let is_held = |key: &DataKeyId| keys.iter().flatten().any(|held| held == key);
+            if needed.values().all(is_held) {
+                return None;
+            }
+            return Some(MetaResponse::Refused(MetaRefusal::KeysNeeded { keys: needed }));
+        }
+    }
+
+    // After a restore, respond as if there were no leader, so that a running session keeps serving.
+    if session_branch(request).is_some_and(|branch| state.is_withheld(branch)) {
+        return Some(MetaResponse::Unavailable);
+    }
+    None
 }
 
 /// Translates the session requests that map directly to a command.
@@ -287,6 +335,7 @@ fn session_command(request: MetaRequest) -> Op {
     }
 }
 
+/// Returns whether the volume is frozen, or is unknown but may still be found on the drives.
 fn is_frozen(state: &MetaState, volume: &VolumeRef) -> bool {
     match state.resolve(volume) {
         Some(branch) => state.is_frozen(branch),
@@ -294,6 +343,7 @@ fn is_frozen(state: &MetaState, volume: &VolumeRef) -> bool {
     }
 }
 
+/// Describes the live volume with this name, or all live volumes.
 fn summaries(state: &MetaState, name: Option<&str>) -> Vec<VolumeSummary> {
     let summary = |id: VolumeId| {
         let volume = &state.volumes()[&id];

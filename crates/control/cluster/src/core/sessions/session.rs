@@ -1,9 +1,25 @@
-//! Commands from sessions: attach, detach, membership changes, and reports of created records.
+//! The commands from sessions: attach, detach, membership changes, and reports of created replicas.
 //!
-//! Every attach allocates a higher epoch, and only the session with the current epoch can change a chunk. A
-//! session may change the states of existing members, within the rules of `is_allowed_transition`, but only
-//! metad adds members. The response to a proposal always contains the current configurations, so the session
-//! learns the outcome even of a rejected or duplicate proposal.
+//! A *session* is the only writer of a *branch*, which holds a volume's data. It serves a guest, or is a *maintenance
+//! session* that metad has assigned to a node. Every attach allocates a higher *epoch*. Replicas refuse older epochs,
+//! so an attach *fences* the previous session.
+//!
+//! # Attaching
+//!
+//! A *new* guest has no cached data. A guest that *resumes* has lost its session, and names the last epoch that it held
+//! in `Attach::after`. It is *superseded* if a guest on another node has attached since, because its caches may then be
+//! outdated. A volume that is on hold, or *published* to a Kubernetes host, admits a new guest only with a secret
+//! *ticket*. A *follower* is the target of a live migration that has not written yet (`migration.rs`).
+//!
+//! # Membership
+//!
+//! The *configuration* of each chunk lists its replicas, the *members*, as in-sync, stale or leaving. Only the session
+//! with the current epoch can change it. A session may change the states of existing members, within the rules of
+//! `is_allowed_transition`, but only metad adds members. The response to a proposal always contains the current
+//! configurations, so the session learns the outcome even of a rejected or duplicate proposal.
+//!
+//! A new chunk has the configuration number 0 until the session reports that its drives have stored their records of
+//! the replicas.
 //!
 //! See `docs/internals/consistency.md#membership`.
 
@@ -13,7 +29,7 @@ use crate::core::commands::op::{Apply, HoldRule};
 use crate::core::tables::changelog::Change;
 use crate::state::MetaState;
 use crate::stored::{
-    Attach, Created, Detach, LossAcceptanceExpired, Phase, Propose, Release, Replacement, Session,
+    Attach, Branch, Created, Detach, LossAcceptanceExpired, Phase, Propose, Release, Replacement, Session,
     UnflushedLost,
 };
 use proto::bugs::Bug;
@@ -28,8 +44,24 @@ use schema::event::EventKind;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-fn refused(r: MetaRefusal) -> MetaResponse {
-    MetaResponse::Refused(r)
+fn refused(refusal: MetaRefusal) -> MetaResponse {
+    MetaResponse::Refused(refusal)
+}
+
+/// The way in which an attach has obtained the session.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Admission {
+    /// A ticket or a forced permit has admitted the guest, so no earlier guest may resume, not even one on its node.
+    pub is_takeover: bool,
+    /// The event log shows the attach as forced.
+    pub is_forced: bool,
+}
+
+impl Attach {
+    /// Returns whether the request is for a guest that does not resume an earlier session.
+    fn is_new_guest(&self) -> bool {
+        self.kind == SessionKind::Guest && self.after.is_none()
+    }
 }
 
 impl Apply for Attach {
@@ -53,7 +85,7 @@ impl Apply for Detach {
     }
 
     fn apply(&self, state: &mut MetaState, at: u64) -> MetaResponse {
-        state.apply_detach(at, self.branch, self.epoch, self.clean)
+        state.apply_detach(at, self)
     }
 }
 
@@ -92,9 +124,10 @@ impl Apply for Created {
         let branch = self.branch;
         let chunks = self.first_chunk..self.end_chunk;
         let Some(row) = state.branches.get(&branch) else { return refused(MetaRefusal::NoSuchVolume) };
-        if row.epoch != self.epoch || row.session.is_none() {
+        if !row.has_session_in(self.epoch) {
             return refused(MetaRefusal::OldEpoch { epoch: row.epoch });
         }
+        // A report about an earlier placement says nothing about the replicas that have been placed since.
         if row.pending_placement() == Some(self.placement) {
             state.apply_created(at, branch, chunks.clone(), &self.failed, &self.replacements);
         }
@@ -149,108 +182,172 @@ impl MetaState {
         }
     }
 
+    /// Decides whether a node gets the session of a branch.
     fn apply_attach(&mut self, at: u64, request: &Attach) -> MetaResponse {
         let Some(branch) = self.resolve(&request.volume) else {
             return refused(self.unresolved(&request.volume));
         };
-        let is_contested = matches!(&request.volume, VolumeRef::Name(name) if self.may_be_reclaimed(name));
-        if self.is_frozen(branch) || is_contested {
-            return refused(MetaRefusal::Frozen);
+        if let Err(refusal) = self.check_branch_is_available(branch, request) {
+            return refused(refusal);
         }
-        if self.readdressing.contains_key(&branch) {
-            // The session would know two nodes for a moved drive. Its node retries, and its guest keeps its claim.
-            return refused(MetaRefusal::NotReady);
+        if let Err(refusal) = self.check_sender(branch, request) {
+            return refused(refusal);
         }
-        if self.is_accepting_stale(self.branches[&branch].volume) {
-            // The session could write to a lost replica that has returned, and is about to be given up.
-            return refused(MetaRefusal::NotReady);
-        }
-        // A guest cannot attach a branch that a rollback replaced, or a volume in the trash.
-        if request.kind == SessionKind::Guest && !self.is_live(branch) {
-            return refused(MetaRefusal::NoSuchVolume);
-        }
-        let Some(node) = self.nodes.get(&request.node) else { return refused(MetaRefusal::UnknownNode) };
+
+        // A guest must not resume with outdated caches. The two ends of a migration are one guest, and so are exempt.
         let row = &self.branches[&branch];
-        let current = row.epoch;
-        if request.process < node.process {
-            return refused(MetaRefusal::OldEpoch { epoch: current });
-        }
         let is_migratable = self.publication(row.volume).is_some_and(|own| own.migration.is_some());
-        let follows = row.is_from_follower(request) && !Bug::ForgetFollower.fires();
+        let is_follower = row.is_from_follower(request) && !Bug::ForgetFollower.fires();
         if !is_migratable
-            && !follows
+            && !is_follower
             && let Some((node, epoch)) = row.superseded(request.node, request.after)
         {
             return refused(MetaRefusal::Superseded { epoch, node });
         }
-        if let Some(job) = self.shrinking(branch).filter(|_| request.kind == SessionKind::Guest) {
-            return refused(MetaRefusal::Shrinking { job });
-        }
-        match request.kind {
-            SessionKind::Guest if row.phase() == Phase::Creating => return refused(MetaRefusal::NotReady),
-            SessionKind::Maintenance if row.assigned != Some(request.node) => {
-                return refused(MetaRefusal::OldEpoch { epoch: current });
-            }
-            _ => {}
+
+        if let Err(refusal) = self.check_session_kind(branch, request) {
+            return refused(refusal);
         }
         let has_ticket = match self.check_ticket(branch, request) {
             Ok(has_ticket) => has_ticket,
             Err(refusal) => return refused(refusal),
         };
+
         if is_migratable && request.kind == SessionKind::Guest {
             return self.attach_migratable(at, branch, request);
         }
-        if follows {
+        if is_follower {
             return self.attach_follower(at, branch, request);
         }
+        // The follower has only read, so the source of the migration may take the session back.
         if row.is_reclaimed_by(request) {
-            return self.grant_session(at, branch, request, false, false);
+            return self.grant_session(
+                at,
+                branch,
+                request,
+                Admission { is_takeover: false, is_forced: false },
+            );
         }
-        // A takeover permit applies only to a guest that starts fresh, not to one that resumes an earlier
-        // attachment.
-        let permitted = has_ticket || (request.after.is_none() && self.may_take_over(branch, request.node));
-        let forced =
-            request.force || (permitted && (!has_ticket || row.in_use_on(self.uptime_ms()).is_some()));
-        if let Some(held) =
-            self.blocking_holder(branch, request).filter(|_| !forced || request.kind != SessionKind::Guest)
-        {
-            return self.admit_remote_attachment(branch, request.node).unwrap_or_else(|| refused(held));
+        self.attach_unless_held(at, branch, request, has_ticket)
+    }
+
+    /// Refuses a branch that is being recovered or changed in steps, or that guests may no longer use.
+    fn check_branch_is_available(&self, branch: BranchId, request: &Attach) -> Result<(), MetaRefusal> {
+        // After a metadata restore, the configurations may be outdated, and the name may belong to another volume.
+        let is_contested = matches!(&request.volume, VolumeRef::Name(name) if self.may_be_reclaimed(name));
+        if self.is_frozen(branch) || is_contested {
+            return Err(MetaRefusal::Frozen);
         }
-        if !forced
+        // The session would know two nodes for a moved drive. Its node retries, and its guest keeps its claim.
+        if self.readdressing.contains_key(&branch) {
+            return Err(MetaRefusal::NotReady);
+        }
+        // The session could write to a lost replica that has returned, and is about to be given up.
+        if self.is_accepting_stale(self.branches[&branch].volume) {
+            return Err(MetaRefusal::NotReady);
+        }
+        // A guest cannot attach a branch that a rollback replaced, or a volume in the trash.
+        if request.kind == SessionKind::Guest && !self.is_live(branch) {
+            return Err(MetaRefusal::NoSuchVolume);
+        }
+        Ok(())
+    }
+
+    /// Refuses an unknown node, and a delayed request from a blockd process that has been replaced. That request would
+    /// fence a session of the new process.
+    fn check_sender(&self, branch: BranchId, request: &Attach) -> Result<(), MetaRefusal> {
+        let Some(node) = self.nodes.get(&request.node) else { return Err(MetaRefusal::UnknownNode) };
+        if request.process < node.process {
+            return Err(MetaRefusal::OldEpoch { epoch: self.branches[&branch].epoch });
+        }
+        Ok(())
+    }
+
+    /// Applies the rules that differ between guests and maintenance sessions.
+    fn check_session_kind(&self, branch: BranchId, request: &Attach) -> Result<(), MetaRefusal> {
+        let row = &self.branches[&branch];
+        match (request.kind, self.shrinking(branch)) {
+            // The guest could write beyond the new end after the job has checked that range.
+            (SessionKind::Guest, Some(job)) => Err(MetaRefusal::Shrinking { job }),
+            (SessionKind::Guest, None) if row.phase() == Phase::Creating => Err(MetaRefusal::NotReady),
+            // The assignment was withdrawn, and another node may be doing the work.
+            (SessionKind::Maintenance, _) if row.assigned != Some(request.node) => {
+                Err(MetaRefusal::OldEpoch { epoch: row.epoch })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Grants the session unless that would fence a guest which the request has no right to displace.
+    fn attach_unless_held(
+        &mut self,
+        at: u64,
+        branch: BranchId,
+        request: &Attach,
+        has_ticket: bool,
+    ) -> MetaResponse {
+        let row = &self.branches[&branch];
+
+        // A forced permit applies only to a guest that starts fresh, not to one that resumes an earlier attachment.
+        let has_permit = !has_ticket && request.after.is_none() && self.may_take_over(branch, request.node);
+        let displaces_by_ticket = has_ticket && row.in_use_on(self.uptime_ms()).is_some();
+        let is_forced = request.force || has_permit || displaces_by_ticket;
+
+        // A maintenance session never displaces a running guest.
+        let may_displace = is_forced && request.kind == SessionKind::Guest;
+        if !may_displace && let Some(refusal) = self.blocking_holder(branch, request) {
+            // The target of a live migration is referred to the holder's session instead.
+            if let Some(response) = self.admit_remote_attachment(branch, request.node) {
+                return response;
+            }
+            return refused(refusal);
+        }
+        if !is_forced
             && !has_ticket
             && let Some(refusal) = self.expected_elsewhere(branch, request)
         {
             return refused(refusal);
         }
+
+        // A node moves the exports of a session to its direct successor. Skipping an epoch breaks them instead.
         if has_ticket && row.guest().is_some() {
-            // A node moves the exports of a session to its direct successor. Skipping an epoch breaks them instead.
             self.end_session(branch);
         }
-        self.grant_session(at, branch, request, permitted, forced)
+        self.grant_session(
+            at,
+            branch,
+            request,
+            Admission { is_takeover: has_ticket || has_permit, is_forced },
+        )
     }
 
-    /// Admits a guest by its ticket alone. Epochs cannot tell the two devices of a migration apart.
+    /// Admits a guest of a published volume that may migrate, by its ticket alone. Epochs cannot tell the two devices
+    /// of such a migration apart.
     fn attach_migratable(&mut self, at: u64, branch: BranchId, request: &Attach) -> MetaResponse {
         let row = &self.branches[&branch];
         let export = match &request.volume {
             VolumeRef::Name(export) if self.resolve_ticket(export).is_some() => export,
             _ => return refused(MetaRefusal::Superseded { epoch: row.epoch, node: NO_NODE }),
         };
-        let forced = row.guest().is_some_and(|session| session.node != request.node);
-        self.admit_target(at, branch, export, request.node, request.force)
-            .unwrap_or_else(|| self.grant_session(at, branch, request, true, forced))
+        let is_forced = row.guest().is_some_and(|session| session.node != request.node);
+
+        // The target gets no session until it writes, which it announces with `force`.
+        if let Some(response) = self.admit_target(at, branch, export, request.node, request.force) {
+            return response;
+        }
+        self.grant_session(at, branch, request, Admission { is_takeover: true, is_forced })
     }
 
     /// Returns whether a new guest has presented the ticket of a published or held volume, and refuses one that has not.
     fn check_ticket(&self, branch: BranchId, request: &Attach) -> Result<bool, MetaRefusal> {
         let row = &self.branches[&branch];
-        let is_new_guest = request.kind == SessionKind::Guest && request.after.is_none();
-        if !is_new_guest {
+        if !request.is_new_guest() {
             return Ok(false);
         }
         if matches!(&request.volume, VolumeRef::Name(name) if self.resolve_ticket(name).is_some()) {
             return Ok(true);
         }
+
         if let Some(hold) = self.hold(row.volume) {
             return Err(MetaRefusal::Held { reason: hold.reason.clone() });
         }
@@ -268,57 +365,50 @@ impl MetaState {
         })
     }
 
-    /// Opens the session for an attach that has passed all checks. `permitted` means that it is a takeover.
+    /// Opens the session for an attach that has passed all checks. That fences the previous session.
     pub(super) fn grant_session(
         &mut self,
         at: u64,
         branch: BranchId,
         request: &Attach,
-        permitted: bool,
-        forced: bool,
+        admission: Admission,
     ) -> MetaResponse {
         let Some(epoch) = self.next_epoch(branch) else { return refused(MetaRefusal::Exhausted) };
-        let displaced = self.branches[&branch].session;
-        let clean = self.branches[&branch].clean;
         let row = self.branches.get_mut(&branch).expect("resolved above");
+        let displaced = row.session;
+        let was_clean = row.clean;
+
         if let Some(seal) = &mut row.sealing {
             // The new session may rewrite this generation while reconciling, so the group must wait for it
             // again.
             seal.drained = false;
         }
         if request.kind == SessionKind::Guest {
-            if permitted {
-                // No earlier guest may resume, not even one on this node.
-                row.note_guest(NO_NODE, epoch);
-            }
-            // A provisional session changes nothing, so it supersedes no guest.
-            if !row.is_from_follower(request) {
-                row.note_guest(request.node, epoch);
-            }
-            if permitted || request.after.is_none_or(|known| known < row.handover_chain_start) {
-                row.handover_chain_start = epoch;
-                row.follower = None;
-            }
-            row.migration = None;
-            row.reserved_for = None;
+            record_guest(row, request, epoch, admission);
         }
+
         let session =
             Session { node: request.node, process: request.process, kind: request.kind, since_ms: at };
-        self.open_session(at, branch, epoch, session, forced);
+        self.open_session(at, branch, epoch, session, admission.is_forced);
+        // A guest's session does the work of a maintenance session too.
         if request.kind == SessionKind::Guest {
             self.set_assigned(branch, None);
         }
+        // This session will zero the end of the volume, which an earlier guest may still have in its caches.
         if self.discards(branch) {
             self.invalidate_earlier_guests(branch);
         }
         self.learn_process(request.node, request.process);
-        if let Some(old) = displaced.filter(|s| s.node != request.node) {
+
+        if let Some(old) = displaced
+            && old.node != request.node
+        {
             self.record_change(Change::Fenced(old.node, branch, epoch));
         }
-        MetaResponse::Attached(Box::new(self.attached(branch, clean).expect("resolved above")))
+        MetaResponse::Attached(Box::new(self.attached(branch, was_clean).expect("resolved above")))
     }
 
-    /// Advances the branch to `epoch` and records the session that holds it.
+    /// Advances the branch to `epoch` and records the session that holds it. `forced` only appears in the event.
     pub(crate) fn open_session(
         &mut self,
         at: u64,
@@ -357,25 +447,38 @@ impl MetaState {
             live,
             in_use_ms_ago: None,
         };
-        if row.guest().is_none() {
+
+        let Some(holder) = row.guest() else {
             // During a live migration, the volume is reserved for the handover target.
-            let target = row
-                .in_use_on(self.uptime_ms())
-                .filter(|n| *n != request.node && request.kind == SessionKind::Guest);
-            return target.map(|node| held(node, !self.node_down(node)));
+            let target = row.in_use_on(self.uptime_ms())?;
+            if target == request.node || request.kind != SessionKind::Guest {
+                return None;
+            }
+            return Some(held(target, !self.node_down(target)));
+        };
+
+        // A node may replace its own guest session with another one.
+        if holder.node == request.node && request.kind != SessionKind::Maintenance {
+            return None;
         }
-        let holder =
-            row.guest().filter(|s| s.node != request.node || request.kind == SessionKind::Maintenance)?;
-        let down = self.node_down(holder.node);
-        let restarted = self.nodes.get(&holder.node).is_none_or(|n| n.process > holder.process);
-        let dead = restarted || (down && request.holder_unreachable);
-        (!dead).then(|| held(holder.node, !down))
+
+        // Missing heartbeats alone prove nothing. If only the control network has failed, the guest is still running.
+        let is_down = self.node_down(holder.node);
+        let has_restarted = self.nodes.get(&holder.node).is_none_or(|node| node.process > holder.process);
+        if has_restarted || (is_down && request.holder_unreachable) {
+            return None;
+        }
+        Some(held(holder.node, !is_down))
     }
 
     /// Refuses a new guest that would fence one that has yet to reconnect. Like a session, that guest loses the volume
     /// only if its node is down and unreachable, and even then not to the target of its own migration.
     fn expected_elsewhere(&self, branch: BranchId, request: &Attach) -> Option<MetaRefusal> {
+        if !request.is_new_guest() {
+            return None;
+        }
         let row = &self.branches[&branch];
+
         // A new guest would fence the target of a migration even from the source's node.
         let follower = row.follower.filter(|follower| {
             follower.node != request.node
@@ -386,16 +489,24 @@ impl MetaState {
             Some(follower) => follower.node,
             None => self.reported_guest(branch)?.0,
         };
-        let is_new = request.kind == SessionKind::Guest && request.after.is_none();
-        let was_last = row.guests()[0].is_some_and(|(last, _)| last == request.node);
-        let is_local = node == request.node || (was_last && follower.is_none());
+
+        // Otherwise a new guest may start where the expected one runs, or where the volume was last attached.
+        let was_last = row.latest_guest.is_some_and(|latest| latest.node == request.node);
+        if node == request.node || (was_last && follower.is_none()) {
+            return None;
+        }
+
+        // The source's blockd may have stopped just before the target opened the volume, while its guest keeps running.
         let live = !self.node_down(node);
-        let name = self.node_name(node);
-        let refusal =
-            MetaRefusal::AttachedElsewhere { node, name, epoch: row.epoch, live, in_use_ms_ago: None };
         let is_target =
             row.pending_migration(self.uptime_ms()).is_some_and(|permit| permit.to == request.node);
-        (is_new && !is_local && (live || is_target || !request.holder_unreachable)).then_some(refusal)
+        let is_presumed_dead = !live && request.holder_unreachable;
+        if is_presumed_dead && !is_target {
+            return None;
+        }
+
+        let name = self.node_name(node);
+        Some(MetaRefusal::AttachedElsewhere { node, name, epoch: row.epoch, live, in_use_ms_ago: None })
     }
 
     /// Keeps a guest from resuming even if its session has detached cleanly, which leaves the epoch unchanged.
@@ -413,7 +524,8 @@ impl MetaState {
         }
     }
 
-    /// Returns everything that a session needs to open the branch.
+    /// Returns everything that a session needs to open the branch. `clean` says whether its predecessor detached
+    /// cleanly.
     pub fn attached(&self, branch: BranchId, clean: bool) -> Option<Attached> {
         let row = self.branches.get(&branch)?;
         Some(Attached {
@@ -441,20 +553,20 @@ impl MetaState {
         })
     }
 
-    pub(crate) fn apply_detach(
-        &mut self,
-        at: u64,
-        branch: BranchId,
-        epoch: Epoch,
-        clean: bool,
-    ) -> MetaResponse {
+    /// Ends a session at its own request. A *clean* detach means that it has completed and flushed all its writes.
+    pub(crate) fn apply_detach(&mut self, at: u64, request: &Detach) -> MetaResponse {
+        let Detach { branch, epoch, clean } = *request;
         let Some(row) = self.branches.get_mut(&branch) else { return refused(MetaRefusal::NoSuchVolume) };
+
+        // The late detach of a fenced session must not end its successor, nor mark the branch as clean.
         if row.epoch != epoch && !Bug::DetachOldEpoch.fires() {
             return refused(MetaRefusal::OldEpoch { epoch: row.epoch });
         }
+        // A detach leaves the epoch unchanged, so this is a duplicate.
         if row.session.is_none() {
             return MetaResponse::Ok;
         }
+
         row.clean = clean;
         self.set_session(branch, None);
         if clean {
@@ -472,7 +584,7 @@ impl MetaState {
     /// data that they believe written may be gone.
     fn apply_unflushed_lost(&mut self, branch: BranchId, epoch: Epoch) -> MetaResponse {
         let Some(row) = self.branches.get(&branch) else { return refused(MetaRefusal::NoSuchVolume) };
-        if row.epoch != epoch || row.session.is_none() {
+        if !row.has_session_in(epoch) {
             return refused(MetaRefusal::OldEpoch { epoch: row.epoch });
         }
         self.invalidate_earlier_guests(branch);
@@ -492,7 +604,7 @@ impl MetaState {
 
     /// Ends a session that has disappeared. If it is alive after all, the new epoch fences it.
     pub(crate) fn apply_release(&mut self, at: u64, branch: BranchId, epoch: Epoch) -> bool {
-        let current = self.branches.get(&branch).is_some_and(|b| b.epoch == epoch && b.session.is_some());
+        let current = self.branches.get(&branch).is_some_and(|row| row.has_session_in(epoch));
         if !current {
             return false;
         }
@@ -527,10 +639,11 @@ impl MetaState {
     ) -> MetaResponse {
         let Some(row) = self.branches.get(&branch) else { return refused(MetaRefusal::NoSuchVolume) };
         let copies = row.class.copies();
-        let current = row.epoch == epoch && row.session.is_some();
         let mut decided: BTreeMap<ChunkIndex, Configuration> = BTreeMap::new();
         let mut tally = Tally::default();
-        if current || Bug::ApplyOldEpoch.fires() {
+
+        // A fenced session's late promotion would add a replica that the new session does not write to.
+        if row.has_session_in(epoch) || Bug::ApplyOldEpoch.fires() {
             let mut cursor = Cursor::default();
             for change in changes {
                 let Some(old) = cursor.get(self, branch, change.chunk) else { continue };
@@ -542,6 +655,7 @@ impl MetaState {
                 decided.insert(change.chunk, Configuration { number: old.number.next(), members });
             }
         }
+
         self.set_chunks(at, branch, &decided);
         self.note_outdated(branch, &tally);
         self.log_tally(at, branch, tally);
@@ -551,11 +665,25 @@ impl MetaState {
     /// Returns whether a change is based on the current configuration, the drives that it requires to be down
     /// are down, and its transitions are allowed.
     fn is_acceptable(&self, old: &Configuration, change: &ChunkChange, copies: u8) -> bool {
-        let numbered = old.number > ConfigNumber(0)
-            && (change.from == old.number
-                || (change.from < old.number && Bug::ApplyOldConfiguration.fires()));
-        let proven = change.only_if_down.iter().all(|d| self.drive_down(*d));
-        numbered && proven && is_allowed_transition(old, change, copies)
+        // The replicas of the chunk do not exist yet.
+        if old.number == ConfigNumber(0) {
+            return false;
+        }
+
+        // A duplicate "drop B" may arrive after B was promoted again. Raft and the session would then disagree.
+        let is_based_on_current =
+            change.from == old.number || (change.from < old.number && Bug::ApplyOldConfiguration.fires());
+        if !is_based_on_current {
+            return false;
+        }
+
+        // The session's only evidence against these replicas is that metad considers their drives down. If one is up,
+        // the session itself may be the one that is cut off.
+        if !change.only_if_down.iter().all(|drive| self.drive_down(*drive)) {
+            return false;
+        }
+
+        is_allowed_transition(old, change, copies)
     }
 
     /// Remembers that a replica was dropped for its contents, because another session may have to resync it.
@@ -592,20 +720,28 @@ impl MetaState {
         if Bug::CommitUnreportedChunks.fires_if(|| reported.end < chunks.count()) {
             reported.end = chunks.count();
         }
-        let uncreated = Vec::from_iter(chunks.range(reported).filter(|(_, c)| c.number == ConfigNumber(0)));
+
+        // Only the reported chunks have records. Any other would count as in-sync, and the volume would never open.
+        let uncreated =
+            Vec::from_iter(chunks.range(reported).filter(|(_, config)| config.number == ConfigNumber(0)));
         let replacements: BTreeMap<ChunkIndex, &Replacement> =
-            replacements.iter().map(|r| (r.chunk, r)).collect();
+            replacements.iter().map(|replacement| (replacement.chunk, replacement)).collect();
         let mut new: BTreeMap<ChunkIndex, Configuration> = BTreeMap::new();
         let mut relocated = 0;
         for (chunk, config) in uncreated {
-            let created =
+            let next =
                 self.config_after_creation(&config, settings, failed, replacements.get(&chunk).copied());
-            remaining -= u32::from(created.number > ConfigNumber(0));
-            relocated += u32::from(created.number == ConfigNumber(0) && created != config);
-            if created != config {
-                new.insert(chunk, created);
+            if next == config {
+                continue;
             }
+            if next.number > ConfigNumber(0) {
+                remaining -= 1;
+            } else {
+                relocated += 1;
+            }
+            new.insert(chunk, next);
         }
+
         if new.is_empty() && remaining > 0 {
             // The report is a duplicate, or too few drives are usable.
             return;
@@ -617,6 +753,7 @@ impl MetaState {
             row.placement += 1;
         }
         self.set_chunks(at, branch, &new);
+
         let name = self.branch_name(branch);
         if relocated > 0 {
             self.log_event(
@@ -643,47 +780,81 @@ impl MetaState {
         failed: &[DriveId],
         replacement: Option<&Replacement>,
     ) -> Configuration {
-        let is_failed = |p: &ReplicaLocation| failed.contains(&p.drive);
-        let lost = config.members.iter().filter(|m| is_failed(&m.location)).count();
+        let is_failed = |location: &ReplicaLocation| failed.contains(&location.drive);
+        let lost = config.members.iter().filter(|member| is_failed(&member.location)).count();
         if lost == 0 {
             return Configuration { number: ConfigNumber(1), members: config.members.clone() };
         }
-        if let Some(drives) = replacement.map(|r| &r.drives)
+
+        if let Some(Replacement { drives, .. }) = replacement
             && self.is_valid_group(drives, settings.copies, failed)
         {
-            let kept = |d: &DriveId| config.member(*d).map(|m| m.location);
-            let places: Vec<ReplicaLocation> =
-                drives.iter().map(|d| kept(d).unwrap_or_else(|| self.new_location(*d))).collect();
-            return uncreated(places);
+            let mut locations = Vec::new();
+            for &drive in drives {
+                let location = match config.member(drive) {
+                    Some(kept) => kept.location,
+                    None => self.new_location(drive),
+                };
+                locations.push(location);
+            }
+            return uncreated(locations);
         }
+
+        // With fewer in-sync replicas than this, the new chunk could not be written.
         if config.members.len() - lost >= usize::from(settings.min_in_sync) {
             let mut created = Configuration { number: ConfigNumber(1), members: config.members.clone() };
-            for m in created.members.iter_mut().filter(|m| is_failed(&m.location)) {
-                m.state = MemberState::Stale;
+            // A drive without the replica's record must not count as in-sync.
+            for member in created.members.iter_mut().filter(|member| is_failed(&member.location)) {
+                member.state = MemberState::Stale;
             }
             return created;
         }
         config.clone()
     }
 
+    /// Returns whether these are `copies` usable drives on distinct nodes. The leader chose them before it proposed the
+    /// command, and they may have changed since.
     fn is_valid_group(&self, drives: &[DriveId], copies: u8, failed: &[DriveId]) -> bool {
+        let is_usable = |drive: &DriveId| {
+            !failed.contains(drive) && self.drives.get(drive).is_some_and(|row| !row.rolled_back)
+        };
         let nodes: BTreeSet<NodeId> =
-            drives.iter().filter_map(|d| self.drives.get(d)).map(|d| d.node).collect();
-        drives.len() == usize::from(copies)
-            && nodes.len() == drives.len()
-            && drives
-                .iter()
-                .all(|d| !failed.contains(d) && self.drives.get(d).is_some_and(|r| !r.rolled_back))
+            drives.iter().filter_map(|drive| self.drives.get(drive)).map(|row| row.node).collect();
+        drives.len() == usize::from(copies) && nodes.len() == drives.len() && drives.iter().all(is_usable)
     }
 
     /// Returns the branches that have a session on the node.
     pub fn sessions_on(&self, node: NodeId) -> Vec<BranchId> {
         self.index.sessions.get(&node).map(|s| s.iter().copied().collect()).unwrap_or_default()
     }
+
     /// Returns the branches for which the node is assigned to run a maintenance session.
     pub fn assigned_to(&self, node: NodeId) -> Vec<BranchId> {
         self.index.assigned.get(&node).map(|s| s.iter().copied().collect()).unwrap_or_default()
     }
+}
+
+/// Records the attach of a guest in `epoch`. This decides which earlier guests may still resume.
+fn record_guest(row: &mut Branch, request: &Attach, epoch: Epoch, admission: Admission) {
+    if admission.is_takeover {
+        // No earlier guest may resume, not even one on this node.
+        row.note_guest(NO_NODE, epoch);
+    }
+    // A follower's provisional session changes nothing, so it supersedes no guest.
+    if !row.is_from_follower(request) {
+        row.note_guest(request.node, epoch);
+    }
+
+    // Only a guest that comes from the current chain of live migrations knows what its predecessors wrote.
+    let continues_chain = request.after.is_some_and(|known| known >= row.handover_chain_start);
+    if admission.is_takeover || !continues_chain {
+        row.handover_chain_start = epoch;
+        row.follower = None;
+    }
+
+    // A permit or a reservation was meant for the previous guest, or has now been used.
+    row.migration = None;
+    row.reserved_for = None;
 }
 
 /// Returns whether a session may make this change to a chunk's members.
@@ -696,18 +867,25 @@ impl MetaState {
 ///
 /// The change must not add a member, and must leave at least one member in-sync.
 pub(crate) fn is_allowed_transition(old: &Configuration, change: &ChunkChange, copies: u8) -> bool {
-    let distinct: BTreeSet<DriveId> = change.members.iter().map(|m| m.location.drive).collect();
-    let known = |p: &ReplicaLocation| old.members.iter().any(|m| m.location == *p);
-    if distinct.len() != change.members.len()
-        || !change.members.iter().all(|m| known(&m.location))
-        || !change.members.iter().any(|m| m.in_sync())
+    let drives: BTreeSet<DriveId> = change.members.iter().map(|member| member.location.drive).collect();
+    let is_known = |location: &ReplicaLocation| old.members.iter().any(|member| member.location == *location);
+    if drives.len() != change.members.len() || !change.members.iter().all(|member| is_known(&member.location))
     {
         return false;
     }
-    let staying = change.members.iter().filter(|m| m.state == MemberState::InSync).count();
+
+    // Two drops that are each reasonable alone could otherwise leave no replica with all writes.
+    if !change.members.iter().any(|member| member.in_sync()) {
+        return false;
+    }
+
+    // A removed replica will be erased, so the chunk must have all its copies without it.
+    let staying = change.members.iter().filter(|member| member.state == MemberState::InSync).count();
+    // A promotion is the end of a resync, which has given the replica the writes that it missed.
     let promotion = matches!(change.cause, ChangeCause::Promoted(_));
     old.members.iter().all(|from| {
-        let to = change.members.iter().find(|m| m.location == from.location).map(|m| m.state);
+        let to =
+            change.members.iter().find(|member| member.location == from.location).map(|member| member.state);
         match (from.state, to) {
             (MemberState::InSync, Some(MemberState::InSync | MemberState::Stale))
             | (MemberState::Stale, Some(MemberState::Stale))
@@ -740,14 +918,16 @@ impl Cause {
         }
     }
 }
+
 impl PartialOrd for Cause {
-    fn partial_cmp(&self, o: &Cause) -> Option<std::cmp::Ordering> {
-        Some(self.cmp(o))
+    fn partial_cmp(&self, other: &Cause) -> Option<std::cmp::Ordering> {
+        Some(self.cmp(other))
     }
 }
+
 impl Ord for Cause {
-    fn cmp(&self, o: &Cause) -> std::cmp::Ordering {
-        self.rank().cmp(&o.rank())
+    fn cmp(&self, other: &Cause) -> std::cmp::Ordering {
+        self.rank().cmp(&other.rank())
     }
 }
 
@@ -757,14 +937,17 @@ struct Tally {
     stale: BTreeMap<(DriveId, Cause), u32>,
     in_sync: BTreeMap<DriveId, u32>,
 }
+
 impl Tally {
+    /// Counts the members that leave or enter the in-sync set with this change.
     fn note(&mut self, old: &Configuration, change: &ChunkChange) {
-        for m in &change.members {
-            let was = old.members.iter().any(|o| o.location == m.location && o.in_sync());
-            if was && !m.in_sync() {
-                *self.stale.entry((m.location.drive, Cause(change.cause))).or_default() += 1;
-            } else if !was && m.in_sync() {
-                *self.in_sync.entry(m.location.drive).or_default() += 1;
+        for member in &change.members {
+            let drive = member.location.drive;
+            let was_in_sync = old.members.iter().any(|old| old.location == member.location && old.in_sync());
+            if was_in_sync && !member.in_sync() {
+                *self.stale.entry((drive, Cause(change.cause))).or_default() += 1;
+            } else if !was_in_sync && member.in_sync() {
+                *self.in_sync.entry(drive).or_default() += 1;
             }
         }
     }

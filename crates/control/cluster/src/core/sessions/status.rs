@@ -1,4 +1,8 @@
 //! The state of sessions, as their nodes' heartbeats report it.
+//!
+//! A *session* is the only writer of a volume's branch. The replicated state records only its node and its *epoch*, or
+//! number. Whether it is still opening, is serving or is closing is known to the leader alone, from the latest
+//! heartbeat.
 
 use crate::core::leader::Core;
 use crate::state::MetaState;
@@ -14,17 +18,20 @@ impl Core {
         self.liveness.session(session.node, branch, row.epoch)
     }
 
-    /// Returns whether the second host of a published volume may not read through `session` yet. A session that is
-    /// still opening may find that writes were lost. That ends the host's claim, but would not end its reads.
+    /// Returns whether the target of a live migration may not read through the source's `session` yet. This concerns
+    /// only a volume that Kubernetes has *published* to both hosts.
+    ///
+    /// A session that is still opening may find that writes were lost. That ends the target's claim to the volume, but
+    /// would not end its reads.
     pub(crate) fn must_target_wait(&self, state: &MetaState, session: &RemoteSession) -> bool {
         let status = self.liveness.session(session.node, session.branch, session.epoch);
-        state.publication(session.volume).is_some_and(|publication| {
-            publication.target().is_none()
-                || status.is_none_or(|status| status.state != SessionState::Serving)
-        })
+        let Some(publication) = state.publication(session.volume) else { return false };
+        let is_serving = status.is_some_and(|status| status.state == SessionState::Serving);
+        publication.target().is_none() || !is_serving
     }
 }
 
+/// Describes the branch's session for the API. `status` is its latest report, if the leader has one.
 pub(crate) fn session_view(
     state: &MetaState,
     row: &Branch,

@@ -1,11 +1,17 @@
-//! Pushes state changes to nodes over their watch streams.
+//! Pushes state changes to nodes. Each node keeps a *watch stream* open to the leader for that.
 //!
-//! Updates cover who may connect, the node table, drives that are down, settings, limits, session assignments,
-//! fenced sessions, changes to a session's branch, replicas to erase, and retention lists. They are derived from the
-//! state's change log. A node that opens its stream first receives the full state.
+//! Updates cover who may connect, the node table, drives that are down, settings, limits, and everything that concerns
+//! a *session*, which is the only writer of a volume's *branch*. They are derived from the state's change log after
+//! each event. A node that opens its stream first receives the full state.
 //!
-//! Safety never depends on the delivery of an update; a lost update only causes a delay. Deletions and
-//! retention lists are repeated until they are acknowledged.
+//! Two kinds of update make a drive free data:
+//!
+//! - A *delete request* names replicas to erase. It has only those that `Core::erasable` has cleared.
+//! - A *retention list* names the generations of a branch that snapshots and clones still read. The drive frees the
+//!   others. A long list is built in several steps, and is not sent before it is finished.
+//!
+//! Safety never depends on the delivery of an update; a lost update only causes a delay. Deletions and retention lists
+//! are repeated until they are acknowledged.
 
 use crate::core::branches::chunks::is_healthy;
 use crate::core::branches::retention::ListDraft;
@@ -62,6 +68,7 @@ struct ListSchedule {
     /// The list that the previous step has left unfinished. A new leader begins it again, because it is still pending.
     draft: Option<ListDraft>,
 }
+
 impl ListSchedule {
     /// Keeps the next list back until `earliest`, even if a change has already made it due.
     fn pace(&mut self, drive: DriveId, branch: BranchId, earliest: Time) {
@@ -70,18 +77,21 @@ impl ListSchedule {
             self.set(drive, branch, earliest);
         }
     }
+
     fn set(&mut self, drive: DriveId, branch: BranchId, due: Time) {
         if let Some(old) = self.due.insert((drive, branch), due) {
             self.queue.remove(&(old, drive, branch));
         }
         self.queue.insert((due, drive, branch));
     }
+
     fn forget(&mut self, drive: DriveId, branch: BranchId) {
         self.earliest.remove(&(drive, branch));
         if let Some(old) = self.due.remove(&(drive, branch)) {
             self.queue.remove(&(old, drive, branch));
         }
     }
+
     /// Makes all lists of a drive due immediately.
     fn make_due(&mut self, drive: DriveId) {
         let range = (drive, BranchId(0))..=(drive, BranchId(u64::MAX));
@@ -101,31 +111,43 @@ struct DeleteSchedule {
 }
 
 impl Watch {
+    /// Notes that a node's blockd process has opened its stream.
     pub(crate) fn open(&mut self, node: NodeId, process: ProcessNumber) {
         self.watchers.insert(node, process);
         self.needs_full_state.insert(node);
     }
+
     pub(crate) fn close(&mut self, node: NodeId) {
         self.watchers.remove(&node);
         self.needs_full_state.remove(&node);
     }
+
     pub(crate) fn is_watched(&self, node: NodeId) -> bool {
         self.watchers.contains_key(&node)
     }
+
+    /// Returns the nodes whose streams are open.
+    fn watching_nodes(&self) -> Vec<NodeId> {
+        self.watchers.keys().copied().collect()
+    }
+
     /// Returns the process that has the node's stream open.
     pub(crate) fn watcher(&self, node: NodeId) -> Option<ProcessNumber> {
         self.watchers.get(&node).copied()
     }
+
     /// Makes the drive's next delete request due as soon as the pace allows.
     pub(crate) fn hasten_delete(&mut self, drive: DriveId) {
         let schedule = self.deletes.entry(drive).or_default();
         schedule.due = schedule.earliest;
     }
+
     /// Notes that a drive has stored the retention list with this index.
     pub(crate) fn list_stored(&mut self, now: Time, drive: DriveId, branch: BranchId, index: CommitIndex) {
         self.acks.insert((drive, branch), index);
         self.acks_due.get_or_insert(now + ACK_DELAY);
     }
+
     /// Starts over with the full state, after a leader change or when the change log has overflowed.
     pub(crate) fn reset(&mut self, state: &MetaState) {
         self.needs_full_state = self.watchers.keys().copied().collect();
@@ -140,6 +162,7 @@ impl Watch {
             self.lists.set(drive, branch, Time::ZERO);
         }
     }
+
     pub(crate) fn next_wake(&self) -> Time {
         if self.lists.draft.is_some() {
             return Time::ZERO;
@@ -206,6 +229,7 @@ struct ChangeSet {
 }
 
 impl Core {
+    /// Sends all updates that are due. The leader calls this after each event.
     pub(crate) fn maintain_watch(&mut self, state: &MetaState) {
         if self.watch.seen < state.applied() {
             self.send_access(state);
@@ -223,19 +247,44 @@ impl Core {
         self.propose_list_acks();
     }
 
+    /// Commits the drives' acknowledgements of retention lists in batches.
     fn propose_list_acks(&mut self) {
         if self.watch.acks_due.is_none_or(|due| self.now < due) {
             return;
         }
         if !self.is_in_flight(ProposalKey::ListsAcked) {
-            let acks = std::iter::from_fn(|| self.watch.acks.pop_first()).take(ACK_BATCH);
-            let lists = acks.map(|((drive, branch), index)| AckedList { drive, branch, index }).collect();
+            let mut lists = Vec::new();
+            while lists.len() < ACK_BATCH
+                && let Some(((drive, branch), index)) = self.watch.acks.pop_first()
+            {
+                lists.push(AckedList { drive, branch, index });
+            }
             self.propose_internal(ProposalKey::ListsAcked, RetentionListsAcked { lists }.into());
         }
         self.watch.acks_due = (!self.watch.acks.is_empty()).then_some(self.now + ACK_DELAY);
     }
 
     fn send_changes(&mut self, state: &MetaState, changed: &ChangeSet) {
+        self.send_cluster_changes(state, changed);
+        self.send_session_changes(state, changed);
+        if changed.settings {
+            for node in self.watch.watching_nodes() {
+                self.send_drive_settings(state, node);
+            }
+        }
+
+        // Deletions and retention lists are only scheduled here, because they are paced and repeated.
+        for drive in &changed.garbage {
+            self.watch.hasten_delete(*drive);
+        }
+        for &(drive, branch) in &changed.lists {
+            let earliest = self.watch.lists.earliest.get(&(drive, branch)).copied();
+            self.watch.lists.set(drive, branch, earliest.unwrap_or(Time::ZERO));
+        }
+    }
+
+    /// Sends the changes of the node table, the settings and the limits.
+    fn send_cluster_changes(&mut self, state: &MetaState, changed: &ChangeSet) {
         if changed.nodes {
             self.send_nodes(state);
         }
@@ -243,7 +292,7 @@ impl Core {
             self.send_history_limits(state);
         }
         if changed.settings {
-            for node in self.watch.watchers.keys().copied().collect::<Vec<_>>() {
+            for node in self.watch.watching_nodes() {
                 self.notify(node, WatchUpdate::FullThreshold { percent: state.settings().full() });
                 self.send_level(state, node);
             }
@@ -251,9 +300,12 @@ impl Core {
         if changed.limits
             && let Some(update) = self.watch.limits.refresh(state)
         {
-            let watchers: Vec<NodeId> = self.watch.watchers.keys().copied().collect();
-            watchers.into_iter().for_each(|node| self.notify(node, update.clone()));
+            self.notify_all(&update);
         }
+    }
+
+    /// Sends the changes that concern the sessions or the drives of a single node.
+    fn send_session_changes(&mut self, state: &MetaState, changed: &ChangeSet) {
         // Send opened sessions before assignments. A node that sees an assignment without a session requests
         // a new one.
         for (branch, epoch) in &changed.opened {
@@ -275,22 +327,11 @@ impl Core {
         for branch in &changed.resized {
             self.send_size(state, *branch);
         }
-        for drive in &changed.garbage {
-            self.watch.hasten_delete(*drive);
-        }
         for branch in &changed.views {
             self.send_views(state, *branch);
         }
         for branch in &changed.jobs {
             self.send_job(state, *branch);
-        }
-        if changed.settings {
-            let watchers: Vec<NodeId> = self.watch.watchers.keys().copied().collect();
-            watchers.into_iter().for_each(|w| self.send_drive_settings(state, w));
-        }
-        for (drive, branch) in &changed.lists {
-            let earliest = self.watch.lists.earliest.get(&(*drive, *branch)).copied();
-            self.watch.lists.set(*drive, *branch, earliest.unwrap_or(Time::ZERO));
         }
     }
 
@@ -303,7 +344,10 @@ impl Core {
         // instead.
         let watching = self.watch.watchers.get(&session.node) == Some(&session.process)
             && !self.watch.needs_full_state.contains(&session.node);
-        if let Some(attached) = state.attached(branch, true).filter(|_| watching) {
+        // A new branch has had no session that could have left writes unfinished.
+        let clean = true;
+        let Some(attached) = state.attached(branch, clean) else { return };
+        if watching {
             self.notify(session.node, WatchUpdate::SessionCreated(Box::new(attached)));
         }
     }
@@ -350,7 +394,9 @@ impl Core {
         // The lists that are left stay due, and follow in the next step.
         while budget > 0 {
             let Some(mut draft) = self.next_list(state, &mut budget) else { break };
-            if !draft.advance(state, &mut budget) {
+            // An unfinished list lacks some incomplete replicas, which readers of snapshots would then trust.
+            let is_finished = draft.advance(state, &mut budget);
+            if !is_finished {
                 self.watch.lists.draft = Some(draft);
                 break;
             }
@@ -358,6 +404,7 @@ impl Core {
             self.watch.lists.pace(draft.drive, draft.list.branch, self.now + pause);
             lists.entry(draft.drive).or_default().push(draft.list);
         }
+
         for (drive, lists) in lists {
             let node = state.drives()[&drive].node;
             let mut rest = lists.into_iter();
@@ -376,24 +423,34 @@ impl Core {
             }
             self.watch.lists.set(draft.drive, draft.list.branch, Time::ZERO);
         }
+
         while let Some((due, drive, branch)) = self.watch.lists.queue.first().copied() {
             if due > self.now {
                 break;
             }
-            let node = state.drives().get(&drive).map(|d| d.node);
-            let Some(node) = node.filter(|_| state.pending_lists().contains_key(&(drive, branch))) else {
-                self.watch.lists.forget(drive, branch);
-                continue;
+
+            // The list was acknowledged, or its drive or branch is gone.
+            let is_pending = state.pending_lists().contains_key(&(drive, branch));
+            let node = match state.drives().get(&drive) {
+                Some(row) if is_pending => row.node,
+                _ => {
+                    self.watch.lists.forget(drive, branch);
+                    continue;
+                }
             };
-            // After a restore, the list depends on the drive's inventory, which reveals its leftover
-            // replicas.
-            let watched = self.watch.watchers.contains_key(&node);
-            if watched && state.awaits_inventory(drive) {
-                self.watch.lists.set(drive, branch, self.now + LIST_RETRY);
+
+            // The list becomes due again when the node opens its stream.
+            if !self.watch.is_watched(node) {
+                self.watch.lists.set(drive, branch, Time::NEVER);
                 continue;
             }
-            self.watch.lists.set(drive, branch, if watched { self.now + LIST_RETRY } else { Time::NEVER });
-            if watched && let Some(draft) = state.begin_list(branch, drive, budget) {
+            self.watch.lists.set(drive, branch, self.now + LIST_RETRY);
+
+            // After a restore, the list depends on the drive's inventory, which reveals its leftover replicas.
+            if state.awaits_inventory(drive) {
+                continue;
+            }
+            if let Some(draft) = state.begin_list(branch, drive, budget) {
                 return Some(draft);
             }
         }
@@ -405,31 +462,27 @@ impl Core {
     fn send_access(&mut self, state: &MetaState) {
         let access = state.access_list();
         if access != self.watch.access {
-            for node in self.watch.watchers.keys().copied().collect::<Vec<_>>() {
-                self.notify(node, WatchUpdate::Access(access.clone()));
-            }
+            self.notify_all(&WatchUpdate::Access(access.clone()));
             self.watch.access = access;
         }
     }
 
+    /// Sends the node table and the drives that are down, as far as they have changed.
     fn send_nodes(&mut self, state: &MetaState) {
-        let watchers: Vec<NodeId> = self.watch.watchers.keys().copied().collect();
         let nodes = summaries(state);
-        let down = state.drives_down();
         if nodes != self.watch.nodes {
             self.watch.nodes.clone_from(&nodes);
-            for w in &watchers {
-                self.notify(*w, WatchUpdate::Nodes(nodes.clone()));
-            }
+            self.notify_all(&WatchUpdate::Nodes(nodes));
         }
+
+        let down = state.drives_down();
         if down != self.watch.down {
             self.watch.down.clone_from(&down);
-            for w in &watchers {
-                self.notify(*w, WatchUpdate::Down(down.clone()));
-            }
+            self.notify_all(&WatchUpdate::Down(down));
         }
     }
 
+    /// Sends everything that a node may have missed before it opened its stream.
     fn send_full_state(&mut self, state: &MetaState, node: NodeId) {
         // The node must accept its peers before it dials them.
         self.notify(node, WatchUpdate::Access(state.access_list()));
@@ -442,6 +495,7 @@ impl Core {
         self.send_drive_settings(state, node);
         self.watch.history_limits.remove(&node);
         self.send_history_limits(state);
+
         for branch in state.sessions_on(node) {
             let chunks = degraded_chunks(state, branch);
             self.send_chunks(state, branch, &chunks);
@@ -454,12 +508,12 @@ impl Core {
         }
         self.notify(node, WatchUpdate::FullThreshold { percent: state.settings().full() });
         for (drive, row) in state.drives() {
-            if row.node == node {
-                self.watch.lists.make_due(*drive);
+            if row.node != node {
+                continue;
             }
-            if row.node == node
-                && let Some(schedule) = self.watch.deletes.get_mut(drive)
-            {
+            // Earlier retention lists and delete requests may not have reached the node.
+            self.watch.lists.make_due(*drive);
+            if let Some(schedule) = self.watch.deletes.get_mut(drive) {
                 schedule.due = Time::ZERO;
             }
         }
@@ -472,7 +526,7 @@ impl Core {
         self.notify(node, WatchUpdate::StoreSettings { map_bytes: state.settings().block_map, settle_time });
     }
 
-    /// Sends the history limit to each node for which it has changed.
+    /// Sends the limit on the memory that drives may use for snapshots, to each node for which it has changed.
     fn send_history_limits(&mut self, state: &MetaState) {
         let mut all: BTreeMap<NodeId, Vec<(DriveId, u64)>> = BTreeMap::new();
         for (drive, row) in state.drives() {
@@ -488,6 +542,7 @@ impl Core {
         }
     }
 
+    /// Tells the branch's session to fetch the configurations of these chunks.
     pub(crate) fn send_chunks(&mut self, state: &MetaState, branch: BranchId, chunks: &[ChunkIndex]) {
         let Some(session) = state.branches().get(&branch).and_then(|b| b.session) else { return };
         for batch in chunks.chunks(CHUNKS_BATCH) {
@@ -495,22 +550,42 @@ impl Core {
         }
     }
 
+    /// Orders the drives whose turn has come to erase replicas.
     fn send_deletes(&mut self, state: &MetaState) {
-        let due: Vec<DriveId> =
-            self.watch.deletes.iter().filter(|(_, t)| t.due <= self.now).map(|(d, _)| *d).collect();
+        let due: Vec<DriveId> = self
+            .watch
+            .deletes
+            .iter()
+            .filter(|(_, schedule)| schedule.due <= self.now)
+            .map(|(drive, _)| *drive)
+            .collect();
         for drive in due {
-            let Some(row) = state.drives().get(&drive).filter(|_| !state.garbage(drive, 1).is_empty()) else {
-                self.watch.deletes.remove(&drive);
-                continue;
+            let row = match state.drives().get(&drive) {
+                Some(row) if !state.garbage(drive, 1).is_empty() => row,
+                // The drive was removed, or has erased everything.
+                _ => {
+                    self.watch.deletes.remove(&drive);
+                    continue;
+                }
             };
+
             // The drive stays scheduled while its replicas wait, because many commands can end that wait.
             let now = self.now;
             let schedule = DeleteSchedule { due: now + DELETE_RETRY, earliest: now + DELETE_PACE };
             self.watch.deletes.insert(drive, schedule);
+
+            // Being queued is not enough. A removed replica may have the only intact version of a block.
             let replicas = self.erasable(state, drive, DELETE_BATCH);
             if !replicas.is_empty() {
                 self.notify(row.node, WatchUpdate::Delete { drive, replicas, index: state.applied() });
             }
+        }
+    }
+
+    /// Sends an update to every node whose watch stream is open.
+    fn notify_all(&mut self, update: &WatchUpdate) {
+        for node in self.watch.watching_nodes() {
+            self.push(node, update.clone());
         }
     }
 
@@ -536,19 +611,31 @@ fn degraded_chunks(state: &MetaState, branch: BranchId) -> Vec<ChunkIndex> {
 /// Merges the changes after index `seen`. Returns `None` if the change log no longer has all of them.
 fn gather(state: &MetaState, seen: LogIndex) -> Option<ChangeSet> {
     let mut set = ChangeSet::default();
-    for record_change in state.changes_after(seen)? {
-        match record_change {
+    for change in state.changes_after(seen)? {
+        match change {
             Change::Nodes => set.nodes = true,
-            Change::Assigned(node) => drop(set.assigned.insert(*node)),
+            Change::Assigned(node) => {
+                set.assigned.insert(*node);
+            }
             Change::Opened(branch, epoch) => set.opened.push((*branch, *epoch)),
             Change::Chunks(branch, chunks) => set.chunks.entry(*branch).or_default().extend(chunks),
-            Change::Resized(branch) => drop(set.resized.insert(*branch)),
+            Change::Resized(branch) => {
+                set.resized.insert(*branch);
+            }
             Change::Fenced(node, branch, epoch) => set.fenced.push((*node, *branch, *epoch)),
             Change::Cleared(node, drive) => set.cleared.push((*node, *drive)),
-            Change::Garbage(drive) => drop(set.garbage.insert(*drive)),
-            Change::Views(branch) => drop(set.views.insert(*branch)),
-            Change::RetentionList(drive, branch) => drop(set.lists.insert((*drive, *branch))),
-            Change::Job(branch) => drop(set.jobs.insert(*branch)),
+            Change::Garbage(drive) => {
+                set.garbage.insert(*drive);
+            }
+            Change::Views(branch) => {
+                set.views.insert(*branch);
+            }
+            Change::RetentionList(drive, branch) => {
+                set.lists.insert((*drive, *branch));
+            }
+            Change::Job(branch) => {
+                set.jobs.insert(*branch);
+            }
             Change::Settings => set.settings = true,
             Change::Limits => set.limits = true,
             Change::Branch(_) | Change::Schedules => {}

@@ -1,4 +1,6 @@
-//! The guards against destructive requests.
+//! The guards that refuse destructive requests while a guest or a reader uses the data.
+//!
+//! The tests run the leader against fake nodes, with `Fleet`.
 
 use crate::features::{backups, projects};
 use crate::stored::{Clients, Migrate};

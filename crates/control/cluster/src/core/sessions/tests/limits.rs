@@ -1,4 +1,6 @@
 //! The delivery of the volumes' limits to the nodes.
+//!
+//! The tests run the leader against fake nodes, with `Fleet`.
 
 use crate::testing::fleet::Fleet;
 use proto::qos::{Limits, LimitsUpdate};

@@ -1,6 +1,8 @@
 //! Live migration: which node may open a volume that a guest holds, and which guest may resume after a
 //! handover.
 //!
+//! The tests apply commands directly to the replicated state, with `World`.
+//!
 //! See `docs/internals/consistency.md#live-migration`.
 
 use crate::stored::{Clients, HandOver, Migrate, UnflushedLost, VolumeDelete, VolumeRename};
@@ -21,17 +23,21 @@ fn attached_on_1() -> (World, VolumeId, BranchId) {
     assert_eq!(world.guest(branch, 1).epoch, Epoch(2));
     (world, volume, branch)
 }
+
 /// Permits a migration to node `to`, or revokes the permit if `to` is `None`.
 fn permit(world: &mut World, volume: VolumeId, to: Option<u32>) -> Result<AdminResponse, AdminRefusal> {
     world.admin(Migrate { volume, to: to.map(NodeId), force: None })
 }
+
 /// Returns the result of `Migrate`, which says whether a permit has been issued.
 fn permit_issued(reached: bool) -> Result<AdminResponse, AdminRefusal> {
     Ok(AdminResponse::of(&v1::ConditionResponse { reached }))
 }
+
 fn hand_over(world: &mut World, branch: BranchId, epoch: u32, to: u32) -> MetaResponse {
     world.node(HandOver { branch, epoch: Epoch(epoch), to: NodeId(to) })
 }
+
 fn is_held(response: &MetaResponse) -> bool {
     matches!(response, MetaResponse::Refused(MetaRefusal::AttachedElsewhere { .. }))
 }
