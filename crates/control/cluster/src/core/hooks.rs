@@ -1,6 +1,15 @@
 //! Lets features take part in the core's commands, without the core naming them.
 //!
-//! Hooks run inside `MetaState::apply`, in the order of the list of features, and must be deterministic.
+//! A *feature*, such as backups or projects, keeps its own rows in the replicated state, and registers its [`Hooks`].
+//! The core asks all features before an action that they may refuse, and *announces* a [`Fact`] after a change that
+//! they may have to follow.
+//!
+//! The facts name the core's objects. A *branch* holds the data of a volume, and its *session* is its only writer. A
+//! snapshot is *sealed* once its writes are flushed. A *hold* reserves a volume for a job. The *feature level* is
+//! unrelated to features: it numbers the formats that the cluster uses.
+//!
+//! Hooks run inside `MetaState::apply`, in the order of the list of features. Every metad runs them, so they must be
+//! deterministic.
 
 use crate::registry::REGISTERED;
 use crate::state::MetaState;
@@ -71,6 +80,7 @@ pub(crate) enum Fact<'a> {
     },
 }
 
+/// A feature's part in the core's commands. Each method does nothing by default.
 pub(crate) trait Hooks: Sync {
     /// Fails if the feature has given the volume to a user, even though no guest may be attached.
     fn check_unused(&self, _state: &MetaState, _volume: VolumeId) -> Result<(), AdminRefusal> {
@@ -97,14 +107,19 @@ pub(crate) trait Hooks: Sync {
 }
 
 impl MetaState {
+    /// Lets every feature update its rows, within the current command.
     pub(crate) fn announce(&mut self, fact: Fact) {
-        REGISTERED.hooks.iter().for_each(|hooks| hooks.on(self, fact));
+        for hooks in &REGISTERED.hooks {
+            hooks.on(self, fact);
+        }
     }
 
+    /// Returns the first refusal of [`Hooks::check_unused`].
     pub(crate) fn check_unused_by_features(&self, volume: VolumeId) -> Result<(), AdminRefusal> {
         REGISTERED.hooks.iter().try_for_each(|hooks| hooks.check_unused(self, volume))
     }
 
+    /// Returns the first refusal of [`Hooks::check_snapshot`].
     pub(crate) fn check_snapshot_with_features(
         &self,
         volume: VolumeId,

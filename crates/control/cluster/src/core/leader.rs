@@ -1,4 +1,12 @@
 //! The volatile state of the leader that all features share, and its responses to nodes and administrators.
+//!
+//! The *leader* is the metad that leads the Raft group. It alone handles requests, watches the heartbeats and proposes
+//! commands. [`Core`] holds what it remembers besides the replicated state; most fields belong to another module of the
+//! core, which also adds the methods for them. `service.rs` passes each event to it.
+//!
+//! `Core` does no I/O. It queues [`ServiceEffect`]s for the I/O layer, and [`Notice`]s for the *features*, such as
+//! backups. A [`Token`] identifies a request that awaits its response, and a [`Proposal`] a command on its way through
+//! Raft.
 
 use crate::core::branches::backlog::BacklogTimer;
 use crate::core::branches::consolidate::Consolidations;
@@ -79,6 +87,7 @@ pub(crate) enum Notice {
 /// heartbeats.
 #[derive(Debug, Default)]
 pub(crate) struct Core {
+    /// Whether this metad acts as the leader.
     pub(crate) leader: bool,
     /// When this metad became the leader.
     pub(crate) leader_since: Time,
@@ -88,11 +97,14 @@ pub(crate) struct Core {
     /// When this metad's disk and links were last shown to work. `None` if the I/O layer does not test them.
     pub(crate) worked_at: Option<Time>,
     pub(crate) now: Time,
+    /// This host's wall clock at the current event, in Unix milliseconds.
     pub(crate) wall_ms: u64,
     /// The cluster's feature level as of the current event.
     pub(crate) level: Option<FeatureLevel>,
     pub(crate) rollback: RollbackCheck,
+    /// The number of the latest proposal.
     pub(super) next_proposal: u64,
+    /// The proposals in flight, each with the party that waits for its result.
     pub(crate) pending: BTreeMap<Proposal, Waiter>,
     /// Internal proposals in flight. At most one is in flight for each key.
     pub(crate) internal: BTreeMap<Proposal, ProposalKey>,
@@ -137,13 +149,19 @@ pub(crate) struct Core {
 }
 
 impl Core {
+    /// Begins to act as the leader, after this metad has won an election.
     pub(crate) fn take_over(&mut self, state: &MetaState) {
+        // A drive has shown that this metadata was rolled back to an older copy. Decisions that rest on it could erase
+        // newer data.
         if self.rollback_evidence().is_some() {
             return;
         }
+
         self.leader = true;
         self.leader_since = self.now;
         self.since = self.now;
+
+        // Another leader may have acted since this metad last led, so its observations from then are void.
         self.liveness = Liveness::default();
         self.succession = Succession::default();
         self.resyncs = Resyncs::default();
@@ -158,11 +176,13 @@ impl Core {
         self.erasure = Erasure::default();
         self.progress = Progress::default();
         self.inventory = InventoryRequests::default();
+
         self.watch.reset(state);
         self.rollback.on_became_leader(self.now, state);
         self.notices.push_back(Notice::BecameLeader);
     }
 
+    /// Stops acting as the leader. The nodes that were waiting here are told to try again.
     pub(crate) fn step_down(&mut self) {
         self.leader = false;
         self.internal.clear();
@@ -175,6 +195,8 @@ impl Core {
         self.notices.push_back(Notice::LostLeader);
     }
 
+    /// Removes the names of other projects' volumes from the refusals that are about to be sent.
+    ///
     /// Every response passes through here, whichever handler has produced it. Its caller is then forgotten.
     pub(crate) fn redact_refusals(&mut self) {
         for effect in &mut self.effects {
@@ -193,7 +215,8 @@ impl Core {
             return Time::NEVER;
         }
         if self.rollback.is_holding() {
-            // The held timers are overdue, and would wake the service without a pause.
+            // A new leader holds back its timers while it checks the metadata against the drives. Those timers are
+            // overdue, and would wake the service without a pause.
             return (self.now + Span::millis(20)).min(self.mounts.next_wake());
         }
         let timers = [
@@ -213,7 +236,8 @@ impl Core {
         timers.into_iter().fold(Time::NEVER, Time::min)
     }
 
-    pub(crate) fn applied(&mut self, state: &MetaState, proposal: Proposal, response: Response) {
+    /// Takes the result of a command that this metad has proposed.
+    pub(crate) fn applied(&mut self, state: &MetaState, proposal: Proposal, mut response: Response) {
         let internal = self.end_internal(proposal);
         self.seals.ended(proposal);
         if let Some(ProposalKey::Schedule(volume, id)) = internal {
@@ -222,17 +246,25 @@ impl Core {
         if let Some(key) = internal {
             self.notices.push_back(Notice::Applied { key, response: response.clone() });
         }
-        let response = match response {
-            Response::Node(MetaResponse::RemoteSession(session))
-                if self.must_target_wait(state, &session) =>
-            {
-                Response::Node(MetaResponse::Refused(MetaRefusal::NotReady))
-            }
-            response => response,
-        };
-        match (self.pending.remove(&proposal), response) {
-            (Some(Waiter::Node(token)), Response::Node(response)) => self.respond_to_node(token, response),
-            (Some(Waiter::Attach(token, age)), Response::Node(mut response)) => {
+
+        // The target of a live migration may have to wait until the source's session is serving. Only heartbeats show
+        // that, so the command could not check it.
+        if let Response::Node(MetaResponse::RemoteSession(session)) = &response
+            && self.must_target_wait(state, session)
+        {
+            response = Response::Node(MetaResponse::Refused(MetaRefusal::NotReady));
+        }
+
+        if let Some(waiter) = self.pending.remove(&proposal) {
+            self.deliver(waiter, response);
+        }
+    }
+
+    /// Passes the result of a command to the party that waits for it.
+    fn deliver(&mut self, waiter: Waiter, response: Response) {
+        match (waiter, response) {
+            (Waiter::Node(token), Response::Node(response)) => self.respond_to_node(token, response),
+            (Waiter::Attach(token, age), Response::Node(mut response)) => {
                 // Heartbeats are not part of the replicated state, so only the leader can add this.
                 if let MetaResponse::Refused(MetaRefusal::AttachedElsewhere { in_use_ms_ago, .. }) =
                     &mut response
@@ -241,30 +273,21 @@ impl Core {
                 }
                 self.respond_to_node(token, response);
             }
-            (Some(Waiter::Node(token)), Response::Internal(_)) => {
-                self.respond_to_node(token, MetaResponse::Ok)
-            }
-            (Some(Waiter::Admin(token)), Response::Admin(response)) => {
-                self.results.push_back((token, response));
-            }
-            (Some(Waiter::Internal) | None, _) => {}
-            (Some(waiter), response) => {
+            (Waiter::Node(token), Response::Internal(_)) => self.respond_to_node(token, MetaResponse::Ok),
+            (Waiter::Admin(token), Response::Admin(response)) => self.results.push_back((token, response)),
+            (Waiter::Internal, _) => {}
+            (waiter, response) => {
                 // The client reused a request ID for a different kind of request, so the cached response does
                 // not fit.
                 debug_assert!(!matches!(response, Response::Internal(_)), "internal response for {waiter:?}");
-                match waiter {
-                    Waiter::Node(token) | Waiter::Attach(token, _) => {
-                        self.respond_to_node(token, MetaResponse::Unavailable)
-                    }
-                    Waiter::Admin(token) => self.respond_to_admin(token, Err(AdminRefusal::OutcomeUnknown)),
-                    Waiter::Internal => {}
-                }
+                self.report_unknown_outcome(waiter);
             }
         }
     }
 
     // Responses.
 
+    /// Answers a node's request, and the retries that have joined it.
     pub(crate) fn respond_to_node(&mut self, token: Token, response: MetaResponse) {
         for retry in self.retries.end(token) {
             self.respond_to_node(retry, response.clone());
@@ -272,20 +295,26 @@ impl Core {
         self.callers.remove(&token);
         self.effects.push_back(ServiceEffect::RespondToNode { token, response });
     }
+
     pub(crate) fn respond_to_admin(&mut self, token: Token, response: Result<AdminResponse, AdminRefusal>) {
         self.dry_runs.end(token);
         self.holders.remove(&token);
         self.effects.push_back(ServiceEffect::RespondToAdmin { token, response: Some(response) });
     }
+
     /// Answers a call whose handler has returned `Reply::Later`. The message must be of that call's type.
     pub(crate) fn respond(&mut self, token: Token, message: &impl prost::Name) {
         self.respond_to_admin(token, Ok(AdminResponse::of(message)));
     }
+
+    /// Answers a call so that its client tries another metad.
     pub(crate) fn respond_not_leader(&mut self, token: Token) {
         self.dry_runs.end(token);
         self.holders.remove(&token);
         self.effects.push_back(ServiceEffect::RespondToAdmin { token, response: None });
     }
+
+    /// Sends an update on the node's watch stream. Unlike [`Core::notify`], it does not check that the stream is open.
     pub(crate) fn push(&mut self, node: NodeId, update: WatchUpdate) {
         self.effects.push_back(ServiceEffect::Push { node, update });
     }
@@ -293,7 +322,8 @@ impl Core {
     /// Delivers the results of the commands that dry runs have submitted.
     pub(crate) fn finish_dry_runs(&mut self, state: &MetaState) {
         while let Some((token, proposal)) = self.dry_runs.due.pop() {
-            match self.dry_runs.evaluate(token, state).1 {
+            let (_, result) = self.dry_runs.evaluate(token, state);
+            match result {
                 Some(refused @ Response::Admin(Err(_))) => self.applied(state, proposal, refused),
                 Some(_) => self.applied(state, proposal, Response::Admin(Ok(AdminResponse::DryRunPassed))),
                 None => self.failed(proposal),

@@ -1,4 +1,12 @@
 //! A call as its handler sees it, and the handler's reply.
+//!
+//! A *call* is one request of the administrative API. The dispatcher passes it to the *handler* that a feature has
+//! registered. A handler runs on the leader, does no I/O and cannot change the replicated state. It returns a
+//! [`Reply`]: a response, a command to propose through Raft, or a time until which to wait. A handler that waits is run
+//! again from its start.
+//!
+//! A *dry run* meets all checks but changes nothing. A caller's [`Scope`] limits it to one project, or to the volumes
+//! that are granted to it.
 
 use crate::core::calls::ids::{Caller, Token};
 use crate::core::calls::scope::Scope;
@@ -73,7 +81,7 @@ pub(crate) enum Reply<R> {
     /// Proposes a command, whose result goes to the call's `finish` function.
     Propose(Op),
     /// Like `Propose`, for a command that depends on the versions of rows. Only one is in flight at a time. After a
-    /// conflict, the handler runs again and makes a new plan.
+    /// conflict, the handler runs again and builds a new command.
     Plan(Op),
     /// Runs the handler again after each event, and at this time at the latest.
     Wait(Time),
@@ -139,6 +147,7 @@ impl Call {
         self.caller.as_ref()?.principal.project()
     }
 
+    /// Returns whether the caller has the role that sees only the volumes which are granted to it.
     pub fn is_provisioner(&self) -> bool {
         let principal = self.caller.as_ref().map(|caller| &caller.principal);
         matches!(principal, Some(Principal::Holder(rights)) if rights.role == Role::Provisioner)

@@ -2,8 +2,11 @@
 //! proposed.
 //!
 //! A dry run takes the same path as a real request until its command is submitted, so it meets the same
-//! checks, and a new kind of request needs no code here. A seal is assumed to succeed, and so is the takeover
-//! of a volume from a failed node.
+//! checks, and a new kind of request needs no code here. The session of a volume is assumed to complete, or *seal*,
+//! each snapshot, and the takeover of a volume from a failed node is assumed to succeed.
+//!
+//! A dry run can span several requests, which carry the same ID of the run. Each request sees the effects of the
+//! earlier ones, because the leader remembers their commands and applies them again to a fresh copy.
 
 use crate::core::calls::ids::{Proposal, Token};
 use crate::core::commands::answer::Response;
@@ -36,6 +39,7 @@ pub(crate) struct DryRuns {
 }
 
 impl DryRuns {
+    /// Notes that the request with `token` belongs to the dry run `run`.
     pub(crate) fn begin(&mut self, token: Token, run: RequestId, request: Option<RequestId>) {
         let origin = Origin { run, request };
         // A retry must not conflict with its own first attempt.
@@ -70,16 +74,17 @@ impl DryRuns {
     pub(crate) fn evaluate(&self, token: Token, state: &MetaState) -> (MetaState, Option<Response>) {
         let mut copy = state.clone();
         let mut result = None;
-        let own = self.open.get(&token);
-        for (origin, command) in self.commands.iter().filter(|(o, _)| own.is_some_and(|own| own.run == o.run))
-        {
+        let Some(own) = self.open.get(&token) else { return (copy, None) };
+
+        for (origin, command) in self.commands.iter().filter(|(origin, _)| origin.run == own.run) {
             let response = copy.apply(LogIndex(copy.applied().0 + 1), command).response;
+            // No session will report that these snapshots are sealed.
             if let Response::Admin(Ok(output)) = &response
                 && let Ok(SnapshotsStarted { views }) = output.get()
             {
                 copy.assume_sealed(command.at_ms, views.iter().map(|view| view.branch));
             }
-            if own == Some(origin) {
+            if origin == own {
                 result = Some(response);
             }
         }

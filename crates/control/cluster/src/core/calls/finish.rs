@@ -1,4 +1,9 @@
-//! Turns the common results of commands into responses. These functions are arguments of `Registry::change`.
+//! Turns the common results of commands into the responses to calls.
+//!
+//! The handler of a call that changes something only proposes a command. When that command has been applied, the
+//! dispatcher passes its result to the call's *finish* function. Features pass the functions here to
+//! `Registry::change`, unless they need their own. A finish function returns `None` if the response has to wait; those
+//! here never do.
 //!
 //! A result of another kind means that the client has used the request ID for a different call before.
 
@@ -25,14 +30,17 @@ pub(crate) fn result<R: prost::Name + Default>(
     output.get().map(Some)
 }
 
+/// Responds with the volume that the command has created.
 pub(crate) fn created(_: &View, _: &Call, output: &AdminResponse) -> Result<Option<v1::VolumeCreated>> {
     output.get().map(Some)
 }
 
+/// Responds with the job that the command must have started.
 pub(crate) fn job(view: &View, call: &Call, output: &AdminResponse) -> Result<Option<v1::Job>> {
     started_job(view, call, output)?.map(Some).ok_or(AdminRefusal::OutcomeUnknown)
 }
 
+/// Responds to a drain, with its job if it has started one.
 pub(crate) fn drain(view: &View, call: &Call, output: &AdminResponse) -> Result<Option<v1::DrainResponse>> {
     Ok(Some(v1::DrainResponse { job: started_job(view, call, output)? }))
 }
@@ -47,7 +55,9 @@ pub(crate) fn started_job(view: &View, call: &Call, output: &AdminResponse) -> R
 
 /// Returns a job as the caller may see it.
 pub(crate) fn visible_job(view: &View, call: &Call, id: JobId) -> Result<v1::Job> {
-    let row = view.state.jobs().get(&id).filter(|_| call.sees_job(view.state, id));
-    let row = row.ok_or_else(|| AdminRefusal::NotFound { noun: ObjectKind::Job, name: id.to_string() })?;
-    Ok(job_view(view, row, call.scope().as_ref()))
+    match view.state.jobs().get(&id) {
+        Some(row) if call.sees_job(view.state, id) => Ok(job_view(view, row, call.scope().as_ref())),
+        // The job of another project looks like one that does not exist.
+        _ => Err(AdminRefusal::NotFound { noun: ObjectKind::Job, name: id.to_string() }),
+    }
 }

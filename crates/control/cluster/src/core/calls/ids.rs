@@ -1,4 +1,8 @@
 //! Identifies requests, their callers, and the commands that are on their way through Raft.
+//!
+//! The I/O layer gives each request a [`Token`], and has authenticated its [`Caller`]. A command that the leader
+//! proposes gets a [`Proposal`] number. If no request has caused the command, it also has a [`ProposalKey`]. None of
+//! these is stored, and none is the *request ID* with which a client marks its retries.
 
 use proto::{NodeId, ScheduleId};
 use schema::roles::Principal;
@@ -60,11 +64,15 @@ pub struct Caller {
 /// The subject of an internal proposal, used to avoid proposing the same thing twice.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) enum ProposalKey {
+    /// A change of the node's state.
     Node(NodeId),
+    /// A change of the drive's state.
     Drive(proto::DriveId),
     /// A change of the drive's errors or scrubs.
     DriveHistory(proto::DriveId),
+    /// A change of the session or the chunks of a branch, which holds a volume's data.
     Branch(proto::BranchId),
+    /// The abort of a snapshot that has timed out.
     Seal(proto::BranchId),
     /// The drives' acknowledgements of retention lists.
     ListsAcked,
@@ -106,7 +114,7 @@ pub(crate) enum ProposalKey {
     Share(proto::VolumeId),
     /// Giving up a client of a failed node.
     Clients(NodeId),
-    /// A plan of the housekeeping of backups.
+    /// A step of the housekeeping of backups.
     Backups,
     /// The start of an automatic balance job.
     Balance,

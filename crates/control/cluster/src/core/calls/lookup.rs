@@ -1,4 +1,7 @@
-//! Resolves the names in a request.
+//! Resolves the names in a request, for the handlers of calls.
+//!
+//! An unknown name gives the refusal that the client sees. These functions do not check the caller's rights; `scope.rs`
+//! has done that before the handler runs.
 
 use crate::state::MetaState;
 use proto::{BranchId, DriveId, Generation, NodeId, VolumeId};
@@ -24,6 +27,7 @@ pub(crate) fn find_node(state: &MetaState, word: &str) -> Result<NodeId, AdminRe
         .ok_or_else(|| AdminRefusal::NotFound { noun: ObjectKind::Node, name: word.to_owned() })
 }
 
+/// Looks up a volume that is not in the trash.
 pub(crate) fn find_volume(state: &MetaState, name: &str) -> Result<VolumeId, AdminRefusal> {
     state
         .volume_named(name)
@@ -31,15 +35,18 @@ pub(crate) fn find_volume(state: &MetaState, name: &str) -> Result<VolumeId, Adm
         .ok_or_else(|| AdminRefusal::NotFound { noun: ObjectKind::Volume, name: name.to_owned() })
 }
 
-/// Looks up a visible snapshot, and returns its key and name.
+/// Looks up a snapshot that administrators can see. Returns its name and its key, which is the branch of the volume's
+/// history and the generation within that branch.
 pub(crate) fn find_snapshot(
     state: &MetaState,
     name: &SnapshotName,
 ) -> Result<((BranchId, Generation), String), AdminRefusal> {
     let volume = find_volume(state, &name.volume)?;
-    let found = state.snapshot_named(volume, &name.snapshot).filter(|(_, s)| !s.is_hidden());
-    let full = || format!("{}@{}", name.volume, name.snapshot);
-    let (key, row) =
-        found.ok_or_else(|| AdminRefusal::NotFound { noun: ObjectKind::Snapshot, name: full() })?;
-    Ok((key, row.name.clone()))
+    match state.snapshot_named(volume, &name.snapshot) {
+        Some((key, row)) if !row.is_hidden() => Ok((key, row.name.clone())),
+        _ => {
+            let name = format!("{}@{}", name.volume, name.snapshot);
+            Err(AdminRefusal::NotFound { noun: ObjectKind::Snapshot, name })
+        }
+    }
 }

@@ -1,5 +1,9 @@
 //! Calls that a feature makes on behalf of the caller of another call, its *parent*.
 //!
+//! A *call* is a request of the administrative API. A feature uses nested calls if one request consists of several
+//! others. The leader queues them here, the dispatcher opens them, and their responses return to the feature as
+//! notices.
+//!
 //! A nested call takes the whole path through the dispatcher, so it has the checks, the audit record and the dry run of
 //! a client's call. Its request ID is derived from the parent's. A retry of the parent therefore gets the cached results
 //! of the nested calls that have been applied, even from another leader.
@@ -45,8 +49,10 @@ pub(crate) struct NestedCall {
 
 #[derive(Debug, Default)]
 pub(crate) struct NestedCalls {
+    /// The number of nested calls so far.
     begun: u64,
     pub queue: VecDeque<NestedCall>,
+    /// The calls whose response has not been turned into a notice yet.
     open: BTreeSet<Token>,
 }
 
@@ -55,7 +61,7 @@ impl Core {
     ///
     /// `key` must differ between the calls of one parent, and stay the same when the parent is retried.
     pub(crate) fn begin_nested(&mut self, parent: &Parent, key: &str, request: Request) -> Token {
-        // The I/O layer counts its tokens upwards.
+        // The I/O layer counts its tokens upwards, so these never collide with them.
         let token = Token(u64::MAX - self.nested.begun);
         self.nested.begun += 1;
         self.nested.open.insert(token);
@@ -63,8 +69,10 @@ impl Core {
             caller.entry.action = request.name().into();
             self.callers.insert(token, caller);
         }
+
         let digest = hash(&[&parent.id.0.to_string(), key]);
         let id = RequestId(u128::from_be_bytes(*digest.first_chunk().expect("the hash has 32 bytes")));
+        // The random bytes may become a key, so each nested call gets different ones.
         let random = hash(&[&format!("{:?}", parent.inputs.random), "nested", key]);
         self.nested.queue.push_back(NestedCall {
             token,

@@ -1,4 +1,11 @@
-//! Proposes commands, and remembers who waits for their results.
+//! The leader proposes commands to Raft, and remembers who waits for their results.
+//!
+//! A [`Waiter`] is a node, an administrator, or the leader itself. Each proposal ends in `Core::applied` or in
+//! [`Core::failed`]. A failed proposal may still be committed later, so its outcome is reported as unknown. The
+//! leader's own, *internal* proposals have a [`ProposalKey`], which keeps it from proposing the same thing again while
+//! it waits.
+//!
+//! The command of a *dry run* goes to `dry_run.rs` instead of Raft.
 
 use crate::core::calls::call::invalid;
 use crate::core::calls::ids::{Proposal, ProposalKey, Token};
@@ -28,6 +35,7 @@ impl Core {
         let Some(caller) = self.callers.get(&token) else {
             return as_holder.then(|| Requester { as_holder, ..Requester::default() });
         };
+
         // The event of an enrollment or an attach names the daemon, and so needs no caller.
         let is_named = matches!(waiter, Waiter::Admin(_)) && caller.principal != Principal::Anonymous;
         // A dry run would copy the whole audit log in order to append to it.
@@ -35,6 +43,7 @@ impl Core {
         // Nodes repeat their registrations, and the attaches that were refused. Backup daemons report their progress.
         let is_routine = caller.principal == Principal::Node
             || schema::calls::all().get(&caller.entry.action).is_some_and(|call| call.is_routine);
+
         let mut entry = caller.entry.clone();
         // The arguments of a daemon's report are rows and their versions, which tell a reader nothing.
         if is_routine
@@ -63,13 +72,16 @@ impl Core {
         Ok(())
     }
 
+    /// Turns an operation into a command, and hands it to Raft. If the command is invalid, its proposal ends at once.
     fn submit(&mut self, waiter: Waiter, request: Option<RequestId>, op: Op) -> Proposal {
         self.next_proposal += 1;
         let proposal = Proposal(self.next_proposal);
         self.pending.insert(proposal, waiter);
         let caller = self.requester(waiter, &op);
         let command = Command { at_ms: self.stamp_ms(), uptime_ms: self.uptime_ms(), request, caller, op };
+
         if let Err(refusal) = self.check_command(waiter, &command) {
+            // An administrator gets the reason instead of an unknown outcome.
             if let Waiter::Admin(token) = waiter {
                 self.pending.remove(&proposal);
                 self.respond_to_admin(token, Err(refusal));
@@ -77,6 +89,7 @@ impl Core {
             self.failed(proposal);
             return proposal;
         }
+
         match waiter {
             Waiter::Admin(token) if self.dry_runs.contains(token) => {
                 self.dry_runs.record(token, command, Some(proposal))
@@ -86,10 +99,12 @@ impl Core {
         proposal
     }
 
+    /// Proposes a command whose result answers a node. With `request`, that result is cached for duplicates.
     pub(crate) fn propose_for_node(&mut self, token: Token, request: Option<RequestId>, op: Op) {
         self.submit(Waiter::Node(token), request, op);
     }
 
+    /// Proposes an attach. A refusal will tell the node `guest_age`, the time since the volume's guest was last seen.
     pub(crate) fn propose_attach(
         &mut self,
         token: Token,
@@ -127,10 +142,12 @@ impl Core {
         Proposal(self.next_proposal)
     }
 
+    /// Returns whether the proposal has neither been applied nor failed.
     pub(crate) fn is_pending(&self, proposal: Proposal) -> bool {
         self.pending.contains_key(&proposal)
     }
 
+    /// Returns whether an internal proposal with this key is pending.
     pub(crate) fn is_in_flight(&self, key: ProposalKey) -> bool {
         self.internal_keys.contains(&key)
     }
@@ -142,16 +159,23 @@ impl Core {
         Some(key)
     }
 
-    /// Reports an unknown outcome. A node retries by itself, and an administrator gets an error.
+    /// Ends a proposal of which the leader cannot tell whether it will be committed.
     pub(crate) fn failed(&mut self, proposal: Proposal) {
         self.end_internal(proposal);
         self.seals.ended(proposal);
-        match self.pending.remove(&proposal) {
-            Some(Waiter::Node(token) | Waiter::Attach(token, _)) => {
+        if let Some(waiter) = self.pending.remove(&proposal) {
+            self.report_unknown_outcome(waiter);
+        }
+    }
+
+    /// Reports an unknown outcome. A node retries by itself, and an administrator gets an error.
+    pub(crate) fn report_unknown_outcome(&mut self, waiter: Waiter) {
+        match waiter {
+            Waiter::Node(token) | Waiter::Attach(token, _) => {
                 self.respond_to_node(token, MetaResponse::Unavailable)
             }
-            Some(Waiter::Admin(token)) => self.respond_to_admin(token, Err(AdminRefusal::OutcomeUnknown)),
-            Some(Waiter::Internal) | None => {}
+            Waiter::Admin(token) => self.respond_to_admin(token, Err(AdminRefusal::OutcomeUnknown)),
+            Waiter::Internal => {}
         }
     }
 }

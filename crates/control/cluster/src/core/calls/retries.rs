@@ -2,6 +2,9 @@
 //!
 //! A node repeats a request after a few seconds. If each copy became a command, a slow Raft group would get more work
 //! the further it fell behind, and each response would come too late for its copy.
+//!
+//! The leader registers each costly request of a node here before it handles it. An identical request from the same
+//! node *joins* the first, and gets the same response under its own [`Token`].
 
 use crate::core::calls::ids::Token;
 use proto::control::MetaRequest;
@@ -35,6 +38,7 @@ impl Retries {
         ) {
             return false;
         }
+
         if let Some(first) = self.0.values_mut().find(|first| first.from == from && first.request == *request)
         {
             first.retries.push(token);

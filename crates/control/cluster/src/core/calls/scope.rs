@@ -1,6 +1,9 @@
 //! Confines callers to their project, and provisioners to the volumes that are granted to them.
 //!
-//! metad's gate has already checked the call against [`schema::calls`], but it does not read the request. The
+//! A *project* owns the volumes named `PROJECT/...`. A *provisioner* is a role for programs that create volumes, and a
+//! *grant* is a user's permission to open one volume. A caller with either restriction is *limited*.
+//!
+//! metad's authorization has already checked the call against [`schema::calls`], but it does not read the request. The
 //! names are checked here, against the same state that resolves the names, so that a name cannot change hands in
 //! between. A limited caller is denied a call that names no object, unless the schema marks the call as `filtered`.
 //!
@@ -25,7 +28,7 @@ pub(crate) fn changes_readers(from: &str, to: &str) -> bool {
     project_of(from) != project_of(to)
 }
 
-/// Returns the name of the volume in the trash that `word` denotes.
+/// Returns the name of the volume in the trash that `word`, a name or an ID, denotes.
 fn trashed_name<'a>(state: &'a MetaState, word: &str) -> Option<&'a str> {
     Some(&state.trash()[&state.find_trashed(word).ok()?].volume.name)
 }
@@ -43,6 +46,7 @@ pub(crate) fn redact_refusal(project: Option<&str>, refusal: &mut AdminRefusal) 
     }
 }
 
+/// Replaces the names that lie outside `project`. A caller without a project sees all names.
 fn hide<'n>(project: Option<&str>, names: impl IntoIterator<Item = &'n mut String>) {
     for name in names {
         if project.is_some() && !name.is_empty() && project_of(name) != project {
@@ -96,13 +100,16 @@ impl<'a> Scope<'a> {
         for object in request.objects() {
             self.check_project(state, object)?;
         }
+
         // To a provisioner, a volume without a grant looks like one that does not exist.
-        request.objects().iter().try_for_each(|object| match object {
-            Object::Volume(name) if !self.sees(state, name) => {
-                Err(AdminRefusal::NotFound { noun: ObjectKind::Volume, name: name.clone() })
+        for object in request.objects() {
+            if let Object::Volume(name) = object
+                && !self.sees(state, name)
+            {
+                return Err(AdminRefusal::NotFound { noun: ObjectKind::Volume, name: name.clone() });
             }
-            _ => Ok(()),
-        })
+        }
+        Ok(())
     }
 
     /// Checks a command that metad has built. A limited caller may only change its own login that way.
@@ -118,15 +125,17 @@ impl<'a> Scope<'a> {
         if self.rights.allow(privilege) { Ok(()) } else { Err(self.forbid(privilege.action)) }
     }
 
+    /// Returns whether the caller is limited to a project.
     pub(crate) fn is_confined(&self) -> bool {
         self.rights.project.is_some()
     }
 
+    /// Returns the refusal which says that the caller may not do `action`.
     pub(crate) fn forbid(&self, action: &str) -> AdminRefusal {
         AccessRefusal::forbidden(&self.caller.to_string(), self.rights, action).into()
     }
 
-    /// The refusal for an object of another project does not depend on whether that object exists.
+    /// Refuses an object outside the caller's project. The refusal does not depend on whether that object exists.
     fn check_project(&self, state: &MetaState, object: &Object) -> Result<(), AdminRefusal> {
         let (is_inside, action) = match object {
             Object::Volume(name) | Object::NewName(name) => {
@@ -152,12 +161,16 @@ impl<'a> Scope<'a> {
 
     /// Returns whether the volume belongs into the caller's lists.
     pub(crate) fn sees(&self, state: &MetaState, name: &str) -> bool {
-        let owns = || {
-            state.volume_named(name).is_some_and(|(id, _)| {
-                self.caller.user().is_some_and(|user| state.access().may_write(user, id))
-            })
-        };
-        self.contains(name) && (self.rights.role != Role::Provisioner || owns())
+        if !self.contains(name) {
+            return false;
+        }
+        if self.rights.role != Role::Provisioner {
+            return true;
+        }
+
+        let Some((volume, _)) = state.volume_named(name) else { return false };
+        let Some(user) = self.caller.user() else { return false };
+        state.access().may_write(user, volume)
     }
 
     /// Returns whether the job belongs to the caller's project.

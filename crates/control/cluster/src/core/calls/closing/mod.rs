@@ -1,5 +1,9 @@
 //! Delays requests that would be refused only because a guest or a node has not finished stopping.
 //!
+//! The handlers of calls that delete or replace data ask here first, and get the time until which they should wait. A
+//! *session* is the only writer of a volume's *branch*. It runs on the guest's node, or without a guest as a
+//! *maintenance session*. A *client* is a guest or a reader that its node has reported, with or without a session.
+//!
 //! A session outlives its guest by the time that it needs to flush and detach, and a stopped node counts as up until
 //! its heartbeats are overdue. A script's next command arrives sooner than that. Such a request therefore waits until
 //! the obstacle is gone, or until a heartbeat shows that the guest or node was still running after the request
@@ -29,6 +33,7 @@ fn was_running(call: &Call, seen: Option<Time>) -> bool {
 }
 
 impl Core {
+    /// Returns the end of the call's wait, unless it need not wait or has waited long enough.
     fn deadline(&self, call: &Call, must_wait: bool) -> Option<Time> {
         let deadline = call.since + WAIT_TIMEOUT;
         (must_wait && self.now < deadline).then_some(deadline)
@@ -43,29 +48,36 @@ impl Core {
         part: Part,
     ) -> Option<Time> {
         let branches = Vec::from_iter(volumes.iter().map(|volume| state.volumes()[volume].branch));
-        let guest = |branch: &BranchId| Some((*branch, state.branches()[branch].guest()?.node));
-        let may_be_stopping = branches.iter().filter_map(guest).any(|(branch, node)| {
-            state.node_down(node) || !was_running(call, self.guest_last_seen(state, branch))
-        });
-        // The user has not asked for the seal of a rewind point, so it must not make the request fail.
+        let may_be_stopping = branches.iter().any(|branch| self.guest_may_be_stopping(state, call, *branch));
+        // The user has not asked for the snapshot that the rewind history takes each minute, so it must not make the
+        // request fail.
         let is_recording = branches.iter().any(|branch| self.is_recording(state, *branch));
         let must_wait =
             may_be_stopping || is_recording || self.wait_for_clients(state, call, volumes, part).is_some();
         let deadline = self.deadline(call, must_wait);
+
         if call.is_dry_run {
             self.assume_takeovers(state, call, &branches);
             return deadline;
         }
+
         // The maintenance session is requested once, and is no longer needed when the wait ends.
         let has_waited = self.now > call.since;
         for branch in branches {
+            let guest = state.branches()[&branch].guest();
             if deadline.is_none() && has_waited {
                 self.planner.release_session(branch);
-            } else if !has_waited && guest(&branch).is_some_and(|(_, node)| state.node_down(node)) {
+            } else if !has_waited && guest.is_some_and(|guest| state.node_down(guest.node)) {
                 self.planner.want_session(branch, self.now);
             }
         }
         deadline
+    }
+
+    /// Returns whether the branch has a guest session that has shown no sign of life since the call arrived.
+    fn guest_may_be_stopping(&self, state: &MetaState, call: &Call, branch: BranchId) -> bool {
+        let Some(guest) = state.branches()[&branch].guest() else { return false };
+        state.node_down(guest.node) || !was_running(call, self.guest_last_seen(state, branch))
     }
 
     /// Lets a dry run continue as if maintenance sessions had taken the branches from lost guests, and had closed them.
@@ -81,7 +93,10 @@ impl Core {
 
     /// Returns whether the planner would let maintenance sessions displace the node's guests.
     fn has_lost_guests(&self, state: &MetaState, node: NodeId) -> bool {
-        let Some(row) = state.nodes().get(&node).filter(|row| row.down.is_some()) else { return false };
+        let Some(row) = state.nodes().get(&node) else { return false };
+        if row.down.is_none() {
+            return false;
+        }
         let down_for = Span::millis(self.uptime_ms().saturating_sub(row.down_uptime_ms));
         down_for >= GUEST_GRACE && self.is_unreached(state, node)
     }
@@ -94,13 +109,19 @@ impl Core {
         volumes: &[VolumeId],
         part: Part,
     ) -> Option<Time> {
-        let (node, view) = volumes.iter().find_map(|volume| {
+        for volume in volumes {
+            let Some((node, view)) = state.client_of(*volume, part) else { continue };
+
             // The heartbeats tell sooner whether a guest with a session is still running.
             let has_guest = state.branches()[&state.volumes()[volume].branch].guest().is_some();
-            state.client_of(*volume, part).filter(|_| !has_guest || matches!(part, Part::Snapshot(_)))
-        })?;
-        let must_wait = self.may_leave(state, call, node, view);
-        self.deadline(call, must_wait)
+            if has_guest && !matches!(part, Part::Snapshot(_)) {
+                continue;
+            }
+
+            let must_wait = self.await_or_give_up_client(state, call, node, view);
+            return self.deadline(call, must_wait);
+        }
+        None
     }
 
     /// Returns until when the call should wait for a node that may just have stopped to be marked down.
@@ -113,7 +134,9 @@ impl Core {
     pub(crate) fn guest_last_seen(&self, state: &MetaState, branch: BranchId) -> Option<Time> {
         let row = state.branches().get(&branch)?;
         let node = row.guest()?.node;
-        self.session_status(branch, row).filter(|status| status.state != SessionState::Closing)?;
+        if self.session_status(branch, row)?.state == SessionState::Closing {
+            return None;
+        }
         Some(self.liveness.heartbeats.get(&node)?.at)
     }
 }

@@ -1,4 +1,6 @@
 //! Requests that arrive while a guest or a node is stopping.
+//!
+//! The tests run the leader against fake nodes, with `Fleet`.
 
 use crate::testing::MIB;
 use crate::testing::fleet::{Fleet, Purpose};

@@ -1,4 +1,6 @@
 //! Dry runs meet the same checks as real requests, and change nothing.
+//!
+//! The tests run the leader against fake nodes, with `Fleet`.
 
 use crate::testing::fleet::Fleet;
 use crate::testing::requests::{

@@ -1,4 +1,6 @@
 //! The options that demand more of the caller than their call does.
+//!
+//! The tests run the leader against fake nodes, with `Fleet`.
 
 use crate::testing::MIB;
 use crate::testing::fleet::{Fleet, user};

@@ -1,4 +1,6 @@
 //! A call that is repeated with the same request ID.
+//!
+//! The tests run the leader against fake nodes, with `Fleet`.
 
 use crate::Request;
 use crate::testing::MIB;
