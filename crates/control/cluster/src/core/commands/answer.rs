@@ -1,4 +1,8 @@
 //! The result of applying a command.
+//!
+//! Every metad applies each command of the Raft log, and gets an [`Outcome`]. It stores the changed rows. Only the
+//! metad that has proposed the command uses the [`Response`], whose type depends on who asked: a node, an administrator
+//! or the leader itself.
 
 use proto::control::MetaResponse;
 use schema::Any;

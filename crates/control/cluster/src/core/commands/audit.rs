@@ -1,5 +1,9 @@
 //! The audit log: its head and its newest records. [`schema::audit`] defines the hash chain.
 //!
+//! Each record contains the hash of its predecessor, so a removed or replaced record breaks the chain. The *head* has
+//! the length of the log and its last hash. Old records are *trimmed* separately for each project, which leaves gaps. A
+//! *trim record* then vouches for the records that remain.
+//!
 //! A caller's command carries the caller's record, so a change and its record are committed together. All text
 //! of a record comes from that command. Text from this metad's program would differ between releases, and so would the
 //! hashes.
@@ -65,19 +69,21 @@ impl MetaState {
         last_event: u64,
         project: &str,
     ) {
-        if let Some(caller) = &command.caller
-            && let Some(record) = &caller.audit
-            && !(caller.is_routine && self.header.last_event == last_event)
-        {
-            let result = match response {
-                Response::Admin(Err(refusal)) => refusal.code().to_string(),
-                _ => schema::audit::OK.into(),
-            };
-            self.append_audit(
-                Entry { time_ms: command.at_ms, result, ..Record::from(record.clone()).entry },
-                project,
-            );
+        let Some(caller) = &command.caller else { return };
+        let Some(record) = &caller.audit else { return };
+
+        // The repeated requests of daemons would flood the log, so they are recorded only if they log an event.
+        let has_logged_event = self.header.last_event != last_event;
+        if caller.is_routine && !has_logged_event {
+            return;
         }
+
+        let result = match response {
+            Response::Admin(Err(refusal)) => refusal.code().to_string(),
+            _ => schema::audit::OK.into(),
+        };
+        let entry = Entry { time_ms: command.at_ms, result, ..Record::from(record.clone()).entry };
+        self.append_audit(entry, project);
     }
 
     /// Marks the point at which the log continues from a backup, and so departs from any copy of it.
@@ -89,6 +95,7 @@ impl MetaState {
         }
     }
 
+    /// Appends a record that counts against `project`, and trims the log when that is due.
     fn append_audit(&mut self, entry: Entry, project: &str) {
         let time_ms = entry.time_ms;
         self.push_audit(entry, project);
@@ -114,46 +121,75 @@ impl MetaState {
         let mut last: Option<&AuditRecord> = None;
         let mut is_linked = true;
         for record in self.audit_records.values() {
-            is_linked &= last.is_none_or(|last| last.hash == record.previous);
-            is_linked |= record.action == TRIM && record.detail == retained.entry(0).detail;
+            if last.is_some_and(|last| last.hash != record.previous) {
+                is_linked = false;
+            }
+            // A trim record that matches all records before it explains the gaps among them.
+            if record.action == TRIM && record.detail == retained.entry(0).detail {
+                is_linked = true;
+            }
             retained.push(&record.hash);
             last = Some(record);
         }
         is_linked
     }
 
-    /// Drops the records beyond each share. If that leaves gaps, a new record vouches for those that remain, unless it
-    /// would hide that the log was tampered with.
+    /// Drops the records beyond each project's allowance. If that leaves gaps, a new record vouches for those that
+    /// remain, unless it would hide that the log was tampered with.
     fn trim_audit(&mut self, time_ms: u64, max: usize) {
+        let expired = self.expired_audit_records(max);
+        if expired.is_empty() {
+            return;
+        }
+
+        // Any evidence of tampering must be noted before the trim makes its own gaps.
+        let is_linked = self.is_audit_linked();
+        let has_start = self.audit_records.contains_key(&(self.audit_head.dropped + 1));
+        let oldest = self.audit_records.keys().next().copied();
+
+        for number in expired {
+            self.audit_records.remove(&number);
+        }
+
+        // A removed start stays detectable until the record after it is dropped.
+        let dropped = self.audit_records.keys().next().map_or(0, |first| first.saturating_sub(1));
+        if has_start || oldest != Some(dropped + 1) {
+            self.audit_head.dropped = dropped;
+        }
+
+        let has_gaps = dropped + self.audit_records.len() as u64 != self.audit_head.length;
+        if is_linked && has_gaps {
+            let mut retained = Retained::default();
+            for record in self.audit_records.values() {
+                retained.push(&record.hash);
+            }
+            self.push_audit(retained.entry(time_ms), "");
+        }
+    }
+
+    /// Returns the numbers of the records that exceed an allowance. If there are any, the latest trim record is added,
+    /// because it vouches for records that are about to go.
+    fn expired_audit_records(&self, max: usize) -> Vec<u64> {
         let mut shares = LogShares::default();
-        let mut superseded = None;
+        let mut latest_trim = None;
         for (number, record) in &self.audit_records {
             if record.action == TRIM && record.result == schema::audit::OK {
-                superseded = Some(*number);
+                latest_trim = Some(*number);
             } else {
                 shares.insert(&record.project, *number);
             }
         }
-        let surplus = Vec::from_iter(std::iter::from_fn(|| shares.pop_surplus(max)));
-        if surplus.is_empty() {
-            return;
+
+        let mut expired = Vec::new();
+        while let Some(number) = shares.pop_surplus(max) {
+            expired.push(number);
         }
-        let is_linked = self.is_audit_linked();
-        let has_start = self.audit_records.contains_key(&(self.audit_head.dropped + 1));
-        let oldest = self.audit_records.keys().next().copied();
-        for number in surplus.into_iter().chain(superseded) {
-            self.audit_records.remove(&number);
+        if !expired.is_empty()
+            && let Some(number) = latest_trim
+        {
+            expired.push(number);
         }
-        let dropped = self.audit_records.keys().next().map_or(0, |first| first.saturating_sub(1));
-        // A removed start stays detectable until the record after it is dropped.
-        if has_start || oldest != Some(dropped + 1) {
-            self.audit_head.dropped = dropped;
-        }
-        if is_linked && dropped + self.audit_records.len() as u64 != self.audit_head.length {
-            let mut retained = Retained::default();
-            self.audit_records.values().for_each(|record| retained.push(&record.hash));
-            self.push_audit(retained.entry(time_ms), "");
-        }
+        expired
     }
 }
 

@@ -2,6 +2,9 @@
 //!
 //! Applying a command is deterministic: the proposer supplies the time and all random values. A metad that cannot decode
 //! a command must stop, because skipping it would make its state diverge.
+//!
+//! An encoded command begins with its *feature level*, the number of the oldest set of formats that knows it. A metad
+//! can therefore tell a command of a newer release from a corrupt one.
 
 use crate::core::commands::op::Op;
 use crate::registry::REGISTERED;

@@ -24,31 +24,37 @@ impl MetaState {
     /// Returns the response to a request that was already applied. A duplicate attach is refused if its
     /// session has ended since.
     pub fn cached_response(&self, request: RequestId) -> Option<Response> {
-        let Some(cached) = &self.responses.get(&request)?.response else {
-            return Some(Response::Admin(Ok(AdminResponse::Done)));
-        };
-        Some(match cached {
-            Cached::Result(result) => Response::Admin(Ok(AdminResponse::Message(result.clone()))),
-            Cached::Refusal(detail) => Response::Admin(Err(Failure::from(detail.clone()).into())),
-            Cached::Node(response) => Response::Node(response.clone()),
-            Cached::Internal(has_changed) => Response::Internal(*has_changed),
-            Cached::Attached(CachedAttach { branch, epoch, clean }) => {
-                Response::Node(match self.branches.get(branch) {
-                    None => MetaResponse::Refused(MetaRefusal::NoSuchVolume),
-                    Some(b) if b.epoch == *epoch && b.session.is_some() => MetaResponse::Attached(Box::new(
-                        self.attached(*branch, *clean).expect("the branch exists"),
-                    )),
-                    Some(b) => MetaResponse::Refused(MetaRefusal::OldEpoch { epoch: b.epoch }),
-                })
-            }
+        let row = self.responses.get(&request)?;
+        Some(match &row.response {
+            None => Response::Admin(Ok(AdminResponse::Done)),
+            Some(Cached::Result(result)) => Response::Admin(Ok(AdminResponse::Message(result.clone()))),
+            Some(Cached::Refusal(detail)) => Response::Admin(Err(Failure::from(detail.clone()).into())),
+            Some(Cached::Node(response)) => Response::Node(response.clone()),
+            Some(Cached::Internal(has_changed)) => Response::Internal(*has_changed),
+            Some(Cached::Attached(attach)) => Response::Node(self.repeat_attach(attach)),
         })
     }
 
+    /// Builds the response to a duplicate attach. The cache has only the epoch, or number, of the session that the
+    /// first attach opened. A second session would fence that one.
+    fn repeat_attach(&self, attach: &CachedAttach) -> MetaResponse {
+        let CachedAttach { branch, epoch, clean } = *attach;
+        let Some(row) = self.branches.get(&branch) else {
+            return MetaResponse::Refused(MetaRefusal::NoSuchVolume);
+        };
+        if !row.has_session_in(epoch) {
+            return MetaResponse::Refused(MetaRefusal::OldEpoch { epoch: row.epoch });
+        }
+        MetaResponse::Attached(Box::new(self.attached(branch, clean).expect("the branch exists")))
+    }
+
+    /// Stores the response to a command that has just been applied, if the command has a request ID.
     pub(crate) fn cache_response(&mut self, command: &Command, response: &Response) {
         let Some(request) = command.request else { return };
         let response = match response {
             Response::Admin(Ok(AdminResponse::Message(result))) => Some(Cached::Result(result.clone())),
             Response::Admin(Ok(_)) => None,
+            // The leader will propose another command under the same request ID, which must then be applied.
             Response::Admin(Err(refusal)) if command.op.is_replanned_after(refusal) => return,
             Response::Admin(Err(refusal)) => {
                 // Only the text is stored, in which the names of other projects can no longer be found.
@@ -74,13 +80,19 @@ impl MetaState {
         let number = self.header.last_cached_response;
         self.index.responses.entry(project.clone()).or_default().insert(number, request);
         self.responses.insert(request, CachedResponse { number, project, response });
-        if self.responses.len() > CACHED_RESPONSES_MAX
-            && let Some(longest) = self.index.responses.values_mut().max_by_key(|requests| requests.len())
-            && let Some((_, old)) = longest.pop_first()
-        {
-            self.responses.remove(&old);
-            self.index.responses.retain(|_, requests| !requests.is_empty());
+        if self.responses.len() > CACHED_RESPONSES_MAX {
+            self.evict_response();
         }
+    }
+
+    /// Removes the oldest response of the project that has the most.
+    fn evict_response(&mut self) {
+        let Some(longest) = self.index.responses.values_mut().max_by_key(|requests| requests.len()) else {
+            return;
+        };
+        let Some((_, oldest)) = longest.pop_first() else { return };
+        self.responses.remove(&oldest);
+        self.index.responses.retain(|_, requests| !requests.is_empty());
     }
 }
 

@@ -2,6 +2,9 @@
 //!
 //! The log is part of the replicated state and holds the newest events of each project. Each metad words an event when it
 //! applies the command. The text can therefore differ between releases, and no decision may depend on it.
+//!
+//! A command logs its events while it runs. `MetaState::apply` then adds the caller to them, and drops the oldest
+//! events of any project that has too many.
 
 use crate::core::commands::answer::{AdminResponse, Response};
 use crate::core::commands::command::Command;
@@ -50,6 +53,9 @@ impl MetaState {
         {
             self.log_event(command.at_ms, EventKind::Access(AccessEvent::Requested { action }));
         }
+
+        // The events count against the project that has caused them, so that one project cannot displace those of
+        // another.
         for number in last + 1..=self.header.last_event {
             if let Some(event) = self.events.get_mut(&number) {
                 event.caller.clone_from(name);

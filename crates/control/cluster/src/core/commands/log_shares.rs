@@ -1,14 +1,15 @@
 //! Divides the event log and the audit log, so that a busy project displaces only its own entries.
 //!
 //! The administrators and the cluster itself have room for a fixed number of entries. The projects together have as
-//! much again, and each at most a fifth of that. Each entry names its project, or has an empty name.
+//! much again, and each at most a fifth of that, its *allowance*. A *project* owns the volumes named `PROJECT/...`, and
+//! has its own users. Each entry names the project that has caused it, or has an empty name.
 
 use crate::core::commands::command::Command;
 use crate::state::MetaState;
 use proto::names::project_of;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The number of projects that can use their whole share at once. Beyond that, the largest gives way.
+/// The number of projects that can use their whole allowance at once. Beyond that, the largest gives way.
 pub(super) const FULL_SHARES: usize = 5;
 /// Takes the place of the project for callers that are anonymous or no longer exist. No project can have this name.
 const UNKNOWN_CALLERS: &str = "(unknown)";
@@ -33,17 +34,24 @@ impl LogShares {
 
     /// Removes and returns the next entry that does not fit, if the cluster itself has room for `max`.
     pub(super) fn pop_surplus(&mut self, max: usize) -> Option<u64> {
-        let projects = || self.0.iter().filter(|(project, _)| !project.is_empty());
-        let total: usize = projects().map(|(_, numbers)| numbers.len()).sum();
-        let largest = projects()
-            .max_by_key(|(_, numbers)| numbers.len())
-            .filter(|(_, numbers)| numbers.len() > max / FULL_SHARES || total > max);
-        let cluster = self.0.get_key_value("").filter(|(_, numbers)| numbers.len() > max);
-        let (project, numbers) = cluster.or(largest)?;
-        let project = project.clone();
-        let oldest = *numbers.first()?;
+        let project = self.exceeding_project(max)?.clone();
+        let oldest = *self.0[&project].first()?;
         self.remove(&project, oldest);
         Some(oldest)
+    }
+
+    /// Returns the project that must give up an entry, or the empty name if the cluster itself must.
+    fn exceeding_project(&self, max: usize) -> Option<&String> {
+        if let Some((cluster, numbers)) = self.0.get_key_value("")
+            && numbers.len() > max
+        {
+            return Some(cluster);
+        }
+
+        let projects = || self.0.iter().filter(|(project, _)| !project.is_empty());
+        let total: usize = projects().map(|(_, numbers)| numbers.len()).sum();
+        let (largest, numbers) = projects().max_by_key(|(_, numbers)| numbers.len())?;
+        (numbers.len() > max / FULL_SHARES || total > max).then_some(largest)
     }
 }
 
@@ -51,29 +59,46 @@ impl MetaState {
     /// Returns the project that has caused a caller's command, which has not been applied yet.
     pub(crate) fn project_behind(&self, command: &Command) -> Option<String> {
         let caller = command.caller.as_ref()?;
-        caller.project.clone().or_else(|| command.op.on_behalf_of(self)).or_else(|| {
-            // Nodes attach a project's volumes, and the backup daemons run its jobs, under their own names.
-            let record = caller.audit.as_ref()?;
-            let volume = record.object.split([' ', '@']).next()?;
-            let project = project_of(volume)?;
-            let is_job = caller.user.is_none() && (caller.as_holder || self.job_locking(volume).is_some());
-            (is_job || record.action == schema::audit::ATTACH).then(|| project.into())
-        })
+        if let Some(project) = &caller.project {
+            return Some(project.clone());
+        }
+        if let Some(project) = command.op.on_behalf_of(self) {
+            return Some(project);
+        }
+
+        // Nodes attach a project's volumes, and the backup daemons run its jobs, under their own names.
+        let record = caller.audit.as_ref()?;
+        let volume = record.object.split([' ', '@']).next()?;
+        let project = project_of(volume)?;
+        let is_job = caller.user.is_none() && (caller.as_holder || self.job_locking(volume).is_some());
+        (is_job || record.action == schema::audit::ATTACH).then(|| project.into())
     }
 
     /// Returns the project of the caller that an audit record names, such as `user/ann@n1`.
     pub(super) fn project_of_caller(&self, caller: &str) -> Option<String> {
-        let access = self.access();
-        let find = |name: &str| match name.split_once('/')? {
-            ("user", user) => Some(access.users().get(user)?.role.project.clone()),
-            (_, token) => Some(access.api_tokens().get(token)?.rights.project.clone()),
-        };
-        match caller.split('/').next() {
-            Some("user" | "token" | schema::audit::ANONYMOUS) => find(caller)
-                .or_else(|| find(caller.rsplit_once('@')?.0))
-                .unwrap_or_else(|| Some(UNKNOWN_CALLERS.into())),
-            _ => None,
+        // Daemons and root belong to no project.
+        if !matches!(caller.split('/').next(), Some("user" | "token" | schema::audit::ANONYMOUS)) {
+            return None;
         }
+
+        // The name itself may contain `@`, so it is tried both with and without the part that may be a host.
+        let without_host = caller.rsplit_once('@').map(|(name, _)| name);
+        for name in [Some(caller), without_host].into_iter().flatten() {
+            match name.split_once('/') {
+                Some(("user", user)) => {
+                    if let Some(user) = self.access().users().get(user) {
+                        return user.role.project.clone();
+                    }
+                }
+                Some((_, token)) => {
+                    if let Some(token) = self.access().api_tokens().get(token) {
+                        return token.rights.project.clone();
+                    }
+                }
+                None => {}
+            }
+        }
+        Some(UNKNOWN_CALLERS.into())
     }
 }
 

@@ -1,5 +1,11 @@
 //! The operation of a command. Each is a message in a `state.proto` that implements [`Apply`].
 //!
+//! A command is one entry of the Raft log: an operation together with its time and its caller. Every metad applies it
+//! to the replicated state. Features define their own operations, so the log holds an [`Op`], which hides the type.
+//!
+//! A volume is *held* while a job, its *holder*, owns its contents, as during a restore. The *feature level* numbers
+//! the formats that all daemons of the cluster support.
+//!
 //! A command may be applied late or twice. Most operations therefore carry the state that their proposer saw (an epoch,
 //! a branch, a name, a change counter), and have no effect if it has changed.
 
@@ -54,7 +60,7 @@ pub trait Apply: prost::Name + Default + PartialEq + fmt::Debug + 'static {
         Ok(())
     }
 
-    /// Returns whether the leader answers this refusal with a new plan under the same request ID. It is then not cached.
+    /// Returns whether the leader answers this refusal with a new command under the same request ID. It is then not cached.
     fn is_replanned_after(&self, _refusal: &AdminRefusal) -> bool {
         false
     }

@@ -1,4 +1,7 @@
 //! Validation of the names, sizes and labels that administrators supply.
+//!
+//! Each check depends only on its arguments and on [`proto::limits`], so a command can run it on every metad with the
+//! same result. A refusal repeats at most a bounded part of the input.
 
 use proto::limits::{
     CHUNK_SHIFT_MAX, CHUNK_SHIFT_MIN, COPIES_MAX, NAME_MAX, VOLUME_SIZE_MAX, VOLUME_SIZE_MIN,
@@ -14,8 +17,7 @@ use std::collections::BTreeMap;
 ///
 /// Returns [`AdminRefusal::BadName`] with the rule that was violated.
 pub fn check_name(name: &str) -> Result<(), AdminRefusal> {
-    proto::names::check(name)
-        .map_err(|fault| AdminRefusal::BadName { name: name.chars().take(2 * NAME_MAX).collect(), fault })
+    proto::names::check(name).map_err(|fault| bad_name(name, fault))
 }
 
 /// Checks the form of a volume's name, which is `VOLUME` or `PROJECT/VOLUME`.
@@ -23,12 +25,17 @@ pub(crate) fn check_volume_name(name: &str) -> Result<(), AdminRefusal> {
     let Some((project, volume)) = name.split_once('/') else {
         return check_name(name);
     };
-    let fault = match check_name(project).and_then(|()| check_name(volume)) {
-        _ if name.len() > NAME_MAX => NameError::TooLong,
-        Err(AdminRefusal::BadName { fault, .. }) => fault,
-        result => return result,
-    };
-    Err(AdminRefusal::BadName { name: name.chars().take(2 * NAME_MAX).collect(), fault })
+    if name.len() > NAME_MAX {
+        return Err(bad_name(name, NameError::TooLong));
+    }
+    for part in [project, volume] {
+        proto::names::check(part).map_err(|fault| bad_name(name, fault))?;
+    }
+    Ok(())
+}
+
+fn bad_name(name: &str, fault: NameError) -> AdminRefusal {
+    AdminRefusal::BadName { name: name.chars().take(2 * NAME_MAX).collect(), fault }
 }
 
 /// Returns the valid volume size that is closest to `size`, in bytes.

@@ -1,4 +1,9 @@
-//! A bounded log of recent changes, which tells the leader what to send to nodes and what to replan.
+//! A bounded log of recent changes, which tells the leader what to send to nodes and which placements to reconsider.
+//!
+//! A command records a [`Change`] under its Raft log index. After each event, the parts of the leader read the entries
+//! that they have not seen. An entry names only the subject, and the reader takes the new value from the state. Most
+//! subjects concern a *branch*, which holds a volume's data, or its *session*, which is its only writer and is numbered
+//! by its *epoch*.
 //!
 //! The change log lives beside the replicated state. It is neither stored nor compared. A reader that has
 //! fallen too far behind rescans the full state instead.
@@ -56,13 +61,14 @@ impl ChangeLog {
     pub(crate) fn starting_at(index: LogIndex) -> ChangeLog {
         ChangeLog { ring: VecDeque::new(), complete_after: index }
     }
-    pub(crate) fn push(&mut self, index: LogIndex, record_change: Change) {
+
+    pub(crate) fn push(&mut self, index: LogIndex, change: Change) {
         if self.ring.len() == CHANGES_MAX
             && let Some((dropped, _)) = self.ring.pop_front()
         {
             self.complete_after = self.complete_after.max(dropped);
         }
-        self.ring.push_back((index, record_change));
+        self.ring.push_back((index, change));
     }
 }
 

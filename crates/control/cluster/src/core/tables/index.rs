@@ -1,9 +1,14 @@
 //! Secondary indexes over the rows, so that lookups need no full scan.
 //!
+//! The rows are those of the replicated state. A *branch* holds the data of a volume, in *chunks* that have replicas on
+//! several drives. A snapshot names one *generation* of a branch, and a *fork*, such as a clone, reads from one. A
+//! *rewind point* is a hidden snapshot that the cluster takes each minute.
+//!
 //! The index is never stored. Command handlers update it together with the rows, and
 //! `MetaState::rebuild_index` derives it from scratch. `MetaState::check` verifies that both agree.
 //!
-//! The snapshots of an erased branch stay indexed until they are swept, although their table no longer returns them.
+//! The snapshots of an erased branch stay indexed until later commands have *swept* their rows, although their
+//! table no longer returns them.
 
 use crate::core::branches::layouts::{LayoutRuns, Layouts, count_replicas};
 use crate::core::commands::log_shares::LogShares;
@@ -68,7 +73,7 @@ pub struct Index {
     /// Branches that a rollback replaced and that have not been closed cleanly since. The space of their last
     /// head is not freed until they are.
     pub unclosed: BTreeSet<BranchId>,
-    /// The running flatten or shrink job of each branch.
+    /// The running flatten, consolidation or shrink job of each branch.
     pub jobs: BTreeMap<BranchId, JobId>,
     /// Running drain and balance jobs.
     pub moves: BTreeMap<JobId, MoveKind>,
@@ -123,10 +128,10 @@ impl Index {
     }
 
     /// Counts the replicas of one chunk.
-    pub(crate) fn add_replicas(&mut self, branch: BranchId, c: &Configuration) {
-        for m in &c.members {
-            *self.uses.entry(m.location.drive).or_default().entry(branch).or_default() += 1;
-            *self.replicas.entry(m.location.drive).or_default() += 1;
+    pub(crate) fn add_replicas(&mut self, branch: BranchId, config: &Configuration) {
+        for member in &config.members {
+            *self.uses.entry(member.location.drive).or_default().entry(branch).or_default() += 1;
+            *self.replicas.entry(member.location.drive).or_default() += 1;
         }
     }
 
@@ -148,23 +153,24 @@ impl Index {
     }
 
     /// Reverses `add_replicas`.
-    pub(crate) fn remove_replicas(&mut self, branch: BranchId, c: &Configuration) {
-        for m in &c.members {
-            self.remove_from_drive(branch, m.location.drive, 1);
+    pub(crate) fn remove_replicas(&mut self, branch: BranchId, config: &Configuration) {
+        for member in &config.members {
+            self.remove_from_drive(branch, member.location.drive, 1);
         }
     }
 
-    /// Entries that reach zero are removed.
+    /// Subtracts replicas of the branch from the drive's counts. Entries that reach zero are removed.
     fn remove_from_drive(&mut self, branch: BranchId, drive: DriveId, count: u32) {
         let uses = self.uses.get_mut(&drive).expect("counted before");
-        let n = uses.get_mut(&branch).expect("counted before");
-        *n -= count;
-        if *n == 0 {
+        let of_branch = uses.get_mut(&branch).expect("counted before");
+        *of_branch -= count;
+        if *of_branch == 0 {
             uses.remove(&branch);
         }
         if uses.is_empty() {
             self.uses.remove(&drive);
         }
+
         let total = self.replicas.get_mut(&drive).expect("counted before");
         *total -= u64::from(count);
         if *total == 0 {
@@ -177,6 +183,7 @@ impl Index {
 pub(crate) fn put(map: &mut BTreeMap<NodeId, BTreeSet<BranchId>>, node: NodeId, branch: BranchId) {
     map.entry(node).or_default().insert(branch);
 }
+
 /// Removes a branch from a node's set, and removes the set if it becomes empty.
 pub fn remove(map: &mut BTreeMap<NodeId, BTreeSet<BranchId>>, node: NodeId, branch: BranchId) {
     if let Some(set) = map.get_mut(&node) {

@@ -1,6 +1,10 @@
 //! Stores and loads the state, and keeps what is derived from its [tables](schema::table).
 //!
 //! The I/O layer commits the rows that a command changed to its database, together with the applied index.
+//!
+//! - `persist.rs` converts between the state and its rows, and refuses rows that contradict each other.
+//! - `index.rs` has the lookup tables that are derived from the rows.
+//! - `changelog.rs` tells the leader which parts of the state recent commands have changed.
 
 pub mod changelog;
 pub mod index;
@@ -29,7 +33,8 @@ pub enum LoadError {
     Inconsistent(&'static str),
 }
 
-/// Returns the number of the page that contains the chunk.
+/// Returns the number of the page that contains the chunk. A page is one row with [`PAGE_CHUNKS`] consecutive chunks of
+/// a volume.
 pub(crate) fn page_of(chunk: ChunkIndex) -> u32 {
     chunk.0 / PAGE_CHUNKS
 }

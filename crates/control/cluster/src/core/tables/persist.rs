@@ -1,6 +1,14 @@
 //! Converts between the in-memory state and its stored rows, and checks the state's consistency.
 //!
 //! Loading rebuilds the index and rejects rows that contradict each other, so commands can rely on every reference.
+//!
+//! metad loads the state from its database at startup, and from a Raft snapshot or a backup. After each command it
+//! stores the rows that have changed. The tables track those themselves, except for the chunks, which are stored in
+//! encoded *pages*.
+//!
+//! The checks use these terms. A *branch* holds the data of a volume. Guests write its newest *generation*, the *head*,
+//! and each snapshot *seals* one generation. A *fork* is a branch that reads from a generation of its parent. An erased
+//! branch is *unswept* until later commands have removed its pages and snapshots.
 
 use crate::core::branches::chunks::Chunks;
 use crate::core::hooks::Fact;
@@ -9,7 +17,7 @@ use crate::core::tables::changelog::ChangeLog;
 use crate::core::tables::index::{self, Index};
 use crate::registry::REGISTERED;
 use crate::state::MetaState;
-use crate::stored::{BranchJob, DECODER, Header, MoveJob, SnapshotState, Volume};
+use crate::stored::{Branch, BranchJob, DECODER, Header, MoveJob, SnapshotState, Volume};
 use prost::Message;
 use proto::work::Unit;
 use proto::{BranchId, DriveId, VolumeId, compat};
@@ -67,7 +75,10 @@ impl MetaState {
     /// Fails if a row cannot be decoded or the rows are inconsistent. The metad must then stop.
     pub fn load(rows: impl IntoIterator<Item = Row>) -> Result<MetaState, LoadError> {
         let (pages, rows): (Vec<Row>, Vec<Row>) = rows.into_iter().partition(|row| row.table == CHUNKS);
-        rows.iter().filter(|row| row.table == HEADER).try_for_each(check_level)?;
+        for header in rows.iter().filter(|row| row.table == HEADER) {
+            check_level(header)?;
+        }
+
         let mut state = MetaState::new();
         for row in rows {
             let is_known = state.load_row("", &row, &DECODER).map_err(|cause| unreadable(&row, cause.0))?;
@@ -75,12 +86,18 @@ impl MetaState {
                 return Err(unreadable(&row, "the table is unknown"));
             }
         }
+
+        // A page belongs to a branch, so the other tables must be loaded first.
         state.separate_unswept();
-        pages.iter().try_for_each(|row| state.load_page(row))?;
+        for page in &pages {
+            state.load_page(page)?;
+        }
+
         state.rebuild_index()?;
         state.drafts =
             state.derive_drafts().ok_or(LoadError::Inconsistent("a reconstruction lacks its inventories"))?;
         state.announce(Fact::Loaded);
+
         if !state.pools_are_consistent() {
             return Err(LoadError::Inconsistent("a placement refers to a missing pool, drive or volume"));
         }
@@ -89,6 +106,7 @@ impl MetaState {
         Ok(state)
     }
 
+    /// Hides the snapshots of the unswept branches again, and prepares for their pages.
     fn separate_unswept(&mut self) {
         for (branch, rest) in &self.unswept {
             self.unswept_chunks.insert(*branch, Chunks::new(rest.copies.try_into().unwrap_or(u8::MAX)));
@@ -116,8 +134,8 @@ impl MetaState {
     /// Derives the index from the rows, and validates the references between them.
     pub(crate) fn rebuild_index(&mut self) -> Result<(), LoadError> {
         let mut derived = Index {
-            volume_names: self.volumes.iter().map(|(v, r)| (r.name.clone(), *v)).collect(),
-            node_names: self.nodes.iter().map(|(n, r)| (r.name.clone(), *n)).collect(),
+            volume_names: self.volumes.iter().map(|(id, row)| (row.name.clone(), *id)).collect(),
+            node_names: self.nodes.iter().map(|(id, row)| (row.name.clone(), *id)).collect(),
             ..Index::default()
         };
         for (number, event) in &self.events {
@@ -127,46 +145,70 @@ impl MetaState {
             derived.responses.entry(row.project.clone()).or_default().insert(row.number, *request);
         }
         for (id, row) in &self.branches {
-            let chunks = self.chunks.get(id).ok_or(LoadError::Inconsistent("a branch has no chunks"))?;
-            if chunks.count() < row.geometry.chunks() || self.any_volume(row.volume).is_none() {
-                return Err(LoadError::Inconsistent("a branch has too few chunks or no volume"));
-            }
-            derived.add_chunks(*id, chunks.layouts());
-            if chunks.unhealthy() > 0 {
-                derived.unhealthy.insert(*id);
-            }
-            if let Some(node) = row.assigned {
-                index::put(&mut derived.assigned, node, *id);
-            }
-            if let Some(session) = row.session {
-                index::put(&mut derived.sessions, session.node, *id);
-            }
-            if row.sealing.is_some() {
-                derived.sealing.insert(*id);
-            }
-            if let Some(link) = row.parent_link() {
-                let parent = self.branches.get(&link.branch).filter(|p| p.generation > link.generation);
-                if link.branch >= *id || parent.is_none() {
-                    return Err(LoadError::Inconsistent(
-                        "a branch refers to a missing parent branch or generation",
-                    ));
-                }
-                derived.forks.entry((link.branch, link.generation)).or_default().insert(*id);
-            }
-            derived.branches.insert((row.volume, *id));
-            if !self.has_volume(*id) && row.unsealed < row.generation {
-                derived.unclosed.insert(*id);
-            }
+            self.index_branch(&mut derived, *id, row)?;
         }
         self.index_snapshots(&mut derived)?;
+        self.verify_pending_lists(&derived)?;
         self.index_jobs(&mut derived)?;
-        let own =
-            |(v, row): (&VolumeId, &Volume)| self.branches.get(&row.branch).is_some_and(|b| b.volume == *v);
-        if !self.volumes.iter().chain(self.trash.iter().map(|(id, t)| (id, &t.volume))).all(own) {
+        self.verify_references()?;
+
+        self.index = derived;
+        Ok(())
+    }
+
+    fn index_branch(&self, derived: &mut Index, id: BranchId, row: &Branch) -> Result<(), LoadError> {
+        let chunks = self.chunks.get(&id).ok_or(LoadError::Inconsistent("a branch has no chunks"))?;
+        if chunks.count() < row.geometry.chunks() || self.any_volume(row.volume).is_none() {
+            return Err(LoadError::Inconsistent("a branch has too few chunks or no volume"));
+        }
+        derived.add_chunks(id, chunks.layouts());
+        if chunks.unhealthy() > 0 {
+            derived.unhealthy.insert(id);
+        }
+
+        if let Some(node) = row.assigned {
+            index::put(&mut derived.assigned, node, id);
+        }
+        if let Some(session) = row.session {
+            index::put(&mut derived.sessions, session.node, id);
+        }
+        if row.sealing.is_some() {
+            derived.sealing.insert(id);
+        }
+
+        if let Some(link) = row.parent_link() {
+            // A parent is older than its fork, so the links form no cycle. A fork never reads its parent's head.
+            let parent = self.branches.get(&link.branch);
+            let is_below_head = parent.is_some_and(|parent| link.generation < parent.generation);
+            if link.branch >= id || !is_below_head {
+                return Err(LoadError::Inconsistent(
+                    "a branch refers to a missing parent branch or generation",
+                ));
+            }
+            derived.forks.entry((link.branch, link.generation)).or_default().insert(id);
+        }
+
+        derived.branches.insert((row.volume, id));
+        if !self.has_volume(id) && row.unsealed < row.generation {
+            derived.unclosed.insert(id);
+        }
+        Ok(())
+    }
+
+    /// Checks the references of the tables that have no index.
+    fn verify_references(&self) -> Result<(), LoadError> {
+        let has_own_branch = |(id, volume): (&VolumeId, &Volume)| {
+            self.branches.get(&volume.branch).is_some_and(|branch| branch.volume == *id)
+        };
+        let trashed = self.trash.iter().map(|(id, row)| (id, &row.volume));
+        if !self.volumes.iter().chain(trashed).all(has_own_branch) {
             return Err(LoadError::Inconsistent("a volume has no branch"));
         }
+
         self.verify_schedules().map_err(LoadError::Inconsistent)?;
-        if self.frozen.keys().any(|b| !self.branches.contains_key(b)) {
+
+        // These tables have the unfinished work after a metadata restore, and after the move of a drive.
+        if self.frozen.keys().any(|branch| !self.branches.contains_key(branch)) {
             return Err(LoadError::Inconsistent("a frozen branch does not exist"));
         }
         for (branch, row) in &self.unnamed {
@@ -179,10 +221,10 @@ impl MetaState {
                 return Err(LoadError::Inconsistent("the move of a drive continues at a missing page"));
             }
         }
+
         if self.trash.keys().any(|id| self.volumes.contains_key(id)) {
             return Err(LoadError::Inconsistent("a volume is both live and in the trash"));
         }
-        self.index = derived;
         Ok(())
     }
 
@@ -198,44 +240,55 @@ impl MetaState {
                     ));
                 }
                 derived.moves.insert(row.id, kind);
-            } else if let Some(BranchJob { branch, branch_work: Some(work) }) = row.work.get()
-                && (!self.job_preconditions_hold(branch, work)
-                    || derived.jobs.insert(branch, row.id).is_some())
-            {
-                return Err(LoadError::Inconsistent(
-                    "a branch has two running jobs, or its job's preconditions do not hold",
-                ));
+            } else if let Some(BranchJob { branch, branch_work: Some(work) }) = row.work.get() {
+                if !self.job_preconditions_hold(branch, work) || derived.jobs.contains_key(&branch) {
+                    return Err(LoadError::Inconsistent(
+                        "a branch has two running jobs, or its job's preconditions do not hold",
+                    ));
+                }
+                derived.jobs.insert(branch, row.id);
             }
         }
         Ok(())
     }
 
     fn index_snapshots(&self, derived: &mut Index) -> Result<(), LoadError> {
-        for ((branch, generation), s) in self.snapshots.stored() {
-            if self.unswept.contains_key(branch) {
+        for (&(branch, generation), snapshot) in self.snapshots.stored() {
+            if self.unswept.contains_key(&branch) {
                 // The sweep removes the row from the index.
-                derived.add_snapshot((*branch, *generation), s);
+                derived.add_snapshot((branch, generation), snapshot);
                 continue;
             }
-            let Some(b) =
-                self.branches.get(branch).filter(|b| b.volume == s.volume && b.generation > *generation)
-            else {
-                return Err(LoadError::Inconsistent(
-                    "a snapshot has no branch, or is not older than the branch's head",
-                ));
+
+            let row = match self.branches.get(&branch) {
+                Some(row) if row.volume == snapshot.volume && generation < row.generation => row,
+                _ => {
+                    return Err(LoadError::Inconsistent(
+                        "a snapshot has no branch, or is not older than the branch's head",
+                    ));
+                }
             };
-            let sealing = b.sealing.is_some_and(|seal| seal.generation == *generation);
-            if sealing != (s.state() == SnapshotState::Sealing) {
+            let is_sealing = row.sealing.is_some_and(|seal| seal.generation == generation);
+            if is_sealing != (snapshot.state() == SnapshotState::Sealing) {
                 return Err(LoadError::Inconsistent(
                     "a snapshot and its branch disagree on whether it is sealed",
                 ));
             }
-            if !derived.add_snapshot((*branch, *generation), s) {
+
+            let is_name_unique = derived.add_snapshot((branch, generation), snapshot);
+            if !is_name_unique {
                 return Err(LoadError::Inconsistent("two snapshots of a volume have the same name"));
             }
         }
-        let kept = |(d, b): &(DriveId, BranchId)| derived.uses.get(d).is_some_and(|u| u.contains_key(b));
-        if !self.pending_lists.keys().all(kept) {
+        Ok(())
+    }
+
+    /// Checks that each drive which is due to be told a branch's retained generations stores that branch.
+    fn verify_pending_lists(&self, derived: &Index) -> Result<(), LoadError> {
+        let stores_branch = |(drive, branch): &(DriveId, BranchId)| {
+            derived.uses.get(drive).is_some_and(|uses| uses.contains_key(branch))
+        };
+        if !self.pending_lists.keys().all(stores_branch) {
             return Err(LoadError::Inconsistent(
                 "a retention list is pending for a drive that does not store the branch",
             ));
@@ -249,6 +302,22 @@ impl MetaState {
     ///
     /// Panics if an invariant is violated.
     pub fn check(&self) {
+        self.check_chunk_invariants();
+        self.check_branch_invariants();
+        self.check_snapshot_invariants();
+        self.check_staleness();
+        assert!(self.derive_drafts().as_ref() == Some(&self.drafts), "a draft has outlived its sources");
+        assert!(self.pools_are_consistent(), "a placement refers to a missing pool, drive or volume");
+
+        let mut fresh = self.clone();
+        fresh.rebuild_index().expect("the rows are consistent");
+        assert_eq!(fresh.index, self.index, "the index is out of date");
+
+        self.verify_features().expect("the rows of the features are consistent");
+        self.check_surveys();
+    }
+
+    fn check_chunk_invariants(&self) {
         for (id, chunks) in &self.chunks {
             let row = &self.branches[id];
             assert!(chunks.count() >= row.geometry.chunks(), "{id}: too few chunk configurations");
@@ -267,6 +336,9 @@ impl MetaState {
                 );
             }
         }
+    }
+
+    fn check_branch_invariants(&self) {
         for (id, row) in &self.branches {
             assert!(row.unsealed <= row.generation, "{id}: unsealed generation is above the head");
             let inherits_ciphertext =
@@ -292,22 +364,24 @@ impl MetaState {
                 assert!(!seal.drained || seal.group.is_some(), "{id}: drained seal without a group");
             }
         }
-        for ((id, g), s) in self.snapshots.iter() {
-            let open = self.branches[id].unsealed;
-            assert!(s.state() == SnapshotState::Sealing || *g < open, "{id} {g}: sealed but still writable");
+    }
+
+    fn check_snapshot_invariants(&self) {
+        for ((id, generation), snapshot) in self.snapshots.iter() {
+            let is_writable = *generation >= self.branches[id].unsealed;
+            assert!(
+                snapshot.state() == SnapshotState::Sealing || !is_writable,
+                "{id} {generation}: sealed but still writable"
+            );
         }
-        for ((id, g), _) in self.snapshots.stored() {
+        for ((id, generation), _) in self.snapshots.stored() {
             let is_unswept = self.unswept.contains_key(id);
-            assert_eq!(self.snapshots.is_erased(*id), is_unswept, "{id} {g}: only unswept rows are hidden");
+            assert_eq!(
+                self.snapshots.is_erased(*id),
+                is_unswept,
+                "{id} {generation}: only unswept rows are hidden"
+            );
         }
-        self.check_staleness();
-        assert!(self.derive_drafts().as_ref() == Some(&self.drafts), "a draft has outlived its sources");
-        assert!(self.pools_are_consistent(), "a placement refers to a missing pool, drive or volume");
-        let mut fresh = self.clone();
-        fresh.rebuild_index().expect("the rows are consistent");
-        assert_eq!(fresh.index, self.index, "the index is out of date");
-        self.verify_features().expect("the rows of the features are consistent");
-        self.check_surveys();
     }
 }
 
