@@ -1,4 +1,9 @@
-//! Advances the clocks with each command.
+//! The replicated side of the cluster's clocks, which every command advances.
+//!
+//! A command carries the leader's wall clock and the cluster's *uptime*, the time for which metad has run since the
+//! cluster was created. Both normally advance by the same amount. If they do not, the wall clock has *jumped*. The
+//! *timeline* records each jump, so that an object does not suddenly look old enough to expire. An idle leader proposes
+//! a [`Tick`] to commit the time.
 
 use crate::core::commands::op::{Apply, HoldRule};
 use crate::state::MetaState;

@@ -1,5 +1,8 @@
-//! The leader's clocks: it counts the cluster's uptime (`core/clock/`), and checks its wall clock against
-//! those that nodes send in heartbeats.
+//! The leader's clocks: it counts the cluster's uptime, and checks its wall clock against those that nodes send in
+//! heartbeats.
+//!
+//! The *uptime* is the time for which metad has run since the cluster was created. Timers count it, because it cannot
+//! jump. Every command carries both clocks into the replicated state.
 //!
 //! Schedules follow the calendar, so they pause while the leader's clock differs from the nodes'
 //! median, or while no node has reported. Administrative requests are always executed. Consistency never
@@ -33,13 +36,19 @@ impl Uptime {
     pub(crate) fn observe(&mut self, now: Time, state: &MetaState, leader: bool) {
         let committed = state.uptime_ms();
         let before = self.committed_ms.replace(committed);
+        if before == Some(committed) {
+            return;
+        }
+
+        // A value between the previous one and the present count comes from this leader's own commands.
         let is_own = leader && before.is_some_and(|before| (before..=self.at(now)).contains(&committed));
-        if before != Some(committed) && !is_own {
+        if !is_own {
             self.base_ms = committed;
             self.base_at = now;
         }
     }
 
+    /// Returns the uptime in milliseconds at the time `now`.
     fn at(&self, now: Time) -> u64 {
         self.base_ms.saturating_add(now.since(self.base_at).as_millis())
     }
@@ -49,6 +58,7 @@ impl Uptime {
     }
 }
 
+/// The differences between the nodes' wall clocks and the leader's.
 #[derive(Debug, Default)]
 pub(crate) struct Clocks {
     /// For each node: when its sample arrived, and by how many milliseconds its clock was ahead of the
@@ -57,10 +67,12 @@ pub(crate) struct Clocks {
 }
 
 impl Clocks {
+    /// Notes that the node's clock showed `wall_ms` when the leader's showed `own_ms`.
     pub fn record(&mut self, now: Time, own_ms: u64, node: NodeId, wall_ms: u64) {
         let ms = |t: u64| i64::try_from(t).unwrap_or(i64::MAX);
         self.ahead.insert(node, (now, ms(wall_ms).saturating_sub(ms(own_ms))));
     }
+
     /// Returns the median offset of the nodes' clocks, or `None` if there is no recent sample.
     fn median_ms(&self, now: Time) -> Option<i64> {
         let recent = self.ahead.values().filter(|(at, _)| now.since(*at) < SAMPLE_MAX_AGE);

@@ -1,5 +1,8 @@
 //! The cluster's two clocks: the wall clock, which gives dates, and the uptime, which measures durations.
 //!
+//! A *jump* is a change of the wall clock that the uptime does not match. `commands.rs` detects jumps, and
+//! [`ClusterClock`] stores both clocks and the time of the latest jump.
+//!
 //! The *uptime* is the time for which metad has been running since the cluster was initialized. Leaders count
 //! it on their monotonic clocks (`core/clock/leader.rs`), and every command carries it. It stands still while all
 //! metads are stopped, so it never advances faster than real time, whatever happens to the wall clock. See

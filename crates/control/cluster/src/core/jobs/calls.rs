@@ -1,4 +1,8 @@
-//! The handlers of the calls in `jobs.proto`.
+//! The handlers of the calls in `jobs.proto`, which list, show and cancel jobs.
+//!
+//! A *job* is a background operation that survives restarts, such as a drain or a backup. Its row is in the replicated
+//! state, and its type adds the progress that only the leader knows. A caller with a [`Scope`] may be confined to a
+//! project, and then sees only that project's jobs.
 
 use crate::core::calls::call::{Call, Reply, Result};
 use crate::core::calls::finish;

@@ -1,4 +1,7 @@
-//! The table of all jobs. Each is run by a session, the planner, metad or a backup daemon.
+//! The table of all jobs. A *job* is a background operation that survives restarts, such as a drain or a backup.
+//!
+//! Its *runner* does the work: the session that writes a volume, the planner that places replicas, metad itself or a
+//! backup daemon. A job is *pending* until it has ended.
 //!
 //! This module numbers, updates, cancels, lists and finally forgets jobs. Everything else depends on the message in
 //! [`JobRow::work`], which implements `JobType` in the folder of its subject.
@@ -81,6 +84,7 @@ impl MetaState {
             .ok_or_else(|| AdminRefusal::NotFound { noun: ObjectKind::Job, name: job.to_string() })
     }
 
+    /// Returns the pending job that needs the volume with this name for itself.
     pub(crate) fn job_locking(&self, volume: &str) -> Option<JobId> {
         self.pending_jobs().find(|row| type_of(row).locks_volume(volume)).map(|row| row.id)
     }
@@ -148,12 +152,14 @@ impl MetaState {
         }
     }
 
+    /// Removes the ended jobs of one kind that are neither among the newest nor recent.
     fn forget_old_jobs(&mut self, at: u64, kind: JobKind) {
         let mut ended =
             Vec::from_iter(self.jobs.values().filter(|row| row.kind() == kind && row.has_ended()));
         // The versions give the order of the ends, whatever the clock has shown.
         ended.sort_by_key(|row| row.version);
         ended.truncate(ended.len().saturating_sub(ENDED_JOBS_KEPT));
+        // The timeline discounts jumps of the wall clock.
         ended.retain(|row| self.timeline.age_ms(row.ended_ms, at) > ENDED_AGE_MIN_MS);
         for job in Vec::from_iter(ended.iter().map(|row| row.id)) {
             self.jobs.remove(&job);

@@ -1,5 +1,11 @@
 //! The jobs that a branch's session runs: their orders, their preconditions, and the operations that they exclude.
 //!
+//! A *branch* holds the data of a volume, and its *session* is its only writer. The session runs three kinds of job:
+//!
+//! - A *flatten* copies all data that a clone reads from its parent, and removes the link to that parent.
+//! - A *consolidation* does the same for the data of a deleted snapshot to which the volume was rolled back.
+//! - A *shrink* checks or zeroes the data beyond the new end, before the size is lowered.
+//!
 //! The job's row records only the request and its end. The session reports the progress in its heartbeats.
 //!
 //! # Invariants
@@ -91,7 +97,10 @@ impl MetaState {
 
     /// Refuses an operation that conflicts with a running shrink job.
     pub(crate) fn check_not_shrinking(&self, branch: BranchId) -> Result<()> {
-        self.shrinking(branch).map_or(Ok(()), |job| Err(self.job_in_progress(job)))
+        match self.shrinking(branch) {
+            Some(job) => Err(self.job_in_progress(job)),
+            None => Ok(()),
+        }
     }
 
     /// Returns the refusal of an operation that must wait for `job`, which is the running job of a branch.
@@ -115,12 +124,18 @@ impl MetaState {
 
     /// Returns whether the branch satisfies the invariants of a running job with this work.
     pub(crate) fn job_preconditions_hold(&self, branch: BranchId, work: BranchWork) -> bool {
-        let Some(row) = self.branches.get(&branch).filter(|_| self.has_volume(branch)) else { return false };
+        let Some(row) = self.branches.get(&branch) else { return false };
+        if !self.has_volume(branch) {
+            return false;
+        }
+
         match work {
             BranchWork::Flatten(()) | BranchWork::Consolidate(_) => row.parent_link().is_some(),
             BranchWork::Shrink(Shrink { from, to, .. }) => {
-                let still = row.geometry.size == from && to < from && row.phase() == Phase::Ready;
-                still && row.parent_link().is_none() && row.guest().is_none() && row.sealing.is_none()
+                let has_original_size = row.geometry.size == from && to < from && row.phase() == Phase::Ready;
+                // A guest could write beyond the new end after the job has checked that range.
+                let is_idle = row.guest().is_none() && row.sealing.is_none();
+                has_original_size && is_idle && row.parent_link().is_none()
             }
         }
     }

@@ -1,5 +1,8 @@
 //! Tracks the progress of jobs and resyncs, in the leader's memory only.
 //!
+//! A *resync* copies missing writes to a stale replica. The *session* that writes the volume's branch runs it, and
+//! reports its progress in heartbeats. A drain or a balance is a *move* job, which consists of many resyncs.
+//!
 //! `Progress` estimates the remaining time of jobs for status output. `ResyncWatchdog` detects resyncs that
 //! have stalled, so that the planner can try other drives or another session.
 
@@ -33,18 +36,20 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
+    /// Records that the job has `left` bytes to go.
     fn note(&mut self, now: Time, job: JobId, left: u64, counters: Counters) {
         let new = || History { samples: VecDeque::new(), counters, moved_at: now };
-        let c = self.jobs.entry(job).or_insert_with(new);
-        if c.counters != counters {
-            c.counters = counters;
-            c.moved_at = now;
+        let history = self.jobs.entry(job).or_insert_with(new);
+        if history.counters != counters {
+            history.counters = counters;
+            history.moved_at = now;
         }
-        c.samples.push_back((now, left));
-        while c.samples.front().is_some_and(|(at, _)| now.since(*at) > WINDOW) {
-            c.samples.pop_front();
+        history.samples.push_back((now, left));
+        while history.samples.front().is_some_and(|(at, _)| now.since(*at) > WINDOW) {
+            history.samples.pop_front();
         }
     }
+
     /// Estimates the seconds until the job is done, from its rate over the last minute. Returns `None` if it
     /// made no progress.
     pub(crate) fn seconds_left(&self, job: JobId) -> Option<u64> {
@@ -53,9 +58,12 @@ impl Progress {
         let &(ended, last) = samples.back()?;
         let moved = first.checked_sub(last)?;
         let took = ended.since(began).as_millis();
-        (moved > 0)
-            .then(|| u64::try_from(u128::from(last) * u128::from(took) / u128::from(moved) / 1000).ok())?
+        if moved == 0 {
+            return None;
+        }
+        u64::try_from(u128::from(last) * u128::from(took) / u128::from(moved) / 1000).ok()
     }
+
     /// Returns for how long the job has made no progress, if it counts as stalled.
     pub(crate) fn stalled(&self, now: Time, job: JobId) -> Option<Span> {
         let idle = now.since(self.jobs.get(&job)?.moved_at);
@@ -84,28 +92,36 @@ impl ResyncWatchdog {
     /// progress and without a retry.
     pub(crate) fn should_retry(&mut self, now: Time, branch: BranchId, seen: (u64, u64, u32)) -> bool {
         let new = || ResyncProgress { best: seen, moved_at: now, tried_at: now };
-        let f = self.all.entry(branch).or_insert_with(new);
-        let (left, moved, unhealthy) = f.best;
-        // A different number of unhealthy chunks means a completed chunk or a new fault, so the baseline is
-        // reset.
-        if seen.0 < left || seen.1 > moved || seen.2 != unhealthy {
-            let best =
-                if seen.2 == unhealthy { (left.min(seen.0), moved.max(seen.1), unhealthy) } else { seen };
-            *f = ResyncProgress { best, moved_at: now, tried_at: now };
+        let progress = self.all.entry(branch).or_insert_with(new);
+        let (left, moved, unhealthy) = seen;
+        let (least_left, most_moved, known_unhealthy) = progress.best;
+
+        if unhealthy != known_unhealthy {
+            // A chunk is complete or there is a new fault, so the earlier values are no baseline any more.
+            *progress = new();
+        } else if left < least_left || moved > most_moved {
+            // A failed attempt starts over, so only a new best value counts as progress.
+            let best = (left.min(least_left), moved.max(most_moved), unhealthy);
+            *progress = ResyncProgress { best, moved_at: now, tried_at: now };
         }
-        let retry = now.since(f.tried_at) >= STALL_TIMEOUT;
+
+        let retry = now.since(progress.tried_at) >= STALL_TIMEOUT;
         if retry {
-            f.tried_at = now;
+            progress.tried_at = now;
         }
         retry
     }
+
     pub(crate) fn end(&mut self, branch: BranchId) {
         self.all.remove(&branch);
     }
+
     pub(crate) fn stalled(&self, branch: BranchId, now: Time) -> Option<Span> {
         let idle = now.since(self.all.get(&branch)?.moved_at);
         (idle >= STALL_TIMEOUT).then_some(idle)
     }
+
+    /// Stops watching the branches that have become healthy.
     pub(crate) fn forget(&mut self, state: &MetaState) {
         self.all.retain(|b, _| state.index().unhealthy.contains(b));
     }
@@ -140,7 +156,7 @@ impl Core {
     /// Returns the remaining bytes and the progress counters of a drain or balance job.
     fn move_counters(&self, state: &MetaState, kind: MoveKind) -> (u64, Counters) {
         let drives = state.drained_drives(kind);
-        let on: BTreeSet<BranchId> = match kind {
+        let branches: BTreeSet<BranchId> = match kind {
             MoveKind::Balance(()) => state.index().unhealthy.clone(),
             _ => drives
                 .iter()
@@ -149,29 +165,40 @@ impl Core {
                 .chain(state.relocating_branches(kind))
                 .collect(),
         };
-        let reported = on.iter().filter_map(|b| self.session_status(*b, state.branches().get(b)?));
-        let (left, moved) = reported.fold((0, 0), |(l, m), s| (l + s.resync_left, m + s.resync_moved));
-        let here = if kind == MoveKind::Balance(()) {
+
+        let mut left = 0;
+        let mut moved = 0;
+        for branch in branches {
+            let Some(row) = state.branches().get(&branch) else { continue };
+            let Some(status) = self.session_status(branch, row) else { continue };
+            left += status.resync_left;
+            moved += status.resync_moved;
+        }
+
+        let replicas = if kind == MoveKind::Balance(()) {
+            // This number rises with each replica that is placed.
             state.header().last_incarnation
         } else {
             // A drain also waits until its old replicas have been erased, so a replica counts twice until it has moved.
             2 * state.replicas_to_move(kind)
                 + drives.iter().map(|drive| state.garbage_count(*drive)).sum::<u64>()
         };
-        (self.bytes_to_move(state, kind), (here, left, moved))
+        (self.bytes_to_move(state, kind), (replicas, left, moved))
     }
 
-    /// Estimates the bytes left on the drives being drained. The reported usage is reduced by the share of
+    /// Estimates the bytes left on the drives being drained. The reported usage is reduced by the fraction of
     /// replicas that only await deletion.
     pub(crate) fn bytes_to_move(&self, state: &MetaState, kind: MoveKind) -> u64 {
-        let one = |drive| {
+        let bytes_on = |drive| {
             let present = state.replicas_on(drive);
             let garbage = state.garbage_count(drive);
-            let used = u128::from(self.space(state, drive).1);
+            let (_, used) = self.space(state, drive);
+            let used = u128::from(used);
             u64::try_from(used * u128::from(present) / u128::from((present + garbage).max(1)))
                 .unwrap_or(u64::MAX)
         };
-        state.drained_drives(kind).into_iter().map(one).sum::<u64>() + self.bytes_to_relocate(state, kind)
+        state.drained_drives(kind).into_iter().map(bytes_on).sum::<u64>()
+            + self.bytes_to_relocate(state, kind)
     }
 }
 

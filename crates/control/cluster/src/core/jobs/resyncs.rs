@@ -1,5 +1,9 @@
 //! Counts the bytes that resyncs have copied for each branch, across all sessions.
 //!
+//! A *branch* holds a volume's data, and a *resync* copies missing writes to one of its stale replicas. The branch's
+//! *session* does that, and reports its own total in each heartbeat. Sessions come and go, each with a higher *epoch*,
+//! so their totals are added up here.
+//!
 //! The count starts when a branch becomes unhealthy, and remains visible after it has recovered. It is only
 //! used for status output and lives in the leader's memory. A new leader starts from the figure that the
 //! current session reports.
@@ -22,13 +26,16 @@ struct Moved {
     /// The value of `total()` at that time.
     base: u64,
 }
+
 impl Moved {
     fn total(&self) -> u64 {
         self.earlier + self.session
     }
+
     fn restart_if_new_fault(&mut self, since: Option<u64>) {
         if since.is_some() && self.since != since {
-            (self.since, self.base) = (since, self.total());
+            self.since = since;
+            self.base = self.total();
         }
     }
 }
@@ -57,9 +64,9 @@ impl Resyncs {
     }
 
     pub(crate) fn record_heartbeat(&mut self, state: &MetaState, sessions: &[SessionStatus]) {
-        for s in sessions {
-            if let Some(row) = state.branches().get(&s.branch) {
-                self.record(s.branch, s.epoch, s.resync_moved, row.unhealthy_since);
+        for status in sessions {
+            if let Some(row) = state.branches().get(&status.branch) {
+                self.record(status.branch, status.epoch, status.resync_moved, row.unhealthy_since);
             }
         }
     }
@@ -68,16 +75,20 @@ impl Resyncs {
         if moved == 0 && unhealthy_since.is_none() && !self.branches.contains_key(&branch) {
             return;
         }
-        let m = self.branches.entry(branch).or_default();
-        if epoch < m.epoch {
+
+        let count = self.branches.entry(branch).or_default();
+        if epoch < count.epoch {
             return;
         }
+
         // Reset first, so that the bytes in this report count towards the new fault.
-        m.restart_if_new_fault(unhealthy_since);
-        if epoch > m.epoch {
-            (m.epoch, m.earlier, m.session) = (epoch, m.total(), 0);
+        count.restart_if_new_fault(unhealthy_since);
+        if epoch > count.epoch {
+            count.epoch = epoch;
+            count.earlier = count.total();
+            count.session = 0;
         }
-        m.session = m.session.max(moved);
+        count.session = count.session.max(moved);
     }
 
     /// Returns the bytes copied since the branch last became unhealthy.
@@ -85,6 +96,7 @@ impl Resyncs {
         self.branches.get(&branch).map_or(0, |m| m.total() - m.base)
     }
 
+    /// Drops the counts of erased branches.
     pub(crate) fn forget(&mut self, state: &MetaState) {
         self.branches.retain(|b, _| state.branches().contains_key(b));
     }

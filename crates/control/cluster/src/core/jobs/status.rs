@@ -1,4 +1,8 @@
-//! The views of the jobs that work on one volume.
+//! Describes the jobs that work on one volume for the API: flattens, consolidations and shrinks.
+//!
+//! The *session* that writes the volume's branch runs such a job, and reports its progress and any obstacle in
+//! heartbeats. A flatten or a consolidation copies data from the branch's *parent*, the snapshot that it was cloned
+//! from or rolled back to. A *parked* consolidation has given up its session while it waits.
 
 use crate::core::calls::scope::Scope;
 use crate::registry::View;
@@ -39,8 +43,13 @@ pub(super) fn add_progress(view: &View, branch: BranchId, scope: Option<&Scope>,
 }
 
 /// Describes the problem that a session reports for its job, and what would help.
-fn describe_problem(state: &MetaState, branch: BranchId, scope: Option<&Scope>, t: JobBlocker) -> String {
-    match t {
+fn describe_problem(
+    state: &MetaState,
+    branch: BranchId,
+    scope: Option<&Scope>,
+    blocker: JobBlocker,
+) -> String {
+    match blocker {
         JobBlocker::NoSpace => "out of space: add drives, or delete volumes or snapshots".to_owned(),
         JobBlocker::BadBlock { offset } => {
             format!(

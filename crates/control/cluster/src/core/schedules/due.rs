@@ -1,5 +1,9 @@
 //! When a schedule is due. All times are in Unix milliseconds.
 //!
+//! A schedule's times are its *slots*. It is *attached* to volumes, and a [`ScheduleRun`] records the last slot that
+//! has been *claimed*, or started, on each. The *jitter* delays the runs of each guest by its own fixed amount, which
+//! spreads the load. These functions only read the state; the leader's scheduler acts on their results.
+//!
 //! If several slots were missed, for example without a leader or while the volume was in the trash, only the latest
 //! one is due.
 
@@ -49,8 +53,11 @@ pub(crate) fn due(state: &MetaState, (volume, id): RunKey, wall_ms: u64) -> Due 
     let delayed = |slot_ms: u64| slot_ms.saturating_add(delay_ms);
     // The slots up to this time have had their delay.
     let reached_ms = wall_ms.saturating_sub(delay_ms);
+
     let latest = row.times.iter().filter_map(|times| times.last_until(reached_ms)).max();
-    if let Some(slot_ms) = latest.filter(|slot_ms| run.may_run(*slot_ms, wall_ms)) {
+    if let Some(slot_ms) = latest
+        && run.may_run(slot_ms, wall_ms)
+    {
         let until_ms = row.next_slot_after(reached_ms).map_or(u64::MAX, delayed);
         return Due::Now { slot_ms, until_ms };
     }

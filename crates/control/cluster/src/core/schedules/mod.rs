@@ -8,7 +8,8 @@
 //!
 //! - Only this file changes the two tables, and it tells the scheduler of each change that can affect a slot.
 //! - The action of every schedule has a registered type.
-//! - A slot is claimed by the command that has its effect, so a duplicate or delayed command is refused.
+//! - A slot is *claimed*, or recorded as started, by the command that has its effect. A duplicate or delayed command is
+//!   therefore refused.
 
 pub mod action;
 pub(crate) mod due;
@@ -60,10 +61,13 @@ impl MetaState {
         let is_same =
             |old: &ScheduleRow| old.name == row.name && old.action.type_name() == row.action.type_name();
         let existing = self.schedules.iter().find(|(_, old)| is_same(old)).map(|(id, _)| *id);
-        let id = existing.unwrap_or_else(|| {
-            self.header.last_schedule += 1;
-            ScheduleId(self.header.last_schedule)
-        });
+        let id = match existing {
+            Some(id) => id,
+            None => {
+                self.header.last_schedule += 1;
+                ScheduleId(self.header.last_schedule)
+            }
+        };
         self.schedules.insert(id, row);
         self.record_change(Change::Schedules);
         id
@@ -131,7 +135,10 @@ impl MetaState {
 
     /// Makes a claimed slot due again, because its work was aborted.
     pub(crate) fn release_slot(&mut self, volume: VolumeId, origin: RunOrigin) {
-        if let Some(run) = self.run_of(volume, origin).filter(|run| run.last_slot_ms == origin.slot_ms) {
+        // If a later slot has been claimed meanwhile, it has taken the place of this one.
+        if let Some(run) = self.run_of(volume, origin)
+            && run.last_slot_ms == origin.slot_ms
+        {
             run.last_slot_ms = run.previous_slot_ms;
             self.record_change(Change::Schedules);
         }

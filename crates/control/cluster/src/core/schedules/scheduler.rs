@@ -1,5 +1,10 @@
 //! Attempts the slots that are due, and repeats the attempts until each slot is claimed, done or replaced by the next.
 //!
+//! This is the leader's side of schedules. A schedule is *attached* to volumes, and has times called *slots* and an
+//! *action* that a feature implements. An *attempt* calls that action, which usually proposes a command. The command
+//! *claims* the slot in the replicated state, after which the slot is no longer due. The volumes of one guest are
+//! attempted together.
+//!
 //! A *check* examines every attachment, and queues the slots that are due. It is repeated when the tables change or
 //! the wall clock reaches another slot. A retry takes only its own slot from the queue, so it may be frequent.
 //!
@@ -128,10 +133,19 @@ impl Scheduler {
         self.next_wake = next_check.min(next_attempt);
     }
 
+    /// Invalidates the latest check if a command has changed the schedules.
     fn notice_changes(&mut self, state: &MetaState) {
         let seen = std::mem::replace(&mut self.seen, state.applied());
-        let is_relevant = |change: &Change| matches!(change, Change::Schedules);
-        if seen != state.applied() && state.changes_after(seen).is_none_or(|mut all| all.any(is_relevant)) {
+        if seen == state.applied() {
+            return;
+        }
+
+        let may_have_changed = match state.changes_after(seen) {
+            Some(mut changes) => changes.any(|change| matches!(change, Change::Schedules)),
+            // The change log has overflowed.
+            None => true,
+        };
+        if may_have_changed {
             self.checked_ms = Range::default();
         }
     }
@@ -197,6 +211,8 @@ impl Scheduler {
         if slot.volumes.is_empty() {
             return Time::NEVER;
         }
+
+        // The command of an earlier attempt may yet claim the slot.
         let mut earlier = slot.volumes.iter().filter_map(|volume| self.attempts.get(&(*volume, id)));
         if earlier.any(|attempt| cx.core.is_in_flight(attempt.proposal)) {
             return now + POLL_INTERVAL;
@@ -207,7 +223,8 @@ impl Scheduler {
         match run_action(action, cx, slot) {
             Run::Propose { op, retry } => {
                 attempt.retry_at = now + retry;
-                if cx.core.propose_internal(proposal, op.clone()) {
+                let is_proposed = cx.core.propose_internal(proposal, op.clone());
+                if is_proposed {
                     (action.proposed)(cx, &op);
                 }
             }

@@ -1,4 +1,6 @@
 //! All wall clocks jump together, forwards or backwards, and no timer is misled.
+//!
+//! The tests run the leader against fake nodes, with `Fleet`.
 
 use crate::AdminRefusal;
 use crate::testing::done;

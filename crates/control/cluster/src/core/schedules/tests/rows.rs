@@ -1,4 +1,4 @@
-//! The replicated side of schedules.
+//! The replicated side of schedules. The tests call the methods of a bare `MetaState`.
 
 use super::hourly;
 use crate::core::schedules::action::WHOLE_CLUSTER;

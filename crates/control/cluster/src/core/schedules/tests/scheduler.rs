@@ -1,4 +1,4 @@
-//! The attempts that the scheduler makes. The tests play the actions.
+//! The attempts that the scheduler makes. The tests drive a bare `Core` and `MetaState`, and play the actions.
 
 use super::hourly;
 use crate::core::leader::Core;
