@@ -1,8 +1,13 @@
 //! The outgoing links to all shards of one node, which sessions see as a single connection.
 //!
-//! A node is first dialled at its shard 0, whose `Hello` reveals how many shards there are. The bundle is up when all of
-//! them have responded, and it closes as a whole when any of its links does. Sessions therefore need no knowledge of
-//! shards: as with one link, a reconnect means that everything unanswered was lost.
+//! A *shard* is one thread of a node, with its own drives, and a *link* is a TCP connection to one shard. The other
+//! shards of this process are its *siblings*. `Links` keeps a [`Bundle`] for each peer, and asks it which link a
+//! request must take. The requests come mostly from *sessions*, the writers of the attached volumes.
+//!
+//! A node is first dialled at its shard 0, whose `Hello` reveals how many shards there are. The bundle is up when all
+//! of them have responded, and it closes as a whole when any of its links does. Sessions therefore need no knowledge of
+//! shards: as with one link, a reconnect means that everything unanswered was lost. If one link stayed open, a session
+//! would resend a write on a link that still carries the original.
 
 use crate::event::LinkId;
 use proto::handshake::Negotiated;
@@ -66,13 +71,17 @@ impl Bundle {
         if agreed.shard.index != shard {
             return Err(Refusal::WrongNode);
         }
+
+        // The first response reveals the peer's process and its number of shards.
         if self.process.is_none() {
+            self.process = Some(agreed.process);
             self.slots.resize(usize::from(agreed.shard.count), Slot::Undialled);
         }
-        if *self.process.get_or_insert(agreed.process) != agreed.process || agreed.shard.count != self.count()
-        {
+        // The peer has restarted between two dials. Sessions would miss that restart if the links were combined.
+        if self.process != Some(agreed.process) || agreed.shard.count != self.count() {
             return Err(Refusal::OldConnection);
         }
+
         self.slots[usize::from(shard)] = Slot::Up(link);
         self.drives.extend(agreed.drives.iter().map(|hello| (hello.drive, shard)));
         self.is_up = self.slots.iter().all(|slot| matches!(slot, Slot::Up(_) | Slot::Own));
@@ -118,6 +127,7 @@ impl Bundle {
     pub fn link_for(&self, frame: &RequestFrame) -> Option<LinkId> {
         self.link_to(match frame.request {
             _ if self.slots.len() == 1 => 0,
+            // The requests of a live migration go to the shard that runs the volume's session.
             Request::GuestRead { .. } | Request::HandOver | Request::HandOverWhenIdle => {
                 ShardId::index_of(frame.scope.branch, self.count())
             }

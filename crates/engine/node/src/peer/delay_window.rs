@@ -1,8 +1,12 @@
 //! A limit on the bytes in flight that keeps a path busy, and its queues short.
 //!
-//! The window compares the delay of the data with the path's *base* delay, which is the shortest that it has seen lately.
-//! The difference is time in queues. Once per *round*, in which one window of data arrives, the size moves towards the
-//! one at which that time equals a tolerance. The size thus follows the speed of whichever link, core or drive is slowest.
+//! The send window of each connection uses one, and so does the limiter for streams of large writes. The owner reports
+//! each confirmed piece of data as a [`Sample`], and sends no more than [`DelayWindow::size`] allows.
+//!
+//! The window compares the delay of the data with the path's *base* delay, which is the shortest that it has seen
+//! lately. The difference is time in queues. Once per *round*, in which one window of data arrives, the size moves
+//! towards the one at which that time equals a tolerance. The size thus follows the speed of whichever link, core or
+//! drive is slowest.
 //!
 //! See `docs/design/write-path.md#windows-follow-the-delay`.
 
@@ -68,6 +72,7 @@ impl DelayWindow {
             *self = DelayWindow { period, shortest, draining, ..DelayWindow::new(self.limits.clone()) };
         }
         self.shortest[1] = self.shortest[1].min(sample.delay);
+
         // If the window grew before the old queue had emptied, it would never see the base delay.
         if self.draining > 0 {
             self.draining = self.draining.saturating_sub(sample.bytes);
@@ -82,11 +87,16 @@ impl DelayWindow {
             return;
         }
         let round = std::mem::replace(&mut self.round, NO_SAMPLES);
+        self.resize(round, tolerance);
+    }
 
+    /// Moves the size halfway to the one at which the finished `round` would have had the target delay.
+    fn resize(&mut self, round: Sample, tolerance: Span) {
         let base = self.shortest[0].min(self.shortest[1]).0;
         let target = base + tolerance.0.max(base / 2);
         let size = self.size as u64;
         let ideal = size.saturating_mul(target) / round.delay.0.max(1);
+
         // The delays show a change one round late, so a full step would oscillate.
         let next = usize::try_from(size.midpoint(ideal) + INCREMENT).unwrap_or(usize::MAX);
         // Short delays say nothing about a size that was never used.

@@ -1,7 +1,11 @@
 //! Maps the senders of requests to the destinations of their replies.
 //!
-//! A store knows the sender of a request only as an opaque [`Source`]. Sources are never reused, so a reply for
-//! a connection or session that has closed is dropped instead of reaching its successor.
+//! A *store*, the state machine of a drive, knows the sender of a request only as an opaque [`Source`]. `Node` opens a
+//! source for each incoming connection, and for each local session (a volume's writer) and snapshot reader. It looks
+//! the source up here when the store replies.
+//!
+//! Sources are never reused, so a reply for a connection or session that has closed is dropped instead of reaching its
+//! successor.
 
 use crate::attachment::Instance;
 use crate::event::LinkId;
@@ -53,7 +57,7 @@ impl Endpoints {
     /// Returns the sources of all links and attachments, oldest first.
     pub fn connections(&self) -> Vec<Source> {
         let mut sources: Vec<Source> =
-            self.by_source.keys().copied().filter(|s| *s != Endpoints::RESYNC).collect();
+            self.by_source.keys().copied().filter(|source| *source != Endpoints::RESYNC).collect();
         sources.sort_unstable();
         sources
     }

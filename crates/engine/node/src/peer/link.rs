@@ -1,17 +1,21 @@
 //! One TCP connection of the data plane: its handshake state and its input and output buffers.
 //!
+//! `Links` owns one [`Link`] for each connection to another node or shard, and passes it the requests and replies to
+//! send. The requests come mostly from *sessions*, each the writer of one *branch* (a volume's data).
+//!
 //! A link is directed: the side that dialled sends requests, and the side that accepted sends replies. Output
 //! is buffered until the end of the event loop iteration, so that consecutive write acknowledgements can
 //! share a frame. Choosing between two connections to the same peer is left to `Links`.
 //!
-//! Writes and read data are sent only while the link's `Window` has room, and wait in a queue otherwise.
+//! Writes and read data are sent only while the link's `Window` has room, and wait in a queue otherwise. The window
+//! limits the bytes that the peer has not confirmed: the sender inserts *marks*, and the peer answers each with a
+//! *receipt*.
 //!
 //! # Invariants
 //!
 //! - Requests are sent in order, except that lease requests and pings overtake the queue.
 //! - Replies are sent in order, except that all others overtake queued read data, and small reads overtake large
-//!   ones. Batching never reorders
-//!   acknowledgements relative to other replies.
+//!   ones. Batching never reorders acknowledgements relative to other replies.
 
 use super::probe::Probe;
 use super::read_queue::ReadQueue;
@@ -130,7 +134,7 @@ impl Link {
     /// Returns the node that was dialled or, on an incoming link, the sender of a valid `Hello`.
     pub fn peer(&self) -> Option<NodeId> {
         match (&self.phase, self.role) {
-            (Phase::Up(a) | Phase::AwaitingDrives(a), _) => Some(a.peer),
+            (Phase::Up(agreed) | Phase::AwaitingDrives(agreed), _) => Some(agreed.peer),
             (_, Role::Dialler { to, .. }) => Some(to),
             _ => None,
         }
@@ -165,7 +169,9 @@ impl Link {
         if matches!(frame.request, Request::Read { .. } | Request::Write { .. } | Request::Flush) {
             self.probe.on_io(now);
         }
+
         let must_wait = match frame.request {
+            // Behind queued data, these could be so late that a lease expires or the peer seems dead.
             Request::Lease { .. } | Request::LeaseReturn { .. } | Request::Ping => false,
             Request::Write { .. } | Request::Repair { .. } if !self.window.has_room(allowance) => true,
             _ => !self.requests.is_empty(),
@@ -179,18 +185,22 @@ impl Link {
 
     /// Sends the oldest queued request if the window has room, and returns its branch.
     pub fn send_queued_request(&mut self, now: Time, allowance: usize) -> Option<BranchId> {
-        let (queued_at, frame) = self.window.has_room(allowance).then(|| self.requests.pop())??;
+        if !self.window.has_room(allowance) {
+            return None;
+        }
+        let (queued_at, frame) = self.requests.pop()?;
         self.send_request(now, allowance, queued_at, &frame);
         Some(frame.scope.branch)
     }
 
     fn send_request(&mut self, now: Time, allowance: usize, queued_at: Time, frame: &RequestFrame) {
         self.encode(now, allowance, queued_at, |out| out.push_request(frame));
-        // A digest can take seconds. If a series of such requests kept postponing the ping, the link would time out.
+        // A request for a hash of a replica can take seconds. If a series of such requests kept postponing the
+        // ping, the link would time out.
         if self.awaiting_since.is_none() || matches!(frame.request, Request::Ping) {
             self.last_sent = now;
         }
-        self.awaiting_since = self.awaiting_since.or(Some(now));
+        self.awaiting_since.get_or_insert(now);
     }
 
     /// Sends or queues a reply. Consecutive acknowledgements from one drive are merged into a single frame.
@@ -198,6 +208,7 @@ impl Link {
         if matches!(frame.reply, Reply::ReadDone { .. } | Reply::Refused { .. }) {
             self.reads.finish(now, frame.token);
         }
+
         let is_data = matches!(frame.reply, Reply::ReadDone { .. });
         if let Reply::Acks(acks) = frame.reply {
             if frame.drive != self.acks_drive {
@@ -221,7 +232,8 @@ impl Link {
     fn encode(&mut self, now: Time, allowance: usize, queued_at: Time, encode: impl FnOnce(&mut Frames)) {
         let start = self.out.len();
         encode(&mut self.out);
-        if self.window.on_sent(now, allowance, queued_at, self.out.len() - start) {
+        let needs_mark = self.window.on_sent(now, allowance, queued_at, self.out.len() - start);
+        if needs_mark {
             frame::encode_mark(self.out.tail());
         }
     }
@@ -240,7 +252,9 @@ impl Link {
     /// Notifies the peer of its reads that are waiting, if that is due.
     pub fn notify_waiting_reads(&mut self, now: Time, allowance: usize) {
         if self.reads.notify_at() <= now {
-            self.reads.notify(now).iter().for_each(|frame| self.send_reply(now, allowance, frame));
+            for frame in self.reads.notify(now) {
+                self.send_reply(now, allowance, &frame);
+            }
         }
     }
 

@@ -1,17 +1,22 @@
 //! All data-plane connections of a node: dialling, handshakes, keepalives and timeouts.
 //!
+//! A *link* is one TCP connection between two *shards*, which are the threads of a node. The side that dials sends
+//! requests, and the other side replies. `Node` passes the I/O layer's events and bytes to [`Links`], and acts on each
+//! [`Incoming`] message. The requests come mostly from *sessions*, each the writer of one *branch* (a volume's data).
+//! metad is the cluster's metadata service.
+//!
 //! Every peer in metad's node table is dialled, and redialled with a backoff of 20 ms to 1 s. Sessions and
 //! resyncs therefore find a connection ready, and heartbeats can tell metad which peers are reachable. This
 //! module assigns connection numbers, and divides the node's send window among the busy links. The handshake and
 //! flow control are specified in `docs/internals/protocol.md`.
 //!
-//! The outgoing links to the shards of one node form a [`Bundle`]. If this process has several shards, its own node is a
-//! peer too. Links to siblings cannot be cut, so they have neither pings nor timeouts once they are up.
+//! The outgoing links to the shards of one node form a [`Bundle`]. If this process has several shards, its own node is
+//! a peer too. Links to these *siblings* cannot be cut, so they have neither pings nor timeouts once they are up.
 //!
 //! # Invariants
 //!
-//! - At most one link per shard of a peer and direction is up, and it is the newest. Otherwise a write delayed on an old
-//!   connection could overwrite one sent later on the new connection.
+//! - At most one link per shard of a peer and direction is up, and it is the newest. Otherwise a write delayed on an
+//!   old connection could overwrite one sent later on the new connection.
 //! - Once a link has been removed, any further input that the I/O layer reports for it is ignored.
 
 use super::bundle::Bundle;
@@ -146,11 +151,15 @@ pub(crate) struct Links {
 
 impl Links {
     pub fn new(me: Identity) -> Links {
-        let siblings = || (me.node, Peer { listed: true, ..Peer::new(Bundle::new(Some(me.shard))) });
+        let mut peers = BTreeMap::new();
+        if me.shard.count > 1 {
+            peers.insert(me.node, Peer { listed: true, ..Peer::new(Bundle::new(Some(me.shard))) });
+        }
+
         Links {
             me,
             level: SUPPORTED.min,
-            peers: (me.shard.count > 1).then(siblings).into_iter().collect(),
+            peers,
             links: Map::default(),
             next_link: 1,
             next_connection: 1,
@@ -188,11 +197,16 @@ impl Links {
     /// Applies metad's node table. A peer whose address has changed is redialled without backoff.
     pub fn set_nodes(&mut self, now: Time, nodes: &[NodeSummary]) {
         let me = self.me.node;
-        self.peers.iter_mut().for_each(|(node, peer)| peer.listed &= *node == me);
-        for n in nodes.iter().filter(|n| n.node != me) {
-            let peer = self.peer(n.node);
-            if peer.address != n.address {
-                peer.address.clone_from(&n.address);
+        for (node, peer) in &mut self.peers {
+            if *node != me {
+                peer.listed = false;
+            }
+        }
+
+        for summary in nodes.iter().filter(|summary| summary.node != me) {
+            let peer = self.peer(summary.node);
+            if peer.address != summary.address {
+                peer.address.clone_from(&summary.address);
                 peer.backoff = BACKOFF_MIN;
                 peer.dial_at = now;
             }
@@ -200,7 +214,8 @@ impl Links {
         }
     }
 
-    /// Every step of dialling, handshaking and closing passes through here.
+    /// Returns the state of a peer, and creates it if necessary. Every step of dialling, handshaking and closing passes
+    /// through here, so this also discards the cached deadline.
     fn peer(&mut self, node: NodeId) -> &mut Peer {
         self.earliest.reset();
         self.peers.entry(node).or_insert_with(|| Peer::new(Bundle::new(None)))
@@ -214,7 +229,7 @@ impl Links {
         if probe.is_late(now) {
             self.congested_until = now + RESPONSE_TIMEOUT;
         }
-        link.peer().filter(|_| probe == Probe::Missed)
+        if probe == Probe::Missed { link.peer() } else { None }
     }
 
     /// Decodes the next message from `input` and advances the handshake if the message belongs to it.
@@ -230,33 +245,19 @@ impl Links {
             Ok(message) => message?,
             Err(error) => return Some(Incoming::BadFrame { node, error }),
         };
-        let failed = |node, refusal, notify_peer| Incoming::Refused { node, refusal, notify_peer, was_up };
-        Some(match (message, link.role) {
+
+        let refuse = |node, refusal| Incoming::Refused { node, refusal, notify_peer: true, was_up };
+        let close = |refusal| Incoming::Refused { node, refusal, notify_peer: false, was_up };
+        let incoming = match (message, link.role) {
             (Message::Request(frame), Role::Acceptor { .. }) if was_up => {
                 let (source, peer) = link.source.zip(node).expect("an admitted link has a source and a peer");
                 match frame.request {
-                    Request::Read { .. } if link.reads.is_flooded() => failed(node, Refusal::Invalid, true),
+                    Request::Read { .. } if link.reads.is_flooded() => refuse(node, Refusal::Invalid),
                     Request::Read { .. } => match link.reads.admit(now, frame) {
                         Some(frame) => Incoming::Request { source, peer, frame },
                         None => self.on_read_held(id),
                     },
                     _ => Incoming::Request { source, peer, frame },
-                }
-            }
-            (Message::Mark, _) if was_up => {
-                self.update(id, |link, _| frame::encode_receipt(link.output_buffer()));
-                Incoming::Handled
-            }
-            (Message::Receipt, role) if was_up => {
-                let cpu_wait = self.cpu_wait;
-                let delay =
-                    self.update(id, |link, allowance| link.on_receipt(now, allowance, cpu_wait)).flatten();
-                if delay.is_some() {
-                    self.congested_until = now + RESPONSE_TIMEOUT;
-                }
-                match role {
-                    Role::Dialler { to, .. } => Incoming::Receipt { peer: to, delay },
-                    Role::Acceptor { .. } => Incoming::Handled,
                 }
             }
             (Message::Reply(frame), Role::Dialler { to, .. }) if was_up => {
@@ -270,23 +271,51 @@ impl Links {
                     Incoming::Handled
                 }
             }
+
+            // Flow control: the peer learns from the receipt that all bytes before its mark have arrived.
+            (Message::Mark, _) if was_up => {
+                self.update(id, |link, _| frame::encode_receipt(link.output_buffer()));
+                Incoming::Handled
+            }
+            (Message::Receipt, role) if was_up => self.on_receipt(now, id, role),
+
+            // The handshake.
             (Message::Hello(hello), Role::Acceptor { from }) if awaits_hello => {
                 let result = match self.me.accept(&hello) {
+                    // The peer claims to be another node than the one as which it has authenticated itself.
                     Ok(_) if hello.from != from => Err(Refusal::WrongIdentity),
                     Ok(_) if stopping => Err(Refusal::ShuttingDown),
-                    result => result.and_then(|agreed| self.on_hello(now, id, agreed)),
+                    Ok(agreed) => self.on_hello(now, id, agreed),
+                    Err(refusal) => Err(refusal),
                 };
-                result.map_or_else(|refusal| failed(Some(from), refusal, true), |()| Incoming::Hello)
+                match result {
+                    Ok(()) => Incoming::Hello,
+                    Err(refusal) => refuse(Some(from), refusal),
+                }
             }
             (Message::Hello(hello), Role::Dialler { to, shard, connection }) if awaits_hello => {
                 let agreed = self.me.finish(to, connection, &hello);
                 let result = agreed.and_then(|agreed| self.on_hello_response(now, id, shard, agreed));
-                result.unwrap_or_else(|refusal| failed(node, refusal, false))
+                result.unwrap_or_else(close)
             }
-            (Message::Refuse(refusal), _) => failed(node, refusal, false),
+            (Message::Refuse(refusal), _) => close(refusal),
+
             // The message is not valid for this role or phase.
-            _ => failed(node, Refusal::Invalid, true),
-        })
+            _ => refuse(node, Refusal::Invalid),
+        };
+        Some(incoming)
+    }
+
+    fn on_receipt(&mut self, now: Time, id: LinkId, role: Role) -> Incoming {
+        let cpu_wait = self.cpu_wait;
+        let delay = self.update(id, |link, allowance| link.on_receipt(now, allowance, cpu_wait)).flatten();
+        if delay.is_some() {
+            self.congested_until = now + RESPONSE_TIMEOUT;
+        }
+        match role {
+            Role::Dialler { to, .. } => Incoming::Receipt { peer: to, delay },
+            Role::Acceptor { .. } => Incoming::Handled,
+        }
     }
 
     fn on_read_held(&mut self, id: LinkId) -> Incoming {
@@ -412,7 +441,9 @@ impl Links {
         let had_output = link.has_output();
         let others_busy = self.busy - usize::from(link.is_busy());
         self.backlogged -= usize::from(link.is_backlogged());
+
         let result = action(link, window::allowance(others_busy + 1));
+
         self.backlogged += usize::from(link.is_backlogged());
         self.busy = others_busy + usize::from(link.is_busy());
         if link.has_output() && !had_output {
@@ -437,7 +468,9 @@ impl Links {
     /// Emits one `Effect::Send` for each link with queued output.
     pub fn send_all(&mut self, out: &mut VecDeque<Effect>) {
         let mut dirty = std::mem::take(&mut self.dirty);
-        dirty.drain(..).for_each(|id| self.send(id, out));
+        for id in dirty.drain(..) {
+            self.send(id, out);
+        }
         self.dirty = dirty;
     }
 
@@ -462,6 +495,7 @@ impl Links {
         for node in due.map(|(node, _)| *node).collect::<Vec<_>>() {
             self.dial(now, node, out);
         }
+
         let mut ids = self.all();
         let me = self.me.node;
         let needs_ping = |link: &Link, after: Span| link.ping_at(after) <= now && link.peer() != Some(me);
@@ -477,6 +511,7 @@ impl Links {
             });
         }
         self.earliest.reset();
+
         ids.retain(|id| Links::deadline(me, &self.links[id]) <= now);
         ids
     }
@@ -486,9 +521,16 @@ impl Links {
     /// No node is reported while the network is busy or a second node is late, because the fault may then be on this
     /// side. The ordinary timeouts decide in those cases.
     pub fn take_vanished(&mut self, now: Time) -> Option<NodeId> {
-        let expire = |link: &mut Link| link.probe.expire(now).zip(link.peer());
-        let missed: Vec<(Time, NodeId)> = self.links.values_mut().filter_map(expire).collect();
+        let mut missed = Vec::new();
+        for link in self.links.values_mut() {
+            if let Some(sent_at) = link.probe.expire(now)
+                && let Some(node) = link.peer()
+            {
+                missed.push((sent_at, node));
+            }
+        }
         self.earliest.reset();
+
         let is_excused = |sent_at: Time, node: NodeId| {
             now < self.congested_until
                 || self.links.values().any(|link| {
@@ -515,7 +557,7 @@ impl Links {
         match (&link.phase, link.role) {
             (Phase::Up(agreed), _) if agreed.peer == me => Time::NEVER,
             (Phase::Up(_), Role::Dialler { .. }) => {
-                link.awaiting_since.map_or(Time::NEVER, |t| t + RESPONSE_TIMEOUT)
+                link.awaiting_since.map_or(Time::NEVER, |since| since + RESPONSE_TIMEOUT)
             }
             (Phase::Up(_), Role::Acceptor { .. }) => link.last_received + IDLE_TIMEOUT,
             // The delay is on this side, so wait longer than the dialler, which has its own timeout.
@@ -591,12 +633,14 @@ impl Links {
             peer.backoff = BACKOFF_MIN;
             peer.dial_at = now;
         }
+
         let newest = peer.newest.entry(agreed.shard.index).or_default();
         if agreed.process == peer.process && agreed.connection > *newest {
             *newest = agreed.connection;
         } else if !Bug::OldConnection.fires() {
             return Err(Refusal::OldConnection);
         }
+
         if let Some(link) = self.links.get_mut(&id) {
             link.phase = Phase::AwaitingDrives(Box::new(agreed));
             link.since = now;
@@ -650,9 +694,17 @@ impl Links {
         let Some(new) = self.links.get(&id).and_then(Link::negotiated) else { return Vec::new() };
         let is_replaced = |old: &Negotiated| old.process < new.process || old.shard.index == new.shard.index;
         let accepted = self.peers.get(&new.peer).into_iter().flat_map(|peer| peer.accepted.values().copied());
-        let replaced =
-            accepted.filter(|old| *old != id && self.links[old].negotiated().is_some_and(is_replaced));
-        replaced.filter(|_| !Bug::OldConnection.fires()).collect()
+
+        let mut superseded = Vec::new();
+        for old in accepted {
+            if old != id
+                && self.links[&old].negotiated().is_some_and(is_replaced)
+                && !Bug::OldConnection.fires()
+            {
+                superseded.push(old);
+            }
+        }
+        superseded
     }
 
     /// Marks an outgoing link as up after a valid response to its `Hello`. Fails if the response does not fit the
@@ -710,13 +762,18 @@ impl Links {
             peer.accepted.retain(|_, accepted| *accepted != id);
             return link.is_up().then_some(ClosedLink { peer: node, dialled: false, source: link.source });
         }
+
         // Redial quickly after a working connection, and back off exponentially after failed attempts.
         peer.backoff = if link.is_up() { BACKOFF_MIN } else { Span((peer.backoff.0 * 2).min(BACKOFF_MAX.0)) };
         let first_delay = if is_sibling { SIBLING_REDIAL } else { FIRST_REDIAL };
         peer.dial_at = now + if link.is_up() { first_delay } else { peer.backoff };
+
         let was_up = peer.outgoing.is_up();
         for other in peer.outgoing.close() {
-            out.extend(self.remove(other).map(|_| Effect::CloseLink { link: other }));
+            let was_open = self.remove(other).is_some();
+            if was_open {
+                out.push_back(Effect::CloseLink { link: other });
+            }
         }
         was_up.then_some(ClosedLink { peer: node, dialled: true, source: None })
     }

@@ -1,5 +1,8 @@
 //! Finds out whether the peer's process still runs when a link that has carried I/O falls quiet.
 //!
+//! Each outgoing *link* (TCP connection to another node) has a [`Probe`]. `Links` sends the ping, and reports a missed
+//! one to the volumes' writers, which then give up on that node's replicas sooner.
+//!
 //! A missing acknowledgement does not tell a busy drive from a dead host. A ping does, because the peer's event loop
 //! answers it without waiting for a drive. See `docs/design/failures.md#dead-replicas`.
 

@@ -1,12 +1,16 @@
 //! The reads of an incoming link: requests that are held back, reads in the stores, and data that waits for the
 //! link's window.
 //!
+//! A *link* is a TCP connection from another node, and its *window* limits the bytes that it may have sent without a
+//! confirmation. The link passes each read request to [`ReadQueue::admit`] before the drive's *store* gets it. A
+//! *branch* is a volume's data, and a *session* is its writer.
+//!
 //! A read is passed to its store only while little data is waiting to be sent, which bounds the link's memory. Held
 //! reads start in an order that gives each branch the same number of bytes. Reads in the stores are counted per
 //! drive, so that a drive that hangs does not hold up the others.
 //!
-//! Small reads have a [`Lane`] of their own at each of these stages, so they overtake the bulk reads of their own branch
-//! too. Reads need no order: drives complete them in any, and the session orders each against its writes.
+//! Small reads have a [`Lane`] of their own at each of these stages, so they overtake the bulk reads of their own
+//! branch too. Reads need no order: drives complete them in any, and the session orders each against its writes.
 //!
 //! The requester cannot tell a read that waits here from one that a drive has lost. It is therefore sent
 //! `Reply::Queued` regularly, unless the read waits for a drive that makes no progress.
@@ -93,6 +97,7 @@ impl ReadQueue {
             self.start(now, &frame);
             return Some(frame);
         }
+
         self.begin_waiting(now);
         self.held += 1;
         let due = self.clock + requested_bytes(&frame);
@@ -108,10 +113,13 @@ impl ReadQueue {
         let flow = self.flows.get_mut(&key)?;
         let frame = flow.requests.pop_front()?;
         self.held -= 1;
+
         self.clock = self.clock.max(flow.due);
         match flow.requests.front() {
             Some(next) => flow.due = self.clock + requested_bytes(next),
-            None => _ = self.flows.remove(&key),
+            None => {
+                self.flows.remove(&key);
+            }
         }
         if self.held == 0 {
             self.clock = 0;
@@ -187,21 +195,31 @@ impl ReadQueue {
     /// Returns a `Queued` reply for each waiting read whose drive is not to blame for the wait.
     pub fn notify(&mut self, now: Time) -> Vec<ReplyFrame> {
         self.notified_at = now;
-        let stalled = |drive| {
-            self.drives.get(drive).is_some_and(|reads| now.since(reads.progress_at) >= NOTIFY_INTERVAL)
-        };
-        let flows = self.flows.iter().filter(|((_, drive, _), _)| !stalled(drive));
-        let held =
-            flows.flat_map(|(_, flow)| &flow.requests).map(|f| (f.token, f.scope.branch, f.scope.drive));
-        let waiting = held.chain(self.replies.iter().map(|f| (f.token, f.branch, f.drive)));
-        let queued = |(token, branch, drive)| ReplyFrame { token, branch, drive, reply: Reply::Queued };
-        let replies = waiting.map(queued).collect();
-        // A store that fails drops its reads without a response. They must not hold later reads back forever.
+        let queued = |token, branch, drive| ReplyFrame { token, branch, drive, reply: Reply::Queued };
+
+        let mut replies = Vec::new();
+        for (&(branch, drive, _), flow) in &self.flows {
+            if !self.is_stalled(now, drive) {
+                replies.extend(flow.requests.iter().map(|request| queued(request.token, branch, drive)));
+            }
+        }
+        replies.extend(self.replies.iter().map(|reply| queued(reply.token, reply.branch, reply.drive)));
+
+        self.forget_lost_reads(now);
+        replies
+    }
+
+    /// Returns whether the drive has reads, and has completed none of them lately.
+    fn is_stalled(&self, now: Time, drive: DriveId) -> bool {
+        self.drives.get(&drive).is_some_and(|reads| now.since(reads.progress_at) >= NOTIFY_INTERVAL)
+    }
+
+    /// A store that fails drops its reads without a response. They must not hold later reads back forever.
+    fn forget_lost_reads(&mut self, now: Time) {
         let lost = self.started.iter().filter(|(_, read)| now.since(read.at) > RESPONSE_TIMEOUT);
         for token in lost.map(|(token, _)| *token).collect::<Vec<_>>() {
             self.finish(now, token);
         }
-        replies
     }
 }
 

@@ -1,8 +1,12 @@
 //! The requests that wait for the window of an outgoing link.
 //!
-//! Requests leave in the order in which they arrived. A session starts no further write while an extent's worth of
-//! its requests waits here. Busy sessions therefore take turns, and their remaining writes wait in the sessions,
-//! where no timeout runs. Only retransmissions and reconciliation exceed that amount.
+//! A *link* is a TCP connection to another node, and its *window* limits the bytes that the peer has not received yet.
+//! All local *sessions*, each the writer of one *branch* (a volume's data), send over the same link.
+//!
+//! Requests leave in the order in which they arrived. A session starts no further write while an extent's worth (64
+//! KiB) of its requests waits here. Busy sessions therefore take turns, and their remaining writes wait in the
+//! sessions, where no timeout runs. Only retransmissions, and the copying by which a new session makes the replicas
+//! identical, exceed that amount.
 
 use proto::limits::{EXTENT, FRAME_HEADER};
 use proto::message::{Request, RequestFrame};

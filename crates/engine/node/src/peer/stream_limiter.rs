@@ -1,15 +1,16 @@
-//! Fair sharing: keeps streaming writes from delaying small requests, those of the same volume included.
+//! Keeps streaming writes from delaying small requests, those of the same volume included.
 //!
 //! A small request waits behind all the data that is ahead of it in the links, in the event loops and in the drives.
-//! None of these queues can be reordered cheaply, so the data is held back at its source instead. While there are small
-//! requests, a streaming session may have only a *window* of bytes in flight, which follows the delay of its writes. Its
-//! remaining writes wait in its backlog, where no timeout runs and small writes go first.
+//! None of these queues can be reordered cheaply, so the data is held back at its source instead. That source is a
+//! *session*, the writer of one *branch* (a volume's data). While there are small requests, a streaming session may
+//! have only a *window* of bytes in flight, which follows the delay of its writes. Its remaining writes wait in the
+//! session, where no timeout runs and small writes go first.
 //!
-//! Each node watches the requests that its own sessions send, and those that its replicas receive. If the streaming
-//! session is on another node, it is notified with an unsolicited `Busy` reply. The restriction expires by itself, and
-//! needs no timer, because a session that is held back has writes in flight whose completion runs it again.
+//! `Node` shows the limiter the requests that its own sessions send, and those that its replicas receive. If the
+//! streaming session is on another node, it is notified with an unsolicited `Busy` reply. The restriction expires by
+//! itself, and needs no timer, because a session that is held back has writes in flight whose completion runs it again.
 //!
-//! See `docs/guides/tuning.md` for the operator's view.
+//! `docs/guides/tuning.md` describes this to operators as *fair sharing*.
 
 use super::delay_window::{DelayWindow, Sample};
 use proto::limits::{BLOCKS_PER_EXTENT, EXPORT_CREDIT_BYTES, EXTENT};
@@ -37,7 +38,7 @@ struct Restriction {
 
 #[derive(Default)]
 pub(crate) struct StreamLimiter {
-    /// The smallest window in bytes. 0 turns fair sharing off.
+    /// The smallest window in bytes. 0 turns the limiter off.
     window_min: usize,
     /// Until when the last small request counts as recent.
     active_until: Time,
@@ -64,29 +65,36 @@ impl StreamLimiter {
         if blocks <= SMALL_BLOCKS_MAX {
             self.active_until = now + ACTIVE_FOR;
         }
-        // Sessions split a stream into extents.
+
+        // Sessions split a stream into extents of 64 KiB.
         let is_streaming = is_write && blocks == BLOCKS_PER_EXTENT;
-        is_streaming && now < self.active_until && self.is_notice_due(now, frame.scope.branch)
+        is_streaming && now < self.active_until && self.take_notice(now, frame.scope.branch)
     }
 
-    fn is_notice_due(&mut self, now: Time, branch: BranchId) -> bool {
+    /// Returns whether the session of `branch` has yet to be notified in this interval, and counts it as notified.
+    fn take_notice(&mut self, now: Time, branch: BranchId) -> bool {
         if self.interval_end <= now {
             self.interval_end = now + NOTICE_INTERVAL;
             self.notified.clear();
         }
-        let due = !self.notified.contains(&branch);
-        self.notified.extend(due.then_some(branch));
-        due
+        if self.notified.contains(&branch) {
+            return false;
+        }
+        self.notified.push(branch);
+        true
     }
 
     /// Makes the local session of `branch` keep to a window for a while.
     pub fn restrict(&mut self, now: Time, branch: BranchId) {
-        if self.window_min > 0 {
-            self.restricted.retain(|_, restriction| now < restriction.until);
-            let window = DelayWindow::new(self.window_min..=self.window_min.max(EXPORT_CREDIT_BYTES));
-            self.restricted.entry(branch).or_insert(Restriction { until: now, window }).until =
-                now + RESTRICTED_FOR;
+        if self.window_min == 0 {
+            return;
         }
+        self.restricted.retain(|_, restriction| now < restriction.until);
+
+        // A restriction that is renewed keeps the size that its window has reached.
+        let window = DelayWindow::new(self.window_min..=self.window_min.max(EXPORT_CREDIT_BYTES));
+        let restriction = self.restricted.entry(branch).or_insert(Restriction { until: now, window });
+        restriction.until = now + RESTRICTED_FOR;
     }
 
     /// Adjusts the session's window to the writes that have finished, and returns whether it may send its next one.
@@ -95,6 +103,7 @@ impl StreamLimiter {
         let restriction =
             self.restricted.get_mut(&session.branch()).filter(|restriction| now < restriction.until);
         let Some(Restriction { window, .. }) = restriction else { return true };
+
         let in_flight = session.unfinished_write_bytes();
         if let Some((bytes, delay)) = finished {
             window.on_sample(now, QUEUE_TOLERANCE, Sample { bytes, delay, in_flight: in_flight + bytes });

@@ -1,5 +1,9 @@
 //! The send window of one link, which bounds the bytes that the peer has not received yet.
 //!
+//! A *link* is a TCP connection to another node. It asks its [`Window`] before it sends data, and otherwise queues the
+//! data where urgent frames can overtake it. All busy links of a node also divide one common window, in which each has
+//! an equal *allowance*.
+//!
 //! Several times per window the sender inserts a `Mark` frame, which the peer's process answers at once with a
 //! `Receipt`. The window therefore covers both kernels' socket buffers and every queue between them, but not
 //! the peer's drives: a drive that hangs cannot block the link. Its size follows the delay of the receipts.
@@ -77,6 +81,7 @@ impl Window {
     pub fn on_sent(&mut self, now: Time, allowance: usize, queued_at: Time, bytes: usize) -> bool {
         self.unconfirmed += bytes;
         self.unmarked += bytes;
+
         let mark_due = self.unmarked >= (self.limit.size().min(allowance) / MARKS_PER_WINDOW).min(WINDOW_MIN);
         if mark_due {
             self.marks.push_back(Mark { bytes: std::mem::take(&mut self.unmarked), queued_at, sent_at: now });
@@ -93,11 +98,13 @@ impl Window {
         self.limit.on_sample(now, Span(QUEUE_TOLERANCE.0 + CPU_WAITS * cpu_wait.0), sample);
         self.is_congested = sample.delay > LONG_DELAY;
         self.unconfirmed -= mark.bytes;
+
         let delay = now.since(mark.queued_at);
-        (delay > LONG_DELAY && now.since(self.delay_reported_at) >= LONG_DELAY).then(|| {
-            self.delay_reported_at = now;
-            delay
-        })
+        if delay <= LONG_DELAY || now.since(self.delay_reported_at) < LONG_DELAY {
+            return None;
+        }
+        self.delay_reported_at = now;
+        Some(delay)
     }
 }
 

@@ -1,5 +1,10 @@
 //! The replica's side of read leases: granting them, and deciding when a fence may proceed.
 //!
+//! A *session* is the only writer of a *branch* (a volume's data), and each new session has a higher *epoch*. A *fence*
+//! is the request by which a new session makes a drive refuse the older epochs. A *lease* is this node's promise to a
+//! session not to accept such a fence for a few seconds, so that the session can serve reads without asking every
+//! replica.
+//!
 //! The granter tracks the newest known epoch of each branch and, for each peer, when the lease on each branch
 //! was last granted. It never accesses a drive.
 //!
@@ -24,6 +29,13 @@ use std::collections::BTreeMap;
 struct Grant {
     epoch: Epoch,
     granted_at: Time,
+}
+
+impl Grant {
+    /// Returns the time from which the holder can no longer be relying on the lease.
+    fn expires_at(self) -> Time {
+        self.granted_at + LEASE_EXPIRY_WAIT
+    }
 }
 
 /// The leases granted to one peer.
@@ -98,10 +110,12 @@ impl Granter {
                 Some(known) if *known == epoch => {
                     grantee.grants.insert(branch, Grant { epoch, granted_at: now });
                 }
+                // A drive that is not mounted yet may have fenced this session, so an unknown epoch gets no lease.
                 _ => not_granted.unknown.push(branch),
             }
         }
-        grantee.grants.retain(|_, c| now < c.granted_at + LEASE_EXPIRY_WAIT);
+
+        grantee.grants.retain(|_, grant| now < grant.expires_at());
         not_granted
     }
 
@@ -122,37 +136,37 @@ impl Granter {
 
     /// Returns the unexpired leases that other nodes hold for older epochs of the branch.
     fn conflicting_leases(&self, now: Time, fence: Fence) -> impl Iterator<Item = (NodeId, Grant)> + '_ {
-        self.grantees.iter().filter(move |(n, _)| **n != fence.holder).filter_map(move |(&n, g)| {
-            let grant = *g.grants.get(&fence.branch)?;
-            (grant.epoch < fence.epoch && now < grant.granted_at + LEASE_EXPIRY_WAIT).then_some((n, grant))
-        })
+        let other_nodes = self.grantees.iter().filter(move |(node, _)| **node != fence.holder);
+        let grants =
+            other_nodes.filter_map(move |(&node, grantee)| Some((node, *grantee.grants.get(&fence.branch)?)));
+        grants.filter(move |(_, grant)| grant.epoch < fence.epoch && now < grant.expires_at())
     }
 
     /// Returns the earliest time at which the fence may be passed to the store. The wait gets shorter if a
     /// lease is returned early.
     pub fn clear_at(&self, now: Time, fence: Fence) -> Time {
-        let leases = self
-            .conflicting_leases(now, fence)
-            .map(|(_, c)| c.granted_at + LEASE_EXPIRY_WAIT)
-            .max()
-            .unwrap_or(now);
-        let held_elsewhere = fence.stored.is_some_and(|(e, node)| e < fence.epoch && node != fence.holder);
-        let restart_grace = if held_elsewhere
-            && !Bug::LeaseThroughRestart.fires_if(|| self.started + LEASE_EXPIRY_WAIT > leases)
+        let expiries = self.conflicting_leases(now, fence).map(|(_, grant)| grant.expires_at());
+        let known_leases_end = expiries.max().unwrap_or(now);
+        let mut clear_at = known_leases_end;
+
+        // The previous process of this node may have granted a lease just before it ended. That matters only if the
+        // drive's last session ran on another node than the new one.
+        let forgotten_leases_end = self.started + LEASE_EXPIRY_WAIT;
+        let was_held_elsewhere =
+            fence.stored.is_some_and(|(epoch, holder)| epoch < fence.epoch && holder != fence.holder);
+        if was_held_elsewhere
+            && !Bug::LeaseThroughRestart.fires_if(|| forgotten_leases_end > known_leases_end)
         {
-            self.started + LEASE_EXPIRY_WAIT
-        } else {
-            now
-        };
-        let clear_at = leases.max(restart_grace);
+            clear_at = clear_at.max(forgotten_leases_end);
+        }
+
         if Bug::FenceBeforeLease.fires_if(|| clear_at > now) { now } else { clear_at }
     }
 
-    /// Returns the unexpired leases as (holder, branch, epoch, time of the last grant).
+    /// Describes the unexpired leases.
     pub fn active(&self, now: Time) -> impl Iterator<Item = LeaseStatus> + '_ {
         self.grantees.iter().flat_map(move |(&node, grantee)| {
-            let active =
-                grantee.grants.iter().filter(move |(_, grant)| now < grant.granted_at + LEASE_EXPIRY_WAIT);
+            let active = grantee.grants.iter().filter(move |(_, grant)| now < grant.expires_at());
             active.map(move |(&branch, &Grant { epoch, granted_at })| LeaseStatus {
                 node,
                 branch,

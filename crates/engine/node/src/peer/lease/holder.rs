@@ -1,8 +1,14 @@
 //! The session's side of read leases: requesting them, and tracking how long each is valid.
 //!
-//! One request per shard of a peer renews the leases of all branches whose local session that shard has accepted. A lease
-//! covers the drives that the shard listed in its handshake. It is valid for `LEASE_HOLDER_VALIDITY`, counted from when
-//! the request was *sent*, so it always ends before the granter considers it expired. Only a reply extends a lease.
+//! A *session* is the only writer of a *branch* (a volume's data), and has an *epoch* that its successor will exceed. A
+//! *lease* is the promise of a replica's node not to accept a higher epoch for a few seconds. The session completes
+//! reads only while it has these leases, because otherwise a successor may have overwritten the data. A *shard* is one
+//! thread of a node, with its own drives.
+//!
+//! One request per shard of a peer renews the leases of all branches whose local session that shard has accepted. A
+//! lease covers the drives that the shard listed in its handshake. It is valid for `LEASE_HOLDER_VALIDITY`, counted
+//! from when the request was *sent*, so it always ends before the granter considers it expired. Only a reply extends a
+//! lease.
 
 use super::granter::NotGranted;
 use proto::limits::{LEASE_HOLDER_VALIDITY, LEASE_RENEW_INTERVAL};
@@ -100,6 +106,8 @@ impl Holder {
         if lease.epoch != epoch {
             *lease = new();
         }
+
+        // One lease covers all drives of a shard.
         let is_new = lease.accepted.iter().all(|other| peer.shards.get(other) != peer.shards.get(&drive));
         lease.accepted.insert(drive);
         if is_new {
@@ -111,11 +119,10 @@ impl Holder {
     /// Returns when the lease that covers `drive` for exactly this epoch expires, or `Time::ZERO` if there is none.
     pub fn valid_until(&self, (node, drive): (NodeId, DriveId), branch: BranchId, epoch: Epoch) -> Time {
         let lease = self.peers.get(&node).and_then(|peer| peer.leases.get(&branch));
-        lease
-            .filter(|lease| lease.epoch == epoch)
-            .and_then(|lease| lease.until.get(&drive))
-            .copied()
-            .unwrap_or(Time::ZERO)
+        match lease {
+            Some(lease) if lease.epoch == epoch => lease.until.get(&drive).copied().unwrap_or(Time::ZERO),
+            _ => Time::ZERO,
+        }
     }
 
     /// Returns the nodes that are due for lease requests.
@@ -145,11 +152,15 @@ impl Holder {
         for (&branch, lease) in &peer.leases {
             for shard in lease.accepted.iter().filter_map(|drive| peer.shards.get(drive)) {
                 let epochs = by_shard.entry(*shard).or_default();
-                epochs.extend(Some((branch, lease.epoch)).filter(|entry| epochs.last() != Some(entry)));
+                // A shard with several of the branch's drives is asked once.
+                if epochs.last() != Some(&(branch, lease.epoch)) {
+                    epochs.push((branch, lease.epoch));
+                }
             }
         }
         let request = |(shard, epochs)| LeaseRequest { shard, token: new_token(), sent_at: now, epochs };
         let requests: Vec<_> = by_shard.into_iter().map(request).collect();
+
         // All peers are due at the same instants, so an idle node wakes once for all of them.
         peer.renew_at = Time((now.0 + 1).next_multiple_of(LEASE_RENEW_INTERVAL.0));
         // A reply to an older request could grant nothing. This bounds the requests to a shard that hangs.
@@ -172,6 +183,8 @@ impl Holder {
             return changes;
         };
         let request = peer.pending.remove(index);
+
+        // The granter counts from a later time, at which the request arrived, so the lease ends here first.
         let until = request.sent_at + LEASE_HOLDER_VALIDITY;
         for (branch, epoch) in request.epochs {
             // The session may have been replaced or revoked after the request was sent.
@@ -187,12 +200,16 @@ impl Holder {
                 changes.refused.push((branch, epoch));
                 continue;
             }
+
+            // The shard has promised nothing about the drives of other shards, or those that it had not mounted.
             let mut is_gained = false;
             for (&drive, _) in peer.shards.iter().filter(|(_, shard)| **shard == request.shard) {
                 let previous = lease.until.insert(drive, until).unwrap_or(Time::ZERO);
                 is_gained |= previous <= now && until > now;
             }
-            changes.gained.extend(is_gained.then_some((branch, epoch)));
+            if is_gained {
+                changes.gained.push((branch, epoch));
+            }
         }
         changes
     }
@@ -210,7 +227,8 @@ impl Holder {
     pub fn forget(&mut self, branch: BranchId) -> Vec<NodeId> {
         let mut granters = Vec::new();
         for (&node, peer) in &mut self.peers {
-            if peer.leases.remove(&branch).is_some() && peer.connected {
+            let had_lease = peer.leases.remove(&branch).is_some();
+            if had_lease && peer.connected {
                 granters.push(node);
             }
         }

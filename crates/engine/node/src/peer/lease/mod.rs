@@ -1,11 +1,16 @@
 //! Read leases between pairs of nodes, and the fences that wait for them.
 //!
-//! A session may serve reads without contacting a replica only while it holds a lease from the replica's node.
-//! The lease promises that the node will not let a newer session in. A fence from a newer session is therefore
-//! held back until the older leases have been returned or have expired. See
-//! `docs/internals/consistency.md#reads-and-leases`.
+//! A *session* is the only writer of a *branch* (a volume's data), and each new session has a higher *epoch*. A new
+//! session first sends a *fence* to each replica, which then refuses the older epochs. A read goes to only one replica,
+//! so a session that is cut off from the others might not notice a fence, and return data that its successor has
+//! overwritten.
 //!
-//! [`Granter`] and [`Holder`] keep the state of the two sides. [`Leases`] combines them and sends their messages.
+//! A session therefore completes reads only while it holds a *lease* from each replica's node. The lease promises that
+//! the node will not let a newer session in. A fence from a newer session is held back until the older leases have been
+//! returned or have expired. See `docs/internals/consistency.md#reads-and-leases`.
+//!
+//! [`Granter`] and [`Holder`] keep the state of the two sides. [`Leases`] combines them and sends their messages. Each
+//! *shard* (thread) of a node has its own, and needs leases from the other shards of its node too.
 
 mod granter;
 mod holder;
@@ -96,16 +101,18 @@ impl Leases {
                 links.reply(now, link, ReplyFrame { token: 0, branch, drive: DriveId(0), reply });
             }
         }
+
         let clear_at = self.granter.clear_at(now, fence);
         self.held_fences.push(HeldFence { source, fence, frame, clear_at });
     }
 
     /// Removes and returns the fences that no lease blocks any more, in order of arrival.
     pub fn take_cleared_fences(&mut self, now: Time) -> Vec<(Source, Box<RequestFrame>)> {
-        let cleared = self.held_fences.extract_if(.., |held| {
+        // Leases may have been returned since the last call.
+        for held in &mut self.held_fences {
             held.clear_at = self.granter.clear_at(now, held.fence);
-            held.clear_at <= now
-        });
+        }
+        let cleared = self.held_fences.extract_if(.., |held| held.clear_at <= now);
         cleared.map(|held| (held.source, held.frame)).collect()
     }
 
@@ -132,8 +139,12 @@ impl Leases {
     /// Starts requesting a lease for a drive that has accepted a local session's `epoch`. Returns whether a request has
     /// become due.
     pub fn track(&mut self, now: Time, drive: (NodeId, DriveId), branch: BranchId, epoch: Epoch) -> bool {
-        let skips = drive.0 == self.me && Bug::NoLeaseFromSibling.is_enabled();
-        !self.is_own(drive) && !skips && self.holder.track(now, drive, branch, epoch)
+        let (node, _) = drive;
+        let skips_sibling = node == self.me && Bug::NoLeaseFromSibling.is_enabled();
+        if self.is_own(drive) || skips_sibling {
+            return false;
+        }
+        self.holder.track(now, drive, branch, epoch)
     }
 
     /// Returns whether a drive is on this shard, so that its sessions need no lease for it.
@@ -201,6 +212,7 @@ impl replication::Leases for SessionLeases<'_> {
             }
             return self.leases.holder.valid_until((node, drive), branch, self.epoch);
         }
+
         if self.leases.granter.known(branch) == self.epoch { Time::NEVER } else { Time::ZERO }
     }
 }
