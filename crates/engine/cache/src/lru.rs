@@ -1,8 +1,8 @@
 //! A store of byte strings with limits on their total size, their number and their age.
 //!
 //! The eviction order is a segmented LRU. A new entry is on *probation*, and becomes *protected* when a second reader
-//! uses it. Entries on probation are evicted first, so a backup or a flatten, which reads much data once, does not
-//! displace the entries that guests share.
+//! uses it. Entries on probation are evicted first, so a backup or a copy of a volume, which reads much data once, does
+//! not displace the entries that guests share.
 //!
 //! No call takes long, because the caller may be an event loop that serves guests. Entries that are expired, cleared
 //! or beyond a lowered limit are therefore freed in small steps by [`Lru::trim`]. The indexes are trees for the same
@@ -20,6 +20,10 @@ const PROTECTED_FIFTHS: u64 = 4;
 const COMPRESS_MIN: usize = 4096;
 /// The most entries that one call evicts or demotes.
 const STEP: usize = 256;
+
+/// The indexes in [`Lru::segments`], in the order of eviction.
+const PROBATION: usize = 0;
+const PROTECTED: usize = 1;
 
 /// Stands for the readers of an entry that has lost its protection. Any further use protects it again.
 const DEMOTED: Reader = Reader(u64::MAX);
@@ -55,6 +59,10 @@ struct Entry {
 }
 
 impl Entry {
+    fn segment(&self) -> usize {
+        if self.sole_reader.is_some() { PROBATION } else { PROTECTED }
+    }
+
     fn bytes(&self) -> u64 {
         self.value.len() as u64 + ENTRY_OVERHEAD
     }
@@ -73,7 +81,6 @@ pub struct Lru<K> {
     entries: BTreeMap<K, Entry>,
     /// Oldest first.
     by_age: BTreeMap<u64, K>,
-    /// Indexed by whether the entries are protected.
     segments: [Segment<K>; 2],
     /// Numbers the insertions and uses.
     clock: u64,
@@ -143,9 +150,16 @@ impl<K: Ord + Clone> Lru<K> {
     /// Records a use of the entry by a reader that has received its value in another way.
     pub fn touch(&mut self, key: &K, reader: Reader) {
         let Some(sole_reader) = self.entries.get(key).map(|entry| entry.sole_reader) else { return };
-        self.requeue(key, sole_reader.filter(|sole| *sole == reader));
+        // A use by a second reader protects the entry.
+        let stays_on_probation = sole_reader == Some(reader);
+        self.requeue(key, if stays_on_probation { sole_reader } else { None });
+        self.demote_excess();
+    }
+
+    /// Puts the least recently used protected entries back on probation, until their segment is within its limits.
+    fn demote_excess(&mut self) {
         for _ in 0..STEP {
-            let Segment { by_use, bytes } = &self.segments[1];
+            let Segment { by_use, bytes } = &self.segments[PROTECTED];
             let fits = |amount: u64, limit: u64| amount <= limit / 5 * PROTECTED_FIFTHS;
             if fits(*bytes, self.limits.max_bytes) && fits(by_use.len() as u64, self.limits.max_entries) {
                 break;
@@ -158,13 +172,15 @@ impl<K: Ord + Clone> Lru<K> {
     /// Makes an entry the most recently used one of the segment that `sole_reader` selects.
     fn requeue(&mut self, key: &K, sole_reader: Option<Reader>) {
         let Some(entry) = self.entries.get_mut(key) else { return };
-        let from = &mut self.segments[usize::from(entry.sole_reader.is_none())];
+        let from = &mut self.segments[entry.segment()];
         let key = from.by_use.remove(&entry.used).expect("every entry is in its segment");
         from.bytes -= entry.bytes();
+
         self.clock += 1;
         entry.used = self.clock;
         entry.sole_reader = sole_reader;
-        let to = &mut self.segments[usize::from(sole_reader.is_none())];
+
+        let to = &mut self.segments[entry.segment()];
         to.by_use.insert(entry.used, key);
         to.bytes += entry.bytes();
     }
@@ -175,9 +191,8 @@ impl<K: Ord + Clone> Lru<K> {
     pub fn insert(&mut self, now: Time, key: K, value: impl Into<Bytes>, reader: Reader) {
         let value: Bytes = value.into();
         let previous = self.take(&key).filter(|previous| self.is_current(now, previous));
-        let compressed = (self.limits.compress && value.len() >= COMPRESS_MIN)
-            .then(|| lz4_flex::block::compress(&value))
-            .filter(|compressed| compressed.len() <= value.len() / 8 * 7);
+        let compressed = self.compress(&value);
+
         self.clock += 1;
         let entry = Entry {
             uncompressed: compressed.as_ref().map(|_| value.len()),
@@ -188,14 +203,30 @@ impl<K: Ord + Clone> Lru<K> {
             used: self.clock,
             sole_reader: previous.map_or(Some(reader), |previous| previous.sole_reader),
         };
-        if entry.bytes() > self.limits.max_bytes || !self.make_room(now, entry.bytes(), 1) {
+
+        // Evicting other entries would not help a value that exceeds the whole limit.
+        if entry.bytes() > self.limits.max_bytes {
             return;
         }
-        let segment = &mut self.segments[usize::from(entry.sole_reader.is_none())];
+        let has_room = self.make_room(now, entry.bytes(), 1);
+        if !has_room {
+            return;
+        }
+
+        let segment = &mut self.segments[entry.segment()];
         segment.by_use.insert(entry.used, key.clone());
         segment.bytes += entry.bytes();
         self.by_age.insert(entry.inserted, key.clone());
         self.entries.insert(key, entry);
+    }
+
+    /// Returns the compressed form of `value`, if compression is on and saves at least an eighth.
+    fn compress(&self, value: &[u8]) -> Option<Vec<u8>> {
+        if !self.limits.compress || value.len() < COMPRESS_MIN {
+            return None;
+        }
+        let compressed = lz4_flex::block::compress(value);
+        (compressed.len() <= value.len() / 8 * 7).then_some(compressed)
     }
 
     /// Drops the entry for `key`, if there is one.
@@ -205,7 +236,8 @@ impl<K: Ord + Clone> Lru<K> {
 
     /// Frees some of the entries that are expired, cleared or beyond the limits. Returns whether any are left.
     pub fn trim(&mut self, now: Time) -> bool {
-        !self.make_room(now, 0, 0) || self.oldest_if_obsolete(now).is_some()
+        let is_within_limits = self.make_room(now, 0, 0);
+        !is_within_limits || self.oldest_if_obsolete(now).is_some()
     }
 
     /// Drops obsolete entries, and then others until the given amounts fit. Returns whether they fit.
@@ -214,10 +246,18 @@ impl<K: Ord + Clone> Lru<K> {
             lru.bytes() + bytes <= lru.limits.max_bytes && lru.entries() + entries <= lru.limits.max_entries
         };
         for _ in 0..STEP {
-            let least_used = || self.segments.iter().find_map(|segment| segment.by_use.values().next());
-            let victim = self.oldest_if_obsolete(now).or_else(|| least_used().filter(|_| !fits(self)));
-            let Some(entry) = victim.cloned().and_then(|key| self.take(&key)) else { break };
-            self.evictions += u64::from(entry.inserted > self.cleared);
+            let victim = match self.oldest_if_obsolete(now) {
+                Some(key) => Some(key),
+                None if fits(self) => None,
+                None => self.segments.iter().find_map(|segment| segment.by_use.values().next()),
+            };
+            let Some(key) = victim.cloned() else { break };
+            let Some(entry) = self.take(&key) else { break };
+
+            // An entry that was cleared does not count as evicted.
+            if entry.inserted > self.cleared {
+                self.evictions += 1;
+            }
         }
         fits(self)
     }
@@ -232,7 +272,7 @@ impl<K: Ord + Clone> Lru<K> {
 
     fn take(&mut self, key: &K) -> Option<Entry> {
         let entry = self.entries.remove(key)?;
-        let segment = &mut self.segments[usize::from(entry.sole_reader.is_none())];
+        let segment = &mut self.segments[entry.segment()];
         segment.by_use.remove(&entry.used);
         segment.bytes -= entry.bytes();
         self.by_age.remove(&entry.inserted);

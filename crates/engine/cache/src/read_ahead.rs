@@ -1,4 +1,6 @@
 //! Detects a sequential reader, and decides what to fetch ahead of it.
+//!
+//! A cache keeps one [`ReadAhead`] for each reader, reports each read to it, and fetches the range that it returns.
 
 use std::ops::Range;
 
@@ -29,17 +31,21 @@ impl ReadAhead {
     /// The distance grows with the length of the run, so a short run wastes little. More is fetched only when half
     /// of the distance has been consumed, so small reads cause few, large fetches.
     pub fn advance(&mut self, read: Range<u64>, window: Window) -> Option<Range<u64>> {
+        // A jump starts a new run.
         if self.run.is_empty() || read.start != self.run.end {
             *self = ReadAhead { fetched: read.end, run: read };
             return None;
         }
         self.run.end = read.end;
-        let run = self.run.end - self.run.start;
-        let distance = window.length.min(2 * run);
+
+        let run_length = self.run.end - self.run.start;
+        let distance = window.length.min(2 * run_length);
         let start = self.fetched.max(read.end);
-        if distance == 0 || run < window.entry || start - read.end > distance / 2 {
+        let already_fetched = start - read.end;
+        if distance == 0 || run_length < window.entry || already_fetched > distance / 2 {
             return None;
         }
+
         let end = (read.end + distance).next_multiple_of(window.entry).min(window.end);
         self.fetched = start.max(end);
         (start < end).then_some(start..end)

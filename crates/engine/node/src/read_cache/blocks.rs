@@ -1,5 +1,8 @@
 //! The blocks that the cache handles: in a replica's reply, in an entry, and in the reply that the cache builds.
 //!
+//! The read cache keeps the blocks of snapshots that it has read from other nodes, in *extents* of 16 blocks (64 KiB).
+//! It splits each reply into [`Extent`]s, stores them as entries, and collects the answer to a read in an [`Assembly`].
+//!
 //! An entry describes the 16 blocks of one extent in order. Each begins with a byte for its state, and a data block
 //! continues with its checksum and its bytes. Entries pass between nodes through Redis, so a change of this format
 //! needs a new [`FORMAT`].
@@ -16,11 +19,13 @@ pub(super) const FORMAT: &[u8] = b"extent/1";
 /// The length of the longest value in the shared cache, in bytes.
 pub const SHARED_VALUE_MAX: usize = BLOCKS_PER_EXTENT as usize * (1 + size_of::<u32>() + BLOCK);
 
-/// The cached state of a block of a view. A bad block is unknown.
+/// The cached state of a block of a snapshot. A bad block is unknown.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Block<'a> {
     Unknown,
+    /// The block was never written. In a clone, the reader then reads the parent.
     Absent,
+    /// The block reads as zeroes.
     Zero,
     Data(Checksum, &'a [u8]),
 }
@@ -47,6 +52,8 @@ pub(super) fn split_reply(range: BlockRange, reply: &Reply) -> Option<Vec<Extent
     if runs.iter().map(|run| u64::from(run.count)).sum::<u64>() != u64::from(range.count) {
         return None;
     }
+
+    // The payload and the checksums cover only the blocks that have data.
     let mut data = checksums.iter().zip(payload.bytes().chunks_exact(BLOCK));
     let mut extents = Vec::from_iter(extents_of(range).map(Extent::unknown));
     let states = runs.iter().flat_map(|run| (0..run.count).map(|_| run.state));
@@ -54,6 +61,7 @@ pub(super) fn split_reply(range: BlockRange, reply: &Reply) -> Option<Vec<Extent
         let extent = &mut extents[(number / BLOCKS_PER_EXTENT - range.extent()) as usize];
         extent.blocks[(number % BLOCKS_PER_EXTENT) as usize] = match state {
             BlockState::Bad if Bug::CacheKeepsBadBlock.fires() => Block::Absent,
+            // A bad block is not cached, so that the reader gets it from the replica and then tries another one.
             BlockState::Bad => Block::Unknown,
             BlockState::Absent => Block::Absent,
             BlockState::Zero => Block::Zero,
@@ -184,7 +192,7 @@ impl Assembly {
         }
     }
 
-    /// Returns the reply, or `None` if a block is missing. It has no versions, which readers of sealed views ignore.
+    /// Returns the reply, or `None` if a block is missing. It has no versions, which readers of snapshots ignore.
     pub fn finish(mut self) -> Option<Reply> {
         let mut runs = Vec::<Run>::new();
         let mut checksums = Vec::new();
@@ -203,6 +211,7 @@ impl Assembly {
                 checksums.push(checksum);
             }
         }
+
         let payload = match checksums.len() {
             0 => Payload::empty(),
             count => self.buffer.freeze().slice(0, count),

@@ -1,4 +1,8 @@
-//! The cache's own requests that are in flight, indexed so that a read finds those that it can wait for.
+//! The read cache's own requests that are in flight, indexed so that a read finds those that it can wait for.
+//!
+//! A *fetch* brings a range of blocks from an [`Origin`]: one replica's copy of one chunk of a snapshot. It may first
+//! try the *shared cache*, a Redis server that several nodes use. Several guests that read the same blocks, as the
+//! clones of one image do when they boot, wait for the same fetch. A *token* identifies the fetch in its reply.
 
 use super::Origin;
 use crate::token::CACHE_BASE;
@@ -69,6 +73,10 @@ impl Fetches {
         Vec::from_iter(tokens).into_iter().filter_map(|token| self.remove(token)).collect()
     }
 
+    pub fn stage(&self, token: u64) -> Option<Stage> {
+        self.by_token.get(&token).map(|fetch| fetch.stage)
+    }
+
     /// Returns a fetch. The caller must not change its origin or range.
     pub fn get_mut(&mut self, token: u64) -> Option<&mut Fetch> {
         self.by_token.get_mut(&token)
@@ -76,6 +84,7 @@ impl Fetches {
 
     /// Returns the token and range of each fetch from `origin` that has a block in common with `range`.
     pub fn overlapping(&self, origin: Origin, range: BlockRange) -> impl Iterator<Item = (u64, BlockRange)> {
+        // No fetch is longer than `BLOCKS_MAX`, so one that begins earlier cannot reach the range.
         let candidates = (origin, range.first.saturating_sub(BLOCKS_MAX - 1), 0)..(origin, range.end(), 0);
         let fetches =
             self.by_position.range(candidates).map(|(.., token)| (*token, self.by_token[token].range));

@@ -1,21 +1,28 @@
 //! The read cache for sealed views whose replicas are on other nodes: the parents of clones, and snapshots.
 //!
-//! The cache stands between a reader without a session and one replica, and remembers that replica's replies. It does
-//! not choose replicas or retry. It either answers a read completely, or sends the original request on, so that the
-//! reader sees every refusal and bad block for itself. Blocks are decrypted above it, so it holds only the ciphertext of
-//! encrypted volumes.
+//! A *branch* is a volume's data, and a *replica* is one drive's copy of one *chunk* of it. A *sealed view* is a
+//! snapshot of a branch, identified by its *generation*, and is never written again. `Node` passes the reads of such
+//! views to [`ReadCache::read`] instead of sending them, and routes the cache's [`Output`]. Entries are *extents* of 64
+//! KiB.
+//!
+//! The cache stands between a reader and one replica, and remembers that replica's replies. It does not choose replicas
+//! or retry. It either answers a read completely, or sends the original request on, so that the reader sees every
+//! refusal and bad block for itself. Blocks are decrypted above it, so it holds only the ciphertext of encrypted
+//! volumes.
 //!
 //! A read takes what it can from memory, waits for the *fetches* in flight that have more, and starts one for the
 //! rest. A large fetch first tries the *shared cache*, which the I/O layer keeps in Redis.
 //!
 //! # Invariants
 //!
-//! - An entry is used only for a request to the same replica, under the same chunk configuration and namespace. A
-//!   sealed view can change when an operator accepts a stale replica, and its numbers can be reused after a loss of
-//!   metadata. The first changes the configuration, and the second the namespace.
+//! - An entry is used only for a request to the same replica, under the same *configuration* (the chunk's numbered list
+//!   of replicas) and *namespace* (a number that changes when the metadata is restored). A sealed view can change when
+//!   an operator accepts a stale replica, and its numbers can be reused after a loss of metadata. The first changes the
+//!   configuration, and the second the namespace.
 //! - A read is answered only if a replica has served its view within [`CONFIRMATION_LIFETIME`]. Readers therefore
 //!   still notice that a snapshot was deleted, or that a parent was flattened or consolidated away.
-//! - Bad blocks are never stored, and neither is anything from a replica that is read although it is uncompared.
+//! - Bad blocks are never stored, and neither is anything from a replica that has not been compared with its peers
+//!   since its drive lost power.
 //! - A read is dropped without a reply only if its link has closed or its replica has timed out. Its reader then
 //!   does the same as without the cache.
 
@@ -202,34 +209,49 @@ impl ReadCache {
         else {
             return None;
         };
-        (self.settings.limits.max_bytes > 0 && !frame.scope.accept_uncompared).then_some((generation, range))
+        if self.settings.limits.max_bytes == 0 || frame.scope.accept_uncompared {
+            return None;
+        }
+        Some((generation, range))
     }
 
     /// Takes a read for the replica on `node`. Its token must be the one for the wire.
     pub fn read(&mut self, now: Time, node: NodeId, frame: Box<RequestFrame>) {
         let Some((generation, range)) = self.cacheable(&frame) else {
-            return self.output.push_back(Output::Request { node, frame });
+            self.output.push_back(Output::Request { node, frame });
+            return;
         };
         let Scope { branch, chunk, incarnation, configuration, .. } = frame.scope;
         let namespace = self.settings.namespace;
         let origin = Origin { incarnation, generation, configuration, namespace, node, branch, chunk };
         let mut read = Read { origin, frame, assembly: Assembly::new(range), outstanding: 0, missed: 0 };
+
         self.fill_from_memory(now, &mut read);
         let mut tokens = self.fetch_missing(now, &mut read);
-        let is_confirmed =
-            self.confirmed.get(&origin.view()).is_some_and(|at| now.since(*at) < CONFIRMATION_LIFETIME);
-        let mut reaches_replica =
-            |token: &u64| self.fetches.get_mut(*token).is_some_and(|fetch| fetch.stage != Stage::Shared);
-        if !is_confirmed && !tokens.iter().any(&mut reaches_replica) {
+        if self.needs_confirmation(now, origin, &tokens) {
             // One block is enough to show that the view still exists.
             let probe = read.fetch(BlockRange::new(range.first, 1), Stage::Replica { fills_shared: false });
             tokens.push(self.start(now, probe));
         }
         self.read_ahead(now, &read);
         self.wake_at = self.wake_at.min(now + CLEANUP_INTERVAL);
+
         if tokens.is_empty() {
-            return self.finish(read);
+            self.finish(read);
+        } else {
+            self.wait_for_fetches(read, tokens);
         }
+    }
+
+    /// Returns whether no replica has served the view lately, and none of the fetches in `tokens` will ask one.
+    fn needs_confirmation(&self, now: Time, origin: Origin, tokens: &[u64]) -> bool {
+        let is_confirmed =
+            self.confirmed.get(&origin.view()).is_some_and(|at| now.since(*at) < CONFIRMATION_LIFETIME);
+        let asks_replica = |token: &u64| matches!(self.fetches.stage(*token), Some(Stage::Replica { .. }));
+        !is_confirmed && !tokens.iter().any(asks_replica)
+    }
+
+    fn wait_for_fetches(&mut self, mut read: Read, tokens: Vec<u64>) {
         self.last_read += 1;
         read.outstanding = tokens.len();
         self.reads.insert(self.last_read, read);
@@ -246,6 +268,7 @@ impl ReadCache {
             if Bug::CacheIgnoresGeneration.fires_if(|| self.entries.contains(now, &(older, index))) {
                 key.0 = older;
             }
+
             let Some(entry) = self.entries.get(now, &key, read.reader()) else { continue };
             match Extent::decode(index, &entry).filter(|extent| extent.is_intact(self.cluster, range)) {
                 Some(extent) => read.assembly.fill(&extent),
@@ -264,11 +287,17 @@ impl ReadCache {
             let blocks = common(range, fetched);
             let covered =
                 &mut missing[(blocks.start - range.first) as usize..(blocks.end - range.first) as usize];
-            tokens.extend(covered.contains(&true).then_some(token));
+            if covered.contains(&true) {
+                tokens.push(token);
+            }
             covered.fill(false);
         }
-        let numbers =
-            Vec::from_iter((range.first..).zip(missing).filter(|block| block.1).map(|block| block.0));
+
+        let numbers: Vec<u32> = (range.first..)
+            .zip(missing)
+            .filter(|(_, is_missing)| *is_missing)
+            .map(|(number, _)| number)
+            .collect();
         read.missed = numbers.len();
         // One request is cheaper than many, even if it repeats some blocks.
         if let (Some(first), Some(last)) = (numbers.first(), numbers.last()) {
@@ -277,6 +306,7 @@ impl ReadCache {
         tokens
     }
 
+    /// Fetches the blocks that a sequential reader will want next.
     fn read_ahead(&mut self, now: Time, read: &Read) {
         let range = read.assembly.range();
         let bytes = self.settings.read_ahead_bytes.min(self.settings.limits.max_bytes / READ_AHEAD_DIVISOR);
@@ -285,35 +315,52 @@ impl ReadCache {
         let (position, read_at) = self.positions.entry((read.reader(), read.origin)).or_default();
         *read_at = now;
         let ahead = position.advance(range.first.into()..range.end().into(), window);
-        let Some(ahead) = ahead.filter(|_| self.fetches.blocks() < IN_FLIGHT_MAX) else { return };
+        let Some(ahead) = ahead else { return };
+        if self.fetches.blocks() >= IN_FLIGHT_MAX {
+            return;
+        }
+
         let [first, end] =
             [ahead.start, ahead.end].map(|block| u32::try_from(block).expect("within a chunk"));
-        let ahead = BlockRange::new(first, end - first);
+        for gap in self.gaps(now, read.origin, BlockRange::new(first, end - first)) {
+            self.fetch(now, read, gap);
+        }
+    }
+
+    /// Returns the parts of `range` whose extents are neither in memory nor being fetched.
+    fn gaps(&self, now: Time, origin: Origin, range: BlockRange) -> Vec<BlockRange> {
         let mut gaps = Vec::<BlockRange>::new();
-        for index in extents_of(ahead).filter(|index| !self.entries.contains(now, &(read.origin, *index))) {
-            let blocks = common(ahead, blocks_of(index..index + 1));
+        for index in extents_of(range) {
+            let blocks = common(range, blocks_of(index..index + 1));
             let piece = BlockRange::new(blocks.start, blocks.end - blocks.start);
+            if self.entries.contains(now, &(origin, index))
+                || self.fetches.overlapping(origin, piece).next().is_some()
+            {
+                continue;
+            }
             match gaps.last_mut() {
-                _ if self.fetches.overlapping(read.origin, piece).next().is_some() => {}
                 Some(gap) if gap.end() == piece.first => gap.count += piece.count,
                 _ => gaps.push(piece),
             }
         }
-        for gap in gaps {
-            self.fetch(now, read, gap);
-        }
+        gaps
     }
 
     /// Starts the fetches for a range, and returns their tokens.
     fn fetch(&mut self, now: Time, read: &Read, range: BlockRange) -> Vec<u64> {
         // The shared cache has whole extents. For a small read, a replica is as fast and transfers much less.
-        let (range, stage) = match self.settings.shared && range.count >= BLOCKS_PER_EXTENT {
-            true => (blocks_of(extents_of(range)), Stage::Shared),
-            false => (range, Stage::Replica { fills_shared: false }),
+        let (range, stage) = if self.settings.shared && range.count >= BLOCKS_PER_EXTENT {
+            (blocks_of(extents_of(range)), Stage::Shared)
+        } else {
+            (range, Stage::Replica { fills_shared: false })
         };
-        let piece = |first: u32| BlockRange::new(first, fetches::BLOCKS_MAX.min(range.end() - first));
-        let pieces = (range.first..range.end()).step_by(fetches::BLOCKS_MAX as usize).map(piece);
-        pieces.map(|piece| self.start(now, read.fetch(piece, stage))).collect()
+
+        let mut tokens = Vec::new();
+        for first in (range.first..range.end()).step_by(fetches::BLOCKS_MAX as usize) {
+            let piece = BlockRange::new(first, fetches::BLOCKS_MAX.min(range.end() - first));
+            tokens.push(self.start(now, read.fetch(piece, stage)));
+        }
+        tokens
     }
 
     /// Sends the request for the current stage of a fetch, and returns its token.
@@ -335,8 +382,13 @@ impl ReadCache {
 
     /// Handles the result of a lookup in the shared cache, and requests the remaining extents from the replica.
     pub fn on_shared_values(&mut self, now: Time, token: u64, values: &[Option<Vec<u8>>]) {
-        let is_expected = self.fetches.get_mut(token).is_some_and(|fetch| fetch.stage == Stage::Shared);
-        let Some(fetch) = is_expected.then(|| self.fetches.remove(token)).flatten() else { return };
+        // The lookup may have timed out, in which case the fetch has gone on to the replica.
+        if self.fetches.stage(token) != Some(Stage::Shared) {
+            return;
+        }
+        let fetch = self.fetches.remove(token).expect("found above");
+
+        // The values come from outside the cluster, so each is checked. A faulty one counts as missing.
         let mut values = values.iter();
         let mut missing = Vec::new();
         for index in extents_of(fetch.range) {
@@ -350,6 +402,7 @@ impl ReadCache {
                 None => missing.push(index),
             }
         }
+
         match missing.first().zip(missing.last()) {
             Some((first, last)) => {
                 let range = blocks_of(*first..last + 1);
@@ -366,6 +419,8 @@ impl ReadCache {
         else {
             return;
         };
+
+        // The read waits in the replica's node. The readers must learn that too, or they would time out.
         if matches!(frame.reply, Reply::Queued) {
             fetch.deadline = now + RESPONSE_TIMEOUT;
             for read in fetch.waiting.iter().filter_map(|id| self.reads.get(id)) {
@@ -373,16 +428,23 @@ impl ReadCache {
             }
             return;
         }
+
         let fetch = self.fetches.remove(frame.token).expect("found above");
         let Some(extents) = blocks::split_reply(fetch.range, &frame.reply) else {
-            for read in fetch.waiting.iter().filter_map(|id| self.reads.remove(id)) {
-                self.output.push_back(Output::Request { node, frame: read.frame });
+            // The replica has sent no data. Each reader's own request goes to it, so that the reader sees the refusal.
+            for id in &fetch.waiting {
+                if let Some(read) = self.reads.remove(id) {
+                    self.output.push_back(Output::Request { node, frame: read.frame });
+                }
             }
             return;
         };
+
         self.confirmed.insert(fetch.origin.view(), now);
         self.stats.fetched_bytes += u64::from(fetch.range.count) * BLOCK as u64;
-        extents.iter().for_each(|extent| self.deliver(now, &fetch, extent));
+        for extent in &extents {
+            self.deliver(now, &fetch, extent);
+        }
         if fetch.stage == (Stage::Replica { fills_shared: true }) {
             let complete = extents.iter().filter(|extent| extent.is_complete());
             let entries =
@@ -395,13 +457,17 @@ impl ReadCache {
     /// Stores an extent that a fetch has brought, and gives its blocks to the waiting reads.
     fn deliver(&mut self, now: Time, fetch: &Fetch, extent: &Extent) {
         let key = (fetch.origin, extent.index);
+        // The cache may have been cleared for a new namespace while the fetch was in flight.
         if fetch.origin.namespace == self.settings.namespace {
-            let earlier =
-                (!extent.is_complete()).then(|| self.entries.get(now, &key, fetch.reader)).flatten();
-            let earlier = earlier.as_ref().and_then(|entry| Extent::decode(extent.index, entry));
-            let entry = earlier.map_or_else(|| extent.encode(), |earlier| extent.or(&earlier).encode());
+            // A partial extent is merged with the blocks that the cache already has.
+            let earlier = if extent.is_complete() { None } else { self.entries.get(now, &key, fetch.reader) };
+            let entry = match earlier.as_ref().and_then(|entry| Extent::decode(extent.index, entry)) {
+                Some(earlier) => extent.or(&earlier).encode(),
+                None => extent.encode(),
+            };
             self.entries.insert(now, key, entry, fetch.reader);
         }
+
         for id in &fetch.waiting {
             if let Some(read) =
                 self.reads.get_mut(id).filter(|read| read.assembly.range().overlaps(extent.range()))
@@ -448,16 +514,23 @@ impl ReadCache {
         if now < self.wake_at {
             return;
         }
+
         for fetch in self.fetches.remove_if(|fetch| fetch.deadline <= now) {
             if fetch.stage == Stage::Shared {
                 self.start(now, Fetch { stage: Stage::Replica { fills_shared: false }, ..fetch });
             } else {
-                fetch.waiting.iter().for_each(|id| drop(self.reads.remove(id)));
+                // The replica has not responded. The readers have timeouts of their own, and get no reply.
+                for id in &fetch.waiting {
+                    self.reads.remove(id);
+                }
             }
         }
+
         self.confirmed.retain(|_, at| now.since(*at) < CONFIRMATION_LIFETIME);
         self.positions.retain(|_, (_, read_at)| now.since(*read_at) < POSITION_LIFETIME);
-        let interval = if self.entries.trim(now) { CLEANUP_INTERVAL_BUSY } else { CLEANUP_INTERVAL };
+        let has_more_to_free = self.entries.trim(now);
+
+        let interval = if has_more_to_free { CLEANUP_INTERVAL_BUSY } else { CLEANUP_INTERVAL };
         let is_empty = self.entries.entries() == 0 && self.positions.is_empty() && self.confirmed.is_empty();
         self.wake_at = self.fetches.next_deadline().min(if is_empty { Time::NEVER } else { now + interval });
     }
