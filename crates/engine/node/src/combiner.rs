@@ -1,5 +1,8 @@
 //! Merges the reports of a node's shards, so that metad sees one node.
 //!
+//! A *shard* is one thread of a node, with its own drives and volumes, and metad is the cluster's metadata service. The
+//! I/O layer submits every request of every shard to the process's one [`Combiner`], and does what the result says.
+//!
 //! Most requests to metad concern one session or one drive, and pass through unchanged. Heartbeats and space
 //! measurements describe the whole node, so they are held until every shard has supplied its part. A shard that hangs
 //! therefore stops the node's heartbeats, and metad treats the node as down.
@@ -73,12 +76,14 @@ impl Combiner {
         let is_first = self.heartbeats.iter().all(Option::is_none);
         self.heartbeats[usize::from(shard)] = Some(part);
         self.tokens[usize::from(shard)] = token;
+
         let tokens = (0..).zip(self.tokens.iter().copied());
         if self.heartbeats.iter().any(Option::is_none) {
-            return Combined::Wait {
-                prompts: tokens.filter(|(other, _)| is_first && *other != shard).collect(),
-            };
+            let prompts =
+                if is_first { tokens.filter(|(other, _)| *other != shard).collect() } else { Vec::new() };
+            return Combined::Wait { prompts };
         }
+
         let request = self.heartbeats.iter_mut().filter_map(Option::take).reduce(merge_heartbeats);
         Combined::Send { request: request.expect("there is at least one shard"), waiters: tokens.collect() }
     }
@@ -92,6 +97,7 @@ impl Combiner {
             None => vec![None; self.tokens.len()],
         };
         parts[usize::from(shard)] = Some(totals);
+
         if parts.iter().any(Option::is_none) {
             if self.measurements.len() == MEASUREMENTS_MAX {
                 self.measurements.pop_front();
@@ -120,6 +126,7 @@ fn merge_heartbeats(mut merged: MetaRequest, part: MetaRequest) -> MetaRequest {
     else {
         unreachable!("only heartbeats are held as parts")
     };
+
     drives.extend(more_drives);
     sessions.extend(more_sessions);
     stalls.extend(more_stalls);

@@ -1,4 +1,7 @@
 //! The earliest deadline among many timers, without visiting all of them in every event loop iteration.
+//!
+//! A node has a timer for each attached volume and each connection, and must tell its event loop when to wake it. The
+//! sets of volumes and of connections therefore each cache their earliest timer here.
 
 use proto::Time;
 use std::cell::Cell;

@@ -1,5 +1,9 @@
 //! Decides whether and when a failed drive is mounted again (`docs/design/drives.md#retrying-a-failed-drive`).
 //!
+//! Many failures pass, such as a loose cable or a controller's reset. A drive is therefore retried several times, after
+//! growing delays, and then waits for an administrator. A drive may be divided into *slices*, which different *shards*
+//! (threads) serve.
+//!
 //! A process has one [`DriveRetries`] for all its shards, because the slices of a drive fail and are mounted together.
 //! All IDs are those of whole drives. The I/O layer finds the device, checks its identity, and stores the
 //! [records](DriveRetries::records). The shard that gets the drive mounts it as after a power loss.
@@ -95,11 +99,14 @@ impl DriveRetries {
     /// Handles the failure that has ended a mount. Call it once per mount, however many slices the drive has.
     pub fn on_failed(&mut self, now: Time, drive: DriveId, failure: &Failure) {
         if *failure == Failure::Removed {
-            return self.on_removed(drive);
+            self.on_removed(drive);
+            return;
         }
+
         let earlier = self.drives.get(&drive).map_or(0, |entry| entry.record.failures);
-        // The store reports metadata that it cannot read as lost. That happens to the checksums of a serving drive,
-        // and to any page if a fault continues during the retry.
+        // Only a failure that may pass is retried. Lost metadata normally does not pass, but the store also reports
+        // metadata as lost if it merely cannot read it. That happens to the checksums of a serving drive, and to any page
+        // if a fault continues during a retry.
         let may_pass =
             failure.is_device_fault() || matches!(failure, Failure::ChecksumsLost(_)) || earlier > 0;
         if !may_pass || !self.may_mount(drive) {

@@ -1,4 +1,14 @@
 //! The interface between a node and its I/O layer: [`Event`]s go in, and [`Effect`]s come out.
+//!
+//! A [`Node`](crate::Node) performs no I/O. The *I/O layer*, which is the blockd daemon or the simulator, reports what
+//! has happened as events, and carries out the effects. The types here use these terms:
+//!
+//! - A *branch* is a volume's data. A volume is a name that points to a branch, and a rollback creates a new one.
+//! - A *session* is the only writer of a branch. Each new session has a higher *epoch*, and *fences* the older ones.
+//! - A *generation* is the interval between two snapshots of a branch.
+//! - An *export* is a volume or snapshot that local clients have opened. It is *broken* if they must not continue.
+//! - A *link* is a TCP connection to another node, and a *shard* is one thread of a node.
+//! - *metad* is the cluster's metadata service.
 
 use crate::status::describe_refusal;
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, WatchUpdate};

@@ -1,4 +1,7 @@
 //! The identifiers by which the parts of a node refer to its attachments, sessions and drives.
+//!
+//! An *attachment* is the state of a volume or snapshot that is in use on this node. It outlives the *sessions* (the
+//! volume's successive writers) or the snapshot readers that serve it, each of which is an [`Instance`].
 
 use crate::token::{INSTANCE_SHIFT, INSTANCE_TAG_MAX};
 
@@ -11,6 +14,7 @@ pub(crate) struct AttachmentId(pub(crate) u32);
 pub(crate) struct Instance(pub(crate) u32);
 
 impl Instance {
+    /// Returns the number that the instance puts into the high bits of its requests' tokens, so that replies find it.
     pub(crate) fn tag(self) -> u64 {
         u64::from(self.0) & INSTANCE_TAG_MAX
     }

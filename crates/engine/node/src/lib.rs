@@ -1,11 +1,14 @@
 //! The data plane of one blockd node, as a state machine without I/O.
 //!
 //! A [`Node`] combines the stores of the local drives (crate `store`) with the sessions of the attached volumes (crate
-//! `volume`), and connects them to guests, to other nodes and to metad.
+//! `replication`), and connects them to guests, to other nodes and to metad, the metadata service. A *store* keeps one
+//! drive's *replicas*, which are copies of chunks of volumes. A *session* is the only writer of a *branch* (a volume's
+//! data), and sends each write to all replicas of its chunk.
 //!
 //! # Driving a node
 //!
-//! The node has no clock, threads or sockets. An *I/O layer*, either the blockd daemon or the simulator, runs this loop:
+//! The node has no clock, threads or sockets. An *I/O layer*, either the blockd daemon or the simulator, runs this
+//! loop:
 //!
 //! 1. Pass all ready input to [`Node::handle`] and [`Node::receive`].
 //! 2. Pass [`Event::Wake`] if [`Node::next_wake`] has been reached.
@@ -31,8 +34,8 @@
 //! | `node` | event dispatch, message routing and shutdown |
 //! | `attachment` | volumes in use on this node: exports, sessions, snapshot readers and live migration |
 //! | `replica` | local drives, the target side of resyncs, read-backs, usage scans and corruption reports |
-//! | `peer` | links to other nodes, their flow control, fair sharing, and read leases |
-//! | `read_cache` | blocks of sealed views that were read from other nodes |
+//! | `peer` | links to other nodes, their flow control, the limiter for streams, and read leases |
+//! | `read_cache` | blocks of snapshots that were read from other nodes |
 //! | `metad` | requests to metad, and heartbeats |
 //! | `combiner` | merging the heartbeats and measurements of several shards |
 //! | `drive_retries` | deciding, for all shards, when a failed drive is mounted again |

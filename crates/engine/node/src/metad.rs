@@ -1,5 +1,10 @@
 //! The node's client for metad: request tokens, request ids, heartbeats and the release of unused epochs.
 //!
+//! metad is the cluster's metadata service, which runs on several hosts and has one leader. Among other things it
+//! grants *epochs*: each *session*, the only writer of a *branch* (a volume's data), gets a higher one than its
+//! predecessor. All parts of the node send their requests through one [`MetadClient`]. A *token* matches a response
+//! with one transmission, whereas a *request id* stays the same across retries.
+//!
 //! The I/O layer finds the leader and carries the messages. This module remembers the [`Purpose`] of each
 //! outstanding request, so that the response can be routed. Any request or response can be lost, and each sender
 //! retries its own requests.
@@ -79,9 +84,10 @@ impl MetadClient {
 
     /// Sends a request and returns its token.
     pub fn request(&mut self, outbox: &mut Outbox, purpose: Purpose, request: MetaRequest) -> u64 {
-        self.outstanding.insert(self.next_token, purpose);
+        let token = self.next_token;
+        self.outstanding.insert(token, purpose);
         self.notify(outbox, request);
-        self.next_token - 1
+        token
     }
 
     /// Sends a report whose response is ignored. If the report is lost, metad repeats the command that caused it.
@@ -136,8 +142,12 @@ impl MetadClient {
         }
         self.heartbeat_at = now + HEARTBEAT_INTERVAL;
         let token = self.request(outbox, Purpose::Heartbeat, heartbeat());
-        if self.last_heartbeat.replace(token).and_then(|previous| self.take(previous)).is_some() {
-            self.has_leader = false;
+
+        if let Some(previous) = self.last_heartbeat.replace(token) {
+            let was_unanswered = self.take(previous).is_some();
+            if was_unanswered {
+                self.has_leader = false;
+            }
         }
     }
 
@@ -169,9 +179,10 @@ impl MetadClient {
         epoch: Epoch,
         response: &MetaResponse,
     ) {
-        match response {
-            MetaResponse::Ok | MetaResponse::Refused(_) => self.releases.remove(&(branch, epoch)),
-            _ => self.releases.insert((branch, epoch), now + RETRY_INTERVAL),
-        };
+        if matches!(response, MetaResponse::Ok | MetaResponse::Refused(_)) {
+            self.releases.remove(&(branch, epoch));
+        } else {
+            self.releases.insert((branch, epoch), now + RETRY_INTERVAL);
+        }
     }
 }

@@ -1,11 +1,11 @@
 //! The queues through which the parts of a node send work to each other and to the I/O layer.
 //!
-//! Stores, sessions and snapshot readers are separate state machines that send each other messages. Calling one
-//! from the effect of another could re-enter a machine or reorder messages. Their input is therefore queued as
-//! [`Task`]s, which the node runs in order.
+//! *Stores* (one for each drive), *sessions* (the writers of the attached volumes) and snapshot readers are separate
+//! state machines that send each other messages. Calling one from the effect of another could re-enter a machine or
+//! reorder messages. Their input is therefore queued as [`Task`]s, which `Node` runs in order.
 //!
-//! The tasks of guest I/O collect until other input arrives or the iteration ends. Each layer then handles the whole
-//! batch before the next layer begins.
+//! The tasks of guest I/O collect until other input arrives or the event loop's iteration ends. The sessions or the
+//! stores then handle the whole batch, before its results go on to the next state machine.
 
 use crate::attachment::Instance;
 use crate::event::{Effect, Notice};
@@ -26,7 +26,7 @@ pub(crate) enum Task {
     Session(AttachmentId, Instance, replication::Event),
     /// An event for a snapshot reader. It is dropped if that instance has ended.
     Reader(AttachmentId, Instance, ReaderEvent),
-    /// Returns revoked leases. It is queued behind the events that make the sessions stop using them.
+    /// Returns revoked read leases to a node. It is queued behind the events that make the sessions stop using them.
     ReturnLeases(NodeId, Vec<BranchId>),
     /// A reply to deliver.
     Reply(Source, Box<ReplyFrame>),
@@ -56,10 +56,14 @@ impl Outbox {
 
     /// Removes the next task if it is guest I/O for this session.
     pub fn take_guest_io(&mut self, session: (AttachmentId, Instance)) -> Option<replication::Event> {
-        let task = self.tasks.pop_front_if(|task| {
-matches!(task, Task::Session(id, instance, event) if (*id, *instance) == session && event.is_guest_io())
-});
-        if let Some(Task::Session(.., event)) = task { Some(event) } else { None }
+        let Task::Session(id, instance, event) = self.tasks.front()? else { return None };
+        if (*id, *instance) != session || !event.is_guest_io() {
+            return None;
+        }
+        let Some(Task::Session(.., event)) = self.tasks.pop_front() else {
+            unreachable!("the task was matched above")
+        };
+        Some(event)
     }
 
     pub fn defer(&mut self, task: Task) {

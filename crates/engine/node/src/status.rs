@@ -1,4 +1,8 @@
 //! Descriptions of a node's state, for the admin socket, metrics and tests.
+//!
+//! `Node`'s read-only methods return these values. A *store* is the state machine
+//! of one drive, a *branch* is a volume's data, and a *session* is a branch's only writer, numbered by its *epoch*. An
+//! *attachment* is a volume that is in use on this node. metad is the cluster's metadata service.
 
 use proto::control::{MetaRefusal, SessionKind};
 use proto::{BranchId, DriveId, Epoch, NodeId, ProcessNumber, Time};

@@ -1,7 +1,10 @@
 //! The layout of the 64-bit tokens that match replies to data-plane requests.
 //!
-//! Sessions, snapshot readers, resyncs and the node itself share one link to each peer. The high bits of a token
-//! identify the sender, so that its reply can be routed:
+//! A request to another node carries a token, and its reply repeats it. The senders are *sessions* (the writers of the
+//! attached volumes), snapshot readers, *resyncs* (which fill stale replicas), *read-backs* (which check a replica
+//! before another is erased), the read cache and the node itself.
+//!
+//! They all share one link to each peer. The high bits of a token identify the sender, so that its reply can be routed:
 //!
 //! | bit 63 | bits 62 to 48 | sender |
 //! | --- | --- | --- |

@@ -1,8 +1,8 @@
 //! The branches whose maintenance session metad has assigned to this node.
 //!
-//! A *branch* is a volume's data. Only its *session*, the single writer, can resync its replicas or run a job on it. If the
-//! volume has no guest, metad, the metadata service, therefore assigns a *maintenance session* to some node. `Attachments`
-//! keeps that list here, and requests a session for each branch on it.
+//! A *branch* is a volume's data. Only its *session*, the single writer, can resync its replicas or run a job on it. If
+//! the volume has no guest, metad, the metadata service, therefore assigns a *maintenance session* to some node.
+//! `Attachments` keeps that list here, and requests a session for each branch on it.
 
 use proto::{BranchId, Span, Time};
 use std::collections::BTreeMap;

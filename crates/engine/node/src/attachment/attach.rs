@@ -1,16 +1,17 @@
 //! The `Attaching` phase: asking metad for a session, or for the location of a snapshot.
 //!
-//! A *session* is the only writer of a *branch*, the data to which a volume's name currently points. metad, the metadata
-//! service, grants each session under a new *epoch*. An *attachment* is a volume's state on this node, and its *exports* are
-//! the handles of local clients. The node's timer pass sends the requests, and metad's responses come back here.
+//! A *session* is the only writer of a *branch*, the data to which a volume's name currently points. metad, the
+//! metadata service, grants each session under a new *epoch*. An *attachment* is a volume's state on this node, and its
+//! *exports* are the handles of local clients. The node's timer pass sends the requests, and metad's responses come
+//! back here.
 //!
 //! A request is resent with the same request id until metad responds, and metad gives every copy the same
 //! response. Refusals are cached too, so a retry after a refusal needs a new id.
 //!
-//! An attachment with open or resuming exports asks for its previous branch and names its previous epoch. It
-//! therefore never gets another volume of the same name, and metad refuses it if another guest has attached in
-//! between. A volume that Kubernetes has published is opened with a *ticket*. Such an attachment first presents the ticket
-//! in place of the branch, because only the ticket tells the two devices of a live migration apart.
+//! An attachment with open or resuming exports asks for its previous branch and names its previous epoch. It therefore
+//! never gets another volume of the same name, and metad refuses it if another guest has attached in between. A volume
+//! that Kubernetes has published is opened with a *ticket*. Such an attachment first presents the ticket in place of
+//! the branch, because only the ticket tells the two devices of a live migration apart.
 
 use super::remote::{Departure, Remote};
 use super::{Attachment, Attachments, Context, Phase};

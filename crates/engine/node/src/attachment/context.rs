@@ -1,7 +1,8 @@
 //! The parts of the node that attachments use.
 //!
-//! An *attachment* is the state of a volume that is in use on this node. `Node` owns the attachments beside its links, drives
-//! and other parts. It lends those parts as a [`Context`] for each call, so that the attachments need no reference to it.
+//! An *attachment* is the state of a volume that is in use on this node. `Node` owns the attachments beside its links,
+//! drives and other parts. It lends those parts as a [`Context`] for each call, so that the attachments need no
+//! reference to it.
 
 use super::Verifications;
 use super::remote;

@@ -1,11 +1,12 @@
 //! Buffers metad's updates for sessions that have not started yet.
 //!
-//! A *session* is the writer of a *branch* (a volume's data). It starts from the state in the response of metad, the metadata
-//! service, to an attach request, and learns later changes from a stream of updates. The two travel separately, so an update
-//! can overtake the response. If that update were dropped, a replica that it adds would never be filled.
+//! A *session* is the writer of a *branch* (a volume's data). It starts from the state in the response of metad, the
+//! metadata service, to an attach request, and learns later changes from a stream of updates. The two travel
+//! separately, so an update can overtake the response. If that update were dropped, a replica that it adds would never
+//! be filled.
 //!
-//! While any volume on this node is waiting for a session, updates are therefore kept here and replayed to new sessions.
-//! Sessions tolerate updates that they already know.
+//! While any volume on this node is waiting for a session, updates are therefore kept here and replayed to new
+//! sessions. Sessions tolerate updates that they already know.
 
 use proto::BranchId;
 use replication::Event;

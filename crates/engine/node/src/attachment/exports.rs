@@ -1,16 +1,17 @@
 //! Opening and closing exports, and the path of a guest request through an attachment.
 //!
 //! An *export* is the I/O layer's handle on a volume or snapshot that clients have opened, for example over NBD. `Node`
-//! passes its open, its requests and its close to this module. All exports of a volume share one *attachment*, the volume's
-//! state on this node, and its *session*, which replicates the writes. Requests that arrive while there is no serving
-//! session are queued, so the guest sees a pause rather than an error.
+//! passes its open, its requests and its close to this module. All exports of a volume share one *attachment*, the
+//! volume's state on this node, and its *session*, which replicates the writes. Requests that arrive while there is no
+//! serving session are queued, so the guest sees a pause rather than an error.
 //!
-//! A guest caches data, so it must not continue on a volume that has changed behind its back. Its export is then *broken*:
-//! all its requests fail. A client that reconnects *resumes* from a [`ResumePoint`], which names the *branch* (the volume's
-//! data) and the *epoch* (the session's number) that it last used. Its export waits like a new one, but is checked and
-//! broken like an open one.
+//! A guest caches data, so it must not continue on a volume that has changed behind its back. Its export is then
+//! *broken*: all its requests fail. A client that reconnects *resumes* from a [`ResumePoint`], which names the *branch*
+//! (the volume's data) and the *epoch* (the session's number) that it last used. Its export waits like a new one, but
+//! is checked and broken like an open one.
 //!
-//! A write is *abandoned* if its export has closed while it was in flight. No export opens until such writes have ended.
+//! A write is *abandoned* if its export has closed while it was in flight. No export opens until such writes have
+//! ended.
 
 use super::requests::{PendingRequest, Requester};
 use super::{Attachment, Attachments, Context, Phase, remote};

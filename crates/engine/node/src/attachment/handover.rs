@@ -1,14 +1,14 @@
 //! Records which node gets a volume's session next, during live migration.
 //!
-//! The *session* is the volume's only writer, and this state belongs to the node that runs it, the *holder*. The other node
-//! of the migration has the volume open without a session, and sends two kinds of requests:
+//! The *session* is the volume's only writer, and this state belongs to the node that runs it, the *holder*. The other
+//! node of the migration has the volume open without a session, and sends two kinds of requests:
 //!
 //! - `HandOver`, when its guest writes. That node becomes the *target*, and the session closes at once.
-//! - `HandOverWhenIdle`, which it keeps renewing. That node is the *standby*, and gets the session when the holder's own
-//!   guests have left.
+//! - `HandOverWhenIdle`, which it keeps renewing. That node is the *standby*, and gets the session when the holder's
+//!   own guests have left.
 //!
-//! Both are answered only after the session has closed: with `Done` if the requester may now attach, and otherwise with a
-//! refusal. The session closes with a *detach* request to the metadata service, which names the target.
+//! Both are answered only after the session has closed: with `Done` if the requester may now attach, and otherwise with
+//! a refusal. The session closes with a *detach* request to the metadata service, which names the target.
 
 use super::Context;
 use proto::message::Reply;

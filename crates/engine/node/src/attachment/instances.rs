@@ -1,9 +1,9 @@
 //! Distinguishes the successive sessions and snapshot readers of a process.
 //!
-//! A session (the writer of a volume) or a snapshot reader is an *instance*. It matches replies to its requests by *tokens*,
-//! which it numbers from 1. Each running instance gets a unique *tag*, which goes into the high bits of its tokens on the
-//! wire (see [`crate::token`]). The tag routes a reply to the instance's *attachment*, the volume's state on this node. It
-//! also keeps a late reply to a closed session from reaching the next session of the same volume.
+//! A session (the writer of a volume) or a snapshot reader is an *instance*. It matches replies to its requests by
+//! *tokens*, which it numbers from 1. Each running instance gets a unique *tag*, which goes into the high bits of its
+//! tokens on the wire (see [`crate::token`]). The tag routes a reply to the instance's *attachment*, the volume's state
+//! on this node. It also keeps a late reply to a closed session from reaching the next session of the same volume.
 
 use crate::ids::{AttachmentId, Instance};
 use crate::token::INSTANCE_SHIFT;

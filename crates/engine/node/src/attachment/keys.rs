@@ -1,13 +1,15 @@
 //! Obtains the data keys of encrypted volumes from metad.
 //!
-//! An *attachment* is a volume's state on this node, and its *session* is the volume's writer, which encrypts and decrypts the
-//! data. metad, the metadata service, stores each key in wrapped form, and unwraps it through a key file or a key service.
+//! An *attachment* is a volume's state on this node, and its *session* is the volume's writer, which encrypts and
+//! decrypts the data. metad, the metadata service, stores each key in wrapped form, and unwraps it through a key file
+//! or a key service.
 //!
 //! A guest gets its keys before it gets a session: metad refuses the attach until the node lists all of them. A key
 //! service that is down therefore never costs another node its session. The attachment keeps the keys until it is
 //! removed, so it can get further sessions without the key service.
 //!
-//! A maintenance session, which has no guest, starts without keys, and gets them only if a job has to read or write the volume's data.
+//! A maintenance session, which has no guest, starts without keys, and gets them only if a job has to read or write the
+//! volume's data.
 
 use super::{Attachment, Attachments, Context, Phase};
 use crate::event::ExportError;

@@ -1,8 +1,9 @@
 //! Live migration: a volume that is open on two nodes, with one session that moves between them.
 //!
-//! A *session* is the only writer of a *branch* (a volume's data). It runs on one node, the *holder*, and metad, the metadata
-//! service, gives each new session a higher *epoch*. An *attachment* is a volume's state on one node, and an *export* is a
-//! local client's handle on it. `Node` calls this module for the migration requests of other nodes, and for their replies.
+//! A *session* is the only writer of a *branch* (a volume's data). It runs on one node, the *holder*, and metad, the
+//! metadata service, gives each new session a higher *epoch*. An *attachment* is a volume's state on one node, and an
+//! *export* is a local client's handle on it. `Node` calls this module for the migration requests of other nodes, and
+//! for their replies.
 //!
 //! The target's hypervisor opens the volume and reads from it long before the guest moves:
 //!
@@ -16,9 +17,9 @@
 //! Whichever guest continues therefore gets the volume, and neither sees an error. If the holder's guests leave
 //! before any write on the other side, the remote attachment inherits the session.
 //!
-//! The two nodes form a pair. Until the target writes, metad keeps that pair across restarts of either node. If any other
-//! guest takes the volume, for example by force, the remote side's exports break.
-//! See `docs/internals/consistency.md#live-migration`.
+//! The two nodes form a pair. Until the target writes, metad keeps that pair across restarts of either node. If any
+//! other guest takes the volume, for example by force, the remote side's exports break. See
+//! `docs/internals/consistency.md#live-migration`.
 //!
 //! A volume that Kubernetes has published to a node is opened with a *ticket*, which identifies that node's device. It
 //! moves only one way, and metad decides by the ticket whether a guest may continue.

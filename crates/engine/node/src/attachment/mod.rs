@@ -1,13 +1,14 @@
 //! Attachments: the volumes and snapshots that are in use on this node.
 //!
 //! An *export* is the I/O layer's handle on a volume that a client has opened. A *session* is the state machine that
-//! replicates the volume's writes, and is the only writer of its *branch* (the volume's data). metad, the metadata service,
-//! grants each session under a higher *epoch*, which *fences* the previous one: the replicas refuse its requests.
+//! replicates the volume's writes, and is the only writer of its *branch* (the volume's data). metad, the metadata
+//! service, grants each session under a higher *epoch*, which *fences* the previous one: the replicas refuse its
+//! requests.
 //!
 //! An [`Attachment`] exists from the first request to use a volume until its last session has closed. It holds the
 //! exports that share the volume and their pending requests, and it outlives individual sessions. If a session is
-//! fenced by anything but another guest, the attachment obtains a new one and resubmits the requests, so the guest
-//! sees only a pause. A *maintenance* attachment has no exports. metad assigns it so that a volume without a guest has a
+//! fenced by anything but another guest, the attachment obtains a new one and resubmits the requests, so the guest sees
+//! only a pause. A *maintenance* attachment has no exports. metad assigns it so that a volume without a guest has a
 //! session for resyncs and jobs.
 //!
 //! ```text

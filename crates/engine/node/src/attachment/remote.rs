@@ -1,17 +1,17 @@
 //! The `Remote` phase: serving a volume through the session on another node, the *holder*.
 //!
-//! During a live migration, a volume is open on two nodes, but only one runs its *session*, the single writer. Each new session
-//! has a higher *epoch*. On the other node, the guest's requests come to [`Remote::submit`], and the node's timer pass calls
-//! [`Remote::maintain`] to send them on.
+//! During a live migration, a volume is open on two nodes, but only one runs its *session*, the single writer. Each new
+//! session has a higher *epoch*. On the other node, the guest's requests come to [`Remote::submit`], and the node's
+//! timer pass calls [`Remote::maintain`] to send them on.
 //!
-//! Reads are forwarded to the holder. The first write requests a *handover* of the session, and all later requests queue
-//! behind that write. Nothing is written in this phase, so a flush completes at once: earlier writes were flushed by the
-//! handover. A *standby request* asks for the session in case the holder's guests leave before any write.
+//! Reads are forwarded to the holder. The first write requests a *handover* of the session, and all later requests
+//! queue behind that write. Nothing is written in this phase, so a flush completes at once: earlier writes were flushed
+//! by the handover. A *standby request* asks for the session in case the holder's guests leave before any write.
 //!
-//! metad, the metadata service, is involved only when the holder releases the session or stops responding. In the latter
-//! case a writing guest takes the session by force. A reading guest learns where the session is now, or gets a provisional
-//! one, which may not write. A volume that Kubernetes has published is opened with a *ticket*. Its guest also asks metad
-//! before it reads, because the holder does not know whether that ticket is current.
+//! metad, the metadata service, is involved only when the holder releases the session or stops responding. In the
+//! latter case a writing guest takes the session by force. A reading guest learns where the session is now, or gets a
+//! provisional one, which may not write. A volume that Kubernetes has published is opened with a *ticket*. Its guest
+//! also asks metad before it reads, because the holder does not know whether that ticket is current.
 
 use super::Context;
 use super::requests::{PendingRequest, Requests};

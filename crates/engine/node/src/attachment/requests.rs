@@ -1,9 +1,9 @@
 //! The I/O requests of one attachment that have not completed.
 //!
-//! An *attachment* is a volume's state on this node. Its requests come mostly from *exports*, the handles of local clients,
-//! and are served by its *session*, which replicates the writes. A request is *queued* while there is no session, and *in
-//! flight* while a session works on it. It is kept even then, so that it can be resubmitted if the session is replaced. A
-//! [`Ticket`] matches a request with its completion.
+//! An *attachment* is a volume's state on this node. Its requests come mostly from *exports*, the handles of local
+//! clients, and are served by its *session*, which replicates the writes. A request is *queued* while there is no
+//! session, and *in flight* while a session works on it. It is kept even then, so that it can be resubmitted if the
+//! session is replaced. A [`Ticket`] matches a request with its completion.
 //!
 //! Invariant: until it completes, a request is either queued or in flight, never both.
 

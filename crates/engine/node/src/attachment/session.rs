@@ -1,13 +1,14 @@
 //! The `Session` and `Snapshot` phases: starting, driving and ending sessions and snapshot readers.
 //!
-//! A *session* is the state machine that replicates the writes of one *branch* (a volume's data), and is its only writer. An
-//! *attachment* is the volume's state on this node, and its *exports* are the handles of local clients. This module starts a
-//! session when metad, the metadata service, has granted an *epoch* for it, feeds it events, and handles its effects.
+//! A *session* is the state machine that replicates the writes of one *branch* (a volume's data), and is its only
+//! writer. An *attachment* is the volume's state on this node, and its *exports* are the handles of local clients. This
+//! module starts a session when metad, the metadata service, has granted an *epoch* for it, feeds it events, and
+//! handles its effects.
 //!
-//! A session with a higher epoch *fences* the older one, whose requests the replicas then refuse. A guest session that is
-//! fenced attaches again by itself, unless another guest has had the volume. In that case the exports are *broken*: their
-//! requests fail. A maintenance session has no guest. It runs while metad assigns it to this node, and is displaced by a
-//! guest session. A snapshot reader needs no epoch, because its data never changes.
+//! A session with a higher epoch *fences* the older one, whose requests the replicas then refuse. A guest session that
+//! is fenced attaches again by itself, unless another guest has had the volume. In that case the exports are *broken*:
+//! their requests fail. A maintenance session has no guest. It runs while metad assigns it to this node, and is
+//! displaced by a guest session. A snapshot reader needs no epoch, because its data never changes.
 
 use super::attach::Attaching;
 use super::exports::{self, Export};

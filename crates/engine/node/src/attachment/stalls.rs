@@ -1,8 +1,8 @@
 //! Finds the guests whose I/O is stalled. The node's heartbeats report them, for the cluster's health.
 //!
-//! The test is the age of the oldest request of an *attachment*, the state of a volume that is in use on this node. A stall is
-//! therefore noticed whatever its cause, and also while the volume still waits for the metadata service (metad) to grant it
-//! a session. The report names the likely cause and the nodes involved. This module only observes.
+//! The test is the age of the oldest request of an *attachment*, the state of a volume that is in use on this node. A
+//! stall is therefore noticed whatever its cause, and also while the volume still waits for the metadata service
+//! (metad) to grant it a session. The report names the likely cause and the nodes involved. This module only observes.
 
 use super::{Attachment, Attachments, Phase};
 use proto::Time;

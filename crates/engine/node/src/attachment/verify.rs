@@ -1,11 +1,11 @@
 //! Tracks the progress of `blockctl volume verify`.
 //!
 //! metad, the metadata service, sends the order to the node that runs the *session* (the only writer) of the volume's
-//! *branch* (its data). The session reads and compares all replicas. This module submits one range at a time to it, like a
-//! guest's request, and adds up the findings for each drive.
+//! *branch* (its data). The session reads and compares all replicas. This module submits one range at a time to it,
+//! like a guest's request, and adds up the findings for each drive.
 //!
-//! The node reports the state to metad whenever metad repeats the order, and at the end. It keeps the result until newer
-//! ones displace it.
+//! The node reports the state to metad whenever metad repeats the order, and at the end. It keeps the result until
+//! newer ones displace it.
 
 use super::requests::{PendingRequest, Requester};
 use crate::event::Notice;

@@ -1,10 +1,11 @@
 //! Routes metad's responses and watch updates to the parts that they concern, and builds heartbeats.
 //!
-//! metad is the cluster's metadata service. It responds to the node's requests, and pushes *watch updates* without being
-//! asked: changes to the attached volumes, commands for the drives, and settings. This module decides nothing itself.
+//! metad is the cluster's metadata service. It responds to the node's requests, and pushes *watch updates* without
+//! being asked: changes to the attached volumes, commands for the drives, and settings. This module decides nothing
+//! itself.
 //!
-//! A *branch* is a volume's data, and its *session* is its only writer. Every shard (thread) of the process receives every
-//! update, and acts on those for its own branches and drives.
+//! A *branch* is a volume's data, and its *session* is its only writer. Every shard (thread) of the process receives
+//! every update, and acts on those for its own branches and drives.
 
 use super::Node;
 use crate::metad::Purpose;

@@ -1,8 +1,9 @@
 //! The [`Node`] state machine, which coordinates the parts of a node.
 //!
-//! A node is the data plane of one blockd thread. It serves local guests through *sessions*, each of which is the only writer
-//! of a *branch* (a volume's data) and replicates its writes. It also serves the sessions of all nodes through the *stores* of
-//! its drives. The I/O layer calls [`Node::handle`] for each event, and carries out the effects from [`Node::poll`].
+//! A node is the data plane of one blockd thread. It serves local guests through *sessions*, each of which is the only
+//! writer of a *branch* (a volume's data) and replicates its writes. It also serves the sessions of all nodes through
+//! the *stores* of its drives. The I/O layer calls [`Node::handle`] for each event, and carries out the effects from
+//! [`Node::poll`].
 //!
 //! Guest I/O takes a short path. Anything else requests a *maintenance pass*, in which every part runs its timers.
 //!

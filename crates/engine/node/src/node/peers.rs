@@ -1,10 +1,12 @@
 //! Routes input from links, completes handshakes, and passes replies from replicas to their requesters.
 //!
-//! A *link* is one TCP connection between two nodes. The node that dials sends requests on it, and the other one replies. The
-//! I/O layer passes all received bytes to [`Node::receive`]. Requests continue in `serve`, and replies are routed here.
+//! A *link* is one TCP connection between two nodes. The node that dials sends requests on it, and the other one
+//! replies. The I/O layer passes all received bytes to [`Node::receive`]. Requests continue in `serve`, and replies are
+//! routed here.
 //!
-//! Most replies go to a *session*, the only writer of a *branch* (a volume's data), or to a snapshot reader. Others concern
-//! *leases*: a replica's node promises a session not to accept a newer one for a few seconds, so that it may serve reads.
+//! Most replies go to a *session*, the only writer of a *branch* (a volume's data), or to a snapshot reader. Others
+//! concern *leases*: a replica's node promises a session not to accept a newer one for a few seconds, so that it may
+//! serve reads.
 
 use super::Node;
 use crate::attachment::Attachments;

@@ -1,13 +1,14 @@
 //! Routes requests to the local replicas, and the effects of their stores.
 //!
-//! A *store* is the state machine of one drive. It keeps *replicas*, which are copies of chunks of a *branch* (a volume's
-//! data). Requests come from other nodes, and from this node's own sessions, snapshot readers and resyncs. Each sender has
-//! a [`Source`], to which the replies go.
+//! A *store* is the state machine of one drive. It keeps *replicas*, which are copies of chunks of a *branch* (a
+//! volume's data). Requests come from other nodes, and from this node's own sessions, snapshot readers and resyncs.
+//! Each sender has a [`Source`], to which the replies go.
 //!
-//! Most requests go straight to a store. The main exception is a *fence*. A branch has one writer, its *session*, and each
-//! new session has a higher *epoch*. Its fence makes the drive refuse the older epochs. An older session may still hold a
-//! *lease*, this node's promise not to accept a newer one, and serve reads on the strength of it. The fence therefore
-//! waits until that lease has ended. Requests about leases, resyncs and live migration go to the part that owns that state.
+//! Most requests go straight to a store. The main exception is a *fence*. A branch has one writer, its *session*, and
+//! each new session has a higher *epoch*. Its fence makes the drive refuse the older epochs. An older session may still
+//! hold a *lease*, this node's promise not to accept a newer one, and serve reads on the strength of it. The fence
+//! therefore waits until that lease has ended. Requests about leases, resyncs and live migration go to the part that
+//! owns that state.
 
 use super::{Node, Shutdown};
 use crate::event::{Effect, Notice};

@@ -2,11 +2,11 @@
 //!
 //! `Event::Shutdown` begins the sequence, each of the node's timer passes advances it, and `Effect::Stopped` ends it.
 //!
-//! A *session*, the writer of an attached volume, needs the drives and links in order to finish its writes, flush them and
-//! detach cleanly. That includes the drives of the *siblings*, the other shards (threads) of this process. If a sibling
-//! closed its drives first, the session could not flush, and a clean stop would mark replicas as stale. A shard therefore
-//! signals that its sessions have closed by closing its links to its siblings, and it keeps its drives open until they have
-//! all done the same.
+//! A *session*, the writer of an attached volume, needs the drives and links in order to finish its writes, flush them
+//! and detach cleanly. That includes the drives of the *siblings*, the other shards (threads) of this process. If a
+//! sibling closed its drives first, the session could not flush, and a clean stop would mark replicas as stale. A shard
+//! therefore signals that its sessions have closed by closing its links to its siblings, and it keeps its drives open
+//! until they have all done the same.
 
 use super::Node;
 use crate::attachment::Attachments;

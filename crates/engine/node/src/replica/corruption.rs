@@ -1,9 +1,9 @@
 //! Reports bad blocks to the cluster's event log, which metad, the metadata service, keeps.
 //!
 //! The store of each drive reports the bad blocks that it finds and repairs. A *session*, the writer of a *branch* (a
-//! volume's data), reports the blocks that are bad on every replica. This module adds them up, and sends one report at a
-//! time when `Node` runs its timers. Retries reuse the report's request id, so metad counts each report once. It repairs
-//! nothing itself. See `docs/internals/consistency.md#corruption-and-repair`.
+//! volume's data), reports the blocks that are bad on every replica. This module adds them up, and sends one report at
+//! a time when `Node` runs its timers. Retries reuse the report's request id, so metad counts each report once. It
+//! repairs nothing itself. See `docs/internals/consistency.md#corruption-and-repair`.
 
 use crate::metad::{MetadClient, Purpose, RESEND_INTERVAL};
 use crate::outbox::Outbox;

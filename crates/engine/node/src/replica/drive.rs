@@ -1,9 +1,9 @@
 //! One local drive: its store, its lifecycle, and the reports that metad needs about it.
 //!
-//! The *store* is the state machine that keeps the drive's *replicas*, its copies of chunks of volumes. `Node` passes every
-//! request for the drive through [`Drive::admit`] and [`Drive::submit`]. The requests come from *sessions*. A session is
-//! the only writer of a *branch* (a volume's data), and metad, the metadata service, gives each new session a higher
-//! *epoch*. A *fence* is the request that makes a drive refuse all older epochs.
+//! The *store* is the state machine that keeps the drive's *replicas*, its copies of chunks of volumes. `Node` passes
+//! every request for the drive through [`Drive::admit`] and [`Drive::submit`]. The requests come from *sessions*. A
+//! session is the only writer of a *branch* (a volume's data), and metad, the metadata service, gives each new session
+//! a higher *epoch*. A *fence* is the request that makes a drive refuse all older epochs.
 //!
 //! # Confirmation
 //!
@@ -14,9 +14,9 @@
 //!
 //! # Inventories
 //!
-//! After metad has been restored from a backup, it asks each drive for an *inventory*: a list of its branches and replicas.
-//! The restored metad rebuilds its state from these lists, so the drive then refuses the requests of older sessions
-//! that would make its list wrong.
+//! After metad has been restored from a backup, it asks each drive for an *inventory*: a list of its branches and
+//! replicas. The restored metad rebuilds its state from these lists, so the drive then refuses the requests of older
+//! sessions that would make its list wrong.
 
 use super::DriveIndex;
 use super::flush_timer::FlushTimer;
@@ -717,7 +717,7 @@ impl Drive {
 
     /// Returns the drive's median flush latency, if it serves and has been measured.
     pub(super) fn flush_latency(&self) -> Option<Span> {
-        self.flush_timer.median().filter(|_| self.is_serving())
+        if self.is_serving() { self.flush_timer.median() } else { None }
     }
 
     /// Describes the drive for the admin socket and metrics.

@@ -1,9 +1,10 @@
 //! The set of local drives.
 //!
-//! `Node` adds a drive here when the I/O layer has opened it, and looks it up for each request, each completed I/O and each
-//! command from metad, the metadata service. Every drive has a *store*, the state machine that keeps its *replicas* (copies
-//! of chunks of volumes). Two of metad's commands free data: a *delete command* names replicas to erase, and a *retention
-//! list* names the snapshots of a volume that must be kept. This module only forwards them, and the store checks them.
+//! `Node` adds a drive here when the I/O layer has opened it, and looks it up for each request, each completed I/O and
+//! each command from metad, the metadata service. Every drive has a *store*, the state machine that keeps its
+//! *replicas* (copies of chunks of volumes). Two of metad's commands free data: a *delete command* names replicas to
+//! erase, and a *retention list* names the snapshots of a volume that must be kept. This module only forwards them, and
+//! the store checks them.
 //!
 //! A drive is addressed in three ways: by the I/O layer's handle, by the [`DriveId`] in its superblock (known
 //! only once it is mounted), and internally by [`DriveIndex`]. This module keeps those mappings, the settings that

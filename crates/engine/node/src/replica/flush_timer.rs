@@ -1,7 +1,7 @@
 //! Measures how long a drive takes to make a small write durable, by timing a few of its store's operations.
 //!
-//! Each `Drive` shows its timer all I/O on the way to and from the device. The median goes into the node's heartbeats, from
-//! which the cluster finds its slow drives.
+//! Each `Drive` shows its timer all I/O on the way to and from the device. The median goes into the node's heartbeats,
+//! from which the cluster finds its slow drives.
 //!
 //! The timed operations are those that a guest's commit waits for: flushes and FUA writes, or plain writes on a
 //! write-through drive. The timer causes no I/O, so an idle drive keeps its last result.

@@ -1,7 +1,8 @@
 //! The replicas that this node stores: its drives, and the background work on them.
 //!
-//! A volume's data is a *branch*, which is divided into *chunks* of 256 MiB by default. A *replica* is one drive's copy of
-//! one chunk. The crate `store` keeps the replicas on a drive, and the modules here connect it to the rest of the cluster:
+//! A volume's data is a *branch*, which is divided into *chunks* of 256 MiB by default. A *replica* is one drive's copy
+//! of one chunk. The crate `store` keeps the replicas on a drive, and the modules here connect it to the rest of the
+//! cluster:
 //!
 //! - `drives` and `drive` mount the drives, admit requests to them, and report on them to metad, the metadata service.
 //! - `resync` fills a stale or new replica from an up-to-date one.

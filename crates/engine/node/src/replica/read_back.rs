@@ -1,14 +1,15 @@
 //! Carries out metad's orders to read back replicas (`docs/internals/consistency.md#erasing-replicas`).
 //!
-//! A *replica* is one drive's copy of a chunk of a volume, and its *incarnation* is the number that identifies it. When a
-//! rebuild or a drain has moved a replica, the old one may have the only intact version of a block. metad, the metadata
-//! service, therefore erases it only after a *read-back*: a remaining replica reads all its blocks, in all *views* (the
-//! snapshots and the current state). `Node` passes metad's orders to [`ReadBacks`], and routes its [`Output`].
+//! A *replica* is one drive's copy of a chunk of a volume, and its *incarnation* is the number that identifies it. When
+//! a rebuild or a drain has moved a replica, the old one may have the only intact version of a block. metad, the
+//! metadata service, therefore erases it only after a *read-back*: a remaining replica reads all its blocks, in all
+//! *views* (the snapshots and the current state). `Node` passes metad's orders to [`ReadBacks`], and routes its
+//! [`Output`].
 //!
-//! Each drive reads one replica at a time, in steps of 1 MiB. If a step finds bad blocks, the chunk's other replicas, the
-//! *donors*, are asked for them in turn. A donor's block is used only if it has the checksum that the bad block should
-//! have, so it does not matter which writes the donor has missed. For the same reason, the volume's writer takes no part.
-//! The result lists the donors that are *unneeded*, which permits metad to erase them.
+//! Each drive reads one replica at a time, in steps of 1 MiB. If a step finds bad blocks, the chunk's other replicas,
+//! the *donors*, are asked for them in turn. A donor's block is used only if it has the checksum that the bad block
+//! should have, so it does not matter which writes the donor has missed. For the same reason, the volume's writer takes
+//! no part. The result lists the donors that are *unneeded*, which permits metad to erase them.
 //!
 //! # Invariants
 //!

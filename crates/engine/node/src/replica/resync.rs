@@ -1,8 +1,9 @@
 //! The target's side of a resync: comparing a stale replica with its source and fetching the differences.
 //!
-//! A *replica* is one drive's copy of a chunk of a *branch* (a volume's data). A resync overwrites a stale or new replica,
-//! the *target*, until it equals an up-to-date one, the *source*. It covers every *view* of the chunk: each snapshot, and
-//! the writable *head*. Views are numbered by *generation*, and taking a snapshot *seals* the head's generation.
+//! A *replica* is one drive's copy of a chunk of a *branch* (a volume's data). A resync overwrites a stale or new
+//! replica, the *target*, until it equals an up-to-date one, the *source*. It covers every *view* of the chunk: each
+//! snapshot, and the writable *head*. Views are numbered by *generation*, and taking a snapshot *seals* the head's
+//! generation.
 //!
 //! The branch's *session*, its only writer, drives the resync (`docs/internals/consistency.md#resync`). A newer session
 //! has a higher *epoch*. `Node` passes the session's requests to [`Resyncs`], and routes its [`Output`], so the data
@@ -27,8 +28,8 @@
 //! - `ResyncFetched` is sent only after the store has applied every extent that differed.
 //! - An attempt is dropped silently when the session's connection closes.
 //! - An attempt fails when the source restarts or the connection to it is lost.
-//! - Progress covers only sealed views. It does not outlast the epoch, the chunk's *configuration* (its numbered list of
-//!   replicas) or the target's mount.
+//! - Progress covers only sealed views. It does not outlast the epoch, the chunk's *configuration* (its numbered list
+//!   of replicas) or the target's mount.
 
 mod latency;
 mod pacer;
@@ -292,8 +293,8 @@ impl Resyncs {
             Some(earlier) if earlier.epoch == epoch && earlier.configuration == configuration => {
                 earlier.progress
             }
-            // With `compare_all`, the target may have lost flushed writes of a snapshot. If its claim were believed, they
-            // would never be copied.
+            // The session has found the target to differ from its peers, so it may have lost flushed writes of a
+            // snapshot. If its claim were believed, they would never be copied.
             _ if compare_all && !Bug::ClaimUncomparedViews.is_enabled() => {
                 Progress::new(extents, Generation(0))
             }

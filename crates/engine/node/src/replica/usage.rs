@@ -1,8 +1,8 @@
 //! Measures the space that a volume's replicas use on the local drives, for `blockctl volume show --space`.
 //!
-//! metad, the metadata service, sends each node a list of its *replicas* (a drive's copies of the volume's chunks), and adds
-//! up the results. A replica stores its data in *extents* of 64 KiB. The scan attributes each extent to the *views* that read
-//! it, which are the volume's current state and its snapshots.
+//! metad, the metadata service, sends each node a list of its *replicas* (a drive's copies of the volume's chunks), and
+//! adds up the results. A replica stores its data in *extents* of 64 KiB. The scan attributes each extent to the
+//! *views* that read it, which are the volume's current state and its snapshots.
 //!
 //! A scan reads only the stores' in-memory tables. It runs in short slices, so that it does not delay guest I/O.
 //! Results are not kept: if one is lost, metad repeats the request and the scan runs again.

@@ -1,8 +1,8 @@
 //! Measures how much resyncs slow down the guests of this node.
 //!
-//! Resyncs, which copy data to stale replicas, run in cycles: they copy for a fraction of each cycle, and then pause. The
-//! second half of the pause is the *quiet part*. The pacer reports each guest request and completion here, and the node's
-//! heartbeats carry the resulting cost to the metadata service, which adjusts the fraction.
+//! Resyncs, which copy data to stale replicas, run in cycles: they copy for a fraction of each cycle, and then pause.
+//! The second half of the pause is the *quiet part*. The pacer reports each guest request and completion here, and the
+//! node's heartbeats carry the resulting cost to the metadata service, which adjusts the fraction.
 //!
 //! Latency is measured from a guest's request to its completion, so it includes every drive, link and core on the
 //! way. No request is timed individually. By Little's law, the mean latency is the number of requests in flight,
@@ -147,6 +147,9 @@ impl GuestLatency {
     /// percentage of their speed that they would lose if resyncs never paused. Returns `None` if they are idle.
     #[expect(clippy::cast_possible_truncation, reason = "the cast saturates")]
     pub fn cost(&self) -> Option<u16> {
-        (self.active_cycles > 0).then(|| self.past.cost().max(self.peak_cost).round() as u16)
+        if self.active_cycles == 0 {
+            return None;
+        }
+        Some(self.past.cost().max(self.peak_cost).round() as u16)
     }
 }

@@ -1,7 +1,8 @@
 //! Decides when resyncs may copy data (`docs/design/failures.md#pacing`).
 //!
-//! A *resync* copies data to a stale or new replica, and competes with guests for drives and links. The node that receives the
-//! data asks its [`Pacer`] before it starts reads from the *source* replica. metad, the metadata service, sets the schedule.
+//! A *resync* copies data to a stale or new replica, and competes with guests for drives and links. The node that
+//! receives the data asks its [`Pacer`] before it starts reads from the *source* replica. metad, the metadata service,
+//! sets the schedule.
 //!
 //! Time is divided into cycles. Resyncs copy at full speed for a fraction of each cycle, and pause for the rest. metad
 //! aligns the cycles of all nodes, so in the pause no resync disturbs any drive, link or core of the cluster. The
@@ -143,8 +144,8 @@ impl Pacer {
         self.guests_until = now + GUESTS_ACTIVE_FOR;
     }
 
-    /// Returns whether the nodes that copy from this one must be told that its replicas serve guests. With a schedule, they
-    /// pause anyway.
+    /// Returns whether the nodes that copy from this one must be notified that its replicas serve guests. With a
+    /// schedule, they pause anyway.
     pub fn must_report_busy(&self, now: Time) -> bool {
         now < self.guests_until && self.scheduled(now).is_none()
     }

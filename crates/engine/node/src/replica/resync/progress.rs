@@ -1,8 +1,9 @@
 //! Records which snapshots the target of a resync already holds, for each 64 KiB extent of its chunk.
 //!
-//! A resync copies a chunk from an up-to-date replica to a stale one, the *target*. It compares each *view* of the chunk: the
-//! snapshots and the current state. Views are numbered by *generation*. Taking a snapshot *seals* the current generation and
-//! aborts the running attempt, so with frequent snapshots a long resync would never end if each attempt started over.
+//! A resync copies a chunk from an up-to-date replica to a stale one, the *target*. It compares each *view* of the
+//! chunk: the snapshots and the current state. Views are numbered by *generation*. Taking a snapshot *seals* the
+//! current generation and aborts the running attempt, so with frequent snapshots a long resync would never end if each
+//! attempt started over.
 //!
 //! A sealed view never changes, so it needs to be copied only once. An attempt that follows an aborted one therefore
 //! compares only the newer views of the extents that were finished.
