@@ -1,4 +1,6 @@
 //! A power failure after which node 3 stays off. See `docs/internals/consistency.md#a-host-that-stays-off`.
+//!
+//! The tests run real nodes, stores and metadata in virtual time, on the `Cluster` of `harness`.
 
 use super::*;
 use schema::{rpc, v1};

@@ -1,4 +1,6 @@
 //! Attaching: late responses from metad, renamed and deleted volumes, and writes of disconnected clients.
+//!
+//! The tests run real nodes, stores and metadata in virtual time, on the `Cluster` of `harness`.
 
 use super::*;
 use cluster::core::placement::new_chunks::Plan;

@@ -1,4 +1,6 @@
 //! Guests that are faster than the network: they are slowed down fairly, and only real faults cost a replica.
+//!
+//! The tests run real nodes, stores and metadata in virtual time, on the `Cluster` of `harness`.
 
 use super::*;
 use proto::control::ChangeCause;

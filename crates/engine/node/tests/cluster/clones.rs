@@ -1,4 +1,6 @@
 //! Clones: they read unwritten blocks from the replicas of their parents, and leave the parents unchanged.
+//!
+//! The tests run real nodes, stores and metadata in virtual time, on the `Cluster` of `harness`.
 
 use super::*;
 use replication::event::WaitReason;

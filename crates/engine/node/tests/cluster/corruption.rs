@@ -1,4 +1,6 @@
 //! Bad blocks: detection by scrub and verification, repair, and reports to metad.
+//!
+//! The tests run real nodes, stores and metadata in virtual time, on the `Cluster` of `harness`.
 
 use super::*;
 use proto::control::Corruption;

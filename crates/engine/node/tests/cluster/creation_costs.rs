@@ -1,4 +1,6 @@
 //! The latency of a guest's writes while other volumes are created.
+//!
+//! The tests run real nodes, stores and metadata in virtual time, on the `Cluster` of `harness`.
 
 use super::*;
 

@@ -1,4 +1,6 @@
 //! Blocks that are bad on every replica: when metad reports them, and when it stops.
+//!
+//! The tests run real nodes, stores and metadata in virtual time, on the `Cluster` of `harness`.
 
 use super::*;
 use schema::rpc;

@@ -1,4 +1,6 @@
 //! The life of a drive: mounting, confirmation by metad, failure and removal.
+//!
+//! The tests run real nodes, stores and metadata in virtual time, on the `Cluster` of `harness`.
 
 use super::*;
 use crate::restarts::with_copies;

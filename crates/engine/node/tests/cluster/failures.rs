@@ -1,4 +1,6 @@
 //! Crashes, power loss, hung nodes and network faults: no acknowledged write may be lost.
+//!
+//! The tests run real nodes, stores and metadata in virtual time, on the `Cluster` of `harness`.
 
 use super::*;
 

@@ -1,4 +1,6 @@
 //! What heartbeats report for health and balancing: stalled guests with their causes, and the space in use.
+//!
+//! The tests run real nodes, stores and metadata in virtual time, on the `Cluster` of `harness`.
 
 use super::*;
 use proto::control::health::StallCause;

@@ -1,4 +1,6 @@
 //! Resyncs of chunks with a long history: their costs, and their progress across seals and deletions.
+//!
+//! The tests run real nodes, stores and metadata in virtual time, on the `Cluster` of `harness`.
 
 use super::*;
 use proto::work::{Unit, Work};

@@ -1,4 +1,6 @@
 //! No move erases the last intact version of a block (`docs/internals/consistency.md#erasing-replicas`).
+//!
+//! The tests run real nodes, stores and metadata in virtual time, on the `Cluster` of `harness`.
 
 use super::*;
 use crate::restarts::with_copies;

@@ -1,4 +1,6 @@
 //! Drives that lose flushed writes: the comparison after an unclean mount, and `volume verify`.
+//!
+//! The tests run real nodes, stores and metadata in virtual time, on the `Cluster` of `harness`.
 
 use super::*;
 use cluster::stored::Class;

@@ -1,4 +1,6 @@
 //! The cost of the loss, the return and the replacement of a node, by the size and the number of the volumes.
+//!
+//! The tests run real nodes, stores and metadata in virtual time, on the `Cluster` of `harness`.
 
 use super::*;
 use proto::work::Work;

@@ -1,4 +1,6 @@
 //! Live migration: a volume is open on two nodes, and its session moves to the node that writes.
+//!
+//! The tests run real nodes, stores and metadata in virtual time, on the `Cluster` of `harness`.
 
 use super::resume::request_resume;
 use super::*;

@@ -1,4 +1,6 @@
 //! How long a guest waits for a replica that has died, and which disturbances must not cost a replica.
+//!
+//! The tests run real nodes, stores and metadata in virtual time, on the `Cluster` of `harness`.
 
 use super::*;
 

@@ -1,4 +1,6 @@
 //! Live migration of a published volume, which moves only from its writer to the target.
+//!
+//! The tests run real nodes, stores and metadata in virtual time, on the `Cluster` of `harness`.
 
 use super::*;
 use schema::{rpc, v1};

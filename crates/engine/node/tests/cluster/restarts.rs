@@ -1,4 +1,6 @@
 //! Restarts of a node: how long guests wait for its drive, and when they continue without it.
+//!
+//! The tests run real nodes, stores and metadata in virtual time, on the `Cluster` of `harness`.
 
 use super::*;
 use cluster::stored::Class;

@@ -1,4 +1,6 @@
 //! Clients that reconnect after their node has restarted. They continue only if the volume has not changed.
+//!
+//! The tests run real nodes, stores and metadata in virtual time, on the `Cluster` of `harness`.
 
 use super::*;
 use cluster::core::placement::new_chunks::Plan;

@@ -1,4 +1,6 @@
 //! The life of a session: opening, sharing, takeover, closing and shutdown.
+//!
+//! The tests run real nodes, stores and metadata in virtual time, on the `Cluster` of `harness`.
 
 use super::*;
 

@@ -1,4 +1,6 @@
 //! Snapshots: sealing them under load, and reading them on nodes that hold no replica.
+//!
+//! The tests run real nodes, stores and metadata in virtual time, on the `Cluster` of `harness`.
 
 use super::*;
 

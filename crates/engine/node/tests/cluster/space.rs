@@ -1,4 +1,6 @@
 //! Usage scans: their results must match a count made block by block.
+//!
+//! The tests run real nodes, stores and metadata in virtual time, on the `Cluster` of `harness`.
 
 use super::*;
 use proto::message::{Usage, ViewUsage};

@@ -1,4 +1,6 @@
 //! Serving a volume from a stale replica after its in-sync replicas are lost.
+//!
+//! The tests run real nodes, stores and metadata in virtual time, on the `Cluster` of `harness`.
 
 use super::*;
 

@@ -1,4 +1,6 @@
 //! The space that zeroes take in clones and over snapshots, and the freeing of hidden layers.
+//!
+//! The tests run real nodes, stores and metadata in virtual time, on the `Cluster` of `harness`.
 
 use super::*;
 

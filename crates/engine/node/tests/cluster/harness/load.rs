@@ -1,4 +1,4 @@
-//! A guest that writes continuously, and whose history is checked by the `oracle` crate.
+//! A guest that writes continuously, and whose history is checked by the `history-checker` crate.
 
 use super::Cluster;
 use history_checker::{Checker, Entry, OpId, OpKind, Outcome, VolumeNumber};
