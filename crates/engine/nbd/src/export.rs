@@ -1,4 +1,8 @@
 //! The properties of an export that the server advertises to clients.
+//!
+//! An *export* is a volume or snapshot that an NBD client can open. The *backend*, the code that drives the server,
+//! describes it, and the handshake sends that description. A *session* is the state machine that replicates a volume's
+//! writes.
 
 use crate::wire::{BlockSizes, Mode, tflag};
 use proto::limits::{BLOCK, REQUEST_ADVERTISED, SECTOR};
@@ -30,7 +34,7 @@ impl Export {
     /// `NBD_FLAG_CAN_MULTI_CONN` is safe because all connections to an export share one session, whose flush
     /// covers every write that it has acknowledged.
     pub fn flags(&self, mode: Mode) -> u16 {
-        let mut f = tflag::HAS_FLAGS
+        let mut flags = tflag::HAS_FLAGS
             | tflag::SEND_FLUSH
             | tflag::SEND_FUA
             | tflag::SEND_TRIM
@@ -39,11 +43,11 @@ impl Export {
             | tflag::SEND_CACHE
             | tflag::SEND_FAST_ZERO;
         if self.read_only {
-            f |= tflag::READ_ONLY;
+            flags |= tflag::READ_ONLY;
         }
         if mode >= Mode::Structured {
-            f |= tflag::SEND_DF;
+            flags |= tflag::SEND_DF;
         }
-        f
+        flags
     }
 }

@@ -1,4 +1,7 @@
 //! Reassembles a header or option from input that arrives in arbitrary pieces. The caller bounds the size.
+//!
+//! TCP has no message boundaries, so the NBD server and client collect each fixed-size part in a [`Gather`] before they
+//! parse it.
 
 #[derive(Default)]
 pub(crate) struct Gather {
@@ -10,9 +13,9 @@ impl Gather {
     /// The caller must then call `take` or `clear`.
     pub fn fill(&mut self, need: usize, input: &mut &[u8]) -> bool {
         debug_assert!(self.buffer.len() <= need, "more bytes are buffered than needed");
-        let n = (need - self.buffer.len()).min(input.len());
-        self.buffer.extend_from_slice(&input[..n]);
-        *input = &input[n..];
+        let count = (need - self.buffer.len()).min(input.len());
+        self.buffer.extend_from_slice(&input[..count]);
+        *input = &input[count..];
         self.buffer.len() == need
     }
 
@@ -32,8 +35,8 @@ impl Gather {
 
 /// Skips up to `left` bytes at the front of `input` and reduces `left`. Returns whether it has reached zero.
 pub(crate) fn discard(left: &mut u64, input: &mut &[u8]) -> bool {
-    let n = usize::try_from(*left).map_or(input.len(), |l| l.min(input.len()));
-    *input = &input[n..];
-    *left -= n as u64;
+    let count = usize::try_from(*left).map_or(input.len(), |left| left.min(input.len()));
+    *input = &input[count..];
+    *left -= count as u64;
     *left == 0
 }

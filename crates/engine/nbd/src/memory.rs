@@ -1,5 +1,8 @@
 //! An in-memory disk and a [`Server`] backend that exports it, for tests and for benchmarks of the NBD path
 //! without a volume behind it.
+//!
+//! The disk has blocks of 4 KiB, like a volume. To answer queries for the changes since a snapshot, it numbers the
+//! intervals between snapshots as *generations*, and remembers the one in which each block last changed.
 
 use crate::export::Export;
 use crate::server::{ExportListing, Op, Query, ReadPiece, RefusalKind, Refused, RequestId, Server};
@@ -7,6 +10,7 @@ use proto::limits::{BLOCK, SECTOR};
 use proto::message::{BlockState, Run};
 use proto::{Generation, PageBuf, Payload, Version};
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 
 /// A sparse in-memory disk. Blocks that were never written, or were discarded or zeroed, store no data and
 /// read as zeroes.
@@ -78,8 +82,7 @@ impl MemoryDisk {
         self.mark_changed(offset, len);
         let first = offset / BLOCK_BYTES;
         for (i, block) in (first..(offset + len).div_ceil(BLOCK_BYTES)).enumerate() {
-            let from = offset.max(block * BLOCK_BYTES) - block * BLOCK_BYTES;
-            let to = (offset + len).min((block + 1) * BLOCK_BYTES) - block * BLOCK_BYTES;
+            let (from, to) = part_of_block(block, offset..offset + len);
             if to - from == BLOCK_BYTES {
                 self.blocks.insert(block, data.slice(i, 1));
             } else {
@@ -93,9 +96,12 @@ impl MemoryDisk {
         self.changed_in.extend(blocks.map(|block| (block, self.generation)));
     }
 
+    /// Overwrites a part of a block, from the byte `at`.
     fn merge(&mut self, block: u64, at: u64, bytes: &[u8]) {
-        let mut page =
-            self.blocks.get(&block).map_or_else(|| PageBuf::zeroed(1), |p| PageBuf::copy_of(p.bytes()));
+        let mut page = self
+            .blocks
+            .get(&block)
+            .map_or_else(|| PageBuf::zeroed(1), |payload| PageBuf::copy_of(payload.bytes()));
         page.bytes_mut()[to_usize(at)..to_usize(at) + bytes.len()].copy_from_slice(bytes);
         self.blocks.insert(block, page.freeze());
     }
@@ -109,8 +115,7 @@ impl MemoryDisk {
             .map(|(&block, _)| block)
             .collect();
         for block in written {
-            let from = offset.max(block * BLOCK_BYTES) - block * BLOCK_BYTES;
-            let to = end.min((block + 1) * BLOCK_BYTES) - block * BLOCK_BYTES;
+            let (from, to) = part_of_block(block, offset..end);
             if to - from == BLOCK_BYTES {
                 self.blocks.remove(&block);
             } else {
@@ -123,8 +128,7 @@ impl MemoryDisk {
         let end = offset + u64::from(len);
         (offset / BLOCK_BYTES..end.div_ceil(BLOCK_BYTES))
             .map(|block| {
-                let from = offset.max(block * BLOCK_BYTES) - block * BLOCK_BYTES;
-                let to = end.min((block + 1) * BLOCK_BYTES) - block * BLOCK_BYTES;
+                let (from, to) = part_of_block(block, offset..end);
                 let len = to_u32(to - from);
                 match self.blocks.get(&block) {
                     Some(payload) => ReadPiece::Data { payload: payload.clone(), skip: to_u32(from), len },
@@ -139,14 +143,14 @@ impl MemoryDisk {
     }
 
     fn changes(&self, offset: u64, len: u64, since: Generation) -> Vec<Run> {
-        let newer = |changed_in: &(&u64, &u32)| *changed_in.1 > since.0;
+        let newer = |&(_, generation): &(&u64, &u32)| *generation > since.0;
         Self::runs(offset, len, |blocks| {
             self.changed_in.range(blocks).filter(newer).map(|(block, _)| *block).collect()
         })
     }
 
     /// Builds runs for a byte range. The blocks that `present` returns are data, and all others are absent.
-    fn runs(offset: u64, len: u64, present: impl Fn(std::ops::Range<u64>) -> Vec<u64>) -> Vec<Run> {
+    fn runs(offset: u64, len: u64, present: impl Fn(Range<u64>) -> Vec<u64>) -> Vec<Run> {
         let run = |count: u64, state| Run {
             count: to_u32(count),
             state,
@@ -170,16 +174,22 @@ impl MemoryDisk {
     }
 }
 
+/// Returns the start and end, relative to `block`, of the part of `bytes` that lies in that block.
+fn part_of_block(block: u64, bytes: Range<u64>) -> (u64, u64) {
+    let start = block * BLOCK_BYTES;
+    (bytes.start.max(start) - start, bytes.end.min(start + BLOCK_BYTES) - start)
+}
+
 fn unknown(name: &str) -> Refused {
     Refused { kind: RefusalKind::Unknown, message: format!("no volume \"{name}\"") }
 }
 
-fn to_usize(n: u64) -> usize {
-    usize::try_from(n).expect("within a block")
+fn to_usize(value: u64) -> usize {
+    usize::try_from(value).expect("within a block")
 }
 
-fn to_u32(n: u64) -> u32 {
-    u32::try_from(n).expect("a request's blocks fit 32 bits")
+fn to_u32(value: u64) -> u32 {
+    u32::try_from(value).expect("a request's blocks fit 32 bits")
 }
 
 /// A backend that exports one [`MemoryDisk`].
@@ -208,7 +218,8 @@ impl MemoryBackend {
                     description: "a disk in memory".to_owned(),
                 })),
                 Query::Contexts { name, since } if name == self.name => {
-                    let found = since.iter().map(|s| self.disk.snapshots.get(s).copied()).collect();
+                    let found =
+                        since.iter().map(|snapshot| self.disk.snapshots.get(snapshot).copied()).collect();
                     server.respond_contexts(Ok(found));
                 }
                 Query::Contexts { name, .. } => server.respond_contexts(Err(unknown(&name))),

@@ -1,5 +1,8 @@
 //! The queue of bytes to send to the peer.
 //!
+//! The NBD server and client encode their messages into an [`Output`], and their caller takes the [`Piece`]s from it
+//! when the socket is writable.
+//!
 //! Headers and small payloads are copied into one buffer. Large payloads are queued by reference, so that the
 //! I/O layer can send them without copying.
 
@@ -35,7 +38,7 @@ impl Piece {
     /// Returns the length in bytes.
     pub fn len(&self) -> usize {
         match self {
-            Piece::Bytes(b) => b.len(),
+            Piece::Bytes(bytes) => bytes.len(),
             Piece::Data { len, .. } | Piece::Zeroes { len } => *len,
         }
     }
@@ -48,7 +51,7 @@ impl Piece {
     /// Appends a copy of the piece's bytes to `out`.
     pub fn append_to(&self, out: &mut Vec<u8>) {
         match self {
-            Piece::Bytes(b) => out.extend_from_slice(b),
+            Piece::Bytes(bytes) => out.extend_from_slice(bytes),
             Piece::Data { payload, skip, len } => out.extend_from_slice(&payload.bytes()[*skip..skip + len]),
             Piece::Zeroes { len } => out.resize(out.len() + len, 0),
         }
@@ -76,16 +79,16 @@ impl Output {
         self.bytes += bytes.len();
     }
 
-    pub fn u16(&mut self, v: u16) {
-        self.put(&v.to_be_bytes());
+    pub fn u16(&mut self, value: u16) {
+        self.put(&value.to_be_bytes());
     }
 
-    pub fn u32(&mut self, v: u32) {
-        self.put(&v.to_be_bytes());
+    pub fn u32(&mut self, value: u32) {
+        self.put(&value.to_be_bytes());
     }
 
-    pub fn u64(&mut self, v: u64) {
-        self.put(&v.to_be_bytes());
+    pub fn u64(&mut self, value: u64) {
+        self.put(&value.to_be_bytes());
     }
 
     pub fn zeroes(&mut self, len: usize) {
@@ -143,8 +146,8 @@ impl Output {
     pub fn drain_into(&mut self, out: &mut Vec<u8>) {
         while let Some(piece) = self.poll() {
             piece.append_to(out);
-            if let Piece::Bytes(b) = piece {
-                self.recycle(b);
+            if let Piece::Bytes(bytes) = piece {
+                self.recycle(bytes);
             }
         }
     }

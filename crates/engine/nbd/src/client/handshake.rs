@@ -1,5 +1,10 @@
 //! The client side of the newstyle handshake. It sends one option at a time, and falls back to a simpler mode
 //! if the server refuses an optional feature.
+//!
+//! `Client` passes the received bytes to [`Handshake::step`]. The *options* are sent in a fixed order: TLS, the reply
+//! format, the *metadata context* (the kind of information that block status requests return), and last the option for
+//! the caller's [`Goal`], such as opening an *export* (a volume or snapshot). The methods that parse a reply return
+//! `None` if it violates the protocol.
 
 use super::{Event, Goal, Negotiated, Options, ProtocolError};
 use crate::gather::Gather;
@@ -71,25 +76,28 @@ impl Handshake {
 
     pub fn step(&mut self, input: &mut &[u8], out: &mut Output) -> Step {
         let need = match self.state {
+            // Two magic numbers and the flags.
             State::Greeting => 18,
             State::ReplyHeader => OPTION_REPLY_LEN,
             State::ReplyData { len, .. } => len as usize,
+            // The size and the flags.
             State::ExportName => 10 + if self.no_zeroes { 0 } else { ZEROES },
         };
         if !self.gather.fill(need, input) {
             return Step::Continue;
         }
+
         let bytes = self.gather.take();
         let result = match self.state {
-            State::Greeting => self.greeting(&bytes, out),
-            State::ReplyHeader => self.reply_header(&bytes, out),
-            State::ReplyData { kind, .. } => self.reply(kind, &bytes, out),
-            State::ExportName => self.export_name(&bytes),
+            State::Greeting => self.on_greeting(&bytes, out),
+            State::ReplyHeader => self.on_reply_header(&bytes, out),
+            State::ReplyData { kind, .. } => self.on_reply(kind, &bytes, out),
+            State::ExportName => self.on_export_name_reply(&bytes),
         };
-        result.unwrap_or_else(|| Step::Finished(Event::ProtocolError(self.broken())))
+        result.unwrap_or_else(|| Step::Finished(Event::ProtocolError(self.protocol_error())))
     }
 
-    fn broken(&self) -> ProtocolError {
+    fn protocol_error(&self) -> ProtocolError {
         if matches!(self.state, State::Greeting) {
             ProtocolError::Greeting
         } else {
@@ -97,23 +105,23 @@ impl Handshake {
         }
     }
 
-    fn greeting(&mut self, bytes: &[u8], out: &mut Output) -> Option<Step> {
-        let mut r = Reader(bytes);
-        if r.u64()? != wire::INIT || r.u64()? != wire::IHAVEOPT {
+    fn on_greeting(&mut self, bytes: &[u8], out: &mut Output) -> Option<Step> {
+        let mut reader = Reader(bytes);
+        if reader.u64()? != wire::INIT || reader.u64()? != wire::IHAVEOPT {
             return None;
         }
-        let flags = r.u16()?;
+        let flags = reader.u16()?;
         if flags & hello::FIXED_NEWSTYLE == 0 && self.options.goal != Goal::ExportName {
             return None;
         }
         self.no_zeroes = flags & hello::NO_ZEROES != 0;
         out.u32(u32::from(flags & (hello::FIXED_NEWSTYLE | hello::NO_ZEROES)));
-        self.next(out);
+        self.send_next_option(out);
         Some(Step::Continue)
     }
 
     /// Sends the next option that the goal requires.
-    fn next(&mut self, out: &mut Output) {
+    fn send_next_option(&mut self, out: &mut Output) {
         self.state = State::ReplyHeader;
         let candidates = [
             opt::STARTTLS,
@@ -123,12 +131,13 @@ impl Handshake {
             self.options.goal.option(),
         ];
         // Each candidate is sent at most once, so continue after the option that just finished.
-        let from = candidates.iter().position(|&o| o == self.option).map_or(0, |i| i + 1);
+        let from = candidates.iter().position(|&option| option == self.option).map_or(0, |i| i + 1);
         let option = candidates[from..]
             .iter()
             .copied()
-            .find(|&o| self.wants(o))
+            .find(|&option| self.wants(option))
             .expect("the goal's option is always sent");
+
         self.option = option;
         let data = self.option_data(option);
         if option == opt::EXPORT_NAME {
@@ -167,6 +176,7 @@ impl Handshake {
             opt::INFO | opt::GO => {
                 data.extend_from_slice(&len.to_be_bytes());
                 data.extend_from_slice(name);
+                // The number of requests for information, and their types.
                 data.extend_from_slice(&2u16.to_be_bytes());
                 data.extend_from_slice(&info::BLOCK_SIZE.to_be_bytes());
                 data.extend_from_slice(&info::DESCRIPTION.to_be_bytes());
@@ -174,6 +184,7 @@ impl Handshake {
             opt::SET_META_CONTEXT | opt::LIST_META_CONTEXT => {
                 data.extend_from_slice(&len.to_be_bytes());
                 data.extend_from_slice(name);
+                // The number of queries follows. A list without a query returns all contexts.
                 if option == opt::SET_META_CONTEXT {
                     data.extend_from_slice(&1u32.to_be_bytes());
                     let query = self.options.context.as_deref().unwrap_or_default().as_bytes();
@@ -190,40 +201,42 @@ impl Handshake {
         data
     }
 
-    fn reply_header(&mut self, bytes: &[u8], out: &mut Output) -> Option<Step> {
-        let mut r = Reader(bytes);
-        if r.u64()? != wire::OPTION_REPLY || r.u32()? != self.option {
+    fn on_reply_header(&mut self, bytes: &[u8], out: &mut Output) -> Option<Step> {
+        let mut reader = Reader(bytes);
+        if reader.u64()? != wire::OPTION_REPLY || reader.u32()? != self.option {
             return None;
         }
-        let kind = r.u32()?;
-        let len = r.u32()?;
+        let kind = reader.u32()?;
+        let len = reader.u32()?;
         if len > REPLY_MAX {
             return None;
         }
         if len == 0 {
-            return self.reply(kind, &[], out);
+            return self.on_reply(kind, &[], out);
         }
         self.state = State::ReplyData { kind, len };
         Some(Step::Continue)
     }
 
-    fn reply(&mut self, kind: u32, data: &[u8], out: &mut Output) -> Option<Step> {
+    fn on_reply(&mut self, kind: u32, data: &[u8], out: &mut Output) -> Option<Step> {
         self.state = State::ReplyHeader;
         match kind {
-            rep::ACK => self.acknowledged(out),
-            k if k & rep::ERROR != 0 => Some(self.refused(k, data, out)),
-            rep::INFO if matches!(self.option, opt::GO | opt::INFO) => self.information(data),
+            rep::ACK => self.on_ack(out),
+            code if code & rep::ERROR != 0 => Some(self.on_refusal(code, data, out)),
+            rep::INFO if matches!(self.option, opt::GO | opt::INFO) => self.on_info(data),
             rep::SERVER if self.option == opt::LIST => {
-                let mut r = Reader(data);
-                let name = r.string()?.to_owned();
-                self.listed
-                    .push(ExportListing { name, description: String::from_utf8_lossy(r.0).into_owned() });
+                let mut reader = Reader(data);
+                let name = reader.string()?.to_owned();
+                self.listed.push(ExportListing {
+                    name,
+                    description: String::from_utf8_lossy(reader.0).into_owned(),
+                });
                 Some(Step::Continue)
             }
             rep::META_CONTEXT => {
-                let mut r = Reader(data);
-                let id = r.u32()?;
-                let name = wire::text(r.0)?.to_owned();
+                let mut reader = Reader(data);
+                let id = reader.u32()?;
+                let name = wire::text(reader.0)?.to_owned();
                 if self.option == opt::SET_META_CONTEXT && self.options.context.as_deref() == Some(&name) {
                     self.negotiated.context = Some(id);
                 }
@@ -234,28 +247,28 @@ impl Handshake {
         }
     }
 
-    fn information(&mut self, data: &[u8]) -> Option<Step> {
-        let mut r = Reader(data);
-        match r.u16()? {
+    fn on_info(&mut self, data: &[u8]) -> Option<Step> {
+        let mut reader = Reader(data);
+        match reader.u16()? {
             info::EXPORT => {
-                self.negotiated.size = r.u64()?;
-                self.negotiated.flags = r.u16()?;
+                self.negotiated.size = reader.u64()?;
+                self.negotiated.flags = reader.u16()?;
                 self.has_export = true;
             }
             info::BLOCK_SIZE => {
                 self.negotiated.blocks =
-                    Some(BlockSizes { min: r.u32()?, preferred: r.u32()?, max: r.u32()? });
+                    Some(BlockSizes { min: reader.u32()?, preferred: reader.u32()?, max: reader.u32()? });
             }
-            info::DESCRIPTION => self.negotiated.description = wire::text(r.0).map(str::to_owned),
+            info::DESCRIPTION => self.negotiated.description = wire::text(reader.0).map(str::to_owned),
             _ => {} // The protocol requires clients to ignore unknown types.
         }
         Some(Step::Continue)
     }
 
-    fn acknowledged(&mut self, out: &mut Output) -> Option<Step> {
+    fn on_ack(&mut self, out: &mut Output) -> Option<Step> {
         match self.option {
             opt::STARTTLS => {
-                self.next(out);
+                self.send_next_option(out);
                 return Some(Step::StartTls);
             }
             opt::EXTENDED_HEADERS => self.negotiated.mode = Mode::Extended,
@@ -270,31 +283,31 @@ impl Handshake {
             }
             _ => return None,
         }
-        self.next(out);
+        self.send_next_option(out);
         Some(Step::Continue)
     }
 
-    fn refused(&mut self, code: u32, data: &[u8], out: &mut Output) -> Step {
+    fn on_refusal(&mut self, code: u32, data: &[u8], out: &mut Output) -> Step {
         let message = String::from_utf8_lossy(data).into_owned();
         match self.option {
             // These features are optional, so continue without them.
             opt::EXTENDED_HEADERS | opt::STRUCTURED_REPLY => {
-                self.next(out);
+                self.send_next_option(out);
                 Step::Continue
             }
             opt::SET_META_CONTEXT => {
                 self.negotiated.context = None;
-                self.next(out);
+                self.send_next_option(out);
                 Step::Continue
             }
             _ => Step::Finished(Event::Refused { code, message }),
         }
     }
 
-    fn export_name(&mut self, bytes: &[u8]) -> Option<Step> {
-        let mut r = Reader(bytes);
-        self.negotiated.size = r.u64()?;
-        self.negotiated.flags = r.u16()?;
+    fn on_export_name_reply(&mut self, bytes: &[u8]) -> Option<Step> {
+        let mut reader = Reader(bytes);
+        self.negotiated.size = reader.u64()?;
+        self.negotiated.flags = reader.u16()?;
         Some(Step::Ready(self.negotiated.clone()))
     }
 }

@@ -239,7 +239,8 @@ impl Client {
                     Step::Continue => {}
                     Step::StartTls => {
                         // Anything that follows the reply is not protected by TLS, and so is discarded.
-                        return self.events.push_back(Event::StartTls);
+                        self.events.push_back(Event::StartTls);
+                        return;
                     }
                     Step::Finished(event) => {
                         self.phase = Phase::Closed;
@@ -251,9 +252,9 @@ impl Client {
                     }
                 },
                 Phase::Transmission(transmission) => {
-                    if let Err(broken) = transmission.step(&mut rest, &mut self.events) {
+                    if let Err(error) = transmission.step(&mut rest, &mut self.events) {
                         self.phase = Phase::Closed;
-                        self.events.push_back(Event::ProtocolError(broken));
+                        self.events.push_back(Event::ProtocolError(error));
                     }
                 }
                 Phase::Closed => return,

@@ -1,5 +1,10 @@
 //! The client side of the transmission phase. It encodes requests and reassembles their replies, whose chunks
 //! may arrive in any order.
+//!
+//! `Client` passes the received bytes to [`Transmission::step`]. A *cookie* identifies the request that a reply belongs
+//! to. In the simple format, a reply is one header with the data. In the structured and extended formats, it consists
+//! of *chunks* with data, holes, block status or an error, and the last chunk is marked as done. Nothing from the
+//! server is trusted: a read completes only if its chunks cover every byte exactly once.
 
 use super::{Command, Event, Extent, Negotiated, Outcome, ProtocolError};
 use crate::gather::{Gather, discard};
@@ -70,20 +75,20 @@ pub(super) struct Transmission {
     mode: Mode,
     context: Option<u32>,
     pending: Map<u64, Pending>,
-    next: u64,
+    next_cookie: u64,
 }
 
 type Progress = Result<(), ProtocolError>;
 
 impl Transmission {
-    pub fn new(n: &Negotiated) -> Transmission {
+    pub fn new(negotiated: &Negotiated) -> Transmission {
         Transmission {
             state: State::Magic,
             gather: Gather::default(),
-            mode: n.mode,
-            context: n.context,
+            mode: negotiated.mode,
+            context: negotiated.context,
             pending: Map::default(),
-            next: 1,
+            next_cookie: 1,
         }
     }
 
@@ -92,8 +97,9 @@ impl Transmission {
     }
 
     pub fn submit(&mut self, command: Command<'_>, out: &mut Output) -> u64 {
-        let cookie = self.next;
-        self.next += 1;
+        let cookie = self.next_cookie;
+        self.next_cookie += 1;
+
         let flag = |on, bit| if on { bit } else { 0 };
         let mut kind = Kind::Plain;
         let (code, flags, offset, len, payload): (u16, u16, u64, u64, &[u8]) = match command {
@@ -118,6 +124,7 @@ impl Transmission {
                 (cmd::BLOCK_STATUS, flag(only_first, cflag::REQ_ONE), offset, len, &[])
             }
         };
+
         self.pending.insert(cookie, Pending { offset, kind, error: None });
         self.send(out, code, flags, cookie, offset, len);
         out.put(payload);
@@ -148,7 +155,7 @@ impl Transmission {
         match &mut self.state {
             State::Magic => {
                 if self.gather.fill(4, input) {
-                    self.magic()?;
+                    self.on_magic()?;
                 }
                 Ok(())
             }
@@ -157,7 +164,7 @@ impl Transmission {
                     return Ok(());
                 }
                 let bytes = self.gather.take();
-                self.simple(&bytes, events)
+                self.on_simple_reply(&bytes, events)
             }
             State::Chunk => {
                 let extended = self.mode == Mode::Extended;
@@ -166,7 +173,7 @@ impl Transmission {
                     return Ok(());
                 }
                 let bytes = self.gather.take();
-                self.chunk(&bytes, events)
+                self.on_chunk_header(&bytes, events)
             }
             State::Collect { header } => {
                 let header = *header;
@@ -175,7 +182,7 @@ impl Transmission {
                     return Ok(());
                 }
                 let bytes = self.gather.take();
-                self.collected(header, &bytes)?;
+                self.on_chunk_payload(header, &bytes)?;
                 self.finish_chunk(header.cookie, header.done, events)
             }
             State::DataOffset { header } => {
@@ -186,12 +193,14 @@ impl Transmission {
                 let bytes = self.gather.take();
                 let offset = Reader(&bytes).u64().expect("gathered");
                 let len = header.len - 8;
-                let at = self.covers(header, offset, len)?;
+                let at = self.record_range(header, offset, len)?;
                 let left = usize::try_from(len).expect("within the read's buffer");
                 self.state = State::Data { cookie: header.cookie, at, left, done: header.done };
                 Ok(())
             }
-            &mut State::Data { cookie, at, left, done } => self.data(cookie, at, left, done, input, events),
+            &mut State::Data { cookie, at, left, done } => {
+                self.receive_data(cookie, at, left, done, input, events)
+            }
             State::Skip { cookie, left, done } => {
                 let cookie = *cookie;
                 let done = *done;
@@ -200,7 +209,7 @@ impl Transmission {
         }
     }
 
-    fn magic(&mut self) -> Progress {
+    fn on_magic(&mut self) -> Progress {
         let magic = Reader(self.gather.bytes()).u32().expect("gathered");
         self.state = match (magic, self.mode) {
             (wire::SIMPLE_REPLY, Mode::Simple | Mode::Structured) => State::Simple,
@@ -212,16 +221,17 @@ impl Transmission {
         Ok(())
     }
 
-    fn simple(&mut self, bytes: &[u8], events: &mut VecDeque<Event>) -> Progress {
-        let mut r = Reader(&bytes[4..]);
-        let error = r.u32().expect("gathered");
-        let cookie = r.u64().expect("gathered");
+    fn on_simple_reply(&mut self, bytes: &[u8], events: &mut VecDeque<Event>) -> Progress {
+        let mut reader = Reader(&bytes[4..]);
+        let error = reader.u32().expect("gathered");
+        let cookie = reader.u64().expect("gathered");
         self.state = State::Magic;
         let mode = self.mode;
         let pending = self.pending.get_mut(&cookie).ok_or(ProtocolError::Cookie(cookie))?;
         if error != 0 {
             pending.error = Some(Errno::from_code(error));
         }
+
         match &mut pending.kind {
             // In structured mode a read never gets a simple reply. A block status gets one only for an error.
             Kind::Read { .. } if mode != Mode::Simple => return Err(ProtocolError::Incomplete(cookie)),
@@ -239,22 +249,23 @@ impl Transmission {
         self.complete(cookie, events)
     }
 
-    fn chunk(&mut self, bytes: &[u8], events: &mut VecDeque<Event>) -> Progress {
-        let mut r = Reader(&bytes[4..]);
-        let flags = r.u16().expect("gathered");
-        let kind = r.u16().expect("gathered");
-        let cookie = r.u64().expect("gathered");
+    fn on_chunk_header(&mut self, bytes: &[u8], events: &mut VecDeque<Event>) -> Progress {
+        let mut reader = Reader(&bytes[4..]);
+        let flags = reader.u16().expect("gathered");
+        let kind = reader.u16().expect("gathered");
+        let cookie = reader.u64().expect("gathered");
         let pending = self.pending.get(&cookie).ok_or(ProtocolError::Cookie(cookie))?;
         let len = if self.mode == Mode::Extended {
-            if r.u64() != Some(pending.offset) {
+            if reader.u64() != Some(pending.offset) {
                 return Err(ProtocolError::Cookie(cookie));
             }
-            r.u64().expect("gathered")
+            reader.u64().expect("gathered")
         } else {
-            u64::from(r.u32().expect("gathered"))
+            u64::from(reader.u32().expect("gathered"))
         };
         let header = ChunkHeader { done: flags & chunk::DONE != 0, kind, cookie, len };
-        let invalid = Err(ProtocolError::Chunk { kind, len });
+
+        // The bounds are the sizes of each type's fixed fields, such as an offset of 8 bytes before the data.
         self.state = match kind {
             chunk::NONE if len == 0 && header.done => return self.finish_chunk(cookie, true, events),
             chunk::OFFSET_DATA if len > 8 => State::DataOffset { header },
@@ -266,19 +277,20 @@ impl Transmission {
                 State::Collect { header }
             }
             chunk::ERROR | chunk::ERROR_OFFSET if (6..=1 << 16).contains(&len) => State::Collect { header },
-            k if k & chunk::IS_ERROR != 0 && len > 0 => {
+            // An unknown type of error still fails the request.
+            _ if kind & chunk::IS_ERROR != 0 && len > 0 => {
                 let pending = self.pending.get_mut(&cookie).expect("found above");
-                pending.error = pending.error.or(Some(Errno::Invalid));
+                pending.error.get_or_insert(Errno::Invalid);
                 State::Skip { cookie, left: len, done: header.done }
             }
-            _ => return invalid,
+            _ => return Err(ProtocolError::Chunk { kind, len }),
         };
         Ok(())
     }
 
     /// Records that a chunk covers `offset..offset + len`, and returns that range's position in the read's
     /// buffer. Fails if the range is outside the read or overlaps an earlier chunk.
-    fn covers(&mut self, header: ChunkHeader, offset: u64, len: u64) -> Result<usize, ProtocolError> {
+    fn record_range(&mut self, header: ChunkHeader, offset: u64, len: u64) -> Result<usize, ProtocolError> {
         let invalid = ProtocolError::Chunk { kind: header.kind, len: header.len };
         let pending = self.pending.get_mut(&header.cookie).ok_or(invalid)?;
         let Kind::Read { data, received } = &mut pending.kind else { return Err(invalid) };
@@ -295,7 +307,8 @@ impl Transmission {
         Ok(at)
     }
 
-    fn data(
+    /// Copies up to `left` bytes of input to the position `at` in a read's buffer.
+    fn receive_data(
         &mut self,
         cookie: u64,
         at: usize,
@@ -304,54 +317,66 @@ impl Transmission {
         input: &mut &[u8],
         events: &mut VecDeque<Event>,
     ) -> Progress {
-        let n = left.min(input.len());
+        let count = left.min(input.len());
         let pending = self.pending.get_mut(&cookie).ok_or(ProtocolError::Cookie(cookie))?;
         let Kind::Read { data, .. } = &mut pending.kind else { return Err(ProtocolError::Cookie(cookie)) };
-        data[at..at + n].copy_from_slice(&input[..n]);
-        *input = &input[n..];
-        if n < left {
-            self.state = State::Data { cookie, at: at + n, left: left - n, done };
+        data[at..at + count].copy_from_slice(&input[..count]);
+        *input = &input[count..];
+        if count < left {
+            self.state = State::Data { cookie, at: at + count, left: left - count, done };
             return Ok(());
         }
         self.finish_chunk(cookie, done, events)
     }
 
-    fn collected(&mut self, header: ChunkHeader, bytes: &[u8]) -> Progress {
+    fn on_chunk_payload(&mut self, header: ChunkHeader, bytes: &[u8]) -> Progress {
         let invalid = ProtocolError::Chunk { kind: header.kind, len: header.len };
-        let mut r = Reader(bytes);
+        let mut reader = Reader(bytes);
         match header.kind {
             chunk::OFFSET_HOLE => {
-                let offset = r.u64().ok_or(invalid)?;
-                let len = r.u32().ok_or(invalid)?;
-                self.covers(header, offset, u64::from(len)).map(|_| ()) // The buffer is already zeroed.
+                let offset = reader.u64().ok_or(invalid)?;
+                let len = reader.u32().ok_or(invalid)?;
+                // The buffer is already zeroed.
+                self.record_range(header, offset, u64::from(len))?;
+                Ok(())
             }
-            chunk::BLOCK_STATUS | chunk::BLOCK_STATUS_EXT => self.extents(header, r).ok_or(invalid),
+            chunk::BLOCK_STATUS | chunk::BLOCK_STATUS_EXT => {
+                self.parse_extents(header, reader).ok_or(invalid)
+            }
             _ => {
-                let errno = Errno::from_code(r.u32().ok_or(invalid)?);
+                let errno = Errno::from_code(reader.u32().ok_or(invalid)?);
                 let pending = self.pending.get_mut(&header.cookie).ok_or(invalid)?;
-                pending.error = pending.error.or(Some(errno));
+                pending.error.get_or_insert(errno);
                 Ok(())
             }
         }
     }
 
-    fn extents(&mut self, header: ChunkHeader, mut r: Reader<'_>) -> Option<()> {
+    /// Stores the descriptors of a block status chunk. Returns `None` if the chunk is malformed or unexpected.
+    fn parse_extents(&mut self, header: ChunkHeader, mut reader: Reader<'_>) -> Option<()> {
         let extended = header.kind == chunk::BLOCK_STATUS_EXT;
         let pending = self.pending.get_mut(&header.cookie)?;
         let Kind::Status { extents } = &mut pending.kind else { return None };
-        if Some(r.u32()?) != self.context || !extents.is_empty() {
+        if Some(reader.u32()?) != self.context || !extents.is_empty() {
             return None;
         }
-        let count = if extended { Some(r.u32()?) } else { None };
-        while !r.is_empty() {
-            let (len, flags) =
-                if extended { (r.u64()?, r.u64()?) } else { (u64::from(r.u32()?), u64::from(r.u32()?)) };
+        let count = if extended { Some(reader.u32()?) } else { None };
+        while !reader.is_empty() {
+            let (len, flags) = if extended {
+                (reader.u64()?, reader.u64()?)
+            } else {
+                (u64::from(reader.u32()?), u64::from(reader.u32()?))
+            };
             if len == 0 {
                 return None;
             }
             extents.push(Extent { len, flags });
         }
-        (count.is_none_or(|c| c as usize == extents.len())).then_some(())
+
+        if count.is_some_and(|count| count as usize != extents.len()) {
+            return None;
+        }
+        Some(())
     }
 
     fn finish_chunk(&mut self, cookie: u64, done: bool, events: &mut VecDeque<Event>) -> Progress {

@@ -1,5 +1,10 @@
 //! The server side of the newstyle handshake, which processes one option at a time.
 //!
+//! The client sends *options* to choose the reply format, to select *metadata contexts* (the kinds of information that
+//! block status requests return), and finally to open an *export*, a volume or snapshot. `Server` passes the received
+//! bytes to [`Handshake::step`]. An option that needs knowledge of the volumes becomes a [`Query`] to the *backend*,
+//! the code that drives the server, and its response arrives through one of the `answer_` methods.
+//!
 //! Invariants:
 //!
 //! - No input is read while a query to the backend is pending.
@@ -111,13 +116,13 @@ impl Handshake {
                 if !self.gather.fill(4, input) {
                     return Step::Continue;
                 }
-                self.flags()
+                self.on_client_flags()
             }
             State::Option => {
                 if !self.gather.fill(OPTION_LEN, input) {
                     return Step::Continue;
                 }
-                self.option(out, queries)
+                self.on_option_header(out, queries)
             }
             &mut State::Data { option, len } => {
                 if !self.gather.fill(len as usize, input) {
@@ -125,7 +130,7 @@ impl Handshake {
                 }
                 let data = self.gather.take();
                 self.state = State::Option;
-                self.data(option, &data, out, queries)
+                self.on_option(option, &data, out, queries)
             }
             State::Skip { option, left } => {
                 let option = *option;
@@ -139,7 +144,7 @@ impl Handshake {
         }
     }
 
-    fn flags(&mut self) -> Step {
+    fn on_client_flags(&mut self) -> Step {
         let flags = Reader(self.gather.bytes()).u32().expect("four bytes were gathered");
         self.gather.clear();
         if flags & !u32::from(hello::FIXED_NEWSTYLE | hello::NO_ZEROES) != 0 {
@@ -150,22 +155,22 @@ impl Handshake {
         Step::Continue
     }
 
-    fn option(&mut self, out: &mut Output, queries: &mut VecDeque<Query>) -> Step {
-        let mut r = Reader(self.gather.bytes());
-        let magic = r.u64();
-        let option = r.u32();
-        let len = r.u32();
-        let option = option.expect("gathered");
-        let len = len.expect("gathered");
+    fn on_option_header(&mut self, out: &mut Output, queries: &mut VecDeque<Query>) -> Step {
+        let mut reader = Reader(self.gather.bytes());
+        let magic = reader.u64();
+        let option = reader.u32().expect("gathered");
+        let len = reader.u32().expect("gathered");
         self.gather.clear();
+
         if magic != Some(wire::IHAVEOPT) {
             return Step::Close(Close::Violation(Violation::OptionMagic));
         }
         if option == opt::SET_META_CONTEXT {
             self.selected = None; // A new selection replaces the old one even if it fails.
         }
+
         if len == 0 {
-            return self.data(option, &[], out, queries);
+            return self.on_option(option, &[], out, queries);
         }
         if len > OPTION_MAX {
             if option == opt::EXPORT_NAME {
@@ -179,7 +184,13 @@ impl Handshake {
     }
 
     /// Handles an option whose data has arrived completely.
-    fn data(&mut self, option: u32, data: &[u8], out: &mut Output, queries: &mut VecDeque<Query>) -> Step {
+    fn on_option(
+        &mut self,
+        option: u32,
+        data: &[u8],
+        out: &mut Output,
+        queries: &mut VecDeque<Query>,
+    ) -> Step {
         if self.draining && option != opt::ABORT {
             if option == opt::EXPORT_NAME {
                 return Step::Close(Close::Refused);
@@ -187,24 +198,19 @@ impl Handshake {
             refuse(out, option, rep::ERR_SHUTDOWN, "the server is shutting down");
             return Step::Continue;
         }
+
         let result = match option {
-            opt::EXPORT_NAME => return self.export_name(data, queries),
+            opt::EXPORT_NAME => return self.on_export_name(data, queries),
             opt::ABORT => {
                 reply(out, option, rep::ACK, &[]);
                 return Step::Close(Close::Aborted);
             }
-            opt::LIST => no_data(data).map(|()| {
-                queries.push_back(Query::List);
-                self.state = State::Waiting(PendingOption::List);
-            }),
-            opt::INFO | opt::GO => parse_info(data).map(|request| {
-                queries.push_back(Query::Export { name: request.name.clone(), open: option == opt::GO });
-                self.state = State::Waiting(PendingOption::Info { option, request });
-            }),
-            opt::STRUCTURED_REPLY | opt::EXTENDED_HEADERS => {
-                no_data(data).map(|()| self.upgrade(option, out))
+            opt::LIST => self.on_list(data, queries),
+            opt::INFO | opt::GO => self.on_info(option, data, queries),
+            opt::STRUCTURED_REPLY | opt::EXTENDED_HEADERS => self.upgrade(option, data, out),
+            opt::LIST_META_CONTEXT | opt::SET_META_CONTEXT => {
+                self.on_context_option(option, data, out, queries)
             }
-            opt::LIST_META_CONTEXT | opt::SET_META_CONTEXT => self.meta(option, data, out, queries),
             opt::STARTTLS if self.tls => Err(Malformed("TLS is already in use")),
             // `NBD_OPT_PEEK_EXPORT` is withdrawn, only `StartTls` offers TLS, and the rest are unknown.
             _ => {
@@ -218,9 +224,26 @@ impl Handshake {
         Step::Continue
     }
 
-    fn export_name(&mut self, data: &[u8], queries: &mut VecDeque<Query>) -> Step {
+    fn on_list(&mut self, data: &[u8], queries: &mut VecDeque<Query>) -> Result<(), Malformed> {
+        no_data(data)?;
+        queries.push_back(Query::List);
+        self.state = State::Waiting(PendingOption::List);
+        Ok(())
+    }
+
+    fn on_info(&mut self, option: u32, data: &[u8], queries: &mut VecDeque<Query>) -> Result<(), Malformed> {
+        let request = parse_info(data)?;
+        queries.push_back(Query::Export { name: request.name.clone(), open: option == opt::GO });
+        self.state = State::Waiting(PendingOption::Info { option, request });
+        Ok(())
+    }
+
+    fn on_export_name(&mut self, data: &[u8], queries: &mut VecDeque<Query>) -> Step {
         // The protocol forbids this option once extended headers are negotiated.
-        let Some(name) = wire::text(data).filter(|_| self.mode < Mode::Extended) else {
+        if self.mode == Mode::Extended {
+            return Step::Close(Close::Violation(Violation::ExportName));
+        }
+        let Some(name) = wire::text(data) else {
             return Step::Close(Close::Violation(Violation::ExportName));
         };
         queries.push_back(Query::Export { name: name.to_owned(), open: true });
@@ -228,7 +251,9 @@ impl Handshake {
         Step::Continue
     }
 
-    fn upgrade(&mut self, option: u32, out: &mut Output) {
+    /// Switches to the reply format that the option names, unless that or a better one is in use.
+    fn upgrade(&mut self, option: u32, data: &[u8], out: &mut Output) -> Result<(), Malformed> {
+        no_data(data)?;
         let wanted = if option == opt::STRUCTURED_REPLY { Mode::Structured } else { Mode::Extended };
         if self.mode < wanted {
             self.mode = wanted;
@@ -238,9 +263,10 @@ impl Handshake {
         } else {
             refuse(out, option, rep::ERR_EXT_HEADER_REQD, "extended headers are already negotiated");
         }
+        Ok(())
     }
 
-    fn meta(
+    fn on_context_option(
         &mut self,
         option: u32,
         data: &[u8],
@@ -254,7 +280,7 @@ impl Handshake {
         if option == opt::SET_META_CONTEXT && request.since.is_empty() {
             // Every export has `base:allocation`, and `NBD_OPT_GO` reports an unknown name. A lookup could
             // fail although the open then succeeds, and clients would silently do without block status.
-            self.contexts(option, request, &[], out);
+            self.send_contexts(option, request, &[], out);
             return Ok(());
         }
         queries.push_back(if request.since.is_empty() {
@@ -272,11 +298,11 @@ impl Handshake {
         assert!(matches!(state, State::Waiting(PendingOption::List)), "no list query is pending");
         match response {
             Ok(exports) => {
-                for e in &exports {
-                    let mut data = Vec::with_capacity(4 + e.name.len() + e.description.len());
-                    data.extend_from_slice(&length(e.name.len()).to_be_bytes());
-                    data.extend_from_slice(e.name.as_bytes());
-                    data.extend_from_slice(e.description.as_bytes());
+                for export in &exports {
+                    let mut data = Vec::with_capacity(4 + export.name.len() + export.description.len());
+                    data.extend_from_slice(&length(export.name.len()).to_be_bytes());
+                    data.extend_from_slice(export.name.as_bytes());
+                    data.extend_from_slice(export.description.as_bytes());
                     reply(out, opt::LIST, rep::SERVER, &data);
                 }
                 reply(out, opt::LIST, rep::ACK, &[]);
@@ -312,7 +338,7 @@ impl Handshake {
             },
             State::Waiting(PendingOption::Meta { option, request }) if request.since.is_empty() => {
                 match response {
-                    Ok(_) => self.contexts(option, request, &[], out),
+                    Ok(_) => self.send_contexts(option, request, &[], out),
                     Err(refused) => refuse(out, option, refused.code(), &refused.message),
                 }
                 Step::Continue
@@ -331,30 +357,40 @@ impl Handshake {
         match response {
             Ok(found) => {
                 assert!(found.len() == request.since.len(), "expected one entry per snapshot");
-                self.contexts(option, request, &found, out);
+                self.send_contexts(option, request, &found, out);
             }
             Err(refused) => refuse(out, option, refused.code(), &refused.message),
         }
     }
 
-    fn contexts(
+    /// Replies with the contexts that match a request, and selects them if the option asks for that. `found` has the
+    /// generation of each snapshot in the request, or `None` if it is unknown.
+    fn send_contexts(
         &mut self,
         option: u32,
         request: MetaRequest,
         found: &[Option<Generation>],
         out: &mut Output,
     ) {
+        let mut matching = Vec::new();
+        if request.allocation {
+            matching.push((allocation::NAME.to_owned(), None));
+        }
+        for (snapshot, generation) in request.since.iter().zip(found) {
+            if generation.is_some() {
+                matching.push((format!("{}{snapshot}", changed::PREFIX), *generation));
+            }
+        }
+
         let selecting = option == opt::SET_META_CONTEXT;
         let mut selected = Vec::new();
-        let names = request.since.iter().map(|s| format!("{}{s}", changed::PREFIX));
-        let changed = names.zip(found).filter_map(|(name, g)| Some((name, Some((*g)?))));
-        let allocation = request.allocation.then(|| (allocation::NAME.to_owned(), None));
-        for (id, (name, since)) in (FIRST_CONTEXT_ID..).zip(allocation.into_iter().chain(changed)) {
+        for (id, (name, since)) in (FIRST_CONTEXT_ID..).zip(matching) {
             let mut data = if selecting { id } else { 0 }.to_be_bytes().to_vec();
             data.extend_from_slice(name.as_bytes());
             reply(out, option, rep::META_CONTEXT, &data);
             selected.push(Context { id, since });
         }
+
         if selecting && !selected.is_empty() {
             self.selected = Some((request.name, selected));
         }
@@ -375,6 +411,7 @@ impl Handshake {
         data.extend_from_slice(&export.size.to_be_bytes());
         data.extend_from_slice(&self.export_flags(export).to_be_bytes());
         reply(out, option, rep::INFO, &data);
+
         // Block sizes are sent even if they were not requested, because QEMU otherwise assumes different
         // ones.
         let mut data = info::BLOCK_SIZE.to_be_bytes().to_vec();
@@ -382,6 +419,7 @@ impl Handshake {
             data.extend_from_slice(&size.to_be_bytes());
         }
         reply(out, option, rep::INFO, &data);
+
         for (wanted, kind, text) in [
             (request.wants_name, info::NAME, &request.name),
             (request.wants_description, info::DESCRIPTION, &export.description),
@@ -394,6 +432,7 @@ impl Handshake {
         }
     }
 
+    /// Ends the handshake. Contexts that were selected for another export do not apply.
     fn negotiated(&self, name: &str, export: Export) -> Step {
         let matching = self.selected.as_ref().filter(|(selected, _)| selected == name);
         let contexts = matching.map(|(_, contexts)| contexts.clone()).unwrap_or_default();
@@ -412,8 +451,8 @@ fn no_data(data: &[u8]) -> Result<(), Malformed> {
 }
 
 /// Converts the length of server-generated data, which is always far below 4 GiB.
-fn length(n: usize) -> u32 {
-    u32::try_from(n).expect("option replies are far below 4 GiB")
+fn length(len: usize) -> u32 {
+    u32::try_from(len).expect("option replies are far below 4 GiB")
 }
 
 pub(super) fn reply(out: &mut Output, option: u32, kind: u32, data: &[u8]) {

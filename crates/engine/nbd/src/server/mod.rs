@@ -1,5 +1,9 @@
 //! The server side of one NBD connection.
 //!
+//! blockd's event loop creates a [`Server`] for each client, such as QEMU, feeds it the received bytes, and answers its
+//! [`Query`]s from the volumes. An *export* is a volume or snapshot that a client can open. A *generation* is the
+//! number of the interval between two snapshots of a volume, by which the changes since a snapshot are found.
+//!
 //! `handshake` and `option` implement the negotiation. In the transmission phase, `request` validates
 //! requests, `transmission` tracks them, and `reply` encodes the replies.
 
@@ -57,7 +61,7 @@ pub enum Query {
 }
 
 /// A validated I/O operation. Its range is non-empty, aligned to 512 bytes and within the export. The
-/// variants mirror `GuestOp` in the `volume` crate.
+/// variants mirror `GuestOp` in the `replication` crate.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Op {
     /// Reads data.
@@ -422,7 +426,7 @@ impl Server {
     /// Panics if `id` is not pending.
     pub fn abandon(&mut self, id: RequestId) {
         let (transmission, _) = self.transmission();
-        transmission.forsake(id);
+        transmission.abandon(id);
         self.close_after_in_flight();
     }
 
@@ -494,7 +498,7 @@ impl Server {
     /// Returns the size in bytes of the buffer held for a write whose payload is still arriving.
     pub fn partial_write_bytes(&self) -> usize {
         match &self.phase {
-            Phase::Transmission(transmission) => transmission.awaited(),
+            Phase::Transmission(transmission) => transmission.partial_write_bytes(),
             _ => 0,
         }
     }
@@ -502,7 +506,7 @@ impl Server {
     /// Returns the reason for closing once no further output will be produced. The caller then sends the
     /// queued output and closes the socket.
     pub fn finished(&self) -> Option<Close> {
-        self.closing.filter(|_| self.in_flight() == 0)
+        if self.in_flight() == 0 { self.closing } else { None }
     }
 
     /// Returns whether the client has ended the connection deliberately, with `NBD_CMD_DISC`.

@@ -1,4 +1,9 @@
 //! Encodes replies in the simple, structured and extended formats.
+//!
+//! The transmission phase calls these functions when a request completes. The client has chosen the format, or
+//! [`Mode`], in the handshake. A simple reply is one header with the data. The other two formats consist of *chunks*,
+//! of which the last is marked as done, and can describe zeroes without sending them. The *cookie* is the client's ID
+//! for the request.
 
 use super::ReadPiece;
 use super::handshake::truncate;
@@ -58,8 +63,10 @@ pub(crate) fn empty_read(out: &mut Output, mode: Mode, cookie: u64, offset: u64)
 /// Reports an error. The message is omitted in simple mode.
 pub(crate) fn failure(out: &mut Output, mode: Mode, cookie: u64, offset: u64, errno: Errno, why: &str) {
     if mode == Mode::Simple {
-        return simple(out, cookie, errno.code());
+        simple(out, cookie, errno.code());
+        return;
     }
+
     let why = truncate(why).as_bytes();
     let len = u16::try_from(why.len()).expect("truncated to 4,096 bytes");
     chunk(out, mode, true, chunk::ERROR, cookie, offset, 6 + u32::from(len));
@@ -80,38 +87,38 @@ pub(crate) fn read(
 ) {
     if mode == Mode::Simple {
         simple(out, cookie, 0);
-        pieces.iter().for_each(|p| p.send(out));
+        for piece in pieces {
+            piece.send(out);
+        }
         return;
     }
-    let uniform = pieces.iter().all(|p| p.is_zero() == pieces[0].is_zero());
-    let one_chunk = dont_fragment || uniform;
-    let mut rest = pieces;
-    let mut at = offset;
-    while !rest.is_empty() {
-        let zero = if one_chunk { uniform && rest[0].is_zero() } else { rest[0].is_zero() };
-        let n = if one_chunk {
-            rest.len()
-        } else {
-            rest.iter().position(|p| p.is_zero() != zero).unwrap_or(rest.len())
-        };
-        let (now, later) = rest.split_at(n);
-        let len: u32 = now.iter().map(ReadPiece::len).sum();
-        let done = later.is_empty();
-        if zero {
-            chunk(out, mode, done, chunk::OFFSET_HOLE, cookie, offset, 12);
-            out.u64(at);
+
+    // Each run of zeroes or of data becomes a chunk, unless the client has asked for a single one.
+    let groups = pieces.chunk_by(|a, b| dont_fragment || a.is_zero() == b.is_zero());
+    let mut pieces_left = pieces.len();
+    let mut position = offset;
+    for group in groups {
+        pieces_left -= group.len();
+        let is_last = pieces_left == 0;
+        let len: u32 = group.iter().map(ReadPiece::len).sum();
+
+        if group.iter().all(ReadPiece::is_zero) {
+            chunk(out, mode, is_last, chunk::OFFSET_HOLE, cookie, offset, 12);
+            out.u64(position);
             out.u32(len);
         } else {
-            chunk(out, mode, done, chunk::OFFSET_DATA, cookie, offset, 8 + len);
-            out.u64(at);
-            now.iter().for_each(|p| p.send(out));
+            chunk(out, mode, is_last, chunk::OFFSET_DATA, cookie, offset, 8 + len);
+            out.u64(position);
+            for piece in group {
+                piece.send(out);
+            }
         }
-        at += u64::from(len);
-        rest = later;
+        position += u64::from(len);
     }
 }
 
-/// Converts runs to descriptors for `base:allocation` or, if `changes` is set, for `blockd:changed:`.
+/// Converts runs of blocks with the same state to descriptors for `base:allocation` or, if `changes` is set, for
+/// `blockd:changed:`.
 ///
 /// The runs start `skip` bytes before the request, at a block boundary. The result covers at most `limit`
 /// bytes, and has one descriptor if `only_first` is set. Zeroed blocks take no space, so they are reported as
@@ -128,16 +135,17 @@ pub(crate) fn extents(skip: u64, limit: u64, only_first: bool, changes: bool, ru
         if len == 0 {
             continue;
         }
+
         let flags = match (run.state, changes) {
             (BlockState::Absent, true) | (BlockState::Data | BlockState::Bad, false) => 0,
             (_, true) => changed::CHANGED,
             (BlockState::Zero | BlockState::Absent, false) => allocation::HOLE | allocation::ZERO,
         };
-        let full = only_first && !list.is_empty() || list.len() == EXTENTS_MAX;
+        let is_full = (only_first && !list.is_empty()) || list.len() == EXTENTS_MAX;
         match list.last_mut() {
             // Without extended headers, a descriptor's length has 32 bits.
             Some(last) if last.flags == flags && last.len + len <= u64::from(u32::MAX) => last.len += len,
-            _ if full => break,
+            _ if is_full => break,
             _ => list.push(Extent { len, flags }),
         }
         left -= len;
@@ -145,30 +153,31 @@ pub(crate) fn extents(skip: u64, limit: u64, only_first: bool, changes: bool, ru
     list
 }
 
-/// Sends the block status of the context `id`. `last` is set if no other context follows.
+/// Sends the block status of the context `id`. `is_last` is set if no other context follows.
 pub(crate) fn status(
     out: &mut Output,
     mode: Mode,
     cookie: u64,
     offset: u64,
-    (id, last): (u32, bool),
+    id: u32,
+    is_last: bool,
     extents: &[Extent],
 ) {
     let count = u32::try_from(extents.len()).expect("at most EXTENTS_MAX");
     if mode == Mode::Extended {
-        chunk(out, mode, last, chunk::BLOCK_STATUS_EXT, cookie, offset, 8 + 16 * count);
+        chunk(out, mode, is_last, chunk::BLOCK_STATUS_EXT, cookie, offset, 8 + 16 * count);
         out.u32(id);
         out.u32(count);
-        for e in extents {
-            out.u64(e.len);
-            out.u64(u64::from(e.flags));
+        for extent in extents {
+            out.u64(extent.len);
+            out.u64(u64::from(extent.flags));
         }
     } else {
-        chunk(out, mode, last, chunk::BLOCK_STATUS, cookie, offset, 4 + 8 * count);
+        chunk(out, mode, is_last, chunk::BLOCK_STATUS, cookie, offset, 4 + 8 * count);
         out.u32(id);
-        for e in extents {
-            out.u32(u32::try_from(e.len).expect("merged to at most 32 bits"));
-            out.u32(e.flags);
+        for extent in extents {
+            out.u32(u32::try_from(extent.len).expect("merged to at most 32 bits"));
+            out.u32(extent.flags);
         }
     }
 }

@@ -1,4 +1,8 @@
 //! Decodes and validates request headers. All rules that map invalid requests to errors are in this module.
+//!
+//! The transmission phase passes each header to [`Rules::admit`] before it reads a payload or starts any I/O. The
+//! header comes from the client and is not trusted. The checks here keep a request within the *export*, the volume or
+//! snapshot that the client has opened, and keep writes away from a read-only one.
 
 use crate::export::Export;
 use crate::wire::{self, Errno, Mode, Reader, cflag, cmd};
@@ -22,16 +26,17 @@ impl Header {
     /// Returns `None` if the magic number is wrong, in which case framing is lost.
     pub fn decode(mode: Mode, bytes: &[u8]) -> Option<Header> {
         let extended = mode == Mode::Extended;
-        let mut r = Reader(bytes);
-        if r.u32()? != if extended { wire::EXTENDED_REQUEST } else { wire::COMPACT_REQUEST } {
+        let mut reader = Reader(bytes);
+        let magic = if extended { wire::EXTENDED_REQUEST } else { wire::COMPACT_REQUEST };
+        if reader.u32()? != magic {
             return None;
         }
         Some(Header {
-            flags: r.u16()?,
-            command: r.u16()?,
-            cookie: r.u64()?,
-            offset: r.u64()?,
-            length: if extended { r.u64()? } else { u64::from(r.u32()?) },
+            flags: reader.u16()?,
+            command: reader.u16()?,
+            cookie: reader.u64()?,
+            offset: reader.u64()?,
+            length: if extended { reader.u64()? } else { u64::from(reader.u32()?) },
         })
     }
 
@@ -114,6 +119,7 @@ impl Rules<'_> {
             return Ok(Admitted::Flush); // Offset and length are reserved, and a full flush covers any range.
         }
         self.check_range(header)?;
+
         let offset = header.offset;
         let len = header.length;
         let fua = header.flags & cflag::FUA != 0;
@@ -168,6 +174,7 @@ impl Rules<'_> {
             }
             _ => return Err(rejected(Errno::Invalid, "unknown command")),
         }
+
         if header.flags & !allowed != 0 {
             return Err(rejected(Errno::Invalid, "flag is unknown or invalid for this command"));
         }
@@ -193,5 +200,5 @@ impl Rules<'_> {
 
 /// Returns `len` if it is within the limit for the data of one request.
 fn bounded(len: u64) -> Option<u32> {
-    u32::try_from(len).ok().filter(|&l| l <= REQUEST_MAX)
+    u32::try_from(len).ok().filter(|&len| len <= REQUEST_MAX)
 }

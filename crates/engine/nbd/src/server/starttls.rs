@@ -1,4 +1,7 @@
 //! The unencrypted start of a connection to a server that requires TLS, which the protocol calls FORCEDTLS mode.
+//!
+//! A client that connects over TCP must authenticate with a certificate. The event loop runs a [`StartTls`] until the
+//! client asks for TLS, then performs the TLS handshake itself, and continues with an ordinary `Server`.
 
 use super::handshake::{greet, refuse, reply};
 use crate::output::Output;
@@ -61,8 +64,12 @@ impl StartTls {
             State::Flags => {
                 let flags = u16::try_from(input.u32()?).ok()?;
                 self.no_zeroes = flags & hello::NO_ZEROES != 0;
-                (flags & !hello::NO_ZEROES == hello::FIXED_NEWSTYLE).then_some(StartTlsStep::Read(OPTION_LEN))
+                if flags & !hello::NO_ZEROES != hello::FIXED_NEWSTYLE {
+                    return None;
+                }
+                Some(StartTlsStep::Read(OPTION_LEN))
             }
+            // The header has a magic number, the option and the length of its data.
             State::Option => match (input.u64()?, input.u32()?, input.u32()? as usize) {
                 (wire::IHAVEOPT, opt::STARTTLS, 0) => {
                     reply(out, opt::STARTTLS, rep::ACK, &[]);
@@ -80,6 +87,7 @@ impl StartTls {
     }
 }
 
+/// Responds to any option but a valid `NBD_OPT_STARTTLS`. Returns `None` if the connection must close.
 fn refuse_option(option: u32, out: &mut Output) -> Option<StartTlsStep> {
     match option {
         // This option has no error reply.

@@ -1,6 +1,10 @@
 //! The server side of the transmission phase, which turns requests into operations and completions into
 //! replies, in any order.
 //!
+//! `Server` passes received bytes to [`Transmission::step`], which queues a [`Query`] for the *backend*, the code that
+//! executes the I/O. The client's *cookie* identifies a request in its reply. A block status request is answered for
+//! each selected metadata *context*: the allocation of the blocks, or their changes since a snapshot.
+//!
 //! Invariants:
 //!
 //! - Each operation is completed exactly once, and success is reported only after the backend completes it.
@@ -90,8 +94,9 @@ pub(crate) struct Transmission {
     contexts: Vec<Context>,
     export: Export,
     pending: Map<RequestId, Pending>,
-    next: u64,
-    in_flight: usize,
+    next_id: u64,
+    /// The bytes of the pending reads and writes.
+    in_flight_bytes: usize,
     /// Whether the intake of new requests is paused.
     paused: bool,
     /// Scratch space for the pieces of a read, reused to avoid allocations.
@@ -107,8 +112,8 @@ impl Transmission {
             contexts: negotiated.contexts,
             export: negotiated.export,
             pending: Map::default(),
-            next: 0,
-            in_flight: 0,
+            next_id: 0,
+            in_flight_bytes: 0,
             paused: false,
             pieces: Vec::new(),
         }
@@ -120,7 +125,7 @@ impl Transmission {
         match self.state {
             State::Header => {
                 !self.paused
-                    && self.in_flight + out.len() < EXPORT_CREDIT_BYTES
+                    && self.in_flight_bytes + out.len() < EXPORT_CREDIT_BYTES
                     && self.pending.len() < EXPORT_CREDIT_REQUESTS
             }
             State::Payload { .. } | State::Discard { .. } => true,
@@ -133,13 +138,17 @@ impl Transmission {
     }
 
     /// Returns the size in bytes of the buffer for a payload that is still arriving.
-    pub fn awaited(&self) -> usize {
+    pub fn partial_write_bytes(&self) -> usize {
         if let State::Payload { end, .. } = &self.state { end.next_multiple_of(BLOCK) } else { 0 }
     }
 
     pub fn lend_payload(&mut self, min: usize) -> Option<(PageBuf, Range<usize>)> {
         let State::Payload { buffer, at, end, .. } = &mut self.state else { return None };
-        Some((buffer.take_if(|_| *end - *at >= min)?, *at..*end))
+        let missing = *at..*end;
+        if missing.len() < min {
+            return None;
+        }
+        Some((buffer.take()?, missing))
     }
 
     pub fn return_payload(&mut self, pages: PageBuf, len: usize, queries: &mut VecDeque<Query>) {
@@ -194,16 +203,16 @@ impl Transmission {
                 let header = Header::decode(self.mode, self.gather.bytes());
                 self.gather.clear();
                 match header {
-                    Some(h) => self.header(h, out, queries),
+                    Some(header) => self.on_header(header, out, queries),
                     None => Some(Close::Violation(Violation::RequestMagic)),
                 }
             }
             State::Payload { buffer, at, end, .. } => {
                 let buffer = buffer.as_mut().expect("no input arrives while the buffer is lent");
-                let n = (*end - *at).min(input.len());
-                buffer.bytes_mut()[*at..*at + n].copy_from_slice(&input[..n]);
-                *input = &input[n..];
-                *at += n;
+                let count = (*end - *at).min(input.len());
+                buffer.bytes_mut()[*at..*at + count].copy_from_slice(&input[..count]);
+                *input = &input[count..];
+                *at += count;
                 if at == end {
                     self.finish_write(queries);
                 }
@@ -222,26 +231,32 @@ impl Transmission {
         }
     }
 
-    fn header(&mut self, h: Header, out: &mut Output, queries: &mut VecDeque<Query>) -> Option<Close> {
+    /// Validates a request, and starts it, rejects it, or begins to receive its payload.
+    fn on_header(
+        &mut self,
+        header: Header,
+        out: &mut Output,
+        queries: &mut VecDeque<Query>,
+    ) -> Option<Close> {
         let rules = Rules { mode: self.mode, contexts: !self.contexts.is_empty(), export: &self.export };
-        let admission = rules.admit(&h);
-        let payload = h.payload(self.mode);
+        let admission = rules.admit(&header);
+        let payload = header.payload(self.mode);
         match admission {
             Ok(Admitted::Disconnect) => return Some(Close::Disconnected),
             Ok(Admitted::Write { offset, len, fua }) => {
-                self.begin_write(Write { cookie: h.cookie, offset, len, fua });
+                self.begin_write(Write { cookie: header.cookie, offset, len, fua });
             }
             Ok(admitted) => {
                 assert!(payload == 0, "only a write with data is admitted with a payload");
-                self.admit(h.cookie, admitted, out, queries);
+                self.admit(header.cookie, admitted, out, queries);
             }
             Err(rejected) if payload > 0 => {
                 if payload > u64::from(u32::MAX) {
                     return Some(Close::Violation(Violation::PayloadLength(payload)));
                 }
-                self.state = State::Discard { left: payload, header: h, rejected };
+                self.state = State::Discard { left: payload, header, rejected };
             }
-            Err(rejected) => self.reject(&h, rejected, out),
+            Err(rejected) => self.reject(&header, rejected, out),
         }
         None
     }
@@ -252,9 +267,10 @@ impl Transmission {
         let at = in_block(write.offset);
         let end = at + write.len as usize;
         let mut buffer = PageBuf::for_overwrite(end.div_ceil(BLOCK));
+        // The buffer may be reused, so its padding must not keep the data of an earlier request.
         buffer.bytes_mut()[..at].fill(0);
         buffer.bytes_mut()[end..].fill(0);
-        self.in_flight += write.len as usize;
+        self.in_flight_bytes += write.len as usize;
         self.state = State::Payload { write, buffer: Some(buffer), at, end };
     }
 
@@ -269,15 +285,17 @@ impl Transmission {
         self.submit(pending, op, queries);
     }
 
+    /// Passes a valid request without a payload to the backend, or answers it at once if it needs no I/O.
     fn admit(&mut self, cookie: u64, admitted: Admitted, out: &mut Output, queries: &mut VecDeque<Query>) {
         let plain = |offset| Pending { cookie, offset, kind: Kind::Plain, cost: 0 };
         let (pending, op) = match admitted {
             Admitted::Read { offset, len: 0, .. } => {
-                return reply::empty_read(out, self.mode, cookie, offset);
+                reply::empty_read(out, self.mode, cookie, offset);
+                return;
             }
             Admitted::Read { offset, len, dont_fragment } => {
                 let cost = len as usize;
-                self.in_flight += cost;
+                self.in_flight_bytes += cost;
                 (
                     Pending { cookie, offset, kind: Kind::Read { len, dont_fragment }, cost },
                     Op::Read { offset, len },
@@ -294,7 +312,10 @@ impl Transmission {
             Admitted::Zeroes { offset, len, fua, no_hole } => {
                 (plain(offset), Op::WriteZeroes { offset, len, fua, no_hole })
             }
-            Admitted::NoOp { offset } => return reply::success(out, self.mode, cookie, offset),
+            Admitted::NoOp { offset } => {
+                reply::success(out, self.mode, cookie, offset);
+                return;
+            }
             Admitted::Write { .. } | Admitted::Disconnect => unreachable!("handled with the header"),
         };
         self.submit(pending, op, queries);
@@ -308,19 +329,20 @@ impl Transmission {
     }
 
     fn submit(&mut self, pending: Pending, op: Op, queries: &mut VecDeque<Query>) {
-        let id = RequestId(self.next);
-        self.next += 1;
+        let id = RequestId(self.next_id);
+        self.next_id += 1;
         self.pending.insert(id, pending);
         queries.push_back(Query::Request { id, op });
     }
 
-    fn reject(&self, h: &Header, r: Rejected, out: &mut Output) {
-        reply::failure(out, self.mode, h.cookie, h.offset, r.errno, r.why);
+    fn reject(&self, header: &Header, rejected: Rejected, out: &mut Output) {
+        reply::failure(out, self.mode, header.cookie, header.offset, rejected.errno, rejected.why);
     }
 
+    /// Removes a request that has completed.
     fn retire(&mut self, id: RequestId) -> Pending {
         let pending = self.pending.remove(&id).expect("each request is completed exactly once");
-        self.in_flight -= pending.cost;
+        self.in_flight_bytes -= pending.cost;
         pending
     }
 
@@ -331,7 +353,7 @@ impl Transmission {
     }
 
     /// Drops a request without replying.
-    pub fn forsake(&mut self, id: RequestId) {
+    pub fn abandon(&mut self, id: RequestId) {
         self.retire(id);
     }
 
@@ -345,6 +367,7 @@ impl Transmission {
         let Kind::Read { len, dont_fragment } = request.kind else {
             panic!("read data for a request of another kind: {:?}", request.kind)
         };
+
         let mut held = std::mem::take(&mut self.pieces);
         held.extend(pieces.filter(|piece| !piece.is_empty()));
         let total: u64 = held.iter().map(|piece| u64::from(piece.len())).sum();
@@ -368,28 +391,25 @@ impl Transmission {
             panic!("block status for a request of another kind: {:?}", request.kind)
         };
         let Context { id, since } = self.contexts[context];
-        let extents =
-            reply::extents(in_block(request.offset) as u64, window, only_first, since.is_some(), runs);
+        let Pending { cookie, offset, .. } = request;
+        let extents = reply::extents(in_block(offset) as u64, window, only_first, since.is_some(), runs);
         if extents.is_empty() {
-            return reply::failure(
-                out,
-                self.mode,
-                request.cookie,
-                request.offset,
-                Errno::Io,
-                "block status returned no extents",
-            );
+            reply::failure(out, self.mode, cookie, offset, Errno::Io, "block status returned no extents");
+            return;
         }
-        let (context, window) = if window < len && extents[0].len == window {
+
+        let may_extend = window < len && extents[0].len == window;
+        let (context, window) = if may_extend {
             (context, len.min(window * WINDOW_GROWTH))
         } else {
-            let last = context + 1 == self.contexts.len();
-            reply::status(out, self.mode, request.cookie, request.offset, (id, last), &extents);
-            if last {
+            let is_last = context + 1 == self.contexts.len();
+            reply::status(out, self.mode, cookie, offset, id, is_last, &extents);
+            if is_last {
                 return;
             }
             (context + 1, first_window(len, only_first))
         };
+
         let kind = Kind::Status { len, only_first, context, window };
         let op = self.status_op(context, request.offset, window);
         self.submit(Pending { kind, ..request }, op, queries);
