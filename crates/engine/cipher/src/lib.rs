@@ -1,4 +1,8 @@
-//! AES-256-XTS (IEEE 1619), through AWS-LC's C interface, because its Rust interface does not offer this mode.
+//! The cipher for encrypted volumes: AES-256-XTS (IEEE 1619).
+//!
+//! The node that runs a volume's guest encrypts each write before it is replicated, so the drives store only
+//! ciphertext. The daemon passes [`new_cipher`] to the engine, which itself has no unsafe code. This crate calls
+//! AWS-LC's C interface, because its Rust interface does not offer this mode.
 //!
 //! The data unit is one 4 KiB block. The tweak is the block's number within the volume, as a 128-bit little-endian
 //! integer. This is part of the disk format.
@@ -13,7 +17,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 /// Returns the cipher for `key`. This function is a [`proto::keys::NewCipher`].
 pub fn new_cipher(key: &DataKey) -> Arc<dyn Cipher> {
-    Arc::new(Xts { encryptor: Context::new(key, true).into(), decryptor: Context::new(key, false).into() })
+    Arc::new(Xts {
+        encryptor: Context::new(key, Direction::Encrypt).into(),
+        decryptor: Context::new(key, Direction::Decrypt).into(),
+    })
 }
 
 /// The two directions need different key schedules. Each has a lock, because a [`Cipher`] must be `Sync`.
@@ -32,6 +39,13 @@ impl Cipher for Xts {
     }
 }
 
+/// The values are those of the `enc` argument of `EVP_CipherInit_ex`.
+#[derive(Clone, Copy)]
+enum Direction {
+    Decrypt = 0,
+    Encrypt = 1,
+}
+
 /// An initialized `EVP_CIPHER_CTX`. The pointer keeps it from being `Sync`, so only one call uses it at a time.
 struct Context(NonNull<ffi::EVP_CIPHER_CTX>);
 
@@ -39,7 +53,7 @@ struct Context(NonNull<ffi::EVP_CIPHER_CTX>);
 unsafe impl Send for Context {}
 
 impl Context {
-    fn new(key: &DataKey, encrypts: bool) -> Context {
+    fn new(key: &DataKey, direction: Direction) -> Context {
         // SAFETY: The function has no preconditions.
         let context = Context(NonNull::new(unsafe { ffi::EVP_CIPHER_CTX_new() }).expect("out of memory"));
         // SAFETY: The context is valid, and the key has the 64 bytes that this cipher reads. The engine and the tweak may
@@ -53,7 +67,7 @@ impl Context {
                 ptr::null_mut(),
                 key,
                 ptr::null(),
-                encrypts.into(),
+                direction as c_int,
             )
         };
         assert_eq!(status, 1, "AWS-LC accepts every key whose halves differ");
@@ -77,6 +91,7 @@ impl Context {
         let tweak = unit.to_le_bytes();
         let len = c_int::try_from(from.len()).expect("a data unit is small");
         let mut written = 0;
+
         // SAFETY: The context is initialized. Null arguments and the direction -1 keep everything but the tweak, of which
         // 16 bytes are read. XTS buffers nothing, so the update reads and writes exactly `len` bytes, and the two slices
         // have that length and do not overlap.
@@ -139,8 +154,8 @@ mod tests {
             ),
         ];
         let plaintext = Vec::from_iter((0..=255).chain(0..=255));
-        let encryptor = Context::new(&vector_key(), true);
-        let decryptor = Context::new(&vector_key(), false);
+        let encryptor = Context::new(&vector_key(), Direction::Encrypt);
+        let decryptor = Context::new(&vector_key(), Direction::Decrypt);
         for (unit, start, hash) in vectors {
             let mut ciphertext = [0; 512];
             let mut decrypted = [0; 512];
