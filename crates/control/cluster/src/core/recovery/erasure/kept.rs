@@ -1,7 +1,16 @@
 //! The removed replicas that are kept, because they may have the only intact version of a block.
 //!
-//! A kept replica is shown with its space. It keeps its drive's drain from ending, and the drive from being removed. It is
-//! erased once the block has been repaired, overwritten or deleted, or once an administrator has given it up.
+//! A *removed* replica has left its chunk after a move or a rebuild, and waits in its drive's *garbage*
+//! queue. The leader erases it after a *round* in which the replicas that stay have read back all their
+//! blocks (`mod.rs`). If a block stays unreadable and the removed replica may have it, that replica is
+//! *kept*.
+//!
+//! This file answers the questions of drains, drive removals and status output about such replicas, and
+//! implements `blockctl recovery give-up`. A kept replica keeps its drive's drain from ending, and the drive
+//! from being removed. It is erased once the block has been repaired, overwritten or deleted, or once an
+//! administrator has given it up.
+//!
+//! A large drive is divided into *slices*, each with a drive ID of its own. Messages name the whole drive.
 
 use crate::core::branches::chunks::Cursor;
 use crate::core::calls::call::{Call, Reply, Result, invalid};
@@ -32,6 +41,7 @@ impl Core {
                 kept.entry(replica).or_default();
             }
         }
+        // A replica may have been given up, or its volume erased, since the last round.
         kept.retain(|replica, _| state.is_protected(drive, replica));
 
         // The size of the replica that was read back is only an estimate, so the drive's own figure is preferred.
@@ -57,6 +67,7 @@ impl Core {
     pub(crate) fn has_needed_replicas(&self, state: &MetaState, drive: DriveId) -> bool {
         let removed = state.garbage_of_existing_branches(drive, None);
         let mut protected = removed.filter(|replica| !state.is_given_up(drive, replica));
+
         if self.is_serving(state, drive) {
             return protected.next().is_some();
         }
@@ -64,9 +75,12 @@ impl Core {
             return true;
         }
 
-        // A frozen branch gets no rounds, and may stay frozen until the administrator has removed this very drive.
-        protected
-            .any(|replica| !state.is_frozen(replica.branch) && !self.erasure.is_dispensable(drive, &replica))
+        // A branch that is frozen after a metadata restore gets no rounds, and may stay frozen until the
+        // administrator has removed this very drive.
+        let awaits_round = |replica: StoredReplica| {
+            !state.is_frozen(replica.branch) && !self.erasure.is_dispensable(drive, &replica)
+        };
+        protected.any(awaits_round)
     }
 
     /// Returns the drives that keep a replica of one of these branches.
@@ -169,6 +183,9 @@ impl Core {
 }
 
 /// Handles the call `GiveUpKept`.
+///
+/// The command lists the replicas that are kept now. It therefore cannot give up a replica that is kept only
+/// later, for a block of which the administrator knew nothing.
 pub(in crate::core::recovery) fn give_up(
     _: &mut (),
     cx: &mut Context,
@@ -178,6 +195,7 @@ pub(in crate::core::recovery) fn give_up(
     if request.reason.trim().is_empty() {
         return Err(invalid("a reason is required"));
     }
+
     let drive = DriveId(request.drive);
     let mut slices = Vec::new();
     let mut room = GIVE_UP_MAX;
@@ -190,6 +208,7 @@ pub(in crate::core::recovery) fn give_up(
         let failure = Failure::new(ErrorCode::NOT_FOUND, format!("Drive {drive} keeps no old copies"));
         return Err(failure.fix("blockctl drive list --orphans").into());
     }
+
     Ok(Reply::propose(KeptGiveUp { drive: cx.state.whole_drive(drive), slices, reason: request.reason }))
 }
 

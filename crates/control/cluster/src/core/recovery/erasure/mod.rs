@@ -1,19 +1,23 @@
 //! Decides when a replica that has left its chunk may be erased (`docs/internals/consistency.md#erasing-replicas`).
 //!
-//! Whatever removes a replica from a configuration only queues it as garbage. Such a *removed* replica may still have the
-//! only intact version of a block: the replicas that stay can have a bad sector that nothing has read yet, or a block
-//! that a resync has copied as bad. [`Core::erasable`] is the only source of delete orders, and it lists a replica of an
-//! existing branch only after a *round* of read-backs has cleared it.
+//! A *chunk* is a piece of a *branch*, which is one line of a volume's history. The chunk's *configuration*
+//! lists its replicas, each either in-sync or stale. A rebuild, a drain or a move that takes a replica out of
+//! the configuration only queues it as *garbage*. Such a *removed* replica may still have the only intact
+//! version of a block: the replicas that stay can have a bad sector that nothing has read yet, or a block
+//! that a resync has copied as bad. [`Core::erasable`] is the only source of delete orders, and it lists a
+//! replica of an existing branch only after a *round* of read-backs has *cleared* it.
 //!
-//! In a round, in-sync replicas read all their blocks, and repair the bad ones from the chunk's other replicas, including
-//! the removed ones. A removed replica that may have a block which is still bad is *kept* (`kept.rs`), and the round is
-//! repeated later. Chunks with lost blocks get rounds too, because a stale replica may have the block, or a read error
-//! may have passed.
+//! In a *read-back*, an in-sync replica reads all its blocks, and repairs the bad ones from the *donors*: the
+//! chunk's other replicas, including the removed ones. A removed replica that may have a block which is still
+//! bad is *kept* (`kept.rs`), and the round is repeated later. Chunks with lost blocks get rounds too,
+//! because a stale replica may have the block, or a read error may have passed.
 //!
-//! A removed replica on a drive that is down gets a round as well. It cannot be erased, but an administrator may want to
-//! remove the drive, which loses the replica just the same.
+//! A removed replica on a drive that is down gets a round as well. It cannot be erased, but an administrator
+//! may want to remove the drive, which loses the replica just the same.
 //!
-//! All of this state is volatile. A new leader has cleared nothing, and so reads the replicas again.
+//! The metad leader calls [`Core::maintain_erasure`] in its maintenance after events, and
+//! [`Core::read_back_reported`] when a node sends results. All state here is volatile. A new leader has
+//! cleared nothing, and so reads the replicas again.
 
 mod kept;
 #[cfg(test)]
@@ -63,19 +67,30 @@ type Serving<'a> = BTreeMap<DriveId, &'a DriveStatus>;
 /// The read-backs that decide about one chunk.
 #[derive(Debug)]
 struct Round {
+    /// The log index at which the round began. Orders and results carry it, so it identifies the round.
     index: LogIndex,
     /// The in-sync replicas whose results are missing.
     readers: Vec<ReplicaLocation>,
     /// All replicas of the chunk, in the order in which they are asked for a bad block.
     donors: Vec<ReplicaLocation>,
-    /// The removed replicas among them, each with whether a result has needed it.
-    removed: Vec<(ReplicaLocation, bool)>,
+    /// The removed replicas among them.
+    removed: Vec<RemovedReplica>,
+    /// Whether every result so far has found all blocks readable.
     is_intact: bool,
     /// The size of the largest replica that was read, in bytes.
     bytes: u64,
     began_at: Time,
+    /// When the orders that have no result are sent next.
     send_at: Time,
     circumstances: Circumstances,
+}
+
+/// A removed replica about which a round decides.
+#[derive(Debug)]
+struct RemovedReplica {
+    location: ReplicaLocation,
+    /// Whether it may have a block that is still bad on one of the readers.
+    is_needed: bool,
 }
 
 /// The facts on which the outcome of a round depends. If they change, the next round need not wait for its backoff.
@@ -85,6 +100,22 @@ struct Circumstances {
     reachable: Vec<ReplicaLocation>,
     /// The recorded losses of the chunk.
     lost: Vec<BadRun>,
+}
+
+impl Circumstances {
+    fn of(state: &MetaState, serving: &Serving, key: ChunkKey, donors: &[ReplicaLocation]) -> Circumstances {
+        let (branch, chunk) = key;
+        let reachable = donors.iter().copied().filter(|donor| serving.contains_key(&donor.drive)).collect();
+        let lost_runs = in_chunk(state.lost_runs(branch), chunk);
+        let lost_regions = in_chunk(state.lost_regions(branch), chunk);
+        Circumstances { reachable, lost: [lost_runs, lost_regions].concat() }
+    }
+
+    /// Returns whether a stale or removed replica is reachable.
+    fn has_donor(&self, config: &Configuration) -> bool {
+        let is_in_sync = |location| config.in_sync().any(|member| member.location == location);
+        self.reachable.iter().any(|location| !is_in_sync(*location))
+    }
 }
 
 /// A chunk whose last round has left bad blocks.
@@ -99,6 +130,8 @@ struct Retry {
 }
 
 impl Retry {
+    /// Returns whether the next round may begin. `has_donor` says whether a stale or removed replica is
+    /// reachable.
     fn is_due(&self, now: Time, circumstances: &Circumstances, has_donor: bool) -> bool {
         let waited = now.since(self.ended_at);
         if *circumstances != self.circumstances {
@@ -158,9 +191,19 @@ impl Core {
     /// Returns up to `max` replicas that the drive may erase now.
     pub(crate) fn erasable(&self, state: &MetaState, drive: DriveId, max: usize) -> Vec<StoredReplica> {
         let mut cursor = Cursor::default();
-        let cleared = self.erasure.cleared.get(&drive).into_iter().flatten().copied().filter(|replica| {
-            state.is_in_garbage(drive, replica) && !state.awaits_successor(&mut cursor, replica)
-        });
+        let may_erase = |replica: &StoredReplica| {
+            // A clearance outlasts the deletion until the next pass, so it may name a replica that is gone.
+            if !state.is_in_garbage(drive, replica) {
+                return false;
+            }
+            // The source of a moved only copy stays until its successor has stored which snapshots exist. If
+            // the metadata were lost before that, no drive would know the snapshots, and their blocks would
+            // be freed.
+            !state.awaits_successor(&mut cursor, replica)
+        };
+        let cleared = self.erasure.cleared.get(&drive).into_iter().flatten().copied().filter(may_erase);
+
+        // A branch that has been erased needs none of its replicas, so those get no round.
         cleared.chain(state.garbage_of_erased_branches(drive)).take(max).collect()
     }
 
@@ -187,12 +230,13 @@ impl Core {
             erasure.begin_round_if_due(self.now, state, &mut pass, key);
         }
 
-        let mut orders = BTreeMap::new();
-        if state.level() >= FeatureLevel::V0_4 {
-            orders = erasure.due_orders(self.now);
+        // Nodes know read-backs only from this feature level on.
+        let orders = if state.level() >= FeatureLevel::V0_4 {
+            erasure.take_due_orders(self.now)
         } else {
             erasure.conclude_from_heartbeats(self.now, state, &pass.serving);
-        }
+            BTreeMap::new()
+        };
 
         self.erasure = erasure;
         self.hasten_deletes(&cleared_before);
@@ -238,7 +282,10 @@ impl Erasure {
         self.dispensable.get(&drive).is_some_and(|replicas| replicas.contains(replica))
     }
 
-    /// Records that the chunk does not need a removed replica. Only a drive that serves may erase it.
+    /// Records that the chunk does not need a removed replica.
+    ///
+    /// Only a drive that serves may erase it. Any other drive might return weeks after the read-back, when
+    /// the replicas that stay may have new bad blocks.
     fn release(&mut self, drive: DriveId, replica: StoredReplica, is_serving: bool) {
         let released = if is_serving { &mut self.cleared } else { &mut self.dispensable };
         released.entry(drive).or_default().insert(replica);
@@ -247,6 +294,8 @@ impl Erasure {
         }
     }
 
+    /// Records that the chunk may need a removed replica of about `bytes` bytes. A clearance is not
+    /// withdrawn.
     fn keep(&mut self, drive: DriveId, replica: StoredReplica, bytes: u64) {
         if let Some(dispensable) = self.dispensable.get_mut(&drive) {
             dispensable.remove(&replica);
@@ -259,7 +308,20 @@ impl Erasure {
 
     /// Forgets the replicas that are gone and the rounds that cannot end, and counts the orders of the other rounds.
     fn forget_obsolete(&mut self, now: Time, state: &MetaState, pass: &mut Pass) {
-        let Pass { serving, garbage_drives, orders, cursor } = pass;
+        self.forget_obsolete_verdicts(state, pass);
+        self.scanned.retain(|drive, _| pass.garbage_drives.contains(drive));
+        self.healed.retain(|_, at| now.since(*at) < HEALED_LIFETIME);
+
+        self.abandon_obsolete_rounds(state, pass);
+        for reader in self.rounds.values().flat_map(|round| &round.readers) {
+            *pass.orders.entry(reader.drive).or_default() += 1;
+        }
+
+        self.forget_obsolete_retries(state, &pass.serving);
+    }
+
+    fn forget_obsolete_verdicts(&mut self, state: &MetaState, pass: &Pass) {
+        let Pass { serving, garbage_drives, .. } = pass;
         self.cleared.retain(|drive, replicas| {
             replicas.retain(|replica| state.is_in_garbage(*drive, replica));
             serving.contains_key(drive) && !replicas.is_empty()
@@ -270,9 +332,11 @@ impl Erasure {
             replicas.retain(|replica, _| state.is_protected(*drive, replica));
             !replicas.is_empty()
         });
-        self.scanned.retain(|drive, _| garbage_drives.contains(drive));
-        self.healed.retain(|_, at| now.since(*at) < HEALED_LIFETIME);
+    }
 
+    /// Abandons each round that waits for a reader which is unreachable or no longer in-sync.
+    fn abandon_obsolete_rounds(&mut self, state: &MetaState, pass: &mut Pass) {
+        let Pass { serving, cursor, .. } = pass;
         self.rounds.retain(|&(branch, chunk), round| {
             let Some(config) = cursor.get(state, branch, chunk) else { return false };
             // A replica that has left the in-sync set says nothing about those that stay.
@@ -281,10 +345,10 @@ impl Erasure {
                     && config.in_sync().any(|member| member.location == *reader)
             })
         });
-        for reader in self.rounds.values().flat_map(|round| &round.readers) {
-            *orders.entry(reader.drive).or_default() += 1;
-        }
+    }
 
+    /// Forgets the backoff of each chunk that has neither a kept replica nor a known bad block.
+    fn forget_obsolete_retries(&mut self, state: &MetaState, serving: &Serving) {
         let kept = &self.kept;
         self.retries.retain(|&(branch, chunk), _| {
             let has_kept =
@@ -297,6 +361,7 @@ impl Erasure {
     /// Examines the next removed replicas of each drive. Releases those that need no round, and returns the
     /// chunks of the others.
     fn scan_garbage(&mut self, state: &MetaState, pass: &mut Pass) -> BTreeSet<ChunkKey> {
+        // Each drive gets an equal part of the pass, and continues where the previous pass has stopped.
         let drives = Vec::from_iter(pass.garbage_drives.iter().copied());
         let limit = (CHUNKS_PER_PASS / drives.len().max(1)).max(1);
         let mut chunks = BTreeSet::new();
@@ -315,6 +380,9 @@ impl Erasure {
                 if self.is_cleared(drive, &replica) || self.is_dispensable(drive, &replica) {
                     continue;
                 }
+
+                // No read-back is needed if the chunk holds no data, or if an administrator has accepted the
+                // risk. A chunk has configuration number 0 until its replicas have been created.
                 let config = pass.cursor.get(state, replica.branch, replica.chunk);
                 let was_never_written = config.is_none_or(|config| config.number.0 == 0);
                 if was_never_written || state.is_given_up(drive, &replica) || Bug::EraseUnproven.fires() {
@@ -345,10 +413,15 @@ impl Erasure {
 
     fn begin_round_if_due(&mut self, now: Time, state: &MetaState, pass: &mut Pass, key: ChunkKey) {
         let (branch, chunk) = key;
-        if self.rounds.contains_key(&key) || state.is_frozen(branch) {
+        if self.rounds.contains_key(&key) {
+            return;
+        }
+        // After a metadata restore, a replica that the configuration calls in-sync may be outdated or gone.
+        if state.is_frozen(branch) {
             return;
         }
         let Some(config) = pass.cursor.get(state, branch, chunk) else { return };
+
         let readers = self.choose_readers(state, pass, key, &config);
         if readers.iter().any(|reader| pass.orders.get(&reader.drive) >= Some(&ORDERS_PER_DRIVE)) {
             return;
@@ -367,22 +440,11 @@ impl Erasure {
             return;
         }
 
-        // The in-sync replicas come first, because they most likely have the block.
-        let stale = config.members.iter().filter(|member| !member.in_sync());
-        let members = config.in_sync().chain(stale).map(|member| member.location);
-        let donors = Vec::from_iter(members.chain(removed.iter().copied()));
-        let circumstances = Circumstances {
-            reachable: donors
-                .iter()
-                .copied()
-                .filter(|donor| pass.serving.contains_key(&donor.drive))
-                .collect(),
-            lost: [in_chunk(state.lost_runs(branch), chunk), in_chunk(state.lost_regions(branch), chunk)]
-                .concat(),
-        };
-        let has_donor =
-            circumstances.reachable.iter().any(|donor| config.in_sync().all(|m| m.location != *donor));
-        if self.retries.get(&key).is_some_and(|retry| !retry.is_due(now, &circumstances, has_donor)) {
+        let donors = donors_in_order(&config, &removed);
+        let circumstances = Circumstances::of(state, &pass.serving, key, &donors);
+        if let Some(retry) = self.retries.get(&key)
+            && !retry.is_due(now, &circumstances, circumstances.has_donor(&config))
+        {
             return;
         }
 
@@ -393,7 +455,10 @@ impl Erasure {
             index: state.applied(),
             readers,
             donors,
-            removed: removed.into_iter().map(|location| (location, false)).collect(),
+            removed: removed
+                .into_iter()
+                .map(|location| RemovedReplica { location, is_needed: false })
+                .collect(),
             is_intact: true,
             bytes: 0,
             began_at: now,
@@ -422,8 +487,10 @@ impl Erasure {
             return candidates;
         }
 
-        // One intact replica is proof enough. An uncompared one may have lost writes without knowing it. Among the
-        // others, the newest is the target of the move or rebuild, and nothing has read its data yet.
+        // One intact replica is proof enough. A replica that has not been compared with the others since an
+        // unclean mount may have lost writes without knowing it, so it comes last. Among the others, the one
+        // that was placed last (with the highest incarnation) is the target of the move or rebuild, and
+        // nothing has read its data yet.
         let rank = |location: &ReplicaLocation| {
             let is_compared = pass.serving[&location.drive].uncompared.binary_search(&key.0).is_err();
             (is_compared, location.incarnation)
@@ -431,8 +498,8 @@ impl Erasure {
         candidates.into_iter().max_by_key(rank).into_iter().collect()
     }
 
-    /// Returns the orders that are new, or that have been without a result for long.
-    fn due_orders(&mut self, now: Time) -> BTreeMap<DriveId, Vec<ReadBackOrder>> {
+    /// Returns the orders that are new, or that have been without a result for long, and notes them as sent.
+    fn take_due_orders(&mut self, now: Time) -> BTreeMap<DriveId, Vec<ReadBackOrder>> {
         let mut orders: BTreeMap<DriveId, Vec<ReadBackOrder>> = BTreeMap::new();
         for (key, round) in self.rounds.iter_mut().filter(|(_, round)| round.send_at <= now) {
             round.send_at = now + RESEND_INTERVAL;
@@ -445,21 +512,30 @@ impl Erasure {
         orders
     }
 
+    /// Adds the result of one reader to its round, and ends the round if it was the last one.
     fn add_result(&mut self, now: Time, state: &MetaState, drive: DriveId, result: &ReadBackResult) {
         let StoredReplica { branch, chunk, incarnation } = result.replica;
         let key = (branch, chunk);
+        let Some(round) = self.rounds.get_mut(&key) else { return };
+
         // The result of an earlier order describes a time when other replicas had been removed.
-        let Some(round) = self.rounds.get_mut(&key).filter(|round| round.index == result.index) else {
+        if round.index != result.index {
             return;
-        };
+        }
+        // A repeated order can produce a second result, which finds its sender no longer among the readers.
         let is_sender = |reader: &ReplicaLocation| (reader.drive, reader.incarnation) == (drive, incarnation);
         let Some(position) = round.readers.iter().position(is_sender) else { return };
 
         round.readers.remove(position);
         round.is_intact &= result.is_intact;
         round.bytes = round.bytes.max(result.bytes);
-        for (location, is_needed) in &mut round.removed {
-            *is_needed |= !result.unneeded.contains(&location.incarnation);
+
+        // A removed replica is unneeded only if every reader says so. A donor that did not respond, or that
+        // could not read a block, is missing from `unneeded`: it may have the only intact version.
+        for removed in &mut round.removed {
+            if !result.unneeded.contains(&removed.location.incarnation) {
+                removed.is_needed = true;
+            }
         }
         if result.is_intact && !in_chunk(state.lost_regions(branch), chunk).is_empty() {
             self.healed.insert(key, now);
@@ -477,16 +553,18 @@ impl Erasure {
             let round = self.rounds.get_mut(&key).expect("the round was just listed");
             let is_reported = round.readers.iter().any(|reader| reports_damage(serving[&reader.drive], key));
             round.is_intact = !is_reported && !state.has_own_loss(key.0, key.1);
-            for (_, is_needed) in &mut round.removed {
-                *is_needed = !round.is_intact;
+            for removed in &mut round.removed {
+                removed.is_needed = !round.is_intact;
             }
             self.end_round(now, key);
         }
     }
 
+    /// Keeps or releases each removed replica of the round, and schedules another round if bad blocks may
+    /// remain.
     fn end_round(&mut self, now: Time, key: ChunkKey) {
         let round = self.rounds.remove(&key).expect("the caller has looked it up");
-        for (location, is_needed) in round.removed {
+        for RemovedReplica { location, is_needed } in round.removed {
             if is_needed {
                 self.keep(location.drive, stored(key, location), round.bytes);
             } else {
@@ -507,6 +585,13 @@ impl Erasure {
             self.retries.insert(key, retry);
         }
     }
+}
+
+/// Lists all replicas of a chunk. The in-sync ones come first, because they most likely have a wanted block.
+fn donors_in_order(config: &Configuration, removed: &[ReplicaLocation]) -> Vec<ReplicaLocation> {
+    let stale = config.members.iter().filter(|member| !member.in_sync());
+    let members = config.in_sync().chain(stale).map(|member| member.location);
+    members.chain(removed.iter().copied()).collect()
 }
 
 /// Returns whether a drive's heartbeat lists bad blocks of its own replica of the chunk.
