@@ -1,11 +1,19 @@
 //! The wait for a host that stays off after a power failure (`docs/internals/consistency.md#a-host-that-stays-off`).
 //!
+//! Suppose a chunk has in-sync replicas on A, B and C. After a power failure, A and B return and C stays off.
+//! The *survivors* A and B are *in doubt*: they may have lost writes that were acknowledged but not flushed,
+//! and only C may still have them. The *branch* (the line of the volume's history to which the chunk belongs)
+//! therefore waits for C. After the wait, a *session* (the branch's only writer) compares the survivors, and
+//! asks the leader whether it may go on without C. [`Core::doubt`] decides that, and also informs the planner
+//! and the health checks.
+//!
 //! A session lasts only seconds if its client gives up, so the leader times the wait. It derives the start from the
 //! rows of the drives and nodes. A change of leader therefore continues the wait, and another power failure restarts it.
 
 use crate::core::leader::Core;
 use crate::core::membership::reports::Availability;
 use crate::state::MetaState;
+use crate::stored::Branch;
 use errors::health_codes;
 use proto::bugs::Bug;
 use proto::control::{MetaRefusal, MetaResponse, SessionState};
@@ -102,53 +110,46 @@ impl Doubt {
     }
 }
 
+/// What the chunks of a branch show together, before the wait is considered.
+struct Findings {
+    /// Some chunk has a replica in doubt, and no reachable replica with every write.
+    is_in_doubt: bool,
+    /// Every in-sync replica that is not marked down is reachable.
+    all_report: bool,
+    /// Each chunk with an absent replica has enough survivors to go on.
+    survivors_suffice: bool,
+    /// See the fields of [`Doubt`].
+    has_retried: bool,
+    absent: BTreeSet<NodeId>,
+    /// The uptime of the latest mount or failure among the drives of the chunks with an absent replica.
+    since_ms: Option<u64>,
+}
+
 impl Core {
     /// Returns `None` unless all reachable in-sync replicas of some chunk of the branch are in doubt.
     ///
     /// The outlook covers the whole branch. Giving up a replica of one chunk gains nothing while another chunk blocks it.
     pub(crate) fn doubt(&self, state: &MetaState, branch: BranchId) -> Option<Doubt> {
         let row = state.branches().get(&branch)?;
-        let mut is_in_doubt = false;
-        let mut all_report = true;
-        let mut suffice = true;
-        let mut has_retried = false;
-        let mut absent = BTreeSet::new();
-        let mut since: Option<u64> = None;
-        for config in state.index().layouts.examples(branch).filter(|config| config.number.0 > 0) {
-            let up = || config.in_sync().filter(|member| !state.drive_down(member.location.drive));
-            let down = || config.in_sync().filter(|member| state.drive_down(member.location.drive));
-            let has =
-                |wanted: Availability| up().any(|member| self.availability(state, branch, member) == wanted);
-            let has_complete = has(Availability::Complete);
-            all_report &= !has(Availability::Unreachable);
-            if !has_complete && has(Availability::InDoubt) {
-                is_in_doubt = true;
-                absent.extend(down().map(|member| member.location.node));
-            }
-            if down().next().is_some() {
-                since = config
-                    .in_sync()
-                    .map(|member| last_change_ms(state, member.location.drive))
-                    .max()
-                    .max(since);
-                let survivors = BTreeSet::from_iter(up().map(|member| member.location.node));
-                let in_sync = BTreeSet::from_iter(config.in_sync().map(|member| member.location.node));
-                suffice &=
-                    has_complete || row.session_settings().survivors_suffice(survivors.len(), in_sync.len());
-                has_retried |= !has_complete && up().any(|member| self.is_retried(state, member.location));
-            }
-        }
+        let Findings { is_in_doubt, all_report, survivors_suffice, has_retried, absent, since_ms } =
+            self.examine_survivors(state, branch, row);
 
         let wait_ms = state.settings().down_out_ms.min(ABSENCE_WAIT.as_millis());
-        let left_ms = since.map_or(0, |since| (since + wait_ms).saturating_sub(self.uptime_ms()));
-        let since_ms = since.unwrap_or(0);
+        let left_ms = since_ms.map_or(0, |since_ms| (since_ms + wait_ms).saturating_sub(self.uptime_ms()));
+        let since_ms = since_ms.unwrap_or(0);
+
         let outlook = if row.loss_accepted {
             Outlook::Ready
-        } else if !suffice {
+        } else if !survivors_suffice {
+            // A lone survivor may have lost flushed writes unnoticed, and the absent replica would be
+            // resynced from it.
             Outlook::TooFewSurvivors
         } else if has_retried && self.may_have_running_guest(state, branch) {
+            // Only drives have failed, so the guest may still run. It would be fenced although C has its
+            // writes.
             Outlook::SurvivorRetried
         } else if !absent.is_empty() && self.differences.0.get(&branch) == Some(&since_ms) {
+            // Both survivors may have lost flushed data, so the absent replica may be the only complete one.
             Outlook::SurvivorsDiffer
         } else if !all_report || (left_ms > 0 && !Bug::SkipAbsenceWait.fires()) {
             Outlook::Waiting
@@ -156,6 +157,55 @@ impl Core {
             Outlook::Ready
         };
         is_in_doubt.then_some(Doubt { outlook, has_retried, absent, since_ms, left_ms })
+    }
+
+    /// Examines the in-sync replicas of all created chunks. One example stands for all chunks on the same
+    /// drives.
+    fn examine_survivors(&self, state: &MetaState, branch: BranchId, row: &Branch) -> Findings {
+        let mut findings = Findings {
+            is_in_doubt: false,
+            all_report: true,
+            survivors_suffice: true,
+            has_retried: false,
+            absent: BTreeSet::new(),
+            since_ms: None,
+        };
+        for config in state.index().layouts.examples(branch).filter(|config| config.number.0 > 0) {
+            let up = || config.in_sync().filter(|member| !state.drive_down(member.location.drive));
+            let down = || config.in_sync().filter(|member| state.drive_down(member.location.drive));
+            let has =
+                |wanted: Availability| up().any(|member| self.availability(state, branch, member) == wanted);
+
+            let has_complete = has(Availability::Complete);
+            if has(Availability::Unreachable) {
+                findings.all_report = false;
+            }
+            if !has_complete && has(Availability::InDoubt) {
+                findings.is_in_doubt = true;
+                findings.absent.extend(down().map(|member| member.location.node));
+            }
+            if down().next().is_none() {
+                continue;
+            }
+
+            let changes = config.in_sync().map(|member| last_change_ms(state, member.location.drive));
+            findings.since_ms = findings.since_ms.max(changes.max());
+
+            // A replica that has every write makes the absent ones dispensable.
+            if has_complete {
+                continue;
+            }
+            // Replicas are counted by node, because the drives of one node fail together.
+            let survivors = BTreeSet::from_iter(up().map(|member| member.location.node));
+            let in_sync = BTreeSet::from_iter(config.in_sync().map(|member| member.location.node));
+            if !row.session_settings().survivors_suffice(survivors.len(), in_sync.len()) {
+                findings.survivors_suffice = false;
+            }
+            if up().any(|member| self.is_retried(state, member.location)) {
+                findings.has_retried = true;
+            }
+        }
+        findings
     }
 
     /// Returns whether a guest that has used the branch may still be running. A new guest that waits for its first
@@ -201,15 +251,23 @@ impl Core {
         epoch: Epoch,
         survivors_differ: bool,
     ) -> MetaResponse {
-        let is_current = state.branches().get(&branch).is_some_and(|row| row.epoch == epoch);
-        if is_current && let Some(doubt) = self.doubt(state, branch).filter(Doubt::has_absent) {
-            if survivors_differ {
-                self.differences.0.insert(branch, doubt.since_ms);
-            } else if doubt.is_ready() {
-                return MetaResponse::Ok;
-            }
+        let not_ready = MetaResponse::Refused(MetaRefusal::NotReady);
+        let is_current_session = state.branches().get(&branch).is_some_and(|row| row.epoch == epoch);
+        if !is_current_session {
+            return not_ready;
         }
-        MetaResponse::Refused(MetaRefusal::NotReady)
+        let Some(doubt) = self.doubt(state, branch) else { return not_ready };
+        if !doubt.has_absent() {
+            return not_ready;
+        }
+
+        // Correct drives always agree, so one survivor has lost flushed data. The absent replicas stay
+        // in-sync.
+        if survivors_differ {
+            self.differences.0.insert(branch, doubt.since_ms);
+            return not_ready;
+        }
+        if doubt.is_ready() { MetaResponse::Ok } else { not_ready }
     }
 
     /// Adds one check for each node that volumes wait for and each outlook, beginning with the worst.

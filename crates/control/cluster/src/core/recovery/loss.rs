@@ -1,4 +1,10 @@
-//! Decides which branches `recovery accept-loss` releases after a power failure.
+//! Decides which branches `blockctl recovery accept-loss` releases after a power failure. The leader calls
+//! this to build the command.
+//!
+//! A *branch* is one line of a volume's history. After a power failure, its replicas are *in doubt*: they may
+//! have lost writes that were acknowledged but not flushed. A replica on a host that stays off may still have
+//! those writes, so the branch waits for it (`absence.rs`). By accepting the loss, an administrator ends that
+//! wait.
 
 use crate::core::calls::lookup::find_volume;
 use crate::core::commands::op::Op;
@@ -24,14 +30,22 @@ impl Core {
         reason: String,
     ) -> Result<Op, AdminRefusal> {
         let volume = find_volume(state, &name).or_else(|e| state.find_trashed(&name).map_err(|_| e))?;
-        let of_another = |b: &BranchId| {
-            let of = state.branches()[b].volume;
-            of != volume && state.any_volume(of).is_some_and(|v| v.branch == *b)
+
+        let with_ancestors = |branch| {
+            let ancestors = state.levels_below(branch).into_iter().map(|level| level.branch);
+            std::iter::once(branch).chain(ancestors)
         };
-        let below = |b| state.levels_below(b).into_iter().map(|level| level.branch);
-        let mut branches: BTreeSet<BranchId> =
-            state.branches_of(volume).flat_map(|b| std::iter::once(b).chain(below(b))).collect();
-        branches.retain(|b| !of_another(b) && self.doubt(state, *b).is_some_and(|doubt| doubt.has_absent()));
+        let mut branches: BTreeSet<BranchId> = state.branches_of(volume).flat_map(with_ancestors).collect();
+
+        // The administrator has accepted a loss for this volume only, and not for the one from which it was
+        // cloned.
+        let is_head_of_other_volume = |branch: BranchId| {
+            let owner = state.branches()[&branch].volume;
+            owner != volume && state.any_volume(owner).is_some_and(|row| row.branch == branch)
+        };
+        let waits_for_absent_replica =
+            |branch| self.doubt(state, branch).is_some_and(|doubt| doubt.has_absent());
+        branches.retain(|&branch| !is_head_of_other_volume(branch) && waits_for_absent_replica(branch));
         if branches.is_empty() {
             let message = format!("Volume {name} has no data loss to accept");
             let fix = format!(
@@ -47,7 +61,8 @@ impl Core {
 
     /// Builds the command that accepts the loss of unflushed writes for all branches that need a decision.
     ///
-    /// The others keep their wait, because an acceptance skips the comparison that precedes the drop.
+    /// A branch whose wait ends by itself is left out. An acceptance would skip the comparison of its
+    /// surviving replicas, which detects a drive that has lost flushed data.
     pub(crate) fn accept_all_losses(&self, state: &MetaState, reason: String) -> Result<Op, AdminRefusal> {
         let blocked = self.blocked_by_absence(state).into_iter();
         let branches =

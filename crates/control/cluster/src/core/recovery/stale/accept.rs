@@ -1,15 +1,25 @@
 //! The last resort: making a stale replica in-sync after all in-sync replicas of its chunk are lost.
 //!
-//! This is the only command that gives up acknowledged, flushed writes. Nothing that has seen those writes may
-//! continue unaware: guests are fenced, and snapshots get another name and ID. The lost replicas leave their
-//! configurations, so they are erased if they return. See `docs/internals/consistency.md#accepting-a-stale-replica`.
+//! This implements `blockctl recovery accept-stale`, the only command that gives up acknowledged, flushed
+//! writes. Nothing that has seen those writes may continue unaware: guests are *fenced*, so that their
+//! further requests fail, and snapshots get another name and ID. The lost replicas leave their chunks'
+//! configurations, so they are erased if they return. See
+//! `docs/internals/consistency.md#accepting-a-stale-replica`.
 //!
-//! Only the leader visits all chunks at once, to compare them with the confirmed plan. Its command fences the guests,
-//! *blocks* the affected volumes, and leaves the rest to the backlog: first the snapshots, and then the chunks. The result
-//! is that of a single command:
+//! A *branch* is one line of a volume's history. It consists of *generations*: a snapshot *seals* the current
+//! generation and starts the next, and a *view* is a branch as of one generation. A stale replica has all
+//! generations that were sealed before it became stale, and may lack parts of the later ones.
 //!
-//! - A blocked volume gets no session, snapshot reader, snapshot, clone or rollback. The other passes of the backlog wait.
-//!   Its lost chunks therefore change only here.
+//! 1. [`MetaState::stale_plan`] shows the administrator which replicas would be accepted, with a fingerprint.
+//! 2. [`MetaState::stale_command`] builds the command on the leader, if the fingerprint is still the same.
+//! 3. The command fences the guests and *blocks* the affected volumes.
+//! 4. The *backlog*, a series of small further commands, marks the snapshots and then changes the chunks
+//!    ([`MetaState::accept_next`]).
+//!
+//! The result is that of a single command:
+//!
+//! - A blocked volume gets no session, snapshot reader, snapshot, clone or rollback. The other passes of the
+//!   backlog wait. Its lost chunks therefore change only here.
 //! - Each step judges drives by their state at the command. A lost drive that returns half-way is given up all the same.
 //! - The block and the progress are one stored row, from which a new leader or a restarted metad continues.
 
@@ -35,6 +45,7 @@ use std::collections::{BTreeMap, BTreeSet};
 struct Choice {
     branch: BranchId,
     chunk: ChunkIndex,
+    /// The chunk's configuration before the acceptance.
     old: Configuration,
     accepted: ReplicaLocation,
     staleness: Staleness,
@@ -45,6 +56,7 @@ struct Choice {
 }
 
 impl Choice {
+    /// Returns the chunk's configuration after the acceptance.
     fn configuration(&self) -> Configuration {
         let mut new = Configuration { number: self.old.number.next(), members: self.old.members.clone() };
         new.members.retain(|member| !self.given_up.contains(member));
@@ -66,7 +78,8 @@ fn hash(words: impl IntoIterator<Item = u64>) -> u64 {
     words.into_iter().fold(1, |hash, word| (hash ^ word).wrapping_mul(PRIME))
 }
 
-/// Returns whether all in-sync replicas of a chunk are on the drives that are `down`.
+/// Returns whether all in-sync replicas of a chunk are on the drives that are `down`. A chunk with
+/// configuration number 0 has not been created yet, and has nothing to lose.
 fn is_lost(config: &Configuration, down: &[DriveId]) -> bool {
     config.number > ConfigNumber(0) && config.in_sync().all(|m| down.contains(&m.location.drive))
 }
@@ -111,8 +124,9 @@ impl MetaState {
         BTreeSet::from_iter(drives).into_iter().filter(|drive| self.drive_down(*drive)).collect()
     }
 
-    /// Hashes the layouts of the lost chunks and the states of their drives. It visits no chunk, so that the command can
-    /// notice changes since its proposal.
+    /// Hashes the layouts of the lost chunks and the states of their drives. A *layout* is what all chunks
+    /// with the same drives and member states have in common. This visits no chunk, so it is cheap enough for
+    /// the command, which uses it to notice changes since its proposal.
     fn loss_basis(&self, volume: VolumeId) -> u64 {
         let down = self.down_drives_of(volume);
         let mut words = Vec::new();
@@ -165,11 +179,22 @@ impl MetaState {
         old: &Configuration,
         down: &[DriveId],
     ) -> Option<Choice> {
-        let stale = || old.members.iter().filter_map(|m| Some((m, self.staleness_of(branch, chunk, m)?)));
+        // Only a replica that was once in-sync has a staleness record. A new replica that was still being
+        // filled has none, and must not be accepted: most of the chunk would read as zeroes.
+        let stale = || {
+            old.members.iter().filter_map(|member| Some((member, self.staleness_of(branch, chunk, member)?)))
+        };
         let usable = stale().filter(|(member, _)| !down.contains(&member.location.drive));
         let (accepted, staleness) = usable.max_by_key(|(_, staleness)| staleness.configuration)?;
-        let newer =
-            stale().filter(|(_, other)| other.configuration > staleness.configuration).map(|(m, _)| m);
+
+        // A more recent stale replica is given up together with the in-sync ones. If it returned, it would
+        // have writes that the accepted replica lacks.
+        let newer = stale()
+            .filter(|(_, other)| other.configuration > staleness.configuration)
+            .map(|(member, _)| member);
+
+        // A flatten copies the parent's data into a clone. A replica that has missed it lacks that data in
+        // every view.
         let missed_flatten = staleness.parent_linked && !self.branches[&branch].parent_linked;
         Some(Choice {
             branch,
@@ -219,10 +244,10 @@ impl MetaState {
         Unit::Item.count(self.branches.len());
         // A clone has a higher ID than its parent, so one pass in order reaches all descendants.
         for (branch, row) in &self.branches {
-            let inherits = row
-                .parent_link()
-                .is_some_and(|link| affected.get(&link.branch).is_some_and(|from| link.generation >= *from));
-            if inherits {
+            if let Some(parent) = row.parent_link()
+                && let Some(first_affected) = affected.get(&parent.branch)
+                && parent.generation >= *first_affected
+            {
                 affected.insert(*branch, Generation(0));
             }
         }
@@ -253,6 +278,7 @@ impl MetaState {
                 _ => ranges.push(range),
             }
         }
+
         let affected = self.affected_branches(&incomplete_views(&choices));
         let snapshots = affected.iter().flat_map(|(branch, from)| self.snapshots_from(*branch, *from));
         Ok(v1::StalePlan {
@@ -276,9 +302,11 @@ impl MetaState {
         reason: String,
     ) -> Result<StaleAccept, AdminRefusal> {
         let (name, choices) = self.choose_all(volume)?;
+        // If a node went down while the administrator was reading, a much older replica might be chosen now.
         if fingerprint(&choices) != confirmed {
             return Err(AdminRefusal::Changed { name });
         }
+
         let incomplete = incomplete_views(&choices);
         let affected = self.affected_branches(&incomplete);
         let snapshots =
@@ -323,7 +351,9 @@ impl MetaState {
             self.apply_seal_abort(at, branch, seal.generation);
         }
         self.end_session(branch);
-        // A guest that is away may hold the current epoch although its session has ended.
+
+        // The epoch numbers the branch's sessions. A guest that is away may hold the current one although its
+        // session has ended, so the epoch must advance.
         let next = self.next_epoch(branch);
         let row = self.branches.get_mut(&branch).expect("an affected branch exists");
         row.epoch = next.unwrap_or(row.epoch);
@@ -344,12 +374,15 @@ impl MetaState {
         let mut names = (1..=u32::MAX).map(candidate);
         let new =
             names.find(|name| self.snapshot_named(volume, name).is_none()).expect("snapshots are limited");
+
         let from = self.snapshot_name(key.0, key.1);
         self.index.snapshots.remove(&(volume, old));
         self.index.snapshots.insert((volume, new.clone()), key);
         let row = self.snapshots.get_mut(&key).expect("looked up above");
         row.name = new;
+        // The log index is the same on every metad, so all of them derive the same new ID.
         row.id.0 = row.id.0.wrapping_add(u128::from(self.header.applied.0) << 64);
+
         let to = self.snapshot_name(key.0, key.1);
         self.log_event(at, EventKind::SnapshotRenamed { from, to });
     }
@@ -375,17 +408,24 @@ impl Apply for StaleAccept {
     fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
         let StaleAccept { volume, since_ms, chunks, snapshots, .. } = *self;
         let name = state.acceptable_name(volume)?;
+        // A drive has failed or returned since the proposal, so the administrator has confirmed something
+        // else.
         if state.loss_basis(volume) != self.basis {
             return Err(AdminRefusal::Changed { name });
         }
+
         let down = state.down_drives_of(volume);
         let mut pass =
             Acceptance { down, incomplete: self.incomplete.clone(), since_ms, ..Acceptance::default() };
         let affected = state.affected_branches(&self.incomplete);
-        // A frozen clone cannot be fenced, because its reconstruction compares its epoch with those on the drives.
+
+        // A clone that is frozen after a metadata restore cannot be fenced. The higher epoch would make the
+        // restored metadata look newer than the drives, and the clone would lose what it has grown since.
         if let Some(frozen) = affected.keys().find(|branch| state.is_frozen(**branch)) {
             state.check_not_frozen(*frozen)?;
         }
+
+        // Nothing is refused from here on.
         for (branch, generation) in affected {
             state.fence_guests(at, branch);
             pass.blocked.push(state.branches[&branch].volume);
@@ -393,6 +433,7 @@ impl Apply for StaleAccept {
         }
         state.acceptances.insert(volume, pass);
         state.work_on_backlog(at);
+
         let reason = self.reason.clone();
         state.log_event(at, EventKind::StaleAccepted { name, chunks, since_ms, snapshots, reason });
         Ok(AdminResponse::Done)
@@ -413,7 +454,8 @@ impl MetaState {
         } else if let Some(view) = pass.incomplete.pop() {
             self.accept_page(at, view, &mut pass)
         } else {
-            // The leader's automatic work on these volumes has waited.
+            // The pass is finished. Its row is not put back, which unblocks the volumes. The leader's
+            // automatic work on them has waited, and the recorded changes make it continue.
             let branches = BTreeSet::from_iter(pass.blocked.iter().flat_map(|id| self.branches_of(*id)));
             for branch in branches {
                 self.record_change(Change::Branch(branch));
@@ -424,7 +466,8 @@ impl MetaState {
         Some(cost)
     }
 
-    /// Marks a batch of snapshots as incomplete, and drops the rewind points among them.
+    /// Marks a batch of snapshots as incomplete, and drops the rewind points (the hidden snapshots of each
+    /// minute) among them. Returns the cost in chunks.
     fn mark_batch(&mut self, at: u64, from: ViewId, pass: &mut Acceptance) -> usize {
         let views = (from.branch, from.generation)..=(from.branch, Generation(u32::MAX));
         let mut batch =
@@ -433,6 +476,7 @@ impl MetaState {
             pass.unmarked.push(ViewId { branch, generation });
             batch.truncate(SNAPSHOT_BATCH);
         }
+
         // All of them are sealed, because the fence has aborted any seal.
         let mut points = Vec::new();
         for &key in &batch {
@@ -446,25 +490,31 @@ impl MetaState {
         batch.len() * SNAPSHOT_COST
     }
 
+    /// Accepts a stale replica for each lost chunk in the next page of `view.branch`. Returns the cost in
+    /// chunks.
     fn accept_page(&mut self, at: u64, view: ViewId, pass: &mut Acceptance) -> usize {
-        // The branch may have been erased.
+        // The page is empty after the last chunk, and also if the branch has been erased.
         let configs = self.chunks.get(&view.branch).map(|chunks| chunks.page(pass.page)).unwrap_or_default();
         if configs.is_empty() {
             pass.page = 0;
             return 0;
         }
+
         let mut changes = BTreeMap::new();
         for (chunk, config) in configs.iter().filter(|(_, config)| is_lost(config, &pass.down)) {
-            // Changes between the proposal and the command could have cancelled out in the basis. A chunk then stays lost
-            // rather than go back further than the administrator has confirmed.
-            if let Some(choice) = self.choose(view.branch, *chunk, config, &pass.down)
-                && choice.incomplete_from >= view.generation
-                && choice.staleness.since_ms >= pass.since_ms
-            {
+            let Some(choice) = self.choose(view.branch, *chunk, config, &pass.down) else { continue };
+
+            // Changes between the proposal and the command could have cancelled out in the hash of
+            // `loss_basis`. A chunk then stays lost rather than go back further than the administrator has
+            // confirmed.
+            let is_as_recent_as_confirmed =
+                choice.incomplete_from >= view.generation && choice.staleness.since_ms >= pass.since_ms;
+            if is_as_recent_as_confirmed {
                 changes.insert(*chunk, choice.configuration());
             }
         }
         self.set_chunks(at, view.branch, &changes);
+
         pass.page += 1;
         pass.incomplete.push(view);
         // Storing the changes decodes the page again.

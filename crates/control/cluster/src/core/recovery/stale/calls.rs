@@ -1,8 +1,10 @@
-//! The leader's side of `recovery accept-stale`. The replicated side is `core/recovery/stale/accept.rs`.
+//! The leader's check before `blockctl recovery accept-stale`, which makes an outdated (*stale*) replica the
+//! valid one after all up-to-date replicas of its chunk are lost. The command itself is in `accept.rs`.
 //!
-//! A drive that is marked down may still be running, for example behind a failed control network. Its replicas could
-//! then keep serving an old session, which the accepted replica cannot fence. The leader therefore also requires that
-//! no heartbeat shows a trace of the drive.
+//! A drive that is marked down may still be running, for example behind a failed control network. The
+//! volume's old *session* (its only writer) would then keep writing to those replicas, while a new session
+//! wrote to the accepted one. The leader therefore also requires that no heartbeat shows a trace of the
+//! drive.
 
 use crate::core::calls::lookup::find_volume;
 use crate::core::leader::Core;
@@ -40,10 +42,16 @@ impl Core {
         }
     }
 
+    /// Returns whether an old session might still reach a drive that is marked down.
     fn may_be_reachable(&self, state: &MetaState, drive: DriveId) -> bool {
-        let Some(row) = state.drives().get(&drive).filter(|row| !row.rolled_back) else { return false };
+        let Some(row) = state.drives().get(&drive) else { return false };
+        // The mount of a drive that was restored from an older image is refused, so it serves nothing.
+        if row.rolled_back {
+            return false;
+        }
         match self.liveness.current(self.now, state.settings().node_dead(), row.node) {
             Some(heartbeat) => heartbeat.drives.iter().any(|status| status.drive == drive && !status.failed),
+            // The node sends no heartbeats, but other nodes may still reach it over the data network.
             None => !self.is_unreached(state, row.node),
         }
     }

@@ -1,5 +1,10 @@
-//! Remembers since when each stale replica has been stale, so that an operator can accept the most recent one after
-//! all in-sync replicas are lost (`accept.rs`).
+//! Remembers since when each stale replica has been stale, so that an administrator can accept the most
+//! recent one after all in-sync replicas are lost (`accept.rs`).
+//!
+//! A replica is *in-sync* if it has every acknowledged write, and otherwise *stale*. A chunk's
+//! *configuration* lists its replicas with these states. The commands that change a configuration call
+//! [`MetaState::note_staleness`]. The records are stored by branch (one line of a volume's history) and
+//! *page* of chunks, and name a replica by its *incarnation*, which is unique to each placement.
 //!
 //! Invariant: a replica has a record only while it is stale, and only if it has been in-sync before. A replica that
 //! is still being filled for the first time has none, and is never accepted.
@@ -18,6 +23,8 @@ use proto::{BranchId, ChunkIndex, ConfigNumber, Configuration, Member};
 
 impl MetaState {
     /// Updates the records of a chunk whose configuration changes from `old` to `new` at `at_ms`.
+    ///
+    /// The time is `None` if it is unknown, as for a change that is discovered after a metadata restore.
     pub(crate) fn note_staleness(
         &mut self,
         at_ms: Option<u64>,
@@ -25,20 +32,25 @@ impl MetaState {
         old: &Configuration,
         new: &Configuration,
     ) {
+        // The chunk is only being created. A replica that starts as stale has never had its data.
         if old.number == ConfigNumber(0) {
             return;
         }
+
         let row = &self.branches[&branch];
         let key = (branch, page_of(chunk));
         let unsealed = row.unsealed;
         let parent_linked = row.parent_linked;
         let record = Staleness { configuration: old.number, since_ms: at_ms, unsealed, parent_linked };
+
         for member in &old.members {
-            let stale = new.members.iter().any(|now| now.location == member.location && !now.in_sync());
+            let is_stale_now =
+                new.members.iter().any(|now| now.location == member.location && !now.in_sync());
             let replica = ReplicaId { chunk, incarnation: member.location.incarnation };
-            if member.in_sync() && stale {
+            if member.in_sync() && is_stale_now {
                 self.staleness.entry(key).or_default().replicas.insert(replica, record);
-            } else if !stale && let Some(page) = self.staleness.get_mut(&key) {
+            } else if !is_stale_now && let Some(page) = self.staleness.get_mut(&key) {
+                // The replica is in-sync, or has left the chunk.
                 page.replicas.remove(&replica);
                 if page.replicas.is_empty() {
                     self.staleness.remove(&key);
