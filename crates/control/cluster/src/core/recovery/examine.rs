@@ -1,4 +1,9 @@
-//! Takes frozen and found branches through their reconstruction, a page of chunks at a time.
+//! Takes branches through their reconstruction after a metadata restore, a page of chunks at a time.
+//!
+//! A *branch* is one line of a volume's history. After a restore, it is *frozen* if the backup has it, and
+//! *found* if only the drives' *inventories* (their lists of replicas) have it. A large branch is too much
+//! for one Raft command, so the *backlog*, a series of small commands, calls [`MetaState::examine_next`]
+//! until no branch is left:
 //!
 //! 1. The chunks are decided in a [`Draft`], while the branch keeps the configurations of the backup.
 //! 2. One command installs the finished draft, and unfreezes or adopts the branch.
@@ -62,6 +67,7 @@ impl MetaState {
         self.drafts.clear();
     }
 
+    /// Removes the branch's draft together with its stored progress.
     pub(super) fn take_draft(&mut self, branch: BranchId) -> Option<Draft> {
         self.drafted.remove(&branch);
         self.drafts.remove(&branch)
@@ -89,23 +95,27 @@ impl MetaState {
         Some(self.draft_page(at, branch))
     }
 
+    /// Adds a page to the branch's draft, and installs the draft if that has finished it. Returns the cost in
+    /// chunks.
+    ///
+    /// The caller has taken the branch out of `unexamined`. It is put back if it needs another step.
     fn draft_page(&mut self, at: u64, branch: BranchId) -> usize {
         let page = self.drafted.get(&branch).map_or(0, |cursor| cursor.page);
-        if page == 0
-            && let Some(cost) = self.trim_snapshots(branch)
-        {
-            self.unexamined.insert(branch, PageCursor::default());
-            return cost;
+
+        // The installation can remove only one batch of deleted snapshots, so any others go before the first
+        // page.
+        if page == 0 {
+            let trimmed = self.trim_snapshots(branch);
+            if let Some(cost) = trimmed {
+                self.unexamined.insert(branch, PageCursor::default());
+                return cost;
+            }
         }
         let mut draft = self.take_draft(branch).unwrap_or_default();
         // After a failure, the branch waits for the next change of the basis.
         let Ok(visited) = self.extend_draft(branch, page, &mut draft) else { return 0 };
-        let backup = self.chunks.get(&branch).map(|chunks| chunks.page(page)).unwrap_or_default();
-        for ((chunk, mut old), (_, new)) in backup.into_iter().zip(draft.chunks.page(page)) {
-            // The draft may yet be dropped, so the members that are stale in the backup must keep their records.
-            old.members.retain(|member| member.in_sync());
-            self.note_staleness(None, (branch, chunk), &old, &new);
-        }
+        self.note_drafted_staleness(branch, page, &draft);
+
         let is_finished = draft.is_finished;
         self.drafts.insert(branch, draft);
         self.drafted.insert(branch, PageCursor { page: page + 1 });
@@ -114,18 +124,36 @@ impl MetaState {
             return visited;
         }
 
+        visited + self.conclude_draft(at, branch, page)
+    }
+
+    /// Records the members in one page that are in-sync in the backup and stale in the draft.
+    fn note_drafted_staleness(&mut self, branch: BranchId, page: u32, draft: &Draft) {
+        let backup = self.chunks.get(&branch).map(|chunks| chunks.page(page)).unwrap_or_default();
+        for ((chunk, mut old), (_, new)) in backup.into_iter().zip(draft.chunks.page(page)) {
+            // The draft may yet be dropped, so the members that are stale in the backup must keep their records.
+            old.members.retain(|member| member.in_sync());
+            self.note_staleness(None, (branch, chunk), &old, &new);
+        }
+    }
+
+    /// Tries to unfreeze or adopt a branch whose draft is finished. Returns the cost in chunks.
+    fn conclude_draft(&mut self, at: u64, branch: BranchId, last_page: u32) -> usize {
         let views_before = self.retained(branch).count();
         if self.is_frozen(branch) {
             self.try_unfreeze(at, branch);
         } else {
             self.auto_adopt(at, branch);
         }
+
         // Installing writes a row for each page, and removes and creates up to one batch of snapshots each.
         let views = views_before + self.retained(branch).count();
         let views = usize::try_from(views).expect("the snapshots are in memory");
-        visited + page as usize + views.min(2 * SNAPSHOT_BATCH) * SNAPSHOT_COST
+        last_page as usize + views.min(2 * SNAPSHOT_BATCH) * SNAPSHOT_COST
     }
 
+    /// Forgets the found replicas in one page that an installed branch uses, so that only its leftovers stay
+    /// listed. This erases no data. Returns the cost in chunks.
     fn prune_page(&mut self, branch: BranchId, page: u32) -> usize {
         self.prune_staleness(branch, page);
         for drive in Vec::from_iter(self.found_of(branch).map(|(drive, _)| drive)) {
@@ -139,6 +167,7 @@ impl MetaState {
                 self.found.remove(&(branch, drive));
             }
         }
+
         let remaining = self.chunks[&branch].count().saturating_sub(page * PAGE_CHUNKS);
         if remaining > PAGE_CHUNKS {
             self.unexamined.insert(branch, PageCursor { page: page + 1 });

@@ -1,11 +1,18 @@
-//! Repeats the creations and deletions of snapshots since the backup, according to the drives' newest retention list.
+//! After a metadata restore, repeats the creations and deletions of snapshots that the backup has missed.
 //!
-//! A day of rewind is too much for the command that installs a branch, which handles only one batch of each kind:
+//! A snapshot is a sealed *generation* of a *branch*, which is one line of a volume's history. Each drive
+//! stores a *retention list* from metad, which names the generations that it must retain, and it frees all
+//! others. The newest list on any drive therefore shows which snapshots exist. The reconstruction of a
+//! *frozen* branch (one that waits for the drives' reports) calls this module.
 //!
-//! - Deleted snapshots are removed *before*, while the branch is frozen. Their deletion was committed by the lost metadata,
-//!   so it stays valid if the inventory that revealed it is withdrawn.
-//! - Created snapshots get their rows *afterwards*. Until then they are *unnamed*: one stored row has their ranges, which
-//!   count as retained. Every retention list and session therefore knows all of them, also after a restart.
+//! A volume with rewind has a hidden snapshot for each minute. That is too much for the command that installs
+//! a branch, which handles only one batch of each kind:
+//!
+//! - Deleted snapshots are removed *before*, while the branch is frozen. Their deletion was committed by the
+//!   lost metadata, so it stays valid if the inventory that revealed it is withdrawn.
+//! - Created snapshots get their rows *afterwards*. Until then they are *unnamed*: one stored row has their
+//!   ranges, which count as retained. Every retention list and session therefore knows all of them, also
+//!   after a restart.
 //!
 //! Guests can attach a volume with unnamed snapshots. Commands that need all snapshot rows are refused meanwhile.
 
@@ -36,14 +43,23 @@ impl MetaState {
 
     /// Returns the snapshots that still have rows, although `list` shows that they were deleted.
     pub(super) fn deleted_snapshots(&self, branch: BranchId, list: &StoredRetention) -> Generations {
-        let sets = self.snapshot_sets(branch).filter(|_| self.is_newer_than_backup(branch, list));
-        sets.map(|sets| sets.all.below(list.head).without(&list.retained)).unwrap_or_default()
+        let Some(sets) = self.snapshot_sets(branch) else { return Generations::default() };
+
+        // A list from before the backup omits the snapshots that were taken in between, although they exist.
+        if !self.is_newer_than_backup(branch, list) {
+            return Generations::default();
+        }
+        // The list says nothing about generations from its head on, which were not sealed when it was issued.
+        sets.all.below(list.head).without(&list.retained)
     }
 
     /// Removes a batch of deleted snapshots, and returns the cost in chunks. Returns `None` instead if the installation
     /// can remove them all.
     pub(super) fn trim_snapshots(&mut self, branch: BranchId) -> Option<usize> {
-        let deleted = self.reported_deletions(branch).filter(|all| all.count() > SNAPSHOT_BATCH as u64)?;
+        let deleted = self.reported_deletions(branch)?;
+        if deleted.count() <= SNAPSHOT_BATCH as u64 {
+            return None;
+        }
         for generation in deleted.iter().take(SNAPSHOT_BATCH) {
             self.remove_snapshot(branch, generation);
         }
@@ -55,10 +71,12 @@ impl MetaState {
         if !self.is_newer_than_backup(branch, &found.list) {
             return;
         }
+
         let deleted = self.deleted_snapshots(branch, &found.list);
         for generation in deleted.iter() {
             self.remove_snapshot(branch, generation);
         }
+
         let sealed = found.list.retained.below(self.branches[&branch].unsealed);
         let created = sealed.without(&self.retained(branch));
         self.name_snapshots(at, branch, created, found.view_size);
@@ -83,6 +101,7 @@ impl MetaState {
             unnamed.remove(generation);
             let key = (branch, generation);
             let name = self.free_snapshot_name(volume, key);
+            // The original ID is lost. Every metad must derive the same new one, so it cannot be random.
             let id = u128::from(at) << 80 | u128::from(branch.0) << 32 | u128::from(generation.0);
             let snapshot = Snapshot {
                 volume,
@@ -104,6 +123,7 @@ impl MetaState {
             self.index.add_snapshot(key, &snapshot);
             self.snapshots.insert(key, snapshot);
         }
+
         if !unnamed.is_empty() {
             let ranges =
                 unnamed.ranges().iter().map(|&(first, last)| GenerationRange { first, last }).collect();

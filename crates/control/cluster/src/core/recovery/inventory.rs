@@ -1,8 +1,16 @@
-//! Receives drive inventories, and unfreezes each branch once it can be reconstructed.
+//! Receives the drives' inventories after a metadata restore, and unfreezes each branch once it can be
+//! reconstructed.
 //!
-//! An inventory arrives in parts, and counts only when all parts from one scan have been applied. This
-//! module also handles the commands that declare a drive lost and that re-add a node. `examine.rs` reacts to
-//! each drive that has reported or is lost.
+//! A *branch* is one line of a volume's history. Restored metadata is older than the drives, so every branch
+//! is *frozen*, and cannot be used, until the drives have listed their replicas in *inventories*. An
+//! inventory arrives in parts, each in a Raft command, and counts only when all parts of one scan have been
+//! applied. The reported replicas are stored as *found*. `examine.rs` then derives a *draft* of each branch's
+//! chunks from them, and calls back here to *install* it.
+//!
+//! An *epoch* numbers the sessions (writers) of a branch. Its high bits are the *lineage*, which rises with
+//! each restore, so that drives can refuse the sessions of the lost metadata.
+//!
+//! This module also handles the commands that declare a drive lost and that re-add a node.
 
 use super::reconstruct::{Draft, Reconstructed, lineage};
 use super::restore::LINEAGE_MAX;
@@ -18,12 +26,13 @@ use crate::registry::View;
 use crate::state::MetaState;
 use crate::stored::{
     Down, DriveLost, FoundPage, Inventory, InventoryParts, Node, NodeAdded, NodeRejoin, PageCursor, Phase,
+    Recovery,
 };
 use proto::control::{MetaRefusal, MetaResponse, StoredReplica};
 use proto::inventory::BranchInventory;
 use proto::limits::{COPIES_MAX, LINEAGE_BITS};
 use proto::work::Unit;
-use proto::{BranchId, Configuration, DriveId, Epoch, MemberState, NodeId, Relink, SortedSet};
+use proto::{BranchId, Configuration, DriveId, Epoch, MemberState, MountId, NodeId, Relink, SortedSet};
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
 use schema::rows::DownCause;
@@ -37,56 +46,43 @@ impl Apply for Inventory {
     }
 
     fn apply(&self, state: &mut MetaState, _: u64) -> MetaResponse {
-        let Inventory { node, drive, from, ref mounts, scan, part, parts, ref branches } = *self;
+        let Inventory { node, drive, from, ref mounts, ref branches, .. } = *self;
         if from < state.first_epoch() {
-            // The drive was fenced with an older lineage, so it may since have accepted sessions from
-            // the lost metad group. The leader will request its inventory again.
+            // The drive was fenced with an older lineage, so it may since have accepted sessions from the
+            // lost metad group. The leader will request its inventory again.
             return MetaResponse::Ok;
         }
-        let known = state.drives.get(&drive).is_some_and(|d| d.node == node);
-        let Some(latest_mount) = mounts.last().copied().filter(|_| known) else {
+        let (Some(row), Some(&latest_mount)) = (state.drives.get(&drive), mounts.last()) else {
             return MetaResponse::Refused(MetaRefusal::UnknownDrive);
         };
-        let row = &state.drives[&drive];
+        if row.node != node {
+            return MetaResponse::Refused(MetaRefusal::UnknownDrive);
+        }
         if !row.rolled_back && row.mounts.last().is_some_and(|last| !mounts.contains(last)) {
             // This is a delayed message from an earlier mount.
             return MetaResponse::Ok;
         }
-        let Some(r) = state.recovery_mut().filter(|r| !r.reported.contains(&drive)) else {
-            return MetaResponse::Ok;
-        };
-        let nothing_yet = InventoryParts { mount: latest_mount, scan, received: SortedSet::new() };
-        let InventoryParts { mount, scan: newest_scan, received } =
-            r.parts.entry(drive.0).or_insert(nothing_yet);
-        if *mount == latest_mount && scan < *newest_scan {
-            return MetaResponse::Ok;
-        }
-        let restarted = *mount != latest_mount || scan > *newest_scan;
-        if restarted {
-            // A deletion between two scans shifts the later replicas, so a mixture of their parts could omit one.
-            *mount = latest_mount;
-            *newest_scan = scan;
-            *received = SortedSet::new();
-        }
-        if part >= parts || !received.insert(part) {
-            return MetaResponse::Ok;
-        }
-        let all = received.len() == parts as usize;
-        if all {
-            r.parts.remove(&drive.0);
-            r.reported.insert(drive);
-            r.lost_drives.remove(&drive);
-        }
-        if restarted {
+
+        let Some(recovery) = state.recovery_mut() else { return MetaResponse::Ok };
+        let Some(part) = recovery.count_part(self, latest_mount) else { return MetaResponse::Ok };
+        if part.replaces_earlier_scan {
             state.forget_found(drive);
         }
+
         for reported in branches {
-            if state.note_found(drive, reported) && state.advance_past(reported) {
+            let is_found = state.note_found(drive, reported);
+            if !is_found {
+                continue;
+            }
+            state.raise_ids_past(reported);
+            let has_new_lineage = state.raise_lineage_past(reported);
+            if has_new_lineage {
                 state.reset_inventories();
                 return MetaResponse::Ok;
             }
         }
-        if all {
+
+        if part.completes_inventory {
             let row = state.drives.get_mut(&drive).expect("looked up above");
             if row.mounts.is_empty() {
                 // The drive was mounted before the restore, so it will not ask for confirmation separately.
@@ -95,6 +91,51 @@ impl Apply for Inventory {
             state.record_change(Change::Nodes);
         }
         MetaResponse::Ok
+    }
+}
+
+/// What a new part means for its drive's inventory.
+struct NewPart {
+    /// The replicas that the drive has reported so far belong to another scan, and must be forgotten.
+    replaces_earlier_scan: bool,
+    completes_inventory: bool,
+}
+
+impl Recovery {
+    /// Counts a part of an inventory as received. Returns `None` if it is outdated, repeated or malformed.
+    fn count_part(&mut self, inventory: &Inventory, mount: MountId) -> Option<NewPart> {
+        let Inventory { drive, scan, part, parts, .. } = *inventory;
+        if self.reported.contains(&drive) {
+            return None;
+        }
+
+        let nothing_yet = || InventoryParts { mount, scan, received: SortedSet::new() };
+        let progress = self.parts.entry(drive.0).or_insert_with(nothing_yet);
+        if progress.mount == mount && scan < progress.scan {
+            return None;
+        }
+
+        // A deletion between two scans shifts the later replicas, so a mixture of their parts could omit one.
+        let replaces_earlier_scan = progress.mount != mount || scan > progress.scan;
+        if replaces_earlier_scan {
+            *progress = nothing_yet();
+        }
+
+        if part >= parts {
+            return None;
+        }
+        let is_new = progress.received.insert(part);
+        if !is_new {
+            return None;
+        }
+
+        let completes_inventory = progress.received.len() == parts as usize;
+        if completes_inventory {
+            self.parts.remove(&drive.0);
+            self.reported.insert(drive);
+            self.lost_drives.remove(&drive);
+        }
+        Some(NewPart { replaces_earlier_scan, completes_inventory })
     }
 }
 
@@ -109,7 +150,9 @@ impl MetaState {
         for adjacent in replicas.chunk_by(|a, b| page_of(a.chunk) == page_of(b.chunk)) {
             self.renew_found_page(branch, drive, page_of(adjacent[0].chunk));
         }
-        // Replicas that are going to be erased do not count as found.
+
+        // Replicas that are going to be erased do not count as found. If their branch were adopted, the
+        // pending deletion would erase the data of a live volume.
         let mut cursor = Cursor::default();
         replicas.retain(|r| {
             let replica = StoredReplica { branch, chunk: r.chunk, incarnation: r.incarnation };
@@ -118,6 +161,7 @@ impl MetaState {
         if replicas.is_empty() && self.has_garbage_of(drive, branch) {
             return false;
         }
+
         self.found.entry((branch, drive)).or_insert(record);
         for adjacent in replicas.chunk_by(|a, b| page_of(a.chunk) == page_of(b.chunk)) {
             // Another part of the inventory may have begun the page.
@@ -129,27 +173,38 @@ impl MetaState {
         true
     }
 
-    /// Advances the ID counters and the lineage past everything that a drive reported. Returns whether the
-    /// lineage changed.
+    /// Advances the ID counters past the branch and the replicas that a drive has reported.
     ///
-    /// The lineage may be used up if the same backup was restored before. The counters may be too low if
-    /// clocks were wrong.
-    fn advance_past(&mut self, reported: &BranchInventory) -> bool {
-        let placed = reported.replicas.iter().map(|r| r.incarnation.0).max().unwrap_or(0);
-        let head = &mut *self.header;
-        if let Some(lost) = self.recovery.get_mut(&()).and_then(|r| r.lost_ids.last_mut())
-            && (reported.branch.0 > head.last_branch || placed > head.last_incarnation)
-        {
-            head.last_branch = head.last_branch.max(reported.branch.0);
-            head.last_incarnation = head.last_incarnation.max(placed);
-            lost.branches.last = lost.branches.last.max(reported.branch.0);
-            lost.incarnations.last = lost.incarnations.last.max(placed);
+    /// The restore has advanced them by the date, which is too little if clocks were wrong. The skipped IDs
+    /// count as lost, so that their replicas are not collected as orphans.
+    fn raise_ids_past(&mut self, reported: &BranchInventory) {
+        let branch = reported.branch.0;
+        let incarnation = reported.replicas.iter().map(|replica| replica.incarnation.0).max().unwrap_or(0);
+        let header = &mut *self.header;
+        let Some(recovery) = self.recovery.get_mut(&()) else { return };
+        let Some(lost) = recovery.lost_ids.last_mut() else { return };
+
+        if branch > header.last_branch || incarnation > header.last_incarnation {
+            header.last_branch = header.last_branch.max(branch);
+            header.last_incarnation = header.last_incarnation.max(incarnation);
+            lost.branches.last = lost.branches.last.max(branch);
+            lost.incarnations.last = lost.incarnations.last.max(incarnation);
         }
+    }
+
+    /// Advances the lineage past the one that a drive has reported. Returns whether it has changed.
+    ///
+    /// A drive already has our lineage if the same backup was restored before. New sessions would then get
+    /// the same epochs as the sessions after that restore.
+    fn raise_lineage_past(&mut self, reported: &BranchInventory) -> bool {
+        // A branch that is in use again has the current lineage by right.
         if !self.is_withheld(reported.branch) {
             return false;
         }
-        let list = u32::try_from(reported.retention.index.0 >> (64 - LINEAGE_BITS)).expect("a few bits");
-        let found = lineage(reported.epoch).max(list);
+
+        let of_retention_list =
+            u32::try_from(reported.retention.index.0 >> (64 - LINEAGE_BITS)).expect("a few bits");
+        let found = lineage(reported.epoch).max(of_retention_list);
         let before = self.header.lineage;
         if found >= before {
             self.header.lineage = (found + 1).min(LINEAGE_MAX);
@@ -157,93 +212,137 @@ impl MetaState {
         self.header.lineage != before
     }
 
+    /// Unfreezes a branch whose draft is finished, unless something still blocks it.
     pub(super) fn try_unfreeze(&mut self, at: u64, branch: BranchId) {
+        // The volume was rolled back after the backup. The drives have freed the blocks of this branch's
+        // head, so it must not be served as the volume.
         if self.has_volume(branch) && self.was_replaced_by_rollback(branch) {
             return;
         }
-        if let Ok(reconstructed) = self.reconstruct(branch) {
-            let label = reconstructed.label.clone();
-            self.install(at, branch, reconstructed);
-            self.recover_label(at, branch, &label);
-            let name = self.branch_name(branch);
-            self.log_event(at, EventKind::Unfrozen { name });
-            self.erase_if_unreferenced(branch);
-        }
+        let Ok(reconstructed) = self.reconstruct(branch) else { return };
+
+        let label = reconstructed.label.clone();
+        self.install(at, branch, reconstructed);
+        self.recover_label(at, branch, &label);
+        let name = self.branch_name(branch);
+        self.log_event(at, EventKind::Unfrozen { name });
+
+        // The branch may have been kept only for snapshots that have turned out to be deleted.
+        self.erase_if_unreferenced(branch);
     }
 
     /// Replaces the state of an existing branch with its reconstruction, and unfreezes it.
     pub(super) fn install(&mut self, at: u64, branch: BranchId, found: Reconstructed) {
-        let Draft { mut chunks, layouts, .. } =
-            self.take_draft(branch).expect("the branch was reconstructed");
-        let copies = self.branches[&branch].class.copies();
-        chunks.set_copies(copies);
-        let uncreated = chunks.uncreated() > 0;
-        self.changed_pages.extend((0..chunks.pages()).map(|page| (branch, page)));
-        let layouts = LayoutRuns::with_copies(layouts.iter().map(|(layout, count)| (layout, *count)), copies);
-        self.index.remove_chunks(branch);
-        self.index.add_chunks(branch, layouts);
-        self.chunks.insert(branch, chunks);
+        let draft = self.take_draft(branch).expect("the branch was reconstructed");
+        let has_uncreated_chunks = draft.chunks.uncreated() > 0;
+        self.install_chunks(branch, draft);
         self.keep_added_copies(branch);
         self.recover_pool(at, branch);
-        let epoch = self.epoch_above(found.epoch.max(self.branches[&branch].epoch));
-        let row = self.branches.get_mut(&branch).expect("the caller created or looked up the branch");
-        if found.epoch > row.epoch {
-            // The guests between the backup and the last epoch are unknown, so only the holder of the last
-            // epoch may resume.
-            row.set_guests([Some((found.holder, found.epoch)), Some((NodeId(0), found.epoch))]);
-        }
-        let phase = if uncreated { row.phase() } else { Phase::Ready };
-        row.epoch = epoch;
-        row.geometry = found.geometry;
-        row.set_phase(phase);
-        row.clean = false;
-        row.generation = row.generation.max(found.generation);
-        row.unsealed = row.unsealed.max(found.list.first_unsealed);
-        let volume = row.volume;
-        self.restart_age(volume);
+
+        self.install_row(branch, &found, has_uncreated_chunks);
+        self.restart_age(self.branches[&branch].volume);
         self.frozen.remove(&branch);
+
         self.install_snapshots(at, branch, &found);
-        found.relink.into_iter().for_each(|relink| self.install_relink(branch, relink));
+        if let Some(relink) = found.relink {
+            self.install_relink(branch, relink);
+        }
+
+        // A further pass removes the members from the found replicas, so that only the leftovers remain.
         self.unexamined.insert(branch, PageCursor::default());
         self.update_branch_health(at, branch);
         self.note_unclosed(branch);
+
+        // A retention list makes the drives free every snapshot that it omits, so the snapshots had to come
+        // first.
         if found.list.index.0 > 0 || !self.retained(branch).is_empty() {
             self.queue_retention_lists(branch);
         }
         self.views_changed(branch);
     }
 
+    /// Replaces the configurations of all chunks. Unlike `set_chunks`, this queues no replica for deletion.
+    fn install_chunks(&mut self, branch: BranchId, draft: Draft) {
+        let Draft { mut chunks, layouts, .. } = draft;
+        let copies = self.branches[&branch].class.copies();
+        chunks.set_copies(copies);
+        self.changed_pages.extend((0..chunks.pages()).map(|page| (branch, page)));
+        let layouts = LayoutRuns::with_copies(layouts.iter().map(|(layout, count)| (layout, *count)), copies);
+        self.index.remove_chunks(branch);
+        self.index.add_chunks(branch, layouts);
+        self.chunks.insert(branch, chunks);
+    }
+
+    /// Brings the epoch, the size and the generations in the branch's row up to those on the drives.
+    fn install_row(&mut self, branch: BranchId, found: &Reconstructed, has_uncreated_chunks: bool) {
+        let epoch = self.epoch_above(found.epoch.max(self.branches[&branch].epoch));
+        let row = self.branches.get_mut(&branch).expect("the caller created or looked up the branch");
+        if found.epoch > row.epoch {
+            // The guests between the backup and the last epoch are unknown, so only the holder of the last
+            // epoch may resume. An earlier guest would continue on a disk that another one may have changed.
+            row.set_guests([Some((found.holder, found.epoch)), Some((NodeId(0), found.epoch))]);
+        }
+
+        let phase = if has_uncreated_chunks { row.phase() } else { Phase::Ready };
+        row.epoch = epoch;
+        row.geometry = found.geometry;
+        row.set_phase(phase);
+        row.clean = false;
+        row.generation = row.generation.max(found.generation);
+        row.unsealed = row.unsealed.max(found.list.first_unsealed);
+    }
+
     /// Raises the number of copies to what the drives hold. It may have been raised after the backup, and the
     /// planner would otherwise erase the added replicas as surplus.
     fn keep_added_copies(&mut self, branch: BranchId) {
-        let staying = |c: Configuration| c.members.iter().filter(|m| m.state == MemberState::InSync).count();
-        let found = self.index.layouts.examples(branch).map(staying).max().and_then(|n| u8::try_from(n).ok());
+        let count_staying = |config: Configuration| {
+            config.members.iter().filter(|member| member.state == MemberState::InSync).count()
+        };
+        let Some(most) = self.index.layouts.examples(branch).map(count_staying).max() else { return };
+        let Ok(most) = u8::try_from(most) else { return };
+
+        let copies = most.min(COPIES_MAX);
         let class = self.branches[&branch].class;
-        if let Some(copies) = found.map(|n| n.min(COPIES_MAX)).filter(|n| *n > class.copies()) {
+        if copies > class.copies() {
             self.set_class(branch, class.adjusted_to(copies));
         }
     }
 
-    /// Repeats a flatten or consolidation that completed after the backup.
+    /// Repeats a flatten or consolidation that completed after the backup. Such a job copies inherited data
+    /// into the branch, and then *relinks* it to an older ancestor or to none.
     fn install_relink(&mut self, branch: BranchId, relink: Relink) {
         let levels = self.levels_below(branch);
-        let newer = levels.first().is_some_and(|link| relink.point() < Some((link.branch, link.generation)));
-        let known = relink.parent.is_none_or(|onto| levels.iter().any(|level| level.branch == onto.branch));
-        if !newer || !known || !relink.covers(&self.retained(branch)) {
+
+        // A link only ever moves to an older ancestor. If this one does not, the backup already has it.
+        let Some(parent) = levels.first() else { return };
+        if relink.point() >= Some((parent.branch, parent.generation)) {
+            return;
+        }
+        if let Some(onto) = relink.parent
+            && !levels.iter().any(|level| level.branch == onto.branch)
+        {
+            return;
+        }
+        // A snapshot that the job has not covered still reads through the old link.
+        if !relink.covers(&self.retained(branch)) {
             return;
         }
         self.relink(branch, relink.parent);
-        // The drives have erased the layers that the job freed, so those would stay frozen forever.
-        for layer in levels.into_iter().map(|level| level.branch) {
-            let unused = !self.has_volume(layer) && self.retained(layer).is_empty();
-            if unused && self.found_of(layer).next().is_none() && self.frozen.remove(&layer).is_some() {
-                self.take_draft(layer);
-                self.unexamined.insert(layer, PageCursor::default());
-                self.erase_if_unreferenced(layer);
+
+        // The drives have erased the ancestors that the job freed, so those would stay frozen forever.
+        for ancestor in levels.into_iter().map(|level| level.branch) {
+            let is_unused = !self.has_volume(ancestor) && self.retained(ancestor).is_empty();
+            if is_unused && self.found_of(ancestor).next().is_none() && self.is_frozen(ancestor) {
+                self.frozen.remove(&ancestor);
+                self.take_draft(ancestor);
+                self.unexamined.insert(ancestor, PageCursor::default());
+                self.erase_if_unreferenced(ancestor);
             }
         }
     }
 
+    /// Notes whether a branch without a volume still has generations to seal. The planner opens a session for
+    /// that.
     pub(super) fn note_unclosed(&mut self, branch: BranchId) {
         let row = &self.branches[&branch];
         if !self.has_volume(branch) && row.unsealed < row.generation {
@@ -272,15 +371,15 @@ impl Apply for DriveLost {
     fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
         let drive = self.drive;
         let slices = BTreeSet::from_iter(state.slices_of(drive).chain([drive]));
-        let Some(r) = state.recovery_mut() else {
+        let Some(recovery) = state.recovery_mut() else {
             return Err(AdminRefusal::NotFound { noun: ObjectKind::Drive, name: drive.to_string() });
         };
         // This is allowed even if the drive has reported: a rolled-back drive reports without the expected
         // replicas.
-        if slices.iter().all(|slice| r.lost_drives.contains(slice)) {
+        if slices.iter().all(|slice| recovery.lost_drives.contains(slice)) {
             return Ok(AdminResponse::Done);
         }
-        r.lost_drives.extend(slices);
+        recovery.lost_drives.extend(slices);
         state.log_event(at, EventKind::DriveLost { drive });
         Ok(AdminResponse::Done)
     }
@@ -322,9 +421,12 @@ impl Apply for NodeRejoin {
         if state.nodes.contains_key(&id) || !state.is_lost_node_id(id) {
             return Err(AdminRefusal::NotFound { noun: ObjectKind::Node, name: id.to_string() });
         }
+
+        // The restored metadata may have given the name to another node.
         let taken = state.index.node_names.contains_key(name);
         let name = if taken { format!("{name}-{id}") } else { name.to_owned() };
         check_name(&name)?;
+
         let node = Node {
             name: name.clone(),
             zone: zone.to_owned(),

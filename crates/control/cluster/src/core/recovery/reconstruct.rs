@@ -1,11 +1,20 @@
-//! Reconstructs a branch from the backup and the drive inventories. This module changes no state.
+//! Reconstructs a branch from a restored metadata backup and the drives' inventories. This module changes no
+//! state. `examine.rs` calls it for one page of chunks at a time, and collects the results in a [`Draft`].
+//!
+//! A *branch* is one line of a volume's history, and is divided into chunks. A chunk's numbered
+//! *configuration* lists its replicas, the *members*. A member is in-sync, stale (it lacks writes), or
+//! leaving (in-sync, but about to be removed). Its *incarnation* tells it from an earlier replica of the
+//! chunk on the same drive. A drive's *inventory* has the last configuration that each of its replicas has
+//! seen. For each branch, it also has the last *epoch*, which numbers the branch's writers (*sessions*), and
+//! the last *retention list*, which names the snapshots. The *lineage* counts the restores of the metadata,
+//! and forms the high bits of an epoch.
 //!
 //! For each chunk, the newest known configuration is used, but only after all its members have reported,
 //! because any of them could know a newer one. This works because a session sends every configuration change
 //! to all members.
 //!
-//! An in-sync member stays in-sync only if it has seen the newest serving epoch and the newest member set.
-//! That excludes a drive that was rolled back, because it lags behind the others.
+//! An in-sync member stays in-sync only if it has seen the newest epoch that served I/O, and the newest
+//! member set. That excludes a drive that was restored from an image, because it lags behind the others.
 
 use crate::core::branches::chunks::Chunks;
 use crate::core::branches::layouts::Layout;
@@ -108,8 +117,43 @@ pub(super) struct Reconstructed {
     pub list: StoredRetention,
 }
 
+/// Returns the lineage in which an epoch was issued.
 pub(super) fn lineage(epoch: Epoch) -> u32 {
     epoch.0 >> (32 - LINEAGE_BITS)
+}
+
+/// How far a replica has followed its chunk. The epoch is compared first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Progress {
+    /// The newest epoch that its drive has seen for the branch.
+    epoch: Epoch,
+    /// The number of the newest configuration that it has seen.
+    configuration: ConfigNumber,
+}
+
+/// The progress with which an in-sync member stays in-sync.
+enum Requirement {
+    /// It has seen the newest epoch that served I/O, and the member set of this configuration.
+    Complete { served_epoch: Epoch, configuration: ConfigNumber },
+    /// It is as far as the most advanced member.
+    Furthest(Progress),
+}
+
+impl Requirement {
+    fn is_met_by(&self, progress: Progress) -> bool {
+        match *self {
+            Requirement::Complete { served_epoch, configuration } => {
+                progress.epoch >= served_epoch && has_same_members(configuration, progress.configuration)
+            }
+            Requirement::Furthest(furthest) => progress == furthest,
+        }
+    }
+}
+
+/// Returns whether two configuration numbers stand for the same member set. Members are not always notified
+/// when only the number changes: from 0 to 1 at creation, and by the gap after an earlier restore.
+fn has_same_members(left: ConfigNumber, right: ConfigNumber) -> bool {
+    left.0.max(1).abs_diff(right.0.max(1)).is_multiple_of(CONFIG_NUMBER_GAP)
 }
 
 /// Everything that is known about one branch: its rows in the backup, if any, and the complete inventories.
@@ -118,6 +162,7 @@ struct Sources<'a> {
     state: &'a MetaState,
     recovery: &'a Recovery,
     row: Option<&'a Branch>,
+    /// The drives that have the branch and whose inventory is complete, each with its record of the branch.
     reported: Vec<(DriveId, &'a BranchInventory)>,
     /// The drives whose inventory is still awaited.
     outstanding: BTreeSet<DriveId>,
@@ -136,6 +181,7 @@ impl Sources<'_> {
         self.replicas = self.reported.iter().map(|(drive, _)| state.found_in(branch, *drive, page)).collect();
     }
 
+    /// Returns a drive's record of the branch and its replica of the chunk, which may be of any incarnation.
     fn replica(&self, drive: DriveId, chunk: ChunkIndex) -> Option<(&BranchInventory, &ReplicaInventory)> {
         let position = self.reported.iter().position(|(d, _)| *d == drive)?;
         let replicas = self.replicas[position];
@@ -150,98 +196,159 @@ impl Sources<'_> {
 
     /// Returns the newest known configuration of a chunk, ordered by lineage and then by number.
     fn newest(&self, chunk: ChunkIndex) -> Option<Configuration> {
-        let known = self.recovery.known_as_of(self.branch).0;
-        let known = u32::try_from(known >> (64 - LINEAGE_BITS)).expect("a few bits");
-        let backup = self.backup.get((chunk.0 % PAGE_CHUNKS) as usize).map(|(_, c)| (known, c.clone()));
-        let found = self.reported.iter().filter_map(|(d, _)| self.replica(*d, chunk));
-        let found = found.map(|(b, r)| (lineage(b.epoch), r.configuration.clone()));
-        backup.into_iter().chain(found).max_by_key(|(l, c)| (*l, c.number)).map(|(_, c)| c)
+        let known_as_of = self.recovery.known_as_of(self.branch).0;
+        let backup_lineage = u32::try_from(known_as_of >> (64 - LINEAGE_BITS)).expect("a few bits");
+        let in_backup = self.backup.get((chunk.0 % PAGE_CHUNKS) as usize);
+        let in_backup = in_backup.map(|(_, config)| (backup_lineage, config.clone()));
+
+        let replicas = self.reported.iter().filter_map(|(drive, _)| self.replica(*drive, chunk));
+        let on_drives =
+            replicas.map(|(record, replica)| (lineage(record.epoch), replica.configuration.clone()));
+
+        let newest =
+            in_backup.into_iter().chain(on_drives).max_by_key(|(lineage, config)| (*lineage, config.number));
+        newest.map(|(_, config)| config)
     }
 
     /// Returns the new configuration of a chunk, or `None` if neither the backup nor any drive knows the
     /// chunk.
     fn reconstruct_chunk(&self, chunk: ChunkIndex) -> Result<Option<Configuration>, Blocker> {
         let Some(newest) = self.newest(chunk) else { return Ok(None) };
-        // A drive that was declared lost still counts if it has reported the replica.
-        let is_lost = |m: &Member| {
-            let has = self
-                .replica(m.location.drive, chunk)
-                .is_some_and(|(_, r)| r.incarnation == m.location.incarnation);
-            self.recovery.lost_drives.contains(&m.location.drive) && !has
-        };
-        let members: Vec<&Member> = newest.members.iter().filter(|m| !is_lost(m)).collect();
-        let unreported: BTreeSet<DriveId> = members
-            .iter()
-            .map(|m| m.location.drive)
-            .filter(|d| !self.recovery.reported.contains(d))
-            .collect();
-        if !unreported.is_empty() {
-            return Err(Blocker::Drives(unreported));
-        }
-        // The newest epoch and configuration number that the member has seen, if it has this incarnation of
-        // the chunk.
-        let rank = |m: &Member| {
-            let (b, r) = self.replica(m.location.drive, chunk)?;
-            (r.incarnation == m.location.incarnation).then_some((b.epoch, r.configuration.number))
-        };
-        // A leaving member without the replica has already been removed. It learns that before the other
-        // members do.
-        let has_left = |m: &Member| m.state == MemberState::Leaving && rank(m).is_none();
-        let members: Vec<&Member> = members.iter().copied().filter(|m| !has_left(m)).collect();
-        let in_sync: Vec<&&Member> = members.iter().filter(|m| m.in_sync()).collect();
-        let uncreated = newest.number == ConfigNumber(0);
-        let grows = self.row.is_some_and(|r| r.phase() == Phase::Growing);
-        let lost = if grows { !self.is_unused(chunk) } else { newest.members.iter().any(is_lost) };
-        if uncreated && self.is_being_created() && !lost && newest.members.iter().all(|m| rank(m).is_none()) {
-            // No member has a record yet, so creation is simply still pending. That conclusion is not safe if
-            // a lost drive may have had the records and later writes, or if the volume has already used this
-            // chunk, which must then be on other drives.
+        let members = self.remaining_members(chunk, &newest)?;
+        if self.awaits_creation(chunk, &newest) {
             return Ok(Some(newest));
         }
-        // Every in-sync member must have the replica. The exception is the initial set, where a member
-        // without it was unreachable during creation; otherwise the others would know a newer set.
-        if !uncreated && in_sync.iter().any(|m| rank(m).is_none()) {
+
+        // An in-sync member without its replica proves that a newer configuration exists. Suppose A and B
+        // erased their replicas after a move, while C was down. C's outdated replica must not be taken for
+        // the last one. The exception is the initial set, where a member without a replica was unreachable
+        // during creation.
+        let in_sync: Vec<&Member> = members.iter().copied().filter(|member| member.in_sync()).collect();
+        let is_created = newest.number > ConfigNumber(0);
+        if is_created && in_sync.iter().any(|member| self.progress(chunk, member).is_none()) {
             return Err(Blocker::Missing);
         }
-        let rolled_back = |m: &Member| self.state.drives.get(&m.location.drive).is_none_or(|d| d.rolled_back);
-        let known: Vec<_> = in_sync.iter().filter(|m| !rolled_back(m)).filter_map(|m| rank(m)).collect();
-        let (Some(furthest), Some(newest_reported)) = (known.iter().max(), known.iter().map(|r| r.1).max())
-        else {
-            return Err(Blocker::Missing);
-        };
-        // Compare against the newest epoch that served I/O. A session that never served may not have reached
-        // every member, but it wrote nothing. Stale members are ignored here, because they may have reported
-        // later than the in-sync ones, after a session had moved on.
-        let served =
-            in_sync.iter().filter_map(|m| self.replica(m.location.drive, chunk)).map(|(b, _)| b.served_epoch);
-        let served = served.max().unwrap_or_default();
-        // Members are not always notified when only the number changes: after an earlier restore, and from 0
-        // to 1 at creation.
-        let same_set =
-            |n: ConfigNumber| newest_reported.0.max(1).abs_diff(n.0.max(1)).is_multiple_of(CONFIG_NUMBER_GAP);
-        let has_all = |(epoch, number): &(Epoch, ConfigNumber)| *epoch >= served && same_set(*number);
-        // Drives report at different times, so each may lag another in some respect. In that case only the
-        // most advanced members stay in-sync.
-        let any_complete = known.iter().any(has_all);
-        let resolved = |m: &Member| {
-            let stays = |r: (Epoch, ConfigNumber)| if any_complete { has_all(&r) } else { r == *furthest };
-            let stays_in_sync = m.in_sync() && !rolled_back(m) && rank(m).is_some_and(stays);
-            Member { state: if stays_in_sync { m.state } else { MemberState::Stale }, ..*m }
+
+        let requirement = self.requirement(chunk, &in_sync).ok_or(Blocker::Missing)?;
+        let resolve = |member: &Member| {
+            let is_current =
+                self.progress(chunk, member).is_some_and(|progress| requirement.is_met_by(progress));
+            if member.in_sync() && !self.is_rolled_back(member) && is_current {
+                *member
+            } else {
+                Member { state: MemberState::Stale, ..*member }
+            }
         };
         let number = ConfigNumber(newest.number.0 + CONFIG_NUMBER_GAP);
-        let mut config = Configuration { number, members: members.into_iter().map(resolved).collect() };
+        let mut config = Configuration { number, members: members.into_iter().map(resolve).collect() };
+        debug_assert!(config.in_sync().next().is_some(), "some member always meets the requirement");
+
         // The drives learn that one of them has moved to another node only from the next session.
         self.state.readdress(&mut config);
         Ok(Some(config))
     }
 
+    /// Returns the members of the chunk's newest known configuration, without those that are lost or have
+    /// left.
+    ///
+    /// Fails while one of them has not reported. It might know that the replicas have moved on, and the guest
+    /// would then read old data from the others.
+    fn remaining_members<'c>(
+        &self,
+        chunk: ChunkIndex,
+        newest: &'c Configuration,
+    ) -> Result<Vec<&'c Member>, Blocker> {
+        let mut members: Vec<&Member> =
+            newest.members.iter().filter(|member| !self.is_lost(chunk, member)).collect();
+
+        let drives = members.iter().map(|member| member.location.drive);
+        let unreported = BTreeSet::from_iter(drives.filter(|drive| !self.recovery.reported.contains(drive)));
+        if !unreported.is_empty() {
+            return Err(Blocker::Drives(unreported));
+        }
+
+        // A leaving member without the replica has already been removed. It learns that before the other
+        // members do, so counting it as missing would keep the branch frozen forever.
+        let has_left =
+            |member: &Member| member.state == MemberState::Leaving && self.progress(chunk, member).is_none();
+        members.retain(|member| !has_left(member));
+        Ok(members)
+    }
+
+    /// Returns whether the backup has caught the chunk before its creation, and no member has created it
+    /// since.
+    fn awaits_creation(&self, chunk: ChunkIndex, newest: &Configuration) -> bool {
+        if newest.number != ConfigNumber(0) || !self.is_being_created() {
+            return false;
+        }
+
+        // Creating the chunk again would replace its data with zeroes. It may have data if the volume has
+        // grown into it, in which case it is on other drives, or if a lost drive may have had the replica and
+        // later writes.
+        let is_growing = self.row.is_some_and(|row| row.phase() == Phase::Growing);
+        let may_have_data = if is_growing {
+            !self.is_unused(chunk)
+        } else {
+            newest.members.iter().any(|member| self.is_lost(chunk, member))
+        };
+        !may_have_data && newest.members.iter().all(|member| self.progress(chunk, member).is_none())
+    }
+
+    /// Decides what the in-sync members must have seen to stay in-sync. Returns `None` if none has a usable
+    /// replica.
+    ///
+    /// Stale members are ignored, because they may have reported later than the in-sync ones, after a session
+    /// had moved on.
+    fn requirement(&self, chunk: ChunkIndex, in_sync: &[&Member]) -> Option<Requirement> {
+        let usable = in_sync.iter().filter(|member| !self.is_rolled_back(member));
+        let reports: Vec<Progress> = usable.filter_map(|member| self.progress(chunk, member)).collect();
+        let furthest = *reports.iter().max()?;
+        let configuration = reports.iter().map(|progress| progress.configuration).max()?;
+
+        // Only an epoch that served I/O counts. A session that never served may not have reached every
+        // member, but it wrote nothing.
+        let replicas = in_sync.iter().filter_map(|member| self.replica(member.location.drive, chunk));
+        let served_epoch = replicas.map(|(record, _)| record.served_epoch).max().unwrap_or_default();
+        let complete = Requirement::Complete { served_epoch, configuration };
+        if reports.iter().any(|progress| complete.is_met_by(*progress)) {
+            return Some(complete);
+        }
+
+        // Drives report at different times, so each may lag another in some respect. The chunk must not be
+        // left without an in-sync member for that.
+        Some(Requirement::Furthest(furthest))
+    }
+
+    /// Returns what the member's drive has reported, or `None` if it lacks this incarnation of the chunk.
+    fn progress(&self, chunk: ChunkIndex, member: &Member) -> Option<Progress> {
+        let (record, replica) = self.replica(member.location.drive, chunk)?;
+        if replica.incarnation != member.location.incarnation {
+            return None;
+        }
+        Some(Progress { epoch: record.epoch, configuration: replica.configuration.number })
+    }
+
+    /// Returns whether an administrator has declared the member's drive lost. The member still counts if the
+    /// drive has reported its replica.
+    fn is_lost(&self, chunk: ChunkIndex, member: &Member) -> bool {
+        self.recovery.lost_drives.contains(&member.location.drive) && self.progress(chunk, member).is_none()
+    }
+
+    /// Returns whether the member's drive has turned out to be an older image of itself, or is not
+    /// registered.
+    fn is_rolled_back(&self, member: &Member) -> bool {
+        self.state.drives.get(&member.location.drive).is_none_or(|row| row.rolled_back)
+    }
+
     /// Returns whether the chunk is beyond the size known to the drives, so that no guest can have used it.
     fn is_unused(&self, chunk: ChunkIndex) -> bool {
-        self.reported_geometry().is_some_and(|(_, g)| g.chunks() <= chunk.0)
+        self.reported_geometry().is_some_and(|(_, geometry)| geometry.chunks() <= chunk.0)
     }
+
     /// Returns the geometry that the newest session stored on the drives.
     fn reported_geometry(&self) -> Option<(Epoch, Geometry)> {
-        self.reported.iter().map(|(_, b)| (b.epoch, b.geometry)).max_by_key(|(epoch, g)| (*epoch, g.size))
+        let all = self.reported.iter().map(|(_, record)| (record.epoch, record.geometry));
+        all.max_by_key(|(epoch, geometry)| (*epoch, geometry.size))
     }
 
     /// Returns whether the branch was being created or grown when the backup was taken.
@@ -285,25 +392,31 @@ impl Sources<'_> {
     /// Returns the most recent geometry. Sessions store it on the drives when they open and when the volume
     /// grows, but only the backup knows a resize that happened without a session.
     fn geometry(&self) -> Option<Geometry> {
-        let newest = self.reported_geometry();
-        let Some(row) = self.row else { return newest.map(|(_, g)| g) };
-        let newer = |(epoch, g): &(Epoch, Geometry)| {
-            let grown = g.size > row.geometry.size;
-            if self.is_being_created() || *epoch == row.epoch { grown } else { *epoch > row.epoch }
+        let Some((epoch, on_drives)) = self.reported_geometry() else {
+            return self.row.map(|row| row.geometry);
         };
-        Some(newest.filter(newer).map_or(row.geometry, |(_, g)| g))
+        let Some(row) = self.row else { return Some(on_drives) };
+
+        let are_drives_newer = if self.is_being_created() || epoch == row.epoch {
+            on_drives.size > row.geometry.size
+        } else {
+            epoch > row.epoch
+        };
+        Some(if are_drives_newer { on_drives } else { row.geometry })
     }
 }
 
 impl MetaState {
+    /// Collects what is known about a branch. No page is loaded yet.
     fn sources(&self, branch: BranchId) -> Result<Sources<'_>, Blocker> {
         let outstanding = self.unreported_drives();
         let row = self.branches.get(&branch);
         if row.is_some() && !outstanding.is_empty() {
-            // A known branch may have grown onto drives that no known configuration names, so wait for all of
-            // them.
+            // A known branch may have grown onto drives that no known configuration names. It waits for all
+            // drives, because it would otherwise be truncated.
             return Err(Blocker::Drives(outstanding));
         }
+
         let recovery = self.recovery().ok_or(Blocker::Missing)?;
         let reported = self.found_of(branch).filter(|(d, _)| recovery.reported.contains(d)).collect();
         Ok(Sources {
@@ -336,6 +449,7 @@ impl MetaState {
         let geometry = sources.geometry().ok_or(Blocker::Missing)?;
         let expected = geometry.chunks().max(self.chunks.get(&branch).map_or(0, Chunks::count));
         sources.load_page(page);
+
         let mut decided = Vec::new();
         let mut visited = 0;
         for chunk in (page * PAGE_CHUNKS..(page + 1) * PAGE_CHUNKS).map(ChunkIndex) {
@@ -356,6 +470,7 @@ impl MetaState {
                 decided.push(config);
             }
         }
+
         if !decided.is_empty() {
             draft.chunks.append(&decided);
         }
@@ -370,7 +485,11 @@ impl MetaState {
             // The sweep of the erased branch would remove the pages and snapshots of the adopted one.
             return Err(Blocker::Pending);
         }
-        let draft = self.drafts.get(&branch).filter(|draft| draft.is_finished).ok_or(Blocker::Pending)?;
+
+        let draft = self.drafts.get(&branch).ok_or(Blocker::Pending)?;
+        if !draft.is_finished {
+            return Err(Blocker::Pending);
+        }
         // An outstanding inventory may explain why replicas are missing.
         if !draft.unreported.is_empty() {
             return Err(Blocker::Drives(draft.unreported.clone()));
@@ -381,15 +500,21 @@ impl MetaState {
         if sources.reported.is_empty() && sources.is_being_created() {
             return Ok(self.backup_only(branch));
         }
-        let newest = sources.reported.iter().map(|(_, b)| *b).max_by_key(|b| (b.epoch, b.holder));
-        let newest = newest.ok_or(Blocker::Missing)?;
+
+        let records = || sources.reported.iter().map(|(_, record)| *record);
+        let newest = records().max_by_key(|record| (record.epoch, record.holder)).ok_or(Blocker::Missing)?;
         let list = sources.newest_list().expect("at least one drive reported");
-        let shrunk = draft.chunks.count() > geometry.chunks();
-        let known = geometry.size.max(sources.row.map_or(0, |r| r.geometry.size));
-        let view_size = if shrunk { u64::from(draft.chunks.count()) * geometry.chunk_bytes() } else { known };
-        let written =
-            sources.reported.iter().map(|(_, b)| b.generation).max().expect("at least one drive reported");
-        let generation = sources.row.map_or(written, |r| r.generation.max(written)).max(list.head);
+
+        // Snapshots from before a shrink extend beyond the end of the volume, and must not be truncated.
+        let view_size = if draft.chunks.count() > geometry.chunks() {
+            u64::from(draft.chunks.count()) * geometry.chunk_bytes()
+        } else {
+            geometry.size.max(sources.row.map_or(0, |row| row.geometry.size))
+        };
+
+        let written = records().map(|record| record.generation).max().expect("at least one drive reported");
+        let generation = sources.row.map_or(written, |row| row.generation.max(written)).max(list.head);
+
         let (parent, relink) = self.reported_link(branch);
         Ok(Reconstructed {
             label: self.found_label(branch).cloned().unwrap_or_default(),
@@ -433,9 +558,11 @@ impl MetaState {
     /// Returns whether a retention list newer than the backup says that no volume points at the branch. The
     /// drives have then freed the data that only its head referenced.
     pub(super) fn was_replaced_by_rollback(&self, branch: BranchId) -> bool {
-        let known = self.recovery().map_or(proto::CommitIndex(0), |r| r.known_as_of(branch));
-        let newest = self.found_of(branch).map(|(_, b)| &b.retention).max_by_key(|l| l.index);
-        newest.is_some_and(|l| l.index > known && !l.has_volume)
+        let known_as_of =
+            self.recovery().map_or(proto::CommitIndex(0), |recovery| recovery.known_as_of(branch));
+        let lists = self.found_of(branch).map(|(_, record)| &record.retention);
+        let Some(newest) = lists.max_by_key(|list| list.index) else { return false };
+        newest.index > known_as_of && !newest.has_volume
     }
 
     /// Returns the reason why the branch cannot be unfrozen or adopted, if any.

@@ -1,8 +1,14 @@
-//! Turns a backup into the initial state of a new metad group.
+//! Turns a backup of the metadata into the initial state of a new metad group. metad calls this once, when an
+//! administrator restores a backup or rebuilds the metadata from the drives.
 //!
-//! IDs, epochs and log indexes that were issued after the backup must never be issued again. Counters
-//! therefore jump past any value that they could have reached by now, based on the wall clock. If the backup
-//! contradicts that clock, they jump by a fixed amount. Epochs and retention lists continue in a new lineage.
+//! The drives know more than the backup does. Every *branch* (one line of a volume's history) is therefore
+//! *frozen*: it cannot be used until the drives have reported their replicas (`inventory.rs`).
+//!
+//! IDs and log indexes that were issued after the backup must never be issued again. Counters therefore jump
+//! past any value that they could have reached by now, based on the wall clock. If the backup contradicts
+//! that clock, they jump by a fixed amount. The numbers of sessions (*epochs*) and of the lists that name a
+//! drive's snapshots (*retention lists*) continue in a new *lineage*, which forms their high bits. Otherwise
+//! an old session behind a partition could have the same epoch as a new one.
 
 use super::found_name;
 use crate::core::commands::op::Apply;
@@ -11,7 +17,7 @@ use crate::core::tables::changelog::ChangeLog;
 use crate::state::MetaState;
 use crate::stored::{ClusterInit, Down, Frozen, IdRange, LostIds, Recovery, SnapshotState};
 use proto::limits::LINEAGE_BITS;
-use proto::{BranchId, ClusterId, Generation, LogIndex};
+use proto::{BranchId, ClusterId, CommitIndex, Generation, LogIndex};
 use schema::event::EventKind;
 use schema::rows::DownCause;
 use schema::v1::SnapshotPurpose;
@@ -43,67 +49,36 @@ impl MetaState {
     /// returned.
     #[must_use]
     pub fn restored(mut self, at_ms: u64) -> MetaState {
-        let known = self.list_index();
+        let backup_index = self.list_index();
         let lost = self.raise_ids(at_ms);
         self.timeline.jump(self.header.clock.wall_ms(), at_ms);
-        let before = self.recovery.remove(&()).unwrap_or_default();
-        let known_of =
-            |b: &BranchId| if self.frozen.contains_key(b) { before.known_as_of(*b) } else { known };
-        let known_as_of = self.branches.keys().map(|b| (b.0, known_of(b))).collect();
-        let volumes = self.volumes.iter().chain(self.trash.iter().map(|(id, t)| (id, &t.volume)));
-        let labels_as_of = volumes.map(|(id, v)| (id.0, known_of(&v.branch))).collect();
-        let mut all = before.lost_ids;
-        all.push(lost);
-        let recovery = Recovery {
-            restored_ms: at_ms,
-            known_as_of,
-            labels_as_of,
-            lost_ids: all,
-            is_paused: true,
-            ..Recovery::default()
-        };
-        self.recovery.insert((), recovery);
-        self.found.retain(|_, _| false);
-        while self.found_pages.pop_first().is_some() {}
-        self.found_drops.retain(|_, _| false);
-        self.unexamined.retain(|_, _| false);
-        // The inventories decide the chunks from here on, as with a backup from before the acceptance.
-        self.acceptances.retain(|_, _| false);
-        self.forget_drafts();
+
+        self.begin_recovery(at_ms, backup_index, lost);
+        self.abandon_earlier_recovery();
         for branch in self.branches.keys() {
             self.frozen.insert(*branch, Frozen { since_ms: at_ms });
         }
+
         // The jobs and the features come first, because the later steps leave the index outdated until it is rebuilt.
         self.restore_jobs(at_ms);
         self.announce(Fact::MetadataRestored);
         self.announce(Fact::CommandEnded { at: at_ms });
         self.abort_sessions_and_seals();
         self.name_hidden();
-        // Frozen branches get no retention lists.
+
+        // A list from the backup would omit the snapshots that were taken since, and the drives would free
+        // them.
         for key in Vec::from_iter(self.pending_lists.keys().copied()) {
             self.pending_lists.remove(&key);
         }
+
         self.header.clock.resume_at(at_ms);
-        let uptime_ms = self.uptime_ms();
-        for node in self.nodes.values_mut() {
-            node.down_uptime_ms = uptime_ms;
-            node.down = Some(Down::since(at_ms, DownCause::NoHeartbeat));
-            node.changes += 1;
-        }
-        for drive in self.drives.values_mut() {
-            // The drive's bounded mount history may no longer contain the mount that the backup confirmed
-            // last.
-            drive.mounts.clear();
-            drive.down = None;
-            drive.unknown = 0;
-        }
-        for t in self.trash.values_mut() {
-            // Restart the retention period. The volume may have been restored from the trash since, and that
-            // takes time to notice.
-            t.until_uptime_ms = uptime_ms.saturating_add(t.until_ms.saturating_sub(t.trashed_ms));
-        }
+        self.reset_nodes_and_drives(at_ms);
+        self.restart_trash_periods();
+
         self.log_event(at_ms, EventKind::MetadataRestored { lineage: self.header.lineage });
         self.audit_restore(at_ms);
+
         // The caller stores all rows, so the next command must report only its own changes.
         self.take_changes();
         self.changelog = ChangeLog::starting_at(self.header.applied);
@@ -129,10 +104,78 @@ impl MetaState {
         state
     }
 
+    /// Stores the row that tracks the recovery. `backup_index` is the version of the metadata in the backup.
+    fn begin_recovery(&mut self, at_ms: u64, backup_index: CommitIndex, lost: LostIds) {
+        let earlier = self.recovery.remove(&()).unwrap_or_default();
+
+        // A branch that was still frozen in the backup is only as recent as the backup before. Its old
+        // configurations would otherwise look newer than the drives' reports, and dropped replicas would be
+        // read.
+        let version_of = |branch: BranchId| {
+            if self.is_frozen(branch) { earlier.known_as_of(branch) } else { backup_index }
+        };
+        let known_as_of = self.branches.keys().map(|branch| (branch.0, version_of(*branch))).collect();
+        let trashed = self.trash.iter().map(|(id, row)| (id, &row.volume));
+        let volumes = self.volumes.iter().chain(trashed);
+        let labels_as_of = volumes.map(|(id, volume)| (id.0, version_of(volume.branch))).collect();
+
+        let mut lost_ids = earlier.lost_ids;
+        lost_ids.push(lost);
+        let recovery = Recovery {
+            restored_ms: at_ms,
+            known_as_of,
+            labels_as_of,
+            lost_ids,
+            is_paused: true,
+            ..Recovery::default()
+        };
+        self.recovery.insert((), recovery);
+    }
+
+    /// Forgets the inventories and the unfinished passes of any recovery that the backup has caught in
+    /// progress.
+    fn abandon_earlier_recovery(&mut self) {
+        self.found.retain(|_, _| false);
+        while self.found_pages.pop_first().is_some() {}
+        self.found_drops.retain(|_, _| false);
+        self.unexamined.retain(|_, _| false);
+        // The inventories decide the chunks from here on, as with a backup from before `accept-stale`.
+        self.acceptances.retain(|_, _| false);
+        self.forget_drafts();
+    }
+
+    /// Marks all nodes as down until they send a heartbeat, and forgets what the backup says about mounts.
+    fn reset_nodes_and_drives(&mut self, at_ms: u64) {
+        let uptime_ms = self.uptime_ms();
+        for node in self.nodes.values_mut() {
+            node.down_uptime_ms = uptime_ms;
+            node.down = Some(Down::since(at_ms, DownCause::NoHeartbeat));
+            node.changes += 1;
+        }
+        for drive in self.drives.values_mut() {
+            // The drive's bounded mount history may no longer contain the mount that the backup confirmed
+            // last. The drive would then be taken for an outdated image of itself.
+            drive.mounts.clear();
+            drive.down = None;
+            drive.unknown = 0;
+        }
+    }
+
+    /// Gives each volume in the trash its whole retention period again. It may have been taken out of the
+    /// trash after the backup, and would otherwise be erased before that is noticed.
+    fn restart_trash_periods(&mut self) {
+        let uptime_ms = self.uptime_ms();
+        for trashed in self.trash.values_mut() {
+            let period_ms = trashed.until_ms.saturating_sub(trashed.trashed_ms);
+            trashed.until_uptime_ms = uptime_ms.saturating_add(period_ms);
+        }
+    }
+
     /// Advances all counters and the lineage. Returns the ranges that were skipped.
     fn raise_ids(&mut self, at_ms: u64) -> LostIds {
         let seconds = (at_ms / 1000).saturating_sub(ID_EPOCH_SECS);
         let precedes_backup = at_ms < self.header.clock.wall_ms();
+        // Returns a bound for a counter that was at `last`, and that rises by less than `2^bits` per second.
         let above = |last: u64, bits: u32| {
             let by_date = seconds << bits;
             // A counter is ahead of the date if the clock is behind now, or was ahead in an earlier restore.
@@ -143,6 +186,7 @@ impl MetaState {
             }
         };
         let skipped = |after: u64, bits: u32| IdRange { after, last: above(after, bits) };
+
         let header = &mut *self.header;
         let last_node = header.last_node.saturating_add(NODE_ID_GAP);
         let lost = LostIds {
@@ -161,19 +205,21 @@ impl MetaState {
         lost
     }
 
-    /// Ends the sessions and seals in the backup. Whatever their outcome was, they are no longer running.
+    /// Ends the sessions in the backup, and the *seals* that were completing snapshots. Whatever their
+    /// outcome was, they are no longer running.
     fn abort_sessions_and_seals(&mut self) {
-        for b in self.branches.values_mut() {
-            b.session = None;
-            b.assigned = None;
-            b.sealing = None;
+        for branch in self.branches.values_mut() {
+            branch.session = None;
+            branch.assigned = None;
+            branch.sealing = None;
             // The target of a migration may have written after the backup.
-            b.follower = None;
-            b.clean = false;
-            b.loss_accepted = false;
+            branch.follower = None;
+            branch.clean = false;
+            branch.loss_accepted = false;
             // The backup does not know why replicas were dropped after it.
-            b.has_outdated = true;
+            branch.has_outdated = true;
         }
+
         let unsealed = self.snapshots.iter().filter(|(_, row)| row.state() != SnapshotState::Sealed);
         for key in Vec::from_iter(unsealed.map(|(key, _)| *key)) {
             let row = self.snapshots.remove(&key).expect("listed above");
