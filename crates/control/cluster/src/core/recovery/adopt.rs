@@ -1,7 +1,15 @@
-//! Adopting or discarding *found* branches, which exist on drives but not in the restored metadata.
+//! The commands `blockctl recovery adopt` and `discard`, for branches that exist on drives but not in
+//! restored metadata.
 //!
-//! A branch is adopted only after its parent. If its volume was rolled back after the backup, the branches
-//! that the rollbacks replaced are adopted with it, because they hold the volume's snapshots.
+//! A *branch* is one line of a volume's history. A clone or a rollback starts a new branch, which reads its
+//! unwritten blocks from a *view* (a snapshot) of its *parent*. A flatten or a consolidation can later
+//! *relink* it to an older ancestor, or to none. A branch that was created after the metadata backup is only
+//! *found* in the drives' reports. Adopting makes it a volume, and discarding erases its replicas. If there
+//! was no backup at all, `examine.rs` has every complete branch adopted automatically.
+//!
+//! A branch is adopted only after its parent, because its inherited data would otherwise read as zeroes. If
+//! its volume was rolled back after the backup, the branches that the rollbacks replaced are adopted with it,
+//! because they hold the volume's snapshots.
 
 use super::reconstruct::{Blocker, Reconstructed};
 use crate::core::branches::chunks::Chunks;
@@ -26,21 +34,41 @@ struct Adoption {
     replaced: Option<(BranchId, Reconstructed)>,
 }
 
+impl Adoption {
+    /// Returns the branch that was requested, and to which the volume will point.
+    fn head(&self) -> (BranchId, &Reconstructed) {
+        let (branch, reconstructed) = &self.new[0];
+        (*branch, reconstructed)
+    }
+
+    /// Returns the known volume whose branch the adopted one replaces.
+    fn replaced_volume(&self, state: &MetaState) -> Option<VolumeId> {
+        self.replaced.as_ref().map(|(branch, _)| state.branches[branch].volume)
+    }
+}
+
 impl MetaState {
+    /// Carries out an adoption. The volume gets the name in `label`, and goes to the trash if that says so.
     fn adopt(&mut self, at: u64, adoption: Adoption, label: &VolumeLabel) -> Decision {
         check_volume_name(&label.name)?;
-        let branch = adoption.new[0].0;
-        let recorded = adoption.new[0].1.label.clone();
-        let volume = adoption.replaced.as_ref().map(|(b, _)| self.branches[b].volume).unwrap_or_else(|| {
-            self.header.last_volume += 1;
-            VolumeId(self.header.last_volume)
-        });
+        let (branch, head) = adoption.head();
+        let recorded = head.label.clone();
+
+        let volume = match adoption.replaced_volume(self) {
+            Some(volume) => volume,
+            None => {
+                self.header.last_volume += 1;
+                VolumeId(self.header.last_volume)
+            }
+        };
         self.place_volume(at, volume, Volume { name: label.name.clone(), branch, created_ms: at }, label);
+
+        // The oldest branch comes first, so that each one finds its parent.
         if let Some((old, reconstructed)) = adoption.replaced {
             self.install(at, old, reconstructed);
         }
-        for (b, reconstructed) in adoption.new.into_iter().rev() {
-            self.insert_found(at, b, volume, reconstructed);
+        for (found, reconstructed) in adoption.new.into_iter().rev() {
+            self.insert_found(at, found, volume, reconstructed);
         }
         self.announce(Fact::CompressionFound { volume, is_on: recorded.compression });
         self.correct_label(branch, &recorded);
@@ -51,25 +79,28 @@ impl MetaState {
     /// Reconstructs the branch and the ancestors that must be adopted with it, or explains why that is not
     /// possible yet.
     fn adoption(&self, branch: BranchId) -> Result<Adoption, AdminRefusal> {
-        let unknown = |b: BranchId| !self.branches.contains_key(&b) && self.found_of(b).next().is_some();
-        if !unknown(branch) {
+        if !self.is_only_on_drives(branch) {
             return Err(AdminRefusal::NotFound { noun: ObjectKind::Found, name: branch.to_string() });
         }
-        let reconstructed = |b: BranchId| {
-            let refuse =
-                |w: Blocker| AdminRefusal::Frozen { name: b.to_string(), reason: self.describe_blocker(&w) };
-            self.reconstruct(b).map_err(refuse)
-        };
+
         if self.was_replaced_by_rollback(branch) {
             let reason = self.describe_blocker(&Blocker::RolledBack);
             return Err(AdminRefusal::Frozen { name: branch.to_string(), reason });
         }
-        let mut new = vec![(branch, reconstructed(branch)?)];
+
+        // Walk up the ancestors for as long as they are found branches that rollbacks have replaced.
+        let mut new = vec![(branch, self.reconstruct_or_refuse(branch)?)];
         loop {
-            let parent = new.last().and_then(|(b, found)| self.adopted_after(found).filter(|(p, _)| p < b));
-            let Some((parent, _)) = parent else { return Ok(Adoption { new, replaced: None }) };
-            if unknown(parent) {
-                let found = reconstructed(parent)?;
+            let (child, child_found) = new.last().expect("the list begins with the requested branch");
+            // A parent is older than its child. Ignoring any other link ensures that the walk ends.
+            let parent = match self.adopted_after(child_found) {
+                Some((parent, _)) if parent < *child => parent,
+                _ => return Ok(Adoption { new, replaced: None }),
+            };
+
+            if self.is_only_on_drives(parent) {
+                let found = self.reconstruct_or_refuse(parent)?;
+                // The parent is a volume of its own, and must be adopted first.
                 if !self.was_replaced_by_rollback(parent) {
                     let name = found.label.name;
                     let message = format!("Parent volume {name} ({parent}) has not been adopted");
@@ -92,47 +123,62 @@ impl MetaState {
                 && self.has_volume(parent)
                 && self.was_replaced_by_rollback(parent)
             {
-                return Ok(Adoption { new, replaced: Some((parent, reconstructed(parent)?)) });
+                // The backup has the volume, but from before the rollback.
+                let replaced = Some((parent, self.reconstruct_or_refuse(parent)?));
+                return Ok(Adoption { new, replaced });
             } else {
-                return self.check_not_frozen(parent).map(|()| Adoption { new, replaced: None });
+                self.check_not_frozen(parent)?;
+                return Ok(Adoption { new, replaced: None });
             }
         }
+    }
+
+    fn is_only_on_drives(&self, branch: BranchId) -> bool {
+        !self.branches.contains_key(&branch) && self.found_of(branch).next().is_some()
+    }
+
+    fn reconstruct_or_refuse(&self, branch: BranchId) -> Result<Reconstructed, AdminRefusal> {
+        self.reconstruct(branch).map_err(|blocker| AdminRefusal::Frozen {
+            name: branch.to_string(),
+            reason: self.describe_blocker(&blocker),
+        })
     }
 
     /// Returns the view whose branch must be adopted before this one. That is its current parent, unless the
     /// branch that it replaced in a rollback still has snapshots.
     fn adopted_after(&self, found: &Reconstructed) -> Option<(BranchId, Generation)> {
-        // While the parent's reconstruction is pending, the adoption must wait for its result.
-        let replaced = found.parent.is_some_and(|(p, _)| {
-            !self.is_installed(p)
-                && self.was_replaced_by_rollback(p)
-                && matches!(self.reconstruct(p), Ok(_) | Err(Blocker::Pending))
-        });
-        found.relink.filter(|_| !replaced).map_or(found.parent, |relink| relink.point())
+        if let Some((parent, _)) = found.parent
+            && !self.is_installed(parent)
+            && self.was_replaced_by_rollback(parent)
+        {
+            // While the parent's reconstruction is pending, the adoption must wait for its result.
+            let may_still_exist = matches!(self.reconstruct(parent), Ok(_) | Err(Blocker::Pending));
+            if may_still_exist {
+                return found.parent;
+            }
+        }
+
+        match found.relink {
+            Some(relink) => relink.point(),
+            None => found.parent,
+        }
     }
 
     /// Creates the rows of an adopted branch.
     fn insert_found(&mut self, at: u64, branch: BranchId, volume: VolumeId, found: Reconstructed) {
         let copies = u8::try_from(found.copies).unwrap_or(COPIES_MAX);
         let class = Class::of_copies(copies.clamp(1, COPIES_MAX));
-        let parent = found.parent.filter(|(p, _)| *p < branch);
-        let (level, parent_linked) = match parent {
-            Some(_) if let Some(onto) = found.relink.and_then(|relink| relink.parent) => {
-                (Some(onto), self.link_to_parent(onto.branch, onto.generation, onto.size).1)
-            }
-            Some((branch, generation)) if found.relink.is_some() => {
-                (Some(Level { branch, generation, size: found.geometry.size }), false)
-            }
-            Some((p, g)) => self.link_to_parent(p, g, found.geometry.size),
-            None => (None, false),
-        };
+        let (level, parent_linked) = self.link_found(branch, &found);
+
         let new = Branch::new(volume, found.geometry, class, Epoch(0));
         let row = Branch { parent: level, parent_linked, phase: Phase::Ready.into(), clean: false, ..new };
         self.branches.insert(branch, row);
         self.bind_key(branch, found.label.key);
         self.chunks.insert(branch, Chunks::new(class.copies()));
         self.index.branches.insert((volume, branch));
-        if let Some(level) = level.filter(|_| parent_linked) {
+
+        // The parent must now retain the view that this branch reads.
+        if parent_linked && let Some(level) = level {
             self.index.forks.entry((level.branch, level.generation)).or_default().insert(branch);
             self.queue_retention_lists(level.branch);
             self.views_changed(level.branch);
@@ -140,7 +186,28 @@ impl MetaState {
         self.install(at, branch, found);
     }
 
-    /// Returns the parent view of an adopted branch, and whether that still exists to link to.
+    /// Returns the parent view of an adopted branch, and whether the branch still reads from it.
+    fn link_found(&mut self, branch: BranchId, found: &Reconstructed) -> (Option<Level>, bool) {
+        let Some((parent, generation)) = found.parent else { return (None, false) };
+        // A parent is always older than its child.
+        if parent >= branch {
+            return (None, false);
+        }
+
+        let size = found.geometry.size;
+        match found.relink.map(|relink| relink.parent) {
+            None => self.link_to_parent(parent, generation, size),
+            // A consolidation has linked the branch to an older ancestor.
+            Some(Some(ancestor)) => {
+                let (_, exists) = self.link_to_parent(ancestor.branch, ancestor.generation, ancestor.size);
+                (Some(ancestor), exists)
+            }
+            // The branch has been flattened, and has all its data.
+            Some(None) => (Some(Level { branch: parent, generation, size }), false),
+        }
+    }
+
+    /// Prepares a parent for a fork from `generation`. Returns that view, and whether the parent exists.
     fn link_to_parent(
         &mut self,
         parent: BranchId,
@@ -150,36 +217,54 @@ impl MetaState {
         let Some(row) = self.branches.get_mut(&parent) else {
             return (Some(Level { branch: parent, generation, size }), false);
         };
+
+        // The parent must not write into a generation that its fork reads.
         if row.generation <= generation {
             row.generation = Generation(generation.0 + 1);
         }
+
         // Only the backup knows the size of a snapshot, and the parent may have shrunk since. Otherwise
         // assume the largest possible size; blocks that never existed read as zeroes.
         let max_size = size.min(u64::from(self.chunks[&parent].count()) * row.geometry.chunk_bytes());
-        let restored = self.recovery().map_or(0, |r| r.restored_ms);
-        let known = self.snapshots.get(&(parent, generation)).filter(|s| s.created_ms < restored);
-        let size = known.map_or(max_size, |s| s.size);
+        let restored_ms = self.recovery().map_or(0, |recovery| recovery.restored_ms);
+        let size = match self.snapshots.get(&(parent, generation)) {
+            Some(snapshot) if snapshot.created_ms < restored_ms => snapshot.size,
+            _ => max_size,
+        };
         (Some(Level { branch: parent, generation, size }), true)
     }
 
     /// Returns an ancestor of a found branch that is neither in the metadata nor in any inventory. Only an
     /// administrator can know whether it was deleted or its nodes are still offline.
     pub(super) fn unreported_ancestor(&self, branch: BranchId) -> Option<BranchId> {
-        let parent = |b: &BranchId| {
-            let (parent, relink) = self.reported_link(*b);
-            relink.map_or(parent, |relink| relink.point()).map(|p| p.0).filter(|p| p < b)
-        };
-        let ancestors = std::iter::successors(parent(&branch), parent);
-        ancestors.take_while(|p| !self.branches.contains_key(p)).find(|p| self.found_of(*p).next().is_none())
+        let mut child = branch;
+        loop {
+            let (original, relink) = self.reported_link(child);
+            let (parent, _) = relink.map_or(original, |relink| relink.point())?;
+            if parent >= child || self.branches.contains_key(&parent) {
+                return None;
+            }
+            if self.found_of(parent).next().is_none() {
+                return Some(parent);
+            }
+            child = parent;
+        }
     }
 
     /// Adopts a found branch if it is complete and the metadata is being rebuilt from the drives alone.
     pub(super) fn auto_adopt(&mut self, at: u64, branch: BranchId) {
-        if !self.recovery().is_some_and(|r| r.from_drives) || self.unreported_ancestor(branch).is_some() {
+        if !self.recovery().is_some_and(|recovery| recovery.from_drives) {
             return;
         }
+        // The ancestor may be on hosts that are still off. The branch would be taken for flattened, and its
+        // inherited data would read as zeroes.
+        if self.unreported_ancestor(branch).is_some() {
+            return;
+        }
+
         let Ok(adoption) = self.adoption(branch) else { return };
-        let label = adoption.new[0].1.label.clone();
+        let (_, head) = adoption.head();
+        let label = head.label.clone();
         // A branch whose recorded name is invalid stays listed, and an administrator can adopt it under another one.
         let _ = self.adopt(at, adoption, &label);
     }
@@ -200,9 +285,10 @@ impl Apply for Adopt {
             Some(name) => {
                 VolumeLabel { name: name.clone(), as_of: state.list_index(), ..VolumeLabel::default() }
             }
-            None => adoption.new[0].1.label.clone(),
+            None => adoption.head().1.label.clone(),
         };
-        let replaced = adoption.replaced.as_ref().map(|(b, _)| state.branches[b].volume);
+
+        let replaced = adoption.replaced_volume(state);
         let holder = state.index.volume_names.get(&label.name).copied();
         if !label.in_trash && holder.is_some() && holder != replaced {
             return Err(AdminRefusal::Exists { noun: ObjectKind::Volume, name: label.name });
@@ -214,6 +300,7 @@ impl Apply for Adopt {
                     .to_owned();
             return Err(AdminRefusal::Frozen { name: label.name, reason });
         }
+
         let adopted = state.adopt(at, adoption, &label)?;
         state.work_on_backlog(at);
         Ok(adopted)
@@ -230,13 +317,17 @@ impl Apply for Discard {
     /// Erases the replicas of a found branch, or the leftover replicas of a known branch.
     fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
         let branch = self.branch;
+
+        // It is not known yet which of its replicas a frozen branch needs.
         state.check_not_frozen(branch)?;
+
+        // A clone that has not been adopted yet reads its unwritten blocks from these replicas.
         let clones = state.found_clones(branch, None);
         if !clones.is_empty() {
             return Err(AdminRefusal::HasClones { name: branch.to_string(), clones });
         }
-        let name = state.found_label(branch).map(|label| label.name.clone());
-        let Some(name) = name else {
+
+        let Some(name) = state.found_label(branch).map(|label| label.name.clone()) else {
             return Err(AdminRefusal::NotFound { noun: ObjectKind::Found, name: branch.to_string() });
         };
         state.discard_found(branch);

@@ -1,4 +1,15 @@
-//! The handlers of the calls in `recovery.proto`.
+//! The leader's handlers of the API calls in `recovery.proto`, which are behind `blockctl recovery`,
+//! `drive list --orphans` and `volume verify`.
+//!
+//! A handler that changes something only builds a command, which Raft then commits. The decisions are
+//! elsewhere:
+//!
+//! - `adopt.rs` turns data that exists only on the drives into a volume, or erases it.
+//! - `inventory.rs` stops waiting for a lost drive after a metadata restore.
+//! - `erasure/kept.rs` gives up old replicas that may have the only intact version of a block.
+//! - `loss.rs` gives up the unflushed writes on a host that stays off after a power failure.
+//! - `stale/` falls back to an outdated replica, and gives up flushed writes.
+//! - `verify.rs` has the replicas of a volume compared.
 
 use crate::core::calls::call::{Call, Reply, Result, invalid, non_empty};
 use crate::core::calls::finish;

@@ -1,4 +1,6 @@
-//! Gives recovered volumes their names, and puts deleted ones back in the trash.
+//! After a metadata restore, gives recovered volumes their names, and puts deleted ones back in the trash.
+//! This runs when a *branch* (one line of a volume's history) has been reconstructed from the drives'
+//! reports.
 //!
 //! Guests open volumes by name, so a wrong name gives a guest another guest's disk. Drives therefore store a
 //! [`VolumeLabel`], which metad sends again whenever it changes. The newest label on any drive overrides the
@@ -36,6 +38,7 @@ impl MetaState {
     /// name now may be about to lose it.
     pub(crate) fn may_be_reclaimed(&self, name: &str) -> bool {
         let Some(holder) = self.index.volume_names.get(name) else { return false };
+
         let waiting = self.unexamined.keys().filter(|branch| !self.is_installed(**branch));
         // A remounted or added drive suspends the examination until it has reported.
         let suspended = self.frozen.keys().filter(|branch| !self.drafted.contains_key(*branch));
@@ -47,15 +50,23 @@ impl MetaState {
 
     /// Returns whether a label from `as_of` is newer than the volume's current one.
     fn is_newer_than_label(&self, as_of: CommitIndex, volume: VolumeId) -> bool {
-        self.recovery().and_then(|r| r.labels_as_of.get(&volume.0)).is_some_and(|known| *known < as_of)
+        let Some(recovery) = self.recovery() else { return false };
+        match recovery.labels_as_of.get(&volume.0) {
+            Some(known) => *known < as_of,
+            // An administrator has set the label since the restore, which overrides anything on the drives.
+            None => false,
+        }
     }
 
     /// Applies the label on the drives to a volume from the backup, if the label is newer.
     pub(super) fn recover_label(&mut self, at: u64, branch: BranchId, recorded: &VolumeLabel) {
         let id = self.branches[&branch].volume;
-        let Some(volume) = self.any_volume(id).filter(|volume| volume.branch == branch).cloned() else {
+        let Some(volume) = self.any_volume(id).cloned() else { return };
+        // Only the branch to which the volume points decides its name, and not one that a rollback has
+        // replaced.
+        if volume.branch != branch {
             return;
-        };
+        }
         if self.is_newer_than_label(recorded.as_of, id) && check_volume_name(&recorded.name).is_ok() {
             self.place_volume(at, id, volume, recorded);
             self.announce(Fact::CompressionFound { volume: id, is_on: recorded.compression });
@@ -78,33 +89,47 @@ impl MetaState {
         }
         volume.name.clone_from(&label.name);
         self.record_change(Change::Branch(volume.branch));
+
         if label.in_trash {
-            let retention_ms = self.settings.trash_ms.max(RETENTION_MIN_MS);
-            let row = match trashed {
-                Some(earlier) => Trashed { volume, ..earlier },
-                None => Trashed {
-                    volume,
-                    trashed_ms: at,
-                    trashed_index: self.applied(),
-                    until_ms: at.saturating_add(retention_ms),
-                    until_uptime_ms: self.uptime_ms().saturating_add(retention_ms),
-                },
-            };
-            self.trash.insert(id, row);
-            self.forget_usage(id);
+            self.place_in_trash(at, id, volume, trashed);
         } else {
-            match self.index.volume_names.get(&label.name).copied() {
-                Some(holder) if self.is_newer_than_label(label.as_of, holder) => self.displace(at, holder),
-                Some(_) => volume.name = self.substitute_name(at, &volume),
-                None => {}
-            }
-            self.index.volume_names.insert(volume.name.clone(), id);
-            self.volumes.insert(id, volume);
+            self.place_under_name(at, id, volume, label.as_of);
         }
+
         self.announce(Fact::VolumeChanged(id));
         if let Some(recovery) = self.recovery_mut() {
             recovery.labels_as_of.insert(id.0, label.as_of);
         }
+    }
+
+    /// Puts a volume in the trash. It keeps the deadline of its `earlier` row there, if it had one.
+    fn place_in_trash(&mut self, at: u64, id: VolumeId, volume: Volume, earlier: Option<Trashed>) {
+        let retention_ms = self.settings.trash_ms.max(RETENTION_MIN_MS);
+        let row = match earlier {
+            Some(earlier) => Trashed { volume, ..earlier },
+            None => Trashed {
+                volume,
+                trashed_ms: at,
+                trashed_index: self.applied(),
+                until_ms: at.saturating_add(retention_ms),
+                until_uptime_ms: self.uptime_ms().saturating_add(retention_ms),
+            },
+        };
+        self.trash.insert(id, row);
+        self.forget_usage(id);
+    }
+
+    /// Stores a live volume. If another volume has its name, the one with the older claim gets a substitute.
+    fn place_under_name(&mut self, at: u64, id: VolumeId, mut volume: Volume, claimed_as_of: CommitIndex) {
+        if let Some(&holder) = self.index.volume_names.get(&volume.name) {
+            if self.is_newer_than_label(claimed_as_of, holder) {
+                self.displace(at, holder);
+            } else {
+                volume.name = self.substitute_name(at, &volume);
+            }
+        }
+        self.index.volume_names.insert(volume.name.clone(), id);
+        self.volumes.insert(id, volume);
     }
 
     /// Takes the name from a volume whose claim to it has turned out to be outdated.

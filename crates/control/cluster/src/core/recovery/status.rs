@@ -1,10 +1,17 @@
-//! The views of orphaned replicas, and of the faults of frozen volumes.
+//! Describes, for status output, the replicas that no volume uses, and what frozen volumes are waiting for.
+//!
+//! A drive's *orphans* are of three kinds. Those *to erase* are queued for deletion. *Kept* ones are queued
+//! too, but stay because they may have the only intact version of a block. *Unknown* ones are missing from
+//! the metadata, as after a restore, and are never erased automatically.
+//!
+//! A volume is *frozen* after a metadata restore, until the drives have reported their replicas in an
+//! *inventory*.
 
 use crate::core::leader::Core;
 use crate::core::membership::slices::{merge_faults, merge_orphans};
 use crate::core::recovery::Blocker;
 use crate::state::MetaState;
-use crate::stored::Drive;
+
 use proto::{BranchId, DriveId, NodeId};
 use schema::v1;
 
@@ -13,13 +20,19 @@ impl Core {
     pub(crate) fn orphan_views(&self, state: &MetaState) -> Vec<v1::Orphans> {
         // After a restore, a drive's inventory is more accurate than the count from its last mount.
         let found = state.found_by_drive();
-        let reported = |d: &DriveId| state.recovery().is_some_and(|r| r.reported.contains(d));
-        let view = |(id, row): (&DriveId, &Drive)| {
+        let has_reported =
+            |id: &DriveId| state.recovery().is_some_and(|recovery| recovery.reported.contains(id));
+
+        let mut views = Vec::new();
+        for (id, row) in state.drives() {
             let kept = self.kept_replicas(state, *id);
             let to_erase = state.garbage_count(*id) - kept.len() as u64;
             let drive = self.drive_view(state, *id);
-            let unknown = if reported(id) { found.get(id).copied().unwrap_or(0) } else { row.unknown };
-            (to_erase > 0 || unknown > 0 || !kept.is_empty()).then_some(v1::Orphans {
+            let unknown = if has_reported(id) { found.get(id).copied().unwrap_or(0) } else { row.unknown };
+            if to_erase == 0 && unknown == 0 && kept.is_empty() {
+                continue;
+            }
+            views.push(v1::Orphans {
                 drive: id.0,
                 node: drive.node,
                 node_name: drive.node_name,
@@ -29,9 +42,9 @@ impl Core {
                 unknown,
                 kept: kept.len() as u64,
                 kept_bytes: kept.values().sum(),
-            })
-        };
-        merge_orphans(state, state.drives().iter().filter_map(view))
+            });
+        }
+        merge_orphans(state, views.into_iter())
     }
 }
 
@@ -46,17 +59,14 @@ pub(crate) fn frozen_faults(state: &MetaState, branch: BranchId) -> Vec<v1::Faul
     };
     match state.blocker(branch) {
         Some(Blocker::Drives(drives)) => {
-            let one = |d: DriveId| {
-                let why = "metadata was restored and the drive has not reported its copies".to_owned();
-                fault(
-                    d,
-                    why,
-                    format!(
-                        "start its host; if the drive is permanently lost, run: blockctl recovery lose-drive {d}"
-                    ),
-                )
+            let unreported = |drive: DriveId| {
+                let reason = "metadata was restored and the drive has not reported its copies".to_owned();
+                let action = format!(
+                    "start its host; if the drive is permanently lost, run: blockctl recovery lose-drive {drive}"
+                );
+                fault(drive, reason, action)
             };
-            merge_faults(state, drives.into_iter().map(one).collect())
+            merge_faults(state, drives.into_iter().map(unreported).collect())
         }
         blocker => {
             let action = match blocker {

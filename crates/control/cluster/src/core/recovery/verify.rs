@@ -1,8 +1,14 @@
-//! Comparisons of replicas: those that follow an unclean mount, and `blockctl volume verify`.
+//! The leader's part in comparisons of replicas: those that follow an unclean mount, and
+//! `blockctl volume verify`.
 //!
-//! Sessions perform both. For the first kind, the leader ensures that a detached volume gets a session
-//! (`docs/internals/consistency.md#lost-flushed-writes`). For the second, it relays between the client, which
-//! polls, and the session's node, and commits the result so that a mismatch stays a health error.
+//! A *session*, the only writer of a *branch* (one line of a volume's history), performs both. A branch
+//! without a guest has no session, so the leader's *planner* has to open one.
+//!
+//! - After an unclean mount, a drive reports its branches as *uncompared*, because it may have lost flushed
+//!   writes without knowing it. This module tells the planner when a session could compare them
+//!   (`docs/internals/consistency.md#lost-flushed-writes`).
+//! - For a verification, the leader relays between the client, which polls, and the session's node. It
+//!   commits the result, so that a mismatch stays a health error.
 
 use crate::core::calls::ids::ProposalKey;
 use crate::core::commands::op::{Apply, HoldRule};
@@ -58,16 +64,26 @@ impl Core {
         self.verifications.expire(self.now);
         let row = &state.branches()[&branch];
         let report = self.verifications.reports.get(&request);
-        let session = row.session.filter(|s| !state.node_down(s.node) && row.pending_placement().is_none());
-        let node = report.map(|report| report.node).or(session.map(|session| session.node));
-        let mut status = report.map(|report| report.status.clone());
-        match (&mut status, node) {
-            (Some(status), _) if status.finished => status.finished = self.commit_result(state, status),
-            (_, Some(node)) => self.push(node, WatchUpdate::Verify { branch, request, repair }),
-            (_, None) if state.is_frozen(branch) => {
-                return Err(AdminRefusal::NotReady { name: state.branch_name(branch) });
+        let node = match (report, row.session) {
+            (Some(report), _) => Some(report.node),
+            (None, Some(session)) if !state.node_down(session.node) && row.pending_placement().is_none() => {
+                Some(session.node)
             }
-            (_, None) => self.planner.want_session(branch, self.now),
+            (None, _) => None,
+        };
+        let mut status = report.map(|report| report.status.clone());
+
+        if let Some(status) = &mut status
+            && status.finished
+        {
+            // The client sees the end only when the result is in the replicated state.
+            status.finished = self.commit_result(state, status);
+        } else if let Some(node) = node {
+            self.push(node, WatchUpdate::Verify { branch, request, repair });
+        } else if state.is_frozen(branch) {
+            return Err(AdminRefusal::NotReady { name: state.branch_name(branch) });
+        } else {
+            self.planner.want_session(branch, self.now);
         }
         Ok(status.map(|status| describe(state, status)).unwrap_or_default())
     }
@@ -135,22 +151,31 @@ impl Core {
         if marked.is_empty() {
             return false;
         }
+
         // Clones and snapshot readers wait for the end of the doubt, even if the comparison cannot finish.
         if self.doubt(state, branch).is_some_and(|doubt| doubt.is_ready()) {
             return true;
         }
+
+        // One example stands for all chunks with the same drives and member states.
         let layouts = || state.index().layouts.examples(branch);
         let copies = usize::from(state.branches()[&branch].class.copies());
+
+        // For each drive that serves: whether it may have lost unflushed writes of the branch.
         let in_doubt: BTreeMap<DriveId, bool> = self
             .serving_drives(state)
-            .map(|d| (d.drive, d.in_doubt.binary_search(&branch).is_ok()))
+            .map(|status| (status.drive, status.in_doubt.binary_search(&branch).is_ok()))
             .collect();
+        let serves = |member: &Member| in_doubt.contains_key(&member.location.drive);
+        let is_sound = |member: &Member| in_doubt.get(&member.location.drive) == Some(&false);
+
+        // An absent replica may be dropped only if a majority of the copies is neither absent nor in doubt.
         let can_open = |config: &Configuration| {
-            let doubt = |member: &Member| in_doubt.get(&member.location.drive).copied();
-            let sound = config.in_sync().filter(|member| doubt(member) == Some(false)).count();
-            let may_drop = |member: &Member| sound > copies / 2 && state.drive_down(member.location.drive);
-            config.in_sync().all(|member| doubt(member).is_some() || may_drop(member))
+            let has_sound_majority = config.in_sync().filter(|member| is_sound(member)).count() > copies / 2;
+            let may_drop = |member: &Member| has_sound_majority && state.drive_down(member.location.drive);
+            config.in_sync().all(|member| serves(member) || may_drop(member))
         };
+
         // A drive with a stale replica is compared by the session that resyncs it.
         let can_finish = |drive: &DriveId| {
             layouts().all(|config| {
@@ -163,9 +188,10 @@ impl Core {
 
     /// Adds the health checks for replicas that differ, and for replicas that have not been compared yet.
     pub(crate) fn comparison_checks(&self, state: &MetaState, checks: &mut Vec<HealthCheck>) {
-        for (_, row) in
-            state.branches().iter().filter(|(id, row)| !row.differing.is_empty() && state.is_live(**id))
-        {
+        for (branch, row) in state.branches() {
+            if row.differing.is_empty() || !state.is_live(*branch) {
+                continue;
+            }
             let name = &state.volumes()[&row.volume].name;
             let differing = &row.differing;
             checks.extend(differing.iter().map(|&drive| HealthCheck {
@@ -180,10 +206,14 @@ impl Core {
                 ..Default::default()
             }));
         }
+
         for DriveStatus { drive, uncompared, health, .. } in self.serving_drives(state) {
             let event = if health.is_remounted { "a failure of the drive" } else { "an unclean shutdown" };
             let branches = uncompared.iter().filter(|branch| stores(state, *drive, **branch)).count();
-            checks.extend((branches > 0).then(|| HealthCheck {
+            if branches == 0 {
+                continue;
+            }
+            checks.push(HealthCheck {
                 health: Health::Warn.into(),
                 code: health_codes::COPY_UNCOMPARED.into(),
                 subject: Some(ProblemSubject::of_drive(state.whole_drive(*drive))),
@@ -194,7 +224,7 @@ impl Core {
                 ),
                 action: "they are compared automatically; start any hosts that are down".into(),
                 ..Default::default()
-            }));
+            });
         }
     }
 }

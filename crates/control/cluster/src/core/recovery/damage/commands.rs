@@ -1,4 +1,9 @@
-//! The blocks of which no in-sync replica has an intact copy. The leader finds them (`core/recovery/damage/mod.rs`).
+//! The replicated record of the blocks of which no in-sync replica has an intact copy. The leader finds them
+//! in the heartbeats (`mod.rs`), and proposes [`DamageSet`].
+//!
+//! There is one record for each *branch*, which is one line of a volume's history. A *run* names adjacent
+//! lost blocks exactly, and the *views* that contain them: the branch's writable *head*, or some of its
+//! snapshots. A *region* only encloses the losses of a chunk that has too many to list.
 //!
 //! The record informs the administrator, and makes the leader look for a good copy (`core/recovery/erasure`). No read or
 //! write depends on it.

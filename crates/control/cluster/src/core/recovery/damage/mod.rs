@@ -1,7 +1,15 @@
-//! Finds the blocks that are bad on every in-sync replica, and records them.
+//! Finds the blocks that are bad on every in-sync replica, and records them. The leader does this once a
+//! second.
 //!
-//! Only evidence changes the record. A drive that is down, or that has not read the recorded blocks since its mount,
-//! neither adds a block nor removes one. See `docs/internals/consistency.md#lost-data`.
+//! Heartbeats list the bad blocks that each drive has found in each *branch* (one line of a volume's
+//! history). A *run* names adjacent blocks exactly. A *region* only encloses the bad blocks of a chunk that
+//! has too many to list. A clone also *inherits* the losses in the snapshot of its parent from which it
+//! reads.
+//!
+//! A drive forgets its bad blocks when it stops. The leader therefore sends the record back as a *query*, and
+//! takes a drive's list as *evidence* only when the drive has read those blocks. Only evidence changes the
+//! record: a drive that is down, or that has not answered the query, neither adds a block nor removes one.
+//! See `docs/internals/consistency.md#lost-data`.
 
 mod commands;
 
@@ -12,7 +20,7 @@ use crate::state::MetaState;
 use crate::stored::DamageSet;
 use proto::control::damage::{BadRun, DamageQuery};
 use proto::control::{DriveStatus, WatchUpdate};
-use proto::{BranchId, ChunkIndex, DriveId, Generation, Span};
+use proto::{BranchId, ChunkIndex, DriveId, Generation, NodeId, Span};
 use std::collections::{BTreeMap, BTreeSet};
 
 const CHECK_INTERVAL: Span = Span::secs(1);
@@ -43,48 +51,30 @@ impl Core {
             return;
         }
         self.next_damage_check = self.now + CHECK_INTERVAL;
+
         let drives = Vec::from_iter(self.serving_drives(state));
         let mut queries = Vec::new();
         let mut changes = Vec::new();
         let mut healing_since = BTreeMap::new();
         for branch in affected_branches(state, &drives) {
-            let query = query(state, branch);
-            let digest = query.digest();
-            let mut evidence = Evidence::new();
-            for status in &drives {
-                let report = status.damage.get(&branch);
-                if report.is_none() && !stores(state, status.drive, branch) {
-                    continue;
-                }
-                if report.and_then(|report| report.answers) == digest {
-                    let findings = Findings {
-                        runs: report.map(|report| report.runs.as_slice()).unwrap_or_default(),
-                        regions: report.map(|report| report.regions.as_slice()).unwrap_or_default(),
-                        is_scrubbed: status.health.is_scrubbed,
-                    };
-                    evidence.insert(status.drive, findings);
-                } else if let Some(row) = state.drives().get(&status.drive) {
-                    queries
-                        .push((row.node, WatchUpdate::Damage { drive: status.drive, query: query.clone() }));
-                }
-            }
+            let evidence = gather_evidence(state, branch, &drives, &mut queries);
             let mut record = next_record(state, branch, &evidence);
             // A read-back has read the whole replica, so it disproves a region just as a scrub does.
             record.regions.retain(|region| {
                 region.from == BadRun::INHERITED || !self.erasure.is_healed(branch, region.chunk)
             });
+
             let differs =
                 record.runs != state.lost_runs(branch) || record.regions != state.lost_regions(branch);
-            // The configurations of a frozen branch may be outdated.
+            // The configurations of a branch that is frozen after a metadata restore may be outdated.
             if !differs || state.is_frozen(branch) {
                 continue;
             }
 
-            // The last heartbeat of a replica that has just been promoted may predate the placeholders that it was sent.
-            // Believing it at once would withdraw the loss for a moment.
-            if size(&record.runs) + size(&record.regions)
-                < size(state.lost_runs(branch)) + size(state.lost_regions(branch))
-            {
+            // A resync copies a lost block as a bad block. The last heartbeat of a replica that has just
+            // become in-sync may predate that, and believing it at once would withdraw the loss for a moment.
+            let recorded_blocks = size(state.lost_runs(branch)) + size(state.lost_regions(branch));
+            if size(&record.runs) + size(&record.regions) < recorded_blocks {
                 let since = self.healing_since.get(&branch).copied().unwrap_or(self.now);
                 healing_since.insert(branch, since);
                 if self.now.since(since) < WITHDRAWAL_DELAY {
@@ -93,6 +83,7 @@ impl Core {
             }
             changes.push(record);
         }
+
         self.healing_since = healing_since;
         for (node, update) in queries {
             self.notify(node, update);
@@ -101,6 +92,38 @@ impl Core {
             self.propose_internal(ProposalKey::Damage(record.branch), record.into());
         }
     }
+}
+
+/// Returns the findings of the drives that have answered the branch's current query. The query is added to
+/// `queries` for each other drive of the branch.
+fn gather_evidence<'a>(
+    state: &MetaState,
+    branch: BranchId,
+    drives: &[&'a DriveStatus],
+    queries: &mut Vec<(NodeId, WatchUpdate)>,
+) -> Evidence<'a> {
+    let query = query(state, branch);
+    // An empty query has no digest, so a drive without a report has answered it.
+    let digest = query.digest();
+
+    let mut evidence = Evidence::new();
+    for &status in drives {
+        let report = status.damage.get(&branch);
+        if report.is_none() && !stores(state, status.drive, branch) {
+            continue;
+        }
+        if report.and_then(|report| report.answers) == digest {
+            let findings = Findings {
+                runs: report.map(|report| report.runs.as_slice()).unwrap_or_default(),
+                regions: report.map(|report| report.regions.as_slice()).unwrap_or_default(),
+                is_scrubbed: status.health.is_scrubbed,
+            };
+            evidence.insert(status.drive, findings);
+        } else if let Some(row) = state.drives().get(&status.drive) {
+            queries.push((row.node, WatchUpdate::Damage { drive: status.drive, query: query.clone() }));
+        }
+    }
+    evidence
 }
 
 /// Returns the number of blocks in the runs.
@@ -135,6 +158,9 @@ fn query(state: &MetaState, branch: BranchId) -> DamageQuery {
 /// Returns the record that the branch should have.
 fn next_record(state: &MetaState, branch: BranchId, evidence: &Evidence) -> DamageSet {
     let mut runs = lost_runs(state, branch, evidence);
+
+    // Three kinds of loss become regions: runs beyond the limit, the drives' regions, and the parent's
+    // regions.
     let mut unlisted = BadRun::truncate(&mut runs, RUNS_MAX);
     let reported = evidence.values().flat_map(|findings| findings.regions);
     for chunk in BTreeSet::from_iter(reported.chain(state.lost_regions(branch)).map(|region| region.chunk)) {
@@ -150,6 +176,7 @@ fn next_record(state: &MetaState, branch: BranchId, evidence: &Evidence) -> Dama
             ..*run
         }));
     }
+
     let mut by_chunk = BTreeMap::new();
     for run in unlisted {
         run.add_to(&mut by_chunk, run.chunk);
@@ -172,7 +199,9 @@ fn common_region(
     let recorded = in_chunk(state.lost_regions(branch), chunk);
     let absent = Findings { runs: state.lost_runs(branch), regions: &[], is_scrubbed: false };
     let configuration = state.chunks(branch)?.get(chunk)?;
+
     let mut common: Option<BadRun> = None;
+    // Whether no replica has a region, and whether every replica has more bad blocks than it can list.
     let mut is_exact = true;
     let mut are_all_overwhelmed = true;
     for member in configuration.in_sync() {
@@ -183,12 +212,21 @@ fn common_region(
         }
         is_exact &= parts.is_empty();
         are_all_overwhelmed &= !parts.is_empty() && !findings.runs.is_empty();
+
+        // Nothing is lost if this replica has no bad block, or has them elsewhere than the others.
         parts.extend_from_slice(in_chunk(findings.runs, chunk));
         let region = parts.into_iter().reduce(BadRun::enclose)?;
         common = Some(common.unwrap_or(region).overlap(&region)?);
     }
+
+    if is_exact {
+        return None;
+    }
     // One ruined drive and a stray bad block on each of the others are no evidence of a loss.
-    common.filter(|_| !is_exact && (are_all_overwhelmed || state.damage().contains_key(&branch)))
+    if !are_all_overwhelmed && !state.damage().contains_key(&branch) {
+        return None;
+    }
+    common
 }
 
 /// Returns the runs that are bad on every in-sync replica.
