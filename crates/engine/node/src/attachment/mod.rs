@@ -149,8 +149,8 @@ impl Attachment {
         name.split_once('@').map(|(volume, snapshot)| (volume.to_owned(), snapshot.to_owned()))
     }
 
-    /// Returns the ticket of a volume that was opened as `NAME:TICKET`. It identifies the device to which Kubernetes
-    /// has published the volume.
+    /// Returns the ticket of a volume that was opened as `NAME:TICKET`. A ticket is a secret number with which metad
+    /// reserves a volume for one client, such as a Kubernetes node or a backup daemon that restores it.
     fn ticket(&self) -> Option<&str> {
         let VolumeRef::Name(name) = &self.volume else { return None };
         name.split_once(':').map(|(_, ticket)| ticket)
