@@ -21,7 +21,9 @@ use crate::core::hooks::Fact;
 use crate::core::recovery::Draft;
 use crate::core::tables::changelog::{Change, ChangeLog};
 use crate::core::tables::index::Index;
-use crate::features::{self, access, backups, keys, plans, projects, publications, rewind, volumes};
+use crate::features;
+use crate::features::protection::{backups, plans, rewind};
+use crate::features::{access, keys, projects, publications, volumes};
 use crate::stored::{
     Acceptance, AuditHead, Branch, CachedResponse, Damage, Demotion, Drive, DriveHistory, DrivePlacement,
     FoundDrop, FoundPage, Frozen, GarbagePage, Header, Hold, Node, PageCursor, Pool, Publication, Recovery,

@@ -2,21 +2,17 @@
 
 pub mod access;
 pub mod alerts;
-pub mod backups;
-pub mod guests;
 pub(crate) mod health;
 pub mod hosts;
 pub mod keys;
-pub mod plans;
 pub mod projects;
+pub mod protection;
 pub mod publications;
-pub mod rewind;
 pub mod shares;
-pub mod snapshots;
-mod tiers;
 pub mod volumes;
 
 use crate::registry::{Feature, Registered, Registry};
+use protection::{backups, guests, plans, rewind, snapshots, tiers};
 
 macro_rules! features {
     ($($name:ident),+) => {

@@ -7,7 +7,7 @@ use super::encryption::{check_encrypted, is_fully_encrypted};
 use super::old_data::{check_old_data, project_of_volume};
 use super::resolve::{layers, layers_of, own_properties, project, volumes_of_project};
 use crate::core::commands::validate::check_volume_name;
-use crate::features::snapshots;
+use crate::features::protection::snapshots;
 use crate::state::MetaState;
 use crate::stored::VolumeCreate;
 use errors::{ErrorCode, Failure};

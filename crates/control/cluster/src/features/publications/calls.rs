@@ -5,7 +5,8 @@ use crate::core::calls::call::{Call, Reply, Result, non_empty};
 use crate::core::calls::finish;
 use crate::core::calls::lookup::find_volume;
 use crate::core::sessions::in_use::Part;
-use crate::features::{shares, snapshots};
+use crate::features::protection::snapshots;
+use crate::features::shares;
 use crate::registry::{Context, Registry};
 use crate::stored::{
     SnapshotRelease, VolumeClaim, VolumePublish, VolumeRetire, VolumeUnclaim, VolumeUnpublish,

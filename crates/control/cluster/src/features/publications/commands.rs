@@ -4,7 +4,8 @@ use super::rows::HOST_MAX;
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::sessions::in_use::Part;
-use crate::features::{projects, shares, snapshots, volumes};
+use crate::features::protection::snapshots;
+use crate::features::{projects, shares, volumes};
 use crate::state::MetaState;
 use crate::stored::{
     Claim, Publication, Retired, SnapshotRelease, VolumeClaim, VolumePublish, VolumeRename, VolumeRetire,

@@ -16,7 +16,7 @@
 
 use super::{is_share, share};
 use crate::core::hooks::Fact;
-use crate::features::backups::recovery::own_volume;
+use crate::features::protection::backups::recovery::own_volume;
 use crate::state::MetaState;
 use crate::stored::TrustedContents;
 use errors::{ErrorCode, Failure};

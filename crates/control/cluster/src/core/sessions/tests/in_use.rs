@@ -2,7 +2,8 @@
 //!
 //! The tests run the leader against fake nodes, with `Fleet`.
 
-use crate::features::{backups, projects};
+use crate::features::projects;
+use crate::features::protection::backups;
 use crate::stored::{Clients, Migrate};
 use crate::testing::fleet::{Fleet, Purpose, user};
 use crate::testing::requests::{

@@ -5,8 +5,8 @@
 
 use super::Procedure;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
-use crate::features::backups::set_hold;
 use crate::features::projects;
+use crate::features::protection::backups::set_hold;
 use crate::registry::View;
 use crate::state::MetaState;
 use crate::stored::{Class, Hold, ProcedureJob, ProcedureProgress, ScratchCreate};

@@ -16,7 +16,8 @@ use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::check_name;
 use crate::core::placement::new_chunks::Plan;
-use crate::features::{backups, keys, projects};
+use crate::features::protection::backups;
+use crate::features::{keys, projects};
 use crate::state::MetaState;
 use crate::stored::{
     ForkPoint, ForkPointDrop, Phase, Rollback, Snapshot, SnapshotItem, SnapshotState, SnapshotsStarted,

@@ -18,7 +18,7 @@ use crate::core::commands::validate::{check_copies, check_size};
 use crate::core::placement::new_chunks::Plan;
 use crate::core::placement::pools::speed::Destination;
 use crate::features::projects;
-use crate::features::rewind::find_source;
+use crate::features::protection::rewind::find_source;
 use crate::features::volumes::clone::commands::{check_rollback, hidden_name};
 use crate::registry::Context;
 use crate::stored::{

@@ -1,7 +1,7 @@
 //! Chooses what gives way on a drive, from the space that each candidate would free there.
 
-use crate::features::rewind;
-use crate::features::rewind::commands::POINTS_PER_COMMAND;
+use crate::features::protection::rewind;
+use crate::features::protection::rewind::commands::POINTS_PER_COMMAND;
 use crate::features::volumes::space::gain::Gain;
 use crate::state::MetaState;
 use proto::limits::REQUEST_ADVERTISED;

@@ -16,7 +16,7 @@ use super::{CHECK_INTERVAL, REST_IF_USELESS};
 use crate::core::calls::ids::ProposalKey;
 use crate::core::leader::Core;
 use crate::core::membership::reports::history_users;
-use crate::features::rewind;
+use crate::features::protection::rewind;
 use crate::features::volumes::space::SpaceMeasurements;
 use crate::registry::{Context, View};
 use crate::state::MetaState;

@@ -24,7 +24,7 @@ mod order;
 
 use crate::core::calls::ids::ProposalKey;
 use crate::features::projects;
-use crate::features::rewind::histories_on;
+use crate::features::protection::rewind::histories_on;
 use crate::features::volumes::eviction::choice::{Need, oldest_points};
 use crate::features::volumes::eviction::order::Turn;
 use crate::features::volumes::space::SpaceMeasurements;

@@ -1,9 +1,10 @@
 //! Computes the points of a guest from the snapshots, the catalogs and the trash, and judges whether each is whole.
 
 use super::subject::{Member, Standing, Subject, replaced, vmid_in};
-use crate::features::backups::context::BackupContext;
-use crate::features::backups::order::{self, Found};
-use crate::features::guests;
+use crate::features::protection::backups::context::BackupContext;
+use crate::features::protection::backups::order;
+use crate::features::protection::backups::order::Found;
+use crate::features::protection::guests;
 use crate::state::MetaState;
 use crate::stored::{Snapshot, SnapshotState};
 use errors::{ErrorCode, Failure};

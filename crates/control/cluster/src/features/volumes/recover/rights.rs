@@ -7,7 +7,7 @@
 
 use super::subject::is_replaced;
 use crate::core::calls::call::Result;
-use crate::features::backups::recovery::{lineage_of, own_volume};
+use crate::features::protection::backups::recovery::{lineage_of, own_volume};
 use crate::features::{access, shares};
 use crate::state::MetaState;
 use crate::stored::{DiskPredecessors, DiskRoute, RecoverDisk, RecoverJob};

@@ -6,7 +6,7 @@ use crate::core::branches::seal::commands::SnapshotOwner;
 use crate::core::calls::call::{Result, invalid};
 use crate::core::commands::op::{Apply, HoldRule};
 use crate::core::placement::new_chunks::Plan;
-use crate::features::backups::recovery::{cancel_task, queue_task, release_restored};
+use crate::features::protection::backups::recovery::{cancel_task, queue_task, release_restored};
 use crate::features::shares;
 use crate::features::volumes::clone::commands::hidden_name;
 use crate::features::volumes::clone::safety_name;

@@ -2,10 +2,11 @@
 
 use crate::core::calls::call::Result;
 use crate::core::commands::validate::check_volume_name;
-use crate::features::backups::context::BackupContext;
-use crate::features::backups::order::Found;
-use crate::features::backups::recovery::{holder, lineage_of, visible_backups};
-use crate::features::{guests, plans, projects};
+use crate::features::projects;
+use crate::features::protection::backups::context::BackupContext;
+use crate::features::protection::backups::order::Found;
+use crate::features::protection::backups::recovery::{holder, lineage_of, visible_backups};
+use crate::features::protection::{guests, plans};
 use crate::state::MetaState;
 use crate::stored::ReplacedDisk;
 use proto::names::project_of;

@@ -6,10 +6,11 @@ use super::steps::Restore;
 use super::subject::{identity, last_guest, slot_of};
 use crate::core::calls::call::Result;
 use crate::core::commands::op::Apply;
-use crate::features::backups::recovery::{hand_over, release_restored};
+use crate::features::protection::backups::recovery::{hand_over, release_restored};
+use crate::features::protection::{plans, snapshots};
 use crate::features::volumes::clone::commands::{Sources, sealed_point};
 use crate::features::volumes::clone::plan_like;
-use crate::features::{plans, projects, shares, snapshots};
+use crate::features::{projects, shares};
 use crate::registry::Context;
 use crate::state::MetaState;
 use crate::stored::{

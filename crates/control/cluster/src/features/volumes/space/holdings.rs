@@ -1,7 +1,7 @@
 //! Remembers what the measured volumes hold, so that the cost of a plan can follow their real histories and snapshots.
 
 use super::SpaceMeasurements;
-use crate::features::rewind;
+use crate::features::protection::rewind;
 use crate::registry::Context;
 use crate::state::MetaState;
 use proto::{BranchId, Generation, Span, Time, VolumeId};

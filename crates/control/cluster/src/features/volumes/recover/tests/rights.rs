@@ -4,7 +4,7 @@ use super::guests::{add_disk, id_of, snapshot_all};
 use super::jobs::{branch_of, complete_restore, ended, finish, pass_verifications, request, start};
 use super::{backup, site, store};
 use crate::Request;
-use crate::features::backups::recovery::lineage_of;
+use crate::features::protection::backups::recovery::lineage_of;
 use crate::features::{access, shares};
 use crate::stored::{ShareCreate, ShareSet, User, UserCreate, VolumeGrant};
 use crate::testing::fleet::Fleet;

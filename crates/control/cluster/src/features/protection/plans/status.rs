@@ -1,0 +1,369 @@
+//! Describes guests and plans, and warns of guests that are protected less than it seems.
+
+use super::assignments::{Targets, assignment, plan_of};
+use super::members::{disks_of, display_name, guest_name, is_captured, is_listed, labelled};
+use super::spec::{keeps_anything, suggested};
+use crate::core::calls::call::{Call, Result};
+use crate::core::schedules::action::WHOLE_CLUSTER;
+use crate::core::schedules::due::overdue;
+use crate::core::sessions::in_use::Part;
+use crate::features::protection::backups::context::BackupContext;
+use crate::features::protection::backups::policies::Policy;
+use crate::features::protection::snapshots::policy::commands::{is_manual, policy_of};
+use crate::features::protection::snapshots::policy::late_reason;
+use crate::features::protection::{guests, rewind};
+use crate::features::{projects, volumes};
+use crate::registry::View;
+use crate::state::MetaState;
+use crate::stored::TakeSnapshots;
+use errors::health_codes;
+use proto::names::project_of;
+use proto::text::{abbreviate, format_date};
+use proto::{ScheduleId, VolumeId};
+use schedule::calendar::MINUTE;
+use schema::backups::health::Overdue;
+use schema::backups::{policy_name, volume_record_name};
+use schema::guests::GuestKey;
+use schema::rows::{Catalog, CatalogEntry, DrillResult, GuestRecord, StartBackups, VolumeStatus};
+use schema::v1::{self, GuestKind, GuestState, HealthCheck, PlanSpec};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// When overdue work was due, by its policy and its volume.
+type DueTimes<'a> = BTreeMap<(&'a str, Option<&'a str>), u64>;
+
+fn due_times(cases: Vec<Overdue<'_>>) -> DueTimes<'_> {
+    cases.into_iter().map(|case| ((case.policy, case.volume), case.due_ms)).collect()
+}
+
+/// The state of all runs, which is gathered once for a response.
+struct Runs<'a> {
+    view: &'a View<'a>,
+    cx: &'a BackupContext<'a>,
+    /// Whether the caller may read a daemon's errors, which can describe repositories and hosts.
+    shows_errors: bool,
+    targets: Targets<'a>,
+    late_snapshots: BTreeMap<VolumeId, ScheduleId>,
+    late_backups: DueTimes<'a>,
+    late_tests: DueTimes<'a>,
+}
+
+/// The intact backups with their repositories, by the present names of their volumes.
+type Backups<'a> = BTreeMap<&'a str, Vec<(&'a str, &'a CatalogEntry)>>;
+
+fn intact_backups<'a>(cx: &'a BackupContext) -> Backups<'a> {
+    let mut found = Backups::new();
+    for catalog in cx.tables.values::<Catalog>() {
+        let damaged = cx.damaged(&catalog.repository);
+        for backup in catalog.backups.iter().filter(|backup| !damaged.contains(&backup.id)) {
+            if let Some(volume) = cx.owner(backup) {
+                found.entry(volume).or_default().push((catalog.repository.as_str(), backup));
+            }
+        }
+    }
+    found
+}
+
+impl<'a> Runs<'a> {
+    fn new(view: &'a View<'a>, cx: &'a BackupContext<'a>, shows_errors: bool) -> Runs<'a> {
+        let late = overdue::<TakeSnapshots>(view.state, view.core.wall_ms.saturating_sub(MINUTE));
+        Runs {
+            view,
+            cx,
+            shows_errors,
+            targets: Targets::of(super::all(view.state).values()),
+            late_snapshots: late.into_iter().map(|(run, _)| run).collect(),
+            late_backups: due_times(cx.backups().overdue_backups(cx.now_ms)),
+            late_tests: due_times(cx.backups().overdue_drills(cx.now_ms)),
+        }
+    }
+
+    /// Describes each run of the plan that is late or has failed on a captured disk.
+    fn problems(&self, plan: &PlanSpec, disk: VolumeId) -> Vec<String> {
+        let state = self.view.state;
+        let name = state.volumes()[&disk].name.as_str();
+        let mut problems = Vec::new();
+        if let Some(reason) = rewind::interruption_of(self.view, disk) {
+            problems.push(format!("The minutes of {name} are not being recorded: {reason}"));
+        }
+        if let Some(policy) = self.late_snapshots.get(&disk) {
+            problems
+                .push(format!("The snapshot of {name} is late: {}", late_reason(self.view, disk, *policy)));
+        }
+        for entry in &plan.backups {
+            let repository = &entry.repository;
+            let policy = policy_name(&plan.name, repository);
+            let row = volume_record_name(repository, name);
+            let status =
+                self.cx.tables.find::<VolumeStatus>(&row).filter(|status| !self.cx.is_misplaced(status));
+            let backup_error =
+                status.and_then(|status| status.failure.as_ref()).map(|failure| &failure.message);
+            let test_error =
+                self.cx.tables.find::<DrillResult>(&row).and_then(|result| result.failure.as_ref());
+            for (noun, error, late) in
+                [("backup", backup_error, &self.late_backups), ("test restore", test_error, &self.late_tests)]
+            {
+                let due_ms = [Some(name), None]
+                    .into_iter()
+                    .find_map(|volume| late.get(&(policy.as_str(), volume)).copied());
+                let outcome = match (error, due_ms) {
+                    (Some(error), _) if self.shows_errors => format!("has failed: {error}"),
+                    (Some(_), _) => "has failed".to_owned(),
+                    (None, Some(due_ms)) => format!("was due at {}", format_date(due_ms)),
+                    (None, None) => continue,
+                };
+                problems.push(format!("The {noun} of {name} in {repository} {outcome}"));
+            }
+        }
+        problems
+    }
+
+    fn summary(&self, backups: &Backups, guest: &GuestKey) -> v1::GuestSummary {
+        let state = self.view.state;
+        let disks = disks_of(state, guest);
+        let captured = Vec::from_iter(disks.iter().copied().filter(|disk| is_captured(state, *disk)));
+        let (source, plan) = self.targets.resolve(state, guest).unzip();
+        let mut summary = v1::GuestSummary {
+            plan: plan.map(|plan| plan.name.clone()).unwrap_or_default(),
+            plan_source: source.unwrap_or_default().into(),
+            last_backup_ms: last_backup_ms(
+                state,
+                backups,
+                if captured.is_empty() { &disks } else { &captured },
+            ),
+            ..identity(state, guest, &disks)
+        };
+        let mut verdict = if disks.is_empty() { GuestState::Absent } else { GuestState::Unprotected };
+        if let Some(plan) = plan.filter(|plan| keeps_anything(plan) && !captured.is_empty()) {
+            summary.problems.extend(captured.iter().flat_map(|disk| self.problems(plan, *disk)));
+            let lacks_snapshot = captured.iter().any(|disk| {
+                let run = policy_of(state, *disk).and_then(|policy| state.schedule_run(policy, *disk));
+                run.is_some_and(|run| run.last_run_ms.is_none())
+            });
+            verdict = if !summary.problems.is_empty() {
+                GuestState::Behind
+            } else if lacks_snapshot || (!plan.backups.is_empty() && summary.last_backup_ms.is_none()) {
+                GuestState::Waiting
+            } else if !summary.unprotected_disks.is_empty() || captured.len() < disks.len() {
+                GuestState::Partial
+            } else {
+                GuestState::Protected
+            };
+        }
+        summary.set_state(verdict);
+        summary.problems.extend(remarks(state, backups, plan, &disks));
+        summary
+    }
+
+    /// Describes a plan without its guests.
+    fn plan(&self, spec: PlanSpec) -> v1::ProtectionPlan {
+        let state = self.view.state;
+        let now_ms = self.cx.now_ms;
+        let mut problems = Vec::new();
+        let mut backup_slots = Vec::new();
+        for entry in &spec.backups {
+            let name = policy_name(&spec.name, &entry.repository);
+            let Some(slot_ms) = Policy::named(self.cx, &name).and_then(|policy| policy.next_slot_ms()) else {
+                continue;
+            };
+            backup_slots.push(slot_ms);
+            if slot_ms <= now_ms
+                && let Some((id, _)) = state.schedule_named::<StartBackups>(&name)
+                && let Some(reason) = self.view.core.late_reason(state, (WHOLE_CLUSTER, id))
+            {
+                problems.push(format!("The backups in {} cannot start: {reason}", entry.repository));
+            }
+        }
+        let snapshots = state.schedule_named::<TakeSnapshots>(&spec.name);
+        v1::ProtectionPlan {
+            next_snapshot_ms: snapshots.and_then(|(_, row)| row.next_slot_after(now_ms)),
+            next_backup_ms: backup_slots.into_iter().min(),
+            spec: Some(spec),
+            problems,
+            ..Default::default()
+        }
+    }
+}
+
+/// Returns the newest description that Proxmox VE has given of the guest.
+fn record_of<'a>(state: &'a MetaState, guest: &GuestKey) -> Option<&'a GuestRecord> {
+    let owner = guest.owner.as_ref()?;
+    let vmid: u32 = guest.name.rsplit_once('-')?.1.parse().ok()?;
+    let records = labelled(state).get(guest)?.iter().filter_map(|disk| guests::latest_record(state, *disk));
+    // A disk that has just come from another guest still has that guest's record.
+    let own = records.filter(|(_, record)| record.owner == *owner && record.vmid == vmid);
+    own.max_by_key(|(number, _)| *number).map(|(_, record)| record)
+}
+
+/// Returns the slots of the disks that are outside blockd or in another project.
+fn unprotected_slots(guest: &GuestKey, record: &GuestRecord) -> Vec<String> {
+    let foreign = record.disks.iter().filter(|disk| project_of(&disk.volume) != project_of(&guest.name));
+    record.outside.iter().chain(foreign.map(|disk| &disk.slot)).cloned().collect()
+}
+
+/// Describes a guest without its protection.
+fn identity(state: &MetaState, guest: &GuestKey, disks: &[VolumeId]) -> v1::GuestSummary {
+    let record = record_of(state, guest);
+    let kind = match (record, disks) {
+        (Some(record), _) => record.kind(),
+        _ if guest.owner.is_some() => GuestKind::Vm,
+        (None, [only]) if state.volumes()[only].name == guest.name => GuestKind::Volume,
+        _ => GuestKind::Group,
+    };
+    let title = match (record, disks) {
+        (Some(record), _) => Some(record.title.clone()),
+        (None, [only]) => {
+            projects::catalog_entry(state, *only).and_then(|entry| schema::claim::of(&entry.labels))
+        }
+        _ => None,
+    };
+    let describe = |id: &VolumeId| {
+        let recorded = record.and_then(|record| record.disks.iter().find(|disk| disk.volume_id == id.0));
+        v1::GuestDisk {
+            volume: state.volumes()[id].name.clone(),
+            slot: recorded.map(|disk| disk.slot.clone()).unwrap_or_default(),
+            size_bytes: state.size_of(*id),
+        }
+    };
+    v1::GuestSummary {
+        name: display_name(state, guest),
+        title: title.unwrap_or_default(),
+        kind: kind.into(),
+        disks: disks.iter().map(describe).collect(),
+        unprotected_disks: record.map(|record| unprotected_slots(guest, record)).unwrap_or_default(),
+        in_use: disks.iter().any(|disk| state.check_unused(*disk, Part::Contents).is_err()),
+        ..Default::default()
+    }
+}
+
+/// Returns the time of the newest instant of which one repository has all of these disks.
+fn last_backup_ms(state: &MetaState, backups: &Backups, disks: &[VolumeId]) -> Option<u64> {
+    let mut instants = BTreeMap::<_, BTreeSet<VolumeId>>::new();
+    let mut newest_ms = None;
+    for disk in disks {
+        for &(repository, backup) in backups.get(state.volumes()[disk].name.as_str()).into_iter().flatten() {
+            let found =
+                instants.entry((repository, backup.instant.as_ref().unwrap_or(&backup.id))).or_default();
+            found.insert(*disk);
+            if found.len() == disks.len() {
+                newest_ms = Option::max(newest_ms, Some(backup.taken_ms));
+            }
+        }
+    }
+    newest_ms
+}
+
+/// Describes the problems that do not come from a run.
+fn remarks(
+    state: &MetaState,
+    backups: &Backups,
+    plan: Option<&PlanSpec>,
+    disks: &[VolumeId],
+) -> BTreeSet<String> {
+    let mut current = Vec::new();
+    if let Some(plan) = plan {
+        current.extend(plan.backups.iter().map(|entry| policy_name(&plan.name, &entry.repository)));
+    }
+    let mut remarks = BTreeSet::new();
+    for &disk in disks {
+        let name = state.volumes()[&disk].name.as_str();
+        if let Some(hold) = state.hold(disk) {
+            remarks.insert(format!("Volume {name} is not captured while it is {}", hold.reason));
+            continue;
+        }
+        if assignment(state, disk).is_some_and(|row| row.has_lost_backups) {
+            remarks.insert(
+                "It is no longer backed up, because its name, labels or class have changed".to_owned(),
+            );
+        }
+        if state
+            .snapshots_of(disk)
+            .any(|(_, snapshot)| snapshot.policy.is_some() && is_manual(state, snapshot))
+        {
+            remarks.insert("The snapshots of its former plan stay until you delete them".to_owned());
+        }
+        let mut policies = backups.get(name).into_iter().flatten().map(|(_, backup)| &backup.policy);
+        if policies.any(|policy| !policy.is_empty() && !current.contains(policy)) {
+            remarks.insert("The backups of its former plan stay until you delete them".to_owned());
+        }
+    }
+    remarks
+}
+
+/// Describes one guest, in words that the members of its project may read.
+pub(crate) fn summary(view: &View, guest: &GuestKey) -> v1::GuestSummary {
+    let cx = &BackupContext::new(view.core, view.state, None);
+    Runs::new(view, cx, false).summary(&intact_backups(cx), guest)
+}
+
+fn listed<'a>(state: &'a MetaState, call: &Call) -> Vec<&'a GuestKey> {
+    labelled(state).keys().filter(|guest| call.contains(&guest.name) && is_listed(state, guest)).collect()
+}
+
+pub(super) fn list_guests(view: &View, call: &Call, _: v1::ListRequest) -> Result<v1::Guests> {
+    let cx = &BackupContext::new(view.core, view.state, None);
+    let runs = Runs::new(view, cx, call.project().is_none());
+    let backups = intact_backups(cx);
+    let existing = listed(view.state, call).into_iter().map(|guest| runs.summary(&backups, guest));
+    Ok(v1::Guests { guests: existing.chain(volumes::absent_guests(view, call)).collect() })
+}
+
+pub(super) fn list_plans(view: &View, call: &Call, _: v1::ListRequest) -> Result<v1::ProtectionPlans> {
+    let state = view.state;
+    let is_unconfined = call.project().is_none();
+    let cx = &BackupContext::new(view.core, state, None);
+    let runs = Runs::new(view, cx, is_unconfined);
+    let mut plans = BTreeMap::new();
+    for mut spec in super::all(state).values().cloned() {
+        spec.applies_to.retain(|target| match target.split_once(':') {
+            Some(("project", name)) => call.project().is_none_or(|own| own == name),
+            Some(("guest", name)) => call.contains(name),
+            _ => true,
+        });
+        if is_unconfined || !spec.applies_to.is_empty() {
+            plans.insert(spec.name.clone(), runs.plan(spec));
+        }
+    }
+    for guest in listed(state, call) {
+        let Some((_, spec)) = runs.targets.resolve(state, guest) else { continue };
+        let Some(plan) = plans.get_mut(&spec.name) else { continue };
+        plan.guests.push(display_name(state, guest));
+        for disk in disks_of(state, guest).into_iter().filter(|disk| is_captured(state, *disk)) {
+            plan.problems.extend(runs.problems(spec, disk));
+            if runs.late_snapshots.contains_key(&disk) {
+                plan.late_volumes.push(state.volumes()[&disk].name.clone());
+            }
+        }
+    }
+    Ok(v1::ProtectionPlans {
+        plans: plans.into_values().collect(),
+        suggested: is_unconfined.then(|| suggested(state)),
+    })
+}
+
+/// Warns of the guests whose backups have ended as a side effect.
+pub(super) fn lost_backups_check(state: &MetaState) -> Option<HealthCheck> {
+    let rows = state.features.plans.assignments.iter();
+    let lost = rows.filter(|(disk, row)| row.has_lost_backups && is_captured(state, **disk));
+    let names = Vec::from_iter(BTreeSet::from_iter(lost.map(|(disk, _)| guest_name(state, *disk))));
+    let action = format!("give it a plan: blockctl plan set NAME --for guest:{}", names.first()?);
+    let text = format!("No plan backs up {} any more", abbreviate(&names));
+    Some(HealthCheck::warning(health_codes::BACKUP_UNCOVERED, text, action))
+}
+
+/// Warns of the guests whose plan captures only some of their disks.
+pub(super) fn unprotected_disks_check(state: &MetaState) -> Option<HealthCheck> {
+    let mut names = Vec::new();
+    for (guest, disks) in labelled(state) {
+        let slots =
+            record_of(state, guest).map(|record| unprotected_slots(guest, record)).unwrap_or_default();
+        if !slots.is_empty() && disks.iter().any(|disk| plan_of(state, *disk).is_some_and(keeps_anything)) {
+            names.push(format!("{} ({})", display_name(state, guest), slots.join(", ")));
+        }
+    }
+    if names.is_empty() {
+        return None;
+    }
+    let text = format!("Some disks are not protected with their guests: {}", abbreviate(&names));
+    let action = "move them to the storage of the guest's other disks, or set backup=0 on them in Proxmox VE";
+    Some(HealthCheck::warning(health_codes::GUEST_DISKS_UNPROTECTED, text, action))
+}
