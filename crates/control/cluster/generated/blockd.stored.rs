@@ -4284,161 +4284,6 @@ impl ::prost::Name for AlertsAnnounced {
         "/blockd.stored.AlertsAnnounced".into()
     }
 }
-/// When guests have used a volume, in Unix milliseconds.
-#[derive(Clone, PartialEq, Eq, ::prost::Message)]
-pub struct Activity {
-    /// The latest attach or detach, or when the volume last entered service.
-    #[prost(uint64, required, tag = "1")]
-    pub last_used_ms: u64,
-    /// The latest attaches, oldest first.
-    #[prost(uint64, repeated, tag = "2")]
-    pub attaches_ms: ::prost::alloc::vec::Vec<u64>,
-}
-impl ::prost::Name for Activity {
-    const NAME: &'static str = "Activity";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.Activity".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.Activity".into()
-    }
-}
-/// Changes rows, holds, tasks and schedules, completely or not at all. The result is a `v1.Committed`.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct BackupChange {
-    #[prost(message, required, tag = "1")]
-    pub commit: ::schema::v1::BackupCommit,
-    /// The tasks to queue. They get their IDs when the command is applied.
-    #[prost(message, repeated, tag = "2")]
-    pub start: ::prost::alloc::vec::Vec<::schema::rows::JobRow>,
-    /// The last job ID that the proposer saw. If `start` is not empty, a newer job is a conflict, because it may do the
-    /// same work.
-    #[prost(uint64, required, tag = "3")]
-    pub last_job: u64,
-    /// The tasks to cancel, unless they have ended.
-    #[prost(message, repeated, tag = "4")]
-    pub cancel: ::prost::alloc::vec::Vec<::proto::JobId>,
-    /// Ends the pause that a restore of the metadata has begun.
-    #[prost(bool, required, tag = "5")]
-    pub resume: bool,
-    /// The sentence that reports the change.
-    #[prost(string, required, tag = "6")]
-    pub message: ::prost::alloc::string::String,
-    /// The leader plans again after a conflict, so a conflict is not cached.
-    #[prost(bool, required, tag = "7")]
-    pub is_plan: bool,
-    /// The schedules to add or replace. Each runs for the whole cluster, from the first slot after its `created_ms`.
-    #[prost(message, repeated, tag = "8")]
-    pub put_schedules: ::prost::alloc::vec::Vec<::schema::rows::ScheduleRow>,
-    /// The schedules to remove, before any is added.
-    #[prost(message, repeated, tag = "9")]
-    pub remove_schedules: ::prost::alloc::vec::Vec<::proto::ScheduleId>,
-    /// The slot whose work this change starts.
-    #[prost(message, optional, tag = "10")]
-    pub slot: ::core::option::Option<BackupSlot>,
-}
-impl ::prost::Name for BackupChange {
-    const NAME: &'static str = "BackupChange";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.BackupChange".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.BackupChange".into()
-    }
-}
-/// A slot of a schedule that runs for the whole cluster.
-#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
-pub struct BackupSlot {
-    #[prost(message, required, tag = "1")]
-    pub schedule: ::proto::ScheduleId,
-    /// In Unix milliseconds.
-    #[prost(uint64, required, tag = "2")]
-    pub slot_ms: u64,
-}
-impl ::prost::Name for BackupSlot {
-    const NAME: &'static str = "BackupSlot";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.BackupSlot".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.BackupSlot".into()
-    }
-}
-/// A part of a volume's history. It lasts from the view in its key until the volume's next period.
-#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
-pub struct RecordPeriod {
-    /// The number of the newest record that had listed the volume when the period began.
-    #[prost(uint64, required, tag = "1")]
-    pub record: u64,
-    /// Whether the guest no longer had the volume as a disk.
-    #[prost(bool, required, tag = "2")]
-    pub is_detached: bool,
-}
-impl ::prost::Name for RecordPeriod {
-    const NAME: &'static str = "RecordPeriod";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.RecordPeriod".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.RecordPeriod".into()
-    }
-}
-/// The key of a `RecordPeriod`.
-#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
-pub struct RecordPeriodId {
-    #[prost(message, required, tag = "1")]
-    pub volume: ::proto::VolumeId,
-    #[prost(message, required, tag = "2")]
-    pub start: ViewId,
-}
-impl ::prost::Name for RecordPeriodId {
-    const NAME: &'static str = "RecordPeriodId";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.RecordPeriodId".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.RecordPeriodId".into()
-    }
-}
-/// Stores a guest as its host has reported it, unless that is already its newest record.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct GuestReport {
-    #[prost(message, required, tag = "1")]
-    pub record: ::schema::rows::GuestRecord,
-}
-impl ::prost::Name for GuestReport {
-    const NAME: &'static str = "GuestReport";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.GuestReport".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.GuestReport".into()
-    }
-}
-/// Removes periods that have ended and contain no view, and records that have no period.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct GuestRecordsDrop {
-    #[prost(message, repeated, tag = "1")]
-    pub periods: ::prost::alloc::vec::Vec<RecordPeriodId>,
-    #[prost(uint64, repeated, packed = "false", tag = "2")]
-    pub records: ::prost::alloc::vec::Vec<u64>,
-}
-impl ::prost::Name for GuestRecordsDrop {
-    const NAME: &'static str = "GuestRecordsDrop";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.GuestRecordsDrop".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.GuestRecordsDrop".into()
-    }
-}
 /// The class, the properties and the labels of one volume.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct VolumeConfig {
@@ -4861,79 +4706,6 @@ impl ::prost::Name for VolumeDelete {
         "/blockd.stored.VolumeDelete".into()
     }
 }
-/// Takes the snapshot that a clone or rollback needs first. With a name it is a safety snapshot, and otherwise hidden.
-#[derive(Clone, PartialEq, Eq, ::prost::Message)]
-pub struct ForkPoint {
-    #[prost(message, required, tag = "1")]
-    pub volume: ::proto::VolumeId,
-    #[prost(message, required, tag = "2")]
-    pub branch: ::proto::BranchId,
-    /// The head generation that the proposer saw. It prevents a delayed duplicate from taking a second snapshot.
-    #[prost(message, required, tag = "3")]
-    pub generation: ::proto::Generation,
-    #[prost(message, required, tag = "4")]
-    pub id: ::proto::SnapshotId,
-    #[prost(string, optional, tag = "5")]
-    pub name: ::core::option::Option<::prost::alloc::string::String>,
-}
-impl ::prost::Name for ForkPoint {
-    const NAME: &'static str = "ForkPoint";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.ForkPoint".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.ForkPoint".into()
-    }
-}
-/// Removes a hidden snapshot that no clone was created from.
-#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
-pub struct ForkPointDrop {
-    #[prost(message, required, tag = "1")]
-    pub branch: ::proto::BranchId,
-    #[prost(message, required, tag = "2")]
-    pub generation: ::proto::Generation,
-}
-impl ::prost::Name for ForkPointDrop {
-    const NAME: &'static str = "ForkPointDrop";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.ForkPointDrop".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.ForkPointDrop".into()
-    }
-}
-/// Points the volume at a new branch that is a clone of its snapshot `(branch, generation)`. The old branch remains as
-/// long as it holds snapshots.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Rollback {
-    #[prost(message, required, tag = "1")]
-    pub volume: ::proto::VolumeId,
-    /// The volume's branch as the proposer saw it.
-    #[prost(message, required, tag = "2")]
-    pub current_branch: ::proto::BranchId,
-    #[prost(message, required, tag = "3")]
-    pub branch: ::proto::BranchId,
-    #[prost(message, required, tag = "4")]
-    pub generation: ::proto::Generation,
-    #[prost(message, required, tag = "5")]
-    pub plan: crate::core::placement::new_chunks::Plan,
-    /// The safety snapshot of the current branch. The rollback is refused if a session was opened after that snapshot,
-    /// because the snapshot could then lack writes.
-    #[prost(message, optional, tag = "6")]
-    pub safety: ::core::option::Option<::proto::Generation>,
-}
-impl ::prost::Name for Rollback {
-    const NAME: &'static str = "Rollback";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.Rollback".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.Rollback".into()
-    }
-}
 /// Starts a job that makes a clone independent of its parent.
 #[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
 pub struct Flatten {
@@ -5294,6 +5066,234 @@ impl ::prost::Name for KeyErase {
         "/blockd.stored.KeyErase".into()
     }
 }
+/// When guests have used a volume, in Unix milliseconds.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct Activity {
+    /// The latest attach or detach, or when the volume last entered service.
+    #[prost(uint64, required, tag = "1")]
+    pub last_used_ms: u64,
+    /// The latest attaches, oldest first.
+    #[prost(uint64, repeated, tag = "2")]
+    pub attaches_ms: ::prost::alloc::vec::Vec<u64>,
+}
+impl ::prost::Name for Activity {
+    const NAME: &'static str = "Activity";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.Activity".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.Activity".into()
+    }
+}
+/// Changes rows, holds, tasks and schedules, completely or not at all. The result is a `v1.Committed`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BackupChange {
+    #[prost(message, required, tag = "1")]
+    pub commit: ::schema::v1::BackupCommit,
+    /// The tasks to queue. They get their IDs when the command is applied.
+    #[prost(message, repeated, tag = "2")]
+    pub start: ::prost::alloc::vec::Vec<::schema::rows::JobRow>,
+    /// The last job ID that the proposer saw. If `start` is not empty, a newer job is a conflict, because it may do the
+    /// same work.
+    #[prost(uint64, required, tag = "3")]
+    pub last_job: u64,
+    /// The tasks to cancel, unless they have ended.
+    #[prost(message, repeated, tag = "4")]
+    pub cancel: ::prost::alloc::vec::Vec<::proto::JobId>,
+    /// Ends the pause that a restore of the metadata has begun.
+    #[prost(bool, required, tag = "5")]
+    pub resume: bool,
+    /// The sentence that reports the change.
+    #[prost(string, required, tag = "6")]
+    pub message: ::prost::alloc::string::String,
+    /// The leader plans again after a conflict, so a conflict is not cached.
+    #[prost(bool, required, tag = "7")]
+    pub is_plan: bool,
+    /// The schedules to add or replace. Each runs for the whole cluster, from the first slot after its `created_ms`.
+    #[prost(message, repeated, tag = "8")]
+    pub put_schedules: ::prost::alloc::vec::Vec<::schema::rows::ScheduleRow>,
+    /// The schedules to remove, before any is added.
+    #[prost(message, repeated, tag = "9")]
+    pub remove_schedules: ::prost::alloc::vec::Vec<::proto::ScheduleId>,
+    /// The slot whose work this change starts.
+    #[prost(message, optional, tag = "10")]
+    pub slot: ::core::option::Option<BackupSlot>,
+}
+impl ::prost::Name for BackupChange {
+    const NAME: &'static str = "BackupChange";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.BackupChange".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.BackupChange".into()
+    }
+}
+/// A slot of a schedule that runs for the whole cluster.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct BackupSlot {
+    #[prost(message, required, tag = "1")]
+    pub schedule: ::proto::ScheduleId,
+    /// In Unix milliseconds.
+    #[prost(uint64, required, tag = "2")]
+    pub slot_ms: u64,
+}
+impl ::prost::Name for BackupSlot {
+    const NAME: &'static str = "BackupSlot";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.BackupSlot".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.BackupSlot".into()
+    }
+}
+/// Takes the snapshot that a clone or rollback needs first. With a name it is a safety snapshot, and otherwise hidden.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct ForkPoint {
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+    #[prost(message, required, tag = "2")]
+    pub branch: ::proto::BranchId,
+    /// The head generation that the proposer saw. It prevents a delayed duplicate from taking a second snapshot.
+    #[prost(message, required, tag = "3")]
+    pub generation: ::proto::Generation,
+    #[prost(message, required, tag = "4")]
+    pub id: ::proto::SnapshotId,
+    #[prost(string, optional, tag = "5")]
+    pub name: ::core::option::Option<::prost::alloc::string::String>,
+}
+impl ::prost::Name for ForkPoint {
+    const NAME: &'static str = "ForkPoint";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.ForkPoint".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.ForkPoint".into()
+    }
+}
+/// Removes a hidden snapshot that no clone was created from.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct ForkPointDrop {
+    #[prost(message, required, tag = "1")]
+    pub branch: ::proto::BranchId,
+    #[prost(message, required, tag = "2")]
+    pub generation: ::proto::Generation,
+}
+impl ::prost::Name for ForkPointDrop {
+    const NAME: &'static str = "ForkPointDrop";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.ForkPointDrop".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.ForkPointDrop".into()
+    }
+}
+/// Points the volume at a new branch that is a clone of its snapshot `(branch, generation)`. The old branch remains as
+/// long as it holds snapshots.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Rollback {
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+    /// The volume's branch as the proposer saw it.
+    #[prost(message, required, tag = "2")]
+    pub current_branch: ::proto::BranchId,
+    #[prost(message, required, tag = "3")]
+    pub branch: ::proto::BranchId,
+    #[prost(message, required, tag = "4")]
+    pub generation: ::proto::Generation,
+    #[prost(message, required, tag = "5")]
+    pub plan: crate::core::placement::new_chunks::Plan,
+    /// The safety snapshot of the current branch. The rollback is refused if a session was opened after that snapshot,
+    /// because the snapshot could then lack writes.
+    #[prost(message, optional, tag = "6")]
+    pub safety: ::core::option::Option<::proto::Generation>,
+}
+impl ::prost::Name for Rollback {
+    const NAME: &'static str = "Rollback";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.Rollback".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.Rollback".into()
+    }
+}
+/// A part of a volume's history. It lasts from the view in its key until the volume's next period.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct RecordPeriod {
+    /// The number of the newest record that had listed the volume when the period began.
+    #[prost(uint64, required, tag = "1")]
+    pub record: u64,
+    /// Whether the guest no longer had the volume as a disk.
+    #[prost(bool, required, tag = "2")]
+    pub is_detached: bool,
+}
+impl ::prost::Name for RecordPeriod {
+    const NAME: &'static str = "RecordPeriod";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.RecordPeriod".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.RecordPeriod".into()
+    }
+}
+/// The key of a `RecordPeriod`.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct RecordPeriodId {
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+    #[prost(message, required, tag = "2")]
+    pub start: ViewId,
+}
+impl ::prost::Name for RecordPeriodId {
+    const NAME: &'static str = "RecordPeriodId";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.RecordPeriodId".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.RecordPeriodId".into()
+    }
+}
+/// Stores a guest as its host has reported it, unless that is already its newest record.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GuestReport {
+    #[prost(message, required, tag = "1")]
+    pub record: ::schema::rows::GuestRecord,
+}
+impl ::prost::Name for GuestReport {
+    const NAME: &'static str = "GuestReport";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.GuestReport".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.GuestReport".into()
+    }
+}
+/// Removes periods that have ended and contain no view, and records that have no period.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GuestRecordsDrop {
+    #[prost(message, repeated, tag = "1")]
+    pub periods: ::prost::alloc::vec::Vec<RecordPeriodId>,
+    #[prost(uint64, repeated, packed = "false", tag = "2")]
+    pub records: ::prost::alloc::vec::Vec<u64>,
+}
+impl ::prost::Name for GuestRecordsDrop {
+    const NAME: &'static str = "GuestRecordsDrop";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.GuestRecordsDrop".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.GuestRecordsDrop".into()
+    }
+}
 /// The protection of one volume. It stays as it is while the volume is in the trash.
 #[derive(Clone, PartialEq, Eq, ::prost::Message)]
 pub struct PlanAssignment {
@@ -5369,892 +5369,6 @@ impl ::prost::Name for PlanChange {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.stored.PlanChange".into()
-    }
-}
-/// The hosts that may use a volume.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Publication {
-    /// The hosts' names. There is exactly one unless `read_only` or `migration` is set.
-    #[prost(message, required, tag = "1")]
-    pub hosts: ::proto::SortedSet<String>,
-    /// Whether the hosts only read.
-    #[prost(bool, required, tag = "2")]
-    pub read_only: bool,
-    /// The log index at which the first of the hosts was added.
-    #[prost(message, required, tag = "3")]
-    pub round: ::proto::LogIndex,
-    /// The writer's block device, once it has claimed the volume.
-    #[prost(message, optional, tag = "4")]
-    pub claim: ::core::option::Option<Claim>,
-    /// Set if a second host may join for a live migration.
-    #[prost(message, optional, tag = "5")]
-    pub migration: ::core::option::Option<Migration>,
-    /// The log index at which the latest host or device was added.
-    #[prost(message, required, tag = "6")]
-    pub revision: ::proto::LogIndex,
-}
-impl ::prost::Name for Publication {
-    const NAME: &'static str = "Publication";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.Publication".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.Publication".into()
-    }
-}
-/// A block device's right to write a published volume.
-#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
-pub struct Claim {
-    /// Identifies the device.
-    #[prost(uint64, required, tag = "1")]
-    pub mapping: u64,
-    /// Identifies its latest attempt to connect.
-    #[prost(uint64, required, tag = "2")]
-    pub ticket: u64,
-    /// The branch that the device has seen. A rollback replaces it, and so ends the claim.
-    #[prost(message, required, tag = "3")]
-    pub branch: ::proto::BranchId,
-}
-impl ::prost::Name for Claim {
-    const NAME: &'static str = "Claim";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.Claim".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.Claim".into()
-    }
-}
-/// The state of a publication that admits two hosts. See `docs/design/kubernetes.md#live-migration`.
-#[derive(Clone, PartialEq, Eq, ::prost::Message)]
-pub struct Migration {
-    /// The host of `Publication.claim`, while that is set.
-    #[prost(string, required, tag = "1")]
-    pub writer: ::prost::alloc::string::String,
-    /// The newer of two devices.
-    #[prost(message, optional, tag = "2")]
-    pub target: ::core::option::Option<MigrationTarget>,
-}
-impl ::prost::Name for Migration {
-    const NAME: &'static str = "Migration";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.Migration".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.Migration".into()
-    }
-}
-/// A device that reads through the writer's session, until its first write makes it the writer.
-#[derive(Clone, PartialEq, Eq, ::prost::Message)]
-pub struct MigrationTarget {
-    /// The device's host.
-    #[prost(string, required, tag = "1")]
-    pub host: ::prost::alloc::string::String,
-    /// The device and its ticket.
-    #[prost(message, required, tag = "2")]
-    pub claim: Claim,
-    /// The node through which it last tried to open the volume.
-    #[prost(message, optional, tag = "3")]
-    pub node: ::core::option::Option<::proto::NodeId>,
-}
-impl ::prost::Name for MigrationTarget {
-    const NAME: &'static str = "MigrationTarget";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.MigrationTarget".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.MigrationTarget".into()
-    }
-}
-/// A volume that was deleted, and remains only for its snapshots. It is never published.
-#[derive(Clone, PartialEq, Eq, ::prost::Message)]
-pub struct Retired {
-    /// The name under which it was deleted.
-    #[prost(string, required, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-}
-impl ::prost::Name for Retired {
-    const NAME: &'static str = "Retired";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.Retired".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.Retired".into()
-    }
-}
-/// Lets a host use a volume.
-#[derive(Clone, PartialEq, Eq, ::prost::Message)]
-pub struct VolumePublish {
-    #[prost(message, required, tag = "1")]
-    pub volume: ::proto::VolumeId,
-    #[prost(string, required, tag = "2")]
-    pub host: ::prost::alloc::string::String,
-    #[prost(bool, required, tag = "3")]
-    pub read_only: bool,
-    /// Lets a second host join for a live migration. It is ignored with `read_only`.
-    #[prost(bool, required, tag = "4")]
-    pub migratable: bool,
-}
-impl ::prost::Name for VolumePublish {
-    const NAME: &'static str = "VolumePublish";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.VolumePublish".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.VolumePublish".into()
-    }
-}
-/// Takes a volume away from a host. A writer is fenced.
-#[derive(Clone, PartialEq, Eq, ::prost::Message)]
-pub struct VolumeUnpublish {
-    #[prost(message, required, tag = "1")]
-    pub volume: ::proto::VolumeId,
-    /// Unset for all hosts.
-    #[prost(string, optional, tag = "2")]
-    pub host: ::core::option::Option<::prost::alloc::string::String>,
-    /// If set, the command is refused if the volume has a publication with another revision.
-    #[prost(message, optional, tag = "3")]
-    pub revision: ::core::option::Option<::proto::LogIndex>,
-}
-impl ::prost::Name for VolumeUnpublish {
-    const NAME: &'static str = "VolumeUnpublish";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.VolumeUnpublish".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.VolumeUnpublish".into()
-    }
-}
-/// Sets the ticket of a writer's device.
-#[derive(Clone, PartialEq, Eq, ::prost::Message)]
-pub struct VolumeClaim {
-    #[prost(message, required, tag = "1")]
-    pub volume: ::proto::VolumeId,
-    #[prost(string, required, tag = "2")]
-    pub host: ::prost::alloc::string::String,
-    /// Identifies the device.
-    #[prost(uint64, required, tag = "3")]
-    pub mapping: u64,
-    #[prost(uint64, required, tag = "4")]
-    pub ticket: u64,
-    /// The device must have the claim already.
-    #[prost(bool, required, tag = "5")]
-    pub resume: bool,
-    /// As for `VolumeUnpublish`. It is ignored with `resume`, which fences no device.
-    #[prost(message, optional, tag = "6")]
-    pub revision: ::core::option::Option<::proto::LogIndex>,
-}
-impl ::prost::Name for VolumeClaim {
-    const NAME: &'static str = "VolumeClaim";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.VolumeClaim".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.VolumeClaim".into()
-    }
-}
-/// Ends the claim of the device `mapping` on a migratable volume, because its host has removed it.
-#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
-pub struct VolumeUnclaim {
-    #[prost(message, required, tag = "1")]
-    pub volume: ::proto::VolumeId,
-    #[prost(uint64, required, tag = "2")]
-    pub mapping: u64,
-}
-impl ::prost::Name for VolumeUnclaim {
-    const NAME: &'static str = "VolumeUnclaim";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.VolumeUnclaim".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.VolumeUnclaim".into()
-    }
-}
-/// Deletes the volume, but keeps it for as long as it has snapshots or clones.
-#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
-pub struct VolumeRetire {
-    #[prost(message, required, tag = "1")]
-    pub volume: ::proto::VolumeId,
-}
-impl ::prost::Name for VolumeRetire {
-    const NAME: &'static str = "VolumeRetire";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.VolumeRetire".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.VolumeRetire".into()
-    }
-}
-/// Deletes the snapshot with this name, even if it has clones.
-#[derive(Clone, PartialEq, Eq, ::prost::Message)]
-pub struct SnapshotRelease {
-    #[prost(string, required, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    #[prost(message, required, tag = "2")]
-    pub volume: ::proto::VolumeId,
-}
-impl ::prost::Name for SnapshotRelease {
-    const NAME: &'static str = "SnapshotRelease";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.SnapshotRelease".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.SnapshotRelease".into()
-    }
-}
-/// Records the state of these branches, at one instant, as that of the minute. It has no effect unless each branch still
-/// has the given head generation.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct HistoryRecord {
-    #[prost(message, repeated, tag = "1")]
-    pub heads: ::prost::alloc::vec::Vec<ViewId>,
-    #[prost(uint64, required, tag = "2")]
-    pub minute_ms: u64,
-}
-impl ::prost::Name for HistoryRecord {
-    const NAME: &'static str = "HistoryRecord";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.HistoryRecord".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.HistoryRecord".into()
-    }
-}
-/// Lets the points of the previous minute stand for this one too. Each group is extended as a whole or not at all.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct HistoryExtend {
-    #[prost(message, repeated, tag = "1")]
-    pub groups: ::prost::alloc::vec::Vec<IdleGroup>,
-    #[prost(uint64, required, tag = "2")]
-    pub minute_ms: u64,
-}
-impl ::prost::Name for HistoryExtend {
-    const NAME: &'static str = "HistoryExtend";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.HistoryExtend".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.HistoryExtend".into()
-    }
-}
-/// The points of the volumes that are recorded at one instant.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct IdleGroup {
-    #[prost(message, repeated, tag = "1")]
-    pub points: ::prost::alloc::vec::Vec<IdlePoint>,
-}
-impl ::prost::Name for IdleGroup {
-    const NAME: &'static str = "IdleGroup";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.IdleGroup".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.IdleGroup".into()
-    }
-}
-/// A rewind point whose volume has not changed since.
-#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
-pub struct IdlePoint {
-    /// The point.
-    #[prost(message, required, tag = "1")]
-    pub view: ViewId,
-    /// The epoch of the session that has confirmed this in the current minute, or unset if the volume is detached.
-    #[prost(message, optional, tag = "2")]
-    pub confirmed_in: ::core::option::Option<::proto::Epoch>,
-}
-impl ::prost::Name for IdlePoint {
-    const NAME: &'static str = "IdlePoint";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.IdlePoint".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.IdlePoint".into()
-    }
-}
-/// Drops rewind points. If that is early, `for_drive` is the drive that needs their space.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct HistoryDrop {
-    #[prost(message, repeated, tag = "1")]
-    pub points: ::prost::alloc::vec::Vec<ViewId>,
-    #[prost(message, optional, tag = "2")]
-    pub for_drive: ::core::option::Option<::proto::DriveId>,
-    /// Whether that drive lacks history memory instead of space.
-    #[prost(bool, optional, tag = "3")]
-    pub for_memory: ::core::option::Option<bool>,
-}
-impl ::prost::Name for HistoryDrop {
-    const NAME: &'static str = "HistoryDrop";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.HistoryDrop".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.HistoryDrop".into()
-    }
-}
-/// Rolls back all of these volumes, or none.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Rewind {
-    #[prost(message, repeated, tag = "1")]
-    pub items: ::prost::alloc::vec::Vec<RewindItem>,
-}
-impl ::prost::Name for Rewind {
-    const NAME: &'static str = "Rewind";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.Rewind".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.Rewind".into()
-    }
-}
-/// One volume to rewind.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct RewindItem {
-    /// The volume.
-    #[prost(message, required, tag = "1")]
-    pub volume: ::proto::VolumeId,
-    /// The snapshot of its current contents. The command is refused if the volume may have changed since.
-    #[prost(message, required, tag = "2")]
-    pub safety: ViewId,
-    /// The rewind point to return to.
-    #[prost(message, required, tag = "3")]
-    pub point: ViewId,
-    /// The placement of the new branch.
-    #[prost(message, required, tag = "4")]
-    pub plan: crate::core::placement::new_chunks::Plan,
-}
-impl ::prost::Name for RewindItem {
-    const NAME: &'static str = "RewindItem";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.RewindItem".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.RewindItem".into()
-    }
-}
-/// The action of the built-in schedule that begins each minute of the history.
-#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
-pub struct RecordHistory {}
-impl ::prost::Name for RecordHistory {
-    const NAME: &'static str = "RecordHistory";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.RecordHistory".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.RecordHistory".into()
-    }
-}
-/// Makes a volume a share.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Share {
-    /// The storage hosts that may mount it.
-    #[prost(message, required, tag = "1")]
-    pub nodes: ShareNodes,
-    /// The address for clients without blockd.
-    #[prost(message, optional, tag = "2")]
-    pub floating: ::core::option::Option<ShareAddress>,
-    /// The hosts of orchestrators that may mount it, in ascending order.
-    #[prost(message, repeated, tag = "3")]
-    pub attachments: ::prost::alloc::vec::Vec<ShareAttachment>,
-    /// Whether it may have files. The volume is then never formatted.
-    #[prost(bool, required, tag = "4")]
-    pub is_formatted: bool,
-    /// Whether an administrator has stopped it.
-    #[prost(bool, required, tag = "5")]
-    pub is_stopped: bool,
-    /// Why its file system did not mount. No host tries again until an administrator starts the share.
-    #[prost(string, optional, tag = "6")]
-    pub failure: ::core::option::Option<::prost::alloc::string::String>,
-    /// The node that the leader has chosen.
-    #[prost(message, optional, tag = "7")]
-    pub server: ::core::option::Option<ShareServer>,
-    /// The log index at which the row was created or `server` last changed.
-    #[prost(message, required, tag = "8")]
-    pub round: ::proto::LogIndex,
-    /// The volumes that were this share until a restore replaced them, oldest first. Their backups are its own.
-    #[prost(message, repeated, tag = "9")]
-    pub predecessors: ::prost::alloc::vec::Vec<::proto::VolumeId>,
-}
-impl ::prost::Name for Share {
-    const NAME: &'static str = "Share";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.Share".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.Share".into()
-    }
-}
-/// Says that a storage host may mount the contents of a branch. It outlasts the branch, for the sake of its backups.
-#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
-pub struct TrustedContents {
-    /// The branch's volume, which may have been erased.
-    #[prost(message, required, tag = "1")]
-    pub volume: ::proto::VolumeId,
-    /// The oldest generation for which this holds. It also holds for all later ones.
-    #[prost(message, required, tag = "2")]
-    pub since: ::proto::Generation,
-}
-impl ::prost::Name for TrustedContents {
-    const NAME: &'static str = "TrustedContents";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.TrustedContents".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.TrustedContents".into()
-    }
-}
-/// A set of nodes.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ShareNodes {
-    /// Whether it has every node. `ids` is then empty.
-    #[prost(bool, required, tag = "1")]
-    pub all: bool,
-    /// The nodes, in ascending order.
-    #[prost(message, repeated, tag = "2")]
-    pub ids: ::prost::alloc::vec::Vec<::proto::NodeId>,
-}
-impl ::prost::Name for ShareNodes {
-    const NAME: &'static str = "ShareNodes";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.ShareNodes".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.ShareNodes".into()
-    }
-}
-/// A floating address.
-#[derive(Clone, PartialEq, Eq, ::prost::Message)]
-pub struct ShareAddress {
-    /// An IPv4 address.
-    #[prost(string, required, tag = "1")]
-    pub address: ::prost::alloc::string::String,
-    /// The networks that may connect, each in the form `ADDRESS/LENGTH`.
-    #[prost(string, repeated, tag = "2")]
-    pub networks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-impl ::prost::Name for ShareAddress {
-    const NAME: &'static str = "ShareAddress";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.ShareAddress".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.ShareAddress".into()
-    }
-}
-/// A host of an orchestrator.
-#[derive(Clone, PartialEq, Eq, ::prost::Message)]
-pub struct ShareAttachment {
-    /// Its name in the orchestrator.
-    #[prost(string, required, tag = "1")]
-    pub host: ::prost::alloc::string::String,
-    /// The user whose certificate it presents.
-    #[prost(string, required, tag = "2")]
-    pub user: ::prost::alloc::string::String,
-    /// Whether it may only read.
-    #[prost(bool, required, tag = "3")]
-    pub is_read_only: bool,
-}
-impl ::prost::Name for ShareAttachment {
-    const NAME: &'static str = "ShareAttachment";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.ShareAttachment".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.ShareAttachment".into()
-    }
-}
-/// The node that serves a share.
-#[derive(Clone, PartialEq, Eq, ::prost::Message)]
-pub struct ShareServer {
-    #[prost(message, required, tag = "1")]
-    pub node: ::proto::NodeId,
-    /// The `host:port` of its share daemon.
-    #[prost(string, required, tag = "2")]
-    pub address: ::prost::alloc::string::String,
-    /// The name of the host in the volume's publication. It is different in each round.
-    #[prost(string, required, tag = "3")]
-    pub published_to: ::prost::alloc::string::String,
-}
-impl ::prost::Name for ShareServer {
-    const NAME: &'static str = "ShareServer";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.ShareServer".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.ShareServer".into()
-    }
-}
-/// Adds the row of a share.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ShareCreate {
-    #[prost(message, required, tag = "1")]
-    pub volume: ::proto::VolumeId,
-    #[prost(message, required, tag = "2")]
-    pub nodes: ShareNodes,
-    #[prost(message, optional, tag = "3")]
-    pub floating: ::core::option::Option<ShareAddress>,
-    /// Accepts a volume whatever its contents.
-    #[prost(bool, required, tag = "4")]
-    pub existing: bool,
-}
-impl ::prost::Name for ShareCreate {
-    const NAME: &'static str = "ShareCreate";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.ShareCreate".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.ShareCreate".into()
-    }
-}
-/// Changes the settings of a share. An unset field keeps its value.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ShareSet {
-    #[prost(message, required, tag = "1")]
-    pub volume: ::proto::VolumeId,
-    #[prost(message, optional, tag = "2")]
-    pub nodes: ::core::option::Option<ShareNodes>,
-    /// An empty address removes it.
-    #[prost(message, optional, tag = "3")]
-    pub floating: ::core::option::Option<ShareAddress>,
-    /// False also clears a failure.
-    #[prost(bool, optional, tag = "4")]
-    pub stopped: ::core::option::Option<bool>,
-    /// True confirms that a host may mount the present contents.
-    #[prost(bool, optional, tag = "5")]
-    pub trust: ::core::option::Option<bool>,
-}
-impl ::prost::Name for ShareSet {
-    const NAME: &'static str = "ShareSet";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.ShareSet".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.ShareSet".into()
-    }
-}
-/// Gives a share to a host of an orchestrator.
-#[derive(Clone, PartialEq, Eq, ::prost::Message)]
-pub struct ShareAttach {
-    #[prost(message, required, tag = "1")]
-    pub volume: ::proto::VolumeId,
-    #[prost(message, required, tag = "2")]
-    pub attachment: ShareAttachment,
-}
-impl ::prost::Name for ShareAttach {
-    const NAME: &'static str = "ShareAttach";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.ShareAttach".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.ShareAttach".into()
-    }
-}
-/// Takes a share from the hosts of orchestrators.
-#[derive(Clone, PartialEq, Eq, ::prost::Message)]
-pub struct ShareDetach {
-    #[prost(message, required, tag = "1")]
-    pub volume: ::proto::VolumeId,
-    /// Unset for all hosts.
-    #[prost(string, optional, tag = "2")]
-    pub host: ::core::option::Option<::prost::alloc::string::String>,
-    /// If set, the hosts of other users keep the share.
-    #[prost(string, optional, tag = "3")]
-    pub user: ::core::option::Option<::prost::alloc::string::String>,
-}
-impl ::prost::Name for ShareDetach {
-    const NAME: &'static str = "ShareDetach";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.ShareDetach".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.ShareDetach".into()
-    }
-}
-/// Fences the server of a share, and publishes the volume to its successor. It has no effect in another `round`.
-#[derive(Clone, PartialEq, Eq, ::prost::Message)]
-pub struct ShareAssign {
-    #[prost(message, required, tag = "1")]
-    pub volume: ::proto::VolumeId,
-    #[prost(message, required, tag = "2")]
-    pub round: ::proto::LogIndex,
-    /// Unset if there is no successor.
-    #[prost(message, optional, tag = "3")]
-    pub node: ::core::option::Option<::proto::NodeId>,
-    /// The `host:port` of the successor's share daemon.
-    #[prost(string, required, tag = "4")]
-    pub address: ::prost::alloc::string::String,
-    /// Why the previous server loses the share, for the event log.
-    #[prost(string, required, tag = "5")]
-    pub reason: ::prost::alloc::string::String,
-}
-impl ::prost::Name for ShareAssign {
-    const NAME: &'static str = "ShareAssign";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.ShareAssign".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.ShareAssign".into()
-    }
-}
-/// Records that the server of `round` has mounted the file system, or cannot.
-#[derive(Clone, PartialEq, Eq, ::prost::Message)]
-pub struct ShareMounted {
-    #[prost(message, required, tag = "1")]
-    pub volume: ::proto::VolumeId,
-    #[prost(message, required, tag = "2")]
-    pub round: ::proto::LogIndex,
-    #[prost(string, optional, tag = "3")]
-    pub failure: ::core::option::Option<::prost::alloc::string::String>,
-}
-impl ::prost::Name for ShareMounted {
-    const NAME: &'static str = "ShareMounted";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.ShareMounted".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.ShareMounted".into()
-    }
-}
-/// The action of a schedule that takes a plan's snapshots. It has the plan's name, which is the prefix of the snapshots' names.
-#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
-pub struct TakeSnapshots {
-    /// The number of snapshots per volume that the policy retains in the steady state.
-    #[prost(uint64, required, tag = "1")]
-    pub max_snapshots: u64,
-}
-impl ::prost::Name for TakeSnapshots {
-    const NAME: &'static str = "TakeSnapshots";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.TakeSnapshots".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.TakeSnapshots".into()
-    }
-}
-/// A limit on the number of snapshots of a volume.
-#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
-pub struct Quota {
-    /// The maximum number of snapshots.
-    #[prost(uint32, required, tag = "1")]
-    pub max: u32,
-    /// Do not count snapshots that policies create.
-    #[prost(bool, required, tag = "2")]
-    pub manual_only: bool,
-}
-impl ::prost::Name for Quota {
-    const NAME: &'static str = "Quota";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.Quota".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.Quota".into()
-    }
-}
-/// Deletes a snapshot that is not protected and has no clones.
-#[derive(Clone, PartialEq, Eq, ::prost::Message)]
-pub struct SnapshotDelete {
-    #[prost(message, required, tag = "1")]
-    pub branch: ::proto::BranchId,
-    #[prost(message, required, tag = "2")]
-    pub generation: ::proto::Generation,
-    #[prost(string, required, tag = "3")]
-    pub name: ::prost::alloc::string::String,
-}
-impl ::prost::Name for SnapshotDelete {
-    const NAME: &'static str = "SnapshotDelete";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.SnapshotDelete".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.SnapshotDelete".into()
-    }
-}
-/// Renames a snapshot.
-#[derive(Clone, PartialEq, Eq, ::prost::Message)]
-pub struct SnapshotRename {
-    #[prost(message, required, tag = "1")]
-    pub branch: ::proto::BranchId,
-    #[prost(message, required, tag = "2")]
-    pub generation: ::proto::Generation,
-    #[prost(string, required, tag = "3")]
-    pub from: ::prost::alloc::string::String,
-    #[prost(string, required, tag = "4")]
-    pub to: ::prost::alloc::string::String,
-}
-impl ::prost::Name for SnapshotRename {
-    const NAME: &'static str = "SnapshotRename";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.SnapshotRename".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.SnapshotRename".into()
-    }
-}
-/// Sets the time until which a snapshot cannot be deleted.
-#[derive(Clone, PartialEq, Eq, ::prost::Message)]
-pub struct SnapshotProtect {
-    #[prost(message, required, tag = "1")]
-    pub branch: ::proto::BranchId,
-    #[prost(message, required, tag = "2")]
-    pub generation: ::proto::Generation,
-    #[prost(string, required, tag = "3")]
-    pub name: ::prost::alloc::string::String,
-    /// Unix milliseconds. 0 removes the protection.
-    #[prost(uint64, required, tag = "4")]
-    pub until_ms: u64,
-    /// Allows shortening a protection that is in force.
-    #[prost(string, optional, tag = "5")]
-    pub force: ::core::option::Option<::prost::alloc::string::String>,
-}
-impl ::prost::Name for SnapshotProtect {
-    const NAME: &'static str = "SnapshotProtect";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.SnapshotProtect".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.SnapshotProtect".into()
-    }
-}
-/// Sets and removes labels and marks of a snapshot.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct SnapshotLabel {
-    #[prost(message, required, tag = "1")]
-    pub branch: ::proto::BranchId,
-    #[prost(message, required, tag = "2")]
-    pub generation: ::proto::Generation,
-    #[prost(string, required, tag = "3")]
-    pub name: ::prost::alloc::string::String,
-    #[prost(btree_map = "string, string", tag = "4")]
-    pub set: ::prost::alloc::collections::BTreeMap<
-        ::prost::alloc::string::String,
-        ::prost::alloc::string::String,
-    >,
-    #[prost(message, required, tag = "5")]
-    pub remove: ::proto::SortedSet<String>,
-    #[prost(message, optional, tag = "6")]
-    pub marks: ::core::option::Option<::schema::v1::Marks>,
-    /// The marks to remove. Their values do not matter.
-    #[prost(message, optional, tag = "7")]
-    pub unmark: ::core::option::Option<::schema::v1::Marks>,
-    /// The new purpose, if it changes.
-    #[prost(enumeration = "::schema::v1::SnapshotPurpose", optional, tag = "8")]
-    pub purpose: ::core::option::Option<i32>,
-}
-impl ::prost::Name for SnapshotLabel {
-    const NAME: &'static str = "SnapshotLabel";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.SnapshotLabel".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.SnapshotLabel".into()
-    }
-}
-/// Takes a policy's snapshots for a slot, at one instant. Refused unless the items are all disks of a guest, and the
-/// slot is still due for one of them.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct PolicyRun {
-    #[prost(message, required, tag = "1")]
-    pub policy: ::proto::ScheduleId,
-    #[prost(message, repeated, tag = "2")]
-    pub items: ::prost::alloc::vec::Vec<SnapshotItem>,
-    #[prost(uint64, required, tag = "3")]
-    pub slot_ms: u64,
-    /// See `RunOrigin`. The leader computes it, because the rules of time zones differ between releases. From level 15.
-    #[prost(uint64, optional, tag = "4")]
-    pub local_ms: ::core::option::Option<u64>,
-}
-impl ::prost::Name for PolicyRun {
-    const NAME: &'static str = "PolicyRun";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.PolicyRun".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.PolicyRun".into()
-    }
-}
-/// Sets or removes the snapshot quota of a volume.
-#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
-pub struct QuotaSet {
-    #[prost(message, required, tag = "1")]
-    pub volume: ::proto::VolumeId,
-    #[prost(message, optional, tag = "2")]
-    pub quota: ::core::option::Option<Quota>,
-}
-impl ::prost::Name for QuotaSet {
-    const NAME: &'static str = "QuotaSet";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.QuotaSet".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.QuotaSet".into()
-    }
-}
-/// Applies both parts or neither. The result is a `v1.Committed` with the job of the move, if it needs one.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct TierMove {
-    #[prost(message, required, tag = "1")]
-    pub change: BackupChange,
-    #[prost(message, required, tag = "2")]
-    pub relocation: VolumeMove,
-}
-impl ::prost::Name for TierMove {
-    const NAME: &'static str = "TierMove";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.TierMove".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.TierMove".into()
-    }
-}
-/// The action of the schedule that applies the lifecycle rules.
-#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
-pub struct StartLifecycle {}
-impl ::prost::Name for StartLifecycle {
-    const NAME: &'static str = "StartLifecycle";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.StartLifecycle".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.StartLifecycle".into()
     }
 }
 /// A volume whose place a restore has given to another.
@@ -6625,6 +5739,892 @@ impl RecoverStage {
             "RECOVER_STAGE_FORK" => Some(Self::Fork),
             _ => None,
         }
+    }
+}
+/// Records the state of these branches, at one instant, as that of the minute. It has no effect unless each branch still
+/// has the given head generation.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HistoryRecord {
+    #[prost(message, repeated, tag = "1")]
+    pub heads: ::prost::alloc::vec::Vec<ViewId>,
+    #[prost(uint64, required, tag = "2")]
+    pub minute_ms: u64,
+}
+impl ::prost::Name for HistoryRecord {
+    const NAME: &'static str = "HistoryRecord";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.HistoryRecord".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.HistoryRecord".into()
+    }
+}
+/// Lets the points of the previous minute stand for this one too. Each group is extended as a whole or not at all.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HistoryExtend {
+    #[prost(message, repeated, tag = "1")]
+    pub groups: ::prost::alloc::vec::Vec<IdleGroup>,
+    #[prost(uint64, required, tag = "2")]
+    pub minute_ms: u64,
+}
+impl ::prost::Name for HistoryExtend {
+    const NAME: &'static str = "HistoryExtend";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.HistoryExtend".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.HistoryExtend".into()
+    }
+}
+/// The points of the volumes that are recorded at one instant.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct IdleGroup {
+    #[prost(message, repeated, tag = "1")]
+    pub points: ::prost::alloc::vec::Vec<IdlePoint>,
+}
+impl ::prost::Name for IdleGroup {
+    const NAME: &'static str = "IdleGroup";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.IdleGroup".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.IdleGroup".into()
+    }
+}
+/// A rewind point whose volume has not changed since.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct IdlePoint {
+    /// The point.
+    #[prost(message, required, tag = "1")]
+    pub view: ViewId,
+    /// The epoch of the session that has confirmed this in the current minute, or unset if the volume is detached.
+    #[prost(message, optional, tag = "2")]
+    pub confirmed_in: ::core::option::Option<::proto::Epoch>,
+}
+impl ::prost::Name for IdlePoint {
+    const NAME: &'static str = "IdlePoint";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.IdlePoint".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.IdlePoint".into()
+    }
+}
+/// Drops rewind points. If that is early, `for_drive` is the drive that needs their space.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HistoryDrop {
+    #[prost(message, repeated, tag = "1")]
+    pub points: ::prost::alloc::vec::Vec<ViewId>,
+    #[prost(message, optional, tag = "2")]
+    pub for_drive: ::core::option::Option<::proto::DriveId>,
+    /// Whether that drive lacks history memory instead of space.
+    #[prost(bool, optional, tag = "3")]
+    pub for_memory: ::core::option::Option<bool>,
+}
+impl ::prost::Name for HistoryDrop {
+    const NAME: &'static str = "HistoryDrop";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.HistoryDrop".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.HistoryDrop".into()
+    }
+}
+/// Rolls back all of these volumes, or none.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Rewind {
+    #[prost(message, repeated, tag = "1")]
+    pub items: ::prost::alloc::vec::Vec<RewindItem>,
+}
+impl ::prost::Name for Rewind {
+    const NAME: &'static str = "Rewind";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.Rewind".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.Rewind".into()
+    }
+}
+/// One volume to rewind.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RewindItem {
+    /// The volume.
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+    /// The snapshot of its current contents. The command is refused if the volume may have changed since.
+    #[prost(message, required, tag = "2")]
+    pub safety: ViewId,
+    /// The rewind point to return to.
+    #[prost(message, required, tag = "3")]
+    pub point: ViewId,
+    /// The placement of the new branch.
+    #[prost(message, required, tag = "4")]
+    pub plan: crate::core::placement::new_chunks::Plan,
+}
+impl ::prost::Name for RewindItem {
+    const NAME: &'static str = "RewindItem";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.RewindItem".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.RewindItem".into()
+    }
+}
+/// The action of the built-in schedule that begins each minute of the history.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct RecordHistory {}
+impl ::prost::Name for RecordHistory {
+    const NAME: &'static str = "RecordHistory";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.RecordHistory".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.RecordHistory".into()
+    }
+}
+/// The action of a schedule that takes a plan's snapshots. It has the plan's name, which is the prefix of the snapshots' names.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct TakeSnapshots {
+    /// The number of snapshots per volume that the policy retains in the steady state.
+    #[prost(uint64, required, tag = "1")]
+    pub max_snapshots: u64,
+}
+impl ::prost::Name for TakeSnapshots {
+    const NAME: &'static str = "TakeSnapshots";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.TakeSnapshots".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.TakeSnapshots".into()
+    }
+}
+/// A limit on the number of snapshots of a volume.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct Quota {
+    /// The maximum number of snapshots.
+    #[prost(uint32, required, tag = "1")]
+    pub max: u32,
+    /// Do not count snapshots that policies create.
+    #[prost(bool, required, tag = "2")]
+    pub manual_only: bool,
+}
+impl ::prost::Name for Quota {
+    const NAME: &'static str = "Quota";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.Quota".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.Quota".into()
+    }
+}
+/// Deletes a snapshot that is not protected and has no clones.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct SnapshotDelete {
+    #[prost(message, required, tag = "1")]
+    pub branch: ::proto::BranchId,
+    #[prost(message, required, tag = "2")]
+    pub generation: ::proto::Generation,
+    #[prost(string, required, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+}
+impl ::prost::Name for SnapshotDelete {
+    const NAME: &'static str = "SnapshotDelete";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.SnapshotDelete".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.SnapshotDelete".into()
+    }
+}
+/// Renames a snapshot.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct SnapshotRename {
+    #[prost(message, required, tag = "1")]
+    pub branch: ::proto::BranchId,
+    #[prost(message, required, tag = "2")]
+    pub generation: ::proto::Generation,
+    #[prost(string, required, tag = "3")]
+    pub from: ::prost::alloc::string::String,
+    #[prost(string, required, tag = "4")]
+    pub to: ::prost::alloc::string::String,
+}
+impl ::prost::Name for SnapshotRename {
+    const NAME: &'static str = "SnapshotRename";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.SnapshotRename".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.SnapshotRename".into()
+    }
+}
+/// Sets the time until which a snapshot cannot be deleted.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct SnapshotProtect {
+    #[prost(message, required, tag = "1")]
+    pub branch: ::proto::BranchId,
+    #[prost(message, required, tag = "2")]
+    pub generation: ::proto::Generation,
+    #[prost(string, required, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+    /// Unix milliseconds. 0 removes the protection.
+    #[prost(uint64, required, tag = "4")]
+    pub until_ms: u64,
+    /// Allows shortening a protection that is in force.
+    #[prost(string, optional, tag = "5")]
+    pub force: ::core::option::Option<::prost::alloc::string::String>,
+}
+impl ::prost::Name for SnapshotProtect {
+    const NAME: &'static str = "SnapshotProtect";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.SnapshotProtect".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.SnapshotProtect".into()
+    }
+}
+/// Sets and removes labels and marks of a snapshot.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SnapshotLabel {
+    #[prost(message, required, tag = "1")]
+    pub branch: ::proto::BranchId,
+    #[prost(message, required, tag = "2")]
+    pub generation: ::proto::Generation,
+    #[prost(string, required, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(btree_map = "string, string", tag = "4")]
+    pub set: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    #[prost(message, required, tag = "5")]
+    pub remove: ::proto::SortedSet<String>,
+    #[prost(message, optional, tag = "6")]
+    pub marks: ::core::option::Option<::schema::v1::Marks>,
+    /// The marks to remove. Their values do not matter.
+    #[prost(message, optional, tag = "7")]
+    pub unmark: ::core::option::Option<::schema::v1::Marks>,
+    /// The new purpose, if it changes.
+    #[prost(enumeration = "::schema::v1::SnapshotPurpose", optional, tag = "8")]
+    pub purpose: ::core::option::Option<i32>,
+}
+impl ::prost::Name for SnapshotLabel {
+    const NAME: &'static str = "SnapshotLabel";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.SnapshotLabel".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.SnapshotLabel".into()
+    }
+}
+/// Takes a policy's snapshots for a slot, at one instant. Refused unless the items are all disks of a guest, and the
+/// slot is still due for one of them.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PolicyRun {
+    #[prost(message, required, tag = "1")]
+    pub policy: ::proto::ScheduleId,
+    #[prost(message, repeated, tag = "2")]
+    pub items: ::prost::alloc::vec::Vec<SnapshotItem>,
+    #[prost(uint64, required, tag = "3")]
+    pub slot_ms: u64,
+    /// See `RunOrigin`. The leader computes it, because the rules of time zones differ between releases. From level 15.
+    #[prost(uint64, optional, tag = "4")]
+    pub local_ms: ::core::option::Option<u64>,
+}
+impl ::prost::Name for PolicyRun {
+    const NAME: &'static str = "PolicyRun";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.PolicyRun".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.PolicyRun".into()
+    }
+}
+/// Sets or removes the snapshot quota of a volume.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct QuotaSet {
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+    #[prost(message, optional, tag = "2")]
+    pub quota: ::core::option::Option<Quota>,
+}
+impl ::prost::Name for QuotaSet {
+    const NAME: &'static str = "QuotaSet";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.QuotaSet".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.QuotaSet".into()
+    }
+}
+/// Applies both parts or neither. The result is a `v1.Committed` with the job of the move, if it needs one.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TierMove {
+    #[prost(message, required, tag = "1")]
+    pub change: BackupChange,
+    #[prost(message, required, tag = "2")]
+    pub relocation: VolumeMove,
+}
+impl ::prost::Name for TierMove {
+    const NAME: &'static str = "TierMove";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.TierMove".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.TierMove".into()
+    }
+}
+/// The action of the schedule that applies the lifecycle rules.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct StartLifecycle {}
+impl ::prost::Name for StartLifecycle {
+    const NAME: &'static str = "StartLifecycle";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.StartLifecycle".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.StartLifecycle".into()
+    }
+}
+/// The hosts that may use a volume.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Publication {
+    /// The hosts' names. There is exactly one unless `read_only` or `migration` is set.
+    #[prost(message, required, tag = "1")]
+    pub hosts: ::proto::SortedSet<String>,
+    /// Whether the hosts only read.
+    #[prost(bool, required, tag = "2")]
+    pub read_only: bool,
+    /// The log index at which the first of the hosts was added.
+    #[prost(message, required, tag = "3")]
+    pub round: ::proto::LogIndex,
+    /// The writer's block device, once it has claimed the volume.
+    #[prost(message, optional, tag = "4")]
+    pub claim: ::core::option::Option<Claim>,
+    /// Set if a second host may join for a live migration.
+    #[prost(message, optional, tag = "5")]
+    pub migration: ::core::option::Option<Migration>,
+    /// The log index at which the latest host or device was added.
+    #[prost(message, required, tag = "6")]
+    pub revision: ::proto::LogIndex,
+}
+impl ::prost::Name for Publication {
+    const NAME: &'static str = "Publication";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.Publication".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.Publication".into()
+    }
+}
+/// A block device's right to write a published volume.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct Claim {
+    /// Identifies the device.
+    #[prost(uint64, required, tag = "1")]
+    pub mapping: u64,
+    /// Identifies its latest attempt to connect.
+    #[prost(uint64, required, tag = "2")]
+    pub ticket: u64,
+    /// The branch that the device has seen. A rollback replaces it, and so ends the claim.
+    #[prost(message, required, tag = "3")]
+    pub branch: ::proto::BranchId,
+}
+impl ::prost::Name for Claim {
+    const NAME: &'static str = "Claim";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.Claim".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.Claim".into()
+    }
+}
+/// The state of a publication that admits two hosts. See `docs/design/kubernetes.md#live-migration`.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct Migration {
+    /// The host of `Publication.claim`, while that is set.
+    #[prost(string, required, tag = "1")]
+    pub writer: ::prost::alloc::string::String,
+    /// The newer of two devices.
+    #[prost(message, optional, tag = "2")]
+    pub target: ::core::option::Option<MigrationTarget>,
+}
+impl ::prost::Name for Migration {
+    const NAME: &'static str = "Migration";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.Migration".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.Migration".into()
+    }
+}
+/// A device that reads through the writer's session, until its first write makes it the writer.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct MigrationTarget {
+    /// The device's host.
+    #[prost(string, required, tag = "1")]
+    pub host: ::prost::alloc::string::String,
+    /// The device and its ticket.
+    #[prost(message, required, tag = "2")]
+    pub claim: Claim,
+    /// The node through which it last tried to open the volume.
+    #[prost(message, optional, tag = "3")]
+    pub node: ::core::option::Option<::proto::NodeId>,
+}
+impl ::prost::Name for MigrationTarget {
+    const NAME: &'static str = "MigrationTarget";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.MigrationTarget".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.MigrationTarget".into()
+    }
+}
+/// A volume that was deleted, and remains only for its snapshots. It is never published.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct Retired {
+    /// The name under which it was deleted.
+    #[prost(string, required, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+}
+impl ::prost::Name for Retired {
+    const NAME: &'static str = "Retired";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.Retired".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.Retired".into()
+    }
+}
+/// Lets a host use a volume.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct VolumePublish {
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+    #[prost(string, required, tag = "2")]
+    pub host: ::prost::alloc::string::String,
+    #[prost(bool, required, tag = "3")]
+    pub read_only: bool,
+    /// Lets a second host join for a live migration. It is ignored with `read_only`.
+    #[prost(bool, required, tag = "4")]
+    pub migratable: bool,
+}
+impl ::prost::Name for VolumePublish {
+    const NAME: &'static str = "VolumePublish";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.VolumePublish".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.VolumePublish".into()
+    }
+}
+/// Takes a volume away from a host. A writer is fenced.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct VolumeUnpublish {
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+    /// Unset for all hosts.
+    #[prost(string, optional, tag = "2")]
+    pub host: ::core::option::Option<::prost::alloc::string::String>,
+    /// If set, the command is refused if the volume has a publication with another revision.
+    #[prost(message, optional, tag = "3")]
+    pub revision: ::core::option::Option<::proto::LogIndex>,
+}
+impl ::prost::Name for VolumeUnpublish {
+    const NAME: &'static str = "VolumeUnpublish";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.VolumeUnpublish".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.VolumeUnpublish".into()
+    }
+}
+/// Sets the ticket of a writer's device.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct VolumeClaim {
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+    #[prost(string, required, tag = "2")]
+    pub host: ::prost::alloc::string::String,
+    /// Identifies the device.
+    #[prost(uint64, required, tag = "3")]
+    pub mapping: u64,
+    #[prost(uint64, required, tag = "4")]
+    pub ticket: u64,
+    /// The device must have the claim already.
+    #[prost(bool, required, tag = "5")]
+    pub resume: bool,
+    /// As for `VolumeUnpublish`. It is ignored with `resume`, which fences no device.
+    #[prost(message, optional, tag = "6")]
+    pub revision: ::core::option::Option<::proto::LogIndex>,
+}
+impl ::prost::Name for VolumeClaim {
+    const NAME: &'static str = "VolumeClaim";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.VolumeClaim".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.VolumeClaim".into()
+    }
+}
+/// Ends the claim of the device `mapping` on a migratable volume, because its host has removed it.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct VolumeUnclaim {
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+    #[prost(uint64, required, tag = "2")]
+    pub mapping: u64,
+}
+impl ::prost::Name for VolumeUnclaim {
+    const NAME: &'static str = "VolumeUnclaim";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.VolumeUnclaim".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.VolumeUnclaim".into()
+    }
+}
+/// Deletes the volume, but keeps it for as long as it has snapshots or clones.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct VolumeRetire {
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+}
+impl ::prost::Name for VolumeRetire {
+    const NAME: &'static str = "VolumeRetire";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.VolumeRetire".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.VolumeRetire".into()
+    }
+}
+/// Deletes the snapshot with this name, even if it has clones.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct SnapshotRelease {
+    #[prost(string, required, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(message, required, tag = "2")]
+    pub volume: ::proto::VolumeId,
+}
+impl ::prost::Name for SnapshotRelease {
+    const NAME: &'static str = "SnapshotRelease";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.SnapshotRelease".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.SnapshotRelease".into()
+    }
+}
+/// Makes a volume a share.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Share {
+    /// The storage hosts that may mount it.
+    #[prost(message, required, tag = "1")]
+    pub nodes: ShareNodes,
+    /// The address for clients without blockd.
+    #[prost(message, optional, tag = "2")]
+    pub floating: ::core::option::Option<ShareAddress>,
+    /// The hosts of orchestrators that may mount it, in ascending order.
+    #[prost(message, repeated, tag = "3")]
+    pub attachments: ::prost::alloc::vec::Vec<ShareAttachment>,
+    /// Whether it may have files. The volume is then never formatted.
+    #[prost(bool, required, tag = "4")]
+    pub is_formatted: bool,
+    /// Whether an administrator has stopped it.
+    #[prost(bool, required, tag = "5")]
+    pub is_stopped: bool,
+    /// Why its file system did not mount. No host tries again until an administrator starts the share.
+    #[prost(string, optional, tag = "6")]
+    pub failure: ::core::option::Option<::prost::alloc::string::String>,
+    /// The node that the leader has chosen.
+    #[prost(message, optional, tag = "7")]
+    pub server: ::core::option::Option<ShareServer>,
+    /// The log index at which the row was created or `server` last changed.
+    #[prost(message, required, tag = "8")]
+    pub round: ::proto::LogIndex,
+    /// The volumes that were this share until a restore replaced them, oldest first. Their backups are its own.
+    #[prost(message, repeated, tag = "9")]
+    pub predecessors: ::prost::alloc::vec::Vec<::proto::VolumeId>,
+}
+impl ::prost::Name for Share {
+    const NAME: &'static str = "Share";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.Share".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.Share".into()
+    }
+}
+/// Says that a storage host may mount the contents of a branch. It outlasts the branch, for the sake of its backups.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct TrustedContents {
+    /// The branch's volume, which may have been erased.
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+    /// The oldest generation for which this holds. It also holds for all later ones.
+    #[prost(message, required, tag = "2")]
+    pub since: ::proto::Generation,
+}
+impl ::prost::Name for TrustedContents {
+    const NAME: &'static str = "TrustedContents";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.TrustedContents".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.TrustedContents".into()
+    }
+}
+/// A set of nodes.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ShareNodes {
+    /// Whether it has every node. `ids` is then empty.
+    #[prost(bool, required, tag = "1")]
+    pub all: bool,
+    /// The nodes, in ascending order.
+    #[prost(message, repeated, tag = "2")]
+    pub ids: ::prost::alloc::vec::Vec<::proto::NodeId>,
+}
+impl ::prost::Name for ShareNodes {
+    const NAME: &'static str = "ShareNodes";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.ShareNodes".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.ShareNodes".into()
+    }
+}
+/// A floating address.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct ShareAddress {
+    /// An IPv4 address.
+    #[prost(string, required, tag = "1")]
+    pub address: ::prost::alloc::string::String,
+    /// The networks that may connect, each in the form `ADDRESS/LENGTH`.
+    #[prost(string, repeated, tag = "2")]
+    pub networks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for ShareAddress {
+    const NAME: &'static str = "ShareAddress";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.ShareAddress".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.ShareAddress".into()
+    }
+}
+/// A host of an orchestrator.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct ShareAttachment {
+    /// Its name in the orchestrator.
+    #[prost(string, required, tag = "1")]
+    pub host: ::prost::alloc::string::String,
+    /// The user whose certificate it presents.
+    #[prost(string, required, tag = "2")]
+    pub user: ::prost::alloc::string::String,
+    /// Whether it may only read.
+    #[prost(bool, required, tag = "3")]
+    pub is_read_only: bool,
+}
+impl ::prost::Name for ShareAttachment {
+    const NAME: &'static str = "ShareAttachment";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.ShareAttachment".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.ShareAttachment".into()
+    }
+}
+/// The node that serves a share.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct ShareServer {
+    #[prost(message, required, tag = "1")]
+    pub node: ::proto::NodeId,
+    /// The `host:port` of its share daemon.
+    #[prost(string, required, tag = "2")]
+    pub address: ::prost::alloc::string::String,
+    /// The name of the host in the volume's publication. It is different in each round.
+    #[prost(string, required, tag = "3")]
+    pub published_to: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ShareServer {
+    const NAME: &'static str = "ShareServer";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.ShareServer".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.ShareServer".into()
+    }
+}
+/// Adds the row of a share.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ShareCreate {
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+    #[prost(message, required, tag = "2")]
+    pub nodes: ShareNodes,
+    #[prost(message, optional, tag = "3")]
+    pub floating: ::core::option::Option<ShareAddress>,
+    /// Accepts a volume whatever its contents.
+    #[prost(bool, required, tag = "4")]
+    pub existing: bool,
+}
+impl ::prost::Name for ShareCreate {
+    const NAME: &'static str = "ShareCreate";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.ShareCreate".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.ShareCreate".into()
+    }
+}
+/// Changes the settings of a share. An unset field keeps its value.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ShareSet {
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+    #[prost(message, optional, tag = "2")]
+    pub nodes: ::core::option::Option<ShareNodes>,
+    /// An empty address removes it.
+    #[prost(message, optional, tag = "3")]
+    pub floating: ::core::option::Option<ShareAddress>,
+    /// False also clears a failure.
+    #[prost(bool, optional, tag = "4")]
+    pub stopped: ::core::option::Option<bool>,
+    /// True confirms that a host may mount the present contents.
+    #[prost(bool, optional, tag = "5")]
+    pub trust: ::core::option::Option<bool>,
+}
+impl ::prost::Name for ShareSet {
+    const NAME: &'static str = "ShareSet";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.ShareSet".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.ShareSet".into()
+    }
+}
+/// Gives a share to a host of an orchestrator.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct ShareAttach {
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+    #[prost(message, required, tag = "2")]
+    pub attachment: ShareAttachment,
+}
+impl ::prost::Name for ShareAttach {
+    const NAME: &'static str = "ShareAttach";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.ShareAttach".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.ShareAttach".into()
+    }
+}
+/// Takes a share from the hosts of orchestrators.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct ShareDetach {
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+    /// Unset for all hosts.
+    #[prost(string, optional, tag = "2")]
+    pub host: ::core::option::Option<::prost::alloc::string::String>,
+    /// If set, the hosts of other users keep the share.
+    #[prost(string, optional, tag = "3")]
+    pub user: ::core::option::Option<::prost::alloc::string::String>,
+}
+impl ::prost::Name for ShareDetach {
+    const NAME: &'static str = "ShareDetach";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.ShareDetach".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.ShareDetach".into()
+    }
+}
+/// Fences the server of a share, and publishes the volume to its successor. It has no effect in another `round`.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct ShareAssign {
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+    #[prost(message, required, tag = "2")]
+    pub round: ::proto::LogIndex,
+    /// Unset if there is no successor.
+    #[prost(message, optional, tag = "3")]
+    pub node: ::core::option::Option<::proto::NodeId>,
+    /// The `host:port` of the successor's share daemon.
+    #[prost(string, required, tag = "4")]
+    pub address: ::prost::alloc::string::String,
+    /// Why the previous server loses the share, for the event log.
+    #[prost(string, required, tag = "5")]
+    pub reason: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ShareAssign {
+    const NAME: &'static str = "ShareAssign";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.ShareAssign".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.ShareAssign".into()
+    }
+}
+/// Records that the server of `round` has mounted the file system, or cannot.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct ShareMounted {
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+    #[prost(message, required, tag = "2")]
+    pub round: ::proto::LogIndex,
+    #[prost(string, optional, tag = "3")]
+    pub failure: ::core::option::Option<::prost::alloc::string::String>,
+}
+impl ::prost::Name for ShareMounted {
+    const NAME: &'static str = "ShareMounted";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.ShareMounted".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.ShareMounted".into()
     }
 }
 redacted!(Hold);

@@ -13055,7 +13055,7 @@ pub struct OperationTotals {
     /// Sum of the latencies, in nanoseconds.
     #[prost(uint64, tag = "4")]
     pub latency_ns: u64,
-    /// Number of operations in each bucket of `grpc::telemetry::LATENCY_BOUNDS_US`, followed by the number of slower
+    /// Number of operations in each bucket of `api::telemetry::LATENCY_BOUNDS_US`, followed by the number of slower
     /// ones. The counts are not cumulative, and trailing zeroes may be omitted.
     #[prost(uint64, repeated, tag = "5")]
     pub buckets: ::prost::alloc::vec::Vec<u64>,

@@ -12,17 +12,27 @@ pub mod shares;
 pub mod volumes;
 
 use crate::registry::{Feature, Registered, Registry};
-use protection::{backups, guests, plans, rewind, snapshots, tiers};
+use protection::{backups, clones, guests, plans, restore, rewind, snapshots, space, tiers};
+
+schema::tables! {
+    /// The replicated state of every feature. The tables within each are private to its folder.
+    pub(crate) struct Tables in "features" {
+        pub restore: restore::Tables,
+        pub projects: projects::Tables,
+        pub plans: plans::Tables,
+        pub snapshots: snapshots::Tables,
+        pub guests: guests::Tables,
+        pub backups: backups::Tables,
+        pub shares: shares::Tables,
+        pub publications: publications::Tables,
+        pub access: access::Tables,
+        pub keys: keys::Tables,
+        pub alerts: alerts::Tables,
+    }
+}
 
 macro_rules! features {
     ($($name:ident),+) => {
-        schema::tables! {
-            /// The replicated state of every feature. The tables within each are private to its folder.
-            pub(crate) struct Tables in "features" {
-                $(pub $name: $name::Tables,)+
-            }
-        }
-
         /// The volatile state of every feature.
         #[derive(Debug, Default)]
         pub(crate) struct Features {
@@ -49,7 +59,10 @@ macro_rules! features {
 
 // Background work and hooks run in this order.
 features!(
+    clones,
     volumes,
+    restore,
+    space,
     projects,
     plans,
     snapshots,

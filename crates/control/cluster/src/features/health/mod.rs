@@ -9,11 +9,6 @@ mod tests;
 
 use crate::registry::{Feature, Registry};
 
-schema::tables! {
-    /// This feature has no tables of its own.
-    pub(crate) struct Tables in "health" {}
-}
-
 /// This feature's part of the leader.
 #[derive(Debug, Default)]
 pub(crate) struct Leader {}

@@ -14,11 +14,6 @@ use proto::{DriveId, MountId, NodeId};
 use schema::refusal::AdminRefusal;
 use std::collections::BTreeMap;
 
-schema::tables! {
-    /// This feature has no tables of its own.
-    pub(crate) struct Tables in "hosts" {}
-}
-
 /// This feature's part of the leader.
 #[derive(Debug, Default)]
 pub(crate) struct Leader {}

@@ -1,7 +1,7 @@
 //! Counts a project's old data: its snapshots, its trash and its rewind histories.
 //!
 //! The quota covers the sizes of the volumes, and as much again of old data. Beyond that, the trash and the histories
-//! are the first to give way (`features/volumes/eviction`), and the data that cannot give way makes requests fail.
+//! are the first to give way (`features/protection/space/eviction`), and the data that cannot give way makes requests fail.
 
 use super::resolve::{project, volumes_of_project};
 use crate::core::commands::op::{Apply, HoldRule};

@@ -41,7 +41,6 @@ pub(super) fn register(registry: &mut Registry<Leader>) {
     registry.change(rpc::MigrateVolume, migrate, migration_permitted);
     registry.act(rpc::ReconnectVolume, reconnect);
     registry.act(rpc::ReserveSpace, reserve);
-    registry.act(rpc::MeasureVolume, measure);
 }
 
 fn create(
@@ -266,24 +265,4 @@ fn reserve(
     let volume = find_volume(cx.state, &request.name)?;
     cx.core.reserve_for_writer(cx.state, call.token, volume, request.remaining_bytes)?;
     Ok(Reply::Now(v1::Done {}))
-}
-
-fn measure(
-    leader: &mut Leader,
-    cx: &mut Context,
-    call: &Call,
-    request: v1::MeasureVolumeRequest,
-) -> Result<Reply<v1::VolumeSpace>> {
-    // Without an ID, each poll would start another measurement.
-    if call.request.id().is_none() {
-        return Err(invalid("a request id is required"));
-    }
-    let volume = find_volume(cx.state, &request.name)?;
-    if call.is_dry_run {
-        return Ok(Reply::DryRunPassed);
-    }
-    let mut space = leader.spaces.poll(cx, volume, call.stable_id);
-    call.hide_relatives(&mut space.parent);
-    call.hide_relatives(space.snapshots.iter_mut().flat_map(|snapshot| &mut snapshot.clones));
-    Ok(Reply::Now(space))
 }

@@ -1,9 +1,9 @@
-//! The command that creates a volume, which is either empty or a [clone](super::clone::commands).
+//! The command that creates a volume, which is either empty or a [clone](crate::features::protection::clones::commands).
 
-use super::clone::commands::{Sources, sealed_point};
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::{check_chunk_shift, check_copies, check_size};
+use crate::features::protection::clones::commands::{Sources, sealed_point};
 use crate::features::{keys, projects};
 use crate::state::MetaState;
 use crate::stored::{ViewId, VolumeCreate};
@@ -47,14 +47,14 @@ impl Parent {
 }
 
 /// The settings of a new volume that depend on the state in which its command is applied.
-pub(super) struct Checked {
+pub(crate) struct Checked {
     parent: Option<Parent>,
     geometry: Geometry,
     pub placement: Placement,
 }
 
 impl VolumeCreate {
-    pub(super) fn check(&self, state: &MetaState, sources: Sources) -> Result<Checked, AdminRefusal> {
+    pub(crate) fn check(&self, state: &MetaState, sources: Sources) -> Result<Checked, AdminRefusal> {
         if state.header.cluster.is_none() {
             return Err(AdminRefusal::NoCluster);
         }
@@ -90,7 +90,7 @@ impl VolumeCreate {
         Ok(Checked { parent, geometry, placement })
     }
 
-    pub(super) fn create(&self, state: &mut MetaState, at: u64, sources: Sources) -> Decision {
+    pub(crate) fn create(&self, state: &mut MetaState, at: u64, sources: Sources) -> Decision {
         let Checked { parent, geometry, placement } = self.check(state, sources)?;
 
         let link = parent.as_ref().map(|parent| parent.level);

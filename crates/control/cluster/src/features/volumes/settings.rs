@@ -39,7 +39,7 @@ fn narrow_minimum(min_in_sync: u32, copies: u8) -> Result<u8> {
 }
 
 /// Builds the replication settings of a new volume, using defaults for fields that are 0.
-pub(super) fn class_of_new(request: &v1::CreateVolumeRequest) -> Result<Class> {
+pub(crate) fn class_of_new(request: &v1::CreateVolumeRequest) -> Result<Class> {
     let mut class = match narrow_copies(request.copies)? {
         // An explicit minimum asks for redundancy that fewer copies might not provide.
         0 => Class { automatic: request.min_in_sync == 0, ..Class::default() },
@@ -68,7 +68,7 @@ fn parse_config(call: &Call, config: Option<&v1::VolumeConfig>) -> Result<Config
 }
 
 /// Returns the configuration of a new volume, unless it changes limits of its project that the caller may not change.
-pub(super) fn config_of_new(
+pub(crate) fn config_of_new(
     state: &MetaState,
     call: &Call,
     request: &v1::CreateVolumeRequest,

@@ -38,7 +38,7 @@ pub(super) fn volume_lines(view: &View) -> Vec<v1::VolumeSummary> {
 }
 
 /// Degrades a volume that only looks healthy because one of its drives has not been marked down yet.
-pub(super) fn note_suspect_drives(view: &View, volume: &mut v1::Volume) {
+pub(crate) fn note_suspect_drives(view: &View, volume: &mut v1::Volume) {
     let state = view.state;
     let mut drives = state.drives_of(BranchId(volume.branch));
     drives.retain(|(drive, _)| view.core.is_suspect(state, *drive));
@@ -62,7 +62,7 @@ pub(super) fn note_suspect_drives(view: &View, volume: &mut v1::Volume) {
     volume.faults.extend(merge_faults(state, drives.into_iter().map(fault).collect()));
 }
 
-pub(super) fn volume_view(view: &View, id: VolumeId) -> v1::Volume {
+pub(crate) fn volume_view(view: &View, id: VolumeId) -> v1::Volume {
     let state = view.state;
     let volume = &state.volumes()[&id];
     let row = &state.branches()[&volume.branch];
@@ -143,7 +143,7 @@ pub(super) fn volume_view(view: &View, id: VolumeId) -> v1::Volume {
         // metad adds these from the nodes' reports.
         used: None,
         saved: 0,
-        lost_data: super::lost_data::describe(view, id),
+        lost_data: crate::features::protection::restore::lost_data::describe(view, id),
         bad_blocks: view.core.bad_block_count(state, volume.branch),
     }
 }

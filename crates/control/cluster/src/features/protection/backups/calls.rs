@@ -9,7 +9,7 @@ use schema::rpc;
 /// Registers a `fn(&BackupContext, Request) -> Result<Response>`.
 macro_rules! register_read {
     ($registry:ident, $method:path, $read:path) => {{
-        use $crate::features::backups::context::BackupContext;
+        use $crate::features::protection::backups::context::BackupContext;
         let handler = $registry.read($method, |view, call, request| {
             $read(&BackupContext::new(view.core, view.state, Some(call)), request)
         });
@@ -20,8 +20,8 @@ macro_rules! register_read {
 /// Registers a `fn(&BackupContext, Request) -> Result<Plan>`.
 macro_rules! register_plan {
     ($registry:ident, $method:path, $decide:path) => {{
-        use $crate::features::backups::context::BackupContext;
-        use $crate::features::backups::plan;
+        use $crate::features::protection::backups::context::BackupContext;
+        use $crate::features::protection::backups::plan;
         let handler = $registry.change(
             $method,
             |_, cx, call, request| {

@@ -1,4 +1,4 @@
-//! The part that backups play in the restore of a guest, which `features/volumes/recover/` directs.
+//! The part that backups play in the restore of a guest, which `features/protection/restore/` directs.
 
 use super::context::BackupContext;
 use super::order::Found;

@@ -3,7 +3,8 @@
 use super::{END, PeriodKey, record_at};
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
-use crate::features::{projects, volumes};
+use crate::features::projects;
+use crate::features::protection::restore;
 use crate::state::MetaState;
 use crate::stored::{GuestRecordsDrop, GuestReport, RecordPeriod, RecordPeriodId, VolumeSet};
 use proto::{Generation, VolumeId};
@@ -142,7 +143,7 @@ pub(super) fn unneeded(state: &MetaState) -> Option<GuestRecordsDrop> {
             start: (branch, generation).into(),
         }));
     let mut used = BTreeSet::from_iter(tables.periods.values().map(|period| period.record));
-    used.extend(volumes::records_in_use(state));
+    used.extend(restore::records_in_use(state));
     let records =
         Vec::from_iter(tables.records.keys().copied().filter(|number| !used.contains(number)).take(DROP_MAX));
     if periods.is_empty() && records.is_empty() { None } else { Some(GuestRecordsDrop { periods, records }) }
@@ -164,7 +165,7 @@ impl Apply for GuestRecordsDrop {
             }
         }
         // A record without periods never gets one again, but a restore of it may have started since the proposal.
-        let used = volumes::records_in_use(state);
+        let used = restore::records_in_use(state);
         let tables = &mut state.features.guests;
         for number in &self.records {
             if !used.contains(number)

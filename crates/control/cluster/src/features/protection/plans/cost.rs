@@ -6,7 +6,7 @@
 use super::spec::Series;
 use crate::core::commands::total;
 use crate::features::protection::rewind;
-use crate::features::volumes::{Held, Holdings, holdings};
+use crate::features::protection::space::{Held, Holdings, holdings};
 use crate::registry::View;
 use crate::state::MetaState;
 use proto::VolumeId;

@@ -1,7 +1,8 @@
 //! Finds the guest of a volume, and the disks of a guest.
 
 use crate::core::calls::call::Result;
-use crate::features::{projects, publications, volumes};
+use crate::features::protection::restore;
+use crate::features::{projects, publications};
 use crate::state::MetaState;
 use errors::Failure;
 use proto::VolumeId;
@@ -51,7 +52,7 @@ pub(super) fn labelled(state: &MetaState) -> &BTreeMap<GuestKey, BTreeSet<Volume
 
 /// Returns whether a volume holds none of a guest's present data, whatever its labels say.
 fn stands_alone(state: &MetaState, volume: VolumeId, name: &str) -> bool {
-    volumes::is_replaced(state, volume)
+    restore::is_replaced(state, volume)
         || publications::retired_name(state, volume).is_some()
         || is_temporary(name)
         || projects::catalog_entry(state, volume).is_some_and(|entry| entry.labels.contains_key(PVE_NEW))

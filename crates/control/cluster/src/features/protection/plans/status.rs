@@ -7,12 +7,12 @@ use crate::core::calls::call::{Call, Result};
 use crate::core::schedules::action::WHOLE_CLUSTER;
 use crate::core::schedules::due::overdue;
 use crate::core::sessions::in_use::Part;
+use crate::features::projects;
 use crate::features::protection::backups::context::BackupContext;
 use crate::features::protection::backups::policies::Policy;
 use crate::features::protection::snapshots::policy::commands::{is_manual, policy_of};
 use crate::features::protection::snapshots::policy::late_reason;
-use crate::features::protection::{guests, rewind};
-use crate::features::{projects, volumes};
+use crate::features::protection::{guests, restore, rewind};
 use crate::registry::View;
 use crate::state::MetaState;
 use crate::stored::TakeSnapshots;
@@ -304,7 +304,7 @@ pub(super) fn list_guests(view: &View, call: &Call, _: v1::ListRequest) -> Resul
     let runs = Runs::new(view, cx, call.project().is_none());
     let backups = intact_backups(cx);
     let existing = listed(view.state, call).into_iter().map(|guest| runs.summary(&backups, guest));
-    Ok(v1::Guests { guests: existing.chain(volumes::absent_guests(view, call)).collect() })
+    Ok(v1::Guests { guests: existing.chain(restore::absent_guests(view, call)).collect() })
 }
 
 pub(super) fn list_plans(view: &View, call: &Call, _: v1::ListRequest) -> Result<v1::ProtectionPlans> {

@@ -11,8 +11,8 @@ use super::View;
 use crate::core::branches::seal::commands::{GROUP_MAX, SnapshotOwner};
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
-use crate::features::protection::{guests, plans};
-use crate::features::{projects, volumes};
+use crate::features::projects;
+use crate::features::protection::{clones, guests, plans};
 use crate::state::MetaState;
 use crate::stored::{
     HistoryDrop, HistoryExtend, HistoryRecord, IdlePoint, Rewind, RewindItem, RewindPoint, SnapshotItem,
@@ -244,14 +244,7 @@ impl Apply for Rewind {
             Ok((branch, check_rewind(state, item)?.size))
         })?;
         for item in &self.items {
-            volumes::apply_rollback(
-                state,
-                at,
-                item.volume,
-                item.safety.branch,
-                item.point.key(),
-                &item.plan,
-            )?;
+            clones::apply_rollback(state, at, item.volume, item.safety.branch, item.point.key(), &item.plan)?;
         }
         let views = self.items.iter().map(|item| item.safety).collect();
         Ok(AdminResponse::of(&SnapshotsStarted { views }))
@@ -262,9 +255,9 @@ impl Apply for Rewind {
 fn check_rewind(state: &MetaState, item: &RewindItem) -> Result<Geometry, AdminRefusal> {
     let (branch, safety) = item.safety.key();
     state.check_not_held(item.volume)?;
-    volumes::check_safety(state, item.volume, branch, Some(safety))?;
-    volumes::check_rollback(state, item.volume, branch, item.point.key())?;
-    let geometry = volumes::check_rollback_plan(state, branch, item.point.key(), &item.plan)?;
+    clones::check_safety(state, item.volume, branch, Some(safety))?;
+    clones::check_rollback(state, item.volume, branch, item.point.key())?;
+    let geometry = clones::check_rollback_plan(state, branch, item.point.key(), &item.plan)?;
     projects::check_growth(state, item.volume, geometry.size)?;
     Ok(geometry)
 }

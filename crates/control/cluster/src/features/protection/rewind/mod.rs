@@ -1,7 +1,7 @@
 //! The rewind history, which has the state of a volume for every minute of a window.
 //!
 //! `recorder.rs` decides when points are recorded and dropped, and `commands.rs` is the replicated side.
-//! `features/volumes/recover/` carries out a rewind.
+//! `features/protection/restore/` carries out a rewind.
 
 pub mod commands;
 mod idle;
@@ -28,11 +28,6 @@ use recorder::Recorder;
 use schema::v1::HealthCheck;
 
 type View = (BranchId, Generation);
-
-schema::tables! {
-    /// This feature has no tables of its own.
-    pub(crate) struct Tables in "rewind" {}
-}
 
 /// This feature's part of the leader.
 #[derive(Debug, Default)]

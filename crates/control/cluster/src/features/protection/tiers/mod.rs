@@ -13,11 +13,6 @@ mod tests;
 use crate::registry::{Feature, Registry};
 use crate::stored::{StartLifecycle, TierMove};
 
-schema::tables! {
-    /// This feature has no tables of its own.
-    pub(crate) struct Tables in "tiers" {}
-}
-
 /// This feature's part of the leader.
 #[derive(Debug, Default)]
 pub(crate) struct Leader {}

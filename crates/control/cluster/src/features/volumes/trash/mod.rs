@@ -6,7 +6,7 @@ pub(super) mod calls;
 pub(super) mod commands;
 
 use crate::core::calls::ids::ProposalKey;
-use crate::features::volumes::recover::sources_in_use;
+use crate::features::protection::restore::sources_in_use;
 use crate::registry::Context;
 use crate::stored::{Sweep, Trashed, VolumePurge};
 use proto::{LogIndex, Span, Time, VolumeId};

@@ -7,9 +7,9 @@ use crate::core::calls::call::{Result, invalid};
 use crate::core::commands::op::{Apply, HoldRule};
 use crate::core::placement::new_chunks::Plan;
 use crate::features::protection::backups::recovery::{cancel_task, queue_task, release_restored};
+use crate::features::protection::clones::commands::hidden_name;
+use crate::features::protection::clones::safety_name;
 use crate::features::shares;
-use crate::features::volumes::clone::commands::hidden_name;
-use crate::features::volumes::clone::safety_name;
 use crate::state::MetaState;
 use crate::stored::{
     DiskRoute, GuardedVolume, RecoverJob, RecoverProgress, RecoverStage, RecoverStep, Rewind, RewindItem,

@@ -34,7 +34,7 @@ impl Version {
 }
 
 #[derive(Debug, Default)]
-pub(in crate::features::volumes) struct Surpluses {
+pub(in crate::features::protection::space) struct Surpluses {
     next_check: Time,
     seen: LogIndex,
     /// The volume that is being measured in each project.

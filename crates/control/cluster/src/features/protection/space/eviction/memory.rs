@@ -17,7 +17,7 @@ use crate::core::calls::ids::ProposalKey;
 use crate::core::leader::Core;
 use crate::core::membership::reports::history_users;
 use crate::features::protection::rewind;
-use crate::features::volumes::space::SpaceMeasurements;
+use crate::features::protection::space::measure::SpaceMeasurements;
 use crate::registry::{Context, View};
 use crate::state::MetaState;
 use crate::stored::{HistoryDrop, ViewId};
@@ -70,7 +70,7 @@ struct Watched {
 
 /// The drives' history memory, as the leader has followed it.
 #[derive(Debug, Default)]
-pub(in crate::features::volumes) struct MemoryShortages {
+pub(in crate::features::protection::space) struct MemoryShortages {
     drives: BTreeMap<DriveId, Watched>,
     next_check: Time,
 }

@@ -1,8 +1,8 @@
 //! Decides whose histories and trash give way first, so that a project bears the cost of what it keeps and writes.
 
 use crate::features::projects::{keeps_too_much, project_of_volume};
-use crate::features::volumes::eviction::choice::Need;
-use crate::features::volumes::space::gain::Gain;
+use crate::features::protection::space::eviction::choice::Need;
+use crate::features::protection::space::measure::gain::Gain;
 use crate::state::MetaState;
 use proto::VolumeId;
 use std::collections::BTreeMap;

@@ -7,7 +7,7 @@ use super::{pending, swap};
 use crate::core::calls::call::Result;
 use crate::core::calls::ids::ProposalKey;
 use crate::core::placement::new_chunks::Plan;
-use crate::features::volumes::clone::plan_rollback;
+use crate::features::protection::clones::plan_rollback;
 use crate::registry::Context;
 use crate::stored::{
     Phase, RecoverJob, RecoverProgress, RecoverStage, RecoverStep, SnapshotState, VolumeCreate,

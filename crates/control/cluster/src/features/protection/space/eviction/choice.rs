@@ -2,7 +2,7 @@
 
 use crate::features::protection::rewind;
 use crate::features::protection::rewind::commands::POINTS_PER_COMMAND;
-use crate::features::volumes::space::gain::Gain;
+use crate::features::protection::space::measure::gain::Gain;
 use crate::state::MetaState;
 use proto::limits::REQUEST_ADVERTISED;
 use proto::{BranchId, Generation, VolumeId};

@@ -110,7 +110,9 @@ fn a_copy_gets_the_names_that_its_host_has_chosen() {
     let job = start(&mut fleet, "vm-100", "@s", "123");
     let work = take_step(&mut fleet, job, GuestStep::Prepare, done(123));
     assert!(work.copy && work.vmid == Some(123) && work.current.is_empty());
-    assert!(crate::features::volumes::records_in_use(&fleet.state).contains(&work.record.unwrap()));
+    assert!(
+        crate::features::protection::restore::records_in_use(&fleet.state).contains(&work.record.unwrap())
+    );
     fleet.change_leader();
     take_step(&mut fleet, job, GuestStep::Finish, done(123));
     assert_eq!(finish(&mut fleet, job).guest, "vm-123");

@@ -54,7 +54,11 @@ impl SpaceMeasurements {
         self.holdings.insert(volume, holdings);
     }
 
-    pub(in crate::features::volumes) fn holdings(&self, volume: VolumeId, now: Time) -> Option<Holdings> {
+    pub(in crate::features::protection::space) fn holdings(
+        &self,
+        volume: VolumeId,
+        now: Time,
+    ) -> Option<Holdings> {
         self.holdings.get(&volume).copied().filter(|holdings| now.since(holdings.measured_at) < VALID_FOR)
     }
 }

@@ -1,4 +1,4 @@
-//! The leader's side of clone and rollback requests. The replicated side is `features/volumes/clone/commands.rs`.
+//! The leader's side of clone and rollback requests. The replicated side is `features/protection/clones/commands.rs`.
 //!
 //! Cloning a volume's current contents, or rolling back with a safety snapshot, takes two steps: a snapshot,
 //! and then the actual command. This module sequences them and chooses drives for the new branch.
@@ -6,8 +6,12 @@
 //! Nothing here needs to survive a leader change. The snapshot's name is derived from the request, so a retry
 //! with the next leader finds it. A hidden snapshot that no retry claims is removed after a timeout.
 
-pub(super) mod calls;
-pub(super) mod commands;
+mod calls;
+pub(crate) mod commands;
+#[cfg(test)]
+mod tests;
+
+pub(super) use commands::{apply_rollback, check_rollback, check_rollback_plan, check_safety};
 
 use crate::core::calls::call::{Call, Result};
 use crate::core::calls::ids::{ProposalKey, Token};
@@ -15,15 +19,16 @@ use crate::core::calls::lookup::{find_snapshot, find_volume};
 use crate::core::commands::answer::Response;
 use crate::core::commands::op::Op;
 use crate::core::commands::validate::{check_copies, check_size};
+use crate::core::leader::Notice;
 use crate::core::placement::new_chunks::Plan;
 use crate::core::placement::pools::speed::Destination;
 use crate::features::projects;
 use crate::features::protection::rewind::find_source;
-use crate::features::volumes::clone::commands::{check_rollback, hidden_name};
-use crate::registry::Context;
+use crate::registry::{Context, Feature, Phase, Registry};
 use crate::stored::{
     Class, ForkPoint, ForkPointDrop, Rollback, SnapshotItem, SnapshotState, ViewId, VolumeCreate,
 };
+use commands::hidden_name;
 use proto::{
     BranchId, DriveId, Generation, Geometry, LogIndex, NodeId, RequestId, SnapshotId, Span, Time, VolumeId,
 };
@@ -84,8 +89,39 @@ enum Progress {
     Wait,
 }
 
+/// This feature's part of the leader.
 #[derive(Debug, Default)]
-pub(super) struct CloneTracker {
+pub(crate) struct Leader {
+    clones: CloneTracker,
+}
+
+impl Feature for Leader {
+    fn register(registry: &mut Registry<Self>) {
+        registry.command::<ForkPoint>();
+        registry.command::<ForkPointDrop>();
+        registry.command::<Rollback>();
+        calls::register(registry);
+    }
+
+    fn maintain(&mut self, cx: &mut Context, phase: Phase) {
+        if phase == Phase::Requests {
+            self.clones.maintain(cx);
+        }
+    }
+
+    fn next_wake(&self) -> Time {
+        self.clones.next_wake()
+    }
+
+    fn notice(&mut self, cx: &mut Context, notice: &Notice) {
+        if let Notice::LostLeader = notice {
+            self.clones.abandon(cx);
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+struct CloneTracker {
     seen: LogIndex,
     queue: VecDeque<(Fork, Attempt)>,
     /// The hidden snapshots, and when to remove each.

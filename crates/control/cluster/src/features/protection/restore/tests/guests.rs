@@ -2,7 +2,8 @@
 
 use super::jobs::{branch_of, complete_restore, ended, finish, pass_verifications, request, start};
 use super::{backup, listed, selected, site, store};
-use crate::features::{keys, volumes};
+use crate::features::keys;
+use crate::features::protection::restore;
 use crate::stored::VolumeSet;
 use crate::testing::fleet::{Fleet, user};
 use crate::testing::requests::{delete_request, parse_pairs, snapshot_name, snapshot_request};
@@ -153,7 +154,7 @@ fn the_replaced_volumes_and_their_snapshots_can_come_back() {
         let old = ids(&fleet);
         assert_eq!(restore(&mut fleet, "b1", "").previous(), "before:j1");
         let new = ids(&fleet);
-        assert!(old.iter().all(|id| volumes::is_replaced(&fleet.state, *id)));
+        assert!(old.iter().all(|id| restore::is_replaced(&fleet.state, *id)));
         assert!(fleet.show("lab/wal-before-j1").labels.is_empty());
 
         let previous = restore(&mut fleet, point, "").previous.unwrap();

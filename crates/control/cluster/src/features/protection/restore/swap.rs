@@ -7,9 +7,9 @@ use super::subject::{identity, last_guest, slot_of};
 use crate::core::calls::call::Result;
 use crate::core::commands::op::Apply;
 use crate::features::protection::backups::recovery::{hand_over, release_restored};
+use crate::features::protection::clones::commands::{Sources, sealed_point};
+use crate::features::protection::clones::plan_like;
 use crate::features::protection::{plans, snapshots};
-use crate::features::volumes::clone::commands::{Sources, sealed_point};
-use crate::features::volumes::clone::plan_like;
 use crate::features::{projects, shares};
 use crate::registry::Context;
 use crate::state::MetaState;
@@ -158,7 +158,7 @@ impl Restore {
             for guarded in self.work.guarded.iter_mut().filter(|guarded| guarded.volume == old) {
                 guarded.name.clone_from(&row.kept_as);
             }
-            state.features.volumes.replaced.insert(old, row);
+            state.features.restore.replaced.insert(old, row);
             self.relabel(state, old, &TIES, BTreeMap::new());
             self.progress.previous = Some(format!("before:{}", self.job));
         }
@@ -212,14 +212,14 @@ impl Restore {
         if disk.view.is_some() {
             self.work.guarded.push(GuardedVolume::of(state, volume));
         }
-        state.features.volumes.replaced.remove(&volume);
+        state.features.restore.replaced.remove(&volume);
         let stale = if disk.keeps_labels { vec![PVE_BRANCH] } else { [&TIES[..], &[PVE_OWNER]].concat() };
         self.relabel(state, volume, &stale, disk.labels.clone());
 
         if let Some(backup) = disk.backup.as_ref().filter(|_| !self.work.copy) {
             state
                 .features
-                .volumes
+                .restore
                 .identities
                 .insert(volume, DiskIdentity { lineage: backup.lineage.clone() });
         }
@@ -265,7 +265,7 @@ impl Restore {
         }
         let lineage = identity(state, old);
         for volume in [old, new] {
-            state.features.volumes.identities.insert(volume, DiskIdentity { lineage: lineage.clone() });
+            state.features.restore.identities.insert(volume, DiskIdentity { lineage: lineage.clone() });
         }
         match &disk.backup {
             Some(backup) => hand_over(state, self.at, self.job, backup, [old, new]),

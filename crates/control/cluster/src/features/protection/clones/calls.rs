@@ -1,6 +1,6 @@
 //! The handlers of the calls that clone and roll back volumes.
 
-use super::{Fork, NewClone};
+use super::{Fork, Leader, NewClone};
 use crate::core::calls::call::{Call, Reply, Result, non_empty, required_name};
 use crate::core::calls::finish;
 use crate::core::calls::lookup::find_volume;
@@ -9,7 +9,6 @@ use crate::core::commands::answer::AdminResponse;
 use crate::core::sessions::in_use::Part;
 use crate::features::protection::backups::context::BackupContext;
 use crate::features::protection::backups::quota::check_leftovers;
-use crate::features::volumes::Leader;
 use crate::features::volumes::settings::{class_of_new, config_of_new};
 use crate::features::{projects, shares};
 use crate::registry::{Context, Registry, View};

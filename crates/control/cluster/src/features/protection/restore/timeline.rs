@@ -7,9 +7,9 @@ use crate::core::calls::call::{Call, Result};
 use crate::features::protection::backups::context::BackupContext;
 use crate::features::protection::backups::order::Found;
 use crate::features::protection::backups::recovery::{holder, visible_backups};
+use crate::features::protection::restore::lost_data::{abbreviate_ranges, other_options};
 use crate::features::protection::rewind::find_source;
 use crate::features::protection::{guests, plans};
-use crate::features::volumes::lost_data::{abbreviate_ranges, other_options};
 use crate::features::volumes::status::{note_suspect_drives, volume_view};
 use crate::registry::View;
 use crate::state::MetaState;
@@ -259,7 +259,7 @@ pub(crate) fn absent_guests(view: &View, call: &Call) -> Vec<v1::GuestSummary> {
             guest.last_backup_ms = guest.last_backup_ms.max(Some(backup.taken_ms));
         }
     }
-    for &volume in state.features.volumes.replaced.keys().chain(state.trash().keys()) {
+    for &volume in state.features.restore.replaced.keys().chain(state.trash().keys()) {
         let trashed = state.trash().get(&volume).map(|row| &row.volume.name);
         let name = replaced(state, volume).map(|row| &row.name).or(trashed);
         let Some((name, key)) = name.zip(last_guest(state, volume)) else { continue };

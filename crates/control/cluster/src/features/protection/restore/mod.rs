@@ -21,6 +21,7 @@
 //! - A volume has at most one pending restore.
 //! - Grants and shares pass only to an earlier state of the same disk, as `rights.rs` records it.
 
+pub(crate) mod lost_data;
 mod points;
 mod rights;
 mod runner;
@@ -30,34 +31,36 @@ mod subject;
 mod swap;
 #[cfg(test)]
 mod tests;
-pub(super) mod timeline;
+mod timeline;
 
-pub(super) use runner::Recoveries;
 pub(crate) use subject::is_replaced;
 pub(crate) use timeline::absent_guests;
 
-use super::Leader;
 use crate::core::branches::verbs::NO_NODE;
 use crate::core::calls::call::{Call, Result, invalid};
 use crate::core::calls::finish;
 use crate::core::calls::scope::Scope;
 use crate::core::hooks::{Fact, Hooks};
 use crate::core::jobs::JobType;
+use crate::core::leader::Notice;
 use crate::core::sessions::in_use::Part;
-use crate::features::{projects, volumes};
-use crate::registry::{Registry, View};
+use crate::features::projects;
+use crate::features::protection::clones;
+use crate::registry::{Context, Feature, Phase, Registry, View};
 use crate::state::MetaState;
 use crate::stored::{
-    DiskRoute, GuardedVolume, RecoverDisk, RecoverJob, RecoverProgress, RecoverStage, RecoverStart,
-    RecoverStep,
+    DiskIdentity, DiskPredecessors, DiskRoute, GuardedVolume, RecoverDisk, RecoverJob, RecoverProgress,
+    RecoverStage, RecoverStart, RecoverStep, ReplacedDisk,
 };
 use errors::{ErrorCode, Failure};
 use proto::compat::FeatureLevel;
-use proto::{JobId, VolumeId};
+use proto::{JobId, Time, VolumeId};
+use runner::Recoveries;
 use schema::refusal::{AdminRefusal, ObjectKind};
 use schema::roles::Callers;
 use schema::roles::privileges::Privilege;
 use schema::rows::{Checkpoint, JobRow};
+use schema::table::Table;
 use schema::{rpc, v1};
 use std::collections::BTreeSet;
 use steps::Restore;
@@ -68,21 +71,54 @@ const CONFIGURE: Privilege = Privilege {
     action: "restore the configuration of a guest, which --disks-only leaves out",
 };
 
-pub(super) fn register(registry: &mut Registry<Leader>) {
-    registry.command::<RecoverStart>();
-    registry.command::<RecoverStep>();
-    registry.job::<RecoverJob>();
-    registry.hooks(&Reactions);
-    registry.read(rpc::ShowTimeline, timeline::show);
-    registry.read(rpc::ListHostSettings, host_settings);
-    registry.change(rpc::RestoreGuest, start::restore, finish::job).issues_numbers();
+schema::tables! {
+    /// This feature's part of the replicated state. The prefix is part of the tables' stored names.
+    pub(crate) struct Tables in "volumes" {
+        replaced: Table<VolumeId, ReplacedDisk>,
+        identities: Table<VolumeId, DiskIdentity>,
+        predecessors: Table<VolumeId, DiskPredecessors>,
+    }
+}
+
+/// This feature's part of the leader.
+#[derive(Debug, Default)]
+pub(crate) struct Leader {
+    recoveries: Recoveries,
+}
+
+impl Feature for Leader {
+    fn register(registry: &mut Registry<Self>) {
+        registry.command::<RecoverStart>();
+        registry.command::<RecoverStep>();
+        registry.job::<RecoverJob>();
+        registry.hooks(&Reactions);
+        registry.read(rpc::ShowTimeline, timeline::show);
+        registry.read(rpc::ListHostSettings, host_settings);
+        registry.change(rpc::RestoreGuest, start::restore, finish::job).issues_numbers();
+    }
+
+    fn maintain(&mut self, cx: &mut Context, phase: Phase) {
+        if phase == Phase::Timers {
+            self.recoveries.maintain(cx);
+        }
+    }
+
+    fn next_wake(&self) -> Time {
+        self.recoveries.next_wake()
+    }
+
+    fn notice(&mut self, _: &mut Context, notice: &Notice) {
+        if let Notice::BecameLeader = notice {
+            self.recoveries = Recoveries::default();
+        }
+    }
 }
 
 struct Reactions;
 
 impl Hooks for Reactions {
     fn verify(&self, state: &MetaState) -> Result<(), &'static str> {
-        let tables = &state.features.volumes;
+        let tables = &state.features.restore;
         let mut volumes =
             tables.replaced.keys().chain(tables.identities.keys()).chain(tables.predecessors.keys());
         if volumes.all(|volume| state.any_volume(*volume).is_some()) {
@@ -95,9 +131,9 @@ impl Hooks for Reactions {
     fn on(&self, state: &mut MetaState, fact: Fact) {
         match fact {
             Fact::VolumeErased(volume) => {
-                state.features.volumes.replaced.remove(&volume);
-                state.features.volumes.identities.remove(&volume);
-                state.features.volumes.predecessors.remove(&volume);
+                state.features.restore.replaced.remove(&volume);
+                state.features.restore.identities.remove(&volume);
+                state.features.restore.predecessors.remove(&volume);
             }
             Fact::GuestAttached(branch) => rights::note_guest(state, state.branches()[&branch].volume),
             Fact::LevelRaised { from } if from < FeatureLevel::V0_4 => rights::record_earlier_restores(state),
@@ -128,7 +164,7 @@ pub(crate) fn records_in_use(state: &MetaState) -> BTreeSet<u64> {
 }
 
 /// Returns the volumes that pending restores read. The cluster must not erase them from the trash by itself.
-pub(super) fn sources_in_use(state: &MetaState) -> BTreeSet<VolumeId> {
+pub(crate) fn sources_in_use(state: &MetaState) -> BTreeSet<VolumeId> {
     pending_restores(state).flat_map(|(_, work)| work.disks).filter_map(|disk| disk.volume).collect()
 }
 
@@ -219,7 +255,7 @@ impl RecoverJob {
             };
             if disk.route() == DiskRoute::Stay {
                 projects::check_growth(state, volume, snapshot.size)?;
-                match volumes::check_rollback(state, volume, row.branch, view.key()) {
+                match clones::check_rollback(state, volume, row.branch, view.key()) {
                     Ok(()) | Err(AdminRefusal::SealBusy { .. }) => {}
                     Err(refusal) => return Err(refusal),
                 }
@@ -311,7 +347,7 @@ impl JobType for RecoverJob {
             RecoverStage::Abort | RecoverStage::Fail => "unlocking the guest in Proxmox VE",
         }
         .into();
-        view.features.volumes.recoveries.add_progress(row.id, job);
+        view.features.restore.recoveries.add_progress(row.id, job);
         let tasks = self.disks.iter().map(|disk| disk.task).chain([progress.task]);
         for task in tasks.filter_map(|task| pending(state, task)).map(JobRow::view) {
             job.done += task.done;

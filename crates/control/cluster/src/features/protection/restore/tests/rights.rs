@@ -159,10 +159,10 @@ fn a_replaced_volume_that_is_put_to_another_use_is_no_longer_the_same_disk() {
     grant(&mut fleet, "v");
     restore(&mut fleet, "v", "b", 1);
     fleet.code(rename_request("v-before-j1", "payroll")).unwrap();
-    assert_eq!(fleet.state.features.volumes.predecessors.len(), 1);
+    assert_eq!(fleet.state.features.restore.predecessors.len(), 1);
     let branch = branch_of(&fleet, "payroll");
     fleet.guest(1, branch);
-    assert!(fleet.state.features.volumes.predecessors.is_empty());
+    assert!(fleet.state.features.restore.predecessors.is_empty());
 }
 
 #[test]
@@ -208,7 +208,7 @@ fn a_restore_at_the_first_level_keeps_the_grants_and_still_counts_after_the_rise
     assert!(is_granted(&undone, "v"));
 
     fleet.code(delete_request("v-before-j1", true, false)).unwrap();
-    assert!(fleet.state.features.volumes.predecessors.is_empty(), "a metad of 0.3.0 could not load the row");
+    assert!(fleet.state.features.restore.predecessors.is_empty(), "a metad of 0.3.0 could not load the row");
     fleet.raise_level();
     restore(&mut fleet, "v", "b", 1);
     assert!(is_granted(&fleet, "v"));

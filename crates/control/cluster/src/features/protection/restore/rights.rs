@@ -31,7 +31,7 @@ fn predecessors(state: &MetaState, volume: VolumeId) -> BTreeSet<VolumeId> {
     if !is_recorded(state) {
         return predecessors_at_level_14(state, volume);
     }
-    let row = state.features.volumes.predecessors.get(&volume);
+    let row = state.features.restore.predecessors.get(&volume);
     row.into_iter().flat_map(|row| row.volumes.iter().copied()).collect()
 }
 
@@ -39,7 +39,7 @@ fn predecessors(state: &MetaState, volume: VolumeId) -> BTreeSet<VolumeId> {
 /// disk, whereas it merged the identities of any two volumes that it exchanged.
 fn predecessors_at_level_14(state: &MetaState, volume: VolumeId) -> BTreeSet<VolumeId> {
     // Without a restore, a volume can have another's lineage only as a standby, on the word of another cluster.
-    if !state.features.volumes.identities.contains_key(&volume) {
+    if !state.features.restore.identities.contains_key(&volume) {
         return BTreeSet::new();
     }
     let lineage = Lineage::hash(&lineage_of(state, volume).id);
@@ -50,7 +50,7 @@ fn predecessors_at_level_14(state: &MetaState, volume: VolumeId) -> BTreeSet<Vol
 }
 
 fn store(state: &mut MetaState, volume: VolumeId, predecessors: BTreeSet<VolumeId>) {
-    let table = &mut state.features.volumes.predecessors;
+    let table = &mut state.features.restore.predecessors;
     if predecessors.is_empty() {
         table.remove(&volume);
     } else {
@@ -63,7 +63,7 @@ pub(super) fn record_earlier_restores(state: &mut MetaState) {
     if !is_recorded(state) {
         return;
     }
-    for volume in Vec::from_iter(state.features.volumes.identities.keys().copied()) {
+    for volume in Vec::from_iter(state.features.restore.identities.keys().copied()) {
         store(state, volume, predecessors_at_level_14(state, volume));
     }
 }
@@ -73,7 +73,7 @@ pub(super) fn note_guest(state: &mut MetaState, volume: VolumeId) {
     if is_replaced(state, volume) {
         return;
     }
-    let rows = state.features.volumes.predecessors.iter().filter(|(_, row)| row.volumes.contains(&volume));
+    let rows = state.features.restore.predecessors.iter().filter(|(_, row)| row.volumes.contains(&volume));
     for successor in Vec::from_iter(rows.map(|(successor, _)| *successor)) {
         let mut remaining = predecessors(state, successor);
         remaining.remove(&volume);

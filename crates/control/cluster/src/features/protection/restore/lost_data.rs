@@ -1,6 +1,6 @@
 //! Tells the administrator which data a volume has lost, and the best way back. `core/recovery/damage` finds the losses.
 
-use super::recover::timeline;
+use super::timeline;
 use crate::core::recovery::verify::stores;
 use crate::registry::View;
 use crate::state::MetaState;
@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 const RANGES_NAMED: usize = 3;
 
 /// Describes the losses of a volume outside the trash, unless it and its earlier states have none.
-pub(super) fn describe(view: &View, id: VolumeId) -> Option<LostData> {
+pub(crate) fn describe(view: &View, id: VolumeId) -> Option<LostData> {
     let state = view.state;
     let volume = state.volumes().get(&id)?;
     let branches =

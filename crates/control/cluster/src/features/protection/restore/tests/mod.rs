@@ -2,6 +2,7 @@
 
 mod guests;
 mod jobs;
+mod lost_data;
 mod points;
 mod proxmox;
 mod rights;

@@ -3,7 +3,7 @@
 use super::points::{Disk, Point, Source};
 use super::steps::Restore;
 use super::subject::{Member, Standing, Subject, label, vmid_in};
-use super::{CONFIGURE, pending_restores, swap, timeline};
+use super::{CONFIGURE, Leader, pending_restores, swap, timeline};
 use crate::core::branches::seal::commands::GROUP_MAX;
 use crate::core::calls::call::{Call, Reply, Result, non_empty};
 use crate::core::calls::scope::changes_readers;
@@ -16,7 +16,6 @@ use crate::features::protection::backups::jobs::plan_restore;
 use crate::features::protection::backups::plan::Plan;
 use crate::features::protection::backups::quota::check_leftovers;
 use crate::features::protection::plans;
-use crate::features::volumes::Leader;
 use crate::registry::Context;
 use crate::state::MetaState;
 use crate::stored::{

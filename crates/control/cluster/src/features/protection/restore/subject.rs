@@ -53,7 +53,7 @@ pub(super) struct Subject<'a> {
 }
 
 pub(super) fn replaced(state: &MetaState, volume: VolumeId) -> Option<&ReplacedDisk> {
-    let row = state.features.volumes.replaced.get(&volume)?;
+    let row = state.features.restore.replaced.get(&volume)?;
     (state.any_volume(volume)?.name == row.kept_as).then_some(row)
 }
 
@@ -64,7 +64,7 @@ pub(crate) fn is_replaced(state: &MetaState, volume: VolumeId) -> bool {
 
 /// Returns a text that the volume shares with those that restores have exchanged for it.
 pub(super) fn identity(state: &MetaState, volume: VolumeId) -> String {
-    match state.features.volumes.identities.get(&volume) {
+    match state.features.restore.identities.get(&volume) {
         Some(row) => row.lineage.clone(),
         None => Lineage::hash(&lineage_of(state, volume).id),
     }
