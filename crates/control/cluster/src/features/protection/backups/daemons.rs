@@ -3,7 +3,7 @@
 use super::Leader;
 use super::commands::{check_versions, malformed};
 use super::context::{BackupContext, invalid};
-use super::plan::Plan;
+use super::transaction::Transaction;
 use crate::core::calls::call::{Call, Reply, Result};
 use crate::core::commands::answer::AdminResponse;
 use crate::registry::{Context, View};
@@ -16,7 +16,7 @@ pub fn commit_rows(
     _: &Call,
     request: v1::CommitBackupRowsRequest,
 ) -> Result<Reply<v1::Committed>> {
-    // This is not a plan: the daemon has chosen the expected versions, so only the daemon can resolve a conflict.
+    // This is not a transaction: the daemon has chosen the expected versions, so only the daemon can resolve a conflict.
     Ok(Reply::propose(BackupChange { commit: request.commit.unwrap_or_default(), ..BackupChange::default() }))
 }
 
@@ -24,7 +24,7 @@ pub fn committed(_: &View, _: &Call, output: &AdminResponse) -> Result<Option<v1
     output.get().map(Some)
 }
 
-pub fn submit_work<'a>(cx: &'a BackupContext, request: v1::SubmitWorkRequest) -> Result<Plan<'a>> {
+pub fn submit_work<'a>(cx: &'a BackupContext, request: v1::SubmitWorkRequest) -> Result<Transaction<'a>> {
     let work = request.work.and_then(|task| task.work).ok_or_else(|| malformed("the work is unknown"))?;
     if cx.state.is_paused() && work.is_tier() {
         return Err(invalid(
@@ -33,7 +33,7 @@ pub fn submit_work<'a>(cx: &'a BackupContext, request: v1::SubmitWorkRequest) ->
         ));
     }
     let commit = request.commit.unwrap_or_default();
-    // No new plan can resolve a conflict with the daemon's own conditions, so the daemon must learn of it.
+    // No new transaction can resolve a conflict with the daemon's own conditions, so the daemon must learn of it.
     check_versions(cx.state, &commit)?;
-    Ok(Plan::with_commit(cx, commit).start([work]))
+    Ok(Transaction::with_commit(cx, commit).start([work]))
 }

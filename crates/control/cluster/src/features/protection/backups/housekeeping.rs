@@ -2,8 +2,8 @@
 //! waits while the leader's clock differs from those of the nodes.
 
 use super::context::BackupContext;
-use super::plan::Plan;
 use super::schedules::PLAN_INTERVAL;
+use super::transaction::Transaction;
 use super::{policies, upkeep};
 use crate::core::calls::ids::ProposalKey;
 use crate::core::leader::Core;
@@ -33,7 +33,7 @@ impl Housekeeping {
         self.next_check.unwrap_or(Time::NEVER)
     }
 
-    /// Proposes at most one plan, because its new jobs would conflict with the next.
+    /// Proposes at most one transaction, because its new jobs would conflict with the next.
     pub fn maintain(&mut self, core: &mut Core, state: &MetaState) {
         let tables = state.backups();
         if self.next_check.is_some_and(|next| core.now < next) {
@@ -55,12 +55,12 @@ impl Housekeeping {
         let cx = &BackupContext::new(core, state, None);
         let change = is_cleanup_due
             .then(|| clean_up(cx))
-            .filter(|plan| plan.writes() > 0)
+            .filter(|transaction| transaction.writes() > 0)
             .into_iter()
             .chain(is_cleanup_due.then(|| upkeep::back_up_new_keys(cx)).flatten())
             .chain(tables.named().filter_map(|(name, run)| policies::continue_run(cx, name, run)))
-            // A plan that is refused is made again at the next check.
-            .find_map(|plan| plan.into_valid_change().ok());
+            // A transaction that is refused is made again at the next check.
+            .find_map(|transaction| transaction.into_valid_change().ok());
         if let Some(change) = change {
             core.propose_internal(ProposalKey::Backups, change.into());
             self.next_check = Some(core.now + PLAN_INTERVAL);
@@ -68,34 +68,34 @@ impl Housekeeping {
     }
 }
 
-/// Adds the deletion of a table's outdated rows to `plan`, as far as it has room.
+/// Adds the deletion of a table's outdated rows to `transaction`, as far as it has room.
 fn delete_outdated<'a, T: SharedRow>(
     cx: &BackupContext,
-    plan: Plan<'a>,
+    transaction: Transaction<'a>,
     is_outdated: impl Fn(&str, &T) -> bool,
-) -> Plan<'a> {
-    let room = DELETIONS_MAX.saturating_sub(plan.writes());
+) -> Transaction<'a> {
+    let room = DELETIONS_MAX.saturating_sub(transaction.writes());
     let outdated = cx.tables.named::<T>().filter(|&(name, value)| is_outdated(name, value));
-    outdated.take(room).fold(plan, |plan, (name, _)| plan.delete::<T>(name))
+    outdated.take(room).fold(transaction, |transaction, (name, _)| transaction.delete::<T>(name))
 }
 
 /// Removes the rows of volumes and nodes that are gone, so that they raise no alerts.
-fn clean_up<'a>(cx: &'a BackupContext) -> Plan<'a> {
+fn clean_up<'a>(cx: &'a BackupContext) -> Transaction<'a> {
     let has_volume = |name: &String| cx.state.volume_named(name).is_some();
     let has_repository = |name: &str| cx.tables.find::<RepositoryConfig>(name).is_some();
-    let plan = delete_outdated(cx, Plan::new(cx), |_, status: &VolumeStatus| {
+    let transaction = delete_outdated(cx, Transaction::new(cx), |_, status: &VolumeStatus| {
         cx.is_misplaced(status) || !has_repository(&status.repository)
     });
-    let plan = delete_outdated(cx, plan, |id, _: &Lineage| {
+    let transaction = delete_outdated(cx, transaction, |id, _: &Lineage| {
         id.parse().is_ok_and(|id| cx.state.any_volume(proto::VolumeId(id)).is_none())
     });
     // A drill may have been of another cluster's volume, so its result stays for a while.
-    let plan = delete_outdated(cx, plan, |_, drill: &DrillResult| {
+    let transaction = delete_outdated(cx, transaction, |_, drill: &DrillResult| {
         !has_repository(&drill.repository)
             || (!has_volume(&drill.volume) && cx.now_ms.saturating_sub(drill.finished_ms) > DAY)
     });
     // A daemon may start before its node has registered.
-    let plan = delete_outdated(cx, plan, |node, daemon: &DaemonStatus| {
+    let transaction = delete_outdated(cx, transaction, |node, daemon: &DaemonStatus| {
         cx.state.node_named(node).is_none() && cx.now_ms.saturating_sub(daemon.started_ms) > HOUR
     });
     // The latest result follows a volume that was renamed.
@@ -106,14 +106,16 @@ fn clean_up<'a>(cx: &'a BackupContext) -> Plan<'a> {
         let is_free = cx.tables.find(&name).is_none_or(|other| cx.is_misplaced(other));
         is_free.then(|| (name, VolumeStatus { volume: volume.into(), ..status.clone() }))
     });
-    let plan = renamed.take(RENAMES_MAX).fold(plan, |plan, (name, status)| plan.put(&name, &status));
+    let transaction = renamed
+        .take(RENAMES_MAX)
+        .fold(transaction, |transaction, (name, status)| transaction.put(&name, &status));
     let stale = cx
         .tables
         .named::<PolicyStatus>()
         .filter(|(_, run)| run.unsubmitted == 0 && !run.volumes.iter().all(has_volume));
-    stale.fold(plan, |plan, (name, run)| {
+    stale.fold(transaction, |transaction, (name, run)| {
         let mut run = run.clone();
         run.volumes.retain(has_volume);
-        plan.put(name, &run)
+        transaction.put(name, &run)
     })
 }

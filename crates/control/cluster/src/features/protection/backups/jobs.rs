@@ -1,8 +1,8 @@
 //! The calls that start backups, restores, drills and the upkeep of repositories.
 
 use super::context::{BackupContext, check_name, invalid};
-use super::plan::Plan;
 use super::quota::{check_leftovers, check_share};
+use super::transaction::Transaction;
 use crate::core::calls::call::Result;
 use crate::core::calls::lookup::{find_snapshot, find_volume};
 use crate::core::calls::scope::changes_readers;
@@ -33,7 +33,7 @@ const DIRECT_BACKUPS: Privilege = Privilege {
 const PENDING_MAX: usize = 256;
 
 /// Starts the backups or the restore of a caller, unless an operator would fill the queue with them.
-pub fn start<'a>(cx: &'a BackupContext, works: Vec<Work>) -> Result<Plan<'a>> {
+pub fn start<'a>(cx: &'a BackupContext, works: Vec<Work>) -> Result<Transaction<'a>> {
     fn project(work: &Work) -> Option<&str> {
         let volume = match work {
             Work::Backup(BackupWork { volumes, policy: None, extra_run_of: None, .. }) => volumes.first()?,
@@ -50,10 +50,10 @@ pub fn start<'a>(cx: &'a BackupContext, works: Vec<Work>) -> Result<Plan<'a>> {
             "wait for some, or cancel them with blockctl job cancel JOB",
         ));
     }
-    Ok(Plan::new(cx).start(works))
+    Ok(Transaction::new(cx).start(works))
 }
 
-pub fn start_backup<'a>(cx: &'a BackupContext, request: v1::StartBackupRequest) -> Result<Plan<'a>> {
+pub fn start_backup<'a>(cx: &'a BackupContext, request: v1::StartBackupRequest) -> Result<Transaction<'a>> {
     let v1::StartBackupRequest { full, metadata, take_over, bwlimit, .. } = request;
     if metadata || take_over || bwlimit.is_some() {
         cx.require(DIRECT_BACKUPS)?;
@@ -130,7 +130,7 @@ fn find_backup<'a>(cx: &'a BackupContext, repository: &str, name: &str) -> Resul
     Ok(found)
 }
 
-pub fn start_restore<'a>(cx: &'a BackupContext, request: v1::StartRestoreRequest) -> Result<Plan<'a>> {
+pub fn start_restore<'a>(cx: &'a BackupContext, request: v1::StartRestoreRequest) -> Result<Transaction<'a>> {
     start(cx, vec![Work::Restore(plan_restore(cx, request, None)?)])
 }
 
@@ -198,21 +198,30 @@ pub fn plan_restore(
     Ok(RestoreWork { repository, backup, volume, recovery, size, properties, bwlimit })
 }
 
-pub fn start_drill<'a>(cx: &'a BackupContext, request: v1::StartDrillRequest) -> Result<Plan<'a>> {
+pub fn start_drill<'a>(cx: &'a BackupContext, request: v1::StartDrillRequest) -> Result<Transaction<'a>> {
     let v1::StartDrillRequest { repository, backup, command, timeout_ms, bwlimit, .. } = request;
     command.as_deref().map(check_name).transpose()?;
     let repository = cx.repository(repository.as_deref())?;
     let timeout_ms = timeout_ms.unwrap_or(HOUR);
-    Ok(Plan::new(cx).start([Work::Drill(DrillWork { repository, backup, command, timeout_ms, bwlimit })]))
+    Ok(Transaction::new(cx).start([Work::Drill(DrillWork {
+        repository,
+        backup,
+        command,
+        timeout_ms,
+        bwlimit,
+    })]))
 }
 
-pub fn verify_backups<'a>(cx: &'a BackupContext, request: v1::VerifyBackupsRequest) -> Result<Plan<'a>> {
+pub fn verify_backups<'a>(
+    cx: &'a BackupContext,
+    request: v1::VerifyBackupsRequest,
+) -> Result<Transaction<'a>> {
     let v1::VerifyBackupsRequest { repository, backup, quick, bwlimit, .. } = request;
     let repository = cx.repository(repository.as_deref())?;
-    Ok(Plan::new(cx).start([Work::Verify(VerifyWork { repository, backup, quick, bwlimit })]))
+    Ok(Transaction::new(cx).start([Work::Verify(VerifyWork { repository, backup, quick, bwlimit })]))
 }
 
-pub fn prune_backups<'a>(cx: &'a BackupContext, request: v1::PruneBackupsRequest) -> Result<Plan<'a>> {
+pub fn prune_backups<'a>(cx: &'a BackupContext, request: v1::PruneBackupsRequest) -> Result<Transaction<'a>> {
     let volume = request.volume;
     let keep = Retention::from(request.keep.unwrap_or_default());
     if volume.is_some() == keep.keeps_all() {
@@ -223,11 +232,14 @@ pub fn prune_backups<'a>(cx: &'a BackupContext, request: v1::PruneBackupsRequest
     }
     let repository = cx.repository(request.repository.as_deref())?;
     let upgrade_format = request.upgrade_format;
-    Ok(Plan::new(cx).start([Work::Prune(PruneWork { repository, volume, keep, upgrade_format })]))
+    Ok(Transaction::new(cx).start([Work::Prune(PruneWork { repository, volume, keep, upgrade_format })]))
 }
 
-pub fn delete_backups<'a>(cx: &'a BackupContext, request: v1::DeleteBackupsRequest) -> Result<Plan<'a>> {
+pub fn delete_backups<'a>(
+    cx: &'a BackupContext,
+    request: v1::DeleteBackupsRequest,
+) -> Result<Transaction<'a>> {
     let repository = cx.repository(request.repository.as_deref())?;
     request.backups.iter().try_for_each(|id| check_name(id))?;
-    Ok(Plan::new(cx).start([Work::Delete(DeleteWork { repository, backups: request.backups })]))
+    Ok(Transaction::new(cx).start([Work::Delete(DeleteWork { repository, backups: request.backups })]))
 }

@@ -2,8 +2,8 @@
 //! encrypts the result. See `docs/design/protection.md#the-recovery-kit`.
 
 use super::context::BackupContext;
-use super::plan::Plan;
 use super::repositories::access_of;
+use super::transaction::Transaction;
 use crate::core::calls::call::Result;
 use crate::features::keys::wrapped_keys;
 use crate::state::MetaState;
@@ -70,8 +70,11 @@ pub(super) fn compare_kit(cx: &BackupContext, request: v1::CompareKitRequest) ->
 }
 
 /// Records the parts that the file has, because a repository may have changed since the file was made.
-pub(super) fn confirm_kit<'a>(cx: &'a BackupContext, request: v1::ConfirmKitRequest) -> Result<Plan<'a>> {
-    Ok(Plan::new(cx)
+pub(super) fn confirm_kit<'a>(
+    cx: &'a BackupContext,
+    request: v1::ConfirmKitRequest,
+) -> Result<Transaction<'a>> {
+    Ok(Transaction::new(cx)
         .put("", &SavedKit { saved_ms: cx.now_ms, parts: BTreeMap::from_iter(request.parts) })
         .report(EventKind::RepositoryChanged, "Saved a recovery kit".into()))
 }

@@ -1,11 +1,11 @@
-//! Repositories, backups and their policies. `features/protection/tiers/` builds on the same tables and plans.
+//! Repositories, backups and their policies. `features/protection/tiers/` builds on the same tables and transactions.
 //!
 //! The leader validates and authorizes each call, and decides what each run of a schedule starts. These decisions are
-//! functions of a `BackupContext`: the replicated state, the cluster's clock and the caller. A change becomes a `Plan`,
-//! which is one Raft command. The backup daemons only carry out the tasks that plans contain.
+//! functions of a `BackupContext`: the replicated state, the cluster's clock and the caller. A change becomes a
+//! `Transaction`, which is one Raft command. The backup daemons only carry out the tasks that transactions contain.
 //!
-//! A plan fails with a conflict if a row that it depends on has changed before it is applied. The dispatcher then runs the
-//! handler again, which makes a new plan.
+//! A transaction fails with a conflict if a row that it depends on has changed before it is applied. The dispatcher
+//! then runs the handler again, which makes a new transaction.
 //!
 //! `backup_daemons.proto` has the daemons' view, and `docs/design/protection.md#the-backup-daemon` the reasons.
 //!
@@ -26,7 +26,6 @@ mod housekeeping;
 pub(crate) mod jobs;
 pub mod kit;
 pub(crate) mod order;
-pub(crate) mod plan;
 pub(super) mod policies;
 pub(crate) mod quota;
 pub(crate) mod recovery;
@@ -37,6 +36,7 @@ mod schedules;
 mod tasks;
 #[cfg(test)]
 mod tests;
+pub(crate) mod transaction;
 mod upkeep;
 
 pub use self::activity::activity;

@@ -3,8 +3,8 @@
 
 use super::Leader;
 use super::context::BackupContext;
-use super::plan::Plan;
 use super::schedules::WAIT_INTERVAL;
+use super::transaction::Transaction;
 use crate::core::branches::seal::commands::GROUP_MAX;
 use crate::core::calls::call::Result;
 use crate::core::schedules::action::{Action, Run, Slot, WHOLE_CLUSTER};
@@ -23,7 +23,8 @@ use schema::rows::{
 };
 use schema::v1;
 
-/// A plan starts no more backups or drills after this many volumes, which keeps its commit below the limit of 1 MiB.
+/// A transaction starts no more backups or drills after this many volumes, which keeps its commit below the limit of 1
+/// MiB.
 const TASKS_MAX: usize = 600;
 
 /// A backup policy together with the schedule of its backups.
@@ -60,12 +61,12 @@ fn schedule_row<A: prost::Name + Default>(cx: &BackupContext, name: &str, text: 
 }
 
 /// Replaces the policies of the protection plan `owner` with those for `entries`, which must be valid.
-pub fn replace<'a>(cx: &'a BackupContext, owner: &str, entries: &[v1::PlanBackups]) -> Plan<'a> {
+pub fn replace<'a>(cx: &'a BackupContext, owner: &str, entries: &[v1::PlanBackups]) -> Transaction<'a> {
     let old = plans::all(cx.state).get(owner).map(|spec| spec.backups.as_slice()).unwrap_or_default();
-    let mut plan = Plan::new(cx);
+    let mut transaction = Transaction::new(cx);
     for gone in old.iter().filter(|old| entries.iter().all(|new| new.repository != old.repository)) {
         let name = &policy_name(owner, &gone.repository);
-        plan = plan
+        transaction = transaction
             .delete::<BackupPolicy>(name)
             .delete::<PolicyStatus>(name)
             .remove_schedule::<StartBackups>(name)
@@ -83,24 +84,24 @@ pub fn replace<'a>(cx: &'a BackupContext, owner: &str, entries: &[v1::PlanBackup
             drills: entry.test_schedule.is_some().then_some(drills),
         };
         let keep = entry.keep.unwrap_or_default().into();
-        plan = plan
+        transaction = transaction
             .depend_on::<RepositoryConfig>(&entry.repository)
             .put(name, &settings)
             .put_schedule(ScheduleRow { keep, ..schedule_row::<StartBackups>(cx, name, &entry.schedule) });
-        plan = match &entry.test_schedule {
-            Some(text) => plan.put_schedule(schedule_row::<StartDrills>(cx, name, text)),
-            None => plan.remove_schedule::<StartDrills>(name),
+        transaction = match &entry.test_schedule {
+            Some(text) => transaction.put_schedule(schedule_row::<StartDrills>(cx, name, text)),
+            None => transaction.remove_schedule::<StartDrills>(name),
         };
     }
-    plan
+    transaction
 }
 
 /// Starts an extra run of all policies of a protection plan. Every backup gets a task that the caller can follow, even if
 /// an equal one is queued. The runs claim no slots.
-pub fn run_now<'a>(cx: &'a BackupContext, spec: &v1::PlanSpec) -> Result<Plan<'a>> {
-    let mut plan = Plan::new(cx);
+pub fn run_now<'a>(cx: &'a BackupContext, spec: &v1::PlanSpec) -> Result<Transaction<'a>> {
+    let mut transaction = Transaction::new(cx);
     if cx.state.level() < FeatureLevel::V0_4 {
-        plan = plan.respond(
+        transaction = transaction.respond(
             "Until the cluster's upgrade is complete, these are manual backups, which never expire"
                 .to_owned(),
         );
@@ -114,9 +115,9 @@ pub fn run_now<'a>(cx: &'a BackupContext, spec: &v1::PlanSpec) -> Result<Plan<'a
             return Err(failure.fix("repeat the request in a few seconds").into());
         }
         let run = PolicyStatus { is_extra: Some(true), ..new_run(cx, &policy) };
-        plan = backups(cx, plan, &policy, run, &[], TASKS_MAX / spec.backups.len());
+        transaction = backups(cx, transaction, &policy, run, &[], TASKS_MAX / spec.backups.len());
     }
-    Ok(plan)
+    Ok(transaction)
 }
 
 fn new_run(cx: &BackupContext, policy: &Policy) -> PolicyStatus {
@@ -130,15 +131,16 @@ fn new_run(cx: &BackupContext, policy: &Policy) -> PolicyStatus {
     PolicyStatus { unsubmitted: volumes.len() as u64, volumes, is_extra: None }
 }
 
-/// Adds the next backups of a run to `plan`, except for those that are `queued`. It adds no guest after `room` volumes.
+/// Adds the next backups of a run to `transaction`, except for those that are `queued`. It adds no guest after `room`
+/// volumes.
 fn backups<'a>(
     cx: &BackupContext,
-    mut plan: Plan<'a>,
+    mut transaction: Transaction<'a>,
     policy: &Policy,
     mut run: PolicyStatus,
     queued: &[&Work],
     room: usize,
-) -> Plan<'a> {
+) -> Transaction<'a> {
     let name = policy.name;
     let policy = policy.settings;
     let is_extra = run.is_extra();
@@ -170,18 +172,18 @@ fn backups<'a>(
         } else {
             unsubmitted += members.len() as u64;
         }
-        // This order leaves whole groups at the end of the list, where the next plan continues.
+        // This order leaves whole groups at the end of the list, where the next transaction continues.
         run.volumes.extend(members);
     }
     works.retain(|work| !queued.contains(&work));
-    plan = plan.depend_on::<BackupPolicy>(name).start(works);
+    transaction = transaction.depend_on::<BackupPolicy>(name).start(works);
     if unsubmitted > 0 {
-        plan = plan.respond(format!(
+        transaction = transaction.respond(format!(
             "The backups of {unsubmitted} more volumes follow; blockctl job list shows them"
         ));
     }
     let is_extra = (is_extra && unsubmitted > 0).then_some(true);
-    plan.put(name, &PolicyStatus { unsubmitted, is_extra, ..run })
+    transaction.put(name, &PolicyStatus { unsubmitted, is_extra, ..run })
 }
 
 /// Returns the work that no daemon has begun. A run does not repeat it, so that runs do not pile up behind a slow backup.
@@ -192,11 +194,18 @@ fn queued_work<'a>(cx: &'a BackupContext) -> Vec<&'a Work> {
 }
 
 /// Starts more backups of a run that did not fit into one command. Returns `None` if all have been started.
-pub fn continue_run<'a>(cx: &'a BackupContext, name: &str, run: &PolicyStatus) -> Option<Plan<'a>> {
+pub fn continue_run<'a>(cx: &'a BackupContext, name: &str, run: &PolicyStatus) -> Option<Transaction<'a>> {
     if run.unsubmitted == 0 {
         return None;
     }
-    Some(backups(cx, Plan::new(cx), &Policy::named(cx, name)?, run.clone(), &queued_work(cx), TASKS_MAX))
+    Some(backups(
+        cx,
+        Transaction::new(cx),
+        &Policy::named(cx, name)?,
+        run.clone(),
+        &queued_work(cx),
+        TASKS_MAX,
+    ))
 }
 
 /// Returns the policy that owns a slot of the action `A`.
@@ -219,7 +228,7 @@ fn start_backups(cx: &BackupContext, slot: &Slot) -> Run {
     if cx.tables.find::<PolicyStatus>(policy.name).is_some_and(|run| run.unsubmitted > 0) {
         return Run::Wait { retry: WAIT_INTERVAL, reason: None };
     }
-    backups(cx, Plan::new(cx), &policy, new_run(cx, &policy), &queued_work(cx), TASKS_MAX)
+    backups(cx, Transaction::new(cx), &policy, new_run(cx, &policy), &queued_work(cx), TASKS_MAX)
         .claim(slot)
         .into_run()
 }
@@ -267,10 +276,11 @@ fn start_drills(cx: &BackupContext, slot: &Slot) -> Run {
     let started = cx.backups().tasks.values().filter(|task| !task.has_ended() || is_of_this_run(task));
     let started = Vec::from_iter(started.map(|task| &task.work));
     let mut works = tested.into_iter().map(drill).filter(|work| !started.contains(&work));
-    let mut plan = Plan::new(cx).depend_on::<BackupPolicy>(name).start(works.by_ref().take(TASKS_MAX));
+    let mut transaction =
+        Transaction::new(cx).depend_on::<BackupPolicy>(name).start(works.by_ref().take(TASKS_MAX));
     // The drills stay due until all have been started.
     if works.next().is_none() {
-        plan = plan.claim(slot);
+        transaction = transaction.claim(slot);
     }
-    plan.into_run()
+    transaction.into_run()
 }

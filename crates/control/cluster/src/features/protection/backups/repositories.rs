@@ -1,7 +1,7 @@
 //! The calls about repositories.
 
 use super::context::{BackupContext, check_name, invalid};
-use super::plan::Plan;
+use super::transaction::Transaction;
 use super::{kit, upkeep};
 use crate::core::calls::call::Result;
 use errors::{ErrorCode, Failure, exit};
@@ -84,7 +84,10 @@ pub(super) fn access_of(config: RepositoryConfig, secret: RepositorySecret) -> v
     }
 }
 
-pub fn add_repository<'a>(cx: &'a BackupContext, request: v1::AddRepositoryRequest) -> Result<Plan<'a>> {
+pub fn add_repository<'a>(
+    cx: &'a BackupContext,
+    request: v1::AddRepositoryRequest,
+) -> Result<Transaction<'a>> {
     let v1::AddRepositoryRequest { name, access, create, bwlimit, lock_ms, .. } = request;
     check_name(&name)?;
     if let Some(existing) = cx.tables.find::<RepositoryConfig>(&name) {
@@ -107,13 +110,14 @@ pub fn add_repository<'a>(cx: &'a BackupContext, request: v1::AddRepositoryReque
     if config.recovered_from.is_some() && create {
         return Err(invalid("a repository from a recovery kit must exist already", "omit --create"));
     }
-    let plan = match config.as_of_ms {
-        None => Plan::new(cx).put_schedule(upkeep::new_schedule(cx, &name)),
+    let transaction = match config.as_of_ms {
+        None => Transaction::new(cx).put_schedule(upkeep::new_schedule(cx, &name)),
         // A read-only repository gets no upkeep, not even by the schedule of a failed addition under its name.
-        Some(_) => Plan::new(cx).remove_schedule::<StartUpkeep>(&name),
+        Some(_) => Transaction::new(cx).remove_schedule::<StartUpkeep>(&name),
     };
-    let plan = plan.put(&name, &RepositoryConfig { bwlimit, lock_ms, ..config }).put(&name, &secret);
-    Ok(plan.start([Work::Connect(ConnectWork { repository: name, create })]))
+    let transaction =
+        transaction.put(&name, &RepositoryConfig { bwlimit, lock_ms, ..config }).put(&name, &secret);
+    Ok(transaction.start([Work::Connect(ConnectWork { repository: name, create })]))
 }
 
 /// Refuses credentials in the URLs, which viewers of the cluster can read.
@@ -152,7 +156,10 @@ fn set_address(config: &mut RepositoryConfig, request: &v1::SetRepositoryRequest
     Ok(has_s3_option || request.url.is_some())
 }
 
-pub fn set_repository<'a>(cx: &'a BackupContext, request: v1::SetRepositoryRequest) -> Result<Plan<'a>> {
+pub fn set_repository<'a>(
+    cx: &'a BackupContext,
+    request: v1::SetRepositoryRequest,
+) -> Result<Transaction<'a>> {
     let name = &request.name;
     let (mut config, secret) = load(cx, Some(name))?;
     if cx.backups().is_connecting(name) {
@@ -178,10 +185,12 @@ pub fn set_repository<'a>(cx: &'a BackupContext, request: v1::SetRepositoryReque
         Share::parse(&config.url, &access_key_id)?;
         let proposed =
             Some(ProposedAccess { config, force: request.force, access_key_id, secret_access_key });
-        let plan = Plan::new(cx).put(name, &RepositorySecret { proposed, ..secret });
-        return Ok(plan.start([Work::Connect(ConnectWork { repository: name.clone(), create: false })]));
+        let transaction = Transaction::new(cx).put(name, &RepositorySecret { proposed, ..secret });
+        return Ok(
+            transaction.start([Work::Connect(ConnectWork { repository: name.clone(), create: false })])
+        );
     }
-    Ok(Plan::new(cx)
+    Ok(Transaction::new(cx)
         .put(name, &config)
         .put(name, &RepositorySecret { proposed: None, ..secret })
         .report(EventKind::RepositoryChanged, format!("Changed repository {name}")))
@@ -228,7 +237,7 @@ fn users(backups: &BackupState, name: &str) -> Vec<String> {
 }
 
 /// The housekeeping later removes the results of the repository's backups and drills.
-pub fn remove_repository<'a>(cx: &'a BackupContext, request: v1::NameRequest) -> Result<Plan<'a>> {
+pub fn remove_repository<'a>(cx: &'a BackupContext, request: v1::NameRequest) -> Result<Transaction<'a>> {
     let name = &cx.repository(Some(&request.name))?;
     let users = users(cx.backups(), name).join(", ");
     if !users.is_empty() {
@@ -237,20 +246,20 @@ pub fn remove_repository<'a>(cx: &'a BackupContext, request: v1::NameRequest) ->
         return Err(failure.cause(format!("it is needed by {users}")).fix(fix).into());
     }
     let url = cx.tables.value::<RepositoryConfig>(name).unwrap_or_default().url;
-    let plan = Plan::new(cx)
+    let transaction = Transaction::new(cx)
         .delete::<RepositoryConfig>(name)
         .delete::<RepositorySecret>(name)
         .delete::<RepositoryStatus>(name)
         .remove_schedule::<StartUpkeep>(name);
-    let plan = cx
-        .catalogs(name)
-        .fold(plan, |plan, catalog| plan.delete::<Catalog>(&volume_record_name(name, &catalog.volume)));
-    Ok(plan.report(
+    let transaction = cx.catalogs(name).fold(transaction, |transaction, catalog| {
+        transaction.delete::<Catalog>(&volume_record_name(name, &catalog.volume))
+    });
+    Ok(transaction.report(
         EventKind::RepositoryRemoved,
         format!("Removed repository {name}; its backups remain at {url}"),
     ))
 }
 
-pub fn scan_repository<'a>(cx: &'a BackupContext, request: v1::NameRequest) -> Result<Plan<'a>> {
-    Ok(Plan::new(cx).start([Work::Scan(ScanWork { repository: cx.repository(Some(&request.name))? })]))
+pub fn scan_repository<'a>(cx: &'a BackupContext, request: v1::NameRequest) -> Result<Transaction<'a>> {
+    Ok(Transaction::new(cx).start([Work::Scan(ScanWork { repository: cx.repository(Some(&request.name))? })]))
 }

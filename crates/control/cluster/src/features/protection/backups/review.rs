@@ -1,7 +1,7 @@
 //! The review with which an administrator ends the pause after a restore of the metadata.
 
 use super::context::{BackupContext, invalid};
-use super::plan::Plan;
+use super::transaction::Transaction;
 use crate::core::calls::call::Result;
 use crate::core::calls::lookup::find_volume;
 use crate::features::projects;
@@ -139,8 +139,11 @@ fn review_access(cx: &BackupContext, mut add: impl FnMut(String, &str, String)) 
     }
 }
 
-pub fn resume_cluster<'a>(cx: &'a BackupContext, request: v1::ResumeClusterRequest) -> Result<Plan<'a>> {
-    let mut plan = Plan::new(cx).resume();
+pub fn resume_cluster<'a>(
+    cx: &'a BackupContext,
+    request: v1::ResumeClusterRequest,
+) -> Result<Transaction<'a>> {
+    let mut transaction = Transaction::new(cx).resume();
     for name in &request.release {
         let volume = cx.volume(find_volume(cx.state, name)?);
         if !is_left_behind(cx, &volume) {
@@ -149,14 +152,14 @@ pub fn resume_cluster<'a>(cx: &'a BackupContext, request: v1::ResumeClusterReque
                 "blockctl recovery review",
             ));
         }
-        plan = plan.release(VolumeId(volume.id));
+        transaction = transaction.release(VolumeId(volume.id));
     }
     let resumed = cx.state.is_paused().then(|| "Resumed expiry, lifecycle rules and standbys".to_owned());
     let lines = Vec::from_iter(
         resumed.into_iter().chain(request.release.iter().map(|name| format!("Released volume {name}"))),
     );
     Ok(match lines.is_empty() {
-        true => plan.respond("The cluster is not paused".into()),
-        false => plan.report(EventKind::ClusterResumed, lines.join(". ")),
+        true => transaction.respond("The cluster is not paused".into()),
+        false => transaction.report(EventKind::ClusterResumed, lines.join(". ")),
     })
 }

@@ -1,7 +1,7 @@
-//! Connects plans to the core's scheduler. All schedules here run once for the whole cluster.
+//! Connects transactions to the core's scheduler. All schedules here run once for the whole cluster.
 
 use super::context::BackupContext;
-use super::plan::Plan;
+use super::transaction::Transaction;
 use crate::core::schedules::action::{Run, WHOLE_CLUSTER};
 use crate::registry::Context;
 use crate::state::MetaState;
@@ -10,21 +10,21 @@ use proto::{ScheduleId, Span, Time, VolumeId};
 use schema::rows::{BackupSchedule, ScheduleRow, StartBackups, StartDrills, StartUpkeep};
 use schema::table::{Key, KeyChange};
 
-/// The pause between two plans, and before a plan that has met a conflict is made again.
+/// The pause between two transactions, and before a transaction that has met a conflict is made again.
 pub(super) const PLAN_INTERVAL: Span = Span::millis(100);
 
 /// The time between the attempts of a run that waits for other work, or for a daemon.
 pub(super) const WAIT_INTERVAL: Span = Span::secs(1);
 
-/// Lets the runs that are due together take turns. Of the plans that start jobs from the same state, only the first can
-/// be applied, so the others would only fill the Raft log.
+/// Lets the runs that are due together take turns. Of the transactions that start jobs from the same state, only the
+/// first can be applied, so the others would only fill the Raft log.
 #[derive(Debug, Default)]
 pub(super) struct Turns {
     next: Time,
 }
 
 impl Turns {
-    /// Calls `attempt`, unless another run has just proposed its plan.
+    /// Calls `attempt`, unless another run has just proposed its transaction.
     pub fn take(&mut self, cx: &Context, attempt: impl FnOnce(&BackupContext) -> Run) -> Run {
         if cx.core.now < self.next {
             return Run::Wait { retry: PLAN_INTERVAL, reason: None };
@@ -37,8 +37,8 @@ impl Turns {
     }
 }
 
-impl Plan<'_> {
-    /// Proposes the plan for a run of a schedule. If the plan is refused, the slot stays due.
+impl Transaction<'_> {
+    /// Proposes the transaction for a run of a schedule. If the transaction is refused, the slot stays due.
     pub(crate) fn into_run(self) -> Run {
         match self.into_valid_change() {
             Ok(change) => Run::Propose { op: change.into(), retry: PLAN_INTERVAL },
@@ -47,7 +47,7 @@ impl Plan<'_> {
     }
 }
 
-/// Returns whether a plan may write this schedule.
+/// Returns whether a transaction may write this schedule.
 pub(super) fn is_planned(row: &ScheduleRow) -> bool {
     row.action.is::<StartBackups>()
         || row.action.is::<StartDrills>()

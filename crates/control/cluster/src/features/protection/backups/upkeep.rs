@@ -3,7 +3,7 @@
 
 use super::Leader;
 use super::context::BackupContext;
-use super::plan::Plan;
+use super::transaction::Transaction;
 use crate::core::schedules::action::{Action, Run, Slot};
 use crate::features::keys;
 use crate::registry::Context;
@@ -42,7 +42,7 @@ fn start_upkeep(cx: &BackupContext, slot: &Slot) -> Run {
     let name = &row.name;
     let Some(config) = cx.tables.find::<RepositoryConfig>(name) else {
         // A daemon removes a repository that it cannot open, but has to leave the schedule.
-        return Plan::new(cx)
+        return Transaction::new(cx)
             .depend_on::<RepositoryConfig>(name)
             .remove_schedule::<StartUpkeep>(name)
             .into_run();
@@ -56,12 +56,12 @@ fn start_upkeep(cx: &BackupContext, slot: &Slot) -> Run {
         Work::Metadata(MetadataWork { repository: name.clone(), only_new_keys: false }),
         Work::Prune(PruneWork { repository: name.clone(), ..PruneWork::default() }),
     ];
-    Plan::new(cx).start_unless_pending(works).claim(slot).into_run()
+    Transaction::new(cx).start_unless_pending(works).claim(slot).into_run()
 }
 
 /// Backs up the metadata to each repository that lacks the current keys of the volumes. A recovery kit has only the
 /// keys that unwrap them.
-pub(super) fn back_up_new_keys<'a>(cx: &'a BackupContext) -> Option<Plan<'a>> {
+pub(super) fn back_up_new_keys<'a>(cx: &'a BackupContext) -> Option<Transaction<'a>> {
     if keys::wrapped_keys(cx.state).is_empty() {
         return None;
     }
@@ -81,5 +81,5 @@ pub(super) fn back_up_new_keys<'a>(cx: &'a BackupContext) -> Option<Plan<'a>> {
             works.push(work);
         }
     }
-    (!works.is_empty()).then(|| Plan::new(cx).start(works))
+    (!works.is_empty()).then(|| Transaction::new(cx).start(works))
 }

@@ -4,10 +4,10 @@ use super::assignments::plans_hash;
 use super::preview::Effects;
 use super::{Leader, cost, status};
 use crate::core::calls::call::{Call, Reply, Result};
-use crate::features::protection::backups::calls::register_plan;
+use crate::features::protection::backups::calls::register_transaction;
 use crate::features::protection::backups::context::BackupContext;
-use crate::features::protection::backups::plan::{Plan, accepted};
 use crate::features::protection::backups::policies;
+use crate::features::protection::backups::transaction::{Transaction, accepted};
 use crate::registry::{Context, Registry, View};
 use crate::state::MetaState;
 use crate::stored::PlanChange;
@@ -22,7 +22,7 @@ pub(super) fn register(registry: &mut Registry<Leader>) {
     registry.read(rpc::PreviewPlan, preview).sees_dry_run();
     registry.change(rpc::SetPlan, set, accepted).sees_dry_run();
     registry.change(rpc::DeletePlan, delete, accepted).sees_dry_run();
-    register_plan!(registry, rpc::RunPlan, run);
+    register_transaction!(registry, rpc::RunPlan, run);
 }
 
 fn find<'a>(state: &'a MetaState, name: &str) -> Result<&'a v1::PlanSpec> {
@@ -104,7 +104,7 @@ fn delete(
     Ok(Reply::Plan(change.into()))
 }
 
-fn run<'a>(cx: &'a BackupContext, request: v1::NameRequest) -> Result<Plan<'a>> {
+fn run<'a>(cx: &'a BackupContext, request: v1::NameRequest) -> Result<Transaction<'a>> {
     let name = &request.name;
     let spec = find(cx.state, name)?;
     if spec.backups.is_empty() {

@@ -13,8 +13,8 @@ use crate::core::sessions::in_use::Part;
 use crate::features::protection::backups::context::BackupContext;
 use crate::features::protection::backups::jobs;
 use crate::features::protection::backups::jobs::plan_restore;
-use crate::features::protection::backups::plan::Plan;
 use crate::features::protection::backups::quota::check_leftovers;
+use crate::features::protection::backups::transaction::Transaction;
 use crate::features::protection::plans;
 use crate::registry::Context;
 use crate::state::MetaState;
@@ -276,8 +276,8 @@ impl Draft<'_> {
             omit: request.omit,
             ..GuestWork::default()
         };
-        // The plan only checks that a daemon could run the task. The job queues it together with its checkpoint.
-        match Plan::new(cx).start([Work::Guest(guest.clone())]).into_change() {
+        // The transaction only checks that a daemon could run the task. The job queues it together with its checkpoint.
+        match Transaction::new(cx).start([Work::Guest(guest.clone())]).into_change() {
             Ok(_) => self.work.guest = Some(guest),
             Err(refusal) if !is_configured && refusal.code() == ErrorCode::NO_BACKUP_DAEMON => {}
             Err(refusal) => return Err(refusal),

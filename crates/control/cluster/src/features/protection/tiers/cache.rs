@@ -3,7 +3,7 @@
 use super::Leader;
 use crate::core::calls::call::{Call, Reply, Result};
 use crate::features::protection::backups::context::BackupContext;
-use crate::features::protection::backups::plan::Plan;
+use crate::features::protection::backups::transaction::Transaction;
 use crate::registry::Context;
 use errors::{ErrorCode, Failure};
 use schema::rows::{ReadCache, ReadCacheSecret};
@@ -32,7 +32,7 @@ fn plan_settings<'a>(
     cx: &'a BackupContext,
     request: v1::SetCacheRequest,
     new_key: [u8; 32],
-) -> Result<Plan<'a>> {
+) -> Result<Transaction<'a>> {
     let ReadCache { config: old, generation } = current(cx);
     let has_hosts = !request.redis_hosts.is_empty();
     let new = v1::CacheConfig {
@@ -52,23 +52,23 @@ fn plan_settings<'a>(
             .fix("blockctl cache set --help")
             .into());
     }
-    let plan = Plan::new(cx)
+    let transaction = Transaction::new(cx)
         .put("", &ReadCache { config: new, generation })
         .report(EventKind::CacheConfigured, "Changed the settings of the read caches".into());
     if !uses_redis {
-        return Ok(plan.delete::<ReadCacheSecret>(""));
+        return Ok(transaction.delete::<ReadCacheSecret>(""));
     }
     let old = cx.tables.value("").unwrap_or(ReadCacheSecret::new(new_key));
-    Ok(plan.put(
+    Ok(transaction.put(
         "",
         &ReadCacheSecret { redis_password: request.redis_password.unwrap_or(old.redis_password), ..old },
     ))
 }
 
-pub fn clear_cache<'a>(cx: &'a BackupContext, _: v1::ActionRequest) -> Result<Plan<'a>> {
+pub fn clear_cache<'a>(cx: &'a BackupContext, _: v1::ActionRequest) -> Result<Transaction<'a>> {
     let mut settings = current(cx);
     settings.clear();
-    Ok(Plan::new(cx)
+    Ok(Transaction::new(cx)
         .put("", &settings)
         .report(EventKind::CacheCleared, "The read caches will be empty in a few seconds".into()))
 }

@@ -5,9 +5,9 @@ use crate::core::calls::call::{Call, Reply, Result};
 use crate::core::calls::finish;
 use crate::core::calls::lookup::find_volume;
 use crate::core::sessions::in_use::Part;
-use crate::features::protection::backups::calls::{register_plan, register_read};
+use crate::features::protection::backups::calls::{register_read, register_transaction};
 use crate::features::protection::backups::context::{BackupContext, invalid};
-use crate::features::protection::backups::plan::{Plan, accepted};
+use crate::features::protection::backups::transaction::{Transaction, accepted};
 use crate::registry::{Context, Registry};
 use crate::stored::TierMove;
 use errors::{ErrorCode, Failure};
@@ -26,28 +26,28 @@ const RECALL_BACKOFF_MS: u64 = 15 * 60_000;
 pub(super) fn register(registry: &mut Registry<Leader>) {
     register_read!(registry, rpc::ListTiers, list_tiers);
     register_read!(registry, rpc::ListVolumeTiers, list_volume_tiers);
-    register_plan!(registry, rpc::SetTier, set_tier);
-    register_plan!(registry, rpc::UnsetTier, unset_tier);
+    register_transaction!(registry, rpc::SetTier, set_tier);
+    register_transaction!(registry, rpc::UnsetTier, unset_tier);
     registry.change(rpc::MoveToTier, move_to_tier, accepted).sees_dry_run();
-    register_plan!(registry, rpc::RecallVolume, recall_volume);
+    register_transaction!(registry, rpc::RecallVolume, recall_volume);
 
     register_read!(registry, rpc::ListStandbys, standbys::list_standbys);
     registry.change(rpc::AddStandbys, standbys::add_standbys, accepted).sees_dry_run();
-    register_plan!(registry, rpc::SyncStandbys, standbys::sync_standbys);
-    register_plan!(registry, rpc::PromoteStandbys, standbys::promote_standbys);
-    register_plan!(registry, rpc::RemoveStandbys, standbys::remove_standbys);
+    register_transaction!(registry, rpc::SyncStandbys, standbys::sync_standbys);
+    register_transaction!(registry, rpc::PromoteStandbys, standbys::promote_standbys);
+    register_transaction!(registry, rpc::RemoveStandbys, standbys::remove_standbys);
 
     register_read!(registry, rpc::ListLifecycleRules, lifecycle::list_lifecycle_rules);
     register_read!(registry, rpc::PlanLifecycle, lifecycle::plan_lifecycle);
-    register_plan!(registry, rpc::SetLifecycleRule, lifecycle::set_lifecycle_rule);
-    register_plan!(registry, rpc::EnableLifecycleRule, lifecycle::enable_lifecycle_rule);
-    register_plan!(registry, rpc::DeleteLifecycleRule, lifecycle::delete_lifecycle_rule);
-    register_plan!(registry, rpc::RunLifecycle, lifecycle::run_lifecycle);
+    register_transaction!(registry, rpc::SetLifecycleRule, lifecycle::set_lifecycle_rule);
+    register_transaction!(registry, rpc::EnableLifecycleRule, lifecycle::enable_lifecycle_rule);
+    register_transaction!(registry, rpc::DeleteLifecycleRule, lifecycle::delete_lifecycle_rule);
+    register_transaction!(registry, rpc::RunLifecycle, lifecycle::run_lifecycle);
     registry.change(rpc::DeleteByRule, lifecycle::delete_by_rule, finish::done).sees_dry_run();
 
     register_read!(registry, rpc::ShowCache, cache::show_cache);
     registry.change(rpc::SetCache, cache::set_cache, accepted).sees_dry_run();
-    register_plan!(registry, rpc::ClearCache, cache::clear_cache);
+    register_transaction!(registry, rpc::ClearCache, cache::clear_cache);
 }
 
 fn tier_of(level: v1::TierLevel) -> Result<Tier> {
@@ -95,7 +95,7 @@ fn list_volume_tiers(cx: &BackupContext, request: v1::ListByVolumeRequest) -> Re
     Ok(v1::VolumeTiers { volumes: volumes.map(describe).collect() })
 }
 
-fn set_tier<'a>(cx: &'a BackupContext, request: v1::SetTierRequest) -> Result<Plan<'a>> {
+fn set_tier<'a>(cx: &'a BackupContext, request: v1::SetTierRequest) -> Result<Transaction<'a>> {
     let tier = tier_of(request.tier())?;
     let kind = tier.location_kind();
     let old = cx.tables.value::<TierConfig>(tier.as_str()).unwrap_or_default();
@@ -109,7 +109,7 @@ fn set_tier<'a>(cx: &'a BackupContext, request: v1::SetTierRequest) -> Result<Pl
     };
     let location = &config.location;
     let other = if tier == Tier::Hot { Tier::Warm } else { Tier::Hot };
-    let plan = if location.is_empty() {
+    let transaction = if location.is_empty() {
         return refuse(format!("the {tier} tier is a {kind}"), format!("name it with --{kind}"));
     } else if !(0.0..1e15).contains(&config.cost_per_gb) {
         return refuse(
@@ -117,7 +117,7 @@ fn set_tier<'a>(cx: &'a BackupContext, request: v1::SetTierRequest) -> Result<Pl
             "give a price such as 0.03".into(),
         );
     } else if tier == Tier::Cold {
-        Plan::new(cx).depend_on::<RepositoryConfig>(&cx.repository(Some(location))?)
+        Transaction::new(cx).depend_on::<RepositoryConfig>(&cx.repository(Some(location))?)
     } else if !cx.state.pool_exists(location) {
         return Err(Failure::new(ErrorCode::NOT_FOUND, format!("No such pool: {location}"))
             .fix("blockctl pool list")
@@ -128,15 +128,15 @@ fn set_tier<'a>(cx: &'a BackupContext, request: v1::SetTierRequest) -> Result<Pl
             format!("use another pool, or run: blockctl tier remove {other}"),
         );
     } else {
-        Plan::new(cx).depend_on::<TierConfig>(other.as_str())
+        Transaction::new(cx).depend_on::<TierConfig>(other.as_str())
     };
     let message = format!("Set the {tier} tier to {kind} {location}");
-    Ok(plan.put(tier.as_str(), &config).report(EventKind::LifecycleTierSet, message))
+    Ok(transaction.put(tier.as_str(), &config).report(EventKind::LifecycleTierSet, message))
 }
 
-fn unset_tier<'a>(cx: &'a BackupContext, request: v1::UnsetTierRequest) -> Result<Plan<'a>> {
+fn unset_tier<'a>(cx: &'a BackupContext, request: v1::UnsetTierRequest) -> Result<Transaction<'a>> {
     let tier = tier_of(request.tier())?;
-    Ok(Plan::new(cx)
+    Ok(Transaction::new(cx)
         .delete::<TierConfig>(tier.as_str())
         .report(EventKind::LifecycleTierSet, format!("Unset the {tier} tier")))
 }
@@ -170,26 +170,26 @@ fn move_to_tier(
     let pool = config
         .map_err(|cause| Failure::new(ErrorCode::TIER_UNAVAILABLE, cause).fix("blockctl tier list"))?
         .location;
-    let plan = Plan::new(cx);
+    let transaction = Transaction::new(cx);
     if tier == Tier::Cold {
         let fix = "detach the volume, flatten or delete its clones, and wait until none of its snapshots is protected";
         let failure =
             Failure::new(ErrorCode::CANNOT_GO_COLD, format!("volume {name} cannot go cold")).fix(fix);
         cx.check_unneeded(id).map_err(|refusal| failure.cause(refusal.failure().message))?;
-        return plan.start([Work::Archive(ArchiveWork { volume: name, rule: None })]).into_reply();
+        return transaction.start([Work::Archive(ArchiveWork { volume: name, rule: None })]).into_reply();
     } else if needs_recall(cx, id) {
         let work = RecallWork { volume: name, tier: Some(tier.to_api().into()), ..RecallWork::default() };
-        return plan.start([Work::Recall(work)]).into_reply();
+        return transaction.start([Work::Recall(work)]).into_reply();
     }
     let message = format!("Moving volume {name} to the {tier} tier (pool {pool})");
     let relocation = cx.core.plan_move(cx.state, id, Some(pool), None, None, cx.volume(id).used)?;
     // Otherwise a rule could move the volume back within the hour.
-    let plan = plan.put(&id.0.to_string(), &AgeReset { since_ms: cx.now_ms });
-    let change = plan.report(EventKind::LifecycleMoved, message).into_change()?;
+    let transaction = transaction.put(&id.0.to_string(), &AgeReset { since_ms: cx.now_ms });
+    let change = transaction.report(EventKind::LifecycleMoved, message).into_change()?;
     Ok(Reply::Plan(TierMove { change, relocation }.into()))
 }
 
-fn recall_volume<'a>(cx: &'a BackupContext, request: v1::RecallVolumeRequest) -> Result<Plan<'a>> {
+fn recall_volume<'a>(cx: &'a BackupContext, request: v1::RecallVolumeRequest) -> Result<Transaction<'a>> {
     let v1::RecallVolumeRequest { name: volume, abandon, skip_damaged, .. } = request;
     // These options give up the volume's cold data, or some of its snapshots.
     if abandon || skip_damaged {
@@ -204,18 +204,22 @@ fn recall_volume<'a>(cx: &'a BackupContext, request: v1::RecallVolumeRequest) ->
     if cx.is_provisioner() {
         return recall_for_provisioner(cx, id, volume);
     }
-    Ok(Plan::new(cx).start([Work::Recall(RecallWork { volume, tier: None, abandon, skip_damaged })]))
+    Ok(Transaction::new(cx).start([Work::Recall(RecallWork { volume, tier: None, abandon, skip_damaged })]))
 }
 
 /// A provisioner repeats its request until the volume is back, and no person looks at the situation first.
-fn recall_for_provisioner<'a>(cx: &'a BackupContext, id: VolumeId, volume: String) -> Result<Plan<'a>> {
+fn recall_for_provisioner<'a>(
+    cx: &'a BackupContext,
+    id: VolumeId,
+    volume: String,
+) -> Result<Transaction<'a>> {
     let refusal = Failure::new(ErrorCode::VOLUME_HELD, format!("volume {volume} cannot be recalled now"))
         .fix(format!("blockctl volume move --recall {volume}"));
     let is_recall =
         |task: &&Task| task.work.kind() == v1::JobKind::Recall && task.work.volumes().contains(&volume);
     match cx.backups().tasks.values().rfind(is_recall) {
         Some(task) if !task.has_ended() => {
-            Ok(Plan::new(cx).respond(format!("Job {} is recalling volume {volume}", task.id)))
+            Ok(Transaction::new(cx).respond(format!("Job {} is recalling volume {volume}", task.id)))
         }
         _ if cx.state.is_paused() || cx.state.hold(id).is_none() => {
             Err(refusal.cause("the metadata was restored, so its cold copy may be outdated").into())
@@ -229,7 +233,7 @@ fn recall_for_provisioner<'a>(cx: &'a BackupContext, id: VolumeId, volume: Strin
         }
         _ => {
             let work = RecallWork { volume, ..RecallWork::default() };
-            Ok(Plan::new(cx).start([Work::Recall(work)]))
+            Ok(Transaction::new(cx).start([Work::Recall(work)]))
         }
     }
 }

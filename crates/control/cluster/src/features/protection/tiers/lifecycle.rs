@@ -7,7 +7,7 @@ use crate::core::schedules::action::{self, Run, Slot};
 use crate::core::sessions::in_use::Part;
 use crate::features::protection::backups::backup_state;
 use crate::features::protection::backups::context::{BackupContext, check_name};
-use crate::features::protection::backups::plan::Plan;
+use crate::features::protection::backups::transaction::Transaction;
 use crate::features::protection::snapshots::status::snapshot_views;
 use crate::registry::Context;
 use crate::stored::{SnapshotDelete, StartLifecycle, VolumeTrash};
@@ -51,7 +51,7 @@ pub fn list_lifecycle_rules(cx: &BackupContext, _: v1::ListRequest) -> Result<v1
 pub fn set_lifecycle_rule<'a>(
     cx: &'a BackupContext,
     request: v1::SetLifecycleRuleRequest,
-) -> Result<Plan<'a>> {
+) -> Result<Transaction<'a>> {
     let spec = request.rule.unwrap_or_default();
     let name = &spec.name;
     check_name(name)?;
@@ -63,30 +63,32 @@ pub fn set_lifecycle_rule<'a>(
     spec.validate().map_err(refusal)?;
     spec.check_pattern().map_err(|cause| refusal(&cause))?;
     let hourly = Schedule::parse(TIMES).expect("the text is valid");
-    let plan = Plan::new(cx)
+    let transaction = Transaction::new(cx)
         .put_schedule(ScheduleRow::new(SCHEDULE_NAME, vec![hourly], &StartLifecycle {}, cx.now_ms))
         .report(EventKind::LifecycleRuleSet, format!("Set rule {name}: {}", spec.describe()));
-    Ok(plan.put(name, &Rule { spec: spec.clone(), changed_ms: cx.now_ms }))
+    Ok(transaction.put(name, &Rule { spec: spec.clone(), changed_ms: cx.now_ms }))
 }
 
 pub fn enable_lifecycle_rule<'a>(
     cx: &'a BackupContext,
     request: v1::EnableLifecycleRuleRequest,
-) -> Result<Plan<'a>> {
+) -> Result<Transaction<'a>> {
     let v1::EnableLifecycleRuleRequest { name, enabled, .. } = request;
     let spec = v1::LifecycleRule { enabled, ..find(cx, &name)?.value.spec };
     let rule = Rule { spec, changed_ms: cx.now_ms };
     let verb = if enabled { "Enabled" } else { "Disabled" };
-    Ok(Plan::new(cx).put(&name, &rule).report(EventKind::LifecycleRuleSet, format!("{verb} rule {name}")))
+    Ok(Transaction::new(cx)
+        .put(&name, &rule)
+        .report(EventKind::LifecycleRuleSet, format!("{verb} rule {name}")))
 }
 
-pub fn delete_lifecycle_rule<'a>(cx: &'a BackupContext, request: v1::NameRequest) -> Result<Plan<'a>> {
+pub fn delete_lifecycle_rule<'a>(cx: &'a BackupContext, request: v1::NameRequest) -> Result<Transaction<'a>> {
     let name = find(cx, &request.name)?.name;
-    let mut plan = Plan::new(cx).delete::<Rule>(&name);
+    let mut transaction = Transaction::new(cx).delete::<Rule>(&name);
     if cx.tables.named::<Rule>().all(|(other, _)| other == name) {
-        plan = plan.remove_schedule::<StartLifecycle>(SCHEDULE_NAME);
+        transaction = transaction.remove_schedule::<StartLifecycle>(SCHEDULE_NAME);
     }
-    Ok(plan.report(EventKind::LifecycleRuleDeleted, format!("Deleted rule {name}")))
+    Ok(transaction.report(EventKind::LifecycleRuleDeleted, format!("Deleted rule {name}")))
 }
 
 /// Returns why a step must not be taken now.
@@ -125,11 +127,12 @@ pub fn plan_lifecycle(cx: &BackupContext, request: v1::PlanLifecycleRequest) -> 
     Ok(v1::LifecyclePlan { steps: steps.collect() })
 }
 
-pub fn run_lifecycle<'a>(cx: &'a BackupContext, _: v1::ActionRequest) -> Result<Plan<'a>> {
-    Ok(Plan::new(cx).start([Work::Lifecycle(LifecycleWork {})]))
+pub fn run_lifecycle<'a>(cx: &'a BackupContext, _: v1::ActionRequest) -> Result<Transaction<'a>> {
+    Ok(Transaction::new(cx).start([Work::Lifecycle(LifecycleWork {})]))
 }
 
-/// Deletes an object if the rule asks for that now. The daemon's plan may be old, and the name may have been reused.
+/// Deletes an object if the rule asks for that now. The daemon's evaluation may be old, and the name may have been
+/// reused.
 pub fn delete_by_rule(
     _: &mut Leader,
     cx: &mut Context,
@@ -154,7 +157,7 @@ pub fn delete_by_rule(
             Op::from(SnapshotDelete { branch, generation, name })
         }
     };
-    // As a plan, the deletion waits for a change of the rule that is in flight, and is then decided again.
+    // As a transaction, the deletion waits for a change of the rule that is in flight, and is then decided again.
     Ok(Reply::Plan(op))
 }
 
@@ -171,7 +174,7 @@ impl action::Action for StartLifecycle {
         if rules.is_empty() || !may_have_steps(cx, rules) {
             return Run::Done;
         }
-        Plan::new(cx).start_unless_pending([Work::Lifecycle(LifecycleWork {})]).claim(slot).into_run()
+        Transaction::new(cx).start_unless_pending([Work::Lifecycle(LifecycleWork {})]).claim(slot).into_run()
     }
 }
 

@@ -1,6 +1,6 @@
 //! Tiers, standbys, lifecycle rules and the settings of the read cache.
 //!
-//! Their state is in the tables of `features/protection/backups/`, and changes through its plans.
+//! Their state is in the tables of `features/protection/backups/`, and changes through its transactions.
 
 mod cache;
 mod calls;

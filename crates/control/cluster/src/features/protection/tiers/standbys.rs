@@ -6,7 +6,7 @@ use crate::core::calls::lookup::find_volume;
 use crate::core::sessions::in_use::Part;
 use crate::features::protection::backups::check_may_hold;
 use crate::features::protection::backups::context::{BackupContext, invalid};
-use crate::features::protection::backups::plan::Plan;
+use crate::features::protection::backups::transaction::Transaction;
 use crate::registry::Context;
 use errors::{ErrorCode, Failure};
 use proto::protobuf::Sorted;
@@ -72,7 +72,7 @@ pub fn add_standbys(
     plan_standbys(cx, request)?.into_reply()
 }
 
-fn plan_standbys<'a>(cx: &'a BackupContext, request: v1::AddStandbysRequest) -> Result<Plan<'a>> {
+fn plan_standbys<'a>(cx: &'a BackupContext, request: v1::AddStandbysRequest) -> Result<Transaction<'a>> {
     check_names(&request.names)?;
     for pattern in &request.names {
         schema::backups::check_pattern(pattern, false)
@@ -96,7 +96,8 @@ fn plan_standbys<'a>(cx: &'a BackupContext, request: v1::AddStandbysRequest) -> 
         request.max_lag_ms.filter(|_| !added.patterns.is_empty()).unwrap_or(source.max_lag_ms);
     source.patterns.extend(added.patterns);
 
-    let mut plan = Plan::new(cx).depend_on::<RepositoryConfig>(&repository).put(&repository, &source);
+    let mut transaction =
+        Transaction::new(cx).depend_on::<RepositoryConfig>(&repository).put(&repository, &source);
     for name in &names {
         let refuse = |cause: &str, fix: &str| {
             Err(Failure::new(ErrorCode::CANNOT_BE_STANDBY, format!("volume {name} cannot be a standby"))
@@ -130,16 +131,16 @@ fn plan_standbys<'a>(cx: &'a BackupContext, request: v1::AddStandbysRequest) -> 
                 ..Standby::default()
             },
         };
-        plan = plan
+        transaction = transaction
             .put(name, &Standby { max_lag_ms: request.max_lag_ms.unwrap_or(standby.max_lag_ms), ..standby });
     }
-    let plan = plan.report(
+    let transaction = transaction.report(
         EventKind::StandbyAdded,
         format!("Keeping {} current from {repository}", request.names.join(", ")),
     );
     Ok(match names.is_empty() {
-        true => plan.respond("No backup matches yet. The standbys will appear by themselves".into()),
-        false => plan
+        true => transaction.respond("No backup matches yet. The standbys will appear by themselves".into()),
+        false => transaction
             .respond(String::new())
             .start([Work::Sync(SyncWork { repository, volumes: Vec::from_iter(names) })]),
     })
@@ -168,7 +169,7 @@ fn by_repository(standbys: &[Stored<Standby>]) -> BTreeMap<String, Vec<String>> 
     names
 }
 
-pub fn sync_standbys<'a>(cx: &'a BackupContext, request: v1::StandbysRequest) -> Result<Plan<'a>> {
+pub fn sync_standbys<'a>(cx: &'a BackupContext, request: v1::StandbysRequest) -> Result<Transaction<'a>> {
     let selected = select(cx.tables, &request.names)?;
     let mut standbys = cx.tables.all::<Standby>();
     let group =
@@ -178,32 +179,35 @@ pub fn sync_standbys<'a>(cx: &'a BackupContext, request: v1::StandbysRequest) ->
         selected.contains(standby) || group(standby).is_some_and(|group| groups.contains(&group))
     });
     let sync = |(repository, volumes)| Work::Sync(SyncWork { repository, volumes });
-    Ok(Plan::new(cx).start(by_repository(&standbys).into_iter().map(sync)))
+    Ok(Transaction::new(cx).start(by_repository(&standbys).into_iter().map(sync)))
 }
 
 /// Cancels the updates of these standbys, which may be waiting for a repository that is unreachable.
-fn cancel_updates<'a>(cx: &'a BackupContext, standbys: &[Stored<Standby>]) -> Plan<'a> {
+fn cancel_updates<'a>(cx: &'a BackupContext, standbys: &[Stored<Standby>]) -> Transaction<'a> {
     let is_update = |task: &&Task| match &task.work {
         Work::Sync(SyncWork { volumes, .. }) | Work::Promote(PromoteWork { volumes, offline: false, .. }) => {
             standbys.iter().any(|standby| volumes.contains(&standby.name))
         }
         _ => false,
     };
-    cx.backups().pending_tasks().filter(is_update).fold(Plan::new(cx), Plan::cancel)
+    cx.backups().pending_tasks().filter(is_update).fold(Transaction::new(cx), Transaction::cancel)
 }
 
-pub fn promote_standbys<'a>(cx: &'a BackupContext, request: v1::PromoteStandbysRequest) -> Result<Plan<'a>> {
+pub fn promote_standbys<'a>(
+    cx: &'a BackupContext,
+    request: v1::PromoteStandbysRequest,
+) -> Result<Transaction<'a>> {
     let v1::PromoteStandbysRequest { names, offline, latest, .. } = request;
     if offline && latest {
         return Err(invalid("an offline promotion cannot fetch the latest backups", "choose one of the two"));
     }
     let standbys = select(cx.tables, &names)?;
     let promote = |(repository, volumes)| Work::Promote(PromoteWork { repository, volumes, offline, latest });
-    let plan = if offline { cancel_updates(cx, &standbys) } else { Plan::new(cx) };
-    Ok(plan.start(by_repository(&standbys).into_iter().map(promote)))
+    let transaction = if offline { cancel_updates(cx, &standbys) } else { Transaction::new(cx) };
+    Ok(transaction.start(by_repository(&standbys).into_iter().map(promote)))
 }
 
-pub fn remove_standbys<'a>(cx: &'a BackupContext, request: v1::StandbysRequest) -> Result<Plan<'a>> {
+pub fn remove_standbys<'a>(cx: &'a BackupContext, request: v1::StandbysRequest) -> Result<Transaction<'a>> {
     check_names(&request.names)?;
     let mut sources = cx.tables.all::<StandbySource>();
     let mut removed = Vec::new();
@@ -218,12 +222,12 @@ pub fn remove_standbys<'a>(cx: &'a BackupContext, request: v1::StandbysRequest) 
             selected => standbys.extend(selected?),
         }
     }
-    let plan = sources
-        .iter()
-        .fold(cancel_updates(cx, &standbys), |plan, source| plan.put(&source.name, &source.value));
+    let transaction = sources.iter().fold(cancel_updates(cx, &standbys), |transaction, source| {
+        transaction.put(&source.name, &source.value)
+    });
     let volumes = Vec::from_iter(BTreeSet::from_iter(standbys.into_iter().map(|standby| standby.name)));
     let lines = Vec::from_iter(removed.iter().map(|pattern| format!("Removed pattern {pattern}")));
-    Ok(plan
+    Ok(transaction
         .respond(lines.join("\n"))
         .start((!volumes.is_empty()).then_some(Work::RemoveStandbys(RemoveStandbysWork { volumes }))))
 }

@@ -298,7 +298,7 @@ fn a_change_is_planned_on_the_result_of_the_previous_one() {
 #[test]
 fn a_change_is_planned_again_after_a_conflict() {
     let mut fleet = fleet();
-    // The balance job takes the ID that the first plan has chosen.
+    // The balance job takes the ID that the first transaction has chosen.
     let [_, backup] = race(&mut fleet, balance_request(), backup_request("v"));
     assert_eq!(jobs_of(&mut fleet, backup), Ok(vec![2]));
     assert_eq!(pending(&fleet), ["volume v"]);
@@ -338,7 +338,7 @@ fn a_change_that_always_conflicts_is_given_up_and_can_be_retried() {
     fleet.commits_stalled = true;
     let backup = fleet.begin(901, backup_request("v"));
     for id in 1000..1100 {
-        // A daemon rewrites the repository's row just before each plan is applied.
+        // A daemon rewrites the repository's row just before each transaction is applied.
         fleet.begin(id, row_request("r", &RepositoryConfig::default()));
         fleet.uncommitted.reverse();
         fleet.commit_stalled();
@@ -357,7 +357,7 @@ fn a_change_that_awaits_its_turn_is_sent_to_the_next_leader() {
     fleet.change_leader();
     assert_eq!(fleet.admin_responses.get(&waiting), Some(&None));
 
-    // The plan that was lost with the leadership must not block later ones.
+    // The transaction that was lost with the leadership must not block later ones.
     fleet.no_quorum = true;
     fleet.commit_stalled();
     fleet.no_quorum = false;

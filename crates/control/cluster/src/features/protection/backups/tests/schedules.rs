@@ -68,7 +68,7 @@ fn policies_of_one_minute_all_start_once_across_a_change_of_leader() {
     fleet.change_leader();
     fleet.run(Span::secs(70));
     assert_eq!(jobs(&fleet, JobKind::Backup), 21);
-    assert_eq!(claims(&fleet).len(), 20, "no plan was proposed in vain");
+    assert_eq!(claims(&fleet).len(), 20, "no transaction was proposed in vain");
 }
 
 #[test]
@@ -80,7 +80,7 @@ fn runs_that_conflict_are_retried_at_once() {
     fleet.commits_stalled = false;
     fleet.commit_stalled();
     fleet.run(Span::secs(10));
-    assert!(claims(&fleet).len() > 20, "the stalled plans have seen the same last job");
+    assert!(claims(&fleet).len() > 20, "the stalled transactions have seen the same last job");
     assert_eq!(pending(&fleet).len(), 21);
 }
 

@@ -22,41 +22,41 @@ const TASK_MAX: usize = ROW_MAX / 2;
 /// The name of a table, and of one of its rows.
 type RowKey = (&'static str, String);
 
-/// The `finish` function of a call that proposes a plan.
+/// The `finish` function of a call that proposes a transaction.
 pub fn accepted(_: &View, _: &Call, output: &AdminResponse) -> Result<Option<v1::Accepted>> {
     Ok(Some(output.get::<v1::Committed>()?.accepted.unwrap_or_default()))
 }
 
 #[must_use]
-pub struct Plan<'a> {
+pub struct Transaction<'a> {
     cx: &'a BackupContext<'a>,
     /// The command, still without the three fields below.
     change: BackupChange,
     /// The version that each of these rows must have.
     expected: BTreeMap<RowKey, u64>,
-    /// The last value that the plan has given to each row, or `None` to delete the row.
+    /// The last value that the transaction has given to each row, or `None` to delete the row.
     writes: BTreeMap<RowKey, Option<v1::BackupRow>>,
     works: Vec<Work>,
 }
 
-impl<'a> Plan<'a> {
-    pub fn new(cx: &'a BackupContext<'a>) -> Plan<'a> {
-        Plan::with_commit(cx, v1::BackupCommit::default())
+impl<'a> Transaction<'a> {
+    pub fn new(cx: &'a BackupContext<'a>) -> Transaction<'a> {
+        Transaction::with_commit(cx, v1::BackupCommit::default())
     }
 
-    /// Returns a plan that includes a daemon's commit.
-    pub fn with_commit(cx: &'a BackupContext<'a>, commit: v1::BackupCommit) -> Plan<'a> {
+    /// Returns a transaction that includes a daemon's commit.
+    pub fn with_commit(cx: &'a BackupContext<'a>, commit: v1::BackupCommit) -> Transaction<'a> {
         let last_job = cx.state.header().last_job;
         let change = BackupChange { commit, last_job, is_plan: true, ..BackupChange::default() };
-        Plan { cx, change, expected: BTreeMap::new(), writes: BTreeMap::new(), works: Vec::new() }
+        Transaction { cx, change, expected: BTreeMap::new(), writes: BTreeMap::new(), works: Vec::new() }
     }
 
-    /// Returns the number of rows that were passed to [`Plan::put`] or [`Plan::delete`].
+    /// Returns the number of rows that were passed to [`Transaction::put`] or [`Transaction::delete`].
     pub fn writes(&self) -> usize {
         self.writes.len()
     }
 
-    /// Makes the plan fail if this row changes before the plan is applied.
+    /// Makes the transaction fail if this row changes before the transaction is applied.
     pub fn depend_on<T: SharedRow>(mut self, name: &str) -> Self {
         self.expected.insert((T::NAME, name.into()), self.cx.tables.version::<T>(name));
         self
@@ -84,7 +84,7 @@ impl<'a> Plan<'a> {
         self
     }
 
-    /// Marks a slot as run. The plan fails if another has done that first.
+    /// Marks a slot as run. The transaction fails if another has done that first.
     pub(crate) fn claim(mut self, slot: &Slot) -> Self {
         self.change.slot = Some(BackupSlot { schedule: slot.schedule, slot_ms: slot.slot_ms });
         self
@@ -120,24 +120,24 @@ impl<'a> Plan<'a> {
         self
     }
 
-    /// Like [`Plan::start`], but skips the work whose previous task has not ended.
+    /// Like [`Transaction::start`], but skips the work whose previous task has not ended.
     pub fn start_unless_pending(self, works: impl IntoIterator<Item = Work>) -> Self {
         let pending = Vec::from_iter(self.cx.backups().pending_tasks().map(|task| &task.work));
         self.start(works.into_iter().filter(|work| !pending.contains(&work)))
     }
 
-    /// Cancels a task, unless it ends before the plan is applied.
+    /// Cancels a task, unless it ends before the transaction is applied.
     pub fn cancel(mut self, task: &Task) -> Self {
         self.change.cancel.push(task.id);
         self
     }
 
-    /// Proposes the plan for a call whose `finish` function is [`accepted`].
+    /// Proposes the transaction for a call whose `finish` function is [`accepted`].
     pub fn into_reply(self) -> Result<Reply<v1::Accepted>> {
         Ok(Reply::Plan(self.into_change()?.into()))
     }
 
-    /// Like [`Plan::into_change`], for a plan of the leader's own, which the dispatcher does not check.
+    /// Like [`Transaction::into_change`], for a transaction of the leader's own, which the dispatcher does not check.
     pub(super) fn into_valid_change(self) -> Result<BackupChange> {
         let change = self.into_change()?;
         change.validate()?;
