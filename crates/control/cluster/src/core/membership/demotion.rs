@@ -1,10 +1,16 @@
-//! Takes a rolled-back drive out of service, and marks its replicas as stale page by page (`core/branches/backlog.rs`).
+//! Takes a rolled-back drive out of service, and marks its replicas as stale.
 //!
-//! The first command keeps the outdated data from being read: the mount is refused, and the drive is down for good. A
-//! replica that the pass has not reached is therefore like any other in-sync replica on a drive that is down.
+//! A drive is *rolled back* if its history lacks a mount that metad has confirmed, as after a restore from a
+//! disk image. Its replicas may then lack acknowledged writes, although their chunks' *configurations* still
+//! list them as *in-sync*. `drives.rs` detects this when the drive is mounted.
 //!
-//! A replica that is the last in-sync member of its chunk keeps its state, and the chunk stays unavailable until an
-//! administrator intervenes. Each step decides that from the current configuration.
+//! The first command keeps the outdated data from being read: the mount is refused, and the drive is down for
+//! good. The *backlog*, a series of small further commands, then marks the replicas as *stale*, one page of
+//! chunks of one *branch* (line of a volume's history) at a time. A replica that this pass has not reached is
+//! like any other in-sync replica on a drive that is down.
+//!
+//! A replica that is the last in-sync member of its chunk keeps its state, and the chunk stays unavailable
+//! until an administrator intervenes. Each step decides that from the current configuration.
 
 use crate::core::tables::changelog::Change;
 use crate::state::MetaState;
@@ -30,7 +36,9 @@ impl MetaState {
         row.rolled_back = true;
         row.changes += 1;
         self.demotions.insert(drive, Demotion { node: row.node, ..Demotion::default() });
-        // During a recovery, the first step follows this command, once the outdated drafts have been dropped.
+
+        // After a metadata restore, this command invalidates the unfinished reconstructions of branches. The
+        // first step then follows the command, once those have been dropped.
         if self.recovery_basis().is_none() {
             self.work_on_backlog(at);
         }
@@ -43,6 +51,7 @@ impl MetaState {
         Unit::Item.count(1);
         let next = self.branches_on(drive).and_then(|uses| uses.range(pass.branch..).next());
         let Some((&branch, _)) = next else {
+            // The pass is finished, so its row is not put back.
             let node = self.node_name(pass.node);
             self.log_event(
                 at,
@@ -54,7 +63,8 @@ impl MetaState {
             pass.continue_with(branch);
         }
 
-        // Frozen branches are skipped: they will be reconstructed from the inventories of all drives.
+        // A branch that is frozen after a metadata restore is skipped. It will be reconstructed from the
+        // reports of all drives, which takes the rollback into account.
         let is_frozen = self.is_frozen(branch);
         let cost = if is_frozen { 0 } else { self.demote_page(at, drive, &mut pass) };
         pass.page += 1;
@@ -68,6 +78,7 @@ impl MetaState {
         Some(cost)
     }
 
+    /// Marks the drive's in-sync replicas in one page as stale. Returns the cost in chunks.
     fn demote_page(&mut self, at: u64, drive: DriveId, pass: &mut Demotion) -> usize {
         let chunks = &self.chunks[&pass.branch];
         if !chunks.page_has_drive(pass.page, drive) {
@@ -76,6 +87,8 @@ impl MetaState {
         let configs = chunks.page(pass.page);
         // Storing the changes decodes the page again.
         let cost = 2 * configs.len();
+
+        // A chunk with configuration number 0 has not been created yet.
         let mut changes = BTreeMap::new();
         for (chunk, mut config) in configs.into_iter().filter(|(_, config)| config.number.0 > 0) {
             let has_others = config.in_sync().any(|member| member.location.drive != drive);
@@ -83,6 +96,7 @@ impl MetaState {
             else {
                 continue;
             };
+            // A chunk must never be left without an in-sync member.
             if !has_others {
                 pass.last += 1;
                 continue;
@@ -93,6 +107,7 @@ impl MetaState {
             pass.stale_in_branch += 1;
             changes.insert(chunk, config);
         }
+
         if !changes.is_empty() {
             self.set_chunks(at, pass.branch, &changes);
             self.record_change(Change::Chunks(pass.branch, changes.into_keys().collect()));

@@ -1,15 +1,22 @@
-//! Moves a drive to another node (`docs/design/drives.md#moving-a-drive`).
+//! Moves a drive to another node, after it was plugged into another host
+//! (`docs/decisions/0065-moving-drives.md`).
 //!
-//! The command repeats the checks that depend only on the state. The leader adds what it knows from heartbeats.
+//! The drive must be out of use on its old node. It must also have every *mount* (period of use) in its
+//! history that metad has confirmed, or it is an outdated copy. The command repeats the checks that depend
+//! only on the state, and the leader adds what it knows from heartbeats. A large drive has several *slices*,
+//! which move together.
 //!
-//! The command changes the drive's row and fences the sessions of its branches. Their configurations are then rewritten
-//! page by page (`core/branches/backlog.rs`). Each page takes the nodes from the current rows of the drives, so a
-//! second move only has to begin the pass again.
+//! Each chunk's *configuration* names the node of every replica. The command changes the drive's row, and
+//! fences the *sessions* (writers) of the *branches* (lines of a volume's history) on the drive. The
+//! *backlog*, a series of small further commands, then rewrites their configurations page by page. Each page
+//! takes the nodes from the current rows of the drives, so a second move only has to begin the pass again.
 //!
 //! # Invariants
 //!
-//! - Every replica keeps its incarnation, and none enters or leaves an in-sync set.
-//! - No session opens on a branch during its pass, so a session never knows two nodes for one drive.
+//! - Every replica keeps its *incarnation* (the number of its placement), and none enters or leaves an
+//!   in-sync set.
+//! - No session opens on a branch during its pass. It would know two nodes for one drive, and could count two
+//!   copies on one node as independent.
 
 use crate::core::branches::layouts::LayoutRuns;
 use crate::core::commands::answer::AdminResponse;
@@ -35,9 +42,15 @@ impl MetaState {
 
     /// Returns whether a device whose slices have these mount histories lacks a mount that the drive has had.
     pub fn is_outdated_copy(&self, drive: DriveId, mounts: &BTreeMap<DriveId, Vec<MountId>>) -> bool {
-        self.slices_of(drive).filter(|slice| !self.awaits_inventory(*slice)).any(|slice| {
-            let has = |mount: &MountId| mounts.get(&slice).is_some_and(|history| history.contains(mount));
-            self.drives[&slice].rolled_back || !self.drives[&slice].mounts.last().is_none_or(has)
+        // After a metadata restore, the mounts of a slice are unknown until it has reported.
+        let mut known_slices = self.slices_of(drive).filter(|slice| !self.awaits_inventory(*slice));
+        known_slices.any(|slice| {
+            let row = &self.drives[&slice];
+            if row.rolled_back {
+                return true;
+            }
+            let Some(last_confirmed) = row.mounts.last() else { return false };
+            !mounts.get(&slice).is_some_and(|history| history.contains(last_confirmed))
         })
     }
 
@@ -52,7 +65,10 @@ impl MetaState {
         let mut has_changed = false;
         for index in 0..config.members.len() {
             let old = config.members[index].location;
-            let Some(row) = self.drives.get(&old.drive).filter(|row| row.node != old.node) else { continue };
+            let Some(row) = self.drives.get(&old.drive) else { continue };
+            if row.node == old.node {
+                continue;
+            }
             let stays = |member: &Member| member.state == MemberState::InSync;
             let is_second =
                 config.members.iter().any(|other| other.location.node == row.node && stays(other));
@@ -71,7 +87,6 @@ impl MetaState {
     /// This bypasses `set_chunks`, which would take the old locations for removed replicas and have them erased.
     pub(crate) fn readdress_next(&mut self, at: u64) -> Option<usize> {
         let (branch, PageCursor { page }) = self.readdressing.pop_first()?;
-        // Recovery compares the numbers of a frozen branch with those on the drives.
         let is_frozen = self.is_frozen(branch);
         let copies = self.chunks[&branch].copies();
         let mut old = LayoutRuns::default();
@@ -79,15 +94,21 @@ impl MetaState {
         let mut runs = self.chunks[&branch].page_runs(page);
         let visited = runs.len();
         let mut has_changed = false;
+
         // The chunks of a run differ only in their incarnations, so the first one stands for all.
         for ChunkRun { first, chunks } in &mut runs {
             old.push_many(first, copies, *chunks);
-            if self.readdress(first) {
-                first.number.0 += u64::from(first.number.0 > 0 && !is_frozen);
-                has_changed = true;
+            let is_moved = self.readdress(first);
+            has_changed |= is_moved;
+            // Number 0 means that the chunk is not created yet. A branch that is frozen after a metadata
+            // restore keeps its numbers too, because its reconstruction compares them with those on the
+            // drives.
+            if is_moved && first.number.0 > 0 && !is_frozen {
+                first.number.0 += 1;
             }
             new.push_many(first, copies, *chunks);
         }
+
         let chunks = self.chunks.get_mut(&branch).expect("every branch has chunks");
         let was_healthy = chunks.unhealthy() == 0;
         if has_changed {
@@ -96,6 +117,7 @@ impl MetaState {
             self.index.layouts.remove(branch, old);
             self.index.layouts.add(branch, new);
         }
+
         let is_healthy = chunks.unhealthy() == 0;
         let is_last = page + 1 == chunks.pages();
         if !is_last {
@@ -107,11 +129,34 @@ impl MetaState {
         Some(visited)
     }
 
+    /// Registers the slices on node `to`. Returns the branches that have replicas on them.
+    fn move_slices(&mut self, at: u64, slices: Vec<DriveId>, to: NodeId) -> BTreeSet<BranchId> {
+        let uptime_ms = self.uptime_ms();
+        let mut branches = BTreeSet::new();
+        for slice in slices {
+            // The drive stays down until its new node serves it.
+            let down = self.drive_down(slice).then_some(at);
+            let row = self.drives.get_mut(&slice).expect("the caller has listed the slices");
+            row.node = to;
+            row.down = down;
+            row.down_uptime_ms = uptime_ms;
+            row.changes += 1;
+            for branch in self.branches_on(slice).cloned().unwrap_or_default().into_keys() {
+                self.record_change(Change::RetentionList(slice, branch));
+                branches.insert(branch);
+            }
+        }
+        branches
+    }
+
     /// Makes the branch's node open a new session, whose recovery fences and examines the drive in its new place. A
     /// guest keeps its claim on the volume meanwhile, and resumes without an error.
     fn restart_session(&mut self, branch: BranchId) {
         let guest = self.branches[&branch].guest().map(|guest| guest.node);
-        let Some((node, epoch)) = guest.zip(self.next_epoch(branch)) else { return self.end_session(branch) };
+        let (Some(node), Some(epoch)) = (guest, self.next_epoch(branch)) else {
+            self.end_session(branch);
+            return;
+        };
         self.branches.entry(branch).and_modify(|row| row.epoch = epoch);
         self.record_change(Change::Fenced(node, branch, epoch));
     }
@@ -134,28 +179,17 @@ impl Apply for DriveMove {
         let DriveMove { drive, to, .. } = *self;
         let slices = state.known_slices(drive)?;
         let from = state.drives[&drive].node;
-        state.nodes.get(&to).ok_or_else(|| no_node(to))?;
+        if !state.nodes.contains_key(&to) {
+            return Err(no_node(to));
+        }
         if from == to {
             return Ok(AdminResponse::Done);
         }
         if !state.is_out_of_use(drive) || state.is_outdated_copy(drive, &self.mounts_by_slice()) {
             return Err(AdminRefusal::DriveOnOtherNode { drive, node: from, name: state.node_name(from) });
         }
-        let uptime_ms = state.uptime_ms();
-        let mut branches = BTreeSet::new();
-        for slice in slices {
-            // The drive stays down until its new node serves it.
-            let down = state.drive_down(slice).then_some(at);
-            let row = state.drives.get_mut(&slice).expect("listed above");
-            row.node = to;
-            row.down = down;
-            row.down_uptime_ms = uptime_ms;
-            row.changes += 1;
-            for branch in state.branches_on(slice).cloned().unwrap_or_default().into_keys() {
-                state.record_change(Change::RetentionList(slice, branch));
-                branches.insert(branch);
-            }
-        }
+
+        let branches = state.move_slices(at, slices, to);
         for branch in branches {
             state.readdressing.insert(branch, PageCursor::default());
             // Recovery compares the epoch of a frozen branch with those on the drives.
@@ -163,7 +197,9 @@ impl Apply for DriveMove {
                 state.restart_session(branch);
             }
         }
-        // During a recovery, the first step follows this command, once the outdated drafts have been dropped.
+
+        // After a metadata restore, this command invalidates the unfinished reconstructions of branches. The
+        // first step then follows the command, once those have been dropped.
         if state.recovery_basis().is_none() {
             state.work_on_backlog(at);
         }
@@ -199,6 +235,7 @@ impl Core {
             return Err(AdminRefusal::DriveRemoved { drive });
         }
         let Some(node) = state.drives().get(&drive).map(|row| row.node) else { return Ok(()) };
+
         // This also holds for the drive's own node, because mounting an old copy would invalidate the original.
         if state.is_outdated_copy(drive, mounts) {
             let message = format!("The device is an outdated copy of drive {drive}");

@@ -1,4 +1,13 @@
-//! Commands that add, mount, drain and remove drives, and mark them up or down. `nodes.rs` explains `expected_changes`.
+//! The Raft commands that add, mount, drain and remove drives, and mark them up or down.
+//!
+//! A large drive is divided into *slices*. Each has a drive ID and a row of its own, while administrators and
+//! events name the *whole* drive. A *retired* drive is being drained, and accepts no replicas. A *mount* is
+//! one period in which a blockd process has the drive open. Both the drive and its row keep the history of
+//! mounts, which reveals a drive that was *rolled back* to an older image.
+//!
+//! The leader's failure detector proposes [`DriveDown`], [`DriveUp`] and [`DriveFill`]. They carry
+//! `expected_changes`, the row's `changes` counter as the leader saw it, and have no effect if that has moved
+//! on. A delayed command therefore cannot undo a newer one. They return whether they have changed anything.
 
 use crate::core::branches::chunks::Cursor;
 use crate::core::commands::answer::AdminResponse;
@@ -13,7 +22,7 @@ use crate::stored::{
     DriveUp, Filled, JobStarted, RemovedDrive,
 };
 use proto::control::{MetaRefusal, MetaResponse, StoredReplica};
-use proto::{DriveId, MountId, NodeId};
+use proto::{DriveId, MountId, NodeId, ReplicaLocation};
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
 use schema::v1::{self, JobState};
@@ -52,14 +61,15 @@ impl MetaState {
         if self.removed.contains_key(&id) {
             return Err(AdminRefusal::DriveRemoved { drive: id });
         }
-        if let Some(d) = self.drives.get(&id) {
-            if d.node == node {
+        if let Some(known) = self.drives.get(&id) {
+            if known.node == node {
                 return Ok(AdminResponse::Done);
             }
-            let node = d.node;
-            let name = self.node_name(d.node);
+            let node = known.node;
+            let name = self.node_name(node);
             return Err(AdminRefusal::DriveOnOtherNode { drive: id, node, name });
         }
+
         let drive = Drive {
             node,
             path: path.to_owned(),
@@ -78,6 +88,7 @@ impl MetaState {
         };
         self.drives.insert(id, drive);
         self.record_change(Change::Nodes);
+
         let whole = self.whole_drive(id);
         if whole == id {
             self.log_event(at, EventKind::DriveAdded { drive: id, node: self.node_name(node) });
@@ -90,20 +101,49 @@ impl MetaState {
         Ok(AdminResponse::Done)
     }
 
-    /// Queues for deletion those of the reported replicas that are still orphans.
+    /// Queues for deletion those of the reported replicas that are still *orphans*: this metadata has placed
+    /// them, and their chunks no longer use them.
     fn collect_orphans(&mut self, drive: DriveId, orphans: &[StoredReplica]) {
         let node = self.drives[&drive].node;
         let mut cursor = Cursor::default();
-        for r in orphans.iter().filter(|r| r.incarnation.0 != 0) {
-            if self.is_orphan(&mut cursor, drive, r) {
-                self.discard(
-                    r.branch,
-                    r.chunk,
-                    proto::ReplicaLocation { node, drive, incarnation: r.incarnation },
-                );
+        for replica in orphans.iter().filter(|replica| replica.incarnation.0 != 0) {
+            // The leader has made the list before it proposed the command, so only the current state may
+            // decide.
+            if self.is_orphan(&mut cursor, drive, replica) {
+                let location = ReplicaLocation { node, drive, incarnation: replica.incarnation };
+                self.discard(replica.branch, replica.chunk, location);
             }
         }
         self.record_change(Change::Garbage(drive));
+    }
+
+    /// Records a mount whose history has passed the checks, and marks the drive up.
+    fn record_mount(&mut self, at: u64, mounted: &DriveMounted) {
+        let DriveMounted { drive: id, capacity, unknown, ref mounts, ref path, .. } = *mounted;
+        // blockd may have been killed after the drive had grown, and before a heartbeat reported that.
+        DriveGrown { drive: id, capacity }.apply(self, at);
+
+        let uptime_ms = self.uptime_ms();
+        let drive = self.drives.get_mut(&id).expect("the caller has looked it up");
+        confirm_mounts(drive, mounts);
+        drive.mounted_uptime_ms = Some(uptime_ms);
+        drive.capacity = capacity;
+        drive.unknown = unknown;
+        path.clone_into(&mut drive.path);
+        if let Some(since) = drive.down.take() {
+            drive.changes += 1;
+            self.log_drive_up(at, id, since);
+        }
+        self.record_change(Change::Nodes);
+    }
+
+    /// Sends the drive its retention lists again, which name the snapshots that it must keep. A drive that
+    /// has lost flushed writes may also have lost lists that it had acknowledged.
+    fn repeat_retention_lists(&mut self, drive: DriveId) {
+        let Some(uses) = self.index.uses.get(&drive) else { return };
+        for branch in Vec::from_iter(uses.keys().copied()) {
+            self.queue_lists_for_changed(branch, &[drive].into());
+        }
     }
 
     /// Logs the return of a drive that was down `since` then, unless more of its slices are still down.
@@ -115,6 +155,8 @@ impl MetaState {
         }
     }
 
+    /// Starts the drain of a whole drive if `retire` is set. Otherwise cancels it, and returns the drive to
+    /// service.
     pub(crate) fn apply_drive_retire(&mut self, at: u64, id: DriveId, retire: bool) -> Decision {
         let slices = self.known_slices(id)?;
         let id = self.whole_drive(id);
@@ -125,6 +167,7 @@ impl MetaState {
             self.record_change(Change::Nodes);
             self.log_event(at, EventKind::DriveRetired { drive: id, retire });
         }
+
         let kind = MoveKind::DrainDrive(id);
         if retire {
             let job = self.start_move(at, format!("drive {id}"), kind);
@@ -136,10 +179,13 @@ impl MetaState {
 
     /// Returns the slices of the drive to which `id` belongs, and refuses an unknown drive.
     pub(crate) fn known_slices(&self, id: DriveId) -> Result<Vec<DriveId>, AdminRefusal> {
-        self.drives.contains_key(&id).then(|| self.slices_of(id).collect()).ok_or_else(|| no_drive(id))
+        if !self.drives.contains_key(&id) {
+            return Err(no_drive(id));
+        }
+        Ok(self.slices_of(id).collect())
     }
 
-    /// Removes a whole drive with all its slices.
+    /// Removes a whole drive with all its slices. Their IDs are never accepted again, so their data is lost.
     pub(super) fn remove_drive(&mut self, at: u64, id: DriveId) {
         self.stop_scrub(at, id, JobState::Aborted);
         for slice in Vec::from_iter(self.slices_of(id)) {
@@ -168,47 +214,38 @@ impl Apply for DriveMounted {
     /// was restored from an image or copied. If its newest mount is already confirmed, the message is a
     /// duplicate and gets the same response.
     fn apply(&self, state: &mut MetaState, at: u64) -> MetaResponse {
-        let DriveMounted { node, drive: id, mounts, capacity, path, orphans, unknown } = self;
+        let DriveMounted { node, drive: id, mounts, orphans, .. } = self;
         let Some(drive) = state.drives.get(id) else {
-            return MetaResponse::Refused(match state.removed.contains_key(id) {
-                true => MetaRefusal::Removed { drive: *id },
-                false => MetaRefusal::UnknownDrive,
-            });
+            let refusal = if state.was_removed(*id) {
+                MetaRefusal::Removed { drive: *id }
+            } else {
+                MetaRefusal::UnknownDrive
+            };
+            return MetaResponse::Refused(refusal);
         };
-        let Some(newest) = mounts.last().filter(|_| drive.node == *node) else {
+        if drive.node != *node {
             return MetaResponse::Refused(MetaRefusal::UnknownDrive);
-        };
+        }
+        let Some(newest) = mounts.last() else { return MetaResponse::Refused(MetaRefusal::UnknownDrive) };
         if drive.rolled_back {
             return MetaResponse::Refused(MetaRefusal::RolledBack);
         }
         if drive.mounts.contains(newest) {
             return MetaResponse::DriveConfirmed { drive: *id };
         }
-        if drive.mounts.last().is_some_and(|last| !mounts.contains(last)) {
+
+        // The drive lacks the writes of the mount that it has forgotten, while its replicas still count as
+        // in-sync.
+        if let Some(last_confirmed) = drive.mounts.last()
+            && !mounts.contains(last_confirmed)
+        {
             state.mark_rolled_back(at, *id);
             return MetaResponse::Refused(MetaRefusal::RolledBack);
         }
-        // blockd may have been killed after the drive had grown, and before a heartbeat reported that.
-        DriveGrown { drive: *id, capacity: *capacity }.apply(state, at);
-        let uptime_ms = state.uptime_ms();
-        let drive = state.drives.get_mut(id).expect("just seen");
-        confirm_mounts(drive, mounts);
-        drive.mounted_uptime_ms = Some(uptime_ms);
-        drive.capacity = *capacity;
-        drive.unknown = *unknown;
-        path.clone_into(&mut drive.path);
-        if let Some(since) = drive.down.take() {
-            drive.changes += 1;
-            state.log_drive_up(at, *id, since);
-        }
-        state.record_change(Change::Nodes);
+
+        state.record_mount(at, self);
         state.require_new_inventory(*id);
-        // A drive that lost flushed writes may also have lost retention lists that it had acknowledged.
-        let branches: Vec<_> =
-            state.index.uses.get(id).into_iter().flat_map(|uses| uses.keys()).copied().collect();
-        for branch in branches {
-            state.queue_lists_for_changed(branch, &[*id].into());
-        }
+        state.repeat_retention_lists(*id);
         state.collect_orphans(*id, orphans);
         MetaResponse::DriveConfirmed { drive: *id }
     }
@@ -247,9 +284,10 @@ impl Apply for DriveGrown {
     /// Records a higher capacity. A drive never shrinks, so a lower one comes from a delayed command.
     fn apply(&self, state: &mut MetaState, at: u64) -> bool {
         let DriveGrown { drive: id, capacity } = *self;
-        let Some(row) = state.drives.get_mut(&id).filter(|row| row.has_grown_to(capacity)) else {
+        let Some(row) = state.drives.get_mut(&id) else { return false };
+        if !row.has_grown_to(capacity) {
             return false;
-        };
+        }
         row.capacity = capacity;
         state.record_change(Change::Nodes);
         let node = state.node_name(state.drives[&id].node);
@@ -275,11 +313,14 @@ impl Apply for DriveDown {
         if drive.changes != expected_changes || drive.down.is_some() {
             return false;
         }
+
         drive.down = Some(at);
         drive.down_uptime_ms = uptime_ms;
         drive.changes += 1;
         let node = drive.node;
         state.record_change(Change::Nodes);
+
+        // A whole drive gets one event, when the first of its slices fails.
         if !state.has_faulty_sibling(id) {
             let drive = state.whole_drive(id);
             state.log_event(at, EventKind::DriveDown { drive, node: state.node_name(node) });
@@ -318,7 +359,7 @@ impl Apply for DriveFill {
 
     fn apply(&self, state: &mut MetaState, at: u64) -> bool {
         let DriveFill { drive: id, expected_changes, percent, .. } = *self;
-        let fill = self.fill.map(|_| self.fill());
+        let fill = if self.fill.is_some() { Some(self.fill()) } else { None };
         let Some(drive) = state.drives.get_mut(&id) else { return false };
         if drive.changes != expected_changes || drive.fill.map(|filled| filled.level()) == fill {
             return false;
@@ -350,6 +391,8 @@ impl Apply for DriveRemove {
         HoldRule::Free
     }
 
+    /// Refuses a drive with old replicas that may have the only intact version of a block. Only the leader
+    /// knows that.
     fn check_proposal(&self, view: &View) -> Result<(), AdminRefusal> {
         view.core.check_unneeded(view.state, &view.state.known_slices(self.drive)?)
     }
@@ -358,14 +401,18 @@ impl Apply for DriveRemove {
         let slices = state.known_slices(self.drive)?;
         let id = state.whole_drive(self.drive);
         let name = id.to_string();
+
         let replicas = slices.iter().map(|slice| state.replicas_on(*slice)).sum();
         if replicas > 0 {
             return Err(AdminRefusal::HoldsReplicas { noun: ObjectKind::Drive, name, replicas });
         }
+
+        // The drive must be out of service, and not merely empty at this moment.
         let rows = || slices.iter().map(|slice| &state.drives[slice]);
         if !rows().all(|row| row.retired) && !rows().any(|row| row.rolled_back) {
             return Err(AdminRefusal::NotDrained { noun: ObjectKind::Drive, name });
         }
+
         state.remove_drive(at, id);
         Ok(AdminResponse::Done)
     }

@@ -1,7 +1,14 @@
-//! Compares the replicas of a newly mounted drive with the metadata, in steps.
+//! Compares the replicas of a newly mounted drive with the metadata, and so finds the ones to erase.
 //!
-//! A drive has up to a quarter of a million replicas. Its mount is confirmed only after the comparison, because the
-//! retention lists that follow the confirmation must name the orphans as incomplete.
+//! A node that has mounted a drive sends the list of its replicas. An *orphan* is a replica that this
+//! metadata has placed, and that its chunk no longer uses. An *unknown* replica was never placed by this
+//! metadata, for example because that was restored from a backup. Orphans are erased, but unknown replicas
+//! are only counted.
+//!
+//! A drive has up to a quarter of a million replicas, so the leader takes one step after each event. It then
+//! proposes [`DriveMounted`] with the findings, and that command checks each orphan again. The mount is
+//! confirmed only after the comparison, because the *retention lists* that follow the confirmation tell the
+//! drive which snapshots its replicas may serve, and must name the orphans as incomplete.
 
 use crate::core::branches::chunks::Cursor;
 use crate::core::calls::ids::Token;
@@ -17,6 +24,7 @@ const STEP_REPLICAS: usize = 1024;
 
 #[derive(Debug)]
 struct Check {
+    /// Identifies the node's request, which waits for the confirmation.
     token: Token,
     /// The command with the findings so far.
     op: DriveMounted,
@@ -43,14 +51,17 @@ impl MountChecks {
         let DriveMounted { drive, orphans, unknown, .. } = &mut check.op;
         let mut cursor = Cursor::default();
         for replica in check.remaining.by_ref().take(STEP_REPLICAS) {
-            // A drive that has missed the deletion of large volumes would otherwise make the command as large.
-            let is_known = orphans.len() >= STEP_REPLICAS && state.is_discarded(*drive, &replica);
-            if !is_known && state.is_orphan(&mut cursor, *drive, &replica) {
+            // A long list omits the orphans whose deletion is already under way. A drive that has missed the
+            // deletion of large volumes would otherwise make the command as large.
+            let may_omit = orphans.len() >= STEP_REPLICAS && state.is_discarded(*drive, &replica);
+            if !may_omit && state.is_orphan(&mut cursor, *drive, &replica) {
                 orphans.push(replica);
             }
-            *unknown +=
-                u32::from(!state.was_placed(&replica) && !state.is_member(&mut cursor, *drive, &replica));
+            if !state.was_placed(&replica) && !state.is_member(&mut cursor, *drive, &replica) {
+                *unknown += 1;
+            }
         }
+
         if check.remaining.as_slice().is_empty() {
             return Some((check.token, check.op.into()));
         }

@@ -1,8 +1,20 @@
-//! Detects metadata that is older than the drives, as after a rollback of the file system of every voter.
+//! Detects metadata that is older than the drives, as after a rollback of the file system of every Raft
+//! voter.
 //!
-//! Raft cannot notice that all its members have forgotten the same entries. After a start, the leader therefore asks
-//! each drive for its inventory, and looks for numbers that the metadata has not issued. Until then, it holds back work
-//! that would erase data or issue those numbers again. See `docs/internals/consistency.md#metadata-rollback`.
+//! Raft cannot notice that all its members have forgotten the same entries. After a start, the leader
+//! therefore asks each drive for its *inventory*, the list of its replicas, and looks for numbers that the
+//! metadata has not issued:
+//!
+//! - the ID of a *branch* (one line of a volume's history), or the *incarnation* of a replica (one
+//!   placement);
+//! - an *epoch*, which numbers the *sessions* (writers) of a branch;
+//! - the number of a chunk's *configuration*, which lists its replicas;
+//! - the index of a *retention list*, which tells a drive which snapshots to keep.
+//!
+//! If it finds one, it stops leading for good. A drive is *unchecked* until its whole inventory has passed.
+//! Meanwhile the leader *holds* back work that would erase data, or that would issue those numbers again and
+//! so hide the evidence. The service shows every request of a node to [`Core::check_rollback`], and calls
+//! [`Core::drop_held_updates`] after each event. See `docs/internals/consistency.md#metadata-rollback`.
 
 use crate::core::branches::chunks::Cursor;
 use crate::core::leader::Core;
@@ -42,21 +54,35 @@ pub(crate) fn session_branch(request: &MetaRequest) -> Option<BranchId> {
 /// The comparison of the drives with the metadata that this process has loaded.
 #[derive(Debug, Default)]
 pub(crate) struct RollbackCheck {
+    /// False if the state cannot be outdated: it is new or restored, or has followed a working leader for
+    /// long.
     is_needed: bool,
     /// The minutes of this process in which another leader has committed an entry.
     followed_minutes: BTreeSet<u64>,
     /// The state's version when this metad became the leader, or `None` on a follower.
     led_from: Option<CommitIndex>,
+    /// The end of the wait for drives that are up and have not reported.
     expects_until: Time,
     checked: BTreeSet<DriveId>,
     first_checked_at: Option<Time>,
     /// The inventory parts that have passed, for each mount and scan of an unchecked drive.
     parts: BTreeMap<(DriveId, Option<MountId>, u32), BTreeSet<u32>>,
+    /// When each drive may be asked again.
     retry_at: BTreeMap<DriveId, Time>,
     /// The drives for which an update was dropped.
     missed_updates: BTreeSet<DriveId>,
+    /// Once the schedules and expiries have been released, they are never held again.
     are_timers_released: bool,
+    /// The description of the change that proves a rollback.
     evidence: Option<String>,
+}
+
+/// The outcome of a part of an inventory that shows no rollback.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Examined {
+    /// The drive has now passed, and needs the updates that were dropped meanwhile.
+    PassedWithMissedUpdates,
+    NothingToSend,
 }
 
 impl RollbackCheck {
@@ -110,7 +136,8 @@ impl RollbackCheck {
         Some(WatchUpdate::ReportInventory { drives, min_epoch: state.first_epoch() })
     }
 
-    /// After a restore, a drive is expected to be ahead until the recovery has its inventory.
+    /// Returns whether the drive has yet to pass. After a restore, it is exempt until the recovery has its
+    /// inventory, because it is expected to be ahead.
     fn is_unchecked(&self, state: &MetaState, drive: DriveId) -> bool {
         self.is_needed
             && !self.checked.contains(&drive)
@@ -118,6 +145,8 @@ impl RollbackCheck {
             && state.recovery().is_none_or(|recovery| recovery.reported.contains(&drive))
     }
 
+    /// Returns whether work may still wait for unchecked drives. Deletions and retention lists wait without a
+    /// limit.
     fn may_hold(&self, now: Time) -> bool {
         self.is_needed && self.first_checked_at.is_none_or(|at| now.since(at) < Span::secs(60 * HOLD_MINUTES))
     }
@@ -137,35 +166,40 @@ impl RollbackCheck {
 
     /// Returns whether no drive has confirmed what the metadata says about the branch.
     fn is_in_doubt(&self, now: Time, state: &MetaState, branch: BranchId) -> bool {
-        self.may_hold(now)
-            && match state.drives_of(branch).as_slice() {
-                [] => branch.0 > state.header().last_branch,
-                drives => drives.iter().all(|(drive, _)| self.is_unchecked(state, *drive)),
-            }
+        if !self.may_hold(now) {
+            return false;
+        }
+        match state.drives_of(branch).as_slice() {
+            // A branch whose ID has not been issued yet may stem from the forgotten entries.
+            [] => branch.0 > state.header().last_branch,
+            drives => drives.iter().all(|(drive, _)| self.is_unchecked(state, *drive)),
+        }
     }
 
     /// Returns whether the leader's schedules and expiries must wait.
     pub(crate) fn holds_timers(&mut self, now: Time, state: &MetaState) -> bool {
-        self.are_timers_released = self.are_timers_released
-            || !(self.expects_reports(now, state)
-                || state.branches().keys().any(|branch| self.is_in_doubt(now, state, *branch)));
-        !self.are_timers_released
+        if self.are_timers_released {
+            return false;
+        }
+        let must_wait = self.expects_reports(now, state)
+            || state.branches().keys().any(|branch| self.is_in_doubt(now, state, *branch));
+        self.are_timers_released = !must_wait;
+        must_wait
     }
 
     /// Returns whether the node must repeat the request later.
     fn holds_request(&self, now: Time, state: &MetaState, request: &MetaRequest) -> bool {
         match request {
+            // A confirmed mount has its orphans erased, and outdated metadata cannot tell which replicas
+            // those are.
             MetaRequest::DriveMounted { node, drive, .. } => {
                 self.is_unchecked(state, *drive) && !state.is_on_other_node(*drive, *node)
             }
+            // An attach issues an epoch. If that catches up with the one on the drives, the evidence is gone.
             MetaRequest::Attach { volume, .. } if self.may_hold(now) => {
-                state.resolve(volume).is_some_and(|branch| {
-                    self.is_in_doubt(now, state, branch)
-                        || state
-                            .drives_of(branch)
-                            .iter()
-                            .any(|(drive, _)| self.is_expected(now, state, *drive))
-                })
+                let Some(branch) = state.resolve(volume) else { return false };
+                self.is_in_doubt(now, state, branch)
+                    || state.drives_of(branch).iter().any(|(drive, _)| self.is_expected(now, state, *drive))
             }
             // The list must stay pending for `is_unknown_list`.
             MetaRequest::RetentionStored { drive, .. } => self.is_unchecked(state, *drive),
@@ -180,15 +214,20 @@ impl RollbackCheck {
         }
     }
 
-    /// Returns whether the update must be dropped. The leader repeats all of these.
-    fn holds_update(&mut self, now: Time, state: &MetaState, update: &WatchUpdate) -> bool {
+    /// Decides whether an update to a node must be dropped, and notes that for its drive. The leader repeats
+    /// all of these.
+    fn decide_to_drop(&mut self, now: Time, state: &MetaState, update: &WatchUpdate) -> bool {
         match update {
+            // Outdated metadata could delete a replica that is in use, or release a newer snapshot with an
+            // old list.
             WatchUpdate::Delete { drive, .. } | WatchUpdate::Retention { drive, .. } => {
-                let is_unchecked = self.is_unchecked(state, *drive);
+                if self.is_unchecked(state, *drive) {
+                    self.missed_updates.insert(*drive);
+                    return true;
+                }
                 // An exempt drive stays exempt, because `led_from` no longer bounds its lists.
-                let drives = if is_unchecked { &mut self.missed_updates } else { &mut self.checked };
-                drives.insert(*drive);
-                is_unchecked
+                self.checked.insert(*drive);
+                false
             }
             WatchUpdate::Fenced { branch, .. } | WatchUpdate::Resized { branch, .. } => {
                 self.is_in_doubt(now, state, *branch)
@@ -215,20 +254,27 @@ impl RollbackCheck {
                 && !state.is_on_other_node(*drive, from)
                 && self.retry_at.get(drive).is_none_or(|at| *at <= now)
         });
+        if drives.is_empty() {
+            return None;
+        }
+
         self.retry_at.extend(drives.iter().map(|drive| (*drive, now + RETRY_INTERVAL)));
-        (!drives.is_empty()).then(|| WatchUpdate::ReportInventory { drives, min_epoch: state.first_epoch() })
+        Some(WatchUpdate::ReportInventory { drives, min_epoch: state.first_epoch() })
     }
 
-    /// Examines a part of an inventory. Returns whether the drive has now passed, and has missed updates meanwhile.
+    /// Examines the request if it is a part of an unchecked drive's inventory.
     ///
     /// # Errors
     /// Returns the evidence if the drive is ahead of `state`, which must include everything that is committed.
-    fn examine(&mut self, now: Time, state: &MetaState, request: &MetaRequest) -> Result<bool, String> {
+    fn examine(&mut self, now: Time, state: &MetaState, request: &MetaRequest) -> Result<Examined, String> {
         let MetaRequest::Inventory { node, drive, mounts, scan, part, parts, branches, .. } = request else {
-            return Ok(false);
+            return Ok(Examined::NothingToSend);
         };
-        let is_wanted = self.is_unchecked(state, *drive) && !state.is_on_other_node(*drive, *node);
-        let Some(led_from) = self.led_from.filter(|_| is_wanted) else { return Ok(false) };
+        let Some(led_from) = self.led_from else { return Ok(Examined::NothingToSend) };
+        if !self.is_unchecked(state, *drive) || state.is_on_other_node(*drive, *node) {
+            return Ok(Examined::NothingToSend);
+        }
+
         for stored in branches {
             if let Some(change) = unknown_change(state, led_from, *drive, stored) {
                 return Err(format!(
@@ -239,17 +285,20 @@ impl RollbackCheck {
                 ));
             }
         }
+
         // The other parts are on their way, and another request would repeat all of them.
         self.retry_at.insert(*drive, now + RETRY_INTERVAL);
         let passed = self.parts.entry((*drive, mounts.last().copied(), *scan)).or_default();
         passed.insert(*part);
         if !(0..*parts).all(|part| passed.contains(&part)) {
-            return Ok(false);
+            return Ok(Examined::NothingToSend);
         }
+
         self.parts.retain(|(other, ..), _| other != drive);
         self.checked.insert(*drive);
         self.first_checked_at.get_or_insert(now);
-        Ok(self.missed_updates.remove(drive))
+        let has_missed_updates = self.missed_updates.remove(drive);
+        Ok(if has_missed_updates { Examined::PassedWithMissedUpdates } else { Examined::NothingToSend })
     }
 }
 
@@ -267,23 +316,34 @@ fn unknown_change(
     if stored.replicas.iter().any(|replica| replica.incarnation.0 > state.header().last_incarnation) {
         return Some("a new copy");
     }
-    let row = state.branches().get(&stored.branch).filter(|_| !state.is_frozen(stored.branch))?;
+
+    let row = state.branches().get(&stored.branch)?;
+    // After a restore, the drives are expected to be ahead of a branch that has not been reconstructed yet.
+    if state.is_frozen(stored.branch) {
+        return None;
+    }
+
     let mut cursor = Cursor::default();
-    stored.replicas.iter().find_map(|replica| {
-        let known = cursor.get(state, stored.branch, replica.chunk)?;
-        // A leftover may stem from metadata that was lost before a restore.
-        if known.member(drive)?.location.incarnation != replica.incarnation {
-            None
-        } else if stored.epoch > row.epoch {
-            Some("an attachment")
-        } else if is_unknown_list(state, led_from, drive, stored) {
-            Some("a change to the snapshots, name or size")
-        } else {
-            // A replica is created before its first configuration is committed.
-            (replica.configuration.number.0 > known.number.0.max(1))
-                .then_some("a change to the in-sync copies")
+    for replica in &stored.replicas {
+        // Only members count. A leftover replica may stem from metadata that was lost before a restore.
+        let Some(known) = cursor.get(state, stored.branch, replica.chunk) else { continue };
+        let Some(member) = known.member(drive) else { continue };
+        if member.location.incarnation != replica.incarnation {
+            continue;
         }
-    })
+
+        if stored.epoch > row.epoch {
+            return Some("an attachment");
+        }
+        if is_unknown_list(state, led_from, drive, stored) {
+            return Some("a change to the snapshots, name or size");
+        }
+        // A replica is created before its first configuration is committed.
+        if replica.configuration.number.0 > known.number.0.max(1) {
+            return Some("a change to the in-sync copies");
+        }
+    }
+    None
 }
 
 /// Returns whether no leader can have derived the drive's retention list from `state`, which must have the branch.
@@ -320,32 +380,41 @@ impl Core {
         if !self.leader || !self.rollback.is_needed {
             return None;
         }
+
+        // An order can reach the node only over its watch stream.
         let watcher = self.watch.watcher(from);
-        if watcher.is_some()
-            && let Some(order) = self.rollback.ask(self.now, state, from, request)
-        {
-            self.push(from, order);
+        if watcher.is_some() {
+            let order = self.rollback.ask(self.now, state, from, request);
+            if let Some(order) = order {
+                self.push(from, order);
+            }
         }
+
         match (self.rollback.examine(self.now, state, request), watcher) {
             (Err(evidence), _) => {
                 self.rollback.evidence = Some(evidence);
                 self.step_down();
             }
             // This makes the dropped updates due at once.
-            (Ok(true), Some(process)) => self.watch.open(from, process),
+            (Ok(Examined::PassedWithMissedUpdates), Some(process)) => self.watch.open(from, process),
             (Ok(_), _) => {}
         }
+
         if let MetaRequest::Inventory { drive, .. } = request {
             // Only a recovery needs inventories in the log.
-            let is_recovering = state.recovery().is_some_and(|r| !r.reported.contains(drive));
-            return (!is_recovering).then_some(MetaResponse::Ok);
+            let is_recovering = state.recovery().is_some_and(|recovery| !recovery.reported.contains(drive));
+            return if is_recovering { None } else { Some(MetaResponse::Ok) };
         }
-        self.rollback.holds_request(self.now, state, request).then_some(MetaResponse::Unavailable)
+        if self.rollback.holds_request(self.now, state, request) {
+            return Some(MetaResponse::Unavailable);
+        }
+        None
     }
 
+    /// Removes the updates that must wait for the check from the effects, before those are carried out.
     pub(crate) fn drop_held_updates(&mut self, state: &MetaState) {
         self.effects.retain(|effect| match effect {
-            ServiceEffect::Push { update, .. } => !self.rollback.holds_update(self.now, state, update),
+            ServiceEffect::Push { update, .. } => !self.rollback.decide_to_drop(self.now, state, update),
             _ => true,
         });
     }

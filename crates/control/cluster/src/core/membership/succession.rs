@@ -1,4 +1,5 @@
-//! Decides whether a new blockd process may take the place of its node's previous one.
+//! Decides whether a new blockd process may take the place of its node's previous one. The leader calls
+//! [`Core::admit_process`] for each registration, before it proposes anything.
 //!
 //! A clone of a host has the node's key, and can have any process number. But the lock on the state directory allows
 //! only one process at a time, so two that overlap run on different hosts. A new process therefore waits while the
@@ -74,26 +75,9 @@ impl Core {
         if attempt == RegistrationAttempt::Unspecified {
             return Ok(());
         }
-        let now = self.now;
+
         let key = (id, request.data_address.clone(), request.process);
-        let last_seen = self.current_report(state, id).map(|heartbeat| heartbeat.at);
-        self.succession.contenders.retain(|_, contender| now.since(contender.last_request) < FORGET_AFTER);
-        let contender = self.succession.contenders.entry(key.clone()).or_insert(Contender {
-            first_request: now,
-            last_request: now,
-            is_inherited: attempt == RegistrationAttempt::Deferred,
-            is_clone: false,
-        });
-        contender.last_request = now;
-        // Heartbeats that were queued during a stall of this leader prove nothing.
-        let proof_at = contender.first_request.max(self.since) + OVERLAP;
-        // A new state directory has process number 0, and is no copy.
-        let is_elsewhere = request.process > 0
-            && !request.boot_id.is_empty()
-            && metad_boot_id.is_some_and(|boot_id| boot_id[..] != request.boot_id[..]);
-        contender.is_clone = attempt == RegistrationAttempt::Clone
-            || is_elsewhere
-            || last_seen.is_some_and(|at| at >= proof_at);
+        let contender = self.judge_contender(state, request, metad_boot_id, key.clone());
         if contender.is_clone {
             return Err(cloned(&node.name));
         }
@@ -102,21 +86,16 @@ impl Core {
         let must_wait = if has_moved || contender.is_inherited {
             !self.is_silent(state, request)
         } else {
-            let may_be_searching = now < self.leader_since + FIND_LEADER
-                && !self.liveness.heartbeats.contains_key(&id)
-                && node.process.0 > 0
-                && node.down.is_none()
-                && !node.is_stopped();
-            // An ordinary restart does not wait, because the watch stream has closed with its process.
-            last_seen.is_some() || may_be_searching
+            self.may_still_run(state, id)
         };
         // A process that has just been admitted has had no time for a heartbeat.
         let has_rival = self.succession.admitted.get(&id).is_some_and(|(at, address)| {
-            *address != request.data_address && now.since(*at) < state.settings().node_dead()
+            *address != request.data_address && self.now.since(*at) < state.settings().node_dead()
         });
         if must_wait || has_rival || attempt == RegistrationAttempt::Unbound {
             return Err(deferred(&node.name, &node.address));
         }
+
         self.succession.contenders.remove(&key);
         // With an equal number, the previous process could return and act as the node too.
         if has_moved && (1..=node.process.0).contains(&request.process) {
@@ -128,8 +107,54 @@ impl Core {
                 up: false,
             });
         }
-        self.succession.admitted.insert(id, (now, request.data_address.clone()));
+        self.succession.admitted.insert(id, (self.now, request.data_address.clone()));
         Ok(())
+    }
+
+    /// Records the request of the process that has this `key`, and decides whether it is a clone.
+    fn judge_contender(
+        &mut self,
+        state: &MetaState,
+        request: &RegisterRequest,
+        metad_boot_id: Option<[u8; 16]>,
+        key: (NodeId, String, u64),
+    ) -> Contender {
+        let now = self.now;
+        let attempt = request.attempt();
+        let last_heartbeat = self.current_report(state, NodeId(request.node)).map(|heartbeat| heartbeat.at);
+
+        self.succession.contenders.retain(|_, contender| now.since(contender.last_request) < FORGET_AFTER);
+        let contender = self.succession.contenders.entry(key).or_insert(Contender {
+            first_request: now,
+            last_request: now,
+            is_inherited: attempt == RegistrationAttempt::Deferred,
+            is_clone: false,
+        });
+        contender.last_request = now;
+
+        // Heartbeats that were queued during a stall of this leader prove nothing.
+        let proof_at = contender.first_request.max(self.since) + OVERLAP;
+        let overlaps = last_heartbeat.is_some_and(|at| at >= proof_at);
+
+        // A new state directory has process number 0, and is no copy.
+        let is_under_other_kernel = request.process > 0
+            && !request.boot_id.is_empty()
+            && metad_boot_id.is_some_and(|boot_id| boot_id[..] != request.boot_id[..]);
+
+        contender.is_clone = attempt == RegistrationAttempt::Clone || is_under_other_kernel || overlaps;
+        *contender
+    }
+
+    /// Returns whether the node's previous process is connected, or may not have found this new leader yet.
+    /// After an ordinary restart it is neither, because its watch stream has closed with it.
+    fn may_still_run(&self, state: &MetaState, id: NodeId) -> bool {
+        let node = &state.nodes()[&id];
+        let may_be_searching = self.now < self.leader_since + FIND_LEADER
+            && !self.liveness.heartbeats.contains_key(&id)
+            && node.process.0 > 0
+            && node.down.is_none()
+            && !node.is_stopped();
+        self.current_report(state, id).is_some() || may_be_searching
     }
 
     /// Returns whether the previous process of the request's node is unreachable for this leader and all other nodes.
