@@ -6,6 +6,10 @@
 //! When more than a third of the nodes are down, the cause is assumed to be external, such as power or a
 //! switch. Such a *mass failure* does not count as a flap, and no replicas are rebuilt during it. When it
 //! ends, the nodes that are still down get the full `down_out` interval to return.
+//!
+//! The failure detector, the planner of rebuilds and the commands of nodes use these queries. `down_out` is
+//! the setting after which the replicas on a node that is down are rebuilt elsewhere. An *uptime* counts the
+//! time for which metad has run, so that a change of the date does not affect it.
 
 use crate::state::MetaState;
 use proto::{NodeId, Span};
@@ -32,12 +36,14 @@ impl MetaState {
         let known = || self.nodes.values().filter(|n| n.process.0 > 0);
         known().filter(|n| n.down.is_some()).count() * 3 > known().count()
     }
+
     /// Records the end of a mass failure. `before` is whether there was one before the nodes changed.
     pub(crate) fn note_mass_failure_end(&mut self, before: bool) {
         if before && !self.is_mass_failure() {
             self.header.mass_failure_ended_uptime_ms = self.uptime_ms();
         }
     }
+
     /// Returns when the `down_out` interval starts for a node or drive that went down at `since`. Both
     /// are uptimes.
     pub fn down_out_start(&self, since: u64) -> u64 {
@@ -52,8 +58,13 @@ impl MetaState {
         if node.down.is_none() {
             return stored;
         }
+
         let since = node.down_uptime_ms;
-        let before = if since.saturating_sub(node.up_uptime_ms) >= STABLE_AFTER_MS { 0 } else { stored };
+        let was_stable = since.saturating_sub(node.up_uptime_ms) >= STABLE_AFTER_MS;
+        let before = if was_stable { 0 } else { stored };
+
+        // The outage is not the node's fault in a mass failure, before its first start, or during
+        // maintenance.
         let in_mass_failure = self.is_mass_failure() || self.header.mass_failure_ended_uptime_ms >= since;
         if in_mass_failure || node.process.0 == 0 || node.maintenance_ms.is_some() {
             before

@@ -1,4 +1,10 @@
 //! The state of drives and replicas according to the latest heartbeats, which can be ahead of the replicated state.
+//!
+//! These queries run on the leader, for status output and for decisions that must not wait until a failure
+//! has been committed. A drive *serves* if its node has it mounted and answers requests for it. A node is
+//! marked down only after the setting `node_dead` has passed without a heartbeat, but its *watch stream*, on
+//! which metad pushes updates, closes as soon as its process dies. *History memory* is the memory in which a
+//! drive indexes small writes after snapshots.
 
 use crate::core::commands::total;
 use crate::core::leader::Core;
@@ -34,8 +40,8 @@ impl Core {
 
     /// Returns whether the drive's node is reporting, but not that the drive works.
     pub(crate) fn is_unserved(&self, state: &MetaState, id: DriveId) -> bool {
-        let report = self.current_report(state, state.drives()[&id].node);
-        report.is_some_and(|report| !report.drives.iter().any(|d| d.drive == id && d.serving && !d.failed))
+        let Some(report) = self.current_report(state, state.drives()[&id].node) else { return false };
+        !report.drives.iter().any(|status| status.drive == id && status.serving && !status.failed)
     }
 
     /// Returns whether the drive counts as up although no running process of its node reports that it serves.
@@ -61,15 +67,25 @@ impl Core {
         suspect.flat_map(|(_, branches)| branches.keys().copied()).collect()
     }
 
-    pub(crate) fn availability(&self, state: &MetaState, branch: BranchId, m: &Member) -> Availability {
-        let location = m.location;
-        let heartbeat = self.liveness.current(self.now, state.settings().node_dead(), location.node);
-        let status = heartbeat.and_then(|h| h.drives.iter().find(|d| d.drive == location.drive));
-        match status.filter(|s| s.serving && !s.failed && !state.drive_down(location.drive)) {
-            None => Availability::Unreachable,
-            Some(_) if m.state == MemberState::Stale => Availability::Resyncing,
-            Some(s) if s.in_doubt.binary_search(&branch).is_ok() => Availability::InDoubt,
-            Some(_) => Availability::Complete,
+    /// Returns how usable one replica of the branch is now.
+    pub(crate) fn availability(&self, state: &MetaState, branch: BranchId, member: &Member) -> Availability {
+        let location = member.location;
+        let Some(heartbeat) = self.liveness.current(self.now, state.settings().node_dead(), location.node)
+        else {
+            return Availability::Unreachable;
+        };
+        let Some(status) = heartbeat.drives.iter().find(|status| status.drive == location.drive) else {
+            return Availability::Unreachable;
+        };
+
+        if !status.serving || status.failed || state.drive_down(location.drive) {
+            Availability::Unreachable
+        } else if member.state == MemberState::Stale {
+            Availability::Resyncing
+        } else if status.in_doubt.binary_search(&branch).is_ok() {
+            Availability::InDoubt
+        } else {
+            Availability::Complete
         }
     }
 
@@ -109,6 +125,7 @@ impl Core {
         })
     }
 
+    /// Describes one drive or slice for clients.
     pub(crate) fn drive_view(&self, state: &MetaState, id: DriveId) -> v1::Drive {
         let drive = &state.drives()[&id];
         let node = state.nodes().get(&drive.node);
@@ -124,6 +141,7 @@ impl Core {
         } else {
             DriveState::Up
         };
+
         let (capacity, used) = self.space(state, id);
         let status = self.liveness.drive(drive.node, id);
         v1::Drive {
@@ -141,11 +159,7 @@ impl Core {
             replicas: state.replicas_on(id),
             volumes: state.index().uses.get(&id).map_or(0, |u| u32::try_from(u.len()).unwrap_or(u32::MAX)),
             bad_blocks: self.bad_blocks_on(state, id).iter().map(|d| u64::from(d.blocks)).sum(),
-            scrub_percent: self
-                .liveness
-                .drive(drive.node, id)
-                .filter(|s| s.serving)
-                .map(|s| s.scrub_percent.into()),
+            scrub_percent: status.filter(|status| status.serving).map(|status| status.scrub_percent.into()),
             errors: state.drive_errors(id),
             last_scrub: state.last_scrub(id),
             pool: state.pool_of(id).to_owned(),

@@ -1,14 +1,22 @@
-//! Failure detection for nodes, drives and sessions, based on heartbeats.
+//! The leader's failure detector for nodes, drives and sessions, based on heartbeats.
 //!
-//! Heartbeats are kept only in the leader's memory. A conclusion takes effect when it is committed as a
-//! command. With `node_dead` as the period:
+//! [`Core::maintain_liveness`] runs after events, and checks the nodes that have sent a heartbeat or are
+//! overdue. Heartbeats are kept only in the leader's memory. A conclusion takes effect when it is committed
+//! as a command. With the setting `node_dead` as the period:
 //!
 //! - A node is down if *this leader* has received no heartbeat from it for a full period, or if it has
-//!   reached fewer than half of its live peers over the data network for that long.
-//!   For a new leader, the period starts with the first heartbeat from any node, because the nodes have to
-//!   find it first. A node that its peers still reach gets longer for that.
+//!   reached fewer than half of its live peers over the data network for that long. For a new leader, the
+//!   period starts with the first heartbeat from any node, because the nodes have to find it first. A node
+//!   that its peers still reach gets longer for that.
 //! - Silence may be the fault of the leader's own disk or links. It counts only if these have worked since it began.
 //! - A drive is down if its node reports that it failed, or has not served it for a full period.
+//!
+//! Heartbeats also list the node's *sessions*. A session is the only writer of a *branch* (one line of a
+//! volume's history), and is numbered by an *epoch*. The leader *fences* a session that the metadata has
+//! ended, which tells its node to stop it. It *releases* a session that exists only in the metadata.
+//!
+//! Three times in [`Core`] matter here. `leader_since` is the start of this leadership, `since` is the start
+//! of its uninterrupted listening, and `worked_at` is when its disk and links were last shown to work.
 //!
 //! A wrong conclusion can affect availability, but never consistency.
 
@@ -20,7 +28,8 @@ use crate::core::leader::Core;
 use crate::core::membership::flapping::hold_down;
 use crate::state::MetaState;
 use crate::stored::{
-    DriveDown, DriveFill, DriveGrown, DriveUp, LossAcceptanceExpired, NodeDown, NodeUp, Phase, Release,
+    Branch, DriveDown, DriveFill, DriveGrown, DriveUp, LossAcceptanceExpired, NodeDown, NodeUp, Phase,
+    Release,
 };
 use proto::control::health::{FileSystemSpace, Stall};
 use proto::control::{DriveStatus, SessionState, SessionStatus, WatchUpdate};
@@ -95,9 +104,9 @@ impl Liveness {
     /// Returns whether another live node reports that it reaches this one.
     pub(crate) fn is_reached(&self, now: Time, state: &MetaState, node: NodeId) -> bool {
         let period = state.settings().node_dead();
-        self.heartbeats
-            .iter()
-            .any(|(n, h)| *n != node && now.since(h.at) < period && h.reaches.contains(&node))
+        self.heartbeats.iter().any(|(peer, heartbeat)| {
+            *peer != node && now.since(heartbeat.at) < period && heartbeat.reaches.contains(&node)
+        })
     }
 
     /// Returns whether the drive has failed and has not served since. The heartbeats stop showing the failure when a
@@ -108,10 +117,11 @@ impl Liveness {
 
     /// Returns the capacity and used bytes of a drive, as last reported.
     pub(crate) fn space(&self, node: NodeId, drive: DriveId) -> Option<(u64, u64)> {
-        let status = self.heartbeats.get(&node)?.drives.iter().find(|d| d.drive == drive)?;
+        let status = self.drive(node, drive)?;
         Some((status.capacity, status.used))
     }
 
+    /// Returns the status of a drive in the node's last heartbeat, however old that is.
     pub(crate) fn drive(&self, node: NodeId, drive: DriveId) -> Option<&DriveStatus> {
         self.heartbeats.get(&node)?.drives.iter().find(|d| d.drive == drive)
     }
@@ -170,6 +180,8 @@ impl Core {
         // Half an interval is the margin for a heartbeat that is sent late.
         let overdue_at = last + Span(HEARTBEAT_INTERVAL.0 * 3 / 2);
         let is_unproven = self.worked_at.is_some_and(|at| at < overdue_at && self.now < at + STALL_MAX);
+
+        // A node that shows other signs of life may still be looking for this new leader.
         let is_searching = self.now < self.leader_since + FIRST_HEARTBEAT_WAIT
             && !self.liveness.heartbeats.contains_key(&node)
             && (self.liveness.is_reached(self.now, state, node) || self.succession.has_seen(node));
@@ -200,12 +212,14 @@ impl Core {
             && !self.liveness.is_reached(self.now, state, node)
     }
 
+    /// Checks the nodes that have sent a heartbeat since the last call, and all nodes from time to time.
     pub(crate) fn maintain_liveness(&mut self, state: &MetaState) {
         let fresh = std::mem::take(&mut self.liveness.fresh);
         if fresh.is_empty() && self.now < self.liveness.next_check {
             return;
         }
         self.observe_jobs(state);
+
         let period = state.settings().node_dead();
         let checks_all = self.now >= self.liveness.all_checked_until.min(self.liveness.next_check);
         if checks_all {
@@ -216,26 +230,31 @@ impl Core {
         for node in &fresh {
             self.check_isolation(*node, period);
         }
-        let nodes: Vec<NodeId> = match checks_all {
-            true => state.nodes().keys().copied().collect(),
-            false => fresh.iter().copied().filter(|node| state.nodes().contains_key(node)).collect(),
+        let nodes: Vec<NodeId> = if checks_all {
+            state.nodes().keys().copied().collect()
+        } else {
+            fresh.iter().copied().filter(|node| state.nodes().contains_key(node)).collect()
         };
         for node in nodes {
             self.check_node(state, node, period);
         }
+
         for node in fresh {
             self.check_drives(state, node, period);
             self.check_drive_usage(state, node);
             self.check_sessions(state, node);
         }
         self.check_speeds(state);
-        let watched = state.nodes().values().any(|n| n.down.is_none());
-        self.liveness.next_check = if watched { self.now + check_interval(period) } else { Time::NEVER };
+
+        let is_any_up = state.nodes().values().any(|node| node.down.is_none());
+        self.liveness.next_check = if is_any_up { self.now + check_interval(period) } else { Time::NEVER };
     }
 
+    /// Notes whether the node reaches fewer than half of the other nodes that send heartbeats.
     fn check_isolation(&mut self, node: NodeId, period: Span) {
         let Some(heartbeat) = self.liveness.current(self.now, period, node) else { return };
-        let is_live_peer = |(n, h): &(&NodeId, &LastHeartbeat)| **n != node && self.now.since(h.at) < period;
+        let is_live_peer =
+            |(peer, last): &(&NodeId, &LastHeartbeat)| **peer != node && self.now.since(last.at) < period;
         let mut peers = 0;
         let mut reached = 0;
         // Both collections are sorted.
@@ -245,6 +264,7 @@ impl Core {
             peers += 1;
             reached += usize::from(reaches.peek() == Some(&peer));
         }
+
         if reached * 2 < peers {
             let now = self.now;
             self.liveness.isolated_since.entry(node).or_insert(now);
@@ -266,71 +286,83 @@ impl Core {
             self.liveness.missed_since.remove(&id);
             return false;
         }
-        now.since(*self.liveness.missed_since.entry(id).or_insert(now)) >= STALL_MAX.max(period)
+        let missed_since = *self.liveness.missed_since.entry(id).or_insert(now);
+        now.since(missed_since) >= STALL_MAX.max(period)
     }
 
+    /// Proposes to mark the node down or up, if its heartbeats call for that.
     fn check_node(&mut self, state: &MetaState, id: NodeId, period: Span) {
         let is_missed = self.check_missed(state, id, period);
         let node = &state.nodes()[&id];
-        let heartbeat = self.liveness.heartbeats.get(&id);
+
+        // Neither silence nor isolation counts from before this leader was listening.
         let since = self.listening_since();
-        let last = heartbeat.map_or(since, |h| h.at.max(since));
-        let silent = is_missed || self.now.since(last) >= period;
+        let last = self.liveness.heartbeats.get(&id).map_or(since, |heartbeat| heartbeat.at.max(since));
+        let is_silent = is_missed || self.now.since(last) >= period;
         let isolated_since = self.liveness.isolated_since.get(&id).copied();
-        let isolated = isolated_since.is_some_and(|t| !silent && self.now.since(t.max(self.since)) >= period);
-        let expected_changes = node.changes;
-        if silent || isolated_since.is_some() {
+        let is_long_isolated =
+            !is_silent && isolated_since.is_some_and(|at| self.now.since(at.max(self.since)) >= period);
+        if is_silent || isolated_since.is_some() {
             self.liveness.stable_since.remove(&id);
         }
-        if node.down.is_none()
-            && (isolated || is_missed || (silent && !self.is_silence_excused(state, id, last)))
-        {
-            let cause = if silent { DownCause::NoHeartbeat } else { DownCause::Isolated };
-            self.propose_internal(
-                ProposalKey::Node(id),
-                NodeDown { node: id, expected_changes, cause: cause.into() }.into(),
-            );
-            return;
+
+        let has_failed =
+            is_long_isolated || is_missed || (is_silent && !self.is_silence_excused(state, id, last));
+        if node.down.is_none() && has_failed {
+            let cause = if is_silent { DownCause::NoHeartbeat } else { DownCause::Isolated };
+            let down = NodeDown { node: id, expected_changes: node.changes, cause: cause.into() };
+            self.propose_internal(ProposalKey::Node(id), down.into());
+        } else {
+            self.check_return(state, id, period);
         }
-        let Some(heartbeat) = heartbeat.filter(|h| self.now.since(h.at) < period) else { return };
+    }
+
+    /// Proposes [`NodeUp`] for a node that is back after an outage, or that has restarted without being
+    /// marked down.
+    fn check_return(&mut self, state: &MetaState, id: NodeId, period: Span) {
+        let Some(heartbeat) = self.liveness.current(self.now, period, id) else { return };
         let process = heartbeat.process;
-        if isolated_since.is_none() {
-            let now = self.now;
-            self.liveness.stable_since.entry(id).or_insert(now);
+        let is_connected = !self.liveness.isolated_since.contains_key(&id);
+        if is_connected {
+            self.liveness.stable_since.entry(id).or_insert(self.now);
         }
-        let back =
-            node.down.is_some() && isolated_since.is_none() && self.hold_down_left(state, id).is_none();
-        if process >= node.process && (back || (node.down.is_none() && process > node.process)) {
-            self.propose_internal(
-                ProposalKey::Node(id),
-                NodeUp { node: id, expected_changes, process }.into(),
-            );
+
+        let node = &state.nodes()[&id];
+        let is_due = if node.down.is_some() {
+            is_connected && self.hold_down_left(state, id).is_none() && process >= node.process
+        } else {
+            process > node.process
+        };
+        if is_due {
+            let up = NodeUp { node: id, expected_changes: node.changes, process };
+            self.propose_internal(ProposalKey::Node(id), up.into());
         }
     }
 
     /// Returns the remaining hold-down time of a node that is alive but kept down by flap damping.
     pub(crate) fn hold_down_left(&self, state: &MetaState, id: NodeId) -> Option<Span> {
         let period = state.settings().node_dead();
-        self.liveness.current(self.now, period, id).filter(|_| state.node_down(id))?;
+        let is_alive = self.liveness.current(self.now, period, id).is_some();
+        if !is_alive || !state.node_down(id) {
+            return None;
+        }
         let stable = self.liveness.stable_since.get(&id).map_or(Span(0), |t| self.now.since(*t));
         let hold_down = hold_down(state.flap_count(id));
         (stable < hold_down).then(|| Span(hold_down.0 - stable.0))
     }
 
+    /// Proposes to mark the node's drives down or up, according to its last heartbeat.
     fn check_drives(&mut self, state: &MetaState, node: NodeId, period: Span) {
         let now = self.now;
-        let own_drives: Vec<DriveId> = state
-            .drives()
-            .iter()
-            .filter(|(_, d)| d.node == node && !d.mounts.is_empty())
-            .map(|(i, _)| *i)
-            .collect();
-        for id in own_drives {
-            let drive = &state.drives()[&id];
+        // A drive without a confirmed mount is not expected to serve yet.
+        for (&id, drive) in
+            state.drives().iter().filter(|(_, row)| row.node == node && !row.mounts.is_empty())
+        {
             let status = self.liveness.drive(node, id);
             let failed = status.is_some_and(|s| s.failed);
             let serves = status.is_some_and(|s| s.serving && !s.failed);
             let expected_changes = drive.changes;
+
             if serves {
                 self.liveness.unserved_since.remove(&id);
                 self.liveness.failed.remove(&id);
@@ -342,6 +374,7 @@ impl Core {
                 }
                 continue;
             }
+
             if failed {
                 self.liveness.failed.insert(id);
             }
@@ -359,21 +392,28 @@ impl Core {
     fn check_drive_usage(&mut self, state: &MetaState, node: NodeId) {
         let Some(heartbeat) = self.liveness.heartbeats.get(&node) else { return };
         let mut crossed: Vec<(DriveId, Op)> = Vec::new();
-        for d in heartbeat.drives.iter().filter(|d| d.serving && !d.failed && d.capacity > 0) {
-            let Some(row) = state.drives().get(&d.drive).filter(|r| r.node == node) else { continue };
-            if row.has_grown_to(d.capacity) {
-                crossed.push((d.drive, DriveGrown { drive: d.drive, capacity: d.capacity }.into()));
+        for status in &heartbeat.drives {
+            let DriveStatus { drive, capacity, used, .. } = *status;
+            let Some(row) = state.drives().get(&drive) else { continue };
+            if !status.serving || status.failed || capacity == 0 || row.node != node {
+                continue;
             }
+
+            if row.has_grown_to(capacity) {
+                crossed.push((drive, DriveGrown { drive, capacity }.into()));
+            }
+
             let was = row.fill.map(|filled| filled.level());
-            let percent = d.used.saturating_mul(100).div_ceil(d.capacity);
+            let percent = used.saturating_mul(100).div_ceil(capacity);
             let fill = state.settings().fill(percent, was);
             if fill != was {
                 let fill = fill.map(i32::from);
                 let percent = u8::try_from(percent).map_or(100, u32::from);
                 let expected_changes = row.changes;
-                crossed.push((d.drive, DriveFill { drive: d.drive, expected_changes, fill, percent }.into()));
+                crossed.push((drive, DriveFill { drive, expected_changes, fill, percent }.into()));
             }
         }
+
         for (drive, op) in crossed {
             self.propose_internal(ProposalKey::Drive(drive), op);
         }
@@ -386,72 +426,109 @@ impl Core {
     fn check_sessions(&mut self, state: &MetaState, node: NodeId) {
         let Some(heartbeat) = self.liveness.heartbeats.get(&node) else { return };
         let process = heartbeat.process;
-        let now = self.now;
-        let named: BTreeMap<(BranchId, Epoch), SessionStatus> =
-            heartbeat.sessions.iter().map(|s| ((s.branch, s.epoch), s.clone())).collect();
-        for (key, reported) in &named {
-            let (branch, epoch) = *key;
-            if state.is_withheld(branch) {
-                // The session continues as if there were no leader until the drives have reported.
-                continue;
-            }
-            let row = state.branches().get(&branch);
-            let current = row.map(|b| b.epoch);
-            let ended = match row {
-                // The session was detached or released, so none of its proposals can be applied. If it is
-                // closing, it may only be waiting for the response to its detach, so it gets a grace period.
-                Some(r) if r.epoch == epoch && r.session.is_none() => {
-                    let since = *self.liveness.absent_since.entry(*key).or_insert(now);
-                    reported.state != SessionState::Closing || now.since(since) >= CLOSING_TIMEOUT
-                }
-                Some(r) => r.epoch != epoch,
-                None => true,
-            };
-            let behind =
-                row.filter(|r| !ended && r.sealing.is_some_and(|s| reported.generation <= s.generation));
-            if behind.is_some() {
-                // The session may have missed the seal. A duplicate notification is harmless.
-                self.send_views(state, branch);
-            }
-            if row.is_some_and(|r| !ended && r.phase() != Phase::Creating && reported.size != r.geometry.size)
-            {
-                self.send_size(state, branch);
-            }
-            if row.is_some_and(|r| !ended && reported.settings_revision < r.settings_revision) {
-                // The response to any lookup carries the settings.
-                self.send_chunks(state, branch, &[ChunkIndex(0)]);
-            }
-            if !ended && row.is_some() && reported.job.map(|j| j.job) != state.running_job(branch) {
-                self.send_job(state, branch);
-            }
-            if row.is_some_and(|r| !ended && r.loss_accepted && reported.state == SessionState::Serving) {
-                self.propose_internal(
-                    ProposalKey::Branch(branch),
-                    LossAcceptanceExpired { branch, epoch }.into(),
-                );
-            }
-            if ended {
-                let next = || epoch.next().unwrap_or(epoch);
-                let epoch = current.filter(|c| *c != epoch).unwrap_or_else(next);
-                self.push(node, WatchUpdate::Fenced { branch, epoch });
+        let reported: BTreeMap<(BranchId, Epoch), SessionStatus> = heartbeat
+            .sessions
+            .iter()
+            .map(|session| ((session.branch, session.epoch), session.clone()))
+            .collect();
+
+        for session in reported.values() {
+            self.check_reported_session(state, node, session);
+        }
+        self.release_unreported_sessions(state, node, process, &reported);
+
+        self.liveness
+            .absent_since
+            .retain(|(branch, epoch), _| state.branches().get(branch).is_some_and(|row| row.epoch == *epoch));
+    }
+
+    /// Fences a session in a heartbeat if the metadata has ended it, and otherwise brings it up to date.
+    fn check_reported_session(&mut self, state: &MetaState, node: NodeId, reported: &SessionStatus) {
+        let SessionStatus { branch, epoch, .. } = *reported;
+        // After a metadata restore, the session continues as if there were no leader until the drives have
+        // reported.
+        if state.is_withheld(branch) {
+            return;
+        }
+
+        let next_epoch = epoch.next().unwrap_or(epoch);
+        let Some(row) = state.branches().get(&branch) else {
+            self.push(node, WatchUpdate::Fenced { branch, epoch: next_epoch });
+            return;
+        };
+        if row.epoch != epoch {
+            self.push(node, WatchUpdate::Fenced { branch, epoch: row.epoch });
+            return;
+        }
+
+        // The session was detached or released, so none of its proposals can be applied. If it is closing, it
+        // may only be waiting for the response to its detach, so it gets a grace period.
+        if row.session.is_none() {
+            let since = *self.liveness.absent_since.entry((branch, epoch)).or_insert(self.now);
+            if reported.state != SessionState::Closing || self.now.since(since) >= CLOSING_TIMEOUT {
+                self.push(node, WatchUpdate::Fenced { branch, epoch: next_epoch });
+                return;
             }
         }
+
+        self.update_session(state, row, reported);
+    }
+
+    /// Repeats the updates that a current session appears to have missed. A duplicate is harmless.
+    fn update_session(&mut self, state: &MetaState, row: &Branch, reported: &SessionStatus) {
+        let SessionStatus { branch, epoch, .. } = *reported;
+
+        // The session still writes into a generation that is being sealed for a snapshot.
+        if row.sealing.is_some_and(|seal| reported.generation <= seal.generation) {
+            self.send_views(state, branch);
+        }
+        if row.phase() != Phase::Creating && reported.size != row.geometry.size {
+            self.send_size(state, branch);
+        }
+        if reported.settings_revision < row.settings_revision {
+            // The response to any lookup carries the settings.
+            self.send_chunks(state, branch, &[ChunkIndex(0)]);
+        }
+        if reported.job.map(|status| status.job) != state.running_job(branch) {
+            self.send_job(state, branch);
+        }
+
+        // The branch serves again, so an administrator's `accept-loss` must not also cover a later power
+        // failure.
+        if row.loss_accepted && reported.state == SessionState::Serving {
+            self.propose_internal(
+                ProposalKey::Branch(branch),
+                LossAcceptanceExpired { branch, epoch }.into(),
+            );
+        }
+    }
+
+    /// Proposes to release the sessions that the node should have, and has not reported for
+    /// [`RELEASE_AFTER`].
+    fn release_unreported_sessions(
+        &mut self,
+        state: &MetaState,
+        node: NodeId,
+        process: ProcessNumber,
+        reported: &BTreeMap<(BranchId, Epoch), SessionStatus>,
+    ) {
         for branch in state.sessions_on(node) {
             let row = &state.branches()[&branch];
             let key = (branch, row.epoch);
             let session = row.session.expect("indexed as having one");
-            if named.contains_key(&key) || process < session.process {
+            // The heartbeat of an earlier process cannot know the session.
+            if reported.contains_key(&key) || process < session.process {
                 self.liveness.absent_since.remove(&key);
                 continue;
             }
-            let since = *self.liveness.absent_since.entry(key).or_insert(now);
-            if now.since(since) >= RELEASE_AFTER {
+
+            let since = *self.liveness.absent_since.entry(key).or_insert(self.now);
+            if self.now.since(since) >= RELEASE_AFTER {
                 self.propose_internal(
                     ProposalKey::Branch(branch),
                     Release { branch, epoch: row.epoch }.into(),
                 );
             }
         }
-        self.liveness.absent_since.retain(|(b, e), _| state.branches().get(b).is_some_and(|r| r.epoch == *e));
     }
 }

@@ -1,4 +1,9 @@
 //! Marks drives as slow from the flush latencies in the heartbeats, and warns of the volumes that they slow down.
+//!
+//! The leader's failure detector calls [`Core::check_speeds`]. A drive is *slow* if its flushes take much
+//! longer than those of the other drives in its pool (`placement/pools/speed.rs`). The *mark* is replicated,
+//! and makes volumes with the property `latency=low` avoid the drive. A large drive is divided into *slices*,
+//! which different threads (*shards*) of its node serve.
 
 use crate::core::calls::ids::ProposalKey;
 use crate::core::leader::Core;
@@ -34,15 +39,18 @@ impl Core {
         let misjudged = state.misjudged_drives(|drive| self.flush_latency(state, drive));
         for drive in misjudged {
             let (at, hold) = self.liveness.slow_marks.entry(drive).or_insert((self.now, Span(0)));
-            match (state.is_slow(drive), self.now.since(*at) < *hold) {
-                (true, true) => continue,
-                (false, false) => {
-                    *at = self.now;
-                    *hold = Span(2 * hold.0).clamp(MARK_MIN, MARK_MAX);
-                }
-                _ => {}
+            let is_marked = state.is_slow(drive);
+            let is_within_hold = self.now.since(*at) < *hold;
+            if is_marked && is_within_hold {
+                continue;
             }
-            let op = DriveSlowSet { drive, slow: !state.is_slow(drive) };
+            // An unmarked drive within its hold only needs the proposal repeated, so its hold does not double
+            // again.
+            if !is_marked && !is_within_hold {
+                *at = self.now;
+                *hold = Span(2 * hold.0).clamp(MARK_MIN, MARK_MAX);
+            }
+            let op = DriveSlowSet { drive, slow: !is_marked };
             self.propose_internal(ProposalKey::Drive(drive), op.into());
         }
     }
@@ -51,7 +59,10 @@ impl Core {
 /// Warns of volumes with `latency=low` that have replicas on slow drives.
 pub(crate) fn slow_drive_check(state: &MetaState) -> Option<HealthCheck> {
     let names = Vec::from_iter(state.slowed_branches().into_iter().map(|branch| state.branch_name(branch)));
-    (!names.is_empty()).then(|| HealthCheck {
+    if names.is_empty() {
+        return None;
+    }
+    Some(HealthCheck {
         health: Health::Warn.into(),
         code: health_codes::VOLUME_ON_SLOW_DRIVE.into(),
         action: "run blockctl cluster balance; if the copies stay, add fast drives to their pool".into(),
