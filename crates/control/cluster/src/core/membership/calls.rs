@@ -1,4 +1,8 @@
-//! The handlers of the calls for settings, events and versions in `cluster.proto`.
+//! The leader's handlers of the API calls for settings, events and versions in `cluster.proto`.
+//!
+//! A *read* answers from the replicated state. A *change* proposes a Raft command, and a second function
+//! builds its response after the commit. An *act* uses the leader's memory. The *feature level* is the set of
+//! formats that the cluster uses, and rises when all daemons support a higher one (`upgrades.rs`).
 
 use crate::core::calls::call::{Call, Reply, Result, invalid};
 use crate::core::commands::answer::AdminResponse;

@@ -2,6 +2,10 @@
 //!
 //! Heartbeats carry totals that start from zero with each process. The drive's row remembers the totals that it has
 //! counted, and adds only their growth. A repeated heartbeat, a new leader and a cleared row therefore count nothing twice.
+//!
+//! The leader calls [`Core::note_drive_health`] for each heartbeat. The same row, a [`DriveHistory`], has the
+//! result of the last *scrub* (a pass that reads all data to find bad blocks), and whether the drive has
+//! failed since its host booted. A large drive has several *slices*, each with a row of its own.
 
 use crate::core::calls::ids::ProposalKey;
 use crate::core::commands::answer::AdminResponse;
@@ -42,8 +46,11 @@ impl DriveTotals {
 
     /// Returns the amounts that `history` has not counted yet. All are zero for an outdated report.
     fn beyond(&self, history: Option<&DriveHistory>) -> DriveTotals {
-        let mut counted = history.into_iter().flat_map(|history| &history.counted);
-        let Some(known) = counted.find(|known| known.since == self.since) else { return *self };
+        // `since` is the mount at which the totals began from zero.
+        let Some(history) = history else { return *self };
+        let Some(known) = history.counted.iter().find(|known| known.since == self.since) else {
+            return *self;
+        };
         DriveTotals {
             since: self.since,
             read_errors: self.read_errors.saturating_sub(known.read_errors),
@@ -97,10 +104,12 @@ impl Core {
             let totals = DriveTotals::of(&status.health);
             let new = totals.beyond(history);
             let may_wait = history.is_some_and(|history| self.has_recent_clean_pass(history));
+
             if (status.failed || status.health.is_remounted) && !state.has_failed_since_boot(status) {
                 let failed = DriveFailed { drive, boot_id: status.health.boot_id.to_vec() };
                 self.propose_internal(ProposalKey::DriveHistory(drive), failed.into());
             }
+
             // The end of a scrub job precedes the counts, because a drive with constant errors would otherwise starve it.
             self.follow_scrub(state, node, status, totals);
             if !new.is_clean() || (new.scrub_passes > 0 && !may_wait) {
@@ -131,6 +140,7 @@ impl Apply for DriveCounted {
         if !state.drives.contains_key(&self.drive) || (new.is_clean() && new.scrub_passes == 0) {
             return false;
         }
+
         let history = state.drive_histories.entry(self.drive).or_default();
         history.counted.retain(|known| known.since != new.since);
         history.counted.push(self.totals);

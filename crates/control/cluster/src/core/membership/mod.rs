@@ -1,4 +1,14 @@
 //! The cluster's nodes and drives, their liveness and their versions, and the cluster's settings.
+//!
+//! A *node* is a storage host, which runs blockd. A type that implements `Apply` is a Raft command, and
+//! changes the replicated `MetaState` on every metad. The methods of `Core` run only on the leader, and may
+//! also use heartbeats.
+//!
+//! - Commands: `nodes.rs`, `drives.rs`, `drive_move.rs`, `settings.rs` and `versions.rs`.
+//! - Failure detection: `liveness/`, `flapping.rs` and `reports.rs`.
+//! - Defences against outdated copies: of a drive (`demotion.rs`), of a host (`succession.rs`), and of the
+//!   metadata itself (`rollback.rs`).
+//! - The health of drives: `drive_errors.rs`, `corruption.rs` and `scrub.rs`.
 
 mod calls;
 mod corruption;

@@ -1,8 +1,13 @@
-//! Commands that change the cluster identity and the nodes.
+//! The Raft commands that create the cluster, and that add, change and remove its *nodes* (storage hosts).
 //!
-//! Liveness commands carry `expected_changes`, the `changes` counter of the node or drive as the leader saw it. They have
-//! no effect if the counter has moved on, so a delayed command cannot undo a newer one. These handlers return
-//! whether they changed anything.
+//! A node's *identity* is the ID of the key in its state directory. Identity 0 means that the next process to
+//! register may claim the node. A node numbers its blockd *processes* in ascending order, so that metad can
+//! tell a late message of an earlier one. Fields that end in `uptime_ms` count the time for which metad has
+//! run, and not the date.
+//!
+//! The leader's failure detector proposes [`NodeDown`] and [`NodeUp`]. They carry `expected_changes`, the
+//! node's `changes` counter as the leader saw it, and have no effect if that has moved on. A delayed command
+//! therefore cannot undo a newer one. They return whether they have changed anything.
 
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
@@ -35,6 +40,8 @@ impl MetaState {
         self.nodes.get_mut(&id).expect("the caller looked it up").identity = REVOKED_KEY;
     }
 
+    /// Starts moving all replicas off the node if `drain` is set. Otherwise cancels that, and returns the
+    /// node to service.
     pub(crate) fn apply_node_drain(&mut self, at: u64, id: NodeId, drain: bool) -> Decision {
         let node = self.nodes.get_mut(&id).ok_or_else(|| no_node(id))?;
         let name = node.name.clone();
@@ -43,6 +50,7 @@ impl MetaState {
             self.record_change(Change::Nodes);
             self.log_event(at, EventKind::NodeDrain { name: name.clone(), drain });
         }
+
         let kind = MoveKind::DrainNode(id);
         if drain {
             let job = self.start_move(at, format!("host {name}"), kind);
@@ -102,6 +110,8 @@ impl Apply for NodeAdd {
         if !zone.is_empty() {
             check_name(zone)?;
         }
+
+        // A host that joins under a known name registers as that node, if its identity allows it.
         if let Some(&id) = state.index.node_names.get(name) {
             // Identity 0 means that an administrator is adding a new node.
             if identity == PublicKeyId(0) {
@@ -116,6 +126,7 @@ impl Apply for NodeAdd {
             };
             return register.apply(state, at);
         }
+
         state.header.last_node += 1;
         let id = NodeId(state.header.last_node);
         let node = Node {
@@ -164,10 +175,12 @@ impl Apply for NodeRegister {
             check_name(zone)?;
         }
         let node = state.nodes.get_mut(&id).ok_or_else(|| no_node(id))?;
+
         // A process that has been replaced by a newer one must not change the address. Process 0 is joining,
         // and has no number yet.
-        let late = process.0 > 0 && process < node.process;
-        if late || (node.identity != identity && node.identity != PublicKeyId(0)) {
+        let is_replaced = process.0 > 0 && process < node.process;
+        let is_other_machine = node.identity != identity && node.identity != PublicKeyId(0);
+        if is_replaced || is_other_machine {
             return Err(AdminRefusal::NodeIdentityMismatch {
                 name: node.name.clone(),
                 node: id,
@@ -176,6 +189,7 @@ impl Apply for NodeRegister {
                 up: node.down.is_none(),
             });
         }
+
         node.identity = identity;
         address.clone_into(&mut node.address);
         if !zone.is_empty() {
@@ -243,6 +257,7 @@ impl Apply for NodeRename {
         if state.node_named(to).is_some() || state.access().metads().values().any(|metad| metad.name == *to) {
             return Err(AdminRefusal::Exists { noun: ObjectKind::Node, name: to.into() });
         }
+
         state.nodes.entry(id).and_modify(|node| node.name = to.into());
         state.index.node_names.remove(from);
         state.index.node_names.insert(to.into(), id);
@@ -282,7 +297,8 @@ impl Apply for NodeMaintenance {
         node.maintenance_ms = on.then_some(at);
         let name = node.name.clone();
         if !on {
-            // A node or drive that is still starting gets the full `down_out` interval.
+            // A node or drive that is still starting gets the full `down_out` interval before its replicas
+            // are rebuilt.
             node.down_uptime_ms = uptime_ms;
             let down = state.drives.iter().filter(|(_, drive)| drive.node == id && drive.down.is_some());
             for drive in Vec::from_iter(down.map(|(drive, _)| *drive)) {
@@ -302,14 +318,17 @@ impl Apply for NodeRemove {
         HoldRule::Free
     }
 
+    /// Removes a node for good, together with its drives. It must be down, and hold neither replicas nor
+    /// sessions.
     fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
         let id = self.node;
         let was_mass_failure = state.is_mass_failure();
         let node = state.nodes.get(&id).ok_or_else(|| no_node(id))?;
         let name = node.name.clone();
+
         let drives: Vec<DriveId> =
-            state.drives.iter().filter(|(_, d)| d.node == id).map(|(d, _)| *d).collect();
-        let replicas: u64 = drives.iter().map(|d| state.replicas_on(*d)).sum();
+            state.drives.iter().filter(|(_, row)| row.node == id).map(|(drive, _)| *drive).collect();
+        let replicas: u64 = drives.iter().map(|drive| state.replicas_on(*drive)).sum();
         if replicas > 0 {
             return Err(AdminRefusal::HoldsReplicas { noun: ObjectKind::Node, name, replicas });
         }
@@ -324,6 +343,7 @@ impl Apply for NodeRemove {
                 .fix("move or stop the guests");
             return Err(failure.into());
         }
+
         state.clients.remove(&id);
         state.end_move(at, MoveKind::DrainNode(id), JobState::Done);
         for drive in Vec::from_iter(drives.into_iter().filter(|drive| state.is_whole_drive(*drive))) {
@@ -332,6 +352,7 @@ impl Apply for NodeRemove {
         for branch in state.index.assigned.get(&id).cloned().unwrap_or_default() {
             state.set_assigned(branch, None);
         }
+
         state.nodes.remove(&id);
         state.announce(Fact::NodeRemoved(id));
         state.note_mass_failure_end(was_mass_failure);
@@ -353,9 +374,10 @@ impl Apply for NodeStopped {
     /// restart neither counts as a flap nor changes any assignment.
     fn apply(&self, state: &mut MetaState, _: u64) -> bool {
         let NodeStopped { node: id, process } = *self;
-        let Some(node) = state.nodes.get_mut(&id).filter(|node| node.stopped < Some(process)) else {
+        let Some(node) = state.nodes.get_mut(&id) else { return false };
+        if node.stopped >= Some(process) {
             return false;
-        };
+        }
         node.stopped = Some(process);
         true
     }
@@ -374,6 +396,7 @@ impl Apply for NodeDown {
         if node.changes != self.expected_changes || node.down.is_some() {
             return false;
         }
+
         let cause = if node.is_stopped() { DownCause::Stopped } else { self.cause() };
         node.down = Some(Down::since(at, cause));
         node.down_uptime_ms = uptime_ms;
@@ -392,6 +415,7 @@ impl Apply for NodeUp {
         HoldRule::Free
     }
 
+    /// Marks a node up, or records that a node which is up has a new process.
     fn apply(&self, state: &mut MetaState, at: u64) -> bool {
         let NodeUp { node: id, expected_changes, process } = *self;
         let Some(node) = state.nodes.get(&id) else { return false };
@@ -401,6 +425,8 @@ impl Apply for NodeUp {
         if node.down.is_none() && process == node.process {
             return false;
         }
+
+        // The flap count and the mass failure depend on the node still being down, so they are read first.
         let uptime_ms = state.uptime_ms();
         let flap_count = state.flap_count(id);
         let was_mass_failure = state.is_mass_failure();

@@ -1,4 +1,7 @@
-//! The methods of the rows of nodes and drives.
+//! Small methods of the stored rows of nodes and drives, whose types are generated from `state.proto`.
+//!
+//! A node numbers its blockd *processes* in ascending order. A drive's row lists its confirmed *mounts*, the
+//! periods in which a process had it open.
 
 use crate::stored::{Down, Drive, Node};
 use schema::rows::DownCause;

@@ -1,7 +1,10 @@
-//! The job that scrubs a drive at an administrator's request.
+//! The job that scrubs a drive at an administrator's request. A *scrub* reads all data in one *pass*, to find
+//! bad blocks.
 //!
-//! Each slice's row names the job until that slice has completed a pass. The leader compares the row with every heartbeat,
-//! and repeats its order if they differ. A drive that is mounted again therefore starts the pass over.
+//! A large drive is divided into *slices*, which are scrubbed separately. Each slice's row names the job
+//! until that slice has completed a pass. The leader compares the row with every heartbeat
+//! ([`Core::follow_scrub`]), and repeats its order if they differ. A drive that is mounted again therefore
+//! starts the pass over.
 
 use crate::core::calls::call::{Call, Result};
 use crate::core::calls::ids::ProposalKey;
@@ -118,10 +121,13 @@ impl Apply for ScrubEnded {
         if state.scrub_job_of_slice(drive) != Some(job) {
             return false;
         }
+
         DriveCounted { drive, totals }.apply(state, at);
         let history = state.drive_histories.entry(drive).or_default();
         history.scrub_job = None;
         history.last_scrub = Some(ScrubResult { ended_ms: at, bad_blocks });
+
+        // The job ends with the pass of its last slice.
         if state.scrub_job(drive).is_none() {
             let found = state.last_scrub(drive).map_or(bad_blocks, |scrub| scrub.bad_blocks);
             state.change_job(at, job, |row| {

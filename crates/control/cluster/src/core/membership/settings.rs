@@ -1,4 +1,8 @@
-//! Cluster-wide settings. They are replicated through Raft and changed with `blockctl config set`.
+//! Cluster-wide settings: how they are parsed, shown and changed.
+//!
+//! A [`Setting`] is one key with its value, and [`Settings`] is the replicated row with all of them.
+//! `blockctl config set` makes the leader parse a setting and propose it as [`SettingSet`]. `state.proto`
+//! says what each one means.
 
 use crate::core::calls::call::invalid;
 use crate::core::commands::answer::AdminResponse;
@@ -32,20 +36,70 @@ const HISTORY_MEMORY: &str = "history_memory";
 const HISTORY_MEMORY_LIMITS: [u64; 2] = [64 << 10, 1 << 40];
 /// The value of `history_memory` with which it follows each host's memory. It is stored as 0.
 const AUTO: &str = "auto";
-/// For each numeric setting: its key, minimum, maximum, and whether it is a duration (in ms) or a percentage.
-const LIMITS: &[(&str, u64, u64, bool)] = &[
-    ("down_out", 5_000, 30 * MS_PER_DAY, true),
-    ("node_dead", 1_500, 60_000, true),
-    ("full_percent", 50, 99, false),
-    ("trash", 0, 90 * MS_PER_DAY, true),
-    ("warn_percent", 1, 99, false),
-    ("critical_percent", 1, 99, false),
-    ("scrub", 0, 365 * MS_PER_DAY, true),
-    ("overcommit_percent", 0, 100_000, false),
-    ("settle_time", 1_000, 30 * MS_PER_DAY, true),
-];
+
+/// A setting whose value is a number within a range.
+struct Numeric {
+    key: &'static str,
+    unit: NumericUnit,
+    min: u64,
+    max: u64,
+    setting: fn(u64) -> Setting,
+}
+
+#[derive(Clone, Copy)]
+enum NumericUnit {
+    Milliseconds,
+    Percent,
+}
+
+const NODE_DEAD_MIN_MS: u64 = 1_500;
 // One missed heartbeat must never mark a node down.
-const _: () = assert!(LIMITS[1].1 >= 3 * HEARTBEAT_INTERVAL.as_millis());
+const _: () = assert!(NODE_DEAD_MIN_MS >= 3 * HEARTBEAT_INTERVAL.as_millis());
+
+const NUMERIC: &[Numeric] = &[
+    Numeric::duration("down_out", 5_000, 30 * MS_PER_DAY, Setting::DownOut),
+    Numeric::duration("node_dead", NODE_DEAD_MIN_MS, 60_000, Setting::NodeDead),
+    Numeric::percent("full_percent", 50, 99, Setting::FullPercent),
+    Numeric::duration("trash", 0, 90 * MS_PER_DAY, Setting::Trash),
+    Numeric::percent("warn_percent", 1, 99, Setting::WarnPercent),
+    Numeric::percent("critical_percent", 1, 99, Setting::CriticalPercent),
+    Numeric::duration("scrub", 0, 365 * MS_PER_DAY, Setting::Scrub),
+    Numeric::percent("overcommit_percent", 0, 100_000, Setting::OvercommitPercent),
+    Numeric::duration("settle_time", 1_000, 30 * MS_PER_DAY, Setting::SettleTime),
+];
+
+impl Numeric {
+    const fn duration(key: &'static str, min: u64, max: u64, setting: fn(u64) -> Setting) -> Numeric {
+        Numeric { key, unit: NumericUnit::Milliseconds, min, max, setting }
+    }
+
+    const fn percent(key: &'static str, min: u64, max: u64, setting: fn(u64) -> Setting) -> Numeric {
+        Numeric { key, unit: NumericUnit::Percent, min, max, setting }
+    }
+
+    fn parse(&self, value: &str) -> Result<Setting, AdminRefusal> {
+        let number = match self.unit {
+            NumericUnit::Milliseconds => parse_ms(value),
+            NumericUnit::Percent => value.trim_end_matches('%').parse().ok(),
+        };
+        match number {
+            Some(number) if (self.min..=self.max).contains(&number) => Ok((self.setting)(number)),
+            _ => Err(AdminRefusal::BadSetting {
+                key: self.key.to_owned(),
+                value: value.to_owned(),
+                low: self.format(self.min),
+                high: self.format(self.max),
+            }),
+        }
+    }
+
+    fn format(&self, number: u64) -> String {
+        match self.unit {
+            NumericUnit::Milliseconds => format_ms(number),
+            NumericUnit::Percent => number.to_string(),
+        }
+    }
+}
 
 impl Setting {
     /// Parses a setting as an administrator types it. Durations use the syntax of [`parse_duration`], and
@@ -79,10 +133,11 @@ impl Setting {
                 _ => Err(bad_word()),
             };
         }
-        let Some(&(name, low, high, duration)) = LIMITS.iter().find(|t| t.0 == key) else {
-            let known = LIMITS
+
+        let Some(numeric) = NUMERIC.iter().find(|numeric| numeric.key == key) else {
+            let known = NUMERIC
                 .iter()
-                .map(|t| t.0)
+                .map(|numeric| numeric.key)
                 .chain([
                     AUTO_BALANCE,
                     AUTO_VOTERS,
@@ -97,26 +152,7 @@ impl Setting {
                 .collect();
             return Err(AdminRefusal::UnknownSetting { key: key.to_owned(), known });
         };
-        let number = if duration { parse_ms(value) } else { value.trim_end_matches('%').parse().ok() };
-        let show = |n: u64| if duration { format_ms(n) } else { n.to_string() };
-        let refused = || AdminRefusal::BadSetting {
-            key: name.to_owned(),
-            value: value.to_owned(),
-            low: show(low),
-            high: show(high),
-        };
-        let n = number.filter(|n| (low..=high).contains(n)).ok_or_else(refused)?;
-        Ok(match name {
-            "down_out" => Setting::DownOut(n),
-            "node_dead" => Setting::NodeDead(n),
-            "trash" => Setting::Trash(n),
-            "warn_percent" => Setting::WarnPercent(n),
-            "critical_percent" => Setting::CriticalPercent(n),
-            "scrub" => Setting::Scrub(n),
-            "settle_time" => Setting::SettleTime(n),
-            "overcommit_percent" => Setting::OvercommitPercent(n),
-            _ => Setting::FullPercent(n),
-        })
+        numeric.parse(value)
     }
 
     /// Returns the key under which administrators know the setting.
@@ -141,6 +177,7 @@ impl Setting {
             Setting::RemoteNbd(_) => REMOTE_NBD,
         }
     }
+
     /// Formats the value so that [`Setting::parse`] accepts it.
     pub fn format_value(self) -> String {
         match self {
@@ -211,6 +248,7 @@ impl Settings {
         }
         Ok(())
     }
+
     /// Returns every setting with its current value.
     pub fn all(&self) -> Vec<Setting> {
         vec![
@@ -242,15 +280,20 @@ impl Settings {
             (Fill::Critical, self.critical_percent),
             (Fill::Warn, self.warn_percent),
         ];
-        levels
-            .into_iter()
-            .find(|(f, from)| percent + u64::from(previous >= Some(*f)) >= *from)
-            .map(|(f, _)| f)
+        for (level, threshold) in levels {
+            let hysteresis = u64::from(previous >= Some(level));
+            if percent + hysteresis >= threshold {
+                return Some(level);
+            }
+        }
+        None
     }
+
     /// Returns `full_percent` as a byte.
     pub fn full(&self) -> u8 {
         u8::try_from(self.full_percent).unwrap_or(FULL_PERCENT_DEFAULT)
     }
+
     /// Returns the heartbeat timeout.
     pub fn node_dead(&self) -> Span {
         Span::millis(self.node_dead_ms)

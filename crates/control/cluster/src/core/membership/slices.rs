@@ -1,8 +1,9 @@
 //! Groups the slices of a drive.
 //!
-//! Each slice has a row of its own, and placement, liveness and recovery treat it as a drive. Administrators see and
-//! change only whole drives. The grouping needs no stored state, because it follows from the IDs
-//! (`docs/design/drives.md#slices`).
+//! A node can divide a large drive into *slices*, so that several threads serve it. Each slice has an ID and
+//! a row of its own, and placement, liveness and recovery treat it as a drive. Administrators see and change
+//! only *whole* drives, which have the ID of their first slice. The grouping needs no stored state, because
+//! it follows from the IDs (`docs/decisions/0043-slices.md`).
 
 use crate::state::MetaState;
 use proto::DriveId;
@@ -47,9 +48,11 @@ pub(crate) fn merge_faults(state: &MetaState, faults: Vec<v1::Fault>) -> Vec<v1:
     for fault in faults {
         let drive = state.whole_drive(DriveId(fault.drive)).0;
         let is_same = |known: &&mut v1::Fault| known.drive == drive && known.reason == fault.reason;
-        match merged.iter_mut().find(is_same).filter(|_| drive != fault.drive) {
-            Some(known) => known.chunks += fault.chunks,
-            None => merged.push(v1::Fault { drive, ..fault }),
+        let is_further_slice = drive != fault.drive;
+        if is_further_slice && let Some(known) = merged.iter_mut().find(is_same) {
+            known.chunks += fault.chunks;
+        } else {
+            merged.push(v1::Fault { drive, ..fault });
         }
     }
     merged

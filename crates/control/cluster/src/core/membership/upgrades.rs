@@ -1,5 +1,10 @@
 //! Raises the feature level once all daemons support a higher one, and notices upgrades that are left unfinished.
 //!
+//! The *feature level* is the set of stored and sent formats that the cluster may use. Each *build* of a
+//! daemon supports a range of levels. The leader surveys the builds in the call `ListVersions`, and
+//! `versions.rs` has the command that raises the level. An administrator can prevent that with the setting
+//! `hold_level`.
+//!
 //! A daemon that is down prevents the raise, whatever it last ran. It may be in the middle of a downgrade.
 
 use crate::core::calls::ids::ProposalKey;
@@ -32,17 +37,24 @@ impl Core {
             let up = self.current_report(state, *id).is_some() && !node.is_stopped();
             daemon(DaemonKind::Blockd, node.name.clone(), up, node.build.as_ref())
         }));
+
         let builds = || metads.values().chain(nodes().map(|(_, node)| &node.build)).flatten();
         let supported = builds().map(|build| build.levels.max).min().unwrap_or(state.level());
         let hold = state.settings().hold_level;
         let all_up = daemons.iter().all(|daemon| daemon.up);
+        // A new cluster has no level yet, and gets one without waiting.
         let may_rise = state.header().level.is_none_or(|level| level < supported && all_up && !hold);
         if may_rise && state.header().cluster.is_some() {
             self.propose_internal(ProposalKey::Level, LevelRaise { to: supported }.into());
         }
+
         let mixed = &mut self.planner.versions;
         mixed.versions = builds().map(|build| build.version.clone()).collect();
-        mixed.since = (mixed.versions.len() > 1).then(|| mixed.since.unwrap_or(self.now));
+        if mixed.versions.len() > 1 {
+            mixed.since.get_or_insert(self.now);
+        } else {
+            mixed.since = None;
+        }
         v1::Versions { level: state.level().0.into(), hold, supported: supported.0.into(), daemons }
     }
 
@@ -50,7 +62,10 @@ impl Core {
     pub(crate) fn versions_check(&self) -> Option<HealthCheck> {
         let MixedVersions { versions, since } = &self.planner.versions;
         let lasted = self.now.since((*since)?);
-        (lasted >= MIXED_WARN_AFTER).then(|| HealthCheck {
+        if lasted < MIXED_WARN_AFTER {
+            return None;
+        }
+        Some(HealthCheck {
             health: Health::Warn.into(),
             code: health_codes::CLUSTER_VERSIONS_MIXED.into(),
             text: format!(

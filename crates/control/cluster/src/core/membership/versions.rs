@@ -1,4 +1,8 @@
-//! The cluster's feature level, and the programs that the nodes run.
+//! The Raft commands for the cluster's feature level, and for the programs that the nodes run.
+//!
+//! The *feature level* is the set of stored and sent formats that the cluster may use. A *build* is a
+//! daemon's release with the range of levels that it supports. A node records its build when it registers,
+//! and the leader proposes a raise when all daemons allow it (`upgrades.rs`).
 //!
 //! Invariant: the level never falls, and every node's recorded program supports it. A registration and a raise are
 //! both commands, so a node that is downgraded during a raise either prevents the raise or is refused.
@@ -88,8 +92,11 @@ impl Apply for LevelRaise {
         if !is_allowed || !builds.all(|build| build.levels.contains(to)) {
             return false;
         }
+
         let from = state.level();
-        if state.header.level.replace(to).is_some() {
+        let is_first_level = state.header.level.is_none();
+        state.header.level = Some(to);
+        if !is_first_level {
             state.log_event(at, EventKind::LevelRaised { from, to });
         }
         state.announce(Fact::LevelRaised { from });
