@@ -1,18 +1,25 @@
-//! The planner's commands: assigning maintenance sessions, and adding and removing replicas.
+//! The Raft commands of the planner: assigning maintenance sessions, and adding and removing replicas.
 //!
-//! Each command carries the epoch and the configuration numbers that the planner saw. Outdated items are
-//! skipped. None of these commands adds a member to an in-sync set; only a session can do that, after a
-//! resync. Each returns whether it has changed anything.
+//! A *branch* is one line of a volume's history, and is divided into chunks. A chunk's numbered
+//! *configuration* lists its replicas, the *members*. A member is `InSync`, `Stale` (it lacks writes), or
+//! `Leaving` (it has all writes, but is being replaced). A *session* is the only writer of a branch, and is
+//! numbered by an *epoch*. A *maintenance session* has no guest, and is opened for work such as a resync.
+//!
+//! Each command carries the epoch and the configuration numbers that the planner saw on the leader. Outdated
+//! items are skipped. None of these commands adds a member to an in-sync set; only a session can do that,
+//! after a resync. None erases data either: a removed member is only queued, and `recovery/erasure/` decides
+//! about it. Each command returns whether it has changed anything.
 
 use crate::core::branches::chunks::Cursor;
 use crate::core::commands::op::{Apply, HoldRule};
 use crate::core::tables::changelog::Change;
 use crate::state::MetaState;
-use crate::stored::{Assign, Place, Prune};
+use crate::stored::{Assign, Place, PlaceItem, Prune};
 use proto::compat::FeatureLevel;
 use proto::limits::MEMBERS_MAX;
-use proto::{BranchId, ChunkIndex, ConfigNumber, Configuration, Epoch, Member, MemberState};
+use proto::{BranchId, ChunkIndex, ConfigNumber, Configuration, DriveId, Epoch, Member, MemberState};
 use schema::event::EventKind;
+use schema::rows::Placement;
 use std::collections::BTreeMap;
 
 impl Apply for Assign {
@@ -22,11 +29,12 @@ impl Apply for Assign {
         HoldRule::Free
     }
 
+    /// Asks `node` to open a maintenance session on the branch, or withdraws that request if it is `None`.
     fn apply(&self, state: &mut MetaState, _: u64) -> bool {
         let Assign { branch, epoch, node } = *self;
         let Some(row) = state.branches.get(&branch) else { return false };
-        let known = node.is_none_or(|n| state.nodes.contains_key(&n));
-        if row.epoch != epoch || row.assigned == node || !known {
+        let is_removed_node = node.is_some_and(|node| !state.nodes.contains_key(&node));
+        if row.epoch != epoch || row.assigned == node || is_removed_node {
             return false;
         }
         state.set_assigned(branch, node);
@@ -51,61 +59,21 @@ impl Apply for Place {
     fn apply(&self, state: &mut MetaState, at: u64) -> bool {
         let Place { branch, epoch, .. } = *self;
         let Some(copies) = state.copies_if_current(branch, epoch) else { return false };
-        let mut new: BTreeMap<ChunkIndex, Configuration> = BTreeMap::new();
         let placement = state.branch_placement(branch);
+
+        let mut new: BTreeMap<ChunkIndex, Configuration> = BTreeMap::new();
         let mut cursor = Cursor::default();
         for item in &self.items {
-            let Some(mut config) = cursor.get(state, branch, item.chunk) else { continue };
-            let usable = state.drives.get(&item.drive).is_some_and(|d| !d.rolled_back && !d.retired)
-                && (config.member(item.drive).is_some() || state.allows(&placement, item.drive));
-            // The new replica would take the place of one that the chunk may still need.
-            let displaces = state.level() >= FeatureLevel::V0_4
-                && config.member(item.drive).is_none()
-                && state.has_removed_replica(item.drive, branch, item.chunk);
-            if config.number != item.from
-                || config.number == ConfigNumber(0)
-                || new.contains_key(&item.chunk)
-                || !usable
-                || displaces
-            {
+            let Some(config) = cursor.get(state, branch, item.chunk) else { continue };
+            let is_valid_target = state.is_valid_target(branch, &placement, &config, item);
+            if !is_valid_target || !can_change(&config, item.from) || new.contains_key(&item.chunk) {
                 continue;
             }
-            let replaced =
-                |m: &&mut Member| Some(m.location.drive) == item.replaces && m.state == MemberState::InSync;
-            let existing = config.members.iter().position(|m| m.location.drive == item.drive);
-            match existing.map(|i| config.members[i].state) {
-                None if config.members.len() < MEMBERS_MAX.min(usize::from(copies) + 2) => {
-                    config
-                        .members
-                        .iter_mut()
-                        .find(replaced)
-                        .into_iter()
-                        .for_each(|m| m.state = MemberState::Leaving);
-                    config
-                        .members
-                        .push(Member { location: state.new_location(item.drive), state: MemberState::Stale });
-                }
-                Some(MemberState::Stale) => match config.members.iter_mut().find(replaced) {
-                    Some(m) => m.state = MemberState::Leaving,
-                    None => continue,
-                },
-                Some(MemberState::Leaving) => {
-                    let stays = existing.expect("just found");
-                    let node = config.members[stays].location.node;
-                    // A chunk has one replica per node, so any other in-sync member on this node must leave
-                    // instead.
-                    for m in config.members.iter_mut().filter(|m| m.location.node == node) {
-                        if m.state == MemberState::InSync {
-                            m.state = MemberState::Leaving;
-                        }
-                    }
-                    config.members[stays].state = MemberState::InSync;
-                }
-                None | Some(MemberState::InSync) => continue,
-            }
+            let Some(mut config) = state.with_target(config, item, copies) else { continue };
             config.number = config.number.next();
             new.insert(item.chunk, config);
         }
+
         let placed = u32::try_from(new.len()).expect("chunk indexes are 32 bits");
         if placed > 0 {
             let name = state.branch_name(branch);
@@ -122,36 +90,19 @@ impl Apply for Prune {
         HoldRule::Free
     }
 
-    /// Removes surplus members. An in-sync or leaving member is removed only if `copies` others are `InSync`.
-    /// A stale member needs only one other, so that the planner can free its slot for a better replica.
-    ///
-    /// An `InSync` member only becomes `Leaving`. The session removes it, because only the session knows
-    /// whether the other replicas still respond and have all the data.
+    /// Removes surplus members, as far as `without_member` allows it.
     fn apply(&self, state: &mut MetaState, at: u64) -> bool {
         let Prune { branch, epoch, .. } = *self;
         let Some(copies) = state.copies_if_current(branch, epoch) else { return false };
+
         let mut new: BTreeMap<ChunkIndex, Configuration> = BTreeMap::new();
         let mut cursor = Cursor::default();
         for item in &self.items {
-            let Some(mut config) = cursor.get(state, branch, item.chunk) else { continue };
-            if config.number != item.from || config.number == ConfigNumber(0) || new.contains_key(&item.chunk)
-            {
+            let Some(config) = cursor.get(state, branch, item.chunk) else { continue };
+            if !can_change(&config, item.from) || new.contains_key(&item.chunk) {
                 continue;
             }
-            let Some(i) = config.members.iter().position(|m| m.location.drive == item.drive) else {
-                continue;
-            };
-            let before = config.members[i].state;
-            let needed = if before == MemberState::Stale { 1 } else { usize::from(copies) };
-            if before == MemberState::InSync {
-                config.members[i].state = MemberState::Leaving;
-            } else {
-                config.members.remove(i);
-            }
-            let staying = config.members.iter().filter(|m| m.state == MemberState::InSync).count();
-            if staying < needed {
-                continue;
-            }
+            let Some(mut config) = without_member(config, item.drive, copies) else { continue };
             config.number = config.number.next();
             new.insert(item.chunk, config);
         }
@@ -159,17 +110,124 @@ impl Apply for Prune {
     }
 }
 
+/// Returns whether the chunk still has the configuration that the planner `saw`. A chunk with number 0 is
+/// still being created, and must keep its members until then.
+fn can_change(config: &Configuration, saw: ConfigNumber) -> bool {
+    config.number == saw && config.number != ConfigNumber(0)
+}
+
+/// Returns the configuration after the member on `drive` is pruned, or `None` if too few replicas would stay.
+fn without_member(mut config: Configuration, drive: DriveId, copies: u8) -> Option<Configuration> {
+    let position = config.members.iter().position(|member| member.location.drive == drive)?;
+    let needed = match config.members[position].state {
+        // Only the session knows whether the other replicas still respond and have all the data, so it makes
+        // the removal. Otherwise, a volume that is lowered to one copy just after that copy's node has died
+        // would lose both good replicas.
+        MemberState::InSync => {
+            config.members[position].state = MemberState::Leaving;
+            usize::from(copies)
+        }
+        MemberState::Leaving => {
+            config.members.remove(position);
+            usize::from(copies)
+        }
+        // A stale member is no copy yet. One other replica is enough, so that its slot can go to a better
+        // replica.
+        MemberState::Stale => {
+            config.members.remove(position);
+            1
+        }
+    };
+
+    let staying = config.members.iter().filter(|member| member.state == MemberState::InSync).count();
+    if staying < needed {
+        return None;
+    }
+    Some(config)
+}
+
+/// Marks the `InSync` member on `drive` as leaving. Returns false if there is none.
+fn mark_leaving(config: &mut Configuration, drive: Option<DriveId>) -> bool {
+    let is_replaced =
+        |member: &&mut Member| Some(member.location.drive) == drive && member.state == MemberState::InSync;
+    let Some(member) = config.members.iter_mut().find(is_replaced) else { return false };
+    member.state = MemberState::Leaving;
+    true
+}
+
 impl MetaState {
+    /// Returns whether the item's drive may have a replica of the chunk.
+    fn is_valid_target(
+        &self,
+        branch: BranchId,
+        placement: &Placement,
+        config: &Configuration,
+        item: &PlaceItem,
+    ) -> bool {
+        let is_new = config.member(item.drive).is_none();
+        let is_usable = self.drives.get(&item.drive).is_some_and(|row| !row.rolled_back && !row.retired);
+        let is_allowed = !is_new || self.allows(placement, item.drive);
+
+        // A drive holds one replica of a chunk. Creating a new one would erase a removed replica there, which
+        // may have the only intact version of a block.
+        let overwrites_removed = self.level() >= FeatureLevel::V0_4
+            && is_new
+            && self.has_removed_replica(item.drive, branch, item.chunk);
+        is_usable && is_allowed && !overwrites_removed
+    }
+
+    /// Returns the members after one item of [`Place`], or `None` if it changes nothing.
+    fn with_target(
+        &mut self,
+        mut config: Configuration,
+        item: &PlaceItem,
+        copies: u8,
+    ) -> Option<Configuration> {
+        let Some(position) = config.members.iter().position(|member| member.location.drive == item.drive)
+        else {
+            if config.members.len() >= MEMBERS_MAX.min(usize::from(copies) + 2) {
+                return None;
+            }
+            // In a rebuild, there is no in-sync member to replace.
+            mark_leaving(&mut config, item.replaces);
+            config
+                .members
+                .push(Member { location: self.new_location(item.drive), state: MemberState::Stale });
+            return Some(config);
+        };
+
+        match config.members[position].state {
+            MemberState::InSync => None,
+            MemberState::Stale => {
+                let has_replaced = mark_leaving(&mut config, item.replaces);
+                has_replaced.then_some(config)
+            }
+            MemberState::Leaving => {
+                // A chunk has one replica per node, so any other in-sync member on this node must leave
+                // instead.
+                let node = config.members[position].location.node;
+                for member in &mut config.members {
+                    if member.location.node == node && member.state == MemberState::InSync {
+                        member.state = MemberState::Leaving;
+                    }
+                }
+                config.members[position].state = MemberState::InSync;
+                Some(config)
+            }
+        }
+    }
+
     /// Returns the branch's number of copies if it has a session with this epoch.
     fn copies_if_current(&self, branch: BranchId, epoch: Epoch) -> Option<u8> {
         let row = self.branches.get(&branch)?;
         if self.readdressing.contains_key(&branch) {
-            // The session has been fenced, and the plan may rest on the previous node of a moved drive.
+            // The session has been fenced, and the planner's choice may rest on the previous node of a moved drive.
             return None;
         }
         (row.epoch == epoch && row.session.is_some()).then_some(row.class.copies())
     }
 
+    /// Stores the new configurations, and has the session notified. Returns false if there are none.
     fn commit_configurations(
         &mut self,
         at: u64,

@@ -1,14 +1,20 @@
-//! The planner compares the desired state with the actual state, and proposes commands that close the gap.
+//! The planner compares the desired state with the actual state, and proposes commands that close the gap. It
+//! runs on the leader, which calls [`Core::maintain_planner`] after events.
+//!
+//! A *branch* is one line of a volume's history, and is divided into chunks. A chunk's *configuration* lists
+//! its replicas, the *members*. A member is `InSync`, `Stale` (it lacks writes until a *resync* has filled
+//! it), or `Leaving` (it has all writes, but is being replaced). Only a branch's *session*, its one writer,
+//! copies data. If a branch with pending work has no guest, the planner *assigns* a node to open a
+//! *maintenance session*. Such work also includes creating the replicas, and the *seal* that completes a
+//! snapshot.
 //!
 //! In the desired state, every branch with pending work has a session, and every chunk has exactly its number
 //! of copies on drives that are not *out*. A drive is out if it or its node is being drained, it was rolled
 //! back, it has failed, or it has been down for longer than `down_out` while its node is not in maintenance.
-//! During a mass failure, being down or failed does not make a drive out.
+//! While more than a third of the nodes are down (a *mass failure*), being down or failed does not make a
+//! drive out.
 //!
-//! Branches are queued when the change log mentions them, and by a periodic scan. For each one, `plan_branch`
-//! assigns a maintenance session if needed, and then adds or removes replicas according to a
-//! `ChunkAssessment`. The session copies the data. Every command carries the state that the planner saw, so
-//! an outdated plan has no effect. Where a limit makes work wait, `priority` decides the order.
+//! Branches are queued when the change log mentions them, and by a periodic scan. For each one, `plan_branch` assigns a maintenance session if needed, and then adds or removes replicas according to a `ChunkAssessment`. Every command carries the state that the planner saw, so an outdated command has no effect. Where a limit makes work wait, `priority` decides the order.
 
 mod balance;
 pub(crate) mod capacity;
@@ -35,7 +41,8 @@ use crate::stored::{Assign, Branch, CopiesRaise, Phase, Place, PlaceItem, Prune,
 use proto::control::SessionKind;
 use proto::limits::MEMBERS_MAX;
 use proto::{
-    BranchId, ChunkIndex, Configuration, DriveId, LogIndex, Map, Member, MemberState, NodeId, Span, Time,
+    BranchId, ChunkIndex, Configuration, DriveId, LogIndex, Map, Member, MemberState, NodeId,
+    ReplicaLocation, Span, Time,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -87,15 +94,18 @@ impl Planner {
         self.queue.insert(branch);
         self.next_check = now;
     }
+
     /// Queues the branches for immediate planning.
     pub(crate) fn enqueue(&mut self, branches: &[BranchId], now: Time) {
         self.queue.extend(branches);
         self.next_check = now;
     }
+
     /// Returns for how long the branch's resync has made no progress, if it counts as stalled.
     pub(crate) fn stalled(&self, branch: BranchId, now: Time) -> Option<Span> {
         self.watchdog.stalled(branch, now)
     }
+
     pub(crate) fn next_wake(&self) -> Time {
         let look = if self.queue.is_empty() { Time::NEVER } else { self.next_check };
         self.next_scan.min(look)
@@ -119,14 +129,12 @@ pub(crate) struct DriveConditions {
 
 /// Returns whether the member's node has another in-sync replica of the chunk that stays. Two replicas on one
 /// node count as one copy, because they fail together.
-fn shares_node_with_member(config: &Configuration, m: &Member, conditions: &DriveConditions) -> bool {
-    config.members.iter().any(|o| {
-        let other = o.location.drive;
-        let stays = o.state == MemberState::InSync;
-        stays
-            && o.location.node == m.location.node
-            && other != m.location.drive
-            && !conditions.out.contains(&other)
+fn shares_node_with_member(config: &Configuration, member: &Member, conditions: &DriveConditions) -> bool {
+    config.members.iter().any(|other| {
+        other.state == MemberState::InSync
+            && other.location.node == member.location.node
+            && other.location.drive != member.location.drive
+            && !conditions.out.contains(&other.location.drive)
     })
 }
 
@@ -171,71 +179,130 @@ pub(crate) struct ChunkAssessment {
 impl ChunkAssessment {
     pub(crate) fn of(config: &Configuration, copies: u8, conditions: &DriveConditions) -> ChunkAssessment {
         let copies = usize::from(copies);
-        let is_out = |m: &Member| {
-            conditions.out.contains(&m.location.drive) || conditions.is_duplicate(config, copies, m)
+        let chunk = AssessedChunk { config, copies, conditions };
+        let kept: Vec<DriveId> = chunk.kept().map(|member| member.location.drive).collect();
+        let good = config.members.iter().filter(|member| chunk.is_good(member)).count();
+
+        // A chunk with number 0 is still being created, and keeps its members until then.
+        let is_created = config.number.0 > 0;
+        let oversized = is_created && good >= copies && config.members.len() > copies;
+        let missing = is_created && kept.len() < copies;
+
+        let resyncing = chunk.kept().find(|member| member.state == MemberState::Stale);
+        let victim = chunk.victim();
+        let reassignment = if missing {
+            chunk.leaving_member_to_keep(&kept).map(|drive| (drive, None))
+        } else if let (Some(successor), Some(victim)) = (resyncing, victim) {
+            Some((successor.location.drive, Some(victim)))
+        } else {
+            None
         };
-        // A stale member that cannot be resynced does not count as a copy.
-        let cannot_resync = |m: &Member| {
-            let lost = is_out(m) || conditions.full.contains(&m.location.drive) || conditions.stalled;
-            m.state == MemberState::Stale && (lost || shares_node_with_member(config, m, conditions))
-        };
-        let keeps = |m: &&Member| m.state != MemberState::Leaving && !is_out(m) && !cannot_resync(m);
-        let kept: Vec<DriveId> = config.members.iter().filter(keeps).map(|m| m.location.drive).collect();
-        let is_down = |m: &Member| conditions.down.contains(&m.location.drive);
-        let is_good = |m: &Member| m.state == MemberState::InSync && !is_out(m) && !is_down(m);
-        let good = config.members.iter().filter(|m| is_good(m)).count();
-        let resyncing = config.members.iter().filter(keeps).any(|m| m.state == MemberState::Stale);
-        let oversized = config.number.0 > 0 && good >= copies && config.members.len() > copies;
-        let is_surplus = |m: &&Member| match m.state {
-            MemberState::Leaving => is_out(m),
-            MemberState::InSync | MemberState::Stale => !is_good(m) || good > copies,
-        };
-        // Order of removal: members on drives that are out, then stale or unreachable members, then the newest.
-        let rank = |m: &&Member| (is_out(m), !is_good(m), m.location.incarnation);
-        let surplus = config.members.iter().filter(|m| oversized && is_surplus(m)).max_by_key(rank);
-        // Evict the newest member. It has the least data, whereas an older one could be the last copy if the
-        // in-sync members are lost.
-        let evictable = config
-            .members
-            .iter()
-            .filter(|m| good > 0 && cannot_resync(m))
-            .max_by_key(|m| m.location.incarnation)
-            .map(|m| m.location.drive);
-        let missing = config.number.0 > 0 && kept.len() < copies;
-        let apart = |m: &&Member| {
-            let node = m.location.node;
-            let drive = m.location.drive;
-            let mut others = config.members.iter().map(|o| o.location).filter(|o| kept.contains(&o.drive));
-            !others.any(|o| o.node == node || conditions.share_zone(o.drive, drive))
-        };
-        let stays = config
-            .members
-            .iter()
-            .filter(|m| missing && !conditions.stalled && m.state == MemberState::Leaving && !is_out(m))
-            .find(apart)
-            .map(|m| (m.location.drive, None));
-        let victim = config
-            .members
-            .iter()
-            .find(|m| is_out(m) && m.state == MemberState::InSync)
-            .map(|m| m.location.drive);
-        let successor = config.members.iter().filter(keeps).find(|m| m.state == MemberState::Stale);
-        let successor =
-            successor.filter(|_| !missing && victim.is_some()).map(|m| (m.location.drive, victim));
+
         ChunkAssessment {
             oversized,
-            surplus: surplus.map(|m| m.location.drive),
+            surplus: if oversized { chunk.surplus(good) } else { None },
             missing,
-            reassignment: stays.or(successor),
-            resyncing,
+            reassignment,
+            resyncing: resyncing.is_some(),
             can_grow: config.members.len() < MEMBERS_MAX.min(copies + 2),
-            evictable,
+            // Without a good replica, a stale one may be all that is left of the chunk.
+            evictable: if good > 0 { chunk.evictable() } else { None },
             kept,
             victim,
         }
     }
+
+    /// Returns whether the configuration has a slot for another member, or one can be freed.
     fn may_grow(&self) -> bool {
         self.can_grow || self.evictable.is_some()
+    }
+}
+
+/// A chunk under the current conditions of the drives, from which a [`ChunkAssessment`] is derived.
+struct AssessedChunk<'a> {
+    config: &'a Configuration,
+    copies: usize,
+    conditions: &'a DriveConditions,
+}
+
+impl AssessedChunk<'_> {
+    /// Returns whether the member has to go: its drive is out, or its zone has a better member.
+    fn is_out(&self, member: &Member) -> bool {
+        self.conditions.out.contains(&member.location.drive)
+            || self.conditions.is_duplicate(self.config, self.copies, member)
+    }
+
+    /// Returns whether the member has all writes, is reachable, and stays.
+    fn is_good(&self, member: &Member) -> bool {
+        member.state == MemberState::InSync
+            && !self.is_out(member)
+            && !self.conditions.down.contains(&member.location.drive)
+    }
+
+    /// Returns whether the member is stale, and a resync will not turn it into a further copy.
+    fn cannot_resync(&self, member: &Member) -> bool {
+        member.state == MemberState::Stale
+            && (self.is_out(member)
+                || self.conditions.full.contains(&member.location.drive)
+                || self.conditions.stalled
+                || shares_node_with_member(self.config, member, self.conditions))
+    }
+
+    /// Returns the members that count as copies, now or after their resync.
+    fn kept(&self) -> impl Iterator<Item = &Member> {
+        self.config.members.iter().filter(|member| {
+            member.state != MemberState::Leaving && !self.is_out(member) && !self.cannot_resync(member)
+        })
+    }
+
+    /// Chooses the member to prune from a chunk that has enough `good` members.
+    fn surplus(&self, good: usize) -> Option<DriveId> {
+        debug_assert!(good >= self.copies, "only a chunk with all its copies has a surplus");
+        let is_surplus = |member: &&Member| match member.state {
+            MemberState::Leaving => self.is_out(member),
+            MemberState::InSync | MemberState::Stale => !self.is_good(member) || good > self.copies,
+        };
+        // Order of removal: members on drives that are out, then stale or unreachable members, then the newest.
+        let rank =
+            |member: &&Member| (self.is_out(member), !self.is_good(member), member.location.incarnation);
+        let surplus = self.config.members.iter().filter(is_surplus).max_by_key(rank)?;
+        Some(surplus.location.drive)
+    }
+
+    /// Chooses the newest member that cannot be resynced. It has the least data, whereas an older one could
+    /// be the last copy if the in-sync members are lost.
+    fn evictable(&self) -> Option<DriveId> {
+        let hopeless = self.config.members.iter().filter(|member| self.cannot_resync(member));
+        Some(hopeless.max_by_key(|member| member.location.incarnation)?.location.drive)
+    }
+
+    /// Returns an in-sync member that has to go, and that nothing replaces yet.
+    fn victim(&self) -> Option<DriveId> {
+        let is_victim = |member: &&Member| member.state == MemberState::InSync && self.is_out(member);
+        Some(self.config.members.iter().find(is_victim)?.location.drive)
+    }
+
+    /// Chooses a leaving member that can stay after all, because it is apart from the members that are
+    /// `kept`.
+    fn leaving_member_to_keep(&self, kept: &[DriveId]) -> Option<DriveId> {
+        // After a stalled resync, the move is tried again with another target.
+        if self.conditions.stalled {
+            return None;
+        }
+
+        let is_apart = |leaving: &ReplicaLocation| {
+            let locations = self.config.members.iter().map(|member| member.location);
+            let mut others = locations.filter(|other| kept.contains(&other.drive));
+            !others.any(|other| {
+                other.node == leaving.node || self.conditions.share_zone(other.drive, leaving.drive)
+            })
+        };
+        let leaving = self
+            .config
+            .members
+            .iter()
+            .filter(|member| member.state == MemberState::Leaving && !self.is_out(member));
+        Some(leaving.map(|member| member.location).find(is_apart)?.drive)
     }
 }
 
@@ -254,7 +321,7 @@ const SCAN_INTERVAL: Span = Span::secs(1);
 /// shorter.
 const BOOT_GRACE: Span = Span::secs(60);
 
-/// The minimum interval between plans for one branch.
+/// The minimum interval at which one branch is planned.
 const BRANCH_INTERVAL: Span = Span::millis(250);
 
 /// The minimum interval between passes over the queue.
@@ -273,20 +340,15 @@ const SESSION_DEMAND_TTL: Span = Span::secs(60);
 const FULL_PERCENT: u64 = 99;
 
 impl Core {
+    /// Determines which drives are out, full or down now.
     pub(crate) fn conditions(&self, state: &MetaState) -> DriveConditions {
         let mass_failure = state.is_mass_failure();
         let is_out = |id: &DriveId| {
-            let d = &state.drives()[id];
-            let node = state.nodes().get(&d.node);
-            let expired =
-                |since: u64| !state.in_maintenance(d.node) && self.seconds_until_out(state, since) == 0;
-            let emptied = d.retired || d.rolled_back || node.is_none_or(|n| n.drain);
-            // A drive that its node reports as failed is out immediately, because its retries may never
-            // succeed. That includes those of its slices that were never mounted.
-            let failed = || state.slices_of(*id).any(|id| self.liveness.has_failed(d.node, id));
-            let lost = (d.down.is_some() && (failed() || expired(d.down_uptime_ms)))
-                || node.is_some_and(|n| n.down.is_some() && expired(n.down_uptime_ms));
-            emptied || (lost && !mass_failure)
+            let row = &state.drives()[id];
+            let is_emptied =
+                row.retired || row.rolled_back || state.nodes().get(&row.node).is_none_or(|node| node.drain);
+            let is_lost = self.is_presumed_lost(state, *id);
+            is_emptied || (is_lost && !mass_failure)
         };
         let is_full = |id: &DriveId| {
             let (capacity, used) = self.space(state, *id);
@@ -303,6 +365,26 @@ impl Core {
         }
     }
 
+    /// Returns whether a drive is down, and is no longer expected to return.
+    fn is_presumed_lost(&self, state: &MetaState, id: DriveId) -> bool {
+        let drive = &state.drives()[&id];
+        let has_expired =
+            |since: u64| !state.in_maintenance(drive.node) && self.seconds_until_out(state, since) == 0;
+
+        if drive.down.is_some() {
+            // A drive that its node reports as failed is out immediately, because its retries may never
+            // succeed. That includes those of its slices that were never mounted.
+            let has_failed = state.slices_of(id).any(|slice| self.liveness.has_failed(drive.node, slice));
+            if has_failed || has_expired(drive.down_uptime_ms) {
+                return true;
+            }
+        }
+        state
+            .nodes()
+            .get(&drive.node)
+            .is_some_and(|node| node.down.is_some() && has_expired(node.down_uptime_ms))
+    }
+
     /// Returns the seconds until a node or drive that went down at the uptime `since` becomes out.
     pub(crate) fn seconds_until_out(&self, state: &MetaState, since: u64) -> u64 {
         let down_out = state.settings().down_out_ms;
@@ -314,31 +396,21 @@ impl Core {
         due.max(booting).div_ceil(1000)
     }
 
+    /// Queues the branches that may need work, and plans those that are due.
     pub(crate) fn maintain_planner(&mut self, state: &MetaState) {
         self.notice_changes(state);
         if self.now < self.planner.next_wake() {
             return;
         }
+
         let conditions = self.conditions(state);
         if self.now >= self.planner.next_scan {
             self.maintain_moves(state, &conditions);
             self.fill_queue(state, &conditions);
             self.planner.next_scan = Time::NEVER;
         }
-        let mut placers = Placers::new(self.candidates(state, 1));
-        let queue: Vec<BranchId> = self.planner.queue.iter().copied().collect();
-        let mut planned = 0;
-        for branch in queue {
-            let before = self.planner.planned.get(&branch).copied();
-            let waits = before.is_some_and(|t| self.now < t + BRANCH_INTERVAL) && !is_awaited(state, branch);
-            if waits || planned == BRANCHES_MAX || self.is_in_flight(ProposalKey::Branch(branch)) {
-                continue;
-            }
-            planned += 1;
-            self.planner.queue.remove(&branch);
-            self.planner.planned.insert(branch, self.now);
-            self.plan_branch(state, branch, &conditions.for_branch(state, branch), placers.of(state, branch));
-        }
+        self.plan_queued(state, &conditions);
+
         self.planner.next_check = self.now + QUEUE_INTERVAL;
         self.forget(state);
         self.assign_queued(state);
@@ -347,40 +419,70 @@ impl Core {
         }
     }
 
+    /// Plans up to `BRANCHES_MAX` queued branches. Those that have to wait stay in the queue.
+    fn plan_queued(&mut self, state: &MetaState, conditions: &DriveConditions) {
+        let mut placers = Placers::new(self.candidates(state, 1));
+        let queue: Vec<BranchId> = self.planner.queue.iter().copied().collect();
+        let mut planned = 0;
+        for branch in queue {
+            let is_recent =
+                self.planner.planned.get(&branch).is_some_and(|at| self.now < *at + BRANCH_INTERVAL);
+            if is_recent && !is_awaited(state, branch) {
+                continue;
+            }
+            // The state does not show the effect of a command that is still in flight.
+            if planned == BRANCHES_MAX || self.is_in_flight(ProposalKey::Branch(branch)) {
+                continue;
+            }
+
+            planned += 1;
+            self.planner.queue.remove(&branch);
+            self.planner.planned.insert(branch, self.now);
+            self.plan_branch(state, branch, &conditions.for_branch(state, branch), placers.of(state, branch));
+        }
+    }
+
     /// Queues the branches that changed since the last call, or all branches with pending work if the change
     /// log is incomplete.
     fn notice_changes(&mut self, state: &MetaState) {
-        let first = !std::mem::replace(&mut self.planner.started, true);
-        if !first && self.planner.seen == state.applied() {
+        let is_first_call = !self.planner.started;
+        let seen = self.planner.seen;
+        if !is_first_call && seen == state.applied() {
             return;
         }
-        let seen = std::mem::replace(&mut self.planner.seen, state.applied());
-        match state.changes_after(seen).filter(|_| !first) {
-            None => {
-                self.planner.queue.extend(&state.index().unhealthy);
-                self.planner.queue.extend(&state.index().sealing);
-                self.planner.queue.extend(&state.index().unclosed);
-                self.planner.queue.extend(state.index().jobs.keys());
-                self.planner.queue.extend(state.index().assigned.values().flatten());
-                self.planner.next_scan = self.now;
+        self.planner.started = true;
+        self.planner.seen = state.applied();
+
+        let changes = match state.changes_after(seen) {
+            Some(changes) if !is_first_call => changes,
+            _ => {
+                self.queue_all_pending(state);
+                return;
             }
-            Some(changes) => {
-                for record_change in changes {
-                    match record_change {
-                        Change::Branch(b) => {
-                            self.planner.queue.insert(*b);
-                            if is_awaited(state, *b) {
-                                self.planner.next_check = self.planner.next_check.min(self.now);
-                            }
-                        }
-                        Change::Nodes | Change::Settings => {
-                            self.planner.next_scan = self.planner.next_scan.min(self.now + BRANCH_INTERVAL);
-                        }
-                        _ => {}
+        };
+        for change in changes {
+            match change {
+                Change::Branch(branch) => {
+                    self.planner.queue.insert(*branch);
+                    if is_awaited(state, *branch) {
+                        self.planner.next_check = self.planner.next_check.min(self.now);
                     }
                 }
+                Change::Nodes | Change::Settings => {
+                    self.planner.next_scan = self.planner.next_scan.min(self.now + BRANCH_INTERVAL);
+                }
+                _ => {}
             }
         }
+    }
+
+    fn queue_all_pending(&mut self, state: &MetaState) {
+        self.planner.queue.extend(&state.index().unhealthy);
+        self.planner.queue.extend(&state.index().sealing);
+        self.planner.queue.extend(&state.index().unclosed);
+        self.planner.queue.extend(state.index().jobs.keys());
+        self.planner.queue.extend(state.index().assigned.values().flatten());
+        self.planner.next_scan = self.now;
     }
 
     /// The periodic scan: queues the next `BRANCHES_MAX` branches that may need work, in round-robin order.
@@ -393,9 +495,9 @@ impl Core {
             .index()
             .sessions
             .iter()
-            .filter(|(n, _)| state.node_down(**n))
-            .flat_map(|(_, b)| b)
-            .filter(|b| state.index().unhealthy.contains(b));
+            .filter(|(node, _)| state.node_down(**node))
+            .flat_map(|(_, branches)| branches)
+            .filter(|branch| state.index().unhealthy.contains(branch));
         more.extend(state.index().unhealthy.iter().chain(on_out).chain(assigned).chain(session_down));
         more.extend(self.planner.wanted.keys());
         more.extend(self.planner.balance.wanted());
@@ -403,10 +505,13 @@ impl Core {
         more.extend(&state.index().sealing);
         more.extend(&state.index().unclosed);
         more.extend(state.index().jobs.keys());
+
+        // A volume with an automatic number of copies gets more when the cluster has grown.
         let copies = state.automatic_copies();
         let outgrown =
             state.branches().iter().filter(|(_, row)| row.class.automatic && row.class.copies() < copies);
         more.extend(outgrown.map(|(branch, _)| branch));
+
         let next: Vec<BranchId> =
             more.range(from..).chain(more.range(..from)).copied().take(BRANCHES_MAX).collect();
         if let Some(last) = next.last() {
@@ -454,37 +559,64 @@ impl Core {
         placer: &mut Placer,
     ) {
         self.planner.sessions.remove(branch);
-        let Some(row) = state.branches().get(&branch).filter(|_| !state.is_frozen(branch)) else { return };
+        let Some(row) = state.branches().get(&branch) else { return };
+        // After a metadata restore, it is not known which replicas a frozen branch has, or which of them it
+        // needs.
+        if state.is_frozen(branch) {
+            return;
+        }
         if state.raised_copies(branch).is_some() {
             self.propose_internal(ProposalKey::Branch(branch), CopiesRaise { branch }.into());
             return;
         }
-        let needed = self.needs_session(state, branch, row, conditions, placer);
-        let served = self.serving_session(state, branch, row);
-        if !needed {
-            let idle = served != Some(SessionKind::Guest) && row.assigned.is_some();
-            if idle {
-                let op = Assign { branch, epoch: row.epoch, node: None }.into();
-                self.propose_internal(ProposalKey::Branch(branch), op);
+
+        let is_needed = self.needs_session(state, branch, row, conditions, placer);
+        let session = self.serving_session(state, branch, row);
+        if !is_needed {
+            if session != Some(SessionKind::Guest) && row.assigned.is_some() {
+                let unassign = Assign { branch, epoch: row.epoch, node: None };
+                self.propose_internal(ProposalKey::Branch(branch), unassign.into());
             }
             return;
         }
-        let Some(kind) = served else {
-            self.planner.watchdog.end(branch);
-            return match row.assigned.is_some() || has_higher_limit(row) {
-                true => self.assign(state, branch, row),
-                false => self.queue_for_session(state, branch, row, conditions),
-            };
-        };
+
+        if let Some(kind) = session {
+            self.plan_replicas(state, branch, row, kind, conditions, placer);
+            return;
+        }
+
+        self.planner.watchdog.end(branch);
+        if row.assigned.is_some() || has_higher_limit(row) {
+            self.assign(state, branch, row);
+        } else {
+            self.queue_for_session(state, branch, row, conditions);
+        }
+    }
+
+    /// Proposes changes to the replicas of a branch that has a session of this `kind`. A branch has at most
+    /// one command in flight, so healing comes before moves.
+    fn plan_replicas(
+        &mut self,
+        state: &MetaState,
+        branch: BranchId,
+        row: &Branch,
+        kind: SessionKind,
+        conditions: &DriveConditions,
+        placer: &mut Placer,
+    ) {
         let stalled = self.resync_is_stalled(state, branch, row, conditions);
-        let elsewhere = stalled.then(|| DriveConditions { stalled, ..conditions.clone() });
-        self.heal(state, branch, row, elsewhere.as_ref().unwrap_or(conditions), placer);
+        if stalled {
+            self.heal(state, branch, row, &DriveConditions { stalled, ..conditions.clone() }, placer);
+        } else {
+            self.heal(state, branch, row, conditions, placer);
+        }
         if !self.is_in_flight(ProposalKey::Branch(branch)) {
             self.propose_moves(state, branch, row);
         }
         if !self.is_in_flight(ProposalKey::Branch(branch)) {
             self.propose_relocations(state, branch, placer);
         }
+
         // If no other drive can take the stalled replicas, a session on another node may make progress.
         let restart = stalled && kind == SessionKind::Maintenance;
         if restart && !self.is_in_flight(ProposalKey::Branch(branch)) {
@@ -501,15 +633,21 @@ impl Core {
         row: &Branch,
         conditions: &DriveConditions,
     ) -> bool {
-        let chunks = state.chunks(branch).filter(|_| state.index().unhealthy.contains(&branch));
-        let up = |m: &&Member| !state.drive_down(m.location.drive);
-        let can_resync = |c: &Configuration| {
-            c.in_sync().any(|m| up(&m)) && c.members.iter().filter(up).any(|m| m.state == MemberState::Stale)
+        let is_up = |member: &Member| !state.drive_down(member.location.drive);
+        let can_resync = |config: &Configuration| {
+            let has_source = config.in_sync().any(is_up);
+            has_source
+                && config.members.iter().any(|member| is_up(member) && member.state == MemberState::Stale)
         };
-        let has_work =
-            !conditions.mass_failure && state.index().layouts.examples(branch).any(|c| can_resync(&c));
-        let reported = self.session_status(branch, row).map(|s| (s.resync_left, s.resync_moved));
-        let (Some(chunks), Some((left, moved)), true) = (chunks, reported, has_work) else {
+        let has_work = !conditions.mass_failure
+            && state.index().layouts.examples(branch).any(|config| can_resync(&config));
+        let is_unhealthy = state.index().unhealthy.contains(&branch);
+
+        let reported =
+            self.session_status(branch, row).map(|status| (status.resync_left, status.resync_moved));
+        let (Some(chunks), Some((left, moved)), true) =
+            (state.chunks(branch), reported, is_unhealthy && has_work)
+        else {
             self.planner.watchdog.end(branch);
             return false;
         };
@@ -535,6 +673,7 @@ impl Core {
         if session.kind == SessionKind::Maintenance {
             return None;
         }
+
         let now = self.now;
         let since = *self.planner.guest_lost_at.entry(branch).or_insert(now);
         let reachable = state.node_down(session.node) && self.liveness.is_reached(now, state, session.node);
@@ -543,8 +682,8 @@ impl Core {
             .filter(|n| n.down.is_some())
             .map_or(0, |n| self.uptime_ms().saturating_sub(n.down_uptime_ms));
         let lost_for = now.since(since).max(Span::millis(down_ms));
-        (reachable || lost_for < GUEST_GRACE || state.may_serve_while_cut_off(branch))
-            .then_some(SessionKind::Guest)
+        let may_still_run = reachable || lost_for < GUEST_GRACE || state.may_serve_while_cut_off(branch);
+        may_still_run.then_some(SessionKind::Guest)
     }
 
     /// Returns whether the branch has work that a session could do now.
@@ -566,21 +705,13 @@ impl Core {
         if row.pending_placement().is_some() || to_seal || job || ordered {
             return true;
         }
-        let can_heal = layouts_in_need(state, branch, conditions).into_values().flatten().any(|(c, _)| {
-            let chunk = ChunkAssessment::of(&c, row.class.copies(), conditions);
-            let can_resync = c.members.iter().any(|m| {
-                m.state == MemberState::Stale
-                    && !state.drive_down(m.location.drive)
-                    && !shares_node_with_member(&c, m, conditions)
-            });
-            let (kept, _) = nodes_and_zones(state, &chunk.kept);
-            let room = || placer.has_candidate(&kept, |d| c.member(d).is_none());
-            can_resync
-                || chunk.oversized
-                || chunk.reassignment.is_some()
-                || (chunk.missing && chunk.may_grow() && room())
-        });
-        // A session that can only wait would take the place of one that can recover its branch.
+
+        let mut layouts = layouts_in_need(state, branch, conditions).into_values().flatten();
+        let can_heal =
+            layouts.any(|(config, _)| can_improve(state, &config, row.class.copies(), conditions, placer));
+
+        // After a power failure, a branch may be waiting for a host that stays off. Its session could only
+        // wait too, and would take the place of one that can recover its branch.
         can_heal && self.doubt(state, branch).is_none_or(|doubt| doubt.is_ready() || !doubt.has_absent())
     }
 
@@ -595,6 +726,7 @@ impl Core {
                 return;
             }
         }
+
         let Some(node) = self.choose_assignee(state, branch, row) else { return };
         self.planner.assigned.insert(branch, (node, now));
         self.propose_internal(
@@ -608,6 +740,8 @@ impl Core {
     fn choose_assignee(&self, state: &MetaState, branch: BranchId, row: &Branch) -> Option<NodeId> {
         let drives = state.drives_of(branch).into_iter().filter_map(|(drive, _)| state.drives().get(&drive));
         let holders: BTreeSet<NodeId> = drives.map(|drive| drive.node).collect();
+
+        // The leader's own list also has the assignments that are not committed yet.
         let mut reserved: Map<NodeId, usize> = Map::default();
         for (node, _) in self.planner.assigned.values() {
             *reserved.entry(*node).or_default() += 1;
@@ -615,15 +749,16 @@ impl Core {
         let load = |n: &NodeId| {
             state.index().assigned.get(n).map_or(0, BTreeSet::len).max(reserved.get(n).copied().unwrap_or(0))
         };
+
         let limit = if has_higher_limit(row) { ASSIGNED_MAX_AWAITED } else { ASSIGNED_MAX };
         state
             .nodes()
             .iter()
-            .filter(|(n, r)| r.down.is_none() && row.assigned != Some(**n))
-            .map(|(n, _)| *n)
-            .filter(|n| load(n) < limit)
-            .min_by_key(|n| (!holders.contains(n), load(n), *n))
-            .or_else(|| row.assigned.filter(|n| !state.node_down(*n)))
+            .filter(|(id, node)| node.down.is_none() && row.assigned != Some(**id))
+            .map(|(id, _)| *id)
+            .filter(|id| load(id) < limit)
+            .min_by_key(|id| (!holders.contains(id), load(id), *id))
+            .or_else(|| row.assigned.filter(|id| !state.node_down(*id)))
     }
 
     /// Proposes removing surplus replicas, or else adding missing ones. The branch must have a session.
@@ -636,60 +771,110 @@ impl Core {
         placer: &mut Placer,
     ) {
         let copies = row.class.copies();
-        let mut place = Vec::new();
-        let mut prune = Vec::new();
-        // A chunk counts towards the limit only for its own and later ranks, so one with fewer copies need not wait.
-        let mut resyncing = 0;
+        let mut healing = Healing::default();
+
+        // The chunks with the fewest copies come first. A *layout* stands for all chunks with the same drives
+        // and member states.
         for (rank, layouts) in layouts_in_need(state, branch, conditions) {
             // The layouts show how much there is to find, so that the search can stop early or need not start.
             let mut left = Remedies::default();
             for (config, chunks) in layouts {
                 let assessed = ChunkAssessment::of(&config, copies, conditions);
                 // A replica that waits for its drive to return causes no load, and must not hold up a rebuild.
-                let is_copying = |m: &Member| !m.in_sync() && !conditions.down.contains(&m.location.drive);
+                let is_copying =
+                    |member: &Member| !member.in_sync() && !conditions.down.contains(&member.location.drive);
                 if assessed.resyncing && config.members.iter().any(is_copying) {
-                    resyncing += chunks;
+                    healing.resyncing += chunks;
                 }
                 if let Some(remedy) = Remedy::of(state, &config, &assessed, placer) {
-                    *left.of(remedy) += chunks;
+                    *left.count_mut(remedy) += chunks;
                 }
             }
+
             let mut chunks = chunks_in_need(state, branch, rank, conditions);
-            loop {
-                let may_place = prune.is_empty() && place.len() < ITEMS_MAX;
-                let may_grow = may_place && resyncing < RESYNCING_MAX;
-                let is_worthwhile = (left.prune > 0 && prune.len() < ITEMS_MAX)
-                    || (left.reassign > 0 && may_place)
-                    || (left.grow > 0 && may_grow);
-                if !is_worthwhile {
-                    break;
-                }
+            while healing.has_room_for_any(&left) {
                 let Some((chunk, config)) = chunks.next() else { break };
                 let assessed = ChunkAssessment::of(&config, copies, conditions);
                 let Some(remedy) = Remedy::of(state, &config, &assessed, placer) else { continue };
-                let count = left.of(remedy);
+                let count = left.count_mut(remedy);
                 *count = count.saturating_sub(1);
+
                 let from = config.number;
                 match remedy {
-                    Remedy::Prune(drive) => prune.push(PruneItem { chunk, from, drive }),
-                    Remedy::Reassign { drive, replaces } if may_place => {
-                        place.push(PlaceItem { chunk, from, drive, replaces });
+                    Remedy::Prune(drive) => healing.prune.push(PruneItem { chunk, from, drive }),
+                    Remedy::Reassign { drive, replaces } if healing.may_place() => {
+                        healing.place.push(PlaceItem { chunk, from, drive, replaces });
                     }
-                    Remedy::Grow if may_grow => {
-                        let item = place_one(state, (branch, chunk), &config, &assessed, copies, placer);
-                        resyncing += usize::from(item.is_some());
-                        place.extend(item);
+                    Remedy::Grow if healing.may_grow() => {
+                        if let Some(item) =
+                            place_one(state, (branch, chunk), &config, &assessed, copies, placer)
+                        {
+                            healing.resyncing += 1;
+                            healing.place.push(item);
+                        }
                     }
                     Remedy::Reassign { .. } | Remedy::Grow => {}
                 }
             }
         }
+
+        let Healing { place, prune, .. } = healing;
         let epoch = row.epoch;
         if !prune.is_empty() {
             self.propose_internal(ProposalKey::Branch(branch), Prune { branch, epoch, items: prune }.into());
         } else if !place.is_empty() {
             self.propose_internal(ProposalKey::Branch(branch), Place { branch, epoch, items: place }.into());
         }
+    }
+}
+
+/// Returns whether a session could resync, add or remove a replica of the chunk now.
+fn can_improve(
+    state: &MetaState,
+    config: &Configuration,
+    copies: u8,
+    conditions: &DriveConditions,
+    placer: &Placer,
+) -> bool {
+    let assessed = ChunkAssessment::of(config, copies, conditions);
+    let can_resync = config.members.iter().any(|member| {
+        member.state == MemberState::Stale
+            && !state.drive_down(member.location.drive)
+            && !shares_node_with_member(config, member, conditions)
+    });
+    let (kept, _) = nodes_and_zones(state, &assessed.kept);
+    let has_target = || placer.has_candidate(&kept, |drive| config.member(drive).is_none());
+    can_resync
+        || assessed.oversized
+        || assessed.reassignment.is_some()
+        || (assessed.missing && assessed.may_grow() && has_target())
+}
+
+/// The items that are collected for a branch's next command.
+#[derive(Default)]
+struct Healing {
+    place: Vec<PlaceItem>,
+    prune: Vec<PruneItem>,
+    /// The number of chunks that resync, in the ranks that have been visited. Later ranks do not count yet,
+    /// so a chunk with fewer copies need not wait for them.
+    resyncing: usize,
+}
+
+impl Healing {
+    /// Only one command is proposed, and removals come first.
+    fn may_place(&self) -> bool {
+        self.prune.is_empty() && self.place.len() < ITEMS_MAX
+    }
+
+    fn may_grow(&self) -> bool {
+        self.may_place() && self.resyncing < RESYNCING_MAX
+    }
+
+    /// Returns whether the command can take one of the remedies that are `left` to find.
+    fn has_room_for_any(&self, left: &Remedies) -> bool {
+        (left.prune > 0 && self.prune.len() < ITEMS_MAX)
+            || (left.reassign > 0 && self.may_place())
+            || (left.grow > 0 && self.may_grow())
     }
 }
 
@@ -722,6 +907,8 @@ impl Remedy {
         if !assessed.missing {
             return None;
         }
+
+        // A stale member is evicted only if a drive exists that can take its place.
         let (kept, _) = nodes_and_zones(state, &assessed.kept);
         if !placer.has_candidate(&kept, |drive| config.member(drive).is_none()) {
             return None;
@@ -739,7 +926,7 @@ struct Remedies {
 }
 
 impl Remedies {
-    fn of(&mut self, remedy: Remedy) -> &mut usize {
+    fn count_mut(&mut self, remedy: Remedy) -> &mut usize {
         match remedy {
             Remedy::Prune(_) => &mut self.prune,
             Remedy::Reassign { .. } => &mut self.reassign,
@@ -774,11 +961,13 @@ fn place_one(
     let all: Vec<DriveId> = config.members.iter().map(|m| m.location.drive).collect();
     let (kept, mut zones) = nodes_and_zones(state, &assessed.kept);
     zones.retain(|z| !z.is_empty());
+
     // Prefer a node without any member. Otherwise use a node whose member is about to be removed.
     let (every, _) = nodes_and_zones(state, &all);
     let occupied = state.drives_with_replica(branch, chunk, config);
     let apart = placer.place_replica(copies, &every, &zones, &occupied);
     let drive = apart.or_else(|| placer.place_replica(copies, &kept, &zones, &occupied))?;
+
     // If the node already has an in-sync member, the new replica replaces that one.
     let node = state.drives().get(&drive)?.node;
     let colocated = config.members.iter().find(|m| m.state == MemberState::InSync && m.location.node == node);
@@ -789,7 +978,7 @@ fn place_one(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proto::{ConfigNumber, Incarnation, ReplicaLocation};
+    use proto::{ConfigNumber, Incarnation};
 
     #[test]
     fn two_drives_of_one_node_count_as_one_copy() {

@@ -1,7 +1,11 @@
 //! Orders the planner's work so that the chunks with the fewest copies are rebuilt first.
 //!
-//! The order matters wherever a limit makes work wait. A branch has a limit on chunks that resync at a time, and a
-//! node has a limit on maintenance sessions. Work that has started is never interrupted.
+//! The order matters wherever a limit makes work wait. A *branch* (one line of a volume's history) has a
+//! limit on chunks that resync at a time. A node has a limit on *maintenance sessions*, which it opens to
+//! resync branches that have no guest. Work that has started is never interrupted.
+//!
+//! A drive is *out* if its replicas must be rebuilt elsewhere. A *layout* stands for all chunks of a branch
+//! with the same drives and replica states, so that they can be ranked without visiting each.
 
 use crate::core::branches::chunks::is_healthy;
 use crate::core::calls::ids::ProposalKey;
@@ -89,11 +93,11 @@ impl Core {
         row: &Branch,
         conditions: &DriveConditions,
     ) {
-        let rank = match self.planner.wanted.contains_key(&branch) {
-            true => RANK_REQUESTED,
-            false => layouts_in_need(state, branch, conditions)
-                .into_keys()
-                .fold(row.class.copies().into(), Rank::min),
+        let rank = if self.planner.wanted.contains_key(&branch) {
+            RANK_REQUESTED
+        } else {
+            let ranks = layouts_in_need(state, branch, conditions).into_keys();
+            ranks.fold(row.class.copies().into(), Rank::min)
         };
         let queue = &mut self.planner.sessions;
         queue.remove(branch);
@@ -115,6 +119,7 @@ impl Core {
                 && self.serving_session(state, branch, row).is_none()
             {
                 self.assign(state, branch, row);
+                // No node could take it. The branch keeps its place in the queue.
                 if !self.is_in_flight(ProposalKey::Branch(branch)) {
                     return;
                 }
