@@ -1,4 +1,9 @@
-//! Lists the drives that can take replicas, and plans new chunks on them.
+//! Lists the drives that can take replicas, and places new chunks on them.
+//!
+//! This runs on the leader, because only heartbeats show the drives' usage. A *candidate* is a drive that is
+//! in service (mounted, and neither drained nor rolled back), is below the setting `full_percent`, and has
+//! room in its table of replicas. Rebuilds and moves choose among the candidates, and so do the calls that
+//! create or grow a volume.
 
 use crate::core::leader::Core;
 use crate::core::placement::new_chunks::Plan;
@@ -9,45 +14,71 @@ use crate::stored::Class;
 use proto::{DriveId, NodeId};
 use schema::refusal::AdminRefusal;
 
+/// Selects drives by whether they or their nodes are marked down.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Presence {
+    Up,
+    Down,
+}
+
 impl Core {
     /// Returns the drives that can accept `replicas` new replicas now.
     pub(crate) fn candidates(&self, state: &MetaState, replicas: u32) -> Vec<Candidate> {
-        self.drives_with_space(state, replicas, false)
+        self.drives_with_space(state, replicas, Presence::Up)
     }
 
-    /// Returns the drives in service that have space for `replicas` new replicas, among those that are `down`
-    /// or else among those that are up.
-    pub(crate) fn drives_with_space(&self, state: &MetaState, replicas: u32, down: bool) -> Vec<Candidate> {
-        self.drives_with_space_or(state, replicas, down, |_| false)
-    }
-
-    /// Like [`Core::drives_with_space`], but includes the drives above `full_percent` that `can_free` space.
-    pub(crate) fn drives_with_space_or(
+    /// Returns the drives in service that have this presence, and space for `replicas` new replicas.
+    pub(super) fn drives_with_space(
         &self,
         state: &MetaState,
         replicas: u32,
-        down: bool,
+        presence: Presence,
+    ) -> Vec<Candidate> {
+        self.drives_with_space_or(state, replicas, presence, |_| false)
+    }
+
+    /// Like [`Core::drives_with_space`], but includes the drives above `full_percent` that `can_free` space.
+    pub(super) fn drives_with_space_or(
+        &self,
+        state: &MetaState,
+        replicas: u32,
+        presence: Presence,
         can_free: impl Fn(DriveId) -> bool,
     ) -> Vec<Candidate> {
-        let usable =
-            state.drives().iter().filter(|(id, d)| state.drive_down(**id) == down && state.is_in_service(d));
-        usable
-            .filter(|(id, _)| !state.has_faulty_sibling(**id))
-            .filter_map(|(id, d)| {
-                let (capacity, used) = self.liveness.space(d.node, *id).unwrap_or((d.capacity, 0));
-                let is_filled =
-                    used.saturating_mul(100) >= capacity.saturating_mul(state.settings().full_percent);
-                let full = (is_filled && !can_free(*id))
-                    || self.liveness.drive(d.node, *id).is_some_and(|d| d.free_replica_slots <= replicas);
-                (!full).then(|| Candidate {
-                    drive: *id,
-                    node: d.node,
-                    zone: state.nodes()[&d.node].zone.clone(),
-                    free: capacity.saturating_sub(used),
-                    load: state.replicas_on(*id),
-                })
-            })
-            .collect()
+        let mut candidates = Vec::new();
+        for (&drive, row) in state.drives() {
+            let actual = if state.drive_down(drive) { Presence::Down } else { Presence::Up };
+            if actual != presence || !state.is_in_service(row) {
+                continue;
+            }
+            // Another slice of the same device has failed.
+            if state.has_faulty_sibling(drive) {
+                continue;
+            }
+
+            let (capacity, used) = self.liveness.space(row.node, drive).unwrap_or((row.capacity, 0));
+            let is_filled =
+                used.saturating_mul(100) >= capacity.saturating_mul(state.settings().full_percent);
+            if is_filled && !can_free(drive) {
+                continue;
+            }
+            if self
+                .liveness
+                .drive(row.node, drive)
+                .is_some_and(|status| status.free_replica_slots <= replicas)
+            {
+                continue;
+            }
+
+            candidates.push(Candidate {
+                drive,
+                node: row.node,
+                zone: state.nodes()[&row.node].zone.clone(),
+                free: capacity.saturating_sub(used),
+                load: state.replicas_on(drive),
+            });
+        }
+        candidates
     }
 
     /// Places new chunks. As many as fit on the node `prefer` when they are full get a replica there.

@@ -1,7 +1,10 @@
-//! Jobs that move replicas: draining a node or drive, balancing, and the two jobs of `core/placement/pools/`.
+//! The jobs that move replicas: draining a node or drive, balancing, moving a volume to other drives, and
+//! clearing drives that have changed pools.
 //!
-//! The job's row only records the request and its end. The planner chooses the moves and sessions copy the
-//! data. A new replica is resynced before the old one is removed, so a move never reduces redundancy.
+//! A *job* is a background operation with a replicated row. Here the row only records the request and its
+//! end. The leader's *planner* chooses the moves, and proposes [`MoveFinished`] (`planner/balance.rs`). Each
+//! volume's *session*, its only writer, copies the data. A new replica is resynced before the old one is
+//! removed, so a move never reduces redundancy.
 //!
 //! The `drain` flag of a node and the `retired` flag of a drive outlast the job. A drained node or drive
 //! accepts no replicas until an administrator clears the flag.
@@ -17,7 +20,7 @@ use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::jobs::JobType;
 use crate::core::jobs::status::is_in_project;
-use crate::core::placement::sizes::share;
+use crate::core::placement::sizes::portion;
 use crate::core::tables::changelog::Change;
 use crate::registry::View;
 use crate::state::MetaState;
@@ -49,15 +52,17 @@ impl MetaState {
     pub fn running_move(&self, kind: MoveKind) -> Option<JobId> {
         self.index.moves.iter().find(|(_, other)| **other == kind).map(|(job, _)| *job)
     }
+
     /// Returns whether a job is draining this whole drive.
     pub fn is_being_drained(&self, drive: DriveId) -> bool {
         self.running_move(MoveKind::DrainDrive(drive)).is_some()
     }
+
     /// Returns the drives that the job empties. A balance job has none.
     pub fn drained_drives(&self, kind: MoveKind) -> Vec<DriveId> {
         match kind {
             MoveKind::DrainNode(node) => {
-                self.drives.iter().filter(|(_, d)| d.node == node).map(|(d, _)| *d).collect()
+                self.drives.iter().filter(|(_, row)| row.node == node).map(|(drive, _)| *drive).collect()
             }
             MoveKind::DrainDrive(drive) => {
                 self.slices_of(drive).filter(|slice| *slice == drive || self.drives[slice].retired).collect()
@@ -65,6 +70,7 @@ impl MetaState {
             _ => Vec::new(),
         }
     }
+
     /// Returns the number of replicas that the job has yet to move. A balance job has none.
     pub fn replicas_to_move(&self, kind: MoveKind) -> u64 {
         let drained: u64 = self.drained_drives(kind).into_iter().map(|d| self.replicas_on(d)).sum();
@@ -134,8 +140,12 @@ impl JobType for MoveJob {
     fn cancel(&self, state: &mut MetaState, at: u64, job: JobId) -> Result<()> {
         match self.move_kind {
             // The planner would keep emptying a node or a drive that still had its flag.
-            Some(MoveKind::DrainNode(node)) => return state.apply_node_drain(at, node, false).map(drop),
-            Some(MoveKind::DrainDrive(drive)) => return state.apply_drive_retire(at, drive, false).map(drop),
+            Some(MoveKind::DrainNode(node)) => {
+                state.apply_node_drain(at, node, false)?;
+            }
+            Some(MoveKind::DrainDrive(drive)) => {
+                state.apply_drive_retire(at, drive, false)?;
+            }
             Some(kind) => state.end_move(at, kind, JobState::Cancelled),
             None => state.close_job(at, job, JobState::Cancelled),
         }
@@ -160,7 +170,7 @@ impl JobType for MoveJob {
         let bytes_left = view.core.bytes_to_move(view.state, kind);
         // The replicas that have moved are assumed to have had the same average size as the remaining ones.
         let moved = self.replicas.saturating_sub(job.replicas_left);
-        job.done = share(bytes_left, moved, job.replicas_left);
+        job.done = portion(bytes_left, moved, job.replicas_left);
         job.total = job.done.saturating_add(bytes_left);
         job.seconds_left = view.core.progress.seconds_left(row.id);
         job.problem = view.core.move_problem(view.state, row.id, kind);
@@ -193,9 +203,11 @@ impl Apply for MoveFinished {
 
     fn apply(&self, state: &mut MetaState, at: u64) -> bool {
         let Some(&kind) = state.index.moves.get(&self.job) else { return false };
+        // A replica may have been placed on the drives since the leader proposed this.
         if state.replicas_to_move(kind) > 0 {
             return false;
         }
+
         let target = state.jobs[&self.job].target.clone();
         state.end_move(at, kind, JobState::Done);
         let event = match kind {

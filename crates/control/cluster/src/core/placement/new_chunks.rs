@@ -1,4 +1,9 @@
-//! The placement of new chunks, as a command carries it.
+//! The drives on which new chunks go, as a Raft command carries them.
+//!
+//! When a volume is created, cloned or grown, the leader chooses the drives from their free space
+//! (`planner/placement.rs`). Only the leader knows that, so the command must contain the result. A volume can
+//! have many thousands of chunks, but they use few combinations of drives. Each combination is therefore
+//! listed once, and the encoding stores *runs* of adjacent chunks with the same one.
 
 use crate::stored::{DriveGroup, PlanRuns};
 use proto::DriveId;
@@ -35,6 +40,7 @@ impl Plan {
         PlanRuns { groups, indexes, lengths }
     }
 
+    /// Returns `None` if the runs are malformed.
     fn from_runs(runs: PlanRuns) -> Option<Plan> {
         if runs.indexes.len() != runs.lengths.len() {
             return None;

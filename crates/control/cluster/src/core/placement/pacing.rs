@@ -1,9 +1,11 @@
-//! Decides for how much of the time resyncs may copy data (`docs/design/failures.md#pacing`).
+//! Decides on the leader for how much of the time resyncs may copy data, so that a rebuild does not slow down
+//! guests more than the administrator allows (`docs/decisions/0046-rebuild-pacing.md`).
 //!
-//! All resyncs copy in the same part of a short cycle. Each node compares its guests' latency in the pause with that
-//! in the whole cycle, and reports the *cost*: the percentage of their speed that they would lose if resyncs never
-//! paused. The loss is proportional to the share of the time, so the share that the setting `rebuild_pace` allows
-//! follows from the highest cost by division.
+//! All resyncs copy in the same part of a short cycle, and pause for the rest. The percentage in which they
+//! copy is the *duty cycle*, which the message to the nodes calls `share_percent`. Each node compares its
+//! guests' latency in the pause with that in the whole cycle, and reports the *cost*: the percentage of their
+//! speed that they would lose if resyncs never paused. The loss is proportional to the duty cycle, so the
+//! duty cycle that the setting `rebuild_pace` allows follows from the highest cost by division.
 //!
 //! Heartbeats drive everything here, and nothing is sent while all chunks are healthy. No safety rule depends on it.
 
@@ -19,13 +21,13 @@ use std::collections::BTreeMap;
 /// periodic work of a guest does not always fall into the same part of the cycle.
 const CYCLE: Span = Span::millis(470);
 /// While there are guests, a pause must remain in which their undisturbed latency can be measured.
-const SHARE_WITH_GUESTS_MAX: u8 = 90;
+const DUTY_WITH_GUESTS_MAX: u8 = 90;
 /// A cost is forgotten if its node has not repeated it for this long.
 const COST_TTL: Span = Span::secs(3);
 /// An unchanged schedule is repeated, because clocks drift and nodes let it expire.
 const REPEAT_INTERVAL: Span = Span::secs(5);
 
-/// Returns the percentage of their speed that guests may lose, and the share that resyncs get regardless.
+/// Returns the percentage of their speed that guests may lose, and the duty cycle that resyncs get regardless.
 fn loss_and_floor(pace: RebuildPace) -> (u32, u8) {
     match pace {
         RebuildPace::Gentle => (10, 5),
@@ -34,12 +36,12 @@ fn loss_and_floor(pace: RebuildPace) -> (u32, u8) {
     }
 }
 
-/// Returns the share of the time for resyncs, in percent. `cost` is `None` if no guest is active.
-fn share_percent(pace: RebuildPace, cost: Option<u16>) -> u8 {
+/// Returns the duty cycle in percent. `cost` is `None` if no guest is active.
+fn duty_percent(pace: RebuildPace, cost: Option<u16>) -> u8 {
     let Some(cost) = cost else { return 100 };
     let (loss, floor) = loss_and_floor(pace);
-    let share = 100 * loss / u32::from(cost.max(1));
-    u8::try_from(share).unwrap_or(u8::MAX).clamp(floor, SHARE_WITH_GUESTS_MAX)
+    let duty = 100 * loss / u32::from(cost.max(1));
+    u8::try_from(duty).unwrap_or(u8::MAX).clamp(floor, DUTY_WITH_GUESTS_MAX)
 }
 
 #[derive(Debug, Default)]
@@ -49,11 +51,12 @@ pub(crate) struct Pacing {
     /// The highest of the costs, and when it is next determined.
     highest: Option<u16>,
     next_update: Time,
-    /// The share that was last sent to each node, and when.
+    /// The duty cycle that was last sent to each node, and when.
     sent: BTreeMap<NodeId, (u8, Time)>,
 }
 
 impl Pacing {
+    /// Stores a node's cost. Once per cycle, also determines the highest one and lets old entries expire.
     fn record(&mut self, now: Time, node: NodeId, cost: Option<u16>) {
         match cost {
             Some(cost) => self.costs.insert(node, (cost, now)),
@@ -67,19 +70,19 @@ impl Pacing {
         }
     }
 
-    /// Returns the current share of the time for resyncs, in percent.
-    fn share_percent(&self, pace: RebuildPace) -> u8 {
-        share_percent(pace, self.highest)
+    /// Returns the current duty cycle in percent.
+    fn duty_percent(&self, pace: RebuildPace) -> u8 {
+        duty_percent(pace, self.highest)
     }
 
-    /// Returns the schedule, unless the node has received the same one recently.
+    /// Returns the schedule and notes it as sent, unless the node has received the same one recently.
     fn schedule_for(&mut self, now: Time, node: NodeId, pace: RebuildPace) -> Option<RebuildSchedule> {
-        let share_percent = self.share_percent(pace);
-        if self.sent.get(&node).is_some_and(|(share, _)| *share == share_percent) {
+        let duty = self.duty_percent(pace);
+        if self.sent.get(&node).is_some_and(|(sent, _)| *sent == duty) {
             return None;
         }
-        self.sent.insert(node, (share_percent, now));
-        Some(RebuildSchedule { cycle: CYCLE, share_percent, elapsed: Span(now.0 % CYCLE.0) })
+        self.sent.insert(node, (duty, now));
+        Some(RebuildSchedule { cycle: CYCLE, share_percent: duty, elapsed: Span(now.0 % CYCLE.0) })
     }
 
     /// Sends the schedule again with the node's next heartbeat, because it has opened a new watch stream.
@@ -89,17 +92,18 @@ impl Pacing {
 }
 
 impl Core {
-    /// Returns the share of the time in which resyncs copy.
+    /// Returns the percentage of the time in which resyncs copy.
     pub(crate) fn rebuild_share_percent(&self, state: &MetaState) -> u8 {
-        self.pacing.share_percent(state.settings().rebuild_pace())
+        self.pacing.duty_percent(state.settings().rebuild_pace())
     }
 
     /// Records the cost in a node's heartbeat, and sends the schedule to the node if it needs one.
     pub(crate) fn pace_rebuilds(&mut self, state: &MetaState, node: NodeId, cost: Option<u16>) {
         self.pacing.record(self.now, node, cost);
-        if !state.index().unhealthy.is_empty()
-            && let Some(schedule) = self.pacing.schedule_for(self.now, node, state.settings().rebuild_pace())
-        {
+        if state.index().unhealthy.is_empty() {
+            return;
+        }
+        if let Some(schedule) = self.pacing.schedule_for(self.now, node, state.settings().rebuild_pace()) {
             self.notify(node, WatchUpdate::RebuildSchedule(schedule));
         }
     }
@@ -115,13 +119,13 @@ mod tests {
     }
 
     #[test]
-    fn the_share_follows_the_cost_between_a_floor_and_a_ceiling() {
-        let shares = |cost| [Gentle, Balanced, Urgent].map(|pace| share_percent(pace, cost));
-        assert_eq!(shares(None), [100, 100, 100]);
-        assert_eq!(shares(Some(0)), [90, 90, 90]);
-        assert_eq!(shares(Some(20)), [50, 90, 90]);
-        assert_eq!(shares(Some(100)), [10, 27, 60]);
-        assert_eq!(shares(Some(u16::MAX)), [5, 20, 50]);
+    fn the_duty_cycle_follows_the_cost_between_a_floor_and_a_ceiling() {
+        let duties = |cost| [Gentle, Balanced, Urgent].map(|pace| duty_percent(pace, cost));
+        assert_eq!(duties(None), [100, 100, 100]);
+        assert_eq!(duties(Some(0)), [90, 90, 90]);
+        assert_eq!(duties(Some(20)), [50, 90, 90]);
+        assert_eq!(duties(Some(100)), [10, 27, 60]);
+        assert_eq!(duties(Some(u16::MAX)), [5, 20, 50]);
     }
 
     #[test]
@@ -130,11 +134,11 @@ mod tests {
         pacing.record(at(0), NodeId(1), Some(100));
         pacing.record(at(100), NodeId(2), Some(50));
         pacing.record(at(500), NodeId(3), None);
-        assert_eq!(pacing.share_percent(Gentle), 10);
+        assert_eq!(pacing.duty_percent(Gentle), 10);
         pacing.record(at(1000), NodeId(1), None);
-        assert_eq!(pacing.share_percent(Gentle), 20);
+        assert_eq!(pacing.duty_percent(Gentle), 20);
         pacing.record(at(100) + COST_TTL, NodeId(3), None);
-        assert_eq!(pacing.share_percent(Gentle), 100);
+        assert_eq!(pacing.duty_percent(Gentle), 100);
     }
 
     #[test]

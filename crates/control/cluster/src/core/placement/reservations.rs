@@ -1,8 +1,11 @@
-//! The one account of the space that jobs may take (`docs/design/placement.md#guests-come-first`).
+//! The one account of the space that jobs may take (`docs/decisions/0067-guests-come-first.md`).
 //!
-//! Jobs may fill a drive up to its *ceiling*, which lies [`GUEST_MARGIN_PERCENT`] below `full_percent`. A job reserves
-//! what it has yet to write, and keeps renewing that. Guests are not bound by reservations. If they take the space, the
-//! next renewal is refused and the job stops.
+//! Background jobs such as a flatten, a restore or a rise in the number of copies write data that no guest is
+//! waiting for. They must not fill a drive, because the guests' writes would then fail. Jobs may therefore
+//! fill a drive only up to its *ceiling*, which lies [`GUEST_MARGIN_PERCENT`] below the setting
+//! `full_percent`. A job, the *holder*, reserves what it has yet to write, and keeps renewing that *grant*.
+//! Guests are not bound by reservations. If they take the space, the next renewal is refused and the job
+//! stops.
 //!
 //! Reservations exist only in the leader's memory. A new leader learns them from the renewals.
 //!
@@ -14,7 +17,7 @@
 use crate::core::calls::ids::Token;
 use crate::core::commands::total;
 use crate::core::leader::Core;
-use crate::core::placement::sizes::share;
+use crate::core::placement::sizes::portion;
 use crate::state::MetaState;
 use crate::stored::move_job::MoveKind;
 use errors::{ErrorCode, Failure};
@@ -33,7 +36,7 @@ type Amounts = BTreeMap<DriveId, u64>;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Holder {
-    /// A flatten or a consolidation.
+    /// A flatten or a consolidation, in which a volume's session copies the data that a branch inherits.
     Session(BranchId, JobId),
     /// A client that fills the volume, such as a restore or an import.
     Writer(VolumeId),
@@ -47,6 +50,27 @@ struct Grant {
     until: Time,
     /// The job has ended. The grant remains until the heartbeats show what the job has written.
     is_released: bool,
+}
+
+/// The reason why a reservation cannot be granted.
+enum Shortage {
+    /// A new leader does not know the drive's usage until its node's next heartbeat.
+    Unreported { drive: DriveId },
+    /// The drive has only `available` bytes for the holder.
+    Full { drive: DriveId, available: u64 },
+}
+
+impl Shortage {
+    fn describe(&self, wanted: &Amounts) -> String {
+        match *self {
+            Shortage::Unreported { drive } => format!("drive {drive} has not reported its usage"),
+            Shortage::Full { drive, available } => {
+                let needed = format_size(wanted[&drive]);
+                let available = format_size(available);
+                format!("it needs {needed} more on drive {drive}, which has {available} left for jobs")
+            }
+        }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -84,10 +108,12 @@ impl Core {
     /// Returns the bytes between the drive's usage and its ceiling.
     pub(crate) fn below_ceiling(&self, state: &MetaState, drive: DriveId) -> u64 {
         let (capacity, used) = self.space(state, drive);
-        share(capacity, state.settings().full_percent.saturating_sub(GUEST_MARGIN_PERCENT), 100)
+        portion(capacity, state.settings().full_percent.saturating_sub(GUEST_MARGIN_PERCENT), 100)
             .saturating_sub(used)
     }
 
+    /// Returns whether a grant still counts. One for new copies is never renewed, and lasts until they are
+    /// in-sync.
     fn is_in_force(&self, state: &MetaState, holder: Holder, grant: &Grant) -> bool {
         let is_current = self.now < grant.until;
         match holder {
@@ -111,14 +137,16 @@ impl Core {
             .collect()
     }
 
+    /// Returns the bytes that are reserved on the drive, without those of the holder `except`.
     fn granted_except(&self, state: &MetaState, drive: DriveId, except: Option<Holder>) -> u64 {
         total(self.reservations.grants.iter().filter_map(|(&holder, grant)| {
             let bytes = *grant.bytes.get(&drive)?;
             match holder {
                 _ if Some(holder) == except || !self.is_in_force(state, holder, grant) => None,
                 Holder::Copies(volume) => {
+                    // The copies that are complete already show in the drive's usage.
                     let (unhealthy, all) = chunk_counts(state, volume);
-                    Some(share(bytes, unhealthy, all))
+                    Some(portion(bytes, unhealthy, all))
                 }
                 Holder::Session(..) | Holder::Writer(_) => Some(bytes),
             }
@@ -150,38 +178,38 @@ impl Core {
             let bytes = self.bytes_to_relocate(state, kind);
             for drive in drives {
                 let sum = all.entry(drive).or_default();
-                *sum = sum.saturating_add(share(bytes, self.below_ceiling(state, drive), free));
+                *sum = sum.saturating_add(portion(bytes, self.below_ceiling(state, drive), free));
             }
         }
         all
     }
 
-    /// Returns a drive on which `wanted` does not fit, with the bytes that are available there. Those are unknown to a
-    /// new leader until the node's next heartbeat.
-    fn find_shortage(
-        &self,
-        state: &MetaState,
-        holder: Holder,
-        wanted: &Amounts,
-    ) -> Option<(DriveId, Option<u64>)> {
+    /// Finds a drive on which `wanted` does not fit. Drives that are down are ignored.
+    fn find_shortage(&self, state: &MetaState, holder: Holder, wanted: &Amounts) -> Option<Shortage> {
         let others = self.reserved_by_others(state, holder);
-        let mut wanted = wanted.iter().filter(|(drive, bytes)| **bytes > 0 && !state.drive_down(**drive));
-        wanted.find_map(|(&drive, &bytes)| {
+        for (&drive, &bytes) in wanted {
+            if bytes == 0 || state.drive_down(drive) {
+                continue;
+            }
             let reported = state.drives().get(&drive).and_then(|row| self.liveness.space(row.node, drive));
-            let Some((capacity, used)) = reported else { return Some((drive, None)) };
+            let Some((capacity, used)) = reported else { return Some(Shortage::Unreported { drive }) };
             let room = match holder {
                 // A consolidation runs unasked, and frees space when it ends. So it takes less of an empty drive than
                 // other jobs, but can also work above the ceiling.
                 Holder::Session(branch, _) if state.is_consolidating(branch) => {
-                    share(capacity, state.settings().full_percent, 100).saturating_sub(used) / 2
+                    portion(capacity, state.settings().full_percent, 100).saturating_sub(used) / 2
                 }
                 _ => self.below_ceiling(state, drive),
             };
             let available = room.saturating_sub(others[&drive]);
-            (bytes > available).then_some((drive, Some(available)))
-        })
+            if bytes > available {
+                return Some(Shortage::Full { drive, available });
+            }
+        }
+        None
     }
 
+    /// Records a grant, and forgets those that are no longer in force.
     fn grant_space(&mut self, state: &MetaState, holder: Holder, bytes: Amounts) {
         let mut grants = std::mem::take(&mut self.reservations.grants);
         grants.retain(|holder, grant| self.is_in_force(state, *holder, grant));
@@ -199,9 +227,11 @@ impl Core {
     ) -> MetaResponse {
         let holder = Holder::Session(branch, job);
         let wanted = Amounts::from_iter(bytes);
+
+        // The earlier grant ends in any case, so that a refused job leaves its space to the others.
         self.reservations.grants.remove(&holder);
         match self.find_shortage(state, holder, &wanted) {
-            Some((_, None)) => MetaResponse::Unavailable,
+            Some(Shortage::Unreported { .. }) => MetaResponse::Unavailable,
             None if state.running_job(branch) == Some(job) => {
                 self.grant_space(state, holder, wanted);
                 self.consolidations.unpark(job);
@@ -211,7 +241,7 @@ impl Core {
         }
     }
 
-    /// Decides whether a client may write `bytes` more to the volume. They are assumed to spread evenly over its chunks.
+    /// Decides whether a client may write `bytes` more to the volume. They are assumed to spread evenly over its chunks. A request for no bytes releases the reservation.
     pub(crate) fn reserve_for_writer(
         &mut self,
         state: &MetaState,
@@ -228,29 +258,28 @@ impl Core {
             .into_iter()
             .map(|(drive, replicas)| (drive, per_chunk.saturating_mul(replicas.into())))
             .collect();
-        let refusal = self.find_shortage(state, holder, &wanted).map(|(drive, available)| {
-            let needed = format_size(wanted[&drive]);
-            let cause = match available.map(format_size) {
-                Some(available) => {
-                    format!("it needs {needed} more on drive {drive}, which has {available} left for jobs")
+        let is_dry_run = self.dry_runs.contains(token);
+
+        if let Some(shortage) = self.find_shortage(state, holder, &wanted) {
+            // An emptied grant stays, because it shows that the job is about to clean up on these drives.
+            if !is_dry_run && let Some(grant) = self.reservations.grants.get_mut(&holder) {
+                for reserved in grant.bytes.values_mut() {
+                    *reserved = 0;
                 }
-                None => format!("drive {drive} has not reported its usage"),
-            };
-            no_space(state, branch, cause)
-        });
-        if !self.dry_runs.contains(token) {
-            match self.reservations.grants.get_mut(&holder) {
-                // The grant stays, because it shows that the job is about to clean up on these drives.
-                Some(grant) if refusal.is_some() => grant.bytes.values_mut().for_each(|bytes| *bytes = 0),
-                Some(grant) if bytes == 0 => {
-                    grant.until = grant.until.min(self.now + LINGER);
-                    grant.is_released = true;
-                }
-                None if refusal.is_some() || bytes == 0 => {}
-                _ => self.grant_space(state, holder, wanted),
             }
+            return Err(no_space(state, branch, shortage.describe(&wanted)));
         }
-        refusal.map_or(Ok(()), Err)
+        if is_dry_run {
+            return Ok(());
+        }
+
+        if bytes > 0 {
+            self.grant_space(state, holder, wanted);
+        } else if let Some(grant) = self.reservations.grants.get_mut(&holder) {
+            grant.until = grant.until.min(self.now + LINGER);
+            grant.is_released = true;
+        }
+        Ok(())
     }
 
     /// Reserves the space of the new replicas, if the live volume has fewer than `copies` now.
@@ -269,14 +298,16 @@ impl Core {
         let one_copy = self.estimate_copy(state, volume);
         let drives = targets(state, &state.placement(volume));
         let node_of = |drive: DriveId| state.drives()[&drive].node;
+
         // A node can take only the part of one copy that it does not have yet.
         let mut lacking = BTreeMap::from_iter(drives.iter().map(|drive| (node_of(*drive), one_copy)));
         for (drive, replicas) in state.drives_of(branch) {
-            let stored = share(one_copy, replicas.into(), chunk_counts(state, volume).1);
+            let stored = portion(one_copy, replicas.into(), chunk_counts(state, volume).1);
             lacking.entry(node_of(drive)).and_modify(|bytes| *bytes = bytes.saturating_sub(stored));
         }
         // With too few nodes, the command itself gives the better refusal.
         let needed = one_copy.saturating_mul(added).min(total(lacking.values().copied()));
+
         let others = self.reserved_by_others(state, Holder::Copies(volume));
         let mut room = Amounts::new();
         for drive in drives {
@@ -285,6 +316,7 @@ impl Core {
             *lacking -= bytes;
             room.insert(drive, bytes);
         }
+
         let available = total(room.values().copied());
         if needed > available {
             let [needed, available] = [needed, available].map(format_size);
@@ -294,8 +326,12 @@ impl Core {
                 format!("its new copies need {needed}, and {available} are left for them"),
             ));
         }
+
         if !self.dry_runs.contains(token) {
-            room.values_mut().for_each(|bytes| *bytes = share(needed, *bytes, available));
+            // The drives of the new replicas are not chosen yet, so each reserves in proportion to its room.
+            for bytes in room.values_mut() {
+                *bytes = portion(needed, *bytes, available);
+            }
             self.grant_space(state, Holder::Copies(volume), room);
         }
         Ok(())

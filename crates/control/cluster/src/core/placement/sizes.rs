@@ -1,4 +1,11 @@
 //! Estimates the sizes of replicas from the drives' reports, and checks that the replicas of a move would fit.
+//!
+//! The leader uses this before it moves a volume or gives drives to another pool, and for the progress of
+//! those jobs. Volumes are thin, so the metadata does not know how much they hold. Heartbeats have only each
+//! drive's usage and its largest replicas.
+//!
+//! A volume's *placement* names its pool and zones, and a replica outside it is *misplaced*. Each copy needs
+//! its own *failure domain*, which is a node or a zone. A *branch* is one line of a volume's history.
 
 use crate::core::commands::total;
 use crate::core::leader::Core;
@@ -14,8 +21,17 @@ use schema::rows::Placement;
 use schema::v1::FailureDomain;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// The space that a move needs, in bytes.
+struct Demand {
+    need: u64,
+    /// The most that one failure domain can take of it.
+    per_domain: u64,
+    /// The free space that other moves are going to take.
+    promised: u64,
+}
+
 /// Returns `bytes * part / whole`.
-pub(crate) fn share(bytes: u64, part: u64, whole: u64) -> u64 {
+pub(crate) fn portion(bytes: u64, part: u64, whole: u64) -> u64 {
     u64::try_from(u128::from(bytes) * u128::from(part) / u128::from(whole.max(1))).unwrap_or(u64::MAX)
 }
 
@@ -58,12 +74,13 @@ impl Core {
         let expanded = used.map(|used| used.saturating_add(self.expansion(state, volume)));
         let one_copy = expanded.unwrap_or_else(|| self.estimate_copy(state, volume));
         let need = bytes_misplaced(state, volume, to, one_copy);
+
         let kinds = state.index().moves.values().copied();
         let arriving = kinds.filter(
             |kind| matches!(kind, MoveKind::MoveVolume(volume) if state.placement(*volume).pool == to.pool),
         );
         let promised = total(arriving.map(|kind| self.bytes_to_relocate(state, kind)));
-        self.check_fits(state, to, &BTreeSet::new(), (need, one_copy), promised)
+        self.check_fits(state, to, &BTreeSet::new(), Demand { need, per_domain: one_copy, promised })
     }
 
     /// Checks that the replicas on drives that are to join `pool` fit on the remaining drives of their own pools.
@@ -84,20 +101,19 @@ impl Core {
         for (placement, need) in &needs {
             let others =
                 needs.iter().filter(|(other, _)| other.pool == placement.pool && *other != placement);
-            self.check_fits(state, placement, drives, (*need, *need), total(others.map(|(_, need)| *need)))?;
+            let promised = total(others.map(|(_, need)| *need));
+            self.check_fits(state, placement, drives, Demand { need: *need, per_domain: *need, promised })?;
         }
         Ok(())
     }
 
-    /// Checks that `need` bytes fit without the drives `excluded`, if one failure domain can take at most `per_domain`
-    /// of them, and `promised` bytes of the free space are spoken for.
+    /// Checks that a demand fits on the drives of the placement, without those that are `excluded`.
     fn check_fits(
         &self,
         state: &MetaState,
         placement: &Placement,
         excluded: &BTreeSet<DriveId>,
-        (need, per_domain): (u64, u64),
-        promised: u64,
+        Demand { need, per_domain, promised }: Demand,
     ) -> Result<(), AdminRefusal> {
         let mut domains: BTreeMap<_, u64> = BTreeMap::new();
         for (drive, row) in state.drives() {
@@ -107,6 +123,7 @@ impl Core {
                 *sum = sum.saturating_add(free);
             }
         }
+
         let unpromised = total(domains.values().copied()).saturating_sub(promised);
         let free = total(domains.values().map(|free| per_domain.min(*free))).min(unpromised);
         if need <= free {
@@ -124,8 +141,8 @@ impl Core {
     /// Returns the most bytes by which a branch's replicas on a drive can grow when they are copied, because their
     /// compression has been turned off. A drive reports one sum for all such branches.
     fn expansion_on(&self, state: &MetaState, drive: DriveId, branch: BranchId) -> u64 {
-        let status = self.liveness.drive(state.drives()[&drive].node, drive);
-        status.filter(|_| state.branches()[&branch].may_expand()).map_or(0, |status| status.expanding)
+        let Some(status) = self.liveness.drive(state.drives()[&drive].node, drive) else { return 0 };
+        if state.branches()[&branch].may_expand() { status.expanding } else { 0 }
     }
 
     /// Returns the same for one copy of a volume.
@@ -140,12 +157,14 @@ impl Core {
         let own = || status.largest.iter().filter(|size| size.branch == branch);
         let replicas =
             state.branches_on(drive).and_then(|uses| uses.get(&branch)).map_or(0, |n| u64::from(*n));
+
+        // The bytes outside the listed replicas are divided evenly among the unlisted ones.
         let all_unlisted = state.replicas_on(drive).saturating_sub(status.largest.len() as u64);
         let unlisted = replicas.saturating_sub(own().count() as u64).min(all_unlisted);
         let rest = status.used.saturating_sub(total(status.largest.iter().map(|size| size.bytes)));
         let listed = total(own().map(|size| size.bytes));
         total(
-            [listed, share(rest, unlisted, all_unlisted), self.expansion_on(state, drive, branch)]
+            [listed, portion(rest, unlisted, all_unlisted), self.expansion_on(state, drive, branch)]
                 .into_iter(),
         )
     }
@@ -169,7 +188,7 @@ impl Core {
     }
 }
 
-/// Sums an amount over the drives of all branches of a volume, and returns the share of one copy.
+/// Sums an amount over the drives of all branches of a volume, and returns the part of one copy.
 fn per_copy(state: &MetaState, volume: VolumeId, amount: impl Fn(DriveId, BranchId) -> u64) -> u64 {
     let of_branch = |branch| {
         let raw = total(state.drives_of(branch).into_iter().map(|(drive, _)| amount(drive, branch)));
@@ -182,5 +201,5 @@ fn per_copy(state: &MetaState, volume: VolumeId, amount: impl Fn(DriveId, Branch
 fn bytes_misplaced(state: &MetaState, volume: VolumeId, placement: &Placement, one_copy: u64) -> u64 {
     let chunks =
         state.branches_of(volume).filter_map(|branch| state.chunks(branch)).map(|c| u64::from(c.count()));
-    share(one_copy, state.misplaced_replicas(volume, placement), chunks.sum())
+    portion(one_copy, state.misplaced_replicas(volume, placement), chunks.sum())
 }

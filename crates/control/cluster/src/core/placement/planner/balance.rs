@@ -1,9 +1,16 @@
-//! Drives the jobs that move replicas: detects when a drain has finished, starts a balance job when a drive
-//! fills up, and schedules the moves that `loads.rs` chooses for it.
+//! Drives the jobs that move replicas, on the leader: detects when a drain has finished, starts a balance job
+//! when a drive fills up, and schedules the moves that `loads.rs` chooses for it.
+//!
+//! A move adds a replica to a chunk, and marks an old one as leaving. The *session* (the only writer) of the
+//! chunk's *branch* (one line of a volume's history) then copies the data. A chosen move is therefore
+//! *wanted* until the planner has given its branch a session and calls [`Core::propose_moves`].
 //!
 //! A balance job moves replicas in rounds, and pauses while drives are down, a drain is running or many
-//! chunks are unhealthy. A move that has started is completed by ordinary healing, even if the job is
-//! cancelled.
+//! chunks are unhealthy. A drive that is *out*, so that its replicas are rebuilt elsewhere, does not count as
+//! down. A move that has started is completed like any rebuild, even if the job is cancelled.
+//!
+//! Moves are chosen from the usage in heartbeats, which lags behind them. A drive is *unsettled* until it has
+//! reported the effect of its last move.
 //!
 //! # Invariants
 //!
@@ -43,6 +50,7 @@ struct Unsettled {
 }
 
 impl Unsettled {
+    /// Notes which drives are `changing` now, and forgets those that have reported since their change ended.
     fn update(
         &mut self,
         now: Time,
@@ -50,7 +58,9 @@ impl Unsettled {
         reported_at: impl Fn(DriveId) -> Option<Time>,
     ) {
         // A heartbeat that arrives right after the end of a change may have been sent before it.
-        self.reliable_from.values_mut().for_each(|from| *from = (now + HEARTBEAT_INTERVAL).min(*from));
+        for from in self.reliable_from.values_mut() {
+            *from = (now + HEARTBEAT_INTERVAL).min(*from);
+        }
         self.reliable_from.retain(|drive, from| reported_at(*drive).is_some_and(|at| at < *from));
         self.reliable_from.extend(changing.into_iter().map(|drive| (drive, Time::NEVER)));
     }
@@ -88,21 +98,26 @@ impl Balance {
     pub(crate) fn wants(&self, branch: BranchId) -> bool {
         self.run.wanted.contains_key(&branch)
     }
+
     pub(crate) fn wanted(&self) -> impl Iterator<Item = &BranchId> {
         self.run.wanted.keys()
     }
+
     /// Returns whether the drive's reported usage may include replicas that are being moved away or erased.
     pub(super) fn may_overstate(&self, drive: DriveId) -> bool {
         self.shrinking.reliable_from.contains_key(&drive)
     }
+
     /// Returns whether the drive's reported usage may lack replicas that are being resynced.
     pub(super) fn may_understate(&self, drive: DriveId) -> bool {
         self.growing.reliable_from.contains_key(&drive)
     }
+
     /// Returns whether the running job has moved the chunk away from the drive.
     pub(super) fn has_left(&self, branch: BranchId, chunk: ChunkIndex, drive: DriveId) -> bool {
         self.run.left.contains(&(branch, chunk, drive))
     }
+
     fn is_settled(&self) -> bool {
         self.shrinking.reliable_from.is_empty() && self.growing.reliable_from.is_empty()
     }
@@ -143,6 +158,8 @@ impl Core {
     pub(crate) fn maintain_auto_balance(&mut self, state: &MetaState) {
         let balance = &mut self.planner.balance;
         let running = state.running_move(MoveKind::Balance(()));
+
+        // A job has begun or ended since the last call.
         if balance.run.job != running {
             let ended = balance.run.job.and_then(|job| state.jobs().get(&job));
             if ended.is_some_and(|job| job.state() == JobState::Cancelled) {
@@ -150,6 +167,7 @@ impl Core {
             }
             balance.run = Run { job: running, ..Run::default() };
         }
+
         if running.is_some()
             || !state.settings().auto_balance
             || self.now < balance.next_check.max(balance.paused_until)
@@ -160,6 +178,7 @@ impl Core {
         if self.move_budget(state, &self.conditions(state)) == 0 {
             return;
         }
+
         let mut loads = Loads::of(self, state);
         loads.choose_for_latency(1);
         if !loads.chosen().is_empty() || loads.needs_balancing() {
@@ -175,6 +194,7 @@ impl Core {
         if let Some((_, known)) = balance.reliefs.get(&drive) {
             return *known;
         }
+
         let is_running = state.running_move(MoveKind::Balance(())).is_some();
         let may_start = state.settings().auto_balance && now >= balance.paused_until;
         // While replicas are moving, the reports do not show which further moves are possible.
@@ -212,11 +232,18 @@ impl Core {
 
     /// Returns how many moves may start now, and updates which drives are unsettled.
     fn move_budget(&mut self, state: &MetaState, conditions: &DriveConditions) -> usize {
-        let unhealthy = || state.index().unhealthy.iter().filter_map(|branch| state.chunks(*branch));
-        let count: usize = unhealthy().map(|chunks| chunks.unhealthy() as usize).sum();
+        let unhealthy = state.index().unhealthy.iter().filter_map(|branch| state.chunks(*branch));
+        let count: usize = unhealthy.map(|chunks| chunks.unhealthy() as usize).sum();
         let up = state.nodes().values().filter(|node| node.down.is_none()).count();
         let paused = is_balancing_paused(state, conditions);
         let budget = if paused { 0 } else { (PER_NODE * up).saturating_sub(count) };
+
+        self.update_unsettled(state, conditions, budget);
+        budget
+    }
+
+    /// Notes the drives that are losing or gaining replicas now.
+    fn update_unsettled(&mut self, state: &MetaState, conditions: &DriveConditions, budget: usize) {
         let mut shrinking = state.garbage_drives();
         shrinking.retain(|drive| self.is_erasing(state, *drive));
         let mut growing = BTreeSet::new();
@@ -225,27 +252,30 @@ impl Core {
             shrinking.extend(state.drives().keys());
             growing.extend(state.drives().keys());
         } else {
-            for (_, config) in unhealthy().flat_map(|chunks| chunks.iter_unhealthy()) {
-                let on = |wanted| {
-                    config.members.iter().filter(move |m| m.state == wanted).map(|m| m.location.drive)
-                };
-                shrinking.extend(on(MemberState::Leaving));
-                growing.extend(on(MemberState::Stale));
+            let unhealthy = state.index().unhealthy.iter().filter_map(|branch| state.chunks(*branch));
+            for (_, config) in unhealthy.flat_map(|chunks| chunks.iter_unhealthy()) {
+                for member in &config.members {
+                    if member.state == MemberState::Leaving {
+                        shrinking.insert(member.location.drive);
+                    } else if member.state == MemberState::Stale {
+                        growing.insert(member.location.drive);
+                    }
+                }
             }
         }
-        let balance = &mut self.planner.balance;
-        let heartbeats = &self.liveness.heartbeats;
 
-        let reported_at = |drive| Some(heartbeats.get(&state.drives().get(&drive)?.node)?.at);
-        for (unsettled, mut changing) in
-            [(&mut balance.shrinking, shrinking), (&mut balance.growing, growing)]
-        {
-            changing.retain(|drive| !conditions.down.contains(drive));
-            unsettled.update(self.now, changing, |drive| {
-                reported_at(drive).filter(|_| !conditions.down.contains(&drive))
-            });
-        }
-        budget
+        // A drive that is down sends no reports, so it would stay unsettled for as long as it is away.
+        shrinking.retain(|drive| !conditions.down.contains(drive));
+        growing.retain(|drive| !conditions.down.contains(drive));
+        let heartbeats = &self.liveness.heartbeats;
+        let reported_at = |drive: DriveId| {
+            if conditions.down.contains(&drive) {
+                return None;
+            }
+            Some(heartbeats.get(&state.drives().get(&drive)?.node)?.at)
+        };
+        self.planner.balance.shrinking.update(self.now, shrinking, reported_at);
+        self.planner.balance.growing.update(self.now, growing, reported_at);
     }
 
     /// Returns whether the state shows all moves that were chosen, and all nodes have reported their usage.
@@ -253,6 +283,7 @@ impl Core {
         let run = &mut self.planner.balance.run;
         let expired = self.now.since(run.wanted_at) >= SESSION_WAIT;
         run.wanted.retain(|branch, _| !expired && state.branches().contains_key(branch));
+
         // The state shows a move only once it is committed, and a new leader knows no usage at first.
         let uncommitted = self.internal.values().any(|key| matches!(key, ProposalKey::Branch(_)));
         let unreported = state
@@ -289,9 +320,12 @@ impl Core {
         if budget == 0 {
             return false;
         }
+
         let mut loads = Loads::of(self, state);
         loads.choose_for_space(budget);
         loads.choose_for_latency(budget);
+
+        // Moves for count need a visit of each branch, so every call continues with the next few.
         let mut cursor = self.planner.balance.run.cursor;
         let mut scanned = 0;
         let around = state.branches().range(cursor..).chain(state.branches().range(..cursor));
@@ -303,6 +337,8 @@ impl Core {
             cursor = BranchId(branch.0 + 1);
             scanned += 1;
         }
+
+        // The job is done after a whole turn through the branches in which nothing moved.
         let chosen = loads.chosen().to_vec();
         let idle = chosen.is_empty() && self.planner.balance.is_settled();
         let run = &mut self.planner.balance.run;
@@ -321,24 +357,32 @@ impl Core {
             balance.run.wanted.insert(branch, moves.split_off(MOVES_PER_COMMAND));
             self.planner.queue.insert(branch);
         }
+
         let mut items = Vec::new();
         let mut cursor = Cursor::default();
         for ReplicaMove { chunk, from, to, .. } in moves {
+            // The chunk may have changed while the move waited for a session.
             let Some(config) = cursor.get(state, branch, chunk) else { continue };
-            if is_healthy(&config, row.class.copies())
-                && config.member(from).is_some()
-                && config.member(to).is_none()
-                && !state.has_removed_replica(to, branch, chunk)
+            if !is_healthy(&config, row.class.copies())
+                || config.member(from).is_none()
+                || config.member(to).is_some()
             {
-                items.push(PlaceItem { chunk, from: config.number, drive: to, replaces: Some(from) });
-                if balance.run.job.is_some() {
-                    balance.run.left.insert((branch, chunk, from));
-                }
-                // A small replica may be moved between two scans, so that the state never shows it in flight.
-                balance.shrinking.reliable_from.insert(from, Time::NEVER);
-                balance.growing.reliable_from.insert(to, Time::NEVER);
+                continue;
             }
+            // The new replica would erase a removed one, which may have the only intact version of a block.
+            if state.has_removed_replica(to, branch, chunk) {
+                continue;
+            }
+
+            items.push(PlaceItem { chunk, from: config.number, drive: to, replaces: Some(from) });
+            if balance.run.job.is_some() {
+                balance.run.left.insert((branch, chunk, from));
+            }
+            // A small replica may be moved between two scans, so that the state never shows it in flight.
+            balance.shrinking.reliable_from.insert(from, Time::NEVER);
+            balance.growing.reliable_from.insert(to, Time::NEVER);
         }
+
         if !items.is_empty() {
             self.propose_internal(
                 ProposalKey::Branch(branch),
@@ -377,12 +421,14 @@ impl Core {
         if let Some(problem) = self.relocation_problem(state, kind) {
             return problem;
         }
+
         let drives: BTreeSet<DriveId> = state.drained_drives(kind).into_iter().collect();
         let keeping = self.drives_keeping(state, &state.relocating_branches(kind));
         let mut sources = drives.iter().chain(&keeping);
         if let Some(problem) = sources.find_map(|drive| self.unreadable_problem(state, *drive)) {
             return problem;
         }
+
         let capacity = self.capacity_to_evacuate(state, &conditions, &drives, &Placements::of(state));
         if capacity.unplaceable > 0 {
             return format!(
@@ -390,16 +436,18 @@ impl Core {
                 proto::text::count(capacity.unplaceable, "chunk")
             );
         }
+
         let Some(idle) = self.progress.stalled(self.now, id) else { return String::new() };
-        let on = drives.iter().filter_map(|d| state.index().uses.get(d)).flat_map(|u| u.keys());
+        let drained =
+            drives.iter().filter_map(|drive| state.index().uses.get(drive)).flat_map(BTreeMap::keys);
         let relocating = state.relocating_branches(kind);
-        let waits = on.chain(&relocating).filter_map(|b| {
-            let row = state.branches().get(b)?;
-            let reason = match self.session_status(*b, row) {
+        let waits = drained.chain(&relocating).filter_map(|branch| {
+            let row = state.branches().get(branch)?;
+            let reason = match self.session_status(*branch, row) {
                 None => "it has no session".to_owned(),
-                Some(s) => s.waiting.clone()?,
+                Some(status) => status.waiting.clone()?,
             };
-            Some(format!(": volume {} is waiting ({reason})", state.branch_name(*b)))
+            Some(format!(": volume {} is waiting ({reason})", state.branch_name(*branch)))
         });
         let reason = waits.min().unwrap_or_else(|| ": retrying every minute".to_owned());
         format!("no progress for {} s{reason}", idle.as_millis() / 1000)

@@ -1,7 +1,9 @@
 //! Predicts whether missing replicas can be rebuilt on other nodes.
 //!
 //! Status output uses this so that it does not announce a rebuild that cannot happen. It applies the same
-//! test as the planner, but once for all chunks with the same layout and placement.
+//! test as the planner, which makes the rebuilds, but only once for all chunks with the same *layout* (drives
+//! and replica states) and *placement* (the pool and zones that their volume may use). A drive is *out* if
+//! its replicas must be rebuilt elsewhere, and a *branch* is one line of a volume's history.
 
 use crate::core::branches::chunks::is_healthy;
 use crate::core::calls::lookup::nodes_and_zones;
@@ -23,29 +25,29 @@ pub(crate) struct Capacity {
 }
 
 impl Capacity {
-    /// Returns `plan`, the description of the rebuild, corrected for the chunks that cannot be placed.
-    pub(crate) fn correct(self, plan: String) -> String {
+    /// Returns `rebuild`, the description of the rebuild, corrected for the chunks that cannot be placed.
+    pub(crate) fn correct(self, rebuild: String) -> String {
         match self {
-            Capacity { unplaceable: 0, .. } => plan,
+            Capacity { unplaceable: 0, .. } => rebuild,
             Capacity { chunks, unplaceable } if unplaceable == chunks => {
                 "its copies are not rebuilt, because no other host has capacity".to_owned()
             }
             Capacity { chunks, unplaceable } => format!(
-                "{plan}, but no other host has capacity for {unplaceable} of {}",
+                "{rebuild}, but no other host has capacity for {unplaceable} of {}",
                 proto::text::count(chunks, "chunk")
             ),
         }
     }
 
-    /// Like [`Capacity::correct`], and adds the remedies if capacity is lacking. `instead` is the alternative to
-    /// adding a node.
-    pub(crate) fn describe(self, plan: String, instead: &str) -> String {
+    /// Like [`Capacity::correct`], and adds the remedies if capacity is lacking. `instead` is the alternative
+    /// to adding a node.
+    pub(crate) fn describe(self, rebuild: String, instead: &str) -> String {
         match self {
-            Capacity { unplaceable: 0, .. } => plan,
+            Capacity { unplaceable: 0, .. } => rebuild,
             Capacity { chunks, unplaceable } if unplaceable == chunks => {
                 format!("no other host has capacity: add a host, or {instead}")
             }
-            _ => format!("{}: add a host, or {instead}", self.correct(plan)),
+            _ => format!("{}: add a host, or {instead}", self.correct(rebuild)),
         }
     }
 }
@@ -70,15 +72,18 @@ impl Core {
         let out = conditions.out.union(lost).copied().collect();
         let without = DriveConditions { out, mass_failure: false, ..conditions.clone() };
         let mut placers = Placers::new(self.candidates(state, 1));
+
         let mut capacity = Capacity::default();
         for (layout, branches) in state.index().layouts.iter() {
-            let is_affected = match lost.is_empty() {
-                true => !is_healthy(&layout.example(), layout.copies),
-                false => layout.drives().any(|drive| lost.contains(&drive)),
+            let is_affected = if lost.is_empty() {
+                !is_healthy(&layout.example(), layout.copies)
+            } else {
+                layout.drives().any(|drive| lost.contains(&drive))
             };
             if !is_affected {
                 continue;
             }
+
             let config = layout.example();
             let groups = match assessed {
                 Branches::One(branch) => {
@@ -89,6 +94,7 @@ impl Core {
             for (branch, chunks) in groups {
                 let assessment =
                     ChunkAssessment::of(&config, layout.copies, &without.for_branch(state, branch));
+                // A chunk needs no new drive if it can keep a replica that was about to leave.
                 if !assessment.missing || assessment.reassignment.is_some() {
                     continue;
                 }

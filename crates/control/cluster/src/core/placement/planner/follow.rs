@@ -1,8 +1,11 @@
 //! Moves one replica of each chunk to the node of the volume's guest, so that reads do not cross the network.
 //!
-//! The property `follow_after` turns this on. This module times how long each guest has stayed, and starts *rounds* of
-//! moves. `loads.rs` chooses the moves, and they are carried out like those of a balance job. See
-//! `docs/design/placement.md#a-local-copy`.
+//! The volume property `follow_after` turns this on, and says for how long the guest must have stayed on one
+//! node. The leader calls [`Core::maintain_following`] after events. This module times each guest's *stay*,
+//! and starts *rounds* of moves. `loads.rs` chooses the moves, and they are carried out like those of a
+//! balance job. A chunk is *remote* if it has no replica on the guest's node, and a *branch* is one line of a
+//! volume's history. See `docs/decisions/0089-following-the-guest.md` and
+//! `docs/decisions/0131-a-local-copy.md`.
 //!
 //! # Invariants
 //!
@@ -88,6 +91,7 @@ impl Core {
             return;
         }
         self.planner.follow.next_check = self.now + check_interval(state);
+
         self.restart_waits_if_displaced(state);
         let due = self.update_stays(state);
         if due.is_empty() && !self.planner.follow.in_round {
@@ -96,7 +100,9 @@ impl Core {
         match self.round_budget(state) {
             Ok(budget) => self.start_round(state, &due, budget),
             Err(reason) => {
-                self.planner.follow.stays.values_mut().for_each(|stay| stay.obstacle = Some(reason));
+                for stay in self.planner.follow.stays.values_mut() {
+                    stay.obstacle = Some(reason);
+                }
             }
         }
     }
@@ -106,7 +112,9 @@ impl Core {
         let follow = &mut self.planner.follow;
         let down = BTreeSet::from_iter(state.nodes().keys().copied().filter(|node| state.node_down(*node)));
         if has_maintenance(state) || down != follow.down {
-            follow.stays.values_mut().for_each(|stay| stay.since = self.now);
+            for stay in follow.stays.values_mut() {
+                stay.since = self.now;
+            }
         }
         follow.down = down;
     }
@@ -116,14 +124,21 @@ impl Core {
         let mut known = std::mem::take(&mut self.planner.follow.stays);
         let mut due = Vec::new();
         for &volume in state.volumes().keys() {
+            let earlier = known.remove(&volume);
             let Some((node, wait)) = state.followed_guest(volume) else {
                 // A guest that was shut down usually returns to its node, so balancing must leave the replicas there.
-                let stay = known.remove(&volume).filter(|_| state.follow_after(volume).is_some());
-                self.planner.follow.stays.extend(stay.map(|stay| (volume, Stay { since: self.now, ..stay })));
+                if let Some(stay) = earlier
+                    && state.follow_after(volume).is_some()
+                {
+                    self.planner.follow.stays.insert(volume, Stay { since: self.now, ..stay });
+                }
                 continue;
             };
-            let new = Stay { node, since: self.now, remote_before_round: None, obstacle: None };
-            let mut stay = known.remove(&volume).filter(|stay| stay.node == node).unwrap_or(new);
+
+            let mut stay = match earlier {
+                Some(stay) if stay.node == node => stay,
+                _ => Stay { node, since: self.now, remote_before_round: None, obstacle: None },
+            };
             if self.now.since(stay.since) >= wait {
                 match remote_chunks(state, volume, node) {
                     // The last replicas may still fail to arrive.
@@ -151,16 +166,20 @@ impl Core {
         Ok(budget)
     }
 
+    /// Chooses up to `budget` moves for the volumes that are `due`, each given with its number of remote
+    /// chunks.
     fn start_round(&mut self, state: &MetaState, due: &[(VolumeId, u32)], budget: usize) {
         let mut stays = std::mem::take(&mut self.planner.follow.stays);
         let mut loads = Loads::of(self, state);
         for &(volume, remote) in due {
             let stay = stays.get_mut(&volume).expect("a due volume has a stay");
             // Healing puts a replica elsewhere if its resync stalls. An immediate retry would copy data without end.
-            if stay.remote_before_round.take().is_some_and(|before| remote >= before) {
+            let remote_before = stay.remote_before_round.take();
+            if remote_before.is_some_and(|before| remote >= before) {
                 stay.since = self.now;
                 continue;
             }
+
             let earlier = loads.chosen().len();
             let mut fits = true;
             for branch in branches_read(state, volume) {
@@ -168,7 +187,13 @@ impl Core {
             }
             let is_moving = loads.chosen().len() > earlier;
             stay.remote_before_round = is_moving.then_some(remote);
-            stay.obstacle = (!is_moving).then_some(if fits { OTHER_WORK } else { NO_TARGET });
+            stay.obstacle = if is_moving {
+                None
+            } else if fits {
+                Some(OTHER_WORK)
+            } else {
+                Some(NO_TARGET)
+            };
         }
         let chosen = loads.chosen().to_vec();
         self.planner.follow.stays = stays;
@@ -188,19 +213,27 @@ impl Core {
                 }
             }
         }
+        if view.local_chunks != view.chunks {
+            view.waiting = self.describe_following(state, volume, node, wait);
+        }
+        Some(view)
+    }
+
+    /// Says why the remote chunks are not moving to `node`. The text is empty while they are.
+    fn describe_following(&self, state: &MetaState, volume: VolumeId, node: NodeId, wait: Span) -> String {
+        if has_maintenance(state) {
+            return MAINTENANCE.to_owned();
+        }
+
         let stay = self.planner.follow.stays.get(&volume).filter(|stay| stay.node == node);
         let stayed = stay.map_or(Span(0), |stay| self.now.since(stay.since));
-        view.waiting = match wait.as_millis().saturating_sub(stayed.as_millis()) {
-            _ if view.local_chunks == view.chunks => String::new(),
-            _ if has_maintenance(state) => MAINTENANCE.to_owned(),
-            0 if stay.is_some_and(|stay| stay.remote_before_round.is_some())
-                && self.planner.follow.in_round =>
-            {
-                String::new()
-            }
-            0 => stay.and_then(|stay| stay.obstacle).unwrap_or_default().to_owned(),
-            left_ms => format!("the others start to move in {}", format_ms(left_ms.next_multiple_of(1000))),
-        };
-        Some(view)
+        let left_ms = wait.as_millis().saturating_sub(stayed.as_millis());
+        if left_ms > 0 {
+            return format!("the others start to move in {}", format_ms(left_ms.next_multiple_of(1000)));
+        }
+
+        let Some(stay) = stay else { return String::new() };
+        let is_moving = stay.remote_before_round.is_some() && self.planner.follow.in_round;
+        if is_moving { String::new() } else { stay.obstacle.unwrap_or_default().to_owned() }
     }
 }

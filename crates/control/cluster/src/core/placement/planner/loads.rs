@@ -1,4 +1,9 @@
-//! Chooses the moves of a balance job, from the usage and the number of replicas of each drive.
+//! Chooses the moves of a balance job, from the usage and the number of replicas of each drive. The leader
+//! builds a [`Loads`] from the heartbeats for each *round* of moves (`balance.rs`).
+//!
+//! A *copyset* is one of the few combinations of nodes that may store a chunk together (`placement.rs`). A
+//! *slice* is a part of a large drive that counts as a drive of its own. A *branch* is one line of a volume's
+//! history.
 //!
 //! There are two kinds of move. Both stay within a pool, and either keep a chunk on a copyset or stay within
 //! one node. Only a move for space off a drive that is nearly full may leave the copysets
@@ -29,7 +34,7 @@ use crate::core::placement::planner::placement::Candidate;
 use crate::core::placement::planner::relocate::placer_in;
 use crate::core::placement::pools::speed::Destination;
 use crate::core::placement::reservations::GUEST_MARGIN_PERCENT;
-use crate::core::placement::sizes::share;
+use crate::core::placement::sizes::portion;
 use crate::state::MetaState;
 use proto::control::{LARGEST_REPLICAS_MAX, ReplicaSize};
 use proto::{BranchId, ChunkIndex, Configuration, DriveId, NodeId};
@@ -67,6 +72,15 @@ fn narrowed(margin: u64, fill: u64, full: u64) -> u64 {
     margin * full.saturating_sub(fill).clamp(PERCENT, START_MARGIN) / START_MARGIN
 }
 
+/// Where the chunk of a move may end up.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reach {
+    /// On a copyset, or on the same nodes as before.
+    Copysets,
+    /// On any nodes that keep its copies as far apart as they were.
+    AnyNodes,
+}
+
 /// A drive in service, including the effect of the moves chosen so far.
 #[derive(Clone, Copy)]
 struct Load<'a> {
@@ -98,7 +112,7 @@ impl Load<'_> {
     }
 
     /// Returns the capacity per replica if the drive had `more` additional replicas.
-    fn share_with(&self, more: u64) -> u64 {
+    fn capacity_per_replica(&self, more: u64) -> u64 {
         self.capacity / (self.replicas + more + 1)
     }
 
@@ -114,7 +128,7 @@ impl Load<'_> {
 
 /// One round of choosing moves.
 pub(super) struct Loads<'a> {
-    service: &'a Core,
+    core: &'a Core,
     state: &'a MetaState,
     drives: BTreeMap<DriveId, Load<'a>>,
     /// The copysets for each placement and number of copies, computed on demand.
@@ -129,13 +143,12 @@ pub(super) struct Loads<'a> {
 }
 
 impl<'a> Loads<'a> {
-    pub fn of(service: &'a Core, state: &'a MetaState) -> Loads<'a> {
-        let targets: BTreeSet<DriveId> = service.candidates(state, 1).iter().map(|c| c.drive).collect();
+    pub fn of(core: &'a Core, state: &'a MetaState) -> Loads<'a> {
+        let targets: BTreeSet<DriveId> = core.candidates(state, 1).iter().map(|c| c.drive).collect();
         let load = |id: &DriveId| {
             let row = &state.drives()[id];
             let in_service = !state.drive_down(*id) && !row.retired && !state.nodes()[&row.node].drain;
-            let status =
-                service.liveness.drive(row.node, *id).filter(|status| in_service && status.serving)?;
+            let status = core.liveness.drive(row.node, *id).filter(|status| in_service && status.serving)?;
             // A drive with many replicas reports on a sample, so even a short list can omit replicas with data.
             let unlisted =
                 status.largest.iter().fold(status.used, |rest, size| rest.saturating_sub(size.bytes));
@@ -156,11 +169,11 @@ impl<'a> Loads<'a> {
         };
         let drives: BTreeMap<DriveId, Load<'a>> = state.drives().keys().filter_map(load).collect();
         let full = state.settings().full_percent * PERCENT;
-        let space_left = |load: &Load| share(load.capacity, full, 100 * PERCENT).saturating_sub(load.used);
+        let space_left = |load: &Load| portion(load.capacity, full, 100 * PERCENT).saturating_sub(load.used);
         let batch_bytes =
-            drives.values().map(space_left).min().map(|least| share(least, BATCH_SPACE_PERCENT, 100));
+            drives.values().map(space_left).min().map(|least| portion(least, BATCH_SPACE_PERCENT, 100));
         Loads {
-            service,
+            core,
             state,
             drives,
             sets: BTreeMap::new(),
@@ -191,7 +204,7 @@ impl<'a> Loads<'a> {
     pub fn can_relieve(mut self, drive: DriveId) -> bool {
         for load in self.drives.values_mut() {
             if load.drive == drive {
-                load.used = load.used.max(share(load.capacity, self.full, 100 * PERCENT));
+                load.used = load.used.max(portion(load.capacity, self.full, 100 * PERCENT));
             } else {
                 load.largest = &[];
             }
@@ -218,6 +231,7 @@ impl<'a> Loads<'a> {
         });
         let mut untried: BTreeMap<DriveId, &[ReplicaSize]> =
             sources.map(|load| (load.drive, load.largest)).collect();
+
         // Each move starts from the drive that is the fullest by then. Otherwise one drive could give away so much
         // that it has to take replicas from the others later.
         while self.chosen.len() < max {
@@ -232,12 +246,14 @@ impl<'a> Loads<'a> {
                 let whole = self.drives[&drive].whole;
                 let bytes = self.drives[&drive].size_of(self.state, branch, chunk);
                 let rank = |target: &Load| {
-                    let is_useful = target.whole != whole || fill >= START_FILL;
+                    // A move between the slices of one drive is worthwhile only if the source is filling up.
+                    if target.whole == whole && fill < START_FILL {
+                        return None;
+                    }
                     fill.checked_sub(target.fill_with(bytes) + narrowed(margin, fill, full))
-                        .filter(|_| is_useful)
                 };
-                let may_leave_copysets = fill + NEARLY_FULL >= full;
-                self.try_move((branch, chunk), &config, drive, bytes, may_leave_copysets, rank);
+                let reach = if fill + NEARLY_FULL >= full { Reach::AnyNodes } else { Reach::Copysets };
+                self.try_move((branch, chunk), &config, drive, bytes, reach, rank);
             }
         }
     }
@@ -251,7 +267,7 @@ impl<'a> Loads<'a> {
         {
             let slow = state.avoided_drives(branch);
             let mut sources = slow.clone();
-            sources.retain(|drive| !self.service.planner.balance.may_overstate(*drive));
+            sources.retain(|drive| !self.core.planner.balance.may_overstate(*drive));
             let is_slowed =
                 |config: &Configuration| config.members.iter().any(|m| sources.contains(&m.location.drive));
             for (chunk, config) in
@@ -263,10 +279,13 @@ impl<'a> Loads<'a> {
                 for from in config.members.iter().map(|m| m.location.drive).filter(|d| slow.contains(d)) {
                     let Some(source) = self.drives.get(&from) else { continue };
                     let bytes = source.size_of(self.state, branch, chunk);
-                    let rank = |to: &Load| {
-                        limit.checked_sub(to.fill_with(bytes)).filter(|_| !slow.contains(&to.drive))
+                    let rank = |target: &Load| {
+                        if slow.contains(&target.drive) {
+                            return None;
+                        }
+                        limit.checked_sub(target.fill_with(bytes))
                     };
-                    self.try_move((branch, chunk), &config, from, bytes, true, rank);
+                    self.try_move((branch, chunk), &config, from, bytes, Reach::AnyNodes, rank);
                 }
             }
         }
@@ -276,31 +295,37 @@ impl<'a> Loads<'a> {
     pub fn choose_for_count(&mut self, branch: BranchId, budget: usize) {
         let Some(chunks) = self.state.chunks(branch) else { return };
         // The target must still be 25% better off afterwards, or the opposite move would qualify.
-        let relieves = |share: u64, source: &Load| share / 5 > source.share_with(0) / 4;
+        let relieves = |per_replica: u64, source: &Load| per_replica / 5 > source.capacity_per_replica(0) / 4;
         let targets = self.drives.values().filter(|load| load.accepts_replicas);
-        let best_share = targets.map(|load| load.share_with(1)).max().unwrap_or(0);
-        let crowded: BTreeSet<DriveId> =
-            self.drives.values().filter(|load| relieves(best_share, load)).map(|load| load.drive).collect();
+        let best_per_replica = targets.map(|load| load.capacity_per_replica(1)).max().unwrap_or(0);
+        let crowded: BTreeSet<DriveId> = self
+            .drives
+            .values()
+            .filter(|load| relieves(best_per_replica, load))
+            .map(|load| load.drive)
+            .collect();
         let is_crowded =
             |config: &Configuration| config.members.iter().any(|m| crowded.contains(&m.location.drive));
+
         for (chunk, config) in chunks.matching(is_crowded) {
             if self.is_complete(budget) {
                 return;
             }
             let members = config.members.iter().filter_map(|member| self.drives.get(&member.location.drive));
             let mut sources: Vec<Load> = members.copied().collect();
-            sources.sort_by_key(|load| (load.share_with(0), load.drive));
+            sources.sort_by_key(|load| (load.capacity_per_replica(0), load.drive));
             for source in sources {
                 let bytes = source.size_of(self.state, branch, chunk);
                 let fill = source.fill_at(source.used.saturating_sub(bytes));
                 let fill_max = fill + narrowed(MARGIN, fill + MARGIN, self.full);
                 let rank = |target: &Load| {
-                    let share = target.share_with(1);
-                    (relieves(share, &source) && target.fill_with(bytes) < fill_max)
-                        .then_some(share)
-                        .filter(|_| target.whole != source.whole)
+                    let per_replica = target.capacity_per_replica(1);
+                    let is_worthwhile = relieves(per_replica, &source)
+                        && target.fill_with(bytes) < fill_max
+                        && target.whole != source.whole;
+                    is_worthwhile.then_some(per_replica)
                 };
-                self.try_move((branch, chunk), &config, source.drive, bytes, false, rank);
+                self.try_move((branch, chunk), &config, source.drive, bytes, Reach::Copysets, rank);
             }
         }
     }
@@ -314,10 +339,10 @@ impl<'a> Loads<'a> {
         config: &Configuration,
         from: DriveId,
         bytes: u64,
-        may_leave_copysets: bool,
+        reach: Reach,
         rank: impl Fn(&Load) -> Option<u64>,
     ) {
-        let balance = &self.service.planner.balance;
+        let balance = &self.core.planner.balance;
         let copies = self.state.branches()[&branch].class.copies();
         let taken = self.taken.contains(&(branch, chunk));
         let movable =
@@ -325,6 +350,7 @@ impl<'a> Loads<'a> {
         if taken || !movable || balance.may_overstate(from) {
             return;
         }
+
         let state = self.state;
         let drives = &self.drives;
         let source = drives[&from];
@@ -334,32 +360,51 @@ impl<'a> Loads<'a> {
         let keeps_copyset = |target: &Load| {
             target.node == source.node || sets.contains(&nodes_after(config, from, target.node))
         };
+
+        // A replica on the node of its guest leaves that node only if its drive is nearly full or too slow.
         let volume = state.branches()[&branch].volume;
         let guest = state.followed_guest(volume).map(|(node, _)| node);
         let avoided = state.avoided_drives(branch);
         let is_nearly_full = source.fill_with(0) + NEARLY_FULL >= self.full;
-        let stays_with_guest = guest.or(self.service.planner.follow.last_node(volume)) == Some(source.node)
+        let stays_with_guest = guest.or(self.core.planner.follow.last_node(volume)) == Some(source.node)
             && !is_nearly_full
             && !avoided.contains(&from);
+
+        let may_leave_copysets = reach == Reach::AnyNodes;
         let fits = |target: &Load| {
-            config.member(target.drive).is_none()
-                && !state.has_removed_replica(target.drive, branch, chunk)
-                && state.pool_of(target.drive) == state.pool_of(from)
-                && state.allows(&placement, target.drive)
-                && (target.node == source.node || !stays_with_guest)
-                && (!avoided.contains(&target.drive) || (is_nearly_full && may_leave_copysets))
-                && !balance.has_left(branch, chunk, target.drive)
-                && (keeps_copyset(target) || (may_leave_copysets && stays_apart(state, config, from, target)))
+            // A new replica would erase a removed one, which may have the only intact version of a block.
+            if config.member(target.drive).is_some() || state.has_removed_replica(target.drive, branch, chunk)
+            {
+                return false;
+            }
+            if state.pool_of(target.drive) != state.pool_of(from) || !state.allows(&placement, target.drive) {
+                return false;
+            }
+            if stays_with_guest && target.node != source.node {
+                return false;
+            }
+            // A slow drive is only the last way to relieve a drive that is nearly full.
+            if avoided.contains(&target.drive) && !(is_nearly_full && may_leave_copysets) {
+                return false;
+            }
+            // A job that moved replicas back might never end.
+            if balance.has_left(branch, chunk, target.drive) {
+                return false;
+            }
+            keeps_copyset(target) || (may_leave_copysets && stays_apart(state, config, from, target))
         };
         let ranked =
             drives.values().filter(|load| load.accepts_replicas).filter_map(|load| Some((rank(load)?, load)));
         let best = ranked.filter(|(_, load)| fits(load)).max_by_key(|(rank, load)| {
             (!avoided.contains(&load.drive), keeps_copyset(load), *rank, Reverse(load.drive))
         });
-        // Waiting for the best target is cheaper than moving the replica twice.
-        let Some(to) = best.map(|(_, load)| load.drive).filter(|to| !balance.may_understate(*to)) else {
+        let Some(to) = best.map(|(_, load)| load.drive) else { return };
+
+        // The target's reported usage may be too low. Waiting for it is cheaper than moving the replica
+        // twice.
+        if balance.may_understate(to) {
             return;
-        };
+        }
         self.add_move(ReplicaMove { branch, chunk, from, to }, bytes);
     }
 
@@ -367,13 +412,17 @@ impl<'a> Loads<'a> {
     /// Returns false if the node has no drive for the next one.
     pub fn choose_for_guest(&mut self, branch: BranchId, node: NodeId, budget: usize) -> bool {
         let state = self.state;
-        let Some(chunks) = state.chunks(branch).filter(|_| !state.is_frozen(branch)) else { return true };
+        let Some(chunks) = state.chunks(branch) else { return true };
+        if state.is_frozen(branch) {
+            return true;
+        }
         let copies = state.branches()[&branch].class.copies();
         let destination = state.destination(state.branches()[&branch].volume);
         let placement = &destination.placement;
-        let limit = self.service.fill_limit_for_guests(state, node, &placement.pool);
+        let limit = self.core.fill_limit_for_guests(state, node, &placement.pool);
         let is_remote =
             |config: &Configuration| config.members.iter().all(|member| member.location.node != node);
+
         for (chunk, config) in chunks.matching(|config| is_healthy(config, copies) && is_remote(config)) {
             if self.is_complete(budget) {
                 break;
@@ -387,6 +436,7 @@ impl<'a> Loads<'a> {
             let Some(target) = self.target_on(node, &destination, bytes, limit) else { return false };
             let entry = self.sets.entry((placement.clone(), copies));
             let sets = &*entry.or_insert_with(|| copysets(state, &self.drives, placement, copies));
+
             // Unlike the fullest drive, the newest replica is the same choice for adjacent chunks, which stay together.
             let source = locations()
                 .filter(|at| stays_apart(state, &config, at.drive, &target))
@@ -403,7 +453,7 @@ impl<'a> Loads<'a> {
     fn target_on(&self, node: NodeId, destination: &Destination, bytes: u64, limit: u64) -> Option<Load<'a>> {
         let Destination { placement, avoided } = destination;
         let fill =
-            |load: &Load| load.fill_with(bytes.saturating_add(self.service.granted(self.state, load.drive)));
+            |load: &Load| load.fill_with(bytes.saturating_add(self.core.granted(self.state, load.drive)));
         self.drives
             .values()
             .copied()
@@ -417,17 +467,17 @@ impl<'a> Loads<'a> {
     /// Records a move, and its effect on both drives.
     fn add_move(&mut self, chosen: ReplicaMove, bytes: u64) {
         let mut copied = bytes;
-        self.drives.entry(chosen.from).and_modify(|load| {
+        if let Some(load) = self.drives.get_mut(&chosen.from) {
             copied = copied.saturating_add(std::mem::take(&mut load.overlooked));
             load.used = load.used.saturating_sub(bytes);
             load.replicas = load.replicas.saturating_sub(1);
-        });
-        self.drives.entry(chosen.to).and_modify(|load| {
+        }
+        if let Some(load) = self.drives.get_mut(&chosen.to) {
             load.used = load.used.saturating_add(bytes);
             load.replicas += 1;
             load.free_slots = load.free_slots.saturating_sub(1);
             load.accepts_replicas &= load.free_slots > 1;
-        });
+        }
         self.batch_bytes = self.batch_bytes.and_then(|left| left.checked_sub(copied));
         self.taken.insert((chosen.branch, chosen.chunk));
         self.chosen.push(chosen);
@@ -436,8 +486,9 @@ impl<'a> Loads<'a> {
 
 impl Core {
     /// Returns the fill level up to which the node's drives in `pool` take replicas for the sake of local guests. Above
-    /// it, they keep their share of the space that the rebuild of any other node would need.
+    /// it, they keep their portion of the space that the rebuild of any other node would need.
     fn fill_limit_for_guests(&self, state: &MetaState, node: NodeId, pool: &str) -> u64 {
+        // The capacity and the used bytes of each node in the pool.
         let mut nodes: BTreeMap<NodeId, (u64, u64)> = BTreeMap::new();
         for (drive, row) in state.drives() {
             if state.is_in_service(row) && state.pool_of(*drive) == pool {
@@ -446,10 +497,12 @@ impl Core {
                 *sums = (sums.0.saturating_add(capacity), sums.1.saturating_add(used));
             }
         }
+
+        // If a node fails, its data is spread over the capacity of all others, and raises their fill level.
         let whole = total(nodes.values().map(|(capacity, _)| *capacity));
         nodes.remove(&node);
         let rise =
-            |(capacity, used): &(u64, u64)| share(*used, 100 * PERCENT, whole.saturating_sub(*capacity));
+            |(capacity, used): &(u64, u64)| portion(*used, 100 * PERCENT, whole.saturating_sub(*capacity));
         let for_rebuild = nodes.values().map(rise).max().unwrap_or(0);
         let headroom = GUEST_HEADROOM.max(for_rebuild.saturating_add(GUEST_MARGIN_PERCENT * PERCENT));
         (state.settings().full_percent * PERCENT).saturating_sub(headroom)
@@ -466,7 +519,7 @@ impl Core {
         });
         total(drives.map(|(drive, _)| {
             let (capacity, used) = self.space(state, *drive);
-            share(capacity, limit, 100 * PERCENT)
+            portion(capacity, limit, 100 * PERCENT)
                 .saturating_sub(used)
                 .saturating_sub(self.granted(state, *drive))
         }))

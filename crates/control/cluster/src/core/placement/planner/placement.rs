@@ -1,4 +1,6 @@
-//! Chooses drives for replicas. This is a pure function of the candidate drives' free space and load.
+//! Chooses drives for replicas, both for new chunks and for rebuilds and moves. This is a pure function of
+//! the free space and load of the *candidates*, the drives that the leader offers. A *chunk* is a piece of a
+//! volume, and a *zone* is a group of nodes that may fail together.
 //!
 //! The replicas of a chunk go on distinct nodes, and in distinct zones if there are enough zones. With strict
 //! zones, a replica that has no zone of its own is not placed at all.
@@ -15,6 +17,7 @@
 
 use crate::core::placement::new_chunks::Plan;
 use proto::{DriveId, NodeId};
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
 /// The bounds on the number of rings. Each ring gives a node `2 * copies - 2` neighbors.
@@ -22,8 +25,8 @@ const RINGS_MIN: u32 = 2;
 const RINGS_MAX: u32 = 8;
 /// The maximum size of a run of adjacent chunks on the same drives.
 const RUN_BYTES: u64 = 4 << 30;
-/// A run is also limited to `1 / RUN_SHARE` of the free space of the fullest drive.
-const RUN_SHARE: u64 = 4;
+/// A run is also limited to `1 / RUN_DIVISOR` of the free space of the fullest drive.
+const RUN_DIVISOR: u64 = 4;
 
 /// A drive that accepts new replicas.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -39,12 +42,14 @@ pub struct Candidate {
     /// The number of replicas already on the drive.
     pub load: u64,
 }
+
 impl Candidate {
     /// Returns the free bytes per replica if one more were added. The drive with the highest score is
     /// preferred.
     pub(crate) fn score(&self) -> u64 {
         self.score_with(0)
     }
+
     /// Returns the score that the drive would have after receiving `more` replicas.
     pub(crate) fn score_with(&self, more: u64) -> u64 {
         self.free / (self.load + more + 1)
@@ -140,6 +145,8 @@ impl Placer {
         self.windows(copies, rings_for(self.nodes.len()))
     }
 
+    /// Returns the copysets on `rings` rings. From each position, a window takes the next `copies` nodes, and
+    /// skips those whose zone it already has.
     fn windows(&self, copies: u8, rings: u32) -> BTreeSet<Vec<NodeId>> {
         let zoned = self.use_zones(copies);
         let copies = usize::from(copies);
@@ -157,7 +164,9 @@ impl Placer {
                     }
                     if !zones.contains(zone) {
                         set.push(*node);
-                        zones.extend(zoned.then_some(*zone));
+                        if zoned {
+                            zones.push(*zone);
+                        }
                     }
                 }
                 if set.len() == copies {
@@ -175,7 +184,9 @@ impl Placer {
             // Up to a third of the nodes are down during a rebuild. The chunks were placed on the rings of all nodes.
             let mut by_node: BTreeMap<NodeId, Vec<Vec<NodeId>>> = BTreeMap::new();
             for set in self.windows(copies, rings_for(self.nodes.len() * 3 / 2)) {
-                set.iter().for_each(|node| by_node.entry(*node).or_default().push(set.clone()));
+                for node in &set {
+                    by_node.entry(*node).or_default().push(set.clone());
+                }
             }
             self.sets_by_node.insert(copies, by_node);
         }
@@ -189,7 +200,7 @@ impl Placer {
     /// Returns the number of adjacent chunks that share their drives.
     pub(crate) fn run(&self, chunk_bytes: u64) -> usize {
         let free = self.candidates.iter().map(|c| c.free).min().unwrap_or(0);
-        usize::try_from(RUN_BYTES.min(free / RUN_SHARE) / chunk_bytes).unwrap_or(1).max(1)
+        usize::try_from(RUN_BYTES.min(free / RUN_DIVISOR) / chunk_bytes).unwrap_or(1).max(1)
     }
 
     /// Places `chunks` new chunks. Each chunk's first replica goes on node `prefer`, if that node has a
@@ -209,42 +220,58 @@ impl Placer {
         if sets.is_empty() {
             return Err(TooFewNodes { have: u32::try_from(self.count_domains()).unwrap_or(u32::MAX) });
         }
-        if let Some(p) = prefer.filter(|p| self.nodes.contains_key(p)) {
-            sets.retain(|s| s.contains(&p));
-            sets.iter_mut().for_each(|s| s.sort_by_key(|n| (*n != p, *n)));
+        if let Some(preferred) = prefer
+            && self.nodes.contains_key(&preferred)
+        {
+            sets.retain(|set| set.contains(&preferred));
+            for set in &mut sets {
+                set.sort_by_key(|node| (*node != preferred, *node));
+            }
         }
+
         let groups = self.groups(&sets);
         let run = self.run(chunk_bytes);
-        let mut heap: BinaryHeap<((u64, u64), std::cmp::Reverse<usize>)> =
-            groups.iter().zip(0..).map(|(g, i)| (self.group_score(g), std::cmp::Reverse(i))).collect();
+        Ok(self.fill_groups(&groups, chunks as usize, run))
+    }
+
+    /// Gives each `run` of chunks to the group that has the best score by then. A group lists indexes of
+    /// candidates.
+    fn fill_groups(&mut self, groups: &[Vec<usize>], chunks: usize, run: usize) -> Plan {
+        let scores =
+            groups.iter().enumerate().map(|(index, group)| (self.group_score(group), Reverse(index)));
+        let mut heap = BinaryHeap::from_iter(scores);
         let mut plan = Plan::default();
+        // For each group in use, its position in `plan.groups`.
         let mut numbers: BTreeMap<usize, u16> = BTreeMap::new();
-        while plan.chunks.len() < chunks as usize {
-            let (queued_score, std::cmp::Reverse(i)) = heap.pop().expect("every group in use is pushed back");
-            if plan.groups.len() == usize::from(u16::MAX) && !numbers.contains_key(&i) {
-                // The plan cannot number any more groups.
+
+        while plan.chunks.len() < chunks {
+            let (queued_score, Reverse(index)) = heap.pop().expect("every group in use is pushed back");
+            if plan.groups.len() == usize::from(u16::MAX) && !numbers.contains_key(&index) {
+                // No further group can be numbered.
                 continue;
             }
-            let group = &groups[i];
-            let now = self.group_score(group);
-            if now < queued_score {
+            let group = &groups[index];
+            let score = self.group_score(group);
+            if score < queued_score {
                 // Another group has added load to these drives since the score was computed.
-                heap.push((now, std::cmp::Reverse(i)));
+                heap.push((score, Reverse(index)));
                 continue;
             }
+
             let next = u16::try_from(plan.groups.len()).expect("the group count fits in u16");
-            let number = *numbers.entry(i).or_insert(next);
+            let number = *numbers.entry(index).or_insert(next);
             if number == next {
-                plan.groups.push(group.iter().map(|c| self.candidates[*c].drive).collect());
+                plan.groups.push(group.iter().map(|candidate| self.candidates[*candidate].drive).collect());
             }
-            let together = run.min(chunks as usize - plan.chunks.len());
+
+            let together = run.min(chunks - plan.chunks.len());
             plan.chunks.extend(std::iter::repeat_n(number, together));
-            for c in group {
-                self.candidates[*c].load += together as u64;
+            for candidate in group {
+                self.candidates[*candidate].load += together as u64;
             }
-            heap.push((self.group_score(group), std::cmp::Reverse(i)));
+            heap.push((self.group_score(group), Reverse(index)));
         }
-        Ok(plan)
+        plan
     }
 
     /// Like [`Placer::plan`], but puts each chunk on the same drives as the corresponding chunk of a parent,
@@ -262,36 +289,10 @@ impl Placer {
         like: &[(Vec<DriveId>, u32)],
     ) -> Result<Plan, TooFewNodes> {
         let mut plan = Plan::default();
-        let mut numbers: BTreeMap<Vec<DriveId>, u16> = BTreeMap::new();
-        // Reserve half of the group numbers for chunks that are placed independently.
-        let max = usize::from(u16::MAX / 2);
-        let locations: BTreeMap<DriveId, NodeId> =
-            self.candidates.iter().map(|c| (c.drive, c.node)).collect();
-        let mut colocated: Vec<Option<u16>> = Vec::with_capacity(chunks as usize);
-        for (drives, length) in like {
-            // A parent that was shrunk has chunks beyond its end.
-            if colocated.len() >= chunks as usize {
-                break;
-            }
-            let group = same_drives(&locations, copies, drives, prefer);
-            let group = group.filter(|group| {
-                let nodes: Vec<NodeId> = group.iter().map(|drive| locations[drive]).collect();
-                (1..nodes.len()).all(|i| self.is_apart(nodes[i], &nodes[..i]))
-            });
-            let number = group.and_then(|group| {
-                let next = u16::try_from(plan.groups.len()).expect("limited to half of the u16 range");
-                if let Some(n) = numbers.get(&group) {
-                    return Some(*n);
-                }
-                (plan.groups.len() < max).then(|| {
-                    plan.groups.push(group.clone());
-                    numbers.insert(group, next);
-                    next
-                })
-            });
-            colocated.extend(std::iter::repeat_n(number, *length as usize));
-        }
-        colocated.resize(chunks as usize, None);
+        let colocated = self.follow_parent(&mut plan.groups, copies, chunks as usize, prefer, like);
+
+        // The other chunks are placed like those of a new volume, and their groups are numbered after the
+        // parent's.
         let rest = colocated.iter().filter(|n| n.is_none()).count();
         let fresh = match u32::try_from(rest).expect("the chunk count fits in u32") {
             0 => Plan::default(),
@@ -306,6 +307,48 @@ impl Placer {
             .map(|n| n.or_else(|| fresh_chunks.next()).expect("one placement per remaining chunk"))
             .collect();
         Ok(plan)
+    }
+
+    /// Adds the parent's usable groups of drives to `groups`. Returns for each chunk the number of its group,
+    /// or `None` if it cannot follow its parent.
+    fn follow_parent(
+        &self,
+        groups: &mut Vec<Vec<DriveId>>,
+        copies: u8,
+        chunks: usize,
+        prefer: Option<NodeId>,
+        like: &[(Vec<DriveId>, u32)],
+    ) -> Vec<Option<u16>> {
+        // Reserve half of the group numbers for chunks that are placed independently.
+        let groups_max = usize::from(u16::MAX / 2);
+        let locations: BTreeMap<DriveId, NodeId> =
+            self.candidates.iter().map(|c| (c.drive, c.node)).collect();
+        let are_apart = |group: &Vec<DriveId>| {
+            let nodes: Vec<NodeId> = group.iter().map(|drive| locations[drive]).collect();
+            (1..nodes.len()).all(|i| self.is_apart(nodes[i], &nodes[..i]))
+        };
+
+        let mut numbers: BTreeMap<Vec<DriveId>, u16> = BTreeMap::new();
+        let mut colocated = Vec::with_capacity(chunks);
+        for (drives, length) in like {
+            // A parent that was shrunk has chunks beyond its end.
+            if colocated.len() >= chunks {
+                break;
+            }
+            let group = same_drives(&locations, copies, drives, prefer).filter(are_apart);
+            if let Some(group) = &group
+                && !numbers.contains_key(group)
+                && groups.len() < groups_max
+            {
+                let next = u16::try_from(groups.len()).expect("limited to half of the u16 range");
+                numbers.insert(group.clone(), next);
+                groups.push(group.clone());
+            }
+            let number = group.and_then(|group| numbers.get(&group).copied());
+            colocated.extend(std::iter::repeat_n(number, *length as usize));
+        }
+        colocated.resize(chunks, None);
+        colocated
     }
 
     /// Expands copysets into groups of drives. Group `k` takes drive `k` of each node, which keeps the number
@@ -323,7 +366,7 @@ impl Placer {
     }
 
     /// Returns the lowest score in the group, and the sum of the scores as a tie-breaker. Both only decrease
-    /// during planning, which lets `plan` update its heap lazily.
+    /// during planning, which lets `fill_groups` update its heap lazily.
     fn group_score(&self, group: &[usize]) -> (u64, u64) {
         let scores = || group.iter().map(|c| self.candidates[*c].score());
         (scores().min().unwrap_or(0), scores().fold(0, u64::saturating_add))
@@ -359,9 +402,13 @@ impl Placer {
 
     /// Accounts for one more replica on the drive.
     pub(crate) fn add_load(&mut self, drive: DriveId) {
-        self.candidates.iter_mut().filter(|c| c.drive == drive).for_each(|c| c.load += 1);
+        if let Some(candidate) = self.candidates.iter_mut().find(|candidate| candidate.drive == drive) {
+            candidate.load += 1;
+        }
     }
 
+    /// Chooses the best drive as [`Placer::place_replica`] describes it, and adds the replica to its load.
+    /// `neighbors` are the nodes that would keep the chunk on a copyset.
     fn place_among(
         &mut self,
         neighbors: &BTreeSet<NodeId>,
@@ -369,12 +416,15 @@ impl Placer {
         zones: &[String],
         excluded: &[DriveId],
     ) -> Option<DriveId> {
-        let rank = |i: usize| {
-            let c = &self.candidates[i];
-            let apart = c.zone.is_empty() || !zones.contains(&c.zone);
-            let fast = !self.avoided.contains(&c.drive);
-            (self.is_apart(c.node, others) && !excluded.contains(&c.drive))
-                .then(|| (apart, fast, neighbors.contains(&c.node), c.score(), std::cmp::Reverse(c.drive), i))
+        let rank = |index: usize| {
+            let candidate = &self.candidates[index];
+            if !self.is_apart(candidate.node, others) || excluded.contains(&candidate.drive) {
+                return None;
+            }
+            let apart = candidate.zone.is_empty() || !zones.contains(&candidate.zone);
+            let fast = !self.avoided.contains(&candidate.drive);
+            let is_neighbor = neighbors.contains(&candidate.node);
+            Some((apart, fast, is_neighbor, candidate.score(), Reverse(candidate.drive), index))
         };
         // A fast neighbor in another zone outranks all other drives, which then need not be examined.
         let near = neighbors.iter().flat_map(|node| &self.nodes[node]).filter_map(|i| rank(*i)).max();
@@ -434,9 +484,11 @@ mod tests {
     fn candidate(node: u32, drive: u64, zone: &str, free: u64) -> Candidate {
         Candidate { drive: DriveId(drive), node: NodeId(node), zone: zone.into(), free, load: 0 }
     }
+
     fn cluster(nodes: u32) -> Vec<Candidate> {
         (1..=nodes).map(|n| candidate(n, u64::from(n), "", 100 * GIB)).collect()
     }
+
     fn node_of(all: &[Candidate], d: DriveId) -> NodeId {
         all.iter().find(|c| c.drive == d).unwrap().node
     }

@@ -1,10 +1,17 @@
-//! Chooses the drives among which the chunks of a new, cloned, rolled-back or grown volume are placed.
+//! Chooses the drives among which the chunks of a new, cloned, rolled-back or grown volume are placed. The
+//! leader does this before it proposes the command.
+//!
+//! A volume's *placement* names its pool of drives and its zones. Each copy needs its own *failure domain*,
+//! which is a node or a zone. The volume's *class* has its number of copies, and the number that must be
+//! in-sync for a write.
 //!
 //! Drives that are up are used wherever possible. If fewer nodes are up than the volume has copies, the
-//! remaining replicas go on nodes that are down. The session cannot create those, so they start as stale. From
-//! then on they are like any replica that has missed writes: resynced when their node returns, or replaced.
+//! remaining replicas go on nodes that are down. The volume's session cannot create those, so they start as
+//! *stale*. From then on they are like any replica that has missed writes: resynced when their node returns,
+//! or replaced.
 
 use crate::core::leader::Core;
+use crate::core::placement::candidates::Presence;
 use crate::core::placement::new_chunks::Plan;
 use crate::core::placement::planner::placement::{Candidate, Placer, TooFewNodes};
 use crate::core::placement::planner::relocate::placer_in;
@@ -34,22 +41,18 @@ impl Core {
         let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
         let allowed = || state.drives().keys().filter(|d| state.allows(placement, **d));
         let replicas = replicas_per_drive(allowed().count(), chunks, class.copies());
-        let mut candidates = self.candidates(state, replicas);
-        candidates.retain(|c| state.allows(placement, c.drive));
-        let domain = |c: &Candidate| state.domain_of(placement, c.drive);
-        if BTreeSet::from_iter(candidates.iter().map(domain)).len() < usize::from(class.copies()) {
-            // The trash gives way only to a write, and there can be no write until the volume exists.
-            let has_trash = |drive| !state.evictable_trash(self.stamp_ms(), drive).is_empty();
-            candidates = self.drives_with_space_or(state, replicas, false, has_trash);
-            candidates.retain(|c| state.allows(placement, c.drive));
-        }
+        let mut candidates = self.running_candidates(state, placement, replicas, class.copies());
         let drives_up = allowed().filter(|d| !state.drive_down(**d)).count();
         let full = count(drives_up.saturating_sub(candidates.len()));
+
+        // Each failure domain that is lacking is made up for by a node that is down.
+        let domain = |candidate: &Candidate| state.domain_of(placement, candidate.drive);
         let up: BTreeSet<_> = candidates.iter().map(domain).collect();
-        let mut absent = self.drives_with_space(state, replicas, true);
+        let mut absent = self.drives_with_space(state, replicas, Presence::Down);
         absent.retain(|c| state.allows(placement, c.drive) && !up.contains(&domain(c)));
         let missing = usize::from(class.copies()).saturating_sub(up.len());
         candidates.extend(likeliest_to_return(state, placement, absent, missing));
+
         let plan = place(&mut placer_in(state, placement, candidates).without(avoided, class.copies()))
             .map_err(|TooFewNodes { have }| state.too_few_domains(placement, class.copies(), have, full))?;
         if up.len() < usize::from(class.min_in_sync()) {
@@ -64,6 +67,31 @@ impl Core {
         }
         Ok(plan)
     }
+
+    /// Returns the drives that are up, that the placement allows, and that can take `replicas` more replicas.
+    fn running_candidates(
+        &self,
+        state: &MetaState,
+        placement: &Placement,
+        replicas: u32,
+        copies: u8,
+    ) -> Vec<Candidate> {
+        let mut candidates = self.candidates(state, replicas);
+        candidates.retain(|candidate| state.allows(placement, candidate.drive));
+        let domains = BTreeSet::from_iter(
+            candidates.iter().map(|candidate| state.domain_of(placement, candidate.drive)),
+        );
+        if domains.len() >= usize::from(copies) {
+            return candidates;
+        }
+
+        // Full drives count too if volumes in the trash take their space. The trash is purged only for a
+        // write that needs the space, and there can be no write until the volume exists.
+        let has_trash = |drive| !state.evictable_trash(self.stamp_ms(), drive).is_empty();
+        let mut candidates = self.drives_with_space_or(state, replicas, Presence::Up, has_trash);
+        candidates.retain(|candidate| state.allows(placement, candidate.drive));
+        candidates
+    }
 }
 
 /// Selects among drives that are down those of one node in each of at most `domains` failure domains. Nodes that went
@@ -74,17 +102,25 @@ fn likeliest_to_return(
     mut absent: Vec<Candidate>,
     domains: usize,
 ) -> Vec<Candidate> {
+    // A failed drive is used only if its node has no other.
     let has_failed = |c: &Candidate| state.drives()[&c.drive].down.is_some();
     let intact: BTreeSet<NodeId> = absent.iter().filter(|c| !has_failed(c)).map(|c| c.node).collect();
     absent.retain(|c| !has_failed(c) || !intact.contains(&c.node));
+
     let down_since = |node: NodeId| state.nodes()[&node].down.map(|down| down.since_ms);
     let rank = |c: &Candidate| {
         (has_failed(c), Reverse(down_since(c.node)), c.node, state.domain_of(placement, c.drive))
     };
     let ranked: BTreeSet<_> = absent.iter().map(rank).collect();
-    let mut seen = BTreeSet::new();
-    let apart = ranked.into_iter().filter(|(.., domain)| seen.insert(*domain));
-    let chosen: Vec<NodeId> = apart.take(domains).map(|(_, _, node, _)| node).collect();
+
+    let mut used_domains = BTreeSet::new();
+    let mut chosen = Vec::new();
+    for (_, _, node, domain) in ranked {
+        if chosen.len() < domains && !used_domains.contains(&domain) {
+            used_domains.insert(domain);
+            chosen.push(node);
+        }
+    }
     absent.retain(|c| chosen.contains(&c.node));
     absent
 }

@@ -1,8 +1,15 @@
-//! Applies placements in the planner, and chooses the moves of the jobs that bring replicas to where they belong.
+//! Applies placements in the leader's planner, and chooses the moves of the jobs that bring replicas to where
+//! they belong.
 //!
-//! A chunk moves one replica at a time, and only while it is healthy. As in balancing, the new replica is resynced
-//! before the session removes the old one, and ordinary healing completes or undoes a move that has started. A
-//! replica that has to move anyway is not waited for if its drive is down. It is rebuilt at its destination.
+//! A volume's *placement* names its pool of drives and its zones, and may demand one copy per zone. A replica
+//! that violates it is *misplaced*. Two jobs *relocate* such replicas: the move of a volume, and the job that
+//! *clears* drives after they have changed pools. A [`Placer`] chooses drives for new replicas, and a
+//! *branch* is one line of a volume's history.
+//!
+//! A chunk moves one replica at a time, and only while it is healthy. As in balancing, the new replica is
+//! resynced before the branch's *session* (its only writer) removes the old one, and the planner completes or
+//! undoes a move that has started. A replica that has to move anyway is not waited for if its drive is down.
+//! That drive counts as *out* for the branch, so the replica is rebuilt at its destination.
 
 use crate::core::branches::chunks::is_healthy;
 use crate::core::calls::ids::ProposalKey;
@@ -40,6 +47,8 @@ impl Placers {
         Placers { candidates, all: BTreeMap::new() }
     }
 
+    /// Returns the placer for the branch's placement, set to avoid the drives that are too slow for the
+    /// branch.
     pub(crate) fn of(&mut self, state: &MetaState, branch: BranchId) -> &mut Placer {
         let entry = self.all.entry(state.branch_placement(branch));
         let placer =
@@ -102,6 +111,7 @@ pub(crate) struct Relocation<'a> {
 }
 
 impl<'a> Relocation<'a> {
+    /// Returns `None` if no job relocates replicas of the branch.
     pub(crate) fn of(state: &'a MetaState, branch: BranchId) -> Option<Relocation<'a>> {
         let volume = state.branches().get(&branch)?.volume;
         let whole_volume = state.volume_move(volume).is_some();
@@ -109,14 +119,13 @@ impl<'a> Relocation<'a> {
             let holds = |drive| state.branches_on(drive).is_some_and(|uses| uses.contains_key(&branch));
             state.running_move(MoveKind::PoolChange(())).is_some() && state.clearing_drives().any(holds)
         };
-        (whole_volume || is_clearing()).then(|| Relocation {
-            state,
-            branch,
-            placement: state.placement(volume),
-            whole_volume,
-        })
+        if !whole_volume && !is_clearing() {
+            return None;
+        }
+        Some(Relocation { state, branch, placement: state.placement(volume), whole_volume })
     }
 
+    /// Returns whether the job moves a misplaced replica on this drive.
     fn covers(&self, drive: DriveId) -> bool {
         self.whole_volume || self.state.is_clearing(drive)
     }
@@ -128,8 +137,7 @@ impl<'a> Relocation<'a> {
         let Some(chunks) = state.chunks(self.branch) else { return Vec::new() };
         let copies = row.class.copies();
         let run = placer.run(row.geometry.chunk_bytes());
-        let mut items: Vec<PlaceItem> = Vec::new();
-        let mut previous = (usize::MAX, Vec::new());
+
         let moving_members = |config: &Configuration| {
             let mut moving = state.misplaced_members(&self.placement, config);
             moving.retain(|drive| self.covers(*drive));
@@ -140,36 +148,47 @@ impl<'a> Relocation<'a> {
                 && !moving_members(config).is_empty()
                 && !config.members.iter().any(|member| state.drive_down(member.location.drive))
         };
+
+        let mut items: Vec<PlaceItem> = Vec::new();
+        // The run of adjacent chunks to which the last item belongs, and the drives that its chunk occupied.
+        let mut previous: Option<(usize, Vec<DriveId>)> = None;
         for (chunk, config) in chunks.matching(can_move) {
             if items.len() >= max {
                 break;
             }
             let occupied = state.drives_with_replica(self.branch, chunk, &config);
             let moving = moving_members(&config);
+
             // Adjacent chunks that share their drives keep doing so, as in a new volume.
             let group = (chunk.0 as usize / run, occupied);
-            if let Some(&last) = items.last().filter(|_| group == previous) {
+            if previous.as_ref() == Some(&group)
+                && let Some(&last) = items.last()
+            {
                 placer.add_load(last.drive);
                 items.push(PlaceItem { chunk, from: config.number, ..last });
                 continue;
             }
+
+            let (_, occupied) = &group;
             let members = config.members.iter().map(|member| member.location.drive);
             let kept = Vec::from_iter(members.filter(|drive| !moving.contains(drive)));
             let (nodes, zones) = nodes_and_zones(state, &kept);
-            let Some(drive) = placer.place_towards_copyset(copies, &nodes, &zones, &group.1) else {
+            let Some(drive) = placer.place_towards_copyset(copies, &nodes, &zones, occupied) else {
                 continue;
             };
+
             // Replacing the replica on the same node, or else in the same zone, keeps the copies apart meanwhile.
             let node = |drive: DriveId| state.drives()[&drive].node;
             let distance =
                 |old: &DriveId| (node(*old) != node(drive), state.zone_of(*old) != state.zone_of(drive));
             let replaces = moving.into_iter().min_by_key(distance);
             items.push(PlaceItem { chunk, from: config.number, drive, replaces });
-            previous = group;
+            previous = Some(group);
         }
         items
     }
 
+    /// Returns whether at least one move could start now.
     pub(crate) fn can_proceed(&self, placer: &Placer) -> bool {
         !self.choose(&mut placer.clone(), 1).is_empty()
     }
@@ -187,12 +206,14 @@ impl Core {
     pub(super) fn propose_relocations(&mut self, state: &MetaState, branch: BranchId, placer: &mut Placer) {
         let Some(relocation) = Relocation::of(state, branch) else { return };
         let busy = state.chunks(branch).map_or(0, |chunks| chunks.unhealthy() as usize);
+
         // The planner's placer also offers the drives above the ceiling for jobs, because a rebuild may use them.
         let is_tight = state.drives().keys().any(|drive| self.ungranted(state, *drive) == 0);
         let mut narrower =
             is_tight.then(|| placer_in(state, &relocation.placement, self.move_targets(state)));
         let placer = narrower.as_mut().unwrap_or(placer);
         placer.avoid(state.avoided_drives(branch));
+
         let items = relocation.choose(placer, RESYNCING_MAX.saturating_sub(busy).min(ITEMS_MAX));
         if !items.is_empty() {
             let epoch = state.branches()[&branch].epoch;

@@ -1,4 +1,13 @@
-//! The commands for pools and placements, and the functions through which other commands keep the rows consistent.
+//! The Raft commands for pools and placements, and the functions through which other commands keep the rows
+//! consistent.
+//!
+//! A *pool* is a named set of drives. A volume's *placement* names its pool, the zones that it may use, and
+//! its *failure domain*: whether each copy needs its own node or its own zone. A large drive is divided into
+//! *slices*, each with a row of its own.
+//!
+//! When drives change pools, the volumes with replicas on them are *displaced*. A job then *clears* the
+//! drives by moving those replicas away. With `keep_data`, nothing moves, and a volume changes pools too if
+//! all its replicas have. These commands only start such jobs; `planner/relocate.rs` chooses the moves.
 
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
@@ -33,13 +42,14 @@ impl Apply for DriveAdd {
 
     fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
         let drive = self.drive;
-        // A known drive keeps its pool, because its node may not have heard of the latest change.
+        // A known drive keeps its pool, because its node may not have received the latest change.
         let pool =
             self.pool.as_ref().filter(|pool| *pool != DEFAULT_POOL && !state.drives.contains_key(&drive));
         let missing = pool.filter(|pool| !state.pool_exists(pool));
         if let Some(pool) = missing {
             check_name(pool)?;
         }
+
         state.apply_drive_add(at, self.node, drive, self.capacity, &self.path)?;
         if let Some(pool) = missing {
             state.add_pool(at, pool);
@@ -175,6 +185,7 @@ impl Apply for VolumeMove {
         if let Some(job) = state.volume_move(volume) {
             return Ok(AdminResponse::of(&JobStarted { job }));
         }
+
         let name = state.volume_label(volume);
         let old = state.placement(volume);
         // The new pool may allow more automatic copies.
@@ -186,6 +197,8 @@ impl Apply for VolumeMove {
             }
             return Ok(AdminResponse::Done);
         }
+
+        // The previous placement is kept for the case that the job is cancelled.
         state.set_volume_row(volume, VolumePlacement { placement: to.clone(), previous: Some(old) });
         let job = state.start_move(at, format!("volume {name}"), MoveKind::MoveVolume(volume));
         state.log_event(at, EventKind::Pools(PoolEvent::Moving { name, to }));
@@ -200,8 +213,14 @@ impl MetaState {
         if self.header.cluster.is_none() {
             return Err(AdminRefusal::NoCluster);
         }
-        if *create { self.check_new_pool(pool) } else { self.check_pool_exists(pool) }?;
-        from.iter().try_for_each(|from| self.check_pool_exists(from))?;
+        if *create {
+            self.check_new_pool(pool)?;
+        } else {
+            self.check_pool_exists(pool)?;
+        }
+        if let Some(from) = from {
+            self.check_pool_exists(from)?;
+        }
         for drive in drives {
             self.check_drive_exists(*drive)?;
             if let Some(from) = from.as_ref().filter(|from| *from != self.pool_of(*drive)) {
@@ -224,6 +243,8 @@ impl MetaState {
         for volume in self.volumes.keys().chain(self.trash.keys()) {
             let placement = self.placement(*volume);
             let need = self.copies_of(*volume);
+
+            // The failure domains without the drives and with them, counted once for each placement.
             let count =
                 |p: &Placement| [drives, &BTreeSet::new()].map(|without| self.count_domains(p, without));
             let [after, before] = *domains.entry(placement.clone()).or_insert_with_key(count);
@@ -264,7 +285,7 @@ impl MetaState {
 
     fn check_drive_exists(&self, drive: DriveId) -> Result<(), AdminRefusal> {
         let missing = || AdminRefusal::NotFound { noun: ObjectKind::Drive, name: drive.to_string() };
-        self.drives.get(&drive).map(drop).ok_or_else(missing)
+        if self.drives.contains_key(&drive) { Ok(()) } else { Err(missing()) }
     }
 
     /// Returns the name of a volume for messages. The volume may be in the trash.
@@ -285,6 +306,7 @@ impl MetaState {
         self.log_event(at, EventKind::Pools(PoolEvent::Created { pool: pool.into() }));
     }
 
+    /// Puts the drives into `pool`. Responds with the job that clears them, if any replicas have to move.
     fn assign_drives(
         &mut self,
         at: u64,
@@ -295,6 +317,7 @@ impl MetaState {
         let displaced = self.displaced_volumes(pool, drives);
         let changed = Vec::from_iter(drives.iter().copied().filter(|drive| self.pool_of(*drive) != pool));
         let before = self.replicas_to_relocate(MoveKind::PoolChange(()));
+
         for drive in drives {
             self.update_drive_row(*drive, |row| {
                 row.pool = (pool != DEFAULT_POOL).then(|| pool.to_owned());
@@ -306,15 +329,21 @@ impl MetaState {
             let drives = changed.iter().copied().filter(|drive| self.is_whole_drive(*drive)).collect();
             self.log_event(at, EventKind::Pools(PoolEvent::Assigned { pool: pool.into(), drives }));
         }
+
         if keep_data {
-            displaced.into_iter().for_each(|volume| self.follow_replicas(at, volume, None));
+            for volume in displaced {
+                self.follow_replicas(at, volume, None);
+            }
             return AdminResponse::Done;
         }
+
+        // The new drives can take some of the data that the pool already holds.
         let is_used =
             self.drives_in(pool).any(|drive| !changed.contains(&drive) && self.replicas_on(drive) > 0);
         if is_used && !changed.is_empty() {
             self.start_balance(at);
         }
+
         if displaced.is_empty() {
             return AdminResponse::Done;
         }
@@ -356,13 +385,17 @@ impl MetaState {
     pub(crate) fn check_move(&self, volume: VolumeId, to: &Placement) -> Result<(), AdminRefusal> {
         let row = self.live_volume(volume)?;
         self.branches_of(volume).try_for_each(|branch| self.check_not_frozen(branch))?;
-        if let Some(job) = self.volume_move(volume).filter(|_| *to != self.placement(volume)) {
+
+        // Repeating the running move is no conflict.
+        if let Some(job) = self.volume_move(volume)
+            && *to != self.placement(volume)
+        {
             let name = row.name.clone();
             let job = job.to_string();
             let kind = "move".to_owned();
             return Err(AdminRefusal::JobInProgress { name, job, kind });
         }
-        // A pending placement was planned for the old pool.
+        // The chunks that are still being created were placed for the old pool.
         if self.branches[&row.branch].phase() != Phase::Ready {
             return Err(AdminRefusal::NotReady { name: row.name.clone() });
         }
@@ -376,11 +409,17 @@ impl MetaState {
             MoveKind::MoveVolume(volume) => {
                 let VolumePlacement { placement, previous } =
                     self.volume_placements.get(&volume).cloned().unwrap_or_default();
-                let restored = previous.filter(|previous| {
-                    state == JobState::Cancelled
-                        && self.check_placement(previous, self.copies_of(volume)).is_ok()
-                });
-                self.set_initial_placement(volume, restored.unwrap_or(placement));
+                let is_cancelled = state == JobState::Cancelled;
+                let placement = match previous {
+                    Some(previous)
+                        if is_cancelled
+                            && self.check_placement(&previous, self.copies_of(volume)).is_ok() =>
+                    {
+                        previous
+                    }
+                    _ => placement,
+                };
+                self.set_initial_placement(volume, placement);
             }
             MoveKind::PoolChange(()) => {
                 for drive in Vec::from_iter(self.clearing_drives()) {
@@ -410,6 +449,7 @@ impl MetaState {
         }
     }
 
+    /// Changes a drive's row. A row with only default values is not stored.
     fn update_drive_row(&mut self, drive: DriveId, update: impl FnOnce(&mut DrivePlacement)) {
         let mut row = self.drive_placements.remove(&drive).unwrap_or_default();
         update(&mut row);

@@ -1,4 +1,6 @@
-//! Pools, which are named sets of drives, and the placement of each volume in a pool.
+//! Pools, which are named sets of drives, and the *placement* of each volume: its pool, the zones that it may
+//! use, and whether its copies must be on different nodes or in different zones. `commands.rs` changes these,
+//! `rules.rs` answers questions about them, and `speed.rs` keeps some volumes off slow drives.
 //!
 //! A placement restricts where *new* replicas go. Existing replicas move only while a job says so: the move of
 //! their volume, or the job that clears drives after they have changed pools. Any other replica that violates its

@@ -1,4 +1,11 @@
-//! Queries: which drives a placement allows, and which replicas violate theirs.
+//! Queries on the replicated state: which drives a placement allows, and which replicas violate theirs.
+//! Commands, the leader's planner and status output all use them.
+//!
+//! A *pool* is a named set of drives. A volume's *placement* names its pool, the zones that it may use, and
+//! its *failure domain*: whether each copy needs its own node or its own zone. It applies to all *branches*
+//! of the volume, which are the lines of its history. A replica that violates it is *misplaced*. After a
+//! drive has changed pools, a job *clears* it of the replicas of its old pool. A *layout* stands for all
+//! chunks with the same drives and replica states.
 
 use crate::core::branches::layouts::Layout;
 use crate::core::commands::total;
@@ -43,7 +50,9 @@ impl Placements {
                 all.len() - 1
             });
             while let Some((owner, branch)) = branches.next_if(|(owner, _)| owner <= volume) {
-                numbers.extend((owner == volume).then_some((*branch, number)));
+                if owner == volume {
+                    numbers.insert(*branch, number);
+                }
             }
         }
         Placements { all, numbers }
@@ -224,7 +233,7 @@ impl MetaState {
         }
     }
 
-    /// Refuses a plan that was made before one of its drives changed pools, or before the placement changed.
+    /// Refuses groups of drives for new chunks that were chosen before one of its drives changed pools, or before the placement changed.
     pub(crate) fn check_plan_in(&self, plan: &Plan, placement: &Placement) -> Result<(), AdminRefusal> {
         let is_valid = |group: &Vec<DriveId>| {
             group.iter().all(|drive| self.drives.contains_key(drive) && self.allows(placement, *drive))
@@ -236,15 +245,20 @@ impl MetaState {
 
     /// Returns the drives of the chunk's misplaced members. Of several members in one zone, the first is in its place.
     pub fn misplaced_members(&self, placement: &Placement, config: &Configuration) -> Vec<DriveId> {
-        let mut zones = Vec::new();
-        let mut is_misplaced = |drive: &DriveId| {
-            let zone = self.zone_of(*drive);
-            let is_taken = placement.has_copy_per_zone() && zones.contains(&zone);
-            let is_allowed = self.allows(placement, *drive);
-            zones.extend(is_allowed.then_some(zone));
-            is_taken || !is_allowed
-        };
-        config.members.iter().map(|member| member.location.drive).filter(|d| is_misplaced(d)).collect()
+        let mut taken_zones = Vec::new();
+        let mut misplaced = Vec::new();
+        for member in &config.members {
+            let drive = member.location.drive;
+            let zone = self.zone_of(drive);
+            if !self.allows(placement, drive)
+                || (placement.has_copy_per_zone() && taken_zones.contains(&zone))
+            {
+                misplaced.push(drive);
+            } else {
+                taken_zones.push(zone);
+            }
+        }
+        misplaced
     }
 
     /// Counts the replicas in all branches of the volume that would be misplaced under `placement`.
@@ -253,6 +267,7 @@ impl MetaState {
             let (allowed, others): (Vec<_>, Vec<_>) =
                 self.drives_of(branch).into_iter().partition(|(drive, _)| self.allows(placement, *drive));
             let zones = BTreeSet::from_iter(allowed.iter().map(|(drive, _)| self.zone_of(*drive)));
+            // Unless two allowed drives could compete for one zone, the counts per drive are enough.
             if !placement.has_copy_per_zone() || zones.len() == allowed.len() {
                 return others.iter().map(|(_, replicas)| u64::from(*replicas)).sum();
             }
@@ -273,6 +288,7 @@ impl MetaState {
         }
         let mut volumes = BTreeSet::new();
         for (layout, branches) in self.index.layouts.iter() {
+            // The branches with this layout need one verdict for each placement.
             let mut verdicts = vec![None; placements.all.len()];
             for (branch, _) in branches {
                 let number = placements.number(*branch);

@@ -1,7 +1,14 @@
-//! Queries: which drives have slow flushes, and which volumes avoid them (`docs/design/placement.md#slow-drives`).
+//! Queries on the replicated state: which drives have slow flushes, and which volumes avoid them
+//! (`docs/decisions/0090-slow-drives.md`).
 //!
-//! Unlike a placement, avoidance is only the leader's preference. No command is refused because of it, so a wrong
-//! measurement cannot block a rebuild.
+//! A write waits for all replicas, so one slow drive sets a volume's latency. The leader compares the flush
+//! latencies within each *pool* (a named set of drives), and commits a *mark* for each drive that is much
+//! slower than the others. A volume with the property `latency=low` avoids marked drives. Its property may
+//! also come from its class or project, which [`Layers`] resolves. A *branch* is one line of a volume's
+//! history.
+//!
+//! Unlike a volume's *placement* (its pool and zones), avoidance is only the leader's preference. No command
+//! is refused because of it, so a wrong measurement cannot block a rebuild.
 
 use crate::state::MetaState;
 use proto::{BranchId, DriveId, Span, VolumeId};
@@ -82,14 +89,17 @@ impl MetaState {
         for drive in self.whole_drives().filter(|drive| !self.is_slow(*drive)) {
             unmarked.entry(self.pool_of(drive)).or_default().extend(latency(drive));
         }
-        unmarked.values_mut().for_each(|latencies| latencies.sort_unstable());
+        for latencies in unmarked.values_mut() {
+            latencies.sort_unstable();
+        }
         let is_misjudged = |drive: &DriveId| {
             // A pool that consists of marked drives has nothing faster to offer.
             let Some(peers) = unmarked.get(self.pool_of(*drive)) else { return true };
-            latency(*drive).zip(peers.get(peers.len() / 4)).is_some_and(|(own, reference)| {
-                let limit = reference.0.saturating_mul(SLOW_FACTOR).max(SLOW_MIN.0);
-                if self.is_slow(*drive) { own.0 <= limit / 2 } else { own.0 > limit }
-            })
+            let (Some(own), Some(reference)) = (latency(*drive), peers.get(peers.len() / 4)) else {
+                return false;
+            };
+            let limit = reference.0.saturating_mul(SLOW_FACTOR).max(SLOW_MIN.0);
+            if self.is_slow(*drive) { own.0 <= limit / 2 } else { own.0 > limit }
         };
         self.whole_drives().filter(is_misjudged).collect()
     }
