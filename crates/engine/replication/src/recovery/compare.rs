@@ -1,9 +1,13 @@
 //! Compares the replicas on a drive with their peers after an unclean mount, because the drive may have lost
 //! writes that it had reported as flushed (`docs/internals/consistency.md#lost-flushed-writes`).
 //!
-//! The session serves meanwhile. It compares one chunk after another in the background, and a chunk that a
-//! request waits for at once. In a *round*, every sound replica of the chunk returns a [`Fingerprint`].
-//! Replicas that differ from the best one are dropped, and an ordinary resync repairs them.
+//! Such replicas are *uncompared*, and their drive stores a *mark* that says so. The session serves meanwhile. It
+//! compares one chunk after another in the background, and a chunk that a request waits for at once.
+//!
+//! In a *round*, every sound replica of the chunk returns a [`Fingerprint`]: a hash of its contents in the volume and in
+//! all snapshots. A replica is *sound* if it is in-sync, and neither in doubt about unflushed writes nor known to lack
+//! data. Replicas that differ from the best one are *outdated*. They are dropped from the in-sync set, and an ordinary
+//! resync overwrites them. [`judge`] and [`best_hash`] make that choice.
 //!
 //! Invariants:
 //!
@@ -12,8 +16,8 @@
 //!   has arrived, so some replicas would include the write and others would not.
 //! - A write waits until its chunk has been compared and the outdated replicas have been dropped. Otherwise
 //!   it would give outdated blocks of its extent a new version.
-//! - A drive is sent no durable watermark until its in-sync replicas have been compared, so the stored one
-//!   remains evidence of what the drive has.
+//! - A drive is sent no *durable watermark*, the version up to which all replicas have flushed, until its in-sync
+//!   replicas have been compared. After a second crash, it would otherwise claim the writes that it has lost.
 //! - A drive's mark is cleared only when all its replicas are in-sync and compared.
 //! - A drive's chunks are queued in steps, but count as pending from the start. Another mount restarts the steps, and a
 //!   chunk that moves to the drive meanwhile is queued by its change of configuration.
@@ -41,6 +45,7 @@ const SCAN_LIMIT: usize = 256;
 /// The most chunks queued in one step.
 const QUEUED_PER_STEP: usize = 1024;
 
+/// The outstanding comparison of one chunk.
 #[derive(Clone, Debug)]
 struct Round {
     id: RoundId,
@@ -50,6 +55,7 @@ struct Round {
     overtaken: bool,
 }
 
+/// Schedules the rounds, and holds the writes that wait for them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Comparer {
     /// The chunks that may have an uncompared in-sync replica.
@@ -126,6 +132,7 @@ impl Comparer {
         is_pending && !cx.is_settled(chunk) && !window.waits_for_space()
     }
 
+    /// Holds back a write for which [`pauses_writes`](Self::pauses_writes) has returned true.
     pub fn pause(&mut self, cx: &mut Context, chunk: ChunkIndex, op: OpId) {
         debug_assert!(
             self.pending.contains(&chunk) || self.is_unqueued(cx, chunk),
@@ -148,14 +155,22 @@ impl Comparer {
 
     /// Takes the operations that need not wait any longer. The caller must send them.
     pub fn take_resumed(&mut self, cx: &Context, window: &WriteWindow) -> Vec<OpId> {
-        let chunks = self.paused.keys().copied().filter(|&chunk| !self.pauses_writes(cx, window, chunk));
-        let chunks: Vec<ChunkIndex> = chunks.collect();
-        chunks.iter().filter_map(|chunk| self.paused.remove(chunk)).flatten().collect()
+        let mut resumed = Vec::new();
+        for (chunk, ops) in std::mem::take(&mut self.paused) {
+            if self.pauses_writes(cx, window, chunk) {
+                self.paused.insert(chunk, ops);
+            } else {
+                resumed.extend(ops);
+            }
+        }
+        resumed
     }
 
     /// Records a replica's response to a round.
     pub fn received(&mut self, cx: &mut Context, id: RoundId, slot: Slot, fingerprint: Fingerprint) {
-        if let Some(round) = self.rounds.get_mut(&id.chunk).filter(|round| round.id == id) {
+        if let Some(round) = self.rounds.get_mut(&id.chunk)
+            && round.id == id
+        {
             round.fingerprints.insert(slot, fingerprint);
             cx.dirty = true;
         }
@@ -194,7 +209,12 @@ impl Comparer {
             // An overtaken round has cost the drives as much as any other, so it is charged too.
             let extents = round.fingerprints.values().map(|fingerprint| fingerprint.extents).max();
             self.hashed = self.hashed.saturating_add(extents.unwrap_or(0).saturating_add(ROUND_COST));
-            if !round.overtaken && judge(cx, chunk, &round.fingerprints) {
+            if round.overtaken {
+                continue;
+            }
+
+            let any_outdated = judge(cx, chunk, &round.fingerprints);
+            if any_outdated {
                 outdated.push(chunk);
             }
         }
@@ -228,7 +248,16 @@ impl Comparer {
         if cx.phase != Phase::Serving {
             return;
         }
+        self.scan_in_background(cx, window, surveyor);
 
+        if self.marks_due && self.pending.is_empty() && self.unqueued.is_empty() {
+            self.marks_due = false;
+            clear_marks(cx);
+        }
+    }
+
+    /// Examines the pending chunks in turn, until a round has begun.
+    fn scan_in_background(&mut self, cx: &mut Context, window: &WriteWindow, surveyor: &Surveyor) {
         for _ in 0..SCAN_LIMIT.min(self.pending.len()) {
             // Hashing delays the drives' guests, so background rounds run one at a time and within the budget.
             if !self.rounds.is_empty() || self.hashed >= EXTENTS_PER_TICK {
@@ -242,11 +271,7 @@ impl Comparer {
                 self.examine(cx, window, chunk);
             }
             // The scan returns to a chunk after its round, to remove it.
-            self.scan_from = ChunkIndex(chunk.0 + u32::from(self.rounds.is_empty()));
-        }
-
-        if self.pending.is_empty() && self.unqueued.is_empty() && std::mem::take(&mut self.marks_due) {
-            clear_marks(cx);
+            self.scan_from = if self.rounds.is_empty() { ChunkIndex(chunk.0 + 1) } else { chunk };
         }
     }
 
@@ -309,8 +334,10 @@ fn judge(cx: &mut Context, chunk: ChunkIndex, fingerprints: &BTreeMap<Slot, Fing
     let is_compared = |slot: Slot| !cx.peers.is_uncompared(&cx.members[chunk][slot]);
     let any_compared = fingerprints.keys().any(|&slot| is_compared(slot));
     let candidates = fingerprints.iter().filter(|&(&slot, _)| is_compared(slot) || !any_compared);
-    let incarnation = |slot: Slot| cx.members[chunk][slot].location.incarnation;
-    let best = best_hash(&Vec::from_iter(candidates.map(|(&slot, print)| (incarnation(slot), *print))));
+    let candidates: Vec<(Incarnation, Fingerprint)> = candidates
+        .map(|(&slot, fingerprint)| (cx.members[chunk][slot].location.incarnation, *fingerprint))
+        .collect();
+    let best = best_hash(&candidates);
 
     let mut any_outdated = false;
     for (&slot, fingerprint) in fingerprints {
@@ -326,15 +353,17 @@ fn judge(cx: &mut Context, chunk: ChunkIndex, fingerprints: &BTreeMap<Slot, Fing
 
 /// Chooses the contents that win.
 ///
-/// A drive that loses flushed writes normally loses its newest ones. Replicas that know of nothing as new as
-/// another one's flushed version are therefore behind, however many they are. Numbers decide only if the
-/// versions do not, as when a drive has lost a page of its table.
+/// A drive that loses flushed writes normally loses its newest ones. Suppose A has flushed up to version 90, while B and
+/// C agree with each other but know of nothing after version 70. Both have lost the same writes, so A wins although it
+/// is outnumbered. The majority decides only if the versions do not, as when a drive has lost a page of its table.
 ///
-/// A replica whose drive has no record of its promotion claims no version, because it got its watermark before the data
-/// of its resync. A second crash can erase that evidence, so the replica that was placed first wins a tie.
+/// The target of a resync receives watermarks before it has the data. It therefore claims no version until its drive has
+/// recorded the promotion. A second crash can erase that distinction, so a tie goes to the replica that was placed
+/// first, which has the lower *incarnation*.
 fn best_hash(candidates: &[(Incarnation, Fingerprint)]) -> Option<u64> {
     let fingerprints = || candidates.iter().map(|(_, fingerprint)| fingerprint);
     let flushed = fingerprints().map(|candidate| candidate.flushed).max()?;
+
     let rank = |(incarnation, candidate): &&(Incarnation, Fingerprint)| {
         let agreeing = || fingerprints().filter(|other| other.hash == candidate.hash);
         let is_current = agreeing().any(|other| other.newest >= flushed);

@@ -1,8 +1,13 @@
 //! Session recovery: fencing the replicas, and ending their doubt once they have been reconciled
 //! (`docs/internals/consistency.md#session-recovery`).
 //!
-//! A *fence* makes a drive refuse all older epochs. The drive responds with a *report* of its watermarks and
-//! of the extents written above them, from which [`reconcile`](super::reconcile) works.
+//! Every session begins here. A *fence* makes a drive refuse all older *epochs*, which are the numbers of the sessions.
+//! The drive responds with a *report*: the *watermarks* up to which it knows writes to be acknowledged and flushed
+//! everywhere, and the runs of extents written above them. [`reconcile`](super::reconcile) works from these reports.
+//!
+//! A drive is *in doubt* if it may have lost acknowledged writes that were not flushed, as after a power loss. It stores
+//! that flag until [`Recovery::end_doubt`] clears it. The *required* replicas are those that a write must reach, which
+//! includes all that metad lists as in-sync.
 //!
 //! Invariant: the session serves nothing until every in-sync replica has either responded to the current
 //! fence or been committed as stale under the new epoch. If a drive restarts or falls into doubt before then,
@@ -26,6 +31,7 @@ const REFUSED_RETRY: Span = Span::millis(200);
 /// The age at which the report of a chunk's only in-sync replica must be confirmed before the session serves.
 const CONFIRM_AFTER: Span = Span::millis(100);
 
+/// What one drive has reported for the current fence.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Fenced {
     /// The drive's complete response to the current fence. Its runs are kept in `runs`.
@@ -61,6 +67,7 @@ pub(crate) enum DoubtOutcome {
     GuestLostWrites,
 }
 
+/// The state of fencing, and of the decision whether acknowledged writes may be lost.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Recovery {
     /// How often recovery has restarted. The current fence has this number plus one.
@@ -141,12 +148,16 @@ impl Recovery {
             return false;
         }
 
-        if self.proof.as_ref().is_some_and(|proof| !proof.holds_for(&report)) {
+        // A drive that lacks the proof's watermark has ignored a flush, so the running guest could read old data.
+        if let Some(proof) = &self.proof
+            && !proof.holds_for(&report)
+        {
             self.proof = None;
         }
 
         let present = std::mem::take(&mut self.drives[drive].listed);
         self.check_replicas(drive, present);
+
         // The report overrides the handshake. A doubt that is already known must not begin another episode.
         if !report.in_doubt {
             cx.peers.end_doubt(drive);
@@ -172,6 +183,7 @@ impl Recovery {
         cx.peers.back_off(drive, cx.now + REFUSED_RETRY);
     }
 
+    /// Schedules [`find_missing_replicas`](Self::find_missing_replicas) for a drive that has the replicas `present`.
     fn check_replicas(&mut self, drive: DriveIx, present: BTreeSet<(ChunkIndex, Incarnation)>) {
         self.drives[drive].present = present;
         self.drives[drive].check_from = Some(ChunkIndex(0));
@@ -220,8 +232,11 @@ impl Recovery {
         );
 
         // A majority is not enough: a skipped replica may hold a write that the others lack, and be read later.
-        cx.peers.drives().for_each(|drive| self.send_fence(cx, drive));
+        for drive in cx.peers.drives() {
+            self.send_fence(cx, drive);
+        }
         self.survivors.advance(cx, &self.drives);
+
         // Giving up a replica that may be the only complete one always counts as a possible loss.
         if self.survivors.is_permitted() || cx.attached.loss_accepted {
             self.proof = None;
@@ -241,15 +256,21 @@ impl Recovery {
         if !cx.members.required_drives().any(|drive| cx.peers[drive].in_doubt) {
             return true;
         }
+        self.scan_for_outvoted(cx)
+    }
 
+    /// Returns true once no chunk has an [outvoted](Self::is_outvoted) replica. The scan stops at a chunk that has one,
+    /// until the failure detector has dropped it.
+    fn scan_for_outvoted(&mut self, cx: &mut Context) -> bool {
         // All reports are in, so a chunk can only lose sound replicas, and need not be examined twice.
         while let Some(chunk) = cx.members.get(self.outvoted_from) {
-            if !cx.steps.take(cx.now, 2)
-                || chunk.replicas(chunk.in_sync).any(|replica| {
-                    cx.peers[replica.drive].in_doubt && self.is_outvoted(cx, self.outvoted_from, replica)
-                })
-            {
+            if !cx.steps.take(cx.now, 2) {
                 return false;
+            }
+            for replica in chunk.replicas(chunk.in_sync) {
+                if cx.peers[replica.drive].in_doubt && self.is_outvoted(cx, self.outvoted_from, replica) {
+                    return false;
+                }
             }
             self.outvoted_from.0 += 1;
         }
@@ -298,8 +319,8 @@ impl Recovery {
             return false;
         }
 
-        // The plan was derived from all reports together, so one outdated report invalidates it. Late responses
-        // must not advance the next plan.
+        // Reconciliation works from all reports together, so one outdated report invalidates it. Late responses must not
+        // advance the next reconciliation.
         self.restarts += 1;
         self.discard_reports();
         use Purpose::{Compare, ConfirmReport, EndDoubt, Fence, Flush, Reconcile};
@@ -360,11 +381,7 @@ impl Recovery {
             return DoubtOutcome::GuestLostWrites;
         }
         if may_have_lost {
-            let reporting = cx.rpc.metad_calls().any(|purpose| matches!(purpose, MetaPurpose::DataLoss));
-            if !reporting && cx.now >= self.report_loss_after {
-                let request = MetaRequest::WritesLost { branch: cx.branch, epoch: cx.epoch };
-                cx.call_metad(MetaPurpose::DataLoss, request);
-            }
+            self.report_loss(cx);
             return DoubtOutcome::Waiting;
         }
 
@@ -376,6 +393,15 @@ impl Recovery {
             }
         }
         DoubtOutcome::Waiting
+    }
+
+    /// Asks metad to record that acknowledged writes may be lost, unless such a request is outstanding or has just ended.
+    fn report_loss(&self, cx: &mut Context) {
+        let reporting = cx.rpc.metad_calls().any(|purpose| matches!(purpose, MetaPurpose::DataLoss));
+        if !reporting && cx.now >= self.report_loss_after {
+            let request = MetaRequest::WritesLost { branch: cx.branch, epoch: cx.epoch };
+            cx.call_metad(MetaPurpose::DataLoss, request);
+        }
     }
 
     /// Waits for a response from each drive that has an old report and holds the only in-sync replica of a chunk.

@@ -1,4 +1,11 @@
 //! The proof that replicas in doubt have lost nothing (`docs/internals/consistency.md#guests-that-have-lost-nothing`).
+//!
+//! After a power loss, replicas are *in doubt*: their drives may have lost writes that were acknowledged but not flushed.
+//! If that is true of all replicas of a chunk, a running guest normally gets errors. It may continue, however, if it had
+//! no unflushed write. A session that ends in that state gives its node a [`FlushProof`], which the node keeps in memory
+//! and passes to the next session. That session's recovery checks the proof against each drive's fence report.
+//!
+//! The proof is a *durable watermark*: a version up to which all in-sync replicas have flushed every write.
 
 use super::resync::{Resync, Step};
 use crate::context::Context;
@@ -26,8 +33,10 @@ impl FlushProof {
     ) -> Option<Self> {
         // No guest has seen the writes of an unfinished recovery.
         if cx.is_recovering() {
-            return inherited.map(|proof| FlushProof { epoch: cx.epoch, ..proof });
+            let proof = inherited?;
+            return Some(FlushProof { epoch: cx.epoch, ..proof });
         }
+
         // Raft may already list the target as in-sync, and no watermark vouches for its copy.
         if resync.attempts().any(|attempt| attempt.step == Step::Proposed) {
             return None;
@@ -41,7 +50,12 @@ impl FlushProof {
         if Bug::ProofDespiteUnflushed.fires_if(|| durable < last_done) {
             return Some(FlushProof { branch: cx.branch, epoch: cx.epoch, watermark: durable });
         }
-        (durable >= watermark).then_some(FlushProof { branch: cx.branch, epoch: cx.epoch, watermark })
+
+        // The guest would continue without a write that was only in the drives' caches.
+        if durable < watermark {
+            return None;
+        }
+        Some(FlushProof { branch: cx.branch, epoch: cx.epoch, watermark })
     }
 
     /// Whether no other session can have written between the proof and the session of `cx`.

@@ -1,24 +1,48 @@
 //! Reconciliation: makes the in-sync replicas identical where the previous session may have left them
-//! different (`docs/internals/consistency.md#session-recovery`).
+//! different (`docs/internals/consistency.md#session-recovery`). This module picks the data that survives a crash or
+//! a power failure, and overwrites the other versions.
 //!
-//! Those places are the extents that a replica reports above the committed watermark, or above the durable
-//! one if any replica is in doubt. Each is read and then written to all replicas under a new version. Every
-//! block comes from the first replica that has it: replicas not in doubt come first, and among those the
-//! highest version.
+//! A new session runs it once, after every in-sync drive has responded to the [fence](super::fence) with a report of
+//! its recent writes, and before the guest is served.
 //!
-//! An uncompared replica may have lost flushed writes (see [`compare`](super::compare)). If it knows of
-//! nothing in an extent as new as another replica's durable watermark, it only replaces bad blocks there. The same holds
-//! for a replica in doubt whose drive has no record of its promotion. A write that only such a replica has is undone.
+//! # Terms
 //!
-//! A replica in doubt cannot replace a block that is bad on the replicas that kept power. It may have lost the last
-//! write to that block, which the guest saw acknowledged. Such a replica is dropped, and its resync compares checksums.
-//! If replicas have different versions of a block and none can be read, one side is dropped too. If all are in
-//! doubt, none can witness that drop. Reconciliation then waits for the block, and finally leaves it to the comparison.
+//! - An *extent* is 64 KiB of a chunk, and a *version* numbers the writes of a volume in order.
+//! - All replicas have acknowledged the writes up to the *committed watermark*, and have flushed those up to the
+//!   *durable watermark*. Each drive stores the last watermarks that it received.
+//! - A replica is *in doubt* if its drive may have lost unflushed writes, as in a power loss. Otherwise it is *sound*.
+//! - A replica is *uncompared* from an unclean mount until it has been compared with its peers.
+//! - A *generation* holds the writes between two snapshots. It is *sealed* once it can no longer change.
 //!
-//! An extent is rewritten in its own generation, and generations are finished from the oldest to the newest,
-//! so that each rests on a settled base. Sealed generations are already identical. A generation whose seal
-//! was aborted is no view of its own, so its extents are rewritten in the next generation, as seen from
-//! there.
+//! # Choosing the data
+//!
+//! The replicas can differ in the extents that one of them reports above the committed watermark, or above the durable
+//! one if any replica is in doubt. We read each such extent from one replica after another, and write it to all of them
+//! under a new version. Every block comes from the first replica that has it. Sound replicas are read first, and among
+//! equals the one with the highest version.
+//!
+//! A drive that ignores flushes can come back with old data. Suppose replica A has flushed up to version 90, and the
+//! uncompared replica B has an older watermark and only version 70 in some extent. B may have lost the later writes, so
+//! we do not copy that extent from B. We use B only for blocks that are corrupt on the others.
+//!
+//! We treat an *unpromoted* replica in the same way: one that lost power before it had recorded the end of its resync.
+//! If only that replica has a write, we roll the write back.
+//!
+//! # Unreadable blocks
+//!
+//! Suppose a block is bad on A, which kept power, and readable on B, which is in doubt. B may have lost the last write
+//! to that block, which the guest saw acknowledged, so we do not copy from B. B is dropped and resynced instead.
+//!
+//! If two replicas have different versions of a block and neither can be read, they would differ once the read error
+//! has passed, so one of them is dropped too. A drop needs a sound replica that stays. Without one, we wait for the
+//! block for [`UNREADABLE_WAIT`], and then leave it to the [comparison](super::compare).
+//!
+//! # Generations
+//!
+//! An extent is rewritten in its own generation, or the replicas would differ in a snapshot. Generations are finished
+//! from the oldest to the newest, because a read of one shows the older ones through its gaps. Sealed generations are
+//! already identical. A generation whose seal was aborted cannot be read by itself, so its extents are rewritten in the
+//! next generation, as seen from there.
 
 use super::fence::Recovery;
 use crate::context::{Context, Phase, TICK};
@@ -26,6 +50,7 @@ use crate::event::Notice;
 use crate::index::{DriveIx, Slot, SlotSet, Table};
 use crate::io::parts::ReadData;
 use crate::io::window::{NewWrite, WriteWindow};
+use crate::membership::chunk::Replica;
 use crate::rpc::{ExtentKey, Purpose};
 use proto::bugs::Bug;
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
@@ -36,7 +61,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 /// The most reported extents that one step examines.
-const PLANNED_PER_STEP: usize = 2048;
+const EXAMINED_PER_STEP: usize = 2048;
 /// The most extents that are read at once.
 const MAX_READING: usize = 32;
 /// A replica has failed once this many of its responses for one extent were malformed or damaged in transit.
@@ -51,7 +76,7 @@ enum Content {
     Data(Payload),
 }
 
-/// The findings for one block.
+/// What the replicas that have been read so far have for one block.
 #[derive(Clone, Debug, Default)]
 struct Block {
     /// The intact content in the generation being rewritten.
@@ -74,20 +99,92 @@ struct Block {
     on_unpromoted: bool,
 }
 
+/// How far the response of one replica can be trusted.
+#[derive(Clone, Copy)]
+struct Source {
+    slot: Slot,
+    /// The replica is not in doubt, so it has every acknowledged write.
+    is_sound: bool,
+    /// A write that this replica lacks may be undone.
+    proves_absence: bool,
+    /// The replica may have lost flushed writes to the extent, so it only replaces bad blocks.
+    may_be_outdated: bool,
+    is_unpromoted: bool,
+}
+
+/// One block of a replica's response.
+struct Found {
+    state: BlockState,
+    /// `None` if the block is bad, or if a clone would read it from its parent.
+    content: Option<Content>,
+    /// The generation and the version of the extent that holds the block.
+    age: (Generation, Version),
+    /// The block was written in the generation that is being rewritten.
+    in_this_generation: bool,
+}
+
 impl Block {
-    /// Returns what is written to all replicas, if anything.
+    /// Adds one replica's copy. Replicas are read from the best to the worst, so the first content that is found stays.
+    fn record(&mut self, source: Source, found: Found) {
+        if !found.in_this_generation {
+            self.absent += 1;
+        }
+
+        if let Some((holder, bad_age)) = self.first_bad
+            && found.age != bad_age
+        {
+            // A replica that kept power has all acknowledged writes, so the other one can go.
+            self.diverged.get_or_insert(if source.is_sound { holder } else { source.slot });
+        }
+
+        // Data from an outdated replica would replace flushed writes. It is counted, but not used.
+        if source.may_be_outdated && !self.bad {
+            self.outdated += u8::from(found.in_this_generation && found.state == BlockState::Data);
+            self.on_unpromoted |= source.is_unpromoted && found.in_this_generation;
+            return;
+        }
+
+        // The replica has no write to the block in this generation. Its content can undo the write of another replica.
+        if !found.in_this_generation {
+            if source.proves_absence && self.older.is_none() {
+                self.older = found.content;
+            }
+            return;
+        }
+
+        if found.state == BlockState::Bad {
+            self.bad = true;
+            self.bad_on_sound |= source.is_sound;
+            self.first_bad.get_or_insert((source.slot, found.age));
+            // The replicas that kept power were read first, and had no such write.
+            if !source.proves_absence {
+                self.diverged.get_or_insert(source.slot);
+            }
+        }
+        if self.content.is_none() {
+            self.content = found.content;
+        }
+    }
+
+    /// Returns what is written to all replicas, or `None` if the block is left as it is.
     fn into_content(self) -> Option<Content> {
         if self.content.is_some() {
             return self.content;
         }
 
-        // A flushed discard leaves no trace on the replicas that have it. The rewrite gives the whole extent a new
-        // version, so the next session would take the discarded data of an outdated replica for a recent write.
-        let discard_lost =
-            (1..=self.absent).contains(&self.outdated) && matches!(self.older, Some(Content::Zero));
         // An unacknowledged write with no intact copy is undone. Otherwise the replicas would differ forever.
         // A copy on an unpromoted replica does not count, because it may be data from before the resync.
-        if self.bad || discard_lost || self.on_unpromoted { self.older } else { None }
+        if self.bad || self.on_unpromoted {
+            return self.older;
+        }
+
+        // A flushed discard leaves no trace on the replicas that have it. The rewrite gives the whole extent a new
+        // version, so the next session would take the discarded data of an outdated replica for a recent write.
+        let outdated_are_outnumbered = self.outdated > 0 && self.outdated <= self.absent;
+        if outdated_are_outnumbered && matches!(self.older, Some(Content::Zero)) {
+            return self.older;
+        }
+        None
     }
 
     /// Whether the block may hold an acknowledged write that no replica read so far could supply.
@@ -107,6 +204,14 @@ impl Block {
     }
 }
 
+/// How an extent goes on after a replica's response.
+enum Next {
+    /// Read the next replica, or rewrite the extent.
+    Continue,
+    /// Discard the findings, and read the first replica again after a pause.
+    StartAgain,
+}
+
 /// An extent that is being read from one replica after another.
 #[derive(Clone, Debug, Default)]
 struct Reading {
@@ -116,16 +221,18 @@ struct Reading {
     blocks: [Block; BLOCKS],
 }
 
+/// The progress of one reconciliation. A restart of recovery replaces it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Reconciler {
     /// The reported runs that are not in `versions` yet.
-    unplanned: Vec<(DriveIx, Vec<ReportedRun>)>,
+    unexamined: Vec<(DriveIx, Vec<ReportedRun>)>,
     /// The position in `versions` of the search for disputed extents, or `None` if no drive is uncompared.
     disputes_from: Option<Bound<(ExtentKey, Slot)>>,
     /// The drives that were uncompared at the start. A handshake between two steps must not hide a dispute.
     uncompared: Table<DriveIx, bool>,
     /// All replicas have the writes up to this version.
     identical_up_to: Version,
+    /// The extents to rewrite, oldest generation first.
     queued: BTreeSet<ExtentKey>,
     reading: BTreeMap<ExtentKey, Reading>,
     /// The newest version that each replica reported for an extent. A hash map would grow in one long step.
@@ -173,43 +280,54 @@ impl Reconciler {
         let sealed = Generation(cx.attached.views.first_unsealed().0 - 1);
         let oldest = cx.expected_generation();
         let sealing = cx.attached.views.sealing.is_some();
-        let mut plan =
+        let mut reconciler =
             Reconciler { identical_up_to, sealed, oldest, sealing, has_parents, ..Reconciler::default() };
 
         // A clean detach leaves nothing to reconcile, unless a drive has lost writes since.
         let any_uncompared = drives.iter().any(|&drive| cx.peers[drive].uncompared);
-        let to_examine = if cx.attached.clean && !any_uncompared { Vec::new() } else { drives };
-        for drive in to_examine {
-            plan.durable[drive] = recovery.report(drive).map_or(Version::ZERO, |r| r.watermarks.durable);
-            plan.uncompared[drive] = cx.peers[drive].uncompared;
-            // A drive that is not in doubt has lost nothing, and may be the only one with an acknowledged write.
-            if cx.peers[drive].in_doubt {
-                plan.unpromoted[drive] = recovery.take_unpromoted(drive);
+        if !cx.attached.clean || any_uncompared {
+            for drive in drives {
+                reconciler.take_report(cx, recovery, drive);
             }
-            plan.unplanned.push((drive, recovery.take_runs(drive)));
         }
-        plan.disputes_from = any_uncompared.then_some(Bound::Unbounded);
+        if any_uncompared {
+            reconciler.disputes_from = Some(Bound::Unbounded);
+        }
 
         cx.enter(Phase::Reconciling);
-        plan
+        reconciler
     }
 
-    /// Queues the extents to rewrite. Returns false if this needs another step.
+    fn take_report(&mut self, cx: &Context, recovery: &mut Recovery, drive: DriveIx) {
+        self.durable[drive] =
+            recovery.report(drive).map_or(Version::ZERO, |report| report.watermarks.durable);
+        self.uncompared[drive] = cx.peers[drive].uncompared;
+        // A drive that is not in doubt has lost nothing, and may be the only one with an acknowledged write.
+        if cx.peers[drive].in_doubt {
+            self.unpromoted[drive] = recovery.take_unpromoted(drive);
+        }
+        self.unexamined.push((drive, recovery.take_runs(drive)));
+    }
+
+    /// Records the versions in the reports, and queues the extents with recent writes. Returns false if this needs
+    /// another step.
     ///
-    /// An outdated report discards the whole plan, and no replica becomes required during recovery. A replica that is
-    /// dropped between two steps is never read, and the others report their own differences.
-    fn advance_plan(&mut self, cx: &mut Context) -> bool {
-        while let Some((drive, runs)) = self.unplanned.last_mut() {
+    /// The replicas can change between two steps without harm. An outdated report restarts the whole recovery, and no
+    /// replica becomes required during it. A dropped replica is never read, and the others report their own differences.
+    fn examine_reports(&mut self, cx: &mut Context) -> bool {
+        while let Some((drive, runs)) = self.unexamined.last_mut() {
             let drive = *drive;
             let Some(&run) = runs.last() else {
-                self.unplanned.pop();
+                self.unexamined.pop();
                 continue;
             };
-            if !cx.steps.take_one_of(cx.now, PLANNED_PER_STEP) {
+            if !cx.steps.take_one_of(cx.now, EXAMINED_PER_STEP) {
                 return false;
             }
             Unit::Item.count(1);
             runs.pop();
+
+            // A seal has drained and flushed its generation on all replicas.
             if run.generation <= self.sealed {
                 continue;
             }
@@ -217,13 +335,19 @@ impl Reconciler {
             if run.count > 1 {
                 runs.push(ReportedRun { first: run.first + 1, count: run.count - 1, ..run });
             }
-            self.plan_first_extent(cx, drive, run);
+            self.examine_first_extent(cx, drive, run);
         }
+        true
+    }
+
+    /// Queues the [disputed](Self::is_disputed) extents. Returns false if this needs another step.
+    fn queue_disputed(&mut self, cx: &mut Context) -> bool {
+        debug_assert!(self.unexamined.is_empty(), "a dispute would be judged without some of the versions");
 
         while let Some(from) = self.disputes_from
             && let Some((&(key, slot), _)) = self.versions.range((from, Bound::Unbounded)).next()
         {
-            if !cx.steps.take_one_of(cx.now, PLANNED_PER_STEP) {
+            if !cx.steps.take_one_of(cx.now, EXAMINED_PER_STEP) {
                 return false;
             }
             Unit::Item.count(1);
@@ -235,10 +359,13 @@ impl Reconciler {
         true
     }
 
-    fn plan_first_extent(&mut self, cx: &Context, drive: DriveIx, run: ReportedRun) {
+    fn examine_first_extent(&mut self, cx: &Context, drive: DriveIx, run: ReportedRun) {
         // A drive also reports its stale and leftover replicas, which must not become sources.
         let Some(chunk) = cx.members.get(run.chunk) else { return };
-        let Some(slot) = chunk.slot_of(drive).filter(|&s| chunk.required.contains(s)) else { return };
+        let Some(slot) = chunk.slot_of(drive) else { return };
+        if !chunk.required.contains(slot) {
+            return;
+        }
 
         let mut generation = run.generation.max(self.oldest);
         if Bug::ReconcileIntoNew.fires_if(|| generation != cx.generation) {
@@ -298,6 +425,8 @@ impl Reconciler {
         if self.unpromoted(cx, key.chunk).contains(slot) {
             return true;
         }
+
+        // A watermark or a write that is as new as the flushed ones of the others shows that the drive has kept up.
         let replica = &cx.members[key.chunk][slot];
         let durable = self.highest_durable(cx, key.chunk);
         cx.peers.is_uncompared(replica)
@@ -318,8 +447,12 @@ impl Reconciler {
 
     /// Starts more extents. Returns true once all have been rewritten and acknowledged.
     pub fn advance(&mut self, cx: &mut Context, window: &mut WriteWindow) -> bool {
-        // An incomplete plan could lack the best replica of an extent, or an older generation.
-        if cx.now < self.paused_until || !self.advance_plan(cx) {
+        if cx.now < self.paused_until {
+            return false;
+        }
+        // Nothing is read before all reports are examined. The rest could name the best replica of an extent, or an
+        // older generation.
+        if !self.examine_reports(cx) || !self.queue_disputed(cx) {
             return false;
         }
 
@@ -342,58 +475,75 @@ impl Reconciler {
             self.read_next(cx, window, key, Reading::default());
         }
 
-        self.queued.is_empty() && self.reading.is_empty() && window.is_drained() && self.free_versions(cx)
+        let all_rewritten = self.queued.is_empty() && self.reading.is_empty() && window.is_drained();
+        if !all_rewritten {
+            return false;
+        }
+        self.free_versions(cx)
     }
 
     /// Reads the extent from the next replica, or rewrites it if all blocks are found or no replica is left.
     fn read_next(&mut self, cx: &mut Context, window: &mut WriteWindow, key: ExtentKey, reading: Reading) {
         assert!(key.generation == self.current, "generations would be rewritten out of order");
 
-        let chunk = &cx.members[key.chunk];
-        let version = |slot| self.reported_version(key, slot);
-        let candidates = || chunk.replicas(chunk.required - reading.tried);
-        let versions = || candidates().map(|replica| version(replica.slot));
-        let source = if Bug::ReconcileLowest.fires_if(|| versions().min() != versions().max()) {
-            candidates().min_by_key(|replica| version(replica.slot))
-        } else {
-            candidates().max_by_key(|replica| {
-                let current = !self.may_be_outdated(cx, key, replica.slot);
-                let sound = !cx.peers[replica.drive].in_doubt;
-                // An interrupted rewrite leaves equal versions. Only the watermark then shows which drive is behind.
-                let compared = !cx.peers.is_uncompared(replica);
-                (current, sound, version(replica.slot), compared, self.durable[replica.drive])
-            })
-        };
-
         // The best replica may lack blocks that another one has, because each may have missed different writes.
         let has_gaps = reading.blocks.iter().any(|block| block.content.is_none());
-        let source = match source {
-            Some(&source) if has_gaps => source,
+        let source = match self.best_untried(cx, key, reading.tried) {
+            Some(source) if has_gaps => source,
             _ => {
                 self.rewritten += 1;
-                return rewrite(cx, window, key, reading);
+                rewrite(cx, window, key, reading);
+                return;
             }
         };
 
         self.reading.insert(key, reading);
         // The next best replica is no substitute while this one is required, because it may have older data.
         if !cx.peers.is_reachable(source.drive) {
-            return self.requeue(cx.now, key);
+            self.requeue(cx.now, key);
+            return;
         }
+
         let view = if key.generation >= cx.generation { View::Head } else { View::At(key.generation) };
         let request = Request::Read { view, range: key.range(), bypass_cache: false, source_process: None };
         cx.call_replica(key.chunk, source.slot, Purpose::Reconcile(key, source.slot), request);
     }
 
-    /// Starts an extent again from its first replica, after a pause. Without the pause, replicas that respond
-    /// synchronously would keep the session in an endless loop.
+    /// Returns the required replica outside `tried` whose data for the extent takes precedence.
+    fn best_untried(&self, cx: &Context, key: ExtentKey, tried: SlotSet) -> Option<Replica> {
+        let chunk = &cx.members[key.chunk];
+        let version = |slot| self.reported_version(key, slot);
+        let candidates = || chunk.replicas(chunk.required - tried).copied();
+
+        let versions = || candidates().map(|replica| version(replica.slot));
+        if Bug::ReconcileLowest.fires_if(|| versions().min() != versions().max()) {
+            return candidates().min_by_key(|replica| version(replica.slot));
+        }
+
+        candidates().max_by_key(|replica| {
+            let current = !self.may_be_outdated(cx, key, replica.slot);
+            // A sound replica has every acknowledged write. One in doubt may have a higher version and still lack some.
+            let sound = !cx.peers[replica.drive].in_doubt;
+            // An interrupted rewrite leaves equal versions. Only the watermark then shows which drive is behind.
+            let compared = !cx.peers.is_uncompared(replica);
+            (current, sound, version(replica.slot), compared, self.durable[replica.drive])
+        })
+    }
+
+    /// Discards what has been read of an extent, and starts it again later.
     pub fn requeue(&mut self, now: Time, key: ExtentKey) {
         if self.reading.remove(&key).is_some() {
-            self.queued.insert(key);
-            self.paused_until = now + TICK;
+            self.queue_after_pause(now, key);
         }
     }
 
+    /// Without the pause, replicas that respond synchronously would keep the session in an endless loop.
+    fn queue_after_pause(&mut self, now: Time, key: ExtentKey) {
+        self.queued.insert(key);
+        self.paused_until = now + TICK;
+    }
+
+    /// Handles a replica's refusal to read an extent. A reachable replica is marked, so that it is dropped.
     pub fn read_refused(&mut self, cx: &mut Context, key: ExtentKey, slot: Slot) {
         // If the whole drive is unavailable, the failure detector deals with it.
         if cx.peers.is_reachable(cx.members[key.chunk][slot].drive) {
@@ -405,12 +555,13 @@ impl Reconciler {
     /// Reads the extent from the same replica again, or gives that replica up.
     ///
     /// The next replica is no substitute, because it may lack an acknowledged write. This one must first leave the
-    /// in-sync set, which takes a witness that has all such writes.
+    /// in-sync set, which is allowed only if a replica with all such writes stays.
     fn received_invalid(&mut self, cx: &mut Context, window: &mut WriteWindow, key: ExtentKey, slot: Slot) {
         let Some(mut reading) = self.reading.remove(&key) else { return };
         reading.invalid += 1;
         if reading.invalid < MAX_INVALID {
-            return self.read_next(cx, window, key, reading);
+            self.read_next(cx, window, key, reading);
+            return;
         }
 
         let replica = cx.members[key.chunk][slot];
@@ -434,7 +585,8 @@ impl Reconciler {
         // The rewrite computes new checksums, which would make damaged data look intact everywhere. Even local data
         // is therefore verified.
         if !data.is_valid(cx.cluster, key.range(), false) {
-            return self.received_invalid(cx, window, key, slot);
+            self.received_invalid(cx, window, key, slot);
+            return;
         }
         let Some(mut reading) = self.reading.remove(&key) else { return };
         reading.tried.insert(slot);
@@ -452,83 +604,82 @@ impl Reconciler {
         if !is_sound && reading.blocks.iter().any(Block::hides_acknowledged_write) {
             recovery.mark_unverifiable(key.chunk, chunk[slot].drive);
             cx.dirty = true;
-            self.reading.insert(key, reading);
-            return self.requeue(cx.now, key);
+            self.queue_after_pause(cx.now, key);
+            return;
         }
 
-        let only_for_bad_blocks = self.may_be_outdated(cx, key, slot);
+        let may_be_outdated = self.may_be_outdated(cx, key, slot);
         let is_unpromoted = self.unpromoted(cx, key.chunk).contains(slot);
-
-        let per_block = data.runs.iter().flat_map(|run| (0..run.count).map(move |_| run));
-        let mut payloads = (0..data.payload.blocks()).map(|index| data.payload.slice(index, 1));
-        for (block, run) in reading.blocks.iter_mut().zip(per_block) {
-            let content = match run.state {
-                BlockState::Data => payloads.next().map(Content::Data),
-                BlockState::Zero => Some(Content::Zero),
-                // An absent block reads as zeroes, unless a parent may have data for it.
-                BlockState::Absent => (!self.has_parents).then_some(Content::Zero),
-                BlockState::Bad => None,
-            };
-
-            let takes_older = key.generation == self.oldest || Bug::ReconcileIntoNew.is_enabled();
-            let in_this_generation =
-                if takes_older { run.generation > self.sealed } else { run.generation == key.generation };
-            block.absent += u8::from(!in_this_generation);
-
-            let age = (run.generation, run.version);
-            if let Some((holder, bad_age)) = block.first_bad
-                && age != bad_age
-            {
-                // A replica that kept power has all acknowledged writes, so the other one can go.
-                block.diverged.get_or_insert(if is_sound { holder } else { slot });
-            }
-
-            // Replicas are read from the best to the worst, so the first content that is found stays.
-            if only_for_bad_blocks && !block.bad {
-                block.outdated += u8::from(in_this_generation && run.state == BlockState::Data);
-                block.on_unpromoted |= is_unpromoted && in_this_generation;
-            } else if in_this_generation {
-                block.bad |= run.state == BlockState::Bad;
-                if run.state == BlockState::Bad {
-                    block.bad_on_sound |= is_sound;
-                    block.first_bad.get_or_insert((slot, age));
-                    // The replicas that kept power were read first, and had no such write.
-                    if !proves_absence {
-                        block.diverged.get_or_insert(slot);
-                    }
-                }
-                block.content = block.content.take().or(content);
-            } else if proves_absence {
-                block.older = block.older.take().or(content);
-            }
-        }
+        let source = Source { slot, is_sound, proves_absence, may_be_outdated, is_unpromoted };
+        self.record_blocks(key, &mut reading, source, data);
 
         // The replicas must not differ once the session serves, so this one is dropped and resynced instead.
         if reading.blocks.iter().any(Block::cannot_be_undone) {
             cx.dirty |= cx.members.mark_lost_durable(key.chunk, slot);
-            self.reading.insert(key, reading);
-            return self.requeue(cx.now, key);
+            self.queue_after_pause(cx.now, key);
+            return;
         }
 
-        // The block would differ between the replicas as soon as it is readable again.
+        match self.resolve_divergence(cx, recovery, key, &reading) {
+            Next::StartAgain => self.queue_after_pause(cx.now, key),
+            Next::Continue => {
+                self.read_next(cx, window, key, reading);
+                cx.dirty = true;
+            }
+        }
+    }
+
+    /// Adds each block of a valid response to the findings for its extent.
+    fn record_blocks(&self, key: ExtentKey, reading: &mut Reading, source: Source, data: &ReadData) {
+        let includes_older = key.generation == self.oldest || Bug::ReconcileIntoNew.is_enabled();
+        let run_of_each_block = data.runs.iter().flat_map(|run| (0..run.count).map(move |_| run));
+        let mut payloads = (0..data.payload.blocks()).map(|index| data.payload.slice(index, 1));
+
+        for (block, run) in reading.blocks.iter_mut().zip(run_of_each_block) {
+            let content = match run.state {
+                BlockState::Data => payloads.next().map(Content::Data),
+                // An absent block reads as zeroes, unless a parent may have data for it.
+                BlockState::Absent if self.has_parents => None,
+                BlockState::Absent | BlockState::Zero => Some(Content::Zero),
+                BlockState::Bad => None,
+            };
+            let in_this_generation =
+                if includes_older { run.generation > self.sealed } else { run.generation == key.generation };
+            let age = (run.generation, run.version);
+            block.record(source, Found { state: run.state, content, age, in_this_generation });
+        }
+    }
+
+    /// Deals with a block in which the replicas may differ, and for which none of them has supplied any content. Left
+    /// alone, it would read differently from them as soon as it is readable again.
+    fn resolve_divergence(
+        &mut self,
+        cx: &mut Context,
+        recovery: &mut Recovery,
+        key: ExtentKey,
+        reading: &Reading,
+    ) -> Next {
+        // A replica that has not been read may still supply the block.
         let chunk = &cx.members[key.chunk];
-        if (chunk.required - reading.tried).is_empty()
-            && let Some(diverged) = reading.blocks.iter().find_map(Block::diverged_replica)
-        {
-            // A replica in doubt is no witness against another, so then only a successful read can help.
-            let has_witness = chunk.replicas(chunk.required).any(|replica| !cx.peers[replica.drive].in_doubt);
-            if has_witness && chunk.required.contains(diverged) {
+        if !reading.tried.is_superset(chunk.required) {
+            return Next::Continue;
+        }
+        let Some(diverged) = reading.blocks.iter().find_map(Block::diverged_replica) else {
+            return Next::Continue;
+        };
+
+        let has_sound = chunk.replicas(chunk.required).any(|replica| !cx.peers[replica.drive].in_doubt);
+        if has_sound {
+            if chunk.required.contains(diverged) {
                 recovery.mark_unverifiable(key.chunk, chunk[diverged].drive);
                 cx.dirty = true;
             }
-            if has_witness || cx.now.since(*self.unreadable_since.get_or_insert(cx.now)) < UNREADABLE_WAIT {
-                self.reading.insert(key, reading);
-                return self.requeue(cx.now, key);
-            }
+            return Next::StartAgain;
         }
 
-        self.read_next(cx, window, key, reading);
-        cx.dirty = true;
+        // A replica in doubt cannot justify the drop of another, so only a successful read can help.
+        let since = *self.unreadable_since.get_or_insert(cx.now);
+        if cx.now.since(since) < UNREADABLE_WAIT { Next::StartAgain } else { Next::Continue }
     }
 }
 
@@ -540,6 +691,7 @@ fn rewrite(cx: &mut Context, window: &mut WriteWindow, key: ExtentKey, reading: 
     for run in blocks.chunk_by(|left, right| kind(left) == kind(right)) {
         let range = BlockRange::new(first, u32::try_from(run.len()).expect("an extent has 16 blocks"));
         first = range.end();
+
         let payload = match run[0] {
             None => continue,
             Some(Content::Zero) => None,
@@ -550,6 +702,7 @@ fn rewrite(cx: &mut Context, window: &mut WriteWindow, key: ExtentKey, reading: 
     }
 }
 
+/// Joins the payloads of single blocks.
 fn concatenate(blocks: &[Option<Content>]) -> Payload {
     let mut buffer = PageBuf::zeroed(blocks.len());
     for (into, block) in buffer.bytes_mut().chunks_mut(BLOCK).zip(blocks) {

@@ -1,11 +1,14 @@
 //! Repairs corrupt blocks (`docs/internals/consistency.md#corruption-and-repair`).
 //!
-//! A replica reports its bad blocks, and repeats the report until they are repaired. The session reads each
-//! block from another in-sync replica and sends it to the affected one. A repair that fails is simply
-//! dropped.
+//! A replica reports its *bad* blocks, which fail their checksums or cannot be read, and repeats the report until they
+//! are repaired. [`Repairs`] queues them. For each, the session reads the block from another in-sync replica, and
+//! [`Repair::send`] writes it to the affected one. A repair that fails is simply dropped.
 //!
-//! Repairs do not block guest writes. The replica accepts a repair only if the block is still the one that
-//! failed.
+//! Repairs do not block guest writes, so the good copy can arrive after the guest has overwritten the block. The replica
+//! therefore accepts a repair only if the block is still the one that failed, and the data has its checksum.
+//!
+//! A bad block may belong to a snapshot. The report names the *generation* (the interval between two snapshots) that
+//! stores the block, and a *view* (the volume or a snapshot) through which other replicas can read it.
 
 use crate::context::{Context, Phase};
 use crate::event::Notice;
@@ -53,12 +56,16 @@ impl Repair {
     /// unavailable.
     pub fn send(&self, cx: &mut Context, id: OpId, copy: Option<Part>) -> bool {
         let replica = cx.members[self.chunk][self.slot];
-        let available = self.is_in_sync(cx) && cx.peers.is_reachable(replica.drive);
-        let Some(copy) =
-            copy.filter(|part| available && matches!(part.state, BlockState::Data | BlockState::Zero))
-        else {
+        if !self.is_in_sync(cx) || !cx.peers.is_reachable(replica.drive) {
             return false;
-        };
+        }
+
+        // The block may be bad or absent on the other replicas too.
+        let Some(copy) = copy else { return false };
+        if !matches!(copy.state, BlockState::Data | BlockState::Zero) {
+            return false;
+        }
+
         // The source may store the same view in another generation than the one that is bad here.
         let (chunk, range) = self.blocks();
         let generation = self.bad.generation;
@@ -71,6 +78,7 @@ impl Repair {
     }
 }
 
+/// The reported bad blocks that have yet to be repaired.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Repairs {
     queued: BTreeMap<RepairKey, Repair>,
@@ -87,11 +95,12 @@ impl Repairs {
         incarnation: Incarnation,
         blocks: &[BadBlock],
     ) -> bool {
-        let slot = cx.members.get(chunk).and_then(|chunk| chunk.slot_of(drive));
-        let Some(slot) = slot.filter(|&slot| cx.members[chunk][slot].location.incarnation == incarnation)
-        else {
+        let Some(slot) = cx.members.get(chunk).and_then(|chunk| chunk.slot_of(drive)) else { return false };
+        // Another incarnation is the leftover of an earlier replica on the same drive.
+        if cx.members[chunk][slot].location.incarnation != incarnation {
             return false;
-        };
+        }
+
         if self.queued.len() + blocks.len() > MAX_QUEUED {
             // Stale replicas may never return to the in-sync set, and will report again if they do.
             self.queued.retain(|_, repair| repair.is_in_sync(cx));
@@ -116,13 +125,17 @@ impl Repairs {
 
     /// Takes the next repair to start, if another one may be in flight.
     pub fn start_next(&mut self, cx: &Context) -> Option<Repair> {
-        let repair =
-            (cx.phase == Phase::Serving && self.in_flight.len() < MAX_IN_FLIGHT).then(|| self.next(cx))??;
+        if cx.phase != Phase::Serving || self.in_flight.len() >= MAX_IN_FLIGHT {
+            return None;
+        }
+
+        let repair = self.next(cx)?;
         self.queued.remove(&repair.key());
         self.in_flight.insert(repair.key());
         Some(repair)
     }
 
+    /// Forgets a repair. If it has failed, the replica's next report queues it again.
     pub fn ended(&mut self, cx: &mut Context, repair: Repair, repaired: bool) {
         self.in_flight.remove(&repair.key());
         if repaired {

@@ -1,18 +1,23 @@
 //! Brings a stale or new replica into the in-sync set while the guest keeps writing
 //! (`docs/internals/consistency.md#resync`).
 //!
-//! This is the session's side of a resync *attempt*. The *target* replica does the comparing and copying
-//! itself, directly from an in-sync *source*. The session splits the writes between the two paths, and leads
-//! the attempt through the stages of [`Step`].
+//! A *stale* replica may lack acknowledged writes. This is the session's side of an *attempt* to resync one. The *target*
+//! replica does the comparing and copying itself: it gets a listing of the extents of an in-sync *source*, and overwrites
+//! its own where they differ. The session sends the target all writes from a certain point on, and leads the attempt
+//! through the stages of [`Step`]. The last is the *promotion*, in which metad records the target as in-sync.
+//!
+//! A replica is *required* if no write completes without its acknowledgement. A *leaving* replica is in-sync, but is
+//! removed once its replacement is. A drive is *in doubt* if it may have lost unflushed writes, and *uncompared* if it
+//! may have lost flushed ones. A *lease* is a node's promise not to accept a newer session for a few seconds.
 //!
 //! Invariants:
 //!
-//! - A chunk has at most one attempt. Any change to something it depends on aborts it: the configuration, the
-//!   generation until the copy is complete, either side's process, or either side's doubt. The target decides where
-//!   the next attempt continues.
+//! - A chunk has at most one attempt. It is aborted if the chunk's configuration changes, if a snapshot is taken before
+//!   the copy is complete, or if either side restarts or falls into doubt. The target decides where the next attempt
+//!   continues.
 //! - Every write reaches the target, either directly or through the source's listing.
-//! - The target is required, leased and flushed before the session proposes it as in-sync. From then on only
-//!   metad's decision ends the attempt.
+//! - The target is required, leased and flushed before the session proposes it as in-sync. Otherwise Raft could list a
+//!   replica that lacks acknowledged writes. After the proposal, only metad's decision ends the attempt.
 //!
 //! Methods that change [`Resync::target_sets`] return that fact, and the session then recomputes the chunk's
 //! sets.
@@ -55,7 +60,7 @@ const RETRY_FULL: Span = Span::secs(5);
 const MAX_BAD_BLOCK_FAILURES: u8 = 5;
 /// A chunk that is only being moved has all its copies, so it also waits this long for a read error to pass. Guests
 /// cannot read a block that was copied as bad until it has been repaired from the old replica.
-const MOVE_PATIENCE: Span = Span::secs(20);
+const MOVE_READ_ERROR_WAIT: Span = Span::secs(20);
 /// An attempt fails if its target sends nothing for this long. Its first report follows the digests and a manifest,
 /// for each of which a drive may have to read many checksums.
 const TARGET_TIMEOUT: Span = Span::secs(60);
@@ -78,6 +83,7 @@ pub(crate) enum Step {
     Proposed,
 }
 
+/// The resync of one replica.
 #[derive(Clone, Debug)]
 pub(crate) struct Attempt {
     pub id: AttemptId,
@@ -88,10 +94,11 @@ pub(crate) struct Attempt {
     is_empty: bool,
     /// When the target began to receive writes.
     pub ready_at: Time,
-    /// The state that the attempt began with.
+    /// The target's location, the source's process and the chunk's configuration when the attempt began.
     pub location: ReplicaLocation,
     pub source_process: ProcessNumber,
     configuration: ConfigNumber,
+    /// The target's episode of doubt when the attempt began. Each power loss begins another.
     doubt_episode: u64,
     /// The target's episode of being uncompared, which the promotion ends. `None` if the source is uncompared too.
     uncompared_episode: Option<u64>,
@@ -131,11 +138,12 @@ impl Attempt {
 
     /// Whether the other replicas have flushed far enough for the promotion.
     ///
-    /// The target has no trace of a range that they have zeroed. If a power loss brought the old data back on
-    /// them, nothing would show which side is right. Once one of them has flushed, two kinds of drive are not
-    /// waited for, because they may in turn wait for this promotion. One is an unresponsive drive, which only
-    /// the target may be able to outvote. The other is a full drive that a write waits for. A full drive may
-    /// stay in the set, so the replica that has flushed must be one that stays too.
+    /// Suppose they have applied a discard but not flushed it. The target holds no trace of the discarded range. If a power
+    /// loss brought the old data back on the others, nothing would show which side is right.
+    ///
+    /// Once one of them has flushed, two kinds of drive are not waited for, because they may in turn wait for this
+    /// promotion. One is an unresponsive drive, which only the target may be able to outvote. The other is a full drive
+    /// that a write waits for. A full drive may stay in the set, so the replica that has flushed must be one that stays too.
     fn others_have_flushed(&self, cx: &Context, window: &WriteWindow, flusher: &Flusher) -> bool {
         let flushed = |drive| flusher.has_flushed(window, drive, self.flush_up_to);
         let staying_flushed =
@@ -147,13 +155,64 @@ impl Attempt {
     }
 
     /// Whether the source's listing will contain every write that the target is not sent. Other replicas are
-    /// not waited for, because dropping a silent one may need the target as a witness.
+    /// not waited for, because dropping a silent one may first need the target in the in-sync set.
     fn source_is_current(&self, window: &WriteWindow) -> bool {
-        window.live(self.id.chunk).take_while(|(seq, _)| *seq < self.first_seq).all(|(_, write)| {
+        let older_writes = window.live(self.id.chunk).take_while(|(seq, _)| *seq < self.first_seq);
+        for (_, write) in older_writes {
+            // The write could reach the source after the listing, and would then never reach the target.
+            if !write.acked.contains(self.source) {
+                return false;
+            }
             // A zero write leaves nothing to list. See `WriteWindow::send_zeroes_to`.
-            write.acked.contains(self.source)
-                && (write.done || !write.is_zero() || write.sent.contains(self.target))
-        })
+            if write.is_zero() && !write.done && !write.sent.contains(self.target) {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Enters [`Step::Flushing`] if the target has every completed write.
+    fn flush_if_caught_up(&mut self, cx: &mut Context, window: &WriteWindow) {
+        debug_assert!(self.step == Step::Copied, "the flush would not cover the copied data");
+
+        // Unfinished writes now wait for the target by themselves. Only those that completed before it was required can
+        // be missing there.
+        if window.live(self.id.chunk).all(|(_, write)| !write.done || write.acked.contains(self.target)) {
+            self.step = Step::Flushing;
+            self.flush_up_to = window.last_seq();
+            cx.flush_dirty = true;
+        }
+    }
+
+    /// Whether the target on `drive` is flushed and leased, and so as safe to read as an in-sync replica.
+    fn is_target_safe(
+        &self,
+        cx: &Context,
+        drive: DriveIx,
+        window: &WriteWindow,
+        flusher: &Flusher,
+        leases: &dyn Leases,
+    ) -> bool {
+        if !cx.peers.is_reachable(drive) {
+            return false;
+        }
+        // A power loss would leave an in-sync replica without the copied data.
+        if self.awaits_flush() && !Bug::FlushMissesTarget.fires() {
+            return false;
+        }
+        if !self.others_have_flushed(cx, window, flusher) {
+            return false;
+        }
+        // A read completes only under the leases of all required replicas.
+        cx.holds_lease(drive, leases)
+    }
+
+    /// Enters [`Step::Proposed`], and returns the change that makes the target in-sync.
+    fn propose_promotion(&mut self) -> Action {
+        self.step = Step::Proposed;
+        let state = Some(MemberState::InSync);
+        let cause = ChangeCause::Promoted(self.id.number);
+        Action::Propose(Change { slot: self.target, state, cause, only_if_down: vec![] })
     }
 }
 
@@ -182,6 +241,7 @@ pub(crate) enum Action {
     Propose(Change),
 }
 
+/// All attempts of a session, and the scan for chunks that need one.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Resync {
     /// The latest expiry of a lease that was requested before the settings last changed.
@@ -229,10 +289,15 @@ impl Resync {
         self.attempts().filter(|attempt| matches(attempt)).map(|attempt| attempt.id).collect()
     }
 
+    /// The sets to which the chunk's attempt adds its target.
     pub fn target_sets(&self, chunk: ChunkIndex) -> TargetSets {
-        let from = |step| self.attempt(chunk).iter().filter(|a| a.step >= step).map(|a| a.target).collect();
-        let required = if Bug::PromoteEarly.is_enabled() { SlotSet::EMPTY } else { from(Step::Copied) };
-        TargetSets { required, sent: from(Step::Ready) }
+        let target_from = |step| match self.attempt(chunk) {
+            Some(attempt) if attempt.step >= step => SlotSet::of(attempt.target),
+            _ => SlotSet::EMPTY,
+        };
+        let required =
+            if Bug::PromoteEarly.is_enabled() { SlotSet::EMPTY } else { target_from(Step::Copied) };
+        TargetSets { required, sent: target_from(Step::Ready) }
     }
 
     /// Whether so many attempts await their promotion that no more may begin.
@@ -273,77 +338,76 @@ impl Resync {
         let target = attempt.target;
         let drive = attempt.target_drive(cx);
 
-        let promote = match attempt.step {
+        match attempt.step {
             // The target's messages end these two steps.
-            Step::Begun | Step::Copying => {
-                return (cx.now.since(attempt.last_message) > TARGET_TIMEOUT).then_some(Action::Fail(id));
+            Step::Begun | Step::Copying if cx.now.since(attempt.last_message) > TARGET_TIMEOUT => {
+                Some(Action::Fail(id))
             }
+            Step::Begun | Step::Copying => None,
+
             Step::Ready if attempt.source_is_current(window) || Bug::ListEarly.fires() => {
                 attempt.step = Step::Copying;
                 attempt.last_message = cx.now;
                 cx.call_replica(chunk, target, Purpose::Copy(id), Request::ResyncFetch { number: id.number });
-                false
+                None
             }
-            Step::Ready => {
-                // A full source may never acknowledge the older writes. The next attempt chooses another one.
-                return is_starved(cx, window, chunk, attempt.source_drive(cx)).then_some(Action::Abort);
-            }
-            Step::Copied if Bug::PromoteEarly.fires() => true,
-            Step::Copied => {
-                // Unfinished writes now wait for the target by themselves. Only those that completed before it was
-                // required can be missing there.
-                if window.live(chunk).all(|(_, write)| !write.done || write.acked.contains(target)) {
-                    attempt.step = Step::Flushing;
-                    attempt.flush_up_to = window.last_seq();
-                    cx.flush_dirty = true;
-                }
-                false
-            }
-            Step::Flushing => {
-                // metad may commit the proposal at any moment, so the target must already be as good as an in-sync
-                // replica: flushed, bound by a lease, and aware of the volume's size.
-                //
-                // A chunk below its minimum does not wait for other attempts, because a guest may be waiting for
-                // it.
-                (self.is_promoting || cx.is_below_minimum(chunk))
-                    && cx.peers.is_reachable(drive)
-                    && (!attempt.awaits_flush() || Bug::FlushMissesTarget.fires())
-                    && attempt.others_have_flushed(cx, window, flusher)
-                    && cx.holds_lease(drive, leases)
-                    && provisioner.ensure_size_recorded(cx, drive)
-                    && cx.members[chunk].proposal.is_none()
-            }
-            Step::Proposed => false,
-        };
-        if !promote {
-            return None;
-        }
+            // A full source may never acknowledge the older writes. The next attempt chooses another one.
+            Step::Ready if is_starved(cx, window, chunk, attempt.source_drive(cx)) => Some(Action::Abort),
+            Step::Ready => None,
 
-        attempt.step = Step::Proposed;
-        let state = Some(MemberState::InSync);
-        let cause = ChangeCause::Promoted(id.number);
-        Some(Action::Propose(Change { slot: target, state, cause, only_if_down: vec![] }))
+            Step::Copied if Bug::PromoteEarly.fires() => Some(attempt.propose_promotion()),
+            Step::Copied => {
+                attempt.flush_if_caught_up(cx, window);
+                None
+            }
+
+            Step::Flushing => {
+                // A chunk below its minimum does not wait for other attempts, because a guest may be waiting for it.
+                if !self.is_promoting && !cx.is_below_minimum(chunk) {
+                    return None;
+                }
+
+                // metad may commit the proposal at any moment, so the target must already be as good as an in-sync
+                // replica. That includes the volume's size, which a restore of lost metadata takes from the drives.
+                if !attempt.is_target_safe(cx, drive, window, flusher, leases) {
+                    return None;
+                }
+                let knows_size = provisioner.ensure_size_recorded(cx, drive);
+                if !knows_size {
+                    return None;
+                }
+
+                // A chunk has one undecided change at a time.
+                if cx.members[chunk].proposal.is_some() {
+                    return None;
+                }
+                Some(attempt.propose_promotion())
+            }
+            Step::Proposed => None,
+        }
     }
 
-    /// The degraded chunks to examine in this round with their numbers of in-sync copies, the fewest first.
-    pub fn plan_scan(&mut self, cx: &Context) -> Vec<(u32, ChunkIndex)> {
-        let mut plan = Vec::new();
+    /// Begins a scan. Returns the degraded chunks to examine with their numbers of in-sync copies, the fewest first.
+    pub fn begin_scan(&mut self, cx: &Context) -> Vec<(u32, ChunkIndex)> {
         self.attempt_limit = GATHER_MAX.min(self.attempts.len() + MAX_COPYING.saturating_sub(self.copying()));
         let has_room = self.attempts.len() < self.attempt_limit && cx.members.undecided().len() < METAD_BATCH;
-        if has_room && cx.members.can_heal(cx.attached.settings.copies, |drive| cx.peers.is_reachable(drive))
-        {
-            // A chunk that is only being moved has all its copies, and so comes after those that have lost one.
-            for (&copies, chunks) in cx.members.degraded_by_copies() {
-                // Each group is scanned round-robin, so that chunks without a usable target cannot hide the others.
-                let from = self.scan_from.get(&copies).copied().unwrap_or_default();
-                let chunks = chunks.range(from..).chain(chunks.range(..from));
-                plan.extend(chunks.take(SCAN_LIMIT).map(|&chunk| (copies, chunk)));
-            }
+        let is_reachable = |drive| cx.peers.is_reachable(drive);
+        if !has_room || !cx.members.can_heal(cx.attached.settings.copies, is_reachable) {
+            return Vec::new();
         }
-        plan
+
+        // A chunk that is only being moved has all its copies, and so comes after those that have lost one.
+        let mut to_examine = Vec::new();
+        for (&copies, chunks) in cx.members.degraded_by_copies() {
+            // Each group is scanned round-robin, so that chunks without a usable target cannot hide the others.
+            let from = self.scan_from.get(&copies).copied().unwrap_or_default();
+            let chunks = chunks.range(from..).chain(chunks.range(..from));
+            to_examine.extend(chunks.take(SCAN_LIMIT).map(|&chunk| (copies, chunk)));
+        }
+        to_examine
     }
 
-    /// Moves the scan past a chunk of the plan. Returns false if the scan must stop before it, because no further
+    /// Moves the scan past one of its chunks. Returns false if the scan must stop before that chunk, because no further
     /// attempt may begin.
     pub fn scan_to(&mut self, copies: u32, chunk: ChunkIndex) -> bool {
         let has_room = self.attempts.len() < self.attempt_limit;
@@ -367,9 +431,13 @@ impl Resync {
     /// Returns the change that removes a leaving replica of a fully replicated chunk, if that is safe.
     pub fn remove_leaving(&self, cx: &Context, chunk: ChunkIndex, leases: &dyn Leases) -> Option<Change> {
         let slot = cx.members[chunk].in_state(MemberState::Leaving).next()?.slot;
-        let removal = Change { slot, state: None, cause: ChangeCause::Removed, only_if_down: vec![] };
+
+        // If the node of the new replica has just died, the leaving one may be the only good copy.
         let is_alive = |drive| cx.lease_until(drive, leases) > cx.now.max(self.old_leases_end);
-        cx.can_remove_leaving(chunk, is_alive).then_some(removal)
+        if !cx.can_remove_leaving(chunk, is_alive) {
+            return None;
+        }
+        Some(Change { slot, state: None, cause: ChangeCause::Removed, only_if_down: vec![] })
     }
 
     /// Begins an attempt for a chunk that needs another copy, unless it `awaits_survey`.
@@ -415,10 +483,12 @@ impl Resync {
         let usable = members.select(members.intersection, |r| {
             cx.is_readable(chunk, r) && !is_starved(cx, window, chunk, r.drive)
         });
+
         // Attempts of neighbouring chunks alternate, so the low bits of the number alone would not vary per
         // chunk.
         let spread = self.last_number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 33;
-        members.replicas(usable).nth(usize::try_from(spread.checked_rem(usable.len().into())?).ok()?).copied()
+        let position = usize::try_from(spread.checked_rem(usable.len().into())?).ok()?;
+        members.replicas(usable).nth(position).copied()
     }
 
     fn begin(&mut self, cx: &Context, chunk: ChunkIndex, target: Replica, source: Replica) -> &mut Attempt {
@@ -429,6 +499,13 @@ impl Resync {
         );
 
         let source_process = cx.peers.node_of(source.drive).process.expect("the source is connected");
+        // A copy of an uncompared source may lack the same flushed writes, so its target stays uncompared.
+        let uncompared_episode = if cx.peers.is_uncompared(&source) {
+            None
+        } else {
+            Some(cx.peers[target.drive].uncompared_episode)
+        };
+
         self.last_number += 1;
         let id = AttemptId { chunk, number: self.last_number };
         let attempt = Attempt {
@@ -443,8 +520,7 @@ impl Resync {
             configuration: cx.members[chunk].number,
             // The promotion resolves only this episode. A later power loss may cost the target the copied data.
             doubt_episode: cx.peers[target.drive].doubt_episode,
-            uncompared_episode: (!cx.peers.is_uncompared(&source))
-                .then_some(cx.peers[target.drive].uncompared_episode),
+            uncompared_episode,
             first_seq: 0,
             flush_up_to: 0,
             flush: None,
@@ -488,7 +564,7 @@ impl Resync {
         if provisioner.committed_growth(cx).is_none() {
             cx.peers.record_size(drive, parameters.size);
         }
-        // The target may not have heard that it was dropped. Its record must say so until it has all the data.
+        // The target may not know that it was dropped. Its record must say so until it has all the data.
         cx.send_configuration(chunk, attempt.target);
         let request = Request::ResyncBegin { attempt: parameters };
         cx.call_replica(chunk, attempt.target, Purpose::BeginResync(id), request);
@@ -500,7 +576,7 @@ impl Resync {
         let Some(&(failures, since)) = self.bad_block_failures.get(&chunk) else { return false };
         let members = &cx.members[chunk];
         let lacks_copies = members.node_count(members.in_sync) < u32::from(cx.attached.settings.copies);
-        failures >= MAX_BAD_BLOCK_FAILURES && (lacks_copies || cx.now.since(since) >= MOVE_PATIENCE)
+        failures >= MAX_BAD_BLOCK_FAILURES && (lacks_copies || cx.now.since(since) >= MOVE_READ_ERROR_WAIT)
     }
 
     /// Finds an attempt that is still running, and restarts its timeout.
@@ -513,7 +589,11 @@ impl Resync {
     /// Handles the target's confirmation that it has stored the epoch. Returns the target if it is now sent
     /// writes.
     pub fn target_ready(&mut self, now: Time, id: AttemptId, window: &WriteWindow) -> Option<Slot> {
-        let attempt = self.touch(now, id).filter(|attempt| attempt.step == Step::Begun)?;
+        let attempt = self.touch(now, id)?;
+        if attempt.step != Step::Begun {
+            return None;
+        }
+
         attempt.step = Step::Ready;
         // This splits the writes: older ones reach the target through the source, and all others directly.
         attempt.first_seq = window.last_seq() + 1;
@@ -544,8 +624,12 @@ impl Resync {
     pub fn confirmed(&mut self, cx: &mut Context, chunk: ChunkIndex, by: Token, provisioner: &Provisioner) {
         let Some(attempt) = self.attempts.get_mut(&chunk) else { return };
         // A lookup that was sent before the refusal may have been answered before the replica was deleted.
-        let is_confirmed = attempt.confirm_after.take_if(|after| by > *after).is_some();
-        if !is_confirmed || attempt.step != Step::Begun {
+        let Some(refused_at) = attempt.confirm_after else { return };
+        if by <= refused_at {
+            return;
+        }
+        attempt.confirm_after = None;
+        if attempt.step != Step::Begun {
             return;
         }
 
@@ -560,6 +644,7 @@ impl Resync {
         self.attempts.values_mut().find(|attempt| attempt.id.number == number)
     }
 
+    /// Records a progress report from the target of the attempt with this number.
     pub fn progress(&mut self, now: Time, number: u64, bytes_left: u64, bytes_moved: u64) {
         if let Some(attempt) = self.by_number(number) {
             attempt.bytes_left = Some(bytes_left);
@@ -570,7 +655,11 @@ impl Resync {
 
     /// Handles the end of the target's copy. Returns the chunk if its target is now required.
     pub fn copied(&mut self, window: &mut WriteWindow, number: u64, bytes_moved: u64) -> Option<ChunkIndex> {
-        let attempt = self.by_number(number).filter(|attempt| attempt.step == Step::Copying)?;
+        let attempt = self.by_number(number)?;
+        if attempt.step != Step::Copying {
+            return None;
+        }
+
         attempt.step = Step::Copied;
         attempt.bytes_moved = bytes_moved;
         attempt.bytes_left = Some(0);
@@ -597,17 +686,20 @@ impl Resync {
     /// Tracks a flush of a target. The drive's general flush position is no proof for a promotion, because it
     /// does not account for the copied data.
     pub fn flush_begun(&mut self, cx: &Context, drive: DriveIx, flush: BegunFlush) {
-        for attempt in self.attempts.values_mut().filter(|a| a.awaits_flush() && a.target_drive(cx) == drive)
-        {
+        for attempt in self.attempts.values_mut() {
             // The oldest flush is kept. On a busy drive, each newer one could be replaced before it completes.
-            attempt.flush.get_or_insert(flush);
+            if attempt.awaits_flush() && attempt.target_drive(cx) == drive && attempt.flush.is_none() {
+                attempt.flush = Some(flush);
+            }
         }
     }
 
+    /// Handles the end of a drive's flush. An older flush whose end was never announced proves nothing, and is forgotten.
     pub fn flush_done(&mut self, cx: &Context, drive: DriveIx, number: u64) {
         for attempt in self.attempts.values_mut().filter(|attempt| attempt.target_drive(cx) == drive) {
-            let ended = attempt.flush.take_if(|flush| flush.number <= number);
-            if let Some(flush) = ended.filter(|flush| flush.number == number) {
+            if let Some(flush) = attempt.flush.take_if(|flush| flush.number <= number)
+                && flush.number == number
+            {
                 attempt.flushed = Some(flush.covers);
             }
         }
@@ -615,9 +707,9 @@ impl Resync {
 
     /// Ends the chunk's attempt unless its promotion has been proposed. Returns true if it ended.
     pub fn abort(&mut self, cx: &mut Context, chunk: ChunkIndex) -> bool {
+        let Some(attempt) = self.attempt(chunk) else { return false };
         // metad may still commit a proposed promotion, so only a new configuration ends such an attempt.
-        let abortable = |a: &Attempt| a.step < Step::Proposed || Bug::TakeErrorAsUnchanged.is_enabled();
-        if !self.attempt(chunk).is_some_and(abortable) {
+        if attempt.step == Step::Proposed && !Bug::TakeErrorAsUnchanged.is_enabled() {
             return false;
         }
 
@@ -659,28 +751,24 @@ impl Resync {
         // Another change may have won against the proposal. Only the target's new state shows which one was
         // committed.
         let Replica { vacant, location, state, drive, .. } = cx.members[chunk][attempt.target];
-        if attempt.step == Step::Proposed
-            && !vacant
-            && location == attempt.location
-            && state != MemberState::Stale
-        {
-            self.promoted_at = cx.watermarks().durable;
-            cx.members.mark_resynced(chunk, attempt.target, attempt.doubt_episode);
-            // The resync has compared everything. Another comparison would only pause the chunk's writes.
-            if attempt.uncompared_episode == Some(cx.peers[drive].uncompared_episode) {
-                cx.members.mark_compared(&cx.peers, chunk, attempt.target);
-            }
-            if !attempt.is_empty {
-                cx.notice(Notice::Promoted {
-                    chunk,
-                    target: location.drive,
-                    bytes_moved: attempt.bytes_moved,
-                });
-            }
-            end_doubt_if_resynced(cx, drive);
-        } else {
+        let is_still_member = !vacant && location == attempt.location;
+        let is_promoted = attempt.step == Step::Proposed && is_still_member && state != MemberState::Stale;
+        if !is_promoted {
             cx.members.defer_resync(chunk, attempt.target, cx.now + RETRY_ABORTED);
+            return;
         }
+
+        self.promoted_at = cx.watermarks().durable;
+        cx.members.mark_resynced(chunk, attempt.target, attempt.doubt_episode);
+        // The resync has compared everything. Another comparison would only pause the chunk's writes.
+        if attempt.uncompared_episode == Some(cx.peers[drive].uncompared_episode) {
+            cx.members.mark_compared(&cx.peers, chunk, attempt.target);
+        }
+
+        if !attempt.is_empty {
+            cx.notice(Notice::Promoted { chunk, target: location.drive, bytes_moved: attempt.bytes_moved });
+        }
+        end_doubt_if_resynced(cx, drive);
     }
 
     /// Forgets all attempts without notifying their targets, when the session ends.
@@ -727,8 +815,12 @@ pub(super) fn choose_target(cx: &Context, chunk: ChunkIndex, detector: &FailureD
     let stable = |drive: DriveIx| {
         !cx.peers[drive].overdue && detector.holdoff_until(drive) <= cx.now && !cx.peers.is_down(drive)
     };
-    let available = |r: &Replica| cx.peers.is_reachable(r.drive) && r.resync_after <= cx.now;
-    members.resync_candidates().copied().find(|r| available(r) && (urgent || stable(r.drive)))
+    let available =
+        |replica: &Replica| cx.peers.is_reachable(replica.drive) && replica.resync_after <= cx.now;
+    members
+        .resync_candidates()
+        .copied()
+        .find(|replica| available(replica) && (urgent || stable(replica.drive)))
 }
 
 /// Whether the drive lacks a write of the chunk because it is full. It cannot be a source then.

@@ -6,11 +6,18 @@
 //! and a stale one skips the copying steps of its [resync](super::resync). Any other chunk is *excluded*, and is then
 //! compared or resynced by itself.
 //!
+//! A replica needs a resync if it is *stale*, which means that it may lack acknowledged writes. It needs a comparison if
+//! it is *uncompared*, because its drive was mounted after a crash. A stale replica that was newly placed may have no
+//! *record* on its drive yet, and the survey then creates one. A serving session runs one survey at a time.
+//!
 //! Invariants:
 //!
-//! - A chunk is in the survey only while it has no write in flight, and its configuration is unchanged.
-//! - A survey ends without a result if one of its drives disconnects, fails or falls into doubt.
-//! - A missing record is created only for a stale replica, and only after metad has confirmed its location again.
+//! - A chunk is in the survey only while it has no write in flight, and its configuration is unchanged. Its first write
+//!   could otherwise reach the source just after the response, and never reach the stale replica.
+//! - A survey ends without a result if one of its drives disconnects, fails or loses power. Such a drive can return with
+//!   data that had been discarded.
+//! - A missing record is created only for a stale replica, and only after metad has confirmed its location again. The
+//!   record of a deleted volume would never be erased.
 
 use super::resync::{Resync, choose_target, empty_record};
 use crate::context::{Context, TICK};
@@ -28,7 +35,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The delay after a survey has ended without a result.
 const RETRY: Span = Span::millis(200);
-/// A search that examines this many chunks in vain is repeated only at the next tick, and not after every event.
+/// A search that examines this many chunks without a result is repeated only at the next tick, and not after every event.
 const LONG_SEARCH: usize = 32;
 
 /// The replicas of one chunk that are surveyed.
@@ -69,6 +76,7 @@ struct Survey {
     ignores_writes: bool,
 }
 
+/// Runs the surveys, and remembers the chunks that they have excluded.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Surveyor {
     survey: Option<Survey>,
@@ -107,14 +115,14 @@ impl Surveyor {
         // resync.
         let batch = next_batch(uncompared, &mut self.uncompared_from);
         let mut searched = batch.len();
-        let mut chunks = self.select(cx, window, batch, plan_comparison);
+        let mut chunks = self.select(cx, window, batch, comparison_subject);
 
         let can_resync =
             cx.members.census().can_resync(cx.attached.settings.copies, |d| cx.peers.is_reachable(d));
         if chunks.is_empty() && can_resync && !resync.is_full() {
             let batch = next_batch(cx.members.degraded(), &mut self.degraded_from);
             searched += batch.len();
-            chunks = self.select(cx, window, batch, |cx, chunk| plan_resync(cx, chunk, detector, resync));
+            chunks = self.select(cx, window, batch, |cx, chunk| resync_subject(cx, chunk, detector, resync));
         }
 
         if !chunks.is_empty() {
@@ -130,14 +138,15 @@ impl Surveyor {
         cx: &mut Context,
         window: &WriteWindow,
         batch: Vec<ChunkIndex>,
-        plan: impl Fn(&Context, ChunkIndex) -> Option<Subject>,
+        subject_of: impl Fn(&Context, ChunkIndex) -> Option<Subject>,
     ) -> BTreeMap<ChunkIndex, Subject> {
         let mut selected = BTreeMap::new();
         for chunk in batch {
             if self.excluded[chunk] {
                 continue;
             }
-            let Some(subject) = plan(cx, chunk) else { continue };
+            let Some(subject) = subject_of(cx, chunk) else { continue };
+
             // A drive that does not respond would hold up the whole batch.
             let responds =
                 cx.members[chunk].replicas(subject.slots()).all(|r| cx.peers.is_responsive(r.drive));
@@ -153,7 +162,9 @@ impl Surveyor {
 
     /// Takes a chunk out of the running survey, if it is part of it.
     fn exclude(&mut self, chunk: ChunkIndex) {
-        if self.survey.as_mut().is_some_and(|survey| survey.chunks.remove(&chunk).is_some()) {
+        let Some(survey) = &mut self.survey else { return };
+        let was_surveyed = survey.chunks.remove(&chunk).is_some();
+        if was_surveyed {
             self.excluded[chunk] = true;
         }
     }
@@ -168,6 +179,7 @@ impl Surveyor {
         self.exclude(chunk);
     }
 
+    /// Takes the chunk out of the survey, whose findings concern the replicas of the old configuration.
     pub fn configuration_changed(&mut self, cx: &Context, chunk: ChunkIndex) {
         if let Some(survey) = &mut self.survey {
             survey.chunks.remove(&chunk);
@@ -203,7 +215,9 @@ impl Surveyor {
             let is_target = survey.chunks.get(&chunk).is_some_and(|subject| subject.target() == Some(slot));
             match findings.next() {
                 Some(Occupancy::Empty) => {}
-                Some(Occupancy::Missing) if is_target => _ = survey.missing.insert(chunk, slot),
+                Some(Occupancy::Missing) if is_target => {
+                    survey.missing.insert(chunk, slot);
+                }
                 _ if Bug::SurveyIgnoresSource.fires_if(|| !is_target) => {}
                 // Besides data, this covers a short response and a missing in-sync replica. Neither proves
                 // emptiness.
@@ -221,8 +235,10 @@ impl Surveyor {
     pub fn refused(&mut self, cx: &mut Context, token: Token, purpose: Purpose, refusal: Refusal) {
         if refusal == Refusal::UnknownReplica && matches!(purpose, Purpose::Survey(_)) {
             // The drive has no replica of the branch at all.
-            return self.received(cx, token, std::iter::repeat(Occupancy::Missing));
+            self.received(cx, token, std::iter::repeat(Occupancy::Missing));
+            return;
         }
+
         // The refusal may concern a single replica, which must not hold up the others.
         for (chunk, _) in self.request_ended(cx, token) {
             self.exclude(chunk);
@@ -244,9 +260,13 @@ impl Surveyor {
         confirmed: bool,
         provisioner: &Provisioner,
     ) {
-        let Some(survey) = self.survey.as_mut().filter(|survey| survey.lookup == Some(token)) else { return };
+        let Some(survey) = &mut self.survey else { return };
+        if survey.lookup != Some(token) {
+            return;
+        }
         if !confirmed {
-            return self.abandon(cx.now);
+            self.abandon(cx.now);
+            return;
         }
 
         survey.lookup = None;
@@ -290,6 +310,7 @@ impl Surveyor {
 }
 
 impl Survey {
+    /// Begins a survey with one request to each drive.
     fn send(cx: &mut Context, chunks: BTreeMap<ChunkIndex, Subject>, provisioner: &Provisioner) -> Survey {
         assert!(chunks.len() <= METAD_BATCH, "the lookup of the missing targets would exceed one request");
 
@@ -297,6 +318,7 @@ impl Survey {
         let all =
             chunks.iter().flat_map(|(&chunk, subject)| subject.slots().iter().map(move |slot| (chunk, slot)));
         let lists = by_drive(cx, all);
+
         let mut survey =
             Survey { chunks, ignores_writes: Bug::SurveyIgnoresWrites.fires(), ..Survey::default() };
         for (drive, listed) in lists {
@@ -331,13 +353,15 @@ fn by_drive(
     lists
 }
 
-fn plan_comparison(cx: &Context, chunk: ChunkIndex) -> Option<Subject> {
+/// The replicas whose emptiness would spare the chunk a comparison, if it needs one and all of them are reachable.
+fn comparison_subject(cx: &Context, chunk: ChunkIndex) -> Option<Subject> {
     let sound = cx.sound_replicas(chunk);
     let is_reachable = cx.members[chunk].replicas(sound).all(|replica| cx.peers.is_reachable(replica.drive));
-    (is_reachable && cx.awaits_comparison(chunk)).then_some(Subject::Comparison(sound))
+    if is_reachable && cx.awaits_comparison(chunk) { Some(Subject::Comparison(sound)) } else { None }
 }
 
-fn plan_resync(
+/// The source and the target of the chunk's next resync, if one can begin now.
+fn resync_subject(
     cx: &Context,
     chunk: ChunkIndex,
     detector: &FailureDetector,
@@ -364,7 +388,9 @@ fn accept_empty(
                 // The result says nothing about a replica that has become sound since, and must not rest on one
                 // that no longer is.
                 if slots == cx.sound_replicas(chunk) {
-                    slots.iter().for_each(|slot| cx.members.mark_compared(&cx.peers, chunk, slot));
+                    for slot in slots.iter() {
+                        cx.members.mark_compared(&cx.peers, chunk, slot);
+                    }
                 }
             }
             Subject::Resync { source, target } => {
@@ -379,6 +405,7 @@ fn accept_empty(
             }
         }
     }
+
     for (target, chunks) in by_target {
         cx.notice(Notice::PromotingEmpty { target, chunks });
     }

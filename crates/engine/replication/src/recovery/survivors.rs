@@ -1,14 +1,20 @@
 //! Lets recovery go on without a replica that stays absent after all others have lost power
 //! (`docs/internals/consistency.md#a-host-that-stays-off`).
 //!
-//! The *survivors* of a chunk are its in-sync replicas that respond. Once metad has ended the wait, their flushed data
-//! is compared. Their agreement is the evidence with which the failure detector drops the absent replica.
+//! Suppose A and B return from a power failure, and C stays off. A and B are *in doubt*, because they may have lost
+//! unflushed writes, so their word is normally not enough to drop C from the in-sync set. The volume would wait forever.
+//!
+//! The *survivors* of a chunk are its in-sync replicas that respond. A replica is *absent* if it does not, and metad
+//! considers its drive down too. While a new session fences the replicas, it asks metad whether C has been awaited for
+//! long enough. It then compares *fingerprints*, which are hashes of the survivors' flushed data. If they agree, the
+//! failure detector may drop C, which gives up only unflushed writes.
 //!
 //! Invariants:
 //!
 //! - Nothing is written before the drop, so a replica that returns finds the survivors as the power failure left them.
 //! - The findings rest on the current fence reports, and are discarded with them.
-//! - After the first difference, no agreement counts as evidence.
+//! - After the first difference, no agreement counts. A drive has then lost flushed data, and the absent replica may be
+//!   the only complete one.
 
 use super::compare::fingerprint_request;
 use super::fence::Fenced;
@@ -31,6 +37,7 @@ const BEGUN_PER_STEP: usize = 64;
 /// The interval at which metad is asked whether the wait is over.
 const ASK_INTERVAL: Span = Span::secs(1);
 
+/// The progress of the comparison, for the current fence.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Survivors {
     /// The outstanding question to metad.
@@ -84,20 +91,23 @@ impl Survivors {
             };
             self.question = Some(cx.call_metad(MetaPurpose::AbsentReplicas, request));
         }
-        if self.permitted
-            && !self.differ
-            && self.fill_batch(cx, drives)
-            && !cx.rpc.calls().any(|(_, call)| matches!(call.purpose, Purpose::Compare(..)))
-        {
+        if !self.permitted || self.differ {
+            return;
+        }
+
+        let all_requested = self.fill_batch(cx, drives);
+        if all_requested && !cx.rpc.calls().any(|(_, call)| matches!(call.purpose, Purpose::Compare(..))) {
             self.end_batch(cx);
         }
     }
 
     /// Handles metad's response to the question.
     pub fn answered(&mut self, cx: &Context, token: Token, permitted: bool) {
-        if self.question.take_if(|question| *question == token).is_none() {
+        if self.question != Some(token) {
             return;
         }
+
+        self.question = None;
         self.permitted = permitted;
         self.ask_after = cx.now + ASK_INTERVAL;
         // A chunk that the last pass has skipped may have other survivors by now.
@@ -178,17 +188,22 @@ impl Survivors {
         let Some(&first) = batch.keys().next() else { return };
         cx.dirty = true;
 
-        if batch.values().flat_map(BTreeMap::values).any(Option::is_none) {
+        let any_missing = batch.values().flat_map(BTreeMap::values).any(Option::is_none);
+        if any_missing {
             self.next = first;
-        } else if batch.values().any(|hashes| hashes.values().min() != hashes.values().max())
-            && !Bug::IgnoreSurvivorsDiffer.fires()
-        {
+            return;
+        }
+
+        // Correct drives always agree on flushed data. metad is told at once, with the next question.
+        let any_differ = batch.values().any(|hashes| hashes.values().min() != hashes.values().max());
+        if any_differ && !Bug::IgnoreSurvivorsDiffer.fires() {
             self.differ = true;
             self.ask_after = cx.now;
-        } else {
-            for (chunk, hashes) in batch {
-                self.agreed.insert(chunk, hashes.into_keys().collect());
-            }
+            return;
+        }
+
+        for (chunk, hashes) in batch {
+            self.agreed.insert(chunk, hashes.into_keys().collect());
         }
     }
 }
@@ -203,6 +218,8 @@ fn survivors_of(cx: &Context, chunk: &Chunk) -> SlotSet {
     chunk.select(chunk.intersection, |replica| cx.peers.is_responsive(replica.drive) && !replica.deficient)
 }
 
+/// Whether the survivors are on at least two nodes, on `min_in_sync` nodes, and on a majority of the in-sync nodes. A
+/// single survivor could have lost flushed writes unnoticed.
 fn suffice(cx: &Context, chunk: &Chunk, survivors: SlotSet) -> bool {
     let nodes = |slots: SlotSet| chunk.node_count(slots) as usize;
     cx.attached.settings.survivors_suffice(nodes(survivors), nodes(chunk.in_sync))

@@ -297,7 +297,7 @@ impl Session {
             self.cx.attached.has_outdated = false;
         }
 
-        for (copies, chunk) in self.resync.plan_scan(&self.cx) {
+        for (copies, chunk) in self.resync.begin_scan(&self.cx) {
             if !self.resync.scan_to(copies, chunk) {
                 return;
             }
