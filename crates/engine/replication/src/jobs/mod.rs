@@ -1,9 +1,13 @@
-//! The background job that metad has assigned to the session: a [`flatten`] or a [`shrink`]. A
-//! consolidation is a variant of a flatten.
+//! The background job that metad has assigned to the session, if any.
 //!
-//! Each job update carries its metad log index. Updates older than the attach, or than the last update
-//! applied, are ignored. That makes it safe to act on a job that metad has since ended: a guest that wrote
-//! after the end did so under a later epoch, and every in-sync replica refuses this session by then.
+//! A [`flatten`] copies into a clone the data that it still reads from its parents. A *consolidation* does that for the
+//! nearest parents only. A [`shrink`] zeroes the end of a volume, so that its size can be reduced. [`Jobs`] starts,
+//! replaces and cancels them, and the session advances it whenever something has changed.
+//!
+//! Each *order* from metad carries the index of metad's log at which it held. Orders older than the session's attach, or
+//! than the last order applied, are ignored. A cancelled shrink could otherwise reach a newer session, and zero data that
+//! a guest has written since. Acting on a job that metad has just ended is safe: any later guest has a newer session,
+//! and every in-sync replica refuses this one by then.
 //!
 //! Invariant: a job's operations end before the next job begins.
 
@@ -39,6 +43,7 @@ pub(crate) struct JobInputs<'a> {
     pub flusher: &'a Flusher,
     pub seal: &'a mut Seal,
     pub parents: Option<&'a mut Parents>,
+    /// A guest's request is in progress, so a flatten copies more slowly.
     pub guests_active: bool,
     pub provisioner: &'a Provisioner,
 }
@@ -54,6 +59,7 @@ pub(crate) struct Jobs {
     current: Option<(JobId, Job)>,
     /// The current job has been cancelled. This order, or none, replaces it once its operations have ended.
     replacement: Option<Option<JobAssignment>>,
+    /// The log index of the attach, or of the newest order.
     as_of: CommitIndex,
 }
 
@@ -91,22 +97,26 @@ impl Jobs {
             return false;
         }
         self.as_of = at;
+
+        // A shrink zeroes data, so it never runs beside a guest. In a clone, its scan would not see the parents' data.
         let order = order.filter(|order| match order.work {
             JobWork::Flatten | JobWork::Consolidate { .. } => clone,
             JobWork::Shrink { .. } => !clone && cx.is_maintenance(),
         });
+
         if self.current.as_ref().map(|(id, _)| *id) == order.map(|order| order.job) {
             self.replacement = None;
             return false;
         }
+
+        // The results of the old job's operations would be taken for those of the new one.
         cx.dirty = true;
-        let busy = self.has_ops();
-        if busy {
+        if self.has_ops() {
             self.replacement = Some(order);
-        } else {
-            self.begin(order);
+            return true;
         }
-        busy
+        self.begin(order);
+        false
     }
 
     fn has_ops(&self) -> bool {
@@ -119,12 +129,13 @@ impl Jobs {
     /// Makes `order` the current job. It supersedes any order that was waiting.
     fn begin(&mut self, order: Option<JobAssignment>) {
         self.replacement = None;
-        self.current = order.map(|order| match order.work {
-            JobWork::Flatten => (order.job, Job::Flatten(Box::new(Flatten::new(order.job)))),
-            JobWork::Consolidate { onto } => {
-                (order.job, Job::Flatten(Box::new(Flatten::consolidation(order.job, onto))))
-            }
-            JobWork::Shrink { from, to, discard } => (order.job, Job::Shrink(Shrink::new(from, to, discard))),
+        self.current = order.map(|JobAssignment { job: id, work, .. }| {
+            let job = match work {
+                JobWork::Flatten => Job::Flatten(Box::new(Flatten::new(id))),
+                JobWork::Consolidate { onto } => Job::Flatten(Box::new(Flatten::consolidation(id, onto))),
+                JobWork::Shrink { from, to, discard } => Job::Shrink(Shrink::new(from, to, discard)),
+            };
+            (id, job)
         });
     }
 
@@ -135,14 +146,22 @@ impl Jobs {
         {
             self.begin(order);
         }
-        let may_work = cx.phase == Phase::Serving && !self.is_cancelling() && !cx.keys.is_locked();
-        match self.current.as_mut().filter(|_| may_work)? {
-            (id, Job::Flatten(flatten)) => return flatten.advance(cx, *id, inputs),
-            (id, Job::Shrink(shrink)) => shrink.advance(cx, *id, &inputs),
+
+        // Without the keys of an encrypted volume, no block can be read or written.
+        if cx.phase != Phase::Serving || self.is_cancelling() || cx.keys.is_locked() {
+            return None;
         }
-        None
+
+        match self.current.as_mut()? {
+            (id, Job::Flatten(flatten)) => flatten.advance(cx, *id, inputs),
+            (id, Job::Shrink(shrink)) => {
+                shrink.advance(cx, *id, &inputs);
+                None
+            }
+        }
     }
 
+    /// Passes the result of an operation to the job that started it.
     pub fn op_ended(&mut self, cx: &mut Context, ended: JobOpEnded) {
         match &mut self.current.as_mut().expect("a job outlives its operations").1 {
             Job::Flatten(flatten) => flatten.fill_ended(ended),
@@ -154,9 +173,11 @@ impl Jobs {
     /// Handles the end of `job`'s request to detach the clone from its parent. Another job may have replaced
     /// it by now.
     pub fn detach_request_ended(&mut self, job: JobId, responded: bool) {
-        let Some((_, Job::Flatten(flatten))) = self.current.as_mut().filter(|(id, _)| *id == job) else {
+        let Some((id, Job::Flatten(flatten))) = &mut self.current else { return };
+        if *id != job {
             return;
-        };
+        }
+
         flatten.detach_request_ended();
         if responded {
             // The clone is detached or the job was cancelled. In any other case metad sends the order again.
