@@ -3,6 +3,14 @@
 //! The session asks these questions on every event or tick, and a volume has up to a million chunks.
 //! [`Membership`](super::Membership) removes a chunk from the census before it changes the chunk, and adds it again
 //! afterwards.
+//!
+//! # Terms
+//!
+//! - A replica is *in-sync* if it has every acknowledged write, and *stale* otherwise. A *leaving* replica is in-sync,
+//!   but will be removed. A chunk's *staying copies* are the nodes that have an in-sync replica which is not leaving.
+//! - A drive is *in doubt* if it may have lost unflushed writes, and *uncompared* if it may have lost flushed ones. Each
+//!   report of either state begins a numbered *episode*. A replica remembers the episode in which it was last resynced or
+//!   compared, so a new report affects all replicas of the drive without visiting them.
 
 use super::chunk::Chunk;
 use super::peers::Peers;
@@ -41,6 +49,7 @@ struct DriveCensus {
     compared: BTreeMap<u64, i32>,
 }
 
+/// Adds `change` to the count of `key`, and removes the entry if that makes it zero.
 fn count_key<K: Ord>(counts: &mut BTreeMap<K, i32>, key: K, change: i32) {
     let count = counts.remove(&key).unwrap_or(0) + change;
     if count != 0 {
@@ -68,6 +77,7 @@ impl Census {
         self.count(chunk, -1);
     }
 
+    /// Adds the chunk to every count that includes it if `change` is 1, or subtracts it if `change` is -1.
     fn count(&mut self, chunk: &Chunk, change: i32) {
         let staying = chunk.staying_copies() as usize;
         if chunk.has(MemberState::Stale) {
@@ -76,12 +86,14 @@ impl Census {
         if chunk.has(MemberState::Leaving) {
             self.with_leaving.0[staying] += change;
         }
+
         if !chunk.in_sync.is_empty() {
             let mut set =
                 Vec::from_iter(chunk.replicas(chunk.in_sync).map(|r| (r.drive, r.resynced_episode)));
             set.sort_unstable();
             count_key(&mut self.in_sync_sets, set, change);
         }
+
         for replica in chunk.resync_candidates() {
             self.drives[replica.drive].candidates.0[staying] += change;
         }
@@ -156,7 +168,10 @@ impl Census {
     /// Asserts that the counts describe `chunks`.
     pub(super) fn check(&self, chunks: &[Chunk]) {
         let mut expected = Census::default();
-        chunks.iter().for_each(|chunk| expected.add(chunk));
+        for chunk in chunks {
+            expected.add(chunk);
+        }
+
         assert_eq!(self.with_stale, expected.with_stale);
         assert_eq!(self.with_leaving, expected.with_leaving);
         assert_eq!(self.in_sync_sets, expected.in_sync_sets);

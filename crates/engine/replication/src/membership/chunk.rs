@@ -1,5 +1,12 @@
 //! The replicas of one chunk, and the sets of them that writes and reads depend on.
 //!
+//! A chunk is a piece of a volume, 256 MiB by default. Its *configuration* lists its replicas, each *in-sync* (it has
+//! every acknowledged write), *leaving* (in-sync, but to be removed) or *stale*. metad stores the configuration in Raft,
+//! and raises its number with each change. While a change that the session has proposed is undecided, either the old or
+//! the new configuration may be in force, which is why [`Chunk`] has several sets.
+//!
+//! A replica keeps its *slot*, a small index within its chunk, for as long as it is in the configuration.
+//!
 //! These types are plain data. Only [`Membership`](super::Membership) has mutable access to them.
 
 use super::peers::Peers;
@@ -10,6 +17,7 @@ use proto::control::ChunkChange;
 use proto::{ConfigNumber, Configuration, ConnectionNumber, Member, MemberState, ReplicaLocation, Time};
 use std::ops::{Index, IndexMut};
 
+/// One member of a chunk's configuration, and what this session has learned about it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Replica {
     pub slot: Slot,
@@ -28,8 +36,8 @@ pub(crate) struct Replica {
     pub deficient: bool,
     /// The only data missing are writes that the drive had no space for.
     pub(super) only_out_of_space: bool,
-    /// The replica lost writes that other replicas know to be durable. Those replicas count as witnesses
-    /// against it even if they are in doubt.
+    /// The replica lost writes that other replicas know to be flushed. It may be dropped even if those replicas are in
+    /// doubt.
     pub lost_durable: bool,
     /// No resync attempt begins before this time.
     pub resync_after: Time,
@@ -58,6 +66,7 @@ impl Proposal {
     }
 }
 
+/// The session's state of one chunk's replicas.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Chunk {
     /// The configuration number. It is 0 while the chunk is placed but its replica records are not committed.
@@ -136,15 +145,17 @@ impl Chunk {
         }
     }
 
-    /// The number of distinct nodes that hold these replicas. Copies and witnesses are counted by node,
-    /// because the drives of one node fail and become unreachable together.
+    /// The number of distinct nodes that hold these replicas. Copies are counted by node, because the drives of one node
+    /// fail and become unreachable together.
     pub fn node_count(&self, slots: SlotSet) -> u32 {
         if !self.shares_node {
             return slots.len();
         }
+
         let earlier = |slot: Slot| self.replicas(slots).take_while(move |other| other.slot < slot);
-        let is_first_on_node =
-            |r: &Replica| earlier(r.slot).all(|other| other.location.node != r.location.node);
+        let is_first_on_node = |replica: &Replica| {
+            earlier(replica.slot).all(|other| other.location.node != replica.location.node)
+        };
         self.select(slots, is_first_on_node).len()
     }
 
@@ -219,6 +230,7 @@ impl Chunk {
         // `node_count` compares nodes only while the flag is set.
         self.shares_node = true;
         self.shares_node = self.node_count(members) < members.len();
+
         // Replicas that have not been created yet are not required, read or suspected.
         self.in_sync =
             self.select(members, |replica| self.is_created() && replica.state != MemberState::Stale);

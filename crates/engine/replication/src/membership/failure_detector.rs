@@ -1,18 +1,32 @@
 //! Decides when a replica has failed and may be dropped from the in-sync set.
 //!
-//! Dropping takes a *cause* and *evidence* (`docs/internals/consistency.md#membership`). The cause is the
-//! symptom: the drive is disconnected, overdue, slow or in doubt, or has reported a failure. The evidence
-//! shows that the fault is not the session's own: a majority of the copies still responds, or metad considers
-//! the drive down as well. Without this rule, a session that is cut off together with one replica would drop
-//! all others. Two copies have no majority, so a third node breaks the tie if metad does not. A node that is
-//! connected but does not serve the drive, as during a mount, is itself evidence. Replicas in doubt are evidence only
-//! once they have been compared as [`survivors`](crate::recovery::survivors).
+//! On each tick, the session has the detector examine the replicas, and proposes the resulting drops to metad. A dropped
+//! replica is *stale*: writes no longer wait for it, and a resync later overwrites it where it differs. A wrong drop
+//! can therefore cost the only good copy, so a drop takes both a *cause* and *evidence*
+//! (`docs/internals/consistency.md#membership`).
+//!
+//! The cause is the symptom ([`FailureDetector::cause`]). The drive is disconnected, slow or *overdue* (a response has
+//! timed out), or has reported a failure. Or it is *in doubt*, which means that it may have lost unflushed writes. Or
+//! the replica is *deficient*: it is known to lack data.
+//!
+//! The evidence shows that the fault is not the session's own ([`evidence`]). Without it, a session that is cut off
+//! together with replica A would drop B and C, and acknowledge writes alone. Evidence rests on *witness replicas*: other
+//! in-sync replicas of the chunk that respond and lack no data. Any of the following is enough:
+//!
+//! - The witness replicas are a majority of the copies.
+//! - There is one, and the cause comes from the drive's own response, or metad considers the drive down as well.
+//! - There are `min_in_sync` of them, and the suspect's node is connected but does not serve the drive, as during a mount.
+//! - They are exactly half of the copies, the suspect has long been silent, and a further node breaks the tie.
+//!
+//! Replicas in doubt normally count only once they have been compared as [`survivors`](crate::recovery::survivors).
+//!
+//! # Timeouts
 //!
 //! The detector owns the timeouts and latency statistics, and is the only part that marks a drive as overdue.
 //! Time during which the session's own process was suspended is never held against a drive. Neither is a
 //! busy network: slowness is judged by the service times that the replicas measure themselves, and timeouts are
-//! extended by the delay of the link. If the links report that a node is *gone*, a session with work to do skips the
-//! timeouts, but needs the same evidence.
+//! extended by the delay of the link. A node is *gone* if it has refused a connection or missed a ping. A session with
+//! work to do then skips the timeouts, but needs the same evidence.
 
 use super::chunk::{Chunk, Replica};
 use super::{Change, METAD_BATCH};
@@ -178,40 +192,51 @@ impl FailureDetector {
             let unacknowledged = old.filter(|(_, write)| {
                 write.unacknowledged_on(cx, drive).is_some_and(|slot| !write.refused.contains(slot))
             });
-            let silent = cx.rpc.calls().any(|(_, call)| {
-                use Purpose::{Abandoned, BeginResync, Compare, Copy, CreateTarget, Ping, Verify};
-                let may_take_long =
-                    matches!(call.purpose, Verify(..) | Copy(_) | Ping | Abandoned | Purpose::Create)
-                        || matches!(call.purpose, BeginResync(_) | CreateTarget(_) | Compare(..))
-                        || matches!(call.purpose, Purpose::Survey(_) | Purpose::CreateTargets);
-                call.drive == drive && !may_take_long && timed_out(call.since)
+            let has_silent_call = cx.rpc.calls().any(|(_, call)| {
+                call.drive == drive && !may_take_long(call.purpose) && timed_out(call.since)
             });
+
             let health = &mut self.drives[drive];
-            health.timed_out_seq = unacknowledged.last().map_or(health.timed_out_seq, |(seq, _)| seq);
-            health.silent_connections = health.silent_connections.saturating_add(u8::from(silent));
+            if let Some((seq, _)) = unacknowledged.last() {
+                health.timed_out_seq = seq;
+            }
+            if has_silent_call {
+                health.silent_connections = health.silent_connections.saturating_add(1);
+            }
         }
     }
 
     /// Whether the session has work to do, and the drive's node is gone. An idle session can afford to wait for the
     /// node, which may save a resync.
-    fn waits_in_vain(&self, cx: &Context, drive: DriveIx) -> bool {
+    fn is_gone_while_busy(&self, cx: &Context, drive: DriveIx) -> bool {
         cx.peers.node_of(drive).gone && cx.is_serving() && !self.is_idle
     }
 
     /// Whether the drive's replicas are dropped before their grace period ends, provided that the others suffice.
     fn skips_grace(&self, cx: &Context, drive: DriveIx) -> bool {
         mount_delays_guest(cx, drive)
-            || (cx.peers.node_of(drive).connection.is_none() && self.waits_in_vain(cx, drive))
+            || (cx.peers.node_of(drive).connection.is_none() && self.is_gone_while_busy(cx, drive))
     }
 
     /// Determines again which drives are overdue, and returns the requests that have timed out.
     pub fn find_timeouts(&mut self, cx: &mut Context, window: &WriteWindow, resync: &Resync) -> Timeouts {
         let gone = Vec::from_iter(
-            cx.peers.drives().filter(|&drive| self.waits_in_vain(cx, drive) && can_spare(cx, drive)),
+            cx.peers.drives().filter(|&drive| self.is_gone_while_busy(cx, drive) && can_spare(cx, drive)),
         );
 
-        // This pass overwrites every drive's flag, so a drive that has caught up is no longer overdue. The passes
+        // The first pass overwrites every drive's flag, so a drive that has caught up is no longer overdue. The passes
         // over calls and writes then only set flags.
+        self.reset_overdue(cx, &gone);
+        let mut timeouts = self.find_call_timeouts(cx, &gone);
+        timeouts.attempts.extend(self.find_write_timeouts(cx, window, resync));
+
+        timeouts.attempts.sort_unstable();
+        timeouts.attempts.dedup();
+        timeouts
+    }
+
+    /// Marks as overdue exactly those drives whose node is silent, is `gone`, or does not renew a lease that reads need.
+    fn reset_overdue(&mut self, cx: &mut Context, gone: &[DriveIx]) {
         for drive in cx.peers.drives() {
             let is_gone = gone.contains(&drive);
             let node = cx.peers.node_of(drive);
@@ -220,6 +245,7 @@ impl FailureDetector {
             if connected && cx.now.since(node.since) > Span(3 * RESPONSE_TIMEOUT.0) {
                 health.silent_connections = 0;
             }
+
             let lease_overdue = node
                 .lease_wanted
                 .is_some_and(|since| cx.now.since(since.max(self.resumed_at)) > RESPONSE_TIMEOUT);
@@ -227,7 +253,10 @@ impl FailureDetector {
             let is_silent = health.silent_connections >= MAX_SILENT_CONNECTIONS || (connected && is_gone);
             cx.peers.set_overdue(drive, is_silent || blocks_reads);
         }
+    }
 
+    /// Returns the requests that have timed out, and marks their drives as overdue.
+    fn find_call_timeouts(&self, cx: &mut Context, gone: &[DriveIx]) -> Timeouts {
         let mut timeouts = Timeouts::default();
         for (token, call) in cx.rpc.calls() {
             let limit = match call.purpose {
@@ -264,10 +293,6 @@ impl FailureDetector {
             }
             cx.peers.set_overdue(call.drive, true);
         }
-
-        timeouts.attempts.extend(self.find_write_timeouts(cx, window, resync));
-        timeouts.attempts.sort_unstable();
-        timeouts.attempts.dedup();
         timeouts
     }
 
@@ -292,7 +317,8 @@ impl FailureDetector {
                 // it may have been sent zero writes that are older.
                 if chunk.in_sync.contains(slot) {
                     cx.peers.set_overdue(drive, true);
-                } else if let Some(attempt) = resync.attempt(write.chunk()).filter(|a| timed_out(a.ready_at))
+                } else if let Some(attempt) = resync.attempt(write.chunk())
+                    && timed_out(attempt.ready_at)
                 {
                     attempts.push(attempt.id);
                 }
@@ -329,17 +355,21 @@ impl FailureDetector {
                 // Without samples, a slow drive stays slow as long as a write is waiting for it.
                 None => health.slow_since.is_some() && self.has_old_write(cx, window, drive),
             };
+
             let health = &mut self.drives[drive];
-            health.slow_since = slow.then(|| health.slow_since.unwrap_or(cx.now));
+            health.slow_since = if slow { health.slow_since.or(Some(cx.now)) } else { None };
             health.latency = 0;
             health.samples = 0;
         }
     }
 
+    /// Whether the drive has left a write unacknowledged for longer than a slow drive would take.
     fn has_old_write(&self, cx: &Context, window: &WriteWindow, drive: DriveIx) -> bool {
         let is_old = |sent_at| self.time_at_drive(cx, drive, sent_at) > SLOW_LATENCY_FEW_SAMPLES;
         let mut old = window.iter().take_while(|(_, write)| is_old(write.sent_at));
-        old.any(|(_, w)| cx.members[w.chunk()].replicas(w.sent - w.acked).any(|r| r.drive == drive))
+        old.any(|(_, write)| {
+            cx.members[write.chunk()].replicas(write.sent - write.acked).any(|replica| replica.drive == drive)
+        })
     }
 
     /// Begins the holdoff of a drive that is dropped for slowness. The session cannot observe when the drive
@@ -364,6 +394,7 @@ impl FailureDetector {
         let drive = &cx.peers[index];
         let node = cx.peers.node_of(index);
         let unavailable = unavailable_for(cx, index);
+
         if node.connection.is_none() {
             let expired = if cx.is_recovering() {
                 cx.now.since(node.since) >= RECOVERY_GRACE
@@ -373,59 +404,73 @@ impl FailureDetector {
             } else {
                 unavailable >= RECONNECT_GRACE
             };
-            expired.then_some(ChangeCause::Disconnected)
-        } else if drive.failed {
-            Some(ChangeCause::Reported)
-        } else if !drive.serving {
+            return expired.then_some(ChangeCause::Disconnected);
+        }
+
+        if drive.failed {
+            return Some(ChangeCause::Reported);
+        }
+
+        if !drive.serving {
             // The drive is probably being mounted. An idle session can afford to wait, which may save a resync.
             let expired = if cx.is_recovering() || self.is_idle {
                 cx.now.since(drive.since.max(node.since)) >= RESPONSE_TIMEOUT
             } else {
                 unavailable >= RECONNECT_GRACE
             };
-            expired.then_some(ChangeCause::Disconnected)
-        } else if drive.overdue {
-            Some(ChangeCause::Timeout)
-        } else {
-            let slow = self.drives[index].slow_since.is_some_and(|since| cx.now.since(since) >= SLOW_FOR);
-            slow.then_some(ChangeCause::TooSlow)
+            return expired.then_some(ChangeCause::Disconnected);
         }
+
+        if drive.overdue {
+            return Some(ChangeCause::Timeout);
+        }
+
+        let slow_since = self.drives[index].slow_since?;
+        (cx.now.since(slow_since) >= SLOW_FOR).then_some(ChangeCause::TooSlow)
     }
 
+    /// The cause for dropping one replica, if there is one.
     fn cause(&self, cx: &Context, recovery: &Recovery, chunk: ChunkIndex, slot: Slot) -> Option<ChangeCause> {
         let replica = &cx.members[chunk][slot];
-        // Known damage comes before silence, because it needs fewer witnesses.
+
+        // Known damage comes before silence, because it needs fewer witness replicas.
         if replica.lost_durable {
-            Some(ChangeCause::LostFlushed)
-        } else if replica.deficient {
-            Some(ChangeCause::Reported)
-        } else if cx.peers.is_in_doubt(replica)
-            && (cx.is_serving() || recovery.needs_resync(cx, chunk, replica))
-        {
-            Some(ChangeCause::InDoubt)
-        } else if recovery.is_unverifiable(chunk, replica) {
-            // A replica that kept power is marked only for a block that it could not read.
-            Some(ChangeCause::Reported)
-        } else if self.skips_grace(cx, replica.drive)
-            && others_suffice(cx, recovery, &cx.members[chunk], slot)
-        {
-            Some(ChangeCause::Disconnected)
-        } else {
-            self.drive_cause(cx, replica.drive)
+            return Some(ChangeCause::LostFlushed);
         }
+        if replica.deficient {
+            return Some(ChangeCause::Reported);
+        }
+
+        // Recovery normally reconciles a replica in doubt. Once the session serves, only a resync can restore it.
+        if cx.peers.is_in_doubt(replica) && (cx.is_serving() || recovery.needs_resync(cx, chunk, replica)) {
+            return Some(ChangeCause::InDoubt);
+        }
+        // A replica that kept power is marked only for a block that it could not read.
+        if recovery.is_unverifiable(chunk, replica) {
+            return Some(ChangeCause::Reported);
+        }
+
+        if self.skips_grace(cx, replica.drive) && others_suffice(cx, recovery, &cx.members[chunk], slot) {
+            return Some(ChangeCause::Disconnected);
+        }
+        self.drive_cause(cx, replica.drive)
     }
 
     /// Begins a round of suspicion. Returns false if no replica may be dropped at present.
     pub fn begin_round(&mut self, cx: &Context, is_idle: bool) -> bool {
         self.is_idle = is_idle;
+        for drive in cx.peers.drives() {
+            let health = &mut self.drives[drive];
+            if cx.peers.is_responsive(drive) {
+                health.silent_since = None;
+            } else {
+                health.silent_since.get_or_insert(cx.now);
+            }
+        }
+
         // Right after a suspension it is not yet known which connections have survived.
         let settled = cx.now.since(self.resumed_at) >= RECONNECT_GRACE;
-        let may_drop = settled && (Phase::Fencing..Phase::Detaching).contains(&cx.phase);
-        for drive in cx.peers.drives() {
-            let since = &mut self.drives[drive].silent_since;
-            *since = (!cx.peers.is_responsive(drive)).then(|| since.unwrap_or(cx.now));
-        }
-        may_drop
+        settled && (Phase::Fencing..Phase::Detaching).contains(&cx.phase)
     }
 
     /// Whether the drive's replicas need to be examined with [`evaluate`](Self::evaluate).
@@ -441,11 +486,15 @@ impl FailureDetector {
     pub fn continue_sweep(&mut self, cx: &Context, suspects: &[DriveIx]) -> BTreeSet<ChunkIndex> {
         let from = self.sweep.next.unwrap_or_default();
         let sets = suspects.iter().map(|&drive| cx.members.chunks_on(drive)).chain([cx.members.deficient()]);
+
         // One chunk more than a batch is taken from each set, to learn where the next round continues.
         let mut batch: BTreeSet<ChunkIndex> =
             sets.flat_map(|chunks| chunks.range(from..).take(METAD_BATCH + 1)).copied().collect();
         self.sweep.next = batch.iter().nth(METAD_BATCH).copied();
-        batch.retain(|&chunk| self.sweep.next.is_none_or(|next| chunk < next));
+        if let Some(next) = self.sweep.next {
+            batch.retain(|&chunk| chunk < next);
+        }
+
         self.sweep.all_in_doubt |= batch.iter().any(|&chunk| has_only_doubt(cx, &cx.members[chunk]));
         batch
     }
@@ -478,6 +527,7 @@ impl FailureDetector {
             }
             return None;
         };
+
         let cause = evidence.cause(cause);
         Some(Change { slot, state: Some(MemberState::Stale), cause, only_if_down: evidence.only_if_down() })
     }
@@ -523,14 +573,21 @@ impl FailureDetector {
         cause: ChangeCause,
     ) -> Option<Evidence> {
         let chunk = &cx.members[index];
-        let silent_since = self.drives[chunk[slot].drive].silent_since;
-        let long_silent =
-            silent_since.is_some_and(|t| cx.now.since(t.max(self.resumed_at)) >= TIE_BREAK_AFTER);
-        evidence(cx, recovery, chunk, slot, cause, long_silent).or_else(|| {
-            let suspect = &chunk[slot];
-            (cx.peers.is_absent(suspect.drive) && recovery.survivors.agree(cx, index))
-                .then_some(Evidence::SurvivorsAgree(suspect.location.drive))
-        })
+        let suspect = &chunk[slot];
+        let long_silent = match self.drives[suspect.drive].silent_since {
+            Some(since) => cx.now.since(since.max(self.resumed_at)) >= TIE_BREAK_AFTER,
+            None => false,
+        };
+        if let Some(evidence) = evidence(cx, recovery, chunk, slot, cause, long_silent) {
+            return Some(evidence);
+        }
+
+        // After a power failure, all replicas that respond are in doubt. Their agreement then takes the place of a
+        // witness replica, or a host that stays off would keep the volume unavailable forever.
+        if cx.peers.is_absent(suspect.drive) && recovery.survivors.agree(cx, index) {
+            return Some(Evidence::SurvivorsAgree(suspect.location.drive));
+        }
+        None
     }
 
     /// Adopts the findings of a complete sweep. Returns true once some chunk has had only replicas in doubt reachable
@@ -540,9 +597,13 @@ impl FailureDetector {
 
         let sweep = std::mem::take(&mut self.sweep);
         self.lacks_evidence = sweep.lacks_evidence;
-        let all_in_doubt = cx.is_serving() && sweep.all_in_doubt;
-        self.all_in_doubt_since = all_in_doubt.then(|| self.all_in_doubt_since.unwrap_or(cx.now));
-        self.all_in_doubt_since.is_some_and(|since| cx.now.since(since) >= ALL_IN_DOUBT_TIMEOUT)
+
+        if !cx.is_serving() || !sweep.all_in_doubt {
+            self.all_in_doubt_since = None;
+            return false;
+        }
+        let since = *self.all_in_doubt_since.get_or_insert(cx.now);
+        cx.now.since(since) >= ALL_IN_DOUBT_TIMEOUT
     }
 
     pub fn is_all_in_doubt(&self) -> bool {
@@ -575,9 +636,28 @@ impl FailureDetector {
     }
 }
 
+/// Whether a healthy drive may need more than `RESPONSE_TIMEOUT` for the request, or the session does not wait for it.
+fn may_take_long(purpose: Purpose) -> bool {
+    matches!(
+        purpose,
+        Purpose::Verify(..)
+            | Purpose::Compare(..)
+            | Purpose::Survey(_)
+            | Purpose::Create
+            | Purpose::CreateTarget(_)
+            | Purpose::CreateTargets
+            | Purpose::BeginResync(_)
+            | Purpose::Copy(_)
+            | Purpose::Ping
+            | Purpose::Abandoned
+    )
+}
+
 /// Whether the chunk has an in-sync replica in doubt, and none that can be read.
 fn has_only_doubt(cx: &Context, chunk: &Chunk) -> bool {
-    let sound = |r: &Replica| cx.peers.is_reachable(r.drive) && !r.deficient && !cx.peers.is_in_doubt(r);
+    let sound = |replica: &Replica| {
+        cx.peers.is_reachable(replica.drive) && !replica.deficient && !cx.peers.is_in_doubt(replica)
+    };
     chunk.replicas(chunk.in_sync).any(|replica| cx.peers.is_in_doubt(replica))
         && !chunk.replicas(chunk.in_sync).any(sound)
 }
@@ -599,7 +679,7 @@ fn mount_delays_guest(cx: &Context, drive: DriveIx) -> bool {
 /// nodes have crashed together it has none, and the drive that mounts last may hold the only good copy.
 fn others_suffice(cx: &Context, recovery: &Recovery, chunk: &Chunk, slot: Slot) -> bool {
     let complete = chunk.select(chunk.intersection - SlotSet::of(slot), |replica| {
-        is_witness(cx, recovery, replica)
+        can_testify(cx, recovery, replica)
             && !cx.peers.is_in_doubt(replica)
             && !cx.peers.is_uncompared(replica)
             && !cx.peers.is_down(replica.drive)
@@ -612,8 +692,11 @@ fn can_spare(cx: &Context, drive: DriveIx) -> bool {
     cx.members.census().has_copies_elsewhere(drive, cx.attached.settings.min_in_sync)
 }
 
-/// An overdue replica is no witness, because the session itself may be the one that is cut off.
-fn is_witness(cx: &Context, recovery: &Recovery, replica: &Replica) -> bool {
+/// Whether the replica can be a witness replica, apart from any doubt.
+///
+/// An overdue one cannot, because the session itself may be the one that is cut off. During recovery, only the fence
+/// report shows that the drive still has the replica.
+fn can_testify(cx: &Context, recovery: &Recovery, replica: &Replica) -> bool {
     cx.peers.is_responsive(replica.drive)
         && !replica.deficient
         && (cx.is_serving() || recovery.report(replica.drive).is_some())
@@ -623,10 +706,10 @@ fn is_witness(cx: &Context, recovery: &Recovery, replica: &Replica) -> bool {
 #[derive(Clone, Copy)]
 enum Evidence {
     /// The session's own observations suffice.
-    Witnessed,
+    Observed,
     /// The drop is valid only if metad still considers this drive down when it commits the change.
     MarkedDown(DriveId),
-    /// Like `MarkedDown`, but all witnesses are in doubt, so the drop may give up unflushed writes.
+    /// Like `MarkedDown`, but all other replicas are in doubt, so the drop may give up unflushed writes.
     SurvivorsAgree(DriveId),
 }
 
@@ -638,13 +721,14 @@ impl Evidence {
 
     fn only_if_down(self) -> Vec<DriveId> {
         match self {
-            Evidence::Witnessed => Vec::new(),
+            Evidence::Observed => Vec::new(),
             Evidence::MarkedDown(drive) | Evidence::SurvivorsAgree(drive) => vec![drive],
         }
     }
 }
 
-/// Weighs the witnesses against a replica. `long_silent` means that it has not responded for `TIE_BREAK_AFTER`.
+/// Weighs the witness replicas against the one in `slot`. `long_silent` means that it has not responded for
+/// `TIE_BREAK_AFTER`.
 fn evidence(
     cx: &Context,
     recovery: &Recovery,
@@ -656,41 +740,44 @@ fn evidence(
     let suspect = &chunk[slot];
     let others = chunk.intersection - SlotSet::of(slot);
     if Bug::DropWithoutEvidence.fires_if(|| !others.is_empty()) {
-        return Some(Evidence::Witnessed);
+        return Some(Evidence::Observed);
     }
 
-    // A replica in doubt is normally no witness, because the suspect may hold the only copy of the writes that it
+    // A replica in doubt normally does not count, because the suspect may hold the only copy of the writes that it
     // lost. That does not matter if the loss has been accepted, or if the suspect has lost even flushed writes.
     let accept_doubt = cx.is_recovering() && (cx.attached.loss_accepted || suspect.lost_durable);
-    let witnesses = chunk.node_count(chunk.select(others, |replica| {
-        is_witness(cx, recovery, replica)
+    let witness_replicas = chunk.node_count(chunk.select(others, |replica| {
+        can_testify(cx, recovery, replica)
             && (accept_doubt || !cx.peers.is_in_doubt(replica) || Bug::DoubtIsWitness.fires())
     }));
-    let is_connected = cx.peers.node_of(suspect.drive).connection.is_some();
-    let copies = u32::from(cx.attached.settings.copies);
 
+    // The session is on the majority's side of any partition.
+    let copies = u32::from(cx.attached.settings.copies);
+    if witness_replicas > copies / 2 {
+        return Some(Evidence::Observed);
+    }
+
+    let is_connected = cx.peers.node_of(suspect.drive).connection.is_some();
     match cause {
-        // The session is on the majority's side of any partition.
-        _ if witnesses > copies / 2 => Some(Evidence::Witnessed),
         // These causes come from the drive's own responses, which a partition cannot produce.
-        ChangeCause::InDoubt | ChangeCause::Reported | ChangeCause::LostFlushed if witnesses >= 1 => {
-            Some(Evidence::Witnessed)
+        ChangeCause::InDoubt | ChangeCause::Reported | ChangeCause::LostFlushed if witness_replicas >= 1 => {
+            Some(Evidence::Observed)
         }
         // metad has lost the drive too. The session's list may be outdated, so metad checks that again.
         ChangeCause::Disconnected | ChangeCause::Timeout
-            if witnesses >= 1 && cx.peers.is_down(suspect.drive) =>
+            if witness_replicas >= 1 && cx.peers.is_down(suspect.drive) =>
         {
             Some(Evidence::MarkedDown(suspect.location.drive))
         }
         // The node itself says that it does not serve the drive, so this is no partition.
         ChangeCause::Disconnected if is_connected && others_suffice(cx, recovery, chunk, slot) => {
-            Some(Evidence::Witnessed)
+            Some(Evidence::Observed)
         }
         // Neither half is a majority. The long silence has given metad time to mark one of them down.
         ChangeCause::Disconnected | ChangeCause::Timeout
-            if witnesses * 2 == copies && long_silent && wins_tie(cx, chunk, others) =>
+            if witness_replicas * 2 == copies && long_silent && wins_tie(cx, chunk, others) =>
         {
-            Some(Evidence::Witnessed)
+            Some(Evidence::Observed)
         }
         _ => None,
     }
@@ -698,6 +785,8 @@ fn evidence(
 
 /// Whether the session's half of the copies may continue without the other half. That takes a connection to a
 /// node without an in-sync replica, and that metad considers none of the `remaining` replicas down.
+///
+/// Otherwise a node that is cut off would keep the only in-sync copy, and its guest could not restart elsewhere.
 fn wins_tie(cx: &Context, chunk: &Chunk, remaining: SlotSet) -> bool {
     let is_neutral = |node: &NodeIx| chunk.replicas(chunk.in_sync).all(|r| cx.peers[r.drive].node != *node);
     cx.peers.nodes().filter(is_neutral).any(|node| cx.peers[node].connection.is_some())
@@ -732,8 +821,11 @@ pub(crate) fn abandon_call(cx: &mut Context, token: Token) -> Option<Call> {
 
     if !abandon {
         cx.rpc.restore(token, call);
-    } else if !cx.rpc.is_pending(call.drive, |purpose| matches!(purpose, Purpose::Abandoned)) {
+        return None;
+    }
+
+    if !cx.rpc.is_pending(call.drive, |purpose| matches!(purpose, Purpose::Abandoned)) {
         cx.rpc.restore(token, Call { purpose: Purpose::Abandoned, refused: false, ..call });
     }
-    abandon.then_some(call)
+    Some(call)
 }

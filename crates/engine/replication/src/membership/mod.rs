@@ -1,5 +1,10 @@
 //! Which replicas hold each chunk, and how that changes.
 //!
+//! Each chunk of a volume has a *configuration*, which metad stores in Raft under a number that rises with every change.
+//! It lists the replicas as *in-sync* (they have every acknowledged write), *leaving* (in-sync, but to be removed) or
+//! *stale*. The *required* replicas are those whose acknowledgement the session awaits for each write. A *deficient*
+//! replica is still in-sync in Raft, but the session knows that it lacks data, and is about to drop it.
+//!
 //! [`Membership`] is the only writer of the replica sets, and so upholds the central invariant
 //! (`docs/internals/consistency.md#the-invariant`):
 //!
@@ -7,9 +12,11 @@
 //!
 //! The session changes a chunk's membership by proposing the change to metad. From then on the change is
 //! *undecided*: metad may commit it at any moment, so the session obeys both the old and the new set. Writes
-//! need their union, and reads use their intersection. Only a higher configuration number ends this state. An
-//! error, a timeout, or a response that shows the old number does not, because the proposal may still be on
-//! its way. A chunk has at most one proposal at a time.
+//! need their union, and reads use their intersection. A chunk has at most one proposal at a time.
+//!
+//! Only a higher configuration number ends this state. An error, a timeout, or a response that shows the old number does
+//! not. Suppose the promotion of B times out, and the session goes back to writing without B. The proposal then reaches
+//! metad after all, and a later session reads from B, which lacks those writes.
 //!
 //! [`peers`] tracks connections and drive states, and [`failure_detector`] decides when to drop a replica.
 
@@ -58,6 +65,7 @@ struct DriveReplicas {
     required: u32,
 }
 
+/// The configurations of all chunks, with indexes that find the chunks which need work.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Membership {
     chunks: Vec<Chunk>,
@@ -190,16 +198,7 @@ impl Membership {
         }
         self.undecided.remove(&index);
 
-        self.degraded_by_copies.retain(|_, chunks| {
-            chunks.remove(&index);
-            !chunks.is_empty()
-        });
-        if chunk.members().any(|replica| replica.state != MemberState::InSync) {
-            self.degraded.insert(index);
-            self.degraded_by_copies.entry(chunk.node_count(chunk.in_sync)).or_default().insert(index);
-        } else {
-            self.degraded.remove(&index);
-        }
+        self.update_degraded(index);
         if Bug::RescanPerChunk.fires() {
             let degraded = self
                 .iter()
@@ -207,6 +206,22 @@ impl Membership {
             self.degraded = degraded.map(|(index, _)| index).collect();
         }
         replaced
+    }
+
+    /// Lists the chunk as degraded, under its number of in-sync copies, if it has a stale or leaving member.
+    fn update_degraded(&mut self, index: ChunkIndex) {
+        self.degraded_by_copies.retain(|_, chunks| {
+            chunks.remove(&index);
+            !chunks.is_empty()
+        });
+
+        let chunk = &self.chunks[index.get()];
+        if chunk.members().any(|replica| replica.state != MemberState::InSync) {
+            self.degraded.insert(index);
+            self.degraded_by_copies.entry(chunk.node_count(chunk.in_sync)).or_default().insert(index);
+        } else {
+            self.degraded.remove(&index);
+        }
     }
 
     /// Derives the chunk's `required`, `intersection` and `fanout` sets from its configuration, its proposal
@@ -290,6 +305,7 @@ impl Membership {
         proposal.change.only_if_down.clear();
     }
 
+    /// Records that the request `token` carries the chunk's proposal.
     pub fn proposal_sent(&mut self, chunk: ChunkIndex, token: Token) {
         if let Some(proposal) = self.proposal_mut(chunk) {
             assert!(proposal.request.is_none(), "the end of the outstanding request would go unnoticed");
@@ -301,9 +317,11 @@ impl Membership {
     /// Schedules a retry if the request `token` ended without deciding the chunk's proposal. Returns true if
     /// so.
     pub fn retry_proposal(&mut self, now: Time, chunk: ChunkIndex, token: Token) -> bool {
-        let Some(proposal) = self.proposal_mut(chunk).filter(|p| p.request == Some(token)) else {
+        let Some(proposal) = self.proposal_mut(chunk) else { return false };
+        if proposal.request != Some(token) {
             return false;
-        };
+        }
+
         proposal.request = None;
         proposal.retry_after = now + backoff(proposal.tries);
         true
@@ -366,9 +384,15 @@ impl Membership {
     ) -> Option<Configuration> {
         let chunk = &mut self.chunks[chunk.get()];
         let current = (chunk.number, on);
-        (std::mem::replace(&mut chunk[slot].announced, current) != current).then(|| chunk.configuration())
+        if chunk[slot].announced == current {
+            return None;
+        }
+
+        chunk[slot].announced = current;
+        Some(chunk.configuration())
     }
 
+    /// Records that a replica lacks data, so that it is no longer read and the failure detector drops it.
     pub fn mark_deficient(&mut self, chunk: ChunkIndex, slot: Slot) {
         let replica = &mut self.chunks[chunk.get()][slot];
         replica.deficient = true;
@@ -388,23 +412,28 @@ impl Membership {
 
     /// Marks a replica as deficient because it lost durable writes. Returns true if that was not known.
     pub fn mark_lost_durable(&mut self, chunk: ChunkIndex, slot: Slot) -> bool {
-        let is_new = !std::mem::replace(&mut self.chunks[chunk.get()][slot].lost_durable, true);
-        if is_new {
-            self.mark_deficient(chunk, slot);
+        let replica = &mut self.chunks[chunk.get()][slot];
+        if replica.lost_durable {
+            return false;
         }
-        is_new
+
+        replica.lost_durable = true;
+        self.mark_deficient(chunk, slot);
+        true
     }
 
     /// Clears the marks of replicas that only ran out of space, when recovery restarts. No write completed
-    /// without them and the refused writes will be sent again. The witnesses against them may be in doubt by
-    /// now.
+    /// without them, and the refused writes will be sent again. The other replicas may be in doubt by now, and could then
+    /// no longer justify the drop.
     pub fn forgive_out_of_space(&mut self) {
         Unit::Chunk.count(self.out_of_space.len());
         self.out_of_space.retain(|index| {
             let chunk = &mut self.chunks[index.get()];
             // A replica whose drop has been proposed is outside the intersection, and keeps its mark.
             for slot in chunk.intersection.iter() {
-                chunk[slot].deficient &= !chunk[slot].only_out_of_space;
+                if chunk[slot].only_out_of_space {
+                    chunk[slot].deficient = false;
+                }
             }
             chunk.replicas(chunk.in_sync).any(|replica| replica.deficient && replica.only_out_of_space)
         });

@@ -1,5 +1,20 @@
 //! The nodes and drives that the session knows, and the last known state of each.
 //!
+//! The session updates this state from handshakes, from the drives' responses and from metad's notifications. All
+//! decisions about reading from, waiting for or dropping a replica start from the predicates here:
+//!
+//! | a drive is | if |
+//! | --- | --- |
+//! | *reachable* | its node is connected, and it accepts requests |
+//! | *responsive* | it is reachable, and no response from it has timed out |
+//! | *down* | metad says so |
+//! | *absent* | it is down and not responsive |
+//! | *in doubt* | it may have lost acknowledged writes that were not flushed, as after a power loss |
+//! | *uncompared* | it was mounted after a crash, and may have lost even flushed writes |
+//!
+//! The last two hold for each replica on the drive until that replica has been resynced or compared. Each report of such
+//! a state begins a numbered *episode*, so that a resync from before a second power loss does not count after it.
+//!
 //! Other parts read [`Node`] and [`Drive`] by indexing [`Peers`], which hands out no mutable references to them.
 //! Entries are never removed, so an index stays valid for the life of the session.
 
@@ -53,7 +68,8 @@ pub(crate) struct Drive {
     pub uncompared: bool,
     /// Counts the reports of that mark. A comparison holds only for the episode in which it was made.
     pub uncompared_episode: u64,
-    /// The drive is not sent the durable watermark, because it may lack writes below it.
+    /// The drive is not sent the durable watermark, the version up to which all replicas have flushed, because it may lack
+    /// older writes.
     pub watermark_withheld: bool,
     /// A response from the drive has timed out.
     pub overdue: bool,
@@ -145,6 +161,7 @@ impl Peers {
         self.is_reachable(drive) && !self[drive].in_doubt
     }
 
+    /// Whether the replica's drive is trusted, and the replica is not known to lack data.
     pub fn is_readable(&self, replica: &Replica) -> bool {
         self.is_trusted(replica.drive) && !replica.deficient
     }
@@ -174,7 +191,8 @@ impl Peers {
         node.since = now;
         node.lease_wanted = None;
         node.gone = false;
-        node.process.replace(process).is_some_and(|previous| previous != process)
+        let previous = node.process.replace(process);
+        previous.is_some_and(|previous| previous != process)
     }
 
     pub fn disconnect(&mut self, now: Time, node: NodeIx) {
@@ -196,6 +214,7 @@ impl Peers {
         let hello = open.iter().find(|hello| hello.drive == self[drive].id);
         self.set_serving(now, drive, hello.is_some_and(|hello| hello.serving));
         self.set_uncompared(drive, hello.is_some_and(|hello| hello.uncompared.contains(&branch)));
+
         let drive = &mut self.drives[drive];
         drive.open = hello.is_some();
         drive.failed = hello.is_some_and(|hello| hello.failed);
@@ -206,7 +225,7 @@ impl Peers {
 
     pub fn set_serving(&mut self, now: Time, drive: DriveIx, serving: bool) {
         let drive = &mut self.drives[drive];
-        drive.unavailable_since = (!serving).then(|| drive.unavailable_since.unwrap_or(now));
+        drive.unavailable_since = if serving { None } else { drive.unavailable_since.or(Some(now)) };
         if drive.serving != serving {
             drive.serving = serving;
             drive.since = now;
@@ -243,6 +262,7 @@ impl Peers {
         self.drives[drive].watermark_withheld = false;
     }
 
+    /// Sets the drive's [`retry_after`](Drive::retry_after).
     pub fn back_off(&mut self, drive: DriveIx, until: Time) {
         self.drives[drive].retry_after = until;
     }
