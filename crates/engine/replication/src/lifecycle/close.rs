@@ -1,7 +1,12 @@
 //! Ends a session cleanly: drain, flush, detach.
 //!
-//! Invariant: the session requests a clean detach only after every write is acknowledged and flushed on all
-//! required drives. The next session can then skip reconciliation. A close that takes too long becomes an
+//! A session closes when its node requests that, or when it has no guest (a *maintenance* session) and no work left. It
+//! *drains*, which means that it refuses new requests and waits for the others. It then flushes, and asks metad to
+//! *detach* it from the volume. [`Closer`] leads it through these phases.
+//!
+//! Invariant: the session requests a *clean* detach only after every write is acknowledged and flushed on all
+//! required drives. The next session then skips reconciliation, the search for writes that only some replicas have. With
+//! an unflushed write, a power loss could make the replicas differ unnoticed. A close that takes too long becomes an
 //! unclean detach, which loses nothing that was acknowledged.
 
 use crate::context::{Context, Phase};
@@ -39,6 +44,7 @@ pub(crate) struct Closer {
     deferred_since: Option<Time>,
     /// The final flush has begun.
     flushing: bool,
+    /// The request to detach is outstanding.
     detaching: bool,
     detach_after: Time,
     idle_since: Option<Time>,
@@ -49,19 +55,23 @@ impl Closer {
         self.flushing
     }
 
+    /// Begins to close the session, unless it is already closing.
     pub fn close(&mut self, cx: &mut Context) -> Option<CloseAction> {
         match cx.phase {
             Phase::Serving => {
                 self.drain_began = cx.now;
                 cx.enter(Phase::Draining);
-                return Some(CloseAction::AbortResyncs);
+                Some(CloseAction::AbortResyncs)
             }
-            Phase::Draining | Phase::Detaching | Phase::Closed => {}
+            Phase::Draining | Phase::Detaching | Phase::Closed => None,
             // An unclean detach would make the next session reconcile a branch that was never written to.
-            _ if cx.attached.clean && cx.is_maintenance() => _ = self.deferred_since.get_or_insert(cx.now),
-            _ => return Some(detach_unclean(cx)),
+            _ if cx.attached.clean && cx.is_maintenance() => {
+                self.deferred_since.get_or_insert(cx.now);
+                None
+            }
+            // Recovery has not finished, so the replicas may still differ.
+            _ => Some(detach_unclean(cx)),
         }
-        None
     }
 
     /// Carries out a deferred close once recovery has finished or has taken too long.
@@ -71,13 +81,20 @@ impl Closer {
             self.deferred_since = None;
             return self.close(cx);
         }
-        (cx.is_recovering() && cx.now.since(since) > RECOVERY_TIMEOUT).then(|| detach_unclean(cx))
+        if cx.is_recovering() && cx.now.since(since) > RECOVERY_TIMEOUT {
+            return Some(detach_unclean(cx));
+        }
+        None
     }
 
     /// Closes a maintenance session that has run out of work. `busy` means that another part is working.
     pub fn close_if_idle(&mut self, cx: &mut Context, busy: bool) -> Option<CloseAction> {
-        self.idle_since = (!busy).then(|| self.idle_since.unwrap_or(cx.now));
-        let idle = cx.now.since(self.idle_since?);
+        if busy {
+            self.idle_since = None;
+            return None;
+        }
+        let idle = cx.now.since(*self.idle_since.get_or_insert(cx.now));
+
         let may_return =
             |drive| cx.peers.is_reachable(drive) || (idle < UNREACHABLE_TIMEOUT && !cx.peers.is_down(drive));
         let work_left = cx.members.can_heal(cx.attached.settings.copies, may_return)
@@ -96,26 +113,39 @@ impl Closer {
         if cx.phase == Phase::Draining && cx.now.since(self.drain_began) > DRAIN_TIMEOUT {
             return Some(detach_unclean(cx));
         }
+
         if cx.phase == Phase::Draining && drained && window.is_drained() {
-            cx.flush_dirty |= !std::mem::replace(&mut self.flushing, true);
-            if Bug::CloseUnflushed.fires_if(|| !flusher.all_flushed(cx, window, window.last_seq())) {
-                flusher.assume_flushed(cx, window.version(window.last_seq()));
-            }
-            // The required drives cover both outcomes of an undecided change, so there is no need to wait for
-            // it.
-            if flusher.all_flushed(cx, window, window.last_seq()) {
-                flusher.raise_durable(cx, window);
-                for drive in cx.members.required_drives().collect::<Vec<_>>() {
-                    cx.send_watermarks(drive);
-                }
-                cx.enter(Phase::Detaching);
-            }
+            self.advance_final_flush(cx, window, flusher);
         }
+
         if cx.phase == Phase::Detaching && !self.detaching && cx.now >= self.detach_after {
             self.detaching = true;
-            request_detach(cx, true);
+            let request = MetaRequest::Detach { branch: cx.branch, epoch: cx.epoch, clean: true };
+            cx.call_metad(MetaPurpose::Detach, request);
         }
         None
+    }
+
+    /// Demands a flush of all writes, and enters [`Phase::Detaching`] once it is complete.
+    fn advance_final_flush(&mut self, cx: &mut Context, window: &WriteWindow, flusher: &mut Flusher) {
+        if !self.flushing {
+            self.flushing = true;
+            cx.flush_dirty = true;
+        }
+        if Bug::CloseUnflushed.fires_if(|| !flusher.all_flushed(cx, window, window.last_seq())) {
+            flusher.assume_flushed(cx, window.version(window.last_seq()));
+        }
+
+        // The required drives cover both outcomes of an undecided membership change, so there is no need to wait for it.
+        if !flusher.all_flushed(cx, window, window.last_seq()) {
+            return;
+        }
+
+        flusher.raise_durable(cx, window);
+        for drive in cx.members.required_drives().collect::<Vec<_>>() {
+            cx.send_watermarks(drive);
+        }
+        cx.enter(Phase::Detaching);
     }
 
     /// Schedules another detach request after metad failed to process one.
@@ -125,11 +155,9 @@ impl Closer {
     }
 }
 
-fn request_detach(cx: &mut Context, clean: bool) {
-    cx.call_metad(MetaPurpose::Detach, MetaRequest::Detach { branch: cx.branch, epoch: cx.epoch, clean });
-}
-
+/// Tells metad that the session ends with writes that may be unfinished. The response is not awaited.
 fn detach_unclean(cx: &mut Context) -> CloseAction {
-    request_detach(cx, false);
+    let request = MetaRequest::Detach { branch: cx.branch, epoch: cx.epoch, clean: false };
+    cx.call_metad(MetaPurpose::Detach, request);
     CloseAction::GiveUp
 }

@@ -1,6 +1,9 @@
 //! Creates the replicas of a new or growing volume, and tracks the volume's size
 //! (`docs/internals/consistency.md#resizing`).
 //!
+//! A replica exists once its drive has a *record* of it. A new volume gets its records in the first phase of its first
+//! session, and a growing one while the guest continues. A drive is *in doubt* after it has lost power.
+//!
 //! metad chooses a *placement* for the new chunks, which the session creates in *windows* of [`CREATION_WINDOW`]
 //! chunks. It has every drive create and flush its replica records of the window, and then reports which drives
 //! failed. metad either commits these chunks, or responds with another placement that avoids those drives. If there is
@@ -23,7 +26,7 @@ use proto::bugs::Bug;
 use proto::control::MetaRequest;
 use proto::limits::{CREATION_WINDOW, RESPONSE_TIMEOUT};
 use proto::message::{BranchInfo, ChunkRecord, Request};
-use proto::{ChunkIndex, CommitIndex, Geometry, Span, Time, VolumeLabel};
+use proto::{ChunkIndex, CommitIndex, DriveId, Geometry, Span, Time, VolumeLabel};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -41,17 +44,26 @@ struct Creation {
     drives: BTreeMap<DriveIx, DriveRecords>,
 }
 
+/// One drive's part of a window.
 #[derive(Clone, Debug, Default)]
 struct DriveRecords {
     /// The drive's records, until it has confirmed them.
     unconfirmed: Vec<ChunkRecord>,
     /// The drive's outstanding request is for these records, and not for those of an earlier window.
     in_flight: bool,
+    /// The number of requests that were lost with their connection.
     losses: u8,
     /// When the session tried to end the drive's doubt. The drive counts as failed if that does not succeed in time.
     doubt_examined_at: Option<Time>,
     /// The drive has refused the records, or has stopped responding.
     given_up: bool,
+}
+
+/// The state of one drive's records.
+enum Progress {
+    Confirmed,
+    Waiting,
+    Failed,
 }
 
 impl Creation {
@@ -70,7 +82,7 @@ impl Creation {
                 drives.entry(replica.drive).or_default().unconfirmed.push(record);
             }
         }
-        (!chunks.is_empty()).then_some(Creation { chunks, drives })
+        if chunks.is_empty() { None } else { Some(Creation { chunks, drives }) }
     }
 }
 
@@ -80,6 +92,7 @@ fn is_absent(cx: &Context, drive: DriveIx) -> bool {
     cx.peers[drive].failed || cx.peers[drive].unavailable_since.is_some_and(is_lasting)
 }
 
+/// The progress of a creation or a growth.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Provisioner {
     creation: Option<Creation>,
@@ -130,11 +143,10 @@ impl Provisioner {
 
     /// The geometry that the volume is growing to, once all its chunks are known and committed.
     pub fn committed_growth(&self, cx: &Context) -> Option<Geometry> {
-        self.growing.filter(|geometry| {
-            cx.phase == Phase::Serving
-                && cx.members.end().0 >= geometry.chunks()
-                && self.created_end == cx.members.end()
-        })
+        let geometry = self.growing?;
+        let all_known = cx.members.end().0 >= geometry.chunks();
+        let all_created = self.created_end == cx.members.end();
+        if cx.phase == Phase::Serving && all_known && all_created { Some(geometry) } else { None }
     }
 
     /// The geometry for the drives' records. It runs ahead of the guest's during a growth, and every message
@@ -143,6 +155,7 @@ impl Provisioner {
         self.committed_growth(cx).unwrap_or(cx.geometry)
     }
 
+    /// The description of the volume that each drive stores, from which lost metadata can be rebuilt.
     pub fn branch_info(&self, cx: &Context) -> BranchInfo {
         let relink = cx.relink_to(cx.attached.views.parents.first().copied());
         BranchInfo {
@@ -166,47 +179,64 @@ impl Provisioner {
         let Some(mut creation) = self.creation.take().or_else(|| Creation::new(cx, self.created_end)) else {
             return;
         };
+
         let mut failed = Vec::new();
         let mut finished = true;
         for (&drive, records) in &mut creation.drives {
-            // A drive keeps the doubt of an earlier power loss. If all replicas of a new chunk inherited it, the
-            // running guest would be fenced for a loss that never happened.
-            let in_doubt = cx.is_serving() && cx.peers[drive].in_doubt;
-            if records.unconfirmed.is_empty() && !in_doubt {
-                continue;
-            }
-            let stays_in_doubt =
-                records.doubt_examined_at.is_some_and(|at| cx.now.since(at) > RESPONSE_TIMEOUT);
-            if records.given_up || stays_in_doubt || is_absent(cx, drive) {
-                failed.push(cx.peers[drive].id);
-                continue;
-            }
-            finished = false;
-            let is_busy = cx.rpc.is_pending(drive, |purpose| matches!(purpose, Purpose::Create));
-            if is_busy || !cx.peers.is_reachable(drive) {
-                continue;
-            }
-            if !records.unconfirmed.is_empty() {
-                records.in_flight = true;
-                let chunks = records.unconfirmed.clone();
-                cx.call_drive(drive, Purpose::Create, Request::Create { info: self.branch_info(cx), chunks });
-            } else if records.doubt_examined_at.is_none() {
-                records.doubt_examined_at = Some(cx.now);
-                end_doubt_if_resynced(cx, drive);
+            match self.advance_drive(cx, drive, records) {
+                Progress::Confirmed => {}
+                Progress::Waiting => finished = false,
+                Progress::Failed => failed.push(cx.peers[drive].id),
             }
         }
+
         if finished && self.report.is_none() && cx.now >= self.report_after {
-            // metad may now have these drives' records erased, so they must not be sent again.
-            for (&drive, records) in &mut creation.drives {
-                records.given_up |= failed.contains(&cx.peers[drive].id);
-            }
-            let placement = cx.attached.placement.expect("records are created only for a placement");
-            let chunks = creation.chunks.clone();
-            let request =
-                MetaRequest::Created { branch: cx.branch, epoch: cx.epoch, placement, chunks, failed };
-            self.report = Some(cx.call_metad(MetaPurpose::Created, request));
+            self.report_window(cx, &mut creation, failed);
         }
         self.creation = Some(creation);
+    }
+
+    /// Sends a drive its records, or afterwards the request that ends its doubt, if either is due.
+    fn advance_drive(&self, cx: &mut Context, drive: DriveIx, records: &mut DriveRecords) -> Progress {
+        // A drive keeps the doubt of an earlier power loss. If all replicas of a new chunk inherited it, the
+        // running guest would be fenced for a loss that never happened.
+        let in_doubt = cx.is_serving() && cx.peers[drive].in_doubt;
+        if records.unconfirmed.is_empty() && !in_doubt {
+            return Progress::Confirmed;
+        }
+
+        let stays_in_doubt = records.doubt_examined_at.is_some_and(|at| cx.now.since(at) > RESPONSE_TIMEOUT);
+        if records.given_up || stays_in_doubt || is_absent(cx, drive) {
+            return Progress::Failed;
+        }
+
+        let is_busy = cx.rpc.is_pending(drive, |purpose| matches!(purpose, Purpose::Create));
+        if is_busy || !cx.peers.is_reachable(drive) {
+            return Progress::Waiting;
+        }
+
+        if !records.unconfirmed.is_empty() {
+            records.in_flight = true;
+            let chunks = records.unconfirmed.clone();
+            cx.call_drive(drive, Purpose::Create, Request::Create { info: self.branch_info(cx), chunks });
+        } else if records.doubt_examined_at.is_none() {
+            records.doubt_examined_at = Some(cx.now);
+            end_doubt_if_resynced(cx, drive);
+        }
+        Progress::Waiting
+    }
+
+    /// Tells metad that all drives of the window have their records, except for the `failed` ones.
+    fn report_window(&mut self, cx: &mut Context, creation: &mut Creation, failed: Vec<DriveId>) {
+        // metad may now have these drives' records erased, so they must not be sent again.
+        for (&drive, records) in &mut creation.drives {
+            records.given_up |= failed.contains(&cx.peers[drive].id);
+        }
+
+        let placement = cx.attached.placement.expect("records are created only for a placement");
+        let chunks = creation.chunks.clone();
+        let request = MetaRequest::Created { branch: cx.branch, epoch: cx.epoch, placement, chunks, failed };
+        self.report = Some(cx.call_metad(MetaPurpose::Created, request));
     }
 
     fn records_of(&mut self, drive: DriveIx) -> Option<&mut DriveRecords> {
@@ -215,7 +245,10 @@ impl Provisioner {
 
     /// Handles a drive's confirmation of its records.
     pub fn batch_created(&mut self, cx: &mut Context, drive: DriveIx) {
-        if let Some(records) = self.records_of(drive).filter(|records| records.in_flight) {
+        // A late confirmation of the previous window would have this one committed without its records.
+        if let Some(records) = self.records_of(drive)
+            && records.in_flight
+        {
             *records = DriveRecords::default();
         }
         cx.dirty = true;
@@ -223,7 +256,9 @@ impl Provisioner {
 
     /// Handles a request without confirmation. A lost one is sent again, whereas a refusal fails the drive.
     pub fn batch_failed(&mut self, drive: DriveIx, refused: bool) {
-        if let Some(records) = self.records_of(drive).filter(|records| records.in_flight) {
+        if let Some(records) = self.records_of(drive)
+            && records.in_flight
+        {
             records.in_flight = false;
             records.losses += 1;
             records.given_up |= refused || records.losses == LOSSES_MAX;
@@ -259,13 +294,17 @@ impl Provisioner {
     /// Handles metad's response to the report, once its configurations are adopted. `placement` is `None` if all
     /// chunks are committed.
     pub fn decided(&mut self, cx: &mut Context, placement: Option<u32>) {
-        let unchanged = std::mem::replace(&mut cx.attached.placement, placement) == placement;
+        let unchanged = cx.attached.placement == placement;
+        cx.attached.placement = placement;
+
         let incomplete = self.creation.as_ref().is_some_and(|last| self.created_end.0 < last.chunks.end);
-        self.reset_creation(placement.and_then(|_| Creation::new(cx, self.created_end)));
+        let next_window = if placement.is_some() { Creation::new(cx, self.created_end) } else { None };
+        self.reset_creation(next_window);
         if unchanged && incomplete {
             // Too few drives created their records, and metad has no others. They may succeed later.
             self.report_after = cx.now + PLACEMENT_RETRY;
         }
+
         if cx.phase == Phase::Creating && self.creation.is_none() {
             // Any further placement belongs to a growth, which metad announces together with the new size.
             cx.attached.placement = None;
@@ -286,14 +325,17 @@ impl Provisioner {
             return;
         }
         self.size_as_of = index;
+
         if geometry.size > cx.geometry.size {
             self.growing = Some(geometry);
             if self.creation.is_none() {
                 cx.attached.placement = placement;
             }
             cx.dirty = true;
-            return self.finish_growth(cx);
+            self.finish_growth(cx);
+            return;
         }
+
         if self.is_growing() {
             self.end_growth(cx);
         }
@@ -318,35 +360,48 @@ impl Provisioner {
 
     /// Completes the growth if it is ready, or else requests the missing configurations or size updates.
     fn finish_growth(&mut self, cx: &mut Context) {
-        let Some(geometry) = self.growing.filter(|_| cx.phase == Phase::Serving) else { return };
-        if self.committed_growth(cx).is_some() {
-            let mut recorded = true;
-            for drive in cx.peers.drives() {
-                let needed = cx.members.is_required(drive) && !Bug::GrowBeforeSizeRecorded.fires();
-                recorded &= !needed || self.ensure_size_recorded(cx, drive);
+        let Some(geometry) = self.growing else { return };
+        if cx.phase != Phase::Serving {
+            return;
+        }
+
+        if self.committed_growth(cx).is_none() {
+            if cx.members.end().0 < geometry.chunks() {
+                self.look_up_from(cx, cx.members.end(), geometry);
+            } else if cx.attached.placement.is_none() {
+                self.look_up_from(cx, self.created_end, geometry);
             }
-            if recorded {
-                self.end_growth(cx);
-                cx.geometry = geometry;
-                cx.emit(Effect::Resized { geometry });
+            return;
+        }
+
+        // The guest must not write beyond the size that the drives would restore. All of them are updated at once.
+        let mut all_recorded = true;
+        for drive in cx.peers.drives() {
+            if cx.members.is_required(drive) && !Bug::GrowBeforeSizeRecorded.fires() {
+                all_recorded &= self.ensure_size_recorded(cx, drive);
             }
-        } else if cx.members.end().0 < geometry.chunks() {
-            self.look_up_from(cx, cx.members.end(), geometry);
-        } else if cx.attached.placement.is_none() {
-            self.look_up_from(cx, self.created_end, geometry);
+        }
+        if all_recorded {
+            self.end_growth(cx);
+            cx.geometry = geometry;
+            cx.emit(Effect::Resized { geometry });
         }
     }
 
     /// Asks metad for the configurations of one window, unless the previous lookup is still under way.
     fn look_up_from(&mut self, cx: &mut Context, first: ChunkIndex, geometry: Geometry) {
         let is_repeated = self.looked_up.is_some_and(|(from, at)| from == first && cx.now < at + backoff(2));
-        let is_own = |purpose: &MetaPurpose| matches!(purpose, MetaPurpose::Chunks(chunks) if chunks.first() == Some(&first));
-        if !is_repeated && !cx.rpc.metad_calls().any(is_own) {
-            self.looked_up = Some((first, cx.now));
-            cx.look_up_chunks(
-                (first.0..geometry.chunks().min(first.0 + CREATION_WINDOW)).map(ChunkIndex).collect(),
-            );
+        let is_own = |purpose: &MetaPurpose| match purpose {
+            MetaPurpose::Chunks(chunks) => chunks.first() == Some(&first),
+            _ => false,
+        };
+        if is_repeated || cx.rpc.metad_calls().any(is_own) {
+            return;
         }
+
+        self.looked_up = Some((first, cx.now));
+        let end = geometry.chunks().min(first.0 + CREATION_WINDOW);
+        cx.look_up_chunks((first.0..end).map(ChunkIndex).collect());
     }
 
     /// Forgets the growth, without waiting for an outstanding response from metad.
@@ -362,6 +417,7 @@ impl Provisioner {
         if cx.peers[drive].recorded_size == size {
             return true;
         }
+
         let pending = cx.rpc.is_pending(drive, |purpose| matches!(purpose, Purpose::Size(_)));
         if !pending && cx.peers.is_reachable(drive) && cx.now >= self.size_sent_at[drive] + SIZE_RETRY {
             self.size_sent_at[drive] = cx.now;

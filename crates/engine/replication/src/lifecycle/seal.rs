@@ -1,5 +1,10 @@
 //! Seals a generation for a snapshot (`docs/internals/consistency.md#snapshots`).
 //!
+//! Every write carries the number of a *generation*, and a snapshot consists of all generations up to one. To *seal* that
+//! generation is to make sure that it has every completed write, and will get no further one. It is *drained* once none of
+//! its writes is in flight. metad requests a seal through the volume's *views*: its list of the current generation, the
+//! snapshots and the seal in progress.
+//!
 //! The session pauses writes, waits until everything sent is acknowledged and flushed, continues in the next
 //! generation, and reports the seal to metad. In a *group* snapshot of several volumes, each session stays
 //! paused until metad has seen all of them drained, or has aborted the seal.
@@ -24,12 +29,14 @@ use proto::bugs::Bug;
 use proto::control::MetaRequest;
 use proto::{BranchViews, CommitIndex, Generation, Span, Time};
 
+/// The longest time for which a guest's writes wait for the drain.
 const MAX_PAUSE: Span = Span::millis(250);
 /// The delay after a pause that did not complete the seal.
 const RETRY_INTERVAL: Span = Span::millis(200);
 /// The interval between two requests to metad, and between two checks for obstacles.
 const POLL_INTERVAL: Span = Span::millis(50);
 
+/// The stages of a seal.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 enum Step {
     #[default]
@@ -54,6 +61,7 @@ pub(crate) enum Action {
     Finish,
 }
 
+/// The seal in progress, and the session's requests to metad about the views.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Seal {
     step: Step,
@@ -78,6 +86,7 @@ pub(crate) struct Seal {
     announced: CommitIndex,
     /// There is reason to believe that the known views are outdated.
     refresh_wanted: bool,
+    /// A request to metad is outstanding.
     requesting: bool,
     request_after: Time,
 }
@@ -97,6 +106,7 @@ impl Seal {
         self.is_active() || self.has_unreported_drain(cx) || self.announced > cx.attached.views.index
     }
 
+    /// Whether no resync may begin now, because the change of generation would abort it.
     pub fn blocks_resync(&self) -> bool {
         self.pauses_writes() || matches!(self.step, Step::Preflushing(_))
     }
@@ -126,6 +136,7 @@ impl Seal {
         }
     }
 
+    /// Holds back a write until the pause has ended.
     pub fn pause(&mut self, op: OpId) {
         assert!(self.pauses_writes(), "the write would wait for the end of a pause that has not begun");
         self.paused.push(op);
@@ -250,18 +261,17 @@ impl Seal {
     /// Advances the seal until it must wait or needs the session's help.
     pub fn advance(&mut self, cx: &mut Context, window: &WriteWindow, flusher: &Flusher) -> Option<Action> {
         match self.step {
-            Step::Waiting(until) if cx.now >= until && Bug::SealMissesWrite.fires() => {
-                return Some(Action::Finish);
-            }
+            Step::Waiting(until) if cx.now >= until && Bug::SealMissesWrite.fires() => Some(Action::Finish),
             // Resync attempts continue during the wait, because they may be what removes the obstacle.
             Step::Waiting(until) if cx.now >= until && !is_obstructed(cx, window) => {
                 self.step = Step::Preflushing(window.last_seq());
                 cx.flush_dirty = true;
-                return Some(Action::AbortResyncs);
+                Some(Action::AbortResyncs)
             }
             // A pause would now only stall the guest until its deadline.
             Step::Preflushing(_) if is_obstructed(cx, window) => {
-                self.step = Step::Waiting(cx.now + POLL_INTERVAL)
+                self.step = Step::Waiting(cx.now + POLL_INTERVAL);
+                None
             }
             Step::Preflushing(up_to) if flusher.all_flushed(cx, window, up_to) => {
                 self.step = Step::Draining;
@@ -269,21 +279,27 @@ impl Seal {
                 self.paused_seq = window.last_seq();
                 cx.flush_dirty = true;
                 // If the guest has written nothing since the preflush, the pause ends within this event.
-                return self.advance(cx, window, flusher);
+                self.advance_drain(cx, window, flusher)
             }
-            Step::Draining => {
-                let obstructed = is_obstructed(cx, window);
-                if !obstructed && window.is_drained() && flusher.all_flushed(cx, window, window.last_seq()) {
-                    return Some(Action::Finish);
-                } else if obstructed || cx.now >= self.deadline() {
-                    // The guest takes precedence. Nothing has been reported, so the old generation can continue.
-                    self.resume(cx, Step::Waiting(cx.now + RETRY_INTERVAL));
-                } else {
-                    // The last write may just have finished, and only then is the final flush demanded.
-                    cx.flush_dirty = true;
-                }
-            }
-            _ => {}
+            Step::Draining => self.advance_drain(cx, window, flusher),
+            _ => None,
+        }
+    }
+
+    /// Ends the pause if the generation is complete, or if it cannot be completed in time.
+    fn advance_drain(&mut self, cx: &mut Context, window: &WriteWindow, flusher: &Flusher) -> Option<Action> {
+        // Without the flush, a power loss could take a completed write out of the snapshot.
+        let obstructed = is_obstructed(cx, window);
+        if !obstructed && window.is_drained() && flusher.all_flushed(cx, window, window.last_seq()) {
+            return Some(Action::Finish);
+        }
+
+        if obstructed || cx.now >= self.deadline() {
+            // The guest takes precedence. Nothing has been reported, so the old generation can continue.
+            self.resume(cx, Step::Waiting(cx.now + RETRY_INTERVAL));
+        } else {
+            // The last write may just have finished, and only then is the final flush demanded.
+            cx.flush_dirty = true;
         }
         None
     }
@@ -312,6 +328,7 @@ impl Seal {
         }
     }
 
+    /// Enters a step in which writes are not paused.
     fn resume(&mut self, cx: &mut Context, next: Step) {
         if self.pauses_writes() {
             cx.notice(Notice::WritesPaused {
@@ -359,8 +376,10 @@ impl Seal {
         let awaiting_group = self.awaiting_group_since().is_some();
         let report = if self.step == Step::Confirming || (awaiting_group && !self.reported) {
             Some(self.generation)
+        } else if self.has_unreported_drain(cx) {
+            Some(self.drained)
         } else {
-            self.has_unreported_drain(cx).then_some(self.drained)
+            None
         };
 
         // The response to a report carries the views too. A group's member polls for them, so that a lost
@@ -379,12 +398,15 @@ impl Seal {
         self.request_after = Time::NEVER;
     }
 
+    /// Asserts the module's invariants.
     pub fn check(&self, cx: &Context, window: &WriteWindow) {
         let seeded = Bug::SealMissesWrite.is_enabled();
         let drained = window.is_drained_up_to(self.drained);
         assert!(seeded || drained, "a drained generation has a write in flight");
+
         let stopped = self.awaiting_group_since().is_some() || cx.phase == Phase::Closed;
         assert!(stopped || cx.generation > self.drained, "the current generation is already drained");
+
         let nothing_sent = window.last_seq() == self.paused_seq;
         assert!(!self.pauses_writes() || nothing_sent, "a write was sent during the pause");
         assert!(self.pauses_writes() || self.paused.is_empty(), "writes are still paused after the pause");
