@@ -182,7 +182,7 @@ impl Core {
         self.notices.push_back(Notice::BecameLeader);
     }
 
-    /// Stops acting as the leader. The nodes that were waiting here are told to try again.
+    /// Stops acting as the leader. The nodes that were waiting here get a response that makes them try again.
     pub(crate) fn step_down(&mut self) {
         self.leader = false;
         self.internal.clear();

@@ -103,8 +103,8 @@ impl Chunks {
 
     /// Decodes all chunks of one page. The result is empty if the page does not exist.
     pub fn page(&self, page: u32) -> Vec<(ChunkIndex, Configuration)> {
-        let Some(p) = self.pages.get(page as usize) else { return Vec::new() };
-        (page * PAGE_CHUNKS..).map(ChunkIndex).zip(p.encoded.iter()).collect()
+        let Some(stored) = self.pages.get(page as usize) else { return Vec::new() };
+        (page * PAGE_CHUNKS..).map(ChunkIndex).zip(stored.encoded.iter()).collect()
     }
 
     /// Returns the number of chunks in one page that are created but unhealthy.
@@ -170,7 +170,7 @@ impl Chunks {
         (0..self.pages())
             .filter(|p| self.page_unhealthy(*p) > 0)
             .flat_map(|p| self.page(p))
-            .filter(|(_, c)| c.number > ConfigNumber(0) && !is_healthy(c, self.copies))
+            .filter(|(_, config)| config.number > ConfigNumber(0) && !is_healthy(config, self.copies))
     }
 
     /// Replaces the configurations of existing chunks. Returns the pages that changed.

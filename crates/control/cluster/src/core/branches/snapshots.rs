@@ -35,7 +35,10 @@ impl MetaState {
 
     /// Returns the index of a branch's snapshots, unless it has none or has been erased.
     pub(crate) fn snapshot_sets(&self, branch: BranchId) -> Option<&BranchSnapshots> {
-        self.index.by_branch.get(&branch).filter(|_| !self.snapshots.is_erased(branch))
+        if self.snapshots.is_erased(branch) {
+            return None;
+        }
+        self.index.by_branch.get(&branch)
     }
 
     /// Returns the visible snapshot of a volume that is protected for the longest time after the date `at`, and the date

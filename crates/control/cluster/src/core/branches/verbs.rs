@@ -313,10 +313,14 @@ impl MetaState {
     /// The session is opened in this same command and delivered through the watch stream, which saves two
     /// Raft round trips. If no node qualifies, the planner assigns one later.
     pub(crate) fn assign_creator(&mut self, at: u64, branch: BranchId, plan: &Plan) {
-        let load = |n: &NodeId| self.index.assigned.get(n).map_or(0, BTreeSet::len);
-        let drives = plan.chunks.first().into_iter().flat_map(|g| &plan.groups[usize::from(*g)]);
-        let nodes = drives.filter(|d| !self.drive_down(**d)).map(|d| self.drives[d].node);
-        let creator = nodes.filter(|n| load(n) < ASSIGNED_MAX_AWAITED).min_by_key(load);
+        let load = |node: &NodeId| self.index.assigned.get(node).map_or(0, BTreeSet::len);
+        let drives = match plan.chunks.first() {
+            Some(group) => plan.groups[usize::from(*group)].as_slice(),
+            None => &[],
+        };
+        let nodes =
+            drives.iter().filter(|drive| !self.drive_down(**drive)).map(|drive| self.drives[drive].node);
+        let creator = nodes.filter(|node| load(node) < ASSIGNED_MAX_AWAITED).min_by_key(load);
         self.set_assigned(branch, creator);
         let Some(node) = creator else { return };
 
@@ -337,6 +341,7 @@ impl MetaState {
         let row = self.branches.get_mut(&branch).expect("the caller looked it up");
         let old = std::mem::replace(&mut row.session, session);
         let volume = row.volume;
+
         let is_guest =
             |session: Option<Session>| session.is_some_and(|session| session.kind == SessionKind::Guest);
         if is_guest(old) || is_guest(session) {
@@ -345,6 +350,7 @@ impl MetaState {
         if is_guest(session) {
             self.announce(Fact::GuestAttached(branch));
         }
+
         if let Some(old) = old {
             index::remove(&mut self.index.sessions, old.node, branch);
         }
@@ -458,9 +464,8 @@ impl MetaState {
             let nodes: BTreeSet<NodeId> = config.in_sync().map(|member| member.location.node).collect();
             config.number.0 > 0 && nodes.len() >= minimum as usize
         };
-        if row.min_in_force < minimum
-            && self.index.layouts.of(branch).all(|(layout, _)| meets(layout.example()))
-        {
+        let is_raised = row.min_in_force < minimum;
+        if is_raised && self.index.layouts.of(branch).all(|(layout, _)| meets(layout.example())) {
             row.min_in_force = minimum;
             self.settings_changed(branch);
         }
@@ -479,9 +484,11 @@ impl MetaState {
         }
     }
 
+    /// Numbers the branch's new settings, and has the leader notify its session.
     fn settings_changed(&mut self, branch: BranchId) {
         self.branches.get_mut(&branch).expect("the caller looked it up").settings_revision += 1;
-        // The session receives the settings with the response to any lookup.
+        // There is no update for settings. The session receives them with the response to any lookup of chunks, so it
+        // is made to look up the first one.
         self.record_change(Change::Chunks(branch, vec![ChunkIndex(0)]));
     }
 }

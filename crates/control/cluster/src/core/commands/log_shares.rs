@@ -81,7 +81,7 @@ impl MetaState {
             return None;
         }
 
-        // The name itself may contain `@`, so it is tried both with and without the part that may be a host.
+        // The record may or may not name a host after the caller.
         let without_host = caller.rsplit_once('@').map(|(name, _)| name);
         for name in [Some(caller), without_host].into_iter().flatten() {
             match name.split_once('/') {

@@ -690,8 +690,15 @@ impl MetaState {
     fn note_outdated(&mut self, branch: BranchId, tally: &Tally) {
         let is_found = tally.stale.keys().any(|(_, cause)| cause.0 == ChangeCause::LostFlushed);
         let is_healed = !tally.in_sync.is_empty() && self.chunks[&branch].unhealthy() == 0;
+
+        // While the flag is set, resyncs compare all snapshots. Otherwise a later session, as after a migration, would
+        // promote the replica unrepaired.
         let row = self.branches.get_mut(&branch).expect("the caller has looked it up");
-        row.has_outdated = is_found || (row.has_outdated && !is_healed);
+        if is_found {
+            row.has_outdated = true;
+        } else if is_healed {
+            row.has_outdated = false;
+        }
     }
 
     fn log_tally(&mut self, at: u64, branch: BranchId, tally: Tally) {

@@ -283,7 +283,8 @@ impl MetaState {
         Ok(())
     }
 
-    /// Checks that each drive which is due to be told a branch's retained generations stores that branch.
+    /// Checks that each drive with a pending retention list stores the list's branch. That list names the generations
+    /// to keep.
     fn verify_pending_lists(&self, derived: &Index) -> Result<(), LoadError> {
         let stores_branch = |(drive, branch): &(DriveId, BranchId)| {
             derived.uses.get(drive).is_some_and(|uses| uses.contains_key(branch))

@@ -140,7 +140,7 @@ impl MetaState {
         let generation = row.generation;
         let is_drained = row.is_cleanly_detached();
         row.generation = Generation(generation.0 + 1);
-        // Only the member of a group stays drained while it waits. Any other seal is then complete.
+        // `drained` is only for the member of a group, which may have to wait for the others.
         row.sealing = Some(Seal { generation, group, drained: is_drained && group.is_some() });
 
         let policy = match owner {
