@@ -10,7 +10,7 @@
 
 use crate::core::commands::answer::{AdminResponse, Response};
 use crate::core::commands::command::Command;
-use crate::core::commands::log_shares::{FULL_SHARES, LogShares};
+use crate::core::commands::log_allowances::{FULL_ALLOWANCES, LogAllowances};
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::state::MetaState;
 use crate::stored::{AuditAppend, AuditHead};
@@ -100,7 +100,7 @@ impl MetaState {
         let time_ms = entry.time_ms;
         self.push_audit(entry, project);
         if self.audit_head.length.is_multiple_of(TRIM_INTERVAL)
-            && self.audit_records.len() > RECORDS_MAX / FULL_SHARES
+            && self.audit_records.len() > RECORDS_MAX / FULL_ALLOWANCES
         {
             self.trim_audit(time_ms, RECORDS_MAX);
         }
@@ -170,18 +170,18 @@ impl MetaState {
     /// Returns the numbers of the records that exceed an allowance. If there are any, the latest trim record is added,
     /// because it vouches for records that are about to go.
     fn expired_audit_records(&self, max: usize) -> Vec<u64> {
-        let mut shares = LogShares::default();
+        let mut allowances = LogAllowances::default();
         let mut latest_trim = None;
         for (number, record) in &self.audit_records {
             if record.action == TRIM && record.result == schema::audit::OK {
                 latest_trim = Some(*number);
             } else {
-                shares.insert(&record.project, *number);
+                allowances.insert(&record.project, *number);
             }
         }
 
         let mut expired = Vec::new();
-        while let Some(number) = shares.pop_surplus(max) {
+        while let Some(number) = allowances.pop_surplus(max) {
             expired.push(number);
         }
         if !expired.is_empty()

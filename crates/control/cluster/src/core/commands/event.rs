@@ -87,7 +87,7 @@ impl Apply for EventLog {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::commands::log_shares::FULL_SHARES;
+    use crate::core::commands::log_allowances::FULL_ALLOWANCES;
     use crate::stored::Requester;
     use crate::testing::World;
 
@@ -107,7 +107,7 @@ mod tests {
             );
         }
         let count = |project: &str| state.events().values().filter(|event| event.project == project).count();
-        assert_eq!(["", "prod", "ci"].map(count), [before + 1, 1, EVENTS_MAX / FULL_SHARES]);
+        assert_eq!(["", "prod", "ci"].map(count), [before + 1, 1, EVENTS_MAX / FULL_ALLOWANCES]);
         assert_eq!(MetaState::load(state.rows()).unwrap().index.events, state.index.events);
     }
 }

@@ -8,7 +8,7 @@ pub mod audit;
 pub mod command;
 pub(crate) mod dedup;
 pub mod event;
-pub(crate) mod log_shares;
+pub(crate) mod log_allowances;
 pub mod op;
 pub mod validate;
 

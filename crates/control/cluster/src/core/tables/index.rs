@@ -11,7 +11,7 @@
 //! table no longer returns them.
 
 use crate::core::branches::layouts::{LayoutRuns, Layouts, count_replicas};
-use crate::core::commands::log_shares::LogShares;
+use crate::core::commands::log_allowances::LogAllowances;
 use crate::stored::Snapshot;
 use crate::stored::move_job::MoveKind;
 use proto::work::ViewMap;
@@ -43,7 +43,7 @@ pub struct Index {
     pub(crate) node_names: BTreeMap<String, NodeId>,
     /// The request IDs of cached responses, by the caller's project and in order of arrival. No inner map is empty.
     pub(crate) responses: BTreeMap<Option<String>, BTreeMap<u64, RequestId>>,
-    pub(crate) events: LogShares,
+    pub(crate) events: LogAllowances,
     /// Replica counts by drive and branch, including replicas whose records do not exist yet.
     pub uses: BTreeMap<DriveId, BTreeMap<BranchId, u32>>,
     /// Replica counts by drive.

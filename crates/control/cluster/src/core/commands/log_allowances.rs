@@ -10,15 +10,15 @@ use proto::names::project_of;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The number of projects that can use their whole allowance at once. Beyond that, the largest gives way.
-pub(super) const FULL_SHARES: usize = 5;
+pub(super) const FULL_ALLOWANCES: usize = 5;
 /// Takes the place of the project for callers that are anonymous or no longer exist. No project can have this name.
 const UNKNOWN_CALLERS: &str = "(unknown)";
 
 /// The numbers of a log's entries, by project. No set is empty.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct LogShares(BTreeMap<String, BTreeSet<u64>>);
+pub(crate) struct LogAllowances(BTreeMap<String, BTreeSet<u64>>);
 
-impl LogShares {
+impl LogAllowances {
     pub(crate) fn insert(&mut self, project: &str, number: u64) {
         self.0.entry(project.into()).or_default().insert(number);
     }
@@ -51,7 +51,7 @@ impl LogShares {
         let projects = || self.0.iter().filter(|(project, _)| !project.is_empty());
         let total: usize = projects().map(|(_, numbers)| numbers.len()).sum();
         let (largest, numbers) = projects().max_by_key(|(_, numbers)| numbers.len())?;
-        (numbers.len() > max / FULL_SHARES || total > max).then_some(largest)
+        (numbers.len() > max / FULL_ALLOWANCES || total > max).then_some(largest)
     }
 }
 
@@ -110,16 +110,16 @@ mod tests {
 
     #[test]
     fn many_busy_projects_share_their_room_and_displace_no_quiet_one() {
-        let mut shares = LogShares::default();
-        shares.insert("quiet", 0);
-        (1..=100).for_each(|number| shares.insert("", number));
+        let mut allowances = LogAllowances::default();
+        allowances.insert("quiet", 0);
+        (1..=100).for_each(|number| allowances.insert("", number));
         for number in 101..1000 {
-            shares.insert(&format!("p{}", number % 9), number);
-            while let Some(dropped) = shares.pop_surplus(100) {
+            allowances.insert(&format!("p{}", number % 9), number);
+            while let Some(dropped) = allowances.pop_surplus(100) {
                 assert!(dropped > 100);
             }
         }
-        assert!((0..9).all(|project| shares.0[&format!("p{project}")].len() == 11));
+        assert!((0..9).all(|project| allowances.0[&format!("p{project}")].len() == 11));
     }
 
     #[test]
