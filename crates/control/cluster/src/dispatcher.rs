@@ -19,8 +19,8 @@ use schema::refusal::{AdminRefusal, RecordRefusal};
 use schema::request::Request;
 use std::collections::BTreeMap;
 
-/// How often a change is planned while the backup daemons keep changing the rows that it depends on.
-const PLANS_MAX: u32 = 50;
+/// How often a change is built while the backup daemons keep changing the rows that it depends on.
+const TRANSACTIONS_MAX: u32 = 50;
 /// The interval at which a call checks whether the drives have ruled out a rollback of the metadata.
 const ROLLBACK_POLL: Span = Span::millis(20);
 
@@ -29,9 +29,9 @@ struct OpenCall {
     call: Call,
     /// Whether its handler has run.
     has_started: bool,
-    /// The number of plans that it has proposed.
-    plans: u32,
-    /// Whether it waits for the result of another call's plan.
+    /// The number of transactions that it has proposed.
+    transactions: u32,
+    /// Whether it waits for the result of another call's transaction.
     is_queued: bool,
     /// The result of its command, once that has succeeded.
     output: Option<AdminResponse>,
@@ -49,7 +49,7 @@ pub(crate) struct OpenCalls {
     open: BTreeMap<Token, OpenCall>,
     /// The calls to continue after each event and at the given time, oldest first.
     waiting: Vec<(Token, Time)>,
-    latest_plan: Option<Proposal>,
+    latest_transaction: Option<Proposal>,
 }
 
 impl OpenCalls {
@@ -111,7 +111,7 @@ impl Service {
             caller: self.core.callers.get(&token).cloned(),
             request,
         };
-        let open = OpenCall { call, has_started: false, plans: 0, is_queued: false, output: None };
+        let open = OpenCall { call, has_started: false, transactions: 0, is_queued: false, output: None };
         self.calls.open.insert(token, open);
         self.advance(state, token);
     }
@@ -154,9 +154,10 @@ impl Service {
         if open.output.is_none() && !self.core.leader {
             return self.core.respond_not_leader(token);
         }
-        let is_plan_in_flight = self.calls.latest_plan.is_some_and(|plan| self.core.is_pending(plan));
-        // A plan may visit every volume, so a queued call does not make one after each event only to discard it.
-        if open.is_queued && is_plan_in_flight {
+        let is_transaction_in_flight =
+            self.calls.latest_transaction.is_some_and(|transaction| self.core.is_pending(transaction));
+        // A transaction may visit every volume, so a queued call does not make one after each event only to discard it.
+        if open.is_queued && is_transaction_in_flight {
             self.calls.waiting.push((token, Time::NEVER));
             self.calls.open.insert(token, open);
             return;
@@ -170,17 +171,17 @@ impl Service {
             Ok(Reply::Propose(op)) => {
                 self.core.propose_for_admin(token, open.call.id, op);
             }
-            // Each change is planned on the result of the previous one. For example, no policy can be added to a
+            // Each change is built on the result of the previous one. For example, no policy can be added to a
             // repository that is being removed.
-            Ok(Reply::Plan(_)) if is_plan_in_flight => {
+            Ok(Reply::Transaction(_)) if is_transaction_in_flight => {
                 open.is_queued = true;
                 self.calls.waiting.push((token, Time::NEVER));
             }
-            Ok(Reply::Plan(op)) => {
+            Ok(Reply::Transaction(op)) => {
                 let proposal = self.core.propose_for_admin(token, open.call.id, op);
                 if !open.call.is_dry_run {
-                    open.plans += 1;
-                    self.calls.latest_plan = Some(proposal);
+                    open.transactions += 1;
+                    self.calls.latest_transaction = Some(proposal);
                 }
             }
             Ok(Reply::Wait(until)) => self.calls.waiting.push((token, until)),
@@ -233,8 +234,10 @@ impl Service {
         }
         let reply = (handler.start)(&mut self.features, &mut Context { state, core: &mut self.core }, call)?;
         match &reply {
-            Reply::Plan(_) if open.plans == PLANS_MAX => return Err(AdminRefusal::OutcomeUnknown),
-            Reply::Propose(op) | Reply::Plan(op) => op.check_proposal(&self.view(state))?,
+            Reply::Transaction(_) if open.transactions == TRANSACTIONS_MAX => {
+                return Err(AdminRefusal::OutcomeUnknown);
+            }
+            Reply::Propose(op) | Reply::Transaction(op) => op.check_proposal(&self.view(state))?,
             _ => {}
         }
         Ok(reply)
@@ -247,8 +250,8 @@ impl Service {
             return self.core.respond_to_admin(token, result);
         };
         match result {
-            // The handler runs again, and makes a new plan.
-            Err(AdminRefusal::Record(RecordRefusal::Conflict { .. })) if open.plans > 0 => {}
+            // The handler runs again, and makes a new transaction.
+            Err(AdminRefusal::Record(RecordRefusal::Conflict { .. })) if open.transactions > 0 => {}
             Ok(AdminResponse::DryRunPassed) | Err(_) => return self.core.respond_to_admin(token, result),
             Ok(output) => open.output = Some(output),
         }

@@ -82,7 +82,7 @@ pub(crate) enum Reply<R> {
     Propose(Op),
     /// Like `Propose`, for a command that depends on the versions of rows. Only one is in flight at a time. After a
     /// conflict, the handler runs again and builds a new command.
-    Plan(Op),
+    Transaction(Op),
     /// Runs the handler again after each event, and at this time at the latest.
     Wait(Time),
     /// Like `Wait`, but restarts [`Call::since`], because the obstacle has a timeout of its own.
@@ -104,7 +104,7 @@ impl<R: prost::Name> Reply<R> {
         match self {
             Reply::Now(message) => Reply::Now(Any::of(&message)),
             Reply::Propose(op) => Reply::Propose(op),
-            Reply::Plan(op) => Reply::Plan(op),
+            Reply::Transaction(op) => Reply::Transaction(op),
             Reply::Wait(until) => Reply::Wait(until),
             Reply::Suspend(until) => Reply::Suspend(until),
             Reply::Later => Reply::Later,

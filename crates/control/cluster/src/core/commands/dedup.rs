@@ -55,7 +55,7 @@ impl MetaState {
             Response::Admin(Ok(AdminResponse::Message(result))) => Some(Cached::Result(result.clone())),
             Response::Admin(Ok(_)) => None,
             // The leader will propose another command under the same request ID, which must then be applied.
-            Response::Admin(Err(refusal)) if command.op.is_replanned_after(refusal) => return,
+            Response::Admin(Err(refusal)) if command.op.is_retried_after(refusal) => return,
             Response::Admin(Err(refusal)) => {
                 // Only the text is stored, in which the names of other projects can no longer be found.
                 let mut refusal = refusal.clone();

@@ -61,7 +61,7 @@ pub trait Apply: prost::Name + Default + PartialEq + fmt::Debug + 'static {
     }
 
     /// Returns whether the leader answers this refusal with a new command under the same request ID. It is then not cached.
-    fn is_replanned_after(&self, _refusal: &AdminRefusal) -> bool {
+    fn is_retried_after(&self, _refusal: &AdminRefusal) -> bool {
         false
     }
 
@@ -99,7 +99,7 @@ pub trait DynApply: std::any::Any + fmt::Debug + Send + Sync {
     fn apply(&self, state: &mut MetaState, at: u64) -> Response;
     fn level(&self) -> FeatureLevel;
     fn check_proposal(&self, view: &View) -> Result<(), AdminRefusal>;
-    fn is_replanned_after(&self, refusal: &AdminRefusal) -> bool;
+    fn is_retried_after(&self, refusal: &AdminRefusal) -> bool;
     fn request_text(&self, state: &MetaState) -> Option<String>;
     fn audit_text(&self) -> (String, String);
     fn on_behalf_of(&self, state: &MetaState) -> Option<String>;
@@ -128,8 +128,8 @@ impl<O: Apply> DynApply for O {
     fn check_proposal(&self, view: &View) -> Result<(), AdminRefusal> {
         Apply::check_proposal(self, view)
     }
-    fn is_replanned_after(&self, refusal: &AdminRefusal) -> bool {
-        Apply::is_replanned_after(self, refusal)
+    fn is_retried_after(&self, refusal: &AdminRefusal) -> bool {
+        Apply::is_retried_after(self, refusal)
     }
     fn request_text(&self, state: &MetaState) -> Option<String> {
         Apply::request_text(self, state)

@@ -76,7 +76,7 @@ impl Apply for BackupChange {
         self.validate()
     }
 
-    fn is_replanned_after(&self, refusal: &AdminRefusal) -> bool {
+    fn is_retried_after(&self, refusal: &AdminRefusal) -> bool {
         self.is_plan && matches!(refusal, AdminRefusal::Record(RecordRefusal::Conflict { .. }))
     }
 

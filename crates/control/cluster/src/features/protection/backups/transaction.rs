@@ -134,7 +134,7 @@ impl<'a> Transaction<'a> {
 
     /// Proposes the transaction for a call whose `finish` function is [`accepted`].
     pub fn into_reply(self) -> Result<Reply<v1::Accepted>> {
-        Ok(Reply::Plan(self.into_change()?.into()))
+        Ok(Reply::Transaction(self.into_change()?.into()))
     }
 
     /// Like [`Transaction::into_change`], for a transaction of the leader's own, which the dispatcher does not check.

@@ -195,7 +195,7 @@ impl Apply for PlanChange {
         Ok(AdminResponse::of(&self.backups.write(state, at)))
     }
 
-    fn is_replanned_after(&self, refusal: &AdminRefusal) -> bool {
+    fn is_retried_after(&self, refusal: &AdminRefusal) -> bool {
         matches!(refusal, AdminRefusal::Record(RecordRefusal::Conflict { .. }))
     }
 }

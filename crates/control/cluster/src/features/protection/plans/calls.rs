@@ -86,7 +86,7 @@ fn set(
         backups: backups.into_change()?,
         shortened: effects.shortened.into_iter().collect(),
     };
-    Ok(Reply::Plan(change.into()))
+    Ok(Reply::Transaction(change.into()))
 }
 
 fn delete(
@@ -101,7 +101,7 @@ fn delete(
     let message = format!("Deleted plan {name}; its snapshots and backups were kept");
     let backups = policies::replace(cx, &name, &[]).report(EventKind::PlanDeleted, message).into_change()?;
     let change = PlanChange { name, plans_hash: plans_hash(cx.state), backups, ..PlanChange::default() };
-    Ok(Reply::Plan(change.into()))
+    Ok(Reply::Transaction(change.into()))
 }
 
 fn run<'a>(cx: &'a BackupContext, request: v1::NameRequest) -> Result<Transaction<'a>> {

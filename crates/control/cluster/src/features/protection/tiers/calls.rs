@@ -186,7 +186,7 @@ fn move_to_tier(
     // Otherwise a rule could move the volume back within the hour.
     let transaction = transaction.put(&id.0.to_string(), &AgeReset { since_ms: cx.now_ms });
     let change = transaction.report(EventKind::LifecycleMoved, message).into_change()?;
-    Ok(Reply::Plan(TierMove { change, relocation }.into()))
+    Ok(Reply::Transaction(TierMove { change, relocation }.into()))
 }
 
 fn recall_volume<'a>(cx: &'a BackupContext, request: v1::RecallVolumeRequest) -> Result<Transaction<'a>> {

@@ -36,7 +36,7 @@ impl Apply for TierMove {
         self.relocation.check_proposal(view)
     }
 
-    fn is_replanned_after(&self, refusal: &AdminRefusal) -> bool {
-        self.change.is_replanned_after(refusal)
+    fn is_retried_after(&self, refusal: &AdminRefusal) -> bool {
+        self.change.is_retried_after(refusal)
     }
 }

@@ -158,7 +158,7 @@ pub fn delete_by_rule(
         }
     };
     // As a transaction, the deletion waits for a change of the rule that is in flight, and is then decided again.
-    Ok(Reply::Plan(op))
+    Ok(Reply::Transaction(op))
 }
 
 impl action::Action for StartLifecycle {
