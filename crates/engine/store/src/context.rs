@@ -1,13 +1,19 @@
-//! The state and services that all parts of the store share.
+//! The state and services that all parts of the store use.
 //!
-//! A part such as the scrubber or the checkpointer keeps its own state private and borrows the [`Context`]
-//! to read the drive's state, submit I/O, queue journal entries and send responses. The methods that build
-//! journal entries are in [`crate::write::entries`].
+//! A *part*, such as the cleaner or the checkpointer, keeps its own state private. It borrows the [`Context`]
+//! to read the drive's state, submit I/O, queue journal entries and send responses. Nothing here performs
+//! I/O: each request for it becomes an [`Effect`], and the [`Job`] says which part gets the result. The
+//! methods that build journal entries are in [`crate::write::entries`].
+//!
+//! A *session* is the process that writes a volume, and a [`Source`] is a connection on which its requests
+//! arrive. A *batch* is one journal header with its data. It is *applied* once it is written and the state in
+//! memory shows it.
 
 use crate::event::{Effect, Failure, IoId, IoOp, IoResult, Notice, Source};
 use crate::format::layout::Page;
 use crate::format::log::LogPoint;
 use crate::state::Disk;
+use crate::table::rows::Copies;
 use crate::write::backlog::Backlog;
 use crate::write::durability::Durability;
 use crate::write::flush::Flusher;
@@ -80,7 +86,9 @@ pub(crate) struct Context {
     pub disk: Option<Disk>,
     /// True once `disk` is complete.
     pub is_replayed: bool,
+    /// The operations that are admitted, but not yet part of a batch.
     pub intake: Intake,
+    /// The changed records that have no place in the journal yet.
     pub backlog: Backlog,
     pub flusher: Flusher,
     pub durability: Durability,
@@ -90,6 +98,7 @@ pub(crate) struct Context {
     next_io: u64,
     /// The I/Os in flight, each with its byte offset. A flush has no offset.
     in_flight: Map<IoId, (Job, Option<u64>)>,
+    /// See [`Context::stamp`].
     stamp: u64,
     /// The open connections that have sent a request.
     sources: Set<Source>,
@@ -182,9 +191,9 @@ impl Context {
         writes
     }
 
-    /// Starts loading a checksum page, unless that is in progress. With `both`, its two copies are verified.
-    pub fn load_checksums(&mut self, page: u32, both: bool) {
-        for copy in self.disk_mut().rows.start_load(page, both) {
+    /// Starts loading a checksum page, unless that is in progress.
+    pub fn load_checksums(&mut self, page: u32, copies: Copies) {
+        for copy in self.disk_mut().rows.start_load(page, copies) {
             self.submit(
                 Job::Checksums { page, copy },
                 IoOp::Read { offset: self.disk().layout.checksum_page(page, copy), blocks: 1 },
@@ -252,11 +261,15 @@ impl Context {
         }
 
         let drive = self.drive();
+
+        // A request must also cover the writes that were admitted before it. Those of all earlier periods are
+        // applied.
         let open_period = self.intake.oldest_open_period();
         let mut notified = None;
         while let Some(to) = self.flusher.take_request(open_period) {
             // Consecutive requests of one session share a pair.
-            if notified.replace((to.source, to.branch)) != Some((to.source, to.branch)) {
+            if notified != Some((to.source, to.branch)) {
+                notified = Some((to.source, to.branch));
                 let flush = self.flusher.next_number();
                 let session = ReplyTo { token: 0, ..to };
                 self.reply(session, Reply::FlushBegun { drive, flush });

@@ -1,7 +1,12 @@
-//! The journal: a ring of batch headers, which records every change before the change is acknowledged.
+//! The bookkeeping of the journal, which records every change before the change is acknowledged.
 //!
-//! A batch's data goes to the data zone at the same time as its header. [`Journal`] tracks the batches that are not
-//! flushed yet. Checkpoints move the tail.
+//! The journal is a ring of headers. A *batch* is one header, which describes some operations, and their
+//! data, which goes to free pages at the same time. A batch is *sealed* when its contents are fixed and its
+//! writes are submitted. It is *applied* when those writes have completed and the state in memory shows it,
+//! and *flushed* when it would survive a power loss.
+//!
+//! The write path adds batches at the *head*. Each checkpoint stores their effects elsewhere, and moves the
+//! *tail*.
 //!
 //! # Invariants
 //!
@@ -37,6 +42,7 @@ pub struct Batch {
     /// The pages of the operations' data, in order.
     pub payload: Vec<Pages>,
     pub writes_in_flight: usize,
+    /// The boundary after this batch.
     pub end: JournalPoint,
 }
 
@@ -121,6 +127,7 @@ impl Journal {
         self.used() + 2 * HEADER_PAGES_MAX as u64 <= self.capacity
     }
 
+    /// Adds a batch whose writes have just been submitted.
     pub fn push(&mut self, batch: Batch) {
         assert!(self.can_write(), "recovery would take a batch that is still in flight to be complete");
         assert_eq!(batch.end.seq, self.next_seq() + 1, "recovery would stop at a gap in the batch numbers");
@@ -133,6 +140,7 @@ impl Journal {
         self.in_flight.iter()
     }
 
+    /// Returns the batch with this number, which must be in flight.
     pub fn get_mut(&mut self, seq: u64) -> &mut Batch {
         &mut self.in_flight[usize::try_from(seq - self.applied.seq).expect("the batch is in flight")]
     }

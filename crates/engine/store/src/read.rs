@@ -14,13 +14,12 @@ use crate::format::layout::Page;
 use crate::format::packing::{Codec, Frame};
 use crate::format::states::{Presence, mask_of};
 use crate::ids::{LayerId, ReplicaIndex};
-use crate::table::rows::page_of;
-use proto::Map;
-
 use crate::replica::manifest::newest_generation;
 use crate::replica::read_back::PendingStep;
 use crate::state::Disk;
+use crate::table::rows::{Copies, page_of};
 use crate::write::op::ReplyTo;
+use proto::Map;
 use proto::checksum::{Checksum, xxh3};
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT, FRAME_PAYLOAD_MAX, READER_EPOCH};
 use proto::message::{BlockState, ManifestEntry, Reply, Request, Run, Scope, View};
@@ -307,7 +306,7 @@ impl Reader {
                 {
                     keys.insert(position, key);
                     job.in_flight += 1;
-                    cx.load_checksums(page_of(block.layer), false);
+                    cx.load_checksums(page_of(block.layer), Copies::First);
                 }
             }
             block.checksum = last.1.map(|row| Checksum(row[usize::from(index)]));

@@ -1,11 +1,22 @@
-//! The cleaner, which keeps the block map within its limits, the free space usable, and scanned data sequential.
+//! The cleaner, which copies loose blocks to better places in order to free memory and pages, and to make
+//! reads sequential. The store calls [`Cleaner::advance`] in each pass over its background work.
 //!
-//! It visits the layers in their physical order, so that many of its changes share a checksum page. It *settles* the
-//! shadows of a layer by copying them into its home, gives a sparse layer a new home, or moves loose blocks out of a
-//! nearly empty extent. None of this changes a view, so none of it is journaled: until the next checkpoint, a mount
-//! finds the blocks in their old pages.
+//! A *layer* holds the blocks that one generation (the writes between two snapshots) has in one 64 KiB extent
+//! of a replica. Its *home* is the place on the drive that holds those blocks together. A small write never
+//! goes there. It goes to any free page, and becomes a *loose* block, which the *block map* in memory
+//! locates. The cleaner has a job for each kind of layer:
 //!
-//! A packed home cannot be changed, so the cleaner has the [`Rewriter`] replace it instead.
+//! | Layer | Its loose blocks are | The job |
+//! | --- | --- | --- |
+//! | With a *plain* home of 16 pages | *Shadows* of pages in the home | *Settles* them: copies them over those pages |
+//! | With a *packed* (compressed) home | *Overlays* | Has the [`Rewriter`] write a new home |
+//! | *Sparse*, without a home | All its data | Gives it a home, or *vacates* a nearly empty extent by moving its blocks to *holes*, the free pages of other extents |
+//!
+//! A *lap* visits the layers in their physical order, so that many changes fall into the same checksum page.
+//! That page has a *row* of 16 checksums for each home.
+//!
+//! Cleaning changes no content, so it has no journal entries. Until the next checkpoint commits the current
+//! *round* of changes, a mount finds the blocks in their old pages.
 //!
 //! A job takes no lock. When its copies are written, it keeps those whose originals are still current.
 //!
@@ -16,7 +27,7 @@
 //! - Settling needs no free space, so a full drive can always free the pages of its shadows.
 
 use crate::background::gc::Deps;
-use crate::background::rewrite::{Form, Rewriter, may_rewrite};
+use crate::background::rewrite::{Form, Requester, Rewriter, may_rewrite};
 use crate::background::wear::WearBudget;
 use crate::context::{Context, Job, Phase};
 use crate::event::Failure;
@@ -28,7 +39,7 @@ use crate::ids::{Kind, LayerId};
 use crate::read::{EIO, Purpose, ReadJob, ResolvedBlock};
 use crate::space::allocator::Allocator;
 use crate::state::Disk;
-use crate::table::rows::page_of;
+use crate::table::rows::{Copies, page_of};
 use crate::table::{Allocation, DENSE_BLOCKS, Filter, TableEntry};
 use crate::write::intake::ExtentRange;
 use proto::bugs::Bug;
@@ -57,14 +68,19 @@ const FAIL_AFTER: Span = Span::secs(120);
 /// The work that the state of the drive calls for.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 struct Needs {
+    /// Settling shadows, because the map or the free space is short.
     shadows: bool,
+    /// Rewriting the packed layers that have overlays, because the map is short.
     overlays: bool,
-    /// Homes for the sparse layers in which a home wastes little, and for others too.
+    /// Homes for the sparse layers that nearly fill one.
     cheap_homes: bool,
+    /// Homes for other sparse layers too, although that wastes space.
     homes: bool,
-    /// The settling of the layers whose blocks are all loose, and of those that a scan has found fragmented.
+    /// Cleaning the layers whose 16 blocks are all loose.
     dense: bool,
+    /// Cleaning the layers that a *scan*, a guest's read of at least 64 KiB, has found scattered.
     scanned: bool,
+    /// Emptying nearly empty extents, because whole ones are scarce.
     vacating: bool,
 }
 
@@ -85,12 +101,14 @@ impl Needs {
     }
 }
 
+/// The destination of a job's copies.
 #[derive(Clone, Copy)]
 enum Target {
     /// The layer's own home, which has this row.
     Home(Row),
     /// This reserved home.
     NewHome(LayerId),
+    /// Free pages of partly used extents. The blocks stay loose.
     Holes,
 }
 
@@ -109,6 +127,17 @@ enum Examined {
     Skipped,
     /// The layer's row is being loaded, so the cursor must stay on the layer.
     AwaitsRow,
+}
+
+/// The reasons to clean one layer, apart from a general shortage.
+#[derive(Clone, Copy)]
+struct Reasons {
+    /// All its blocks are loose, and such layers are being cleaned.
+    is_dense: bool,
+    /// A scan has found it scattered, and the wear budget allows the writes.
+    is_scanned: bool,
+    /// It has a block in an extent that is being vacated.
+    vacates: bool,
 }
 
 /// The copying of some loose blocks of one layer.
@@ -142,6 +171,7 @@ pub(crate) struct Cleaner {
     /// Whether this lap has changed anything, and whether it has skipped blocks that await a checkpoint.
     progressed: bool,
     met_uncommitted: bool,
+    /// The consecutive laps that have achieved nothing.
     fruitless_laps: u32,
     /// The bytes copied since the mount.
     pub cleaned_bytes: u64,
@@ -152,6 +182,20 @@ pub(crate) struct Cleaner {
 /// Returns how far `value` has come from `low` towards `high`, as a number of jobs.
 fn jobs_between(value: u64, low: u64, high: u64) -> u64 {
     if value <= low { 0 } else { (JOBS_MIN + (value - low) * JOBS_MAX / (high - low).max(1)).min(JOBS_MAX) }
+}
+
+/// Returns true if each byte offset is one block after the previous one. `None` stands for a compressed
+/// block.
+fn are_contiguous(mut offsets: impl Iterator<Item = Option<u64>>) -> bool {
+    let mut previous = offsets.next().flatten();
+    for offset in offsets {
+        let expected = previous.map(|previous| previous + BLOCK as u64);
+        if offset.is_none() || offset != expected {
+            return false;
+        }
+        previous = offset;
+    }
+    true
 }
 
 /// Returns true if a sparse layer may get a home. Only a nearly full table log may take the space that guests cannot have.
@@ -231,12 +275,8 @@ impl Cleaner {
             };
             let Disk { table, layout, .. } = cx.disk();
             let stored = blocks.iter().filter(|block| block.layer == layer && block.is_stored());
-            let mut offsets = stored.map(|block| block.page.map(|page| layout.data(page)));
-            let mut last = offsets.next().flatten();
-            let is_contiguous = offsets.all(|offset| {
-                let expected = std::mem::replace(&mut last, offset).map(|last| last + BLOCK as u64);
-                offset.is_some() && offset == expected
-            });
+            let is_contiguous = are_contiguous(stored.map(|block| block.page.map(|page| layout.data(page))));
+
             // A read must not take space, so a sparse layer qualifies only if it fills a home.
             let can_settle = layer.has_home() || table.get(layer).loose == 16;
             if !is_contiguous && can_settle && !self.wear.is_exhausted(cx.now) {
@@ -247,11 +287,8 @@ impl Cleaner {
 
     pub fn deadline(&self, cx: &Context) -> Time {
         let awaits_idleness = cx.disk().table.any(Filter::Fragmented) && cx.now < cx.intake.idle_at();
-        self.next_step.unwrap_or(Time::NEVER).min(if awaits_idleness {
-            cx.intake.idle_at()
-        } else {
-            Time::NEVER
-        })
+        let idle_at = if awaits_idleness { cx.intake.idle_at() } else { Time::NEVER };
+        self.next_step.unwrap_or(Time::NEVER).min(idle_at)
     }
 
     /// Starts the jobs that are needed.
@@ -267,21 +304,37 @@ impl Cleaner {
         let is_active = cx.phase == Phase::Running || cx.intake.is_stalled();
         let (needs, jobs) = if is_active { assess(cx, deps.allocator) } else { Default::default() };
 
-        // The backoff says nothing about a different kind of work, and must stay short while writes wait.
-        if std::mem::replace(&mut self.needs, needs) != needs
-            || (cx.intake.is_stalled() && self.fruitless_laps > STUCK_LAPS)
-        {
-            self.fruitless_laps = 0;
-            self.next_step = None;
-        }
-        self.next_step = self.next_step.filter(|time| *time > cx.now);
+        self.update_backoff(cx, needs);
 
         // Cleaning adds records to the round, so it stops at the same limit as writes do.
         if needs == Needs::default() || self.next_step.is_some() || cx.disk().round_percent() >= 200 {
             return Awaits::Nothing;
         }
+        self.continue_lap(cx, deps, rewriter, jobs)
+    }
 
-        let most_sparse = if needs.homes { cx.disk().table.most_sparse_layers() } else { 0 };
+    /// Adopts the current needs, and ends the pause between two steps if it is over or no longer justified.
+    fn update_backoff(&mut self, cx: &Context, needs: Needs) {
+        let has_other_work = self.needs != needs;
+        self.needs = needs;
+
+        // The backoff says nothing about a different kind of work, and must stay short while writes wait.
+        if has_other_work || (cx.intake.is_stalled() && self.fruitless_laps > STUCK_LAPS) {
+            self.fruitless_laps = 0;
+            self.next_step = None;
+        }
+        self.next_step = self.next_step.filter(|time| *time > cx.now);
+    }
+
+    /// Examines a bounded number of layers, until `jobs` jobs are running.
+    fn continue_lap(
+        &mut self,
+        cx: &mut Context,
+        deps: &mut Deps<'_>,
+        rewriter: &mut Rewriter,
+        jobs: u64,
+    ) -> Awaits {
+        let most_sparse = if self.needs.homes { cx.disk().table.most_sparse_layers() } else { 0 };
         let mut running = self.running_jobs(rewriter);
         for _ in 0..LAYERS_PER_STEP {
             if running as u64 >= jobs {
@@ -298,7 +351,7 @@ impl Cleaner {
             }
 
             // A layer that could not be settled now is marked again by the next scan.
-            if needs.scanned && cx.disk().table.get(layer).is_scanned {
+            if self.needs.scanned && cx.disk().table.get(layer).is_scanned {
                 cx.disk_mut().table.update_unlogged(layer, |entry| entry.is_scanned = false);
             }
             self.cursors[layer.kind() as usize] = Some(layer.successor());
@@ -308,6 +361,7 @@ impl Cleaner {
         Awaits::Nothing
     }
 
+    /// Returns the next layer to examine, or `None` at the end of the lap.
     fn next_layer(&mut self, cx: &mut Context) -> Option<LayerId> {
         let Disk { table, space, .. } = cx.disk_mut();
         if self.needs.vacating && !space.is_vacating() {
@@ -316,13 +370,16 @@ impl Cleaner {
 
         // The kinds of layer take turns, so that none waits for a whole lap over another.
         let kinds = Kind::ALL.into_iter().cycle().skip(self.last_kind as usize + 1);
-        kinds.take(Kind::ALL.len()).find_map(|kind| {
-            let filter = self.needs.filter(kind)?;
+        for kind in kinds.take(Kind::ALL.len()) {
+            let Some(filter) = self.needs.filter(kind) else { continue };
             let cursor = self.cursors[kind as usize].get_or_insert(kind.first());
             let next = table.next(*cursor, filter).filter(|layer| layer.kind() == kind);
             *cursor = next.unwrap_or(LayerId::NONE);
-            next
-        })
+            if next.is_some() {
+                return next;
+            }
+        }
+        None
     }
 
     fn end_lap(&mut self, cx: &mut Context) -> Awaits {
@@ -360,12 +417,14 @@ impl Cleaner {
 
         // The threshold admits at least a sixteenth of the sparse layers, so that a lap finds enough work.
         let census = disk.table.census();
-        let mut denser = 0;
-        let enough = (0..=16).rfind(|density| {
-            denser += census.by_density[*density];
-            denser * 16 >= census.sparse_layers
-        });
-        enough.unwrap_or(0)
+        let mut admitted = 0;
+        for density in (0..=16).rev() {
+            admitted += census.by_density[density];
+            if admitted * 16 >= census.sparse_layers {
+                return density;
+            }
+        }
+        0
     }
 
     /// Returns true if a sparse layer should get a home although that wastes space.
@@ -397,8 +456,13 @@ impl Cleaner {
         let is_hot = self.needs.overlays || (self.needs.dense && entry.loose == 16);
         let vacates = self.needs.vacating
             && overlays().chain(disk.table.packing(layer).iter()).any(|page| disk.space.is_vacated(page));
-        if !(vacates || ((is_hot || is_scanned) && overlays().next().is_some()))
-            || disk.has_bad_block(layer)
+        let needs_rewrite = vacates || ((is_hot || is_scanned) && overlays().next().is_some());
+        if !needs_rewrite {
+            return Examined::Skipped;
+        }
+
+        // A rewrite needs every block intact, and must not take the layer away from another operation.
+        if disk.has_bad_block(layer)
             || !may_rewrite(cx, deps.allocator, layer)
             || rewriter.is_rewriting(layer)
         {
@@ -420,7 +484,7 @@ impl Cleaner {
         if is_scanned {
             self.wear.spend(cx, disk.table.pages(layer, &entry).into());
         }
-        rewriter.start(cx, deps, layer, form, true);
+        rewriter.start(cx, deps, layer, form, Requester::Cleaner);
         Examined::Started
     }
 
@@ -442,75 +506,82 @@ impl Cleaner {
             return self.examine_packed(cx, deps, rewriter, layer);
         }
 
-        let is_dense = self.needs.dense && entry.loose == 16;
-        let is_scanned = entry.is_scanned && !self.wear.is_exhausted(cx.now);
-        let loose = || disk.table.loose(&entry);
-        let is_vacated = |loose: &LooseBlock| loose.page.is_some_and(|page| disk.space.is_vacated(page));
-        let vacates = self.needs.vacating && loose().any(|(loose, _)| is_vacated(&loose));
+        let reasons = Reasons {
+            is_dense: self.needs.dense && entry.loose == 16,
+            is_scanned: entry.is_scanned && !self.wear.is_exhausted(cx.now),
+            vacates: self.needs.vacating && blocks_to_vacate(disk, &entry).next().is_some(),
+        };
         let wants_home = if entry.loose >= DENSE_BLOCKS {
-            is_dense || (is_scanned && entry.loose == 16) || self.needs.cheap_homes
+            reasons.is_dense || (reasons.is_scanned && entry.loose == 16) || self.needs.cheap_homes
         } else {
             self.must_pad(disk, &entry, most_sparse)
         };
 
-        let (target, originals): (_, Vec<LooseBlock>) = if layer.has_home() {
-            if !(self.needs.shadows || is_dense || is_scanned || vacates) {
-                return Examined::Skipped;
-            }
+        if layer.has_home() {
+            return self.examine_plain(cx, deps, layer, &entry, reasons);
+        }
 
-            // Settling overwrites a page of the home. A mount may still need that page until the shadow is
-            // committed, and a read or another job uses it while it is pinned.
-            let is_ready = |round| disk.is_committed(round) || Bug::SettleBeforeCheckpoint.fires();
-            let pinned = disk.space.pinned_mask(layer.0);
-            let ready = Vec::from_iter(
-                loose()
-                    .filter(|(loose, round)| is_ready(*round) && pinned >> loose.block & 1 == 0)
-                    .map(|(loose, _)| loose),
-            );
-
-            // Settling a part of a dense layer would leave the rest loose for good.
-            let least = if self.needs.shadows || is_scanned || vacates { 1 } else { 16 };
-            // Memory holds one new row per home, so that row must reach its page before it changes again.
-            if ready.len() < least || disk.rows.new_row(layer).is_some() {
-                self.met_uncommitted = true;
-                return Examined::Skipped;
-            }
-
-            // The new row also has the checksums of the blocks that stay as they are.
-            let Some(row) = disk.rows.get(&disk.table, layer) else {
-                cx.load_checksums(page_of(layer), true);
-                return Examined::AwaitsRow;
-            };
-            (Target::Home(row), ready)
-        } else if wants_home
-            && disk.space.has_whole()
-            && is_replaceable(cx, layer)
-            && may_add_home(cx, deps.allocator)
-        {
-            let originals = loose().map(|(loose, _)| loose).collect();
-            (
-                Target::NewHome(cx.disk_mut().reserve_home(
-                    entry.replica,
-                    entry.extent.into(),
-                    entry.generation,
-                )),
-                originals,
-            )
-        } else if vacates {
-            (Target::Holes, loose().map(|(loose, _)| loose).filter(is_vacated).collect())
+        let can_get_home =
+            || disk.space.has_whole() && is_replaceable(cx, layer) && may_add_home(cx, deps.allocator);
+        let (target, originals) = if wants_home && can_get_home() {
+            let originals = Vec::from_iter(disk.table.loose(&entry).map(|(loose, _)| loose));
+            let home = cx.disk_mut().reserve_home(entry.replica, entry.extent.into(), entry.generation);
+            (Target::NewHome(home), originals)
+        } else if reasons.vacates {
+            (Target::Holes, blocks_to_vacate(disk, &entry).collect())
         } else {
             // A checkpoint releases the freed pages, and may so provide the missing whole extent.
             self.met_uncommitted |= wants_home && !disk.space.has_whole() && disk.space.returning_pages() > 0;
             return Examined::Skipped;
         };
 
-        if is_scanned {
+        if reasons.is_scanned {
             self.wear.spend(cx, originals.len());
         }
         self.start(cx, deps, layer, target, &originals);
         Examined::Started
     }
 
+    /// Starts settling the shadows of a layer with a plain home, if that is needed and safe.
+    fn examine_plain(
+        &mut self,
+        cx: &mut Context,
+        deps: &mut Deps<'_>,
+        layer: LayerId,
+        entry: &TableEntry,
+        reasons: Reasons,
+    ) -> Examined {
+        let settles_any_part = self.needs.shadows || reasons.is_scanned || reasons.vacates;
+        if !settles_any_part && !reasons.is_dense {
+            return Examined::Skipped;
+        }
+
+        let disk = cx.disk();
+        let shadows = shadows_to_settle(disk, layer, entry);
+
+        // Settling a part of a dense layer would leave the rest loose for good.
+        let least = if settles_any_part { 1 } else { 16 };
+
+        // Memory holds one new row per home, so that row must reach its page before it changes again.
+        if shadows.len() < least || disk.rows.new_row(layer).is_some() {
+            self.met_uncommitted = true;
+            return Examined::Skipped;
+        }
+
+        // The new row also has the checksums of the blocks that stay as they are.
+        let Some(row) = disk.rows.get(&disk.table, layer) else {
+            cx.load_checksums(page_of(layer), Copies::Both);
+            return Examined::AwaitsRow;
+        };
+
+        if reasons.is_scanned {
+            self.wear.spend(cx, shadows.len());
+        }
+        self.start(cx, deps, layer, Target::Home(row), &shadows);
+        Examined::Started
+    }
+
+    /// Pins `originals` and the pages of their copies, and starts reading them.
     fn start(
         &mut self,
         cx: &mut Context,
@@ -559,11 +630,18 @@ impl Cleaner {
 
     /// Writes the copies of the blocks that were read and verified.
     pub fn on_read(&mut self, cx: &mut Context, key: usize, read: &ReadJob) {
-        let failing_since = self.failing_since.filter(|_| cx.intake.is_stalled());
-        let waited = failing_since.map_or(Span(0), |since| cx.now.since(since));
+        let waited = match self.failing_since {
+            Some(since) if cx.intake.is_stalled() => cx.now.since(since),
+            _ => Span(0),
+        };
+
+        // An unreadable block may become readable again, so its page is never freed. See `FAIL_AFTER`.
         let unreadable = read.first_unreadable();
-        if let Some(page) = unreadable.filter(|_| waited >= FAIL_AFTER) {
-            return cx.fail(Failure::Io { errno: EIO, offset: cx.disk().layout.data(page) });
+        if waited >= FAIL_AFTER
+            && let Some(page) = unreadable
+        {
+            cx.fail(Failure::Io { errno: EIO, offset: cx.disk().layout.data(page) });
+            return;
         }
 
         let gives_up = waited >= GIVE_UP_AFTER && unreadable.is_none();
@@ -574,7 +652,8 @@ impl Cleaner {
         for (original, copy) in &job.blocks {
             match &read.blocks()[original.block as usize].bytes {
                 Some(bytes) => copies.push((*copy, bytes.clone())),
-                // Without the marker, a placeholder in a home would pass for corruption on this drive.
+                // A resync has copied this block as bad, so it has only a checksum. Without the recognizable
+                // contents, its page would pass for corruption on this drive.
                 None if original.page.is_none() => copies.push((*copy, Payload::copy_of(&PLACEHOLDER_PAGE))),
                 // A bad block stays loose until it is repaired.
                 None if !gives_up => job.failed |= 1 << original.block,
@@ -601,34 +680,22 @@ impl Cleaner {
             return;
         }
 
-        let Copying { layer, target, mut blocks, failed, .. } = self.jobs.remove(key);
-        let is_replaceable = is_replaceable(cx, layer);
+        let mut job = self.jobs.remove(key);
+        let is_replaceable = is_replaceable(cx, job.layer);
         let disk = cx.disk_mut();
-        let entry = disk.table.get(layer);
-
-        // The job held no lock, so a block may have been overwritten or freed meanwhile. Its copy would then
-        // bring the old data back.
-        blocks.retain(|(original, copy)| {
-            if let Some(page) = original.page {
-                disk.space.unpin(page);
-            }
-            disk.space.unpin(*copy);
-
-            let current = disk.table.loose_block(&entry, original.block);
-            let is_valid = failed >> original.block & 1 == 0
-                && current.is_some_and(|current| current == *original || Bug::SettleOverNewer.fires());
-            if !is_valid && matches!(target, Target::Holes) {
-                // No checkpoint refers to this copy, so its page can be reused at once.
-                disk.space.release((*copy).into());
-            }
-            is_valid
-        });
+        let entry = disk.table.get(job.layer);
+        job.unpin_and_drop_outdated(disk, &entry);
 
         // The copies need no flush yet. A mount uses the originals until the next checkpoint, which flushes
         // first.
+        let Copying { layer, target, blocks, .. } = job;
         let originals = blocks.iter().map(|(original, _)| *original);
         match target {
-            Target::NewHome(home) if !is_replaceable => return disk.unreserve(home),
+            Target::NewHome(home) if !is_replaceable => {
+                // The layer was freed, or an operation refers to it by the number that it would lose.
+                disk.unreserve(home);
+                return;
+            }
             Target::NewHome(home) => {
                 // All current blocks become shadows of the new home. Those without a valid copy remain so.
                 self.padded_layers += u64::from(entry.loose < DENSE_BLOCKS);
@@ -650,6 +717,62 @@ impl Cleaner {
         self.progressed = true;
         self.failing_since = None;
     }
+}
+
+impl Copying {
+    /// Unpins all pages, and keeps only the copies whose originals were read and are still current in
+    /// `entry`.
+    ///
+    /// The job held no lock, so a guest may have overwritten or discarded a block meanwhile. Its copy would
+    /// then bring the old data back.
+    fn unpin_and_drop_outdated(&mut self, disk: &mut Disk, entry: &TableEntry) {
+        self.blocks.retain(|(original, copy)| {
+            if let Some(page) = original.page {
+                disk.space.unpin(page);
+            }
+            disk.space.unpin(*copy);
+
+            let has_failed = self.failed >> original.block & 1 == 1;
+            let is_valid = match disk.table.loose_block(entry, original.block) {
+                Some(current) if !has_failed => current == *original || Bug::SettleOverNewer.fires(),
+                _ => false,
+            };
+            if !is_valid && matches!(self.target, Target::Holes) {
+                // No checkpoint refers to this copy, so its page can be reused at once.
+                disk.space.release((*copy).into());
+            }
+            is_valid
+        });
+    }
+}
+
+/// Returns the shadows of a layer whose pages in the home may be overwritten now.
+fn shadows_to_settle(disk: &Disk, layer: LayerId, entry: &TableEntry) -> Vec<LooseBlock> {
+    debug_assert!(layer.is_plain(), "only a plain home is updated in place");
+
+    let pinned = disk.space.pinned_mask(layer.0);
+    let mut shadows = Vec::new();
+    for (shadow, round) in disk.table.loose(entry) {
+        // A power loss can undo a shadow that no checkpoint has recorded. The mount then needs the old data
+        // in the home.
+        if !disk.is_committed(round) && !Bug::SettleBeforeCheckpoint.fires() {
+            continue;
+        }
+
+        // A read or another job is using the page. A read would find other bytes, and report an intact block
+        // as bad.
+        if pinned >> shadow.block & 1 == 1 {
+            continue;
+        }
+        shadows.push(shadow);
+    }
+    shadows
+}
+
+/// Returns the loose blocks of a layer that lie in extents which are being vacated.
+fn blocks_to_vacate<'a>(disk: &'a Disk, entry: &TableEntry) -> impl Iterator<Item = LooseBlock> + use<'a> {
+    let blocks = disk.table.loose(entry).map(|(loose, _)| loose);
+    blocks.filter(|loose| loose.page.is_some_and(|page| disk.space.is_vacated(page)))
 }
 
 /// Returns true if no operation refers to the layer, so that it can continue under another number.

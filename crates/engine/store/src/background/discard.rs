@@ -1,4 +1,8 @@
-//! Discards freed extents on the device, so that an SSD or a thin volume can reclaim them.
+//! Discards freed extents on the device (TRIM), so that an SSD or a thin volume can reclaim them. An *extent*
+//! here is 64 KiB of the drive. A guest's discard is a different thing, and only makes its blocks read as
+//! zeroes.
+//!
+//! The store calls [`Discarder::advance`] in each pass over its background work.
 //!
 //! An extent is discarded only after it has stayed free for the policy's delay. A busy drive reuses most
 //! freed extents sooner, and discarding those would only slow it down. Adjacent extents share one operation,
@@ -9,7 +13,8 @@
 //! - Only allocatable extents are discarded, so no checkpoint refers to them and no I/O on them is in
 //!   flight.
 //! - An extent is not allocatable while its discard is in flight.
-//! - A batch takes only space that guests could allocate, and never space that was promised as a credit.
+//! - A batch takes only space that guests could allocate, and never space that was promised to a session
+//!   for its next writes.
 
 use crate::context::{Context, Job, Phase};
 use crate::event::{DiscardPolicy, IoOp, IoResult, Notice};
@@ -61,10 +66,13 @@ impl Discarder {
             self.next_at = cx.now + policy.delay;
             return;
         }
-        let spare =
-            u32::try_from(allocator.available_to_guests(cx).min(cx.disk().space.free_pages() / 16) / 4)
-                .unwrap_or(u32::MAX);
-        let mut left = spare.min(BATCH_EXTENTS);
+
+        // Writes cannot use an extent during its discard, so a batch takes at most a quarter of the available
+        // ones.
+        let available = allocator.available_to_guests(cx).min(cx.disk().space.free_pages() / 16);
+        let mut left = u32::try_from(available / 4).unwrap_or(u32::MAX).min(BATCH_EXTENTS);
+
+        // The bytes that count towards the rate limit.
         let mut charged = 0;
         while self.in_flight < BATCH_OPERATIONS
             && let disk = cx.disk_mut()
@@ -77,6 +85,7 @@ impl Discarder {
             left -= count;
             charged += u64::from(count.max(OPERATION_EXTENTS_MIN)) * EXTENT as u64;
         }
+
         let pause = Span(Span::secs(charged).0 / policy.bytes_per_sec);
         self.next_at = cx.now + if charged == 0 { FULL_RETRY_INTERVAL } else { pause };
     }
@@ -85,9 +94,12 @@ impl Discarder {
     pub fn on_io(&mut self, cx: &mut Context, extents: Range<u32>, result: &IoResult) {
         self.in_flight -= 1;
         cx.disk_mut().space.end_discard(extents);
+
+        // The other operations of the batch may fail too, but one notice is enough.
         if let IoResult::Failed(errno) = *result
-            && self.policy.take().is_some()
+            && self.policy.is_some()
         {
+            self.policy = None;
             cx.notice(Notice::DiscardRefused { errno });
         }
     }

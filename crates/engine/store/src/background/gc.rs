@@ -1,8 +1,15 @@
-//! Garbage collection: frees the layers of sealed generations that no retained view references.
+//! Garbage collection, which frees the data that only deleted snapshots could read. The store calls
+//! [`GarbageCollector::advance`] in each pass over its background work.
 //!
-//! The collector examines a *level*, the entries of one generation in one logical extent, when it is *scheduled*. It
-//! frees the entries that no view reads, and merges the others into the next newer level (see [`super::merge`]). It then
-//! schedules the next older level, unless a view lies in between.
+//! A *branch* is the history of one volume, and a *generation* is its writes between two snapshots. A
+//! generation is *sealed* once a snapshot has ended it. In each 64 KiB extent that it wrote, it has a
+//! *level*: a *layer* of up to 16 blocks, a *zero marker* (the whole extent was discarded), or both. A
+//! *view*, a snapshot or the live *head*, reads each block from the newest level that it includes. metad
+//! sends a *retention list* of the snapshots that still exist; the others are *withdrawn*.
+//!
+//! The collector examines a level when it is *scheduled*. It frees the layers that no view reads with a
+//! *drop* entry in the journal, and merges the others into the next newer level (see [`super::merge`]). It
+//! then schedules the next older level, unless a view lies in between.
 //!
 //! When a view is withdrawn, it is therefore enough to schedule the generations between that view and the next. They
 //! lead to all older layers that they hide, and the rest of the volume is not visited. A write schedules its own level
@@ -11,7 +18,7 @@
 //! # Invariants
 //!
 //! - Nothing in an unsealed generation (from the retention list's `first_unsealed` on) is freed.
-//! - Nothing is freed that a retained view references, or that the head of a named branch referenced when the
+//! - Nothing is freed that a retained view references, or that the head of a volume referenced when the
 //!   list was issued. Generations newer than the list hide nothing, because a snapshot that the drive does not
 //!   know yet may lie below them.
 //! - A drop entry follows the retention list that justifies it in the journal.
@@ -71,7 +78,8 @@ struct Scan {
     last: Holder,
 }
 
-/// What one step has found in one replica. The extents are grouped so that one journal entry covers each group.
+/// The work that one step has found in one replica. Each map groups the extents by generation and by the
+/// range of extents that one journal entry can cover.
 #[derive(Default)]
 struct Findings {
     drops: BTreeMap<(Generation, u32), Vec<u32>>,
@@ -79,7 +87,8 @@ struct Findings {
     /// By source and target generation.
     merges: BTreeMap<((Generation, Generation), u32), Vec<u32>>,
     moved_markers: BTreeMap<((Generation, Generation), u32), Vec<u32>>,
-    /// The extents for which a merge was planned. A second plan could involve a layer that the first one dissolves.
+    /// The extents that already have a merge in this step. A second one could involve a layer that the first
+    /// dissolves.
     merging: Set<u32>,
 }
 
@@ -228,9 +237,10 @@ impl GarbageCollector {
 
         // A sealed generation's view may have been withdrawn, so the entry itself may be garbage too.
         let list = disk.records.branch_of(replica).record.retention;
-        if generation < list.first_unsealed
-            || generation <= list.head && disk.exposed_generation(older, generation).is_some()
-        {
+        let is_sealed = generation < list.first_unsealed;
+        let may_hide_older =
+            || generation <= list.head && disk.exposed_generation(older, generation).is_some();
+        if is_sealed || may_hide_older() {
             self.schedule(cx, replica, generation, extent);
         }
     }
@@ -251,7 +261,10 @@ impl GarbageCollector {
         if !self.has_scheduled() {
             self.next_step = cx.now + delay;
         }
-        if !std::mem::replace(&mut cx.disk_mut().records.replica_mut(replica).gc_schedule.queued, true) {
+
+        let schedule = &mut cx.disk_mut().records.replica_mut(replica).gc_schedule;
+        if !schedule.queued {
+            schedule.queued = true;
             self.queue.push_back(replica);
         }
     }
@@ -281,6 +294,13 @@ impl GarbageCollector {
         let mut remaining = EFFORT_PER_STEP;
         self.advance_scans(cx, &mut remaining);
 
+        self.collect_queued_replicas(cx, deps, remaining);
+        self.next_step = cx.now + self.delay_after_step();
+    }
+
+    /// Gives the queued replicas their turns, until the `remaining` effort is used up or enough drops are in
+    /// flight.
+    fn collect_queued_replicas(&mut self, cx: &mut Context, deps: &mut Deps<'_>, mut remaining: usize) {
         // Visit each replica at most once, because postponed extents are rescheduled immediately.
         for _ in 0..self.queue.len() {
             if remaining == 0 {
@@ -301,16 +321,17 @@ impl GarbageCollector {
                 break;
             }
         }
+    }
 
+    fn delay_after_step(&self) -> Span {
         // One busy extent must not slow down the merges of the others.
-        let delay = if self.met_merge_limit || self.met_busy_extent && self.merges_in_flight > 0 {
+        if self.met_merge_limit || (self.met_busy_extent && self.merges_in_flight > 0) {
             MERGE_INTERVAL
         } else if self.met_busy_extent && self.drops_in_flight == 0 {
             RETRY_INTERVAL
         } else {
             STEP_INTERVAL
-        };
-        self.next_step = cx.now + delay;
+        }
     }
 
     /// Hands scheduled generations to the replicas that have them, until `effort` is used up.
@@ -344,7 +365,8 @@ impl GarbageCollector {
 
         let head_is_view = records.branch_of(replica).head_is_view();
         if cx.backlog.contains(cx.disk().records.replica(replica).record.branch) {
-            // The list that would justify a drop may not be in the journal yet.
+            // The list that would justify a drop may not be in the journal yet. A crash could keep the drop
+            // without the list, and a snapshot that still counts as retained would lack blocks.
             return;
         }
 
@@ -356,13 +378,16 @@ impl GarbageCollector {
             let Replica { gc_schedule, index, .. } = records.replica_mut(replica);
             let Some((generation, extent)) = gc_schedule.take(index) else { break };
 
-            // The head sees the only layer of a chain.
-            let is_needed = table.walk(index.get(extent)).next().is_some_and(|(_, newest)| {
-                head_is_view && newest.older.is_none() && newest.states.present_mask() != 0
-            });
+            // The head reads the only layer of an extent, so the usual case needs no search for garbage.
+            let is_needed = match table.walk(index.get(extent)).next() {
+                Some((_, newest)) => {
+                    head_is_view && newest.older.is_none() && newest.states.present_mask() != 0
+                }
+                None => false,
+            };
             *effort = effort.saturating_sub(if is_needed { 1 } else { LEVEL_EFFORT });
             if !is_needed
-                && let Some(candidate) = self.examine(cx, deps, replica, (generation, extent), &mut findings)
+                && let Some(candidate) = self.examine(cx, deps, replica, generation, extent, &mut findings)
             {
                 *effort = effort.saturating_sub(LEVEL_EFFORT);
                 self.merge(cx, deps, candidate, &mut findings);
@@ -379,7 +404,8 @@ impl GarbageCollector {
         cx: &mut Context,
         deps: &Deps<'_>,
         replica: ReplicaIndex,
-        (generation, extent): (Generation, u32),
+        generation: Generation,
+        extent: u32,
         findings: &mut Findings,
     ) -> Option<MergeCandidate> {
         let level = cx.disk().level(replica, extent, generation);
@@ -389,6 +415,7 @@ impl GarbageCollector {
             self.schedule(cx, replica, older, extent);
         }
 
+        // The remainder is what the level still has after this step: needed blocks, or garbage that is busy.
         let mut has_garbage = false;
         let mut has_remainder = false;
         for layer in [level.layer, level.marker].into_iter().filter(|layer| layer.is_some()) {
@@ -415,7 +442,7 @@ impl GarbageCollector {
             return None;
         }
         if has_garbage {
-            // A merge can be planned only once the level's garbage is gone.
+            // A merge can be chosen only once the level's garbage is gone.
             self.postpone(cx, replica, generation, extent);
             return None;
         }
@@ -511,10 +538,13 @@ impl GarbageCollector {
 fn can_free_now(cx: &Context, extent: u32, garbage: LayerId) -> bool {
     let entry = cx.disk().table.get(garbage);
     if garbage.is_marker() {
-        // A marker that replaces a zeroed layer looks hidden until the drop of that layer is applied.
+        // A marker that replaces a zeroed layer looks hidden until the drop of that layer is applied. If the
+        // marker were cleared too, the discarded data would return.
         return cx.disk().records.replica(entry.replica).pending_marker_changes == 0
             && !cx.intake.conflicts(&ExtentRange::single(entry.replica, extent));
     }
+
+    // The verdict rests on the table, which does not show an admitted write to the layer yet.
     entry.allocation == Allocation::Owned && !cx.intake.has_pending_write(garbage)
 }
 
@@ -523,7 +553,10 @@ impl Disk {
     fn exposed_generation(&self, older: LayerId, newer: Generation) -> Option<Generation> {
         let (_, TableEntry { replica, generation, .. }) = self.table.walk(older).next()?;
         let is_protected = self.records.branch_of(replica).has_view_between(generation, newer);
-        (!is_protected || Bug::FreeRetained.is_enabled()).then_some(generation)
+        if is_protected && !Bug::FreeRetained.is_enabled() {
+            return None;
+        }
+        Some(generation)
     }
 
     /// Returns true if an entry in the chain of `extent` is sealed, and no view reads any of its blocks.
@@ -540,6 +573,7 @@ impl Disk {
         if generation >= list.first_unsealed {
             return Bug::LateListFrees.fires_if(|| branch.has_list() && oldest_view.is_none_or(is_hidden));
         }
+
         oldest_view.is_none_or(is_hidden)
             || Bug::FreeRetained.fires_if(|| !list.has_volume || is_hidden(list.head))
     }

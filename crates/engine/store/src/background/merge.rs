@@ -1,11 +1,22 @@
-//! Merging, which lets deleted snapshots release partly overwritten layers.
+//! Merging, which frees the space that a deleted snapshot had in a partly overwritten extent. The garbage
+//! collector finds the candidates and starts the merges.
 //!
-//! If no retained view lies between two neighboring generations of a chain, the blocks that only the older
-//! one has pass to the newer one. If one of the two layers is sparse, a merge entry does that in the map, and the
-//! result has the other one's home. If both have a home, a *copying* merge locks the logical extent, reads and verifies
-//! the blocks, and journals them as a fetch entry. The garbage collector then frees the older layer.
+//! A *generation* is the writes between two snapshots. It is *sealed* once a snapshot has ended it. For each
+//! 64 KiB extent, a replica has a *chain* with one *level* per generation that wrote there: a *layer* of up
+//! to 16 blocks, a *zero marker* (the whole extent was discarded), or both. A *view*, a snapshot or the live
+//! *head*, reads each block from the newest level that it includes. The *retention list* from metad names the
+//! views that still exist.
 //!
-//! The target may belong to the head, so a snapshot that is created and deleted again leaves nothing behind.
+//! Suppose generation 1 wrote a whole extent, generation 2 overwrote half of it, and the snapshot between
+//! them is deleted. The other half is still needed, so the older layer (the *source*) cannot be freed. A
+//! merge passes that half to the newer layer (the *target*), which may belong to the head. It does so in one
+//! of three ways:
+//!
+//! - If at most one of the layers has a *home*, a place of its own on the drive, a merge entry in the journal
+//!   reassigns the blocks. No data moves.
+//! - If both have one, a *copying* merge locks the extent, reads and verifies the blocks, and journals them
+//!   as a fetch entry. The garbage collector then frees the source.
+//! - If only the source's zero marker is left, the target gets a marker too.
 //!
 //! # Invariants
 //!
@@ -23,7 +34,7 @@ use crate::read::{Purpose, ReadJob, ResolvedBlock};
 use crate::space::allocator::Allocator;
 use crate::table::{Allocation, Level};
 use crate::write::intake::ExtentRange;
-use crate::write::op::{Completion, Op};
+use crate::write::op::{Completion, MarkerOrigin, Op};
 use proto::bugs::Bug;
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::BlockState;
@@ -71,11 +82,24 @@ pub(crate) fn move_markers(
     let disk = cx.disk();
     let markers = extents.iter().filter_map(|extent| disk.find_marker(replica, *extent, source));
     let version = markers.map(|marker| disk.version(marker)).max().expect("the sources have markers");
-    cx.set_markers(replica, target, extents, version, true);
+    cx.set_markers(replica, target, extents, version, MarkerOrigin::StoredZeroes);
+}
+
+/// Returns true if a layer will be as it is now when a merge is applied, both here and in a replay.
+fn is_stable(cx: &Context, layer: LayerId) -> bool {
+    // An admitted write or discard has yet to change the layer. The merged blocks could hide that change.
+    if cx.disk().table.get(layer).allocation != Allocation::Owned || cx.intake.has_pending_write(layer) {
+        return false;
+    }
+
+    // The layer has lost its home since the last checkpoint. A replay could find two homes, and would skip
+    // the merge entry.
+    !cx.disk().has_home_on_drive(layer) || Bug::MergeThinnedEarly.fires()
 }
 
 impl MergeCandidate {
-    /// Plans the merge of `source`, which has no garbage, into the next newer level of its chain.
+    /// Returns the merge of `source`, which has no garbage, into the next newer level of its chain, if that
+    /// changes no view.
     pub fn find(
         cx: &Context,
         allocator: &Allocator,
@@ -92,25 +116,41 @@ impl MergeCandidate {
         }
         let list = branch.record.retention;
 
-        // The head is no target if the branch is unnamed, because then it is not a view. It is no target
+        // The head is no target if no volume uses the branch, because then it is not a view. It is no target
         // during a resync either, because fetched blocks must stay distinguishable from the previous content.
         let into_head = list.has_volume && disk.records.replica(replica).attempt.is_none();
         let newest = if into_head { list.head } else { Generation(list.first_unsealed.0 - 1) };
         let (_, newer) = disk.table.walk(source.newer).next()?;
 
+        // A snapshot that the list does not have yet may lie below a newer target, and would lose the blocks.
+        if newer.generation > newest {
+            return None;
+        }
+
+        // This snapshot includes the source but not the target, so it would lose the blocks too.
+        if branch.has_view_between(source.generation, newer.generation) {
+            return None;
+        }
+
+        // A retransmitted write to an unsealed source could still arrive, and the merged blocks would hide
+        // it.
+        if source.generation >= list.first_unsealed {
+            return None;
+        }
+
         // A target with a marker already hides the whole source.
-        if newer.generation > newest
-            || branch.has_view_between(source.generation, newer.generation)
-            || source.generation >= list.first_unsealed
-            || source.newer.is_marker()
-        {
+        if source.newer.is_marker() {
             return None;
         }
         let target = disk.level(replica, extent, newer.generation);
 
         // Skip the blocks that even newer generations hide. Such a block may be corrupt, and the other
         // replicas may have freed it, so it could never be repaired.
-        let wanted = match branch.retained.at_or_above(source.generation).or(into_head.then_some(newest)) {
+        let mut oldest_reader = branch.retained.at_or_above(source.generation);
+        if into_head && oldest_reader.is_none() {
+            oldest_reader = Some(newest);
+        }
+        let wanted = match oldest_reader {
             _ if source.layer.is_none() => 0,
             Some(view) => disk.visible_mask(extent, source.layer, view),
             None => disk.present_mask(source.layer),
@@ -127,14 +167,10 @@ impl MergeCandidate {
                 && !target_is_writable
                 && allocator.can_add_markers(cx, replica, target.generation, &[extent])
         };
-        (blocks != 0 || marker_can_move()).then_some(MergeCandidate {
-            replica,
-            extent,
-            source,
-            target,
-            blocks,
-            target_is_writable,
-        })
+        if blocks == 0 && !marker_can_move() {
+            return None;
+        }
+        Some(MergeCandidate { replica, extent, source, target, blocks, target_is_writable })
     }
 
     /// Returns true if the target generation is not sealed, so that guest writes may wait for the merge.
@@ -164,24 +200,21 @@ impl MergeCandidate {
 
     /// Returns true if the extent is locked, or if a change to the source or target is pending.
     pub fn is_busy(&self, cx: &Context) -> bool {
-        let is_stable = |layer: LayerId| {
-            cx.disk().table.get(layer).allocation == Allocation::Owned
-                && !cx.intake.has_pending_write(layer)
-                // A replay would find two homes, and could not apply the merge entry.
-                && (!cx.disk().has_home_on_drive(layer) || Bug::MergeThinnedEarly.fires())
-        };
-        let stable =
-            is_stable(self.target.layer) && (self.source.layer.is_none() || is_stable(self.source.layer));
+        let is_stable = is_stable(cx, self.target.layer)
+            && (self.source.layer.is_none() || is_stable(cx, self.source.layer));
+
+        // The table does not show queued changes to markers yet, so the candidate may rest on an outdated
+        // one.
         let awaits_markers =
             self.moves_marker() && cx.disk().records.replica(self.replica).pending_marker_changes > 0;
-        !stable || awaits_markers || cx.intake.conflicts(&ExtentRange::single(self.replica, self.extent))
+        !is_stable || awaits_markers || cx.intake.conflicts(&ExtentRange::single(self.replica, self.extent))
     }
 
     /// Locks the extent, and returns the job that reads the blocks to copy.
     pub fn lock_and_prepare_read(self, cx: &mut Context) -> ReadJob {
         assert!(self.copies(), "a merge entry would combine these layers without any I/O");
 
-        // The plan names the blocks that the target lacks now. If a guest could write one of them during the
+        // The candidate names the blocks that the target lacks now. If a guest could write one of them during the
         // read, the merge would replace it with the source's older data.
         let lock = cx.intake.lock(ExtentRange::single(self.replica, self.extent));
         let disk = cx.disk();
@@ -201,10 +234,12 @@ impl Merge {
     pub fn queue_entry(&self, cx: &mut Context, job: &ReadJob) -> MergeOutcome {
         let MergeCandidate { replica, extent, target, .. } = self.candidate;
         let disk = cx.disk();
-        let live = disk.records.is_live(replica)
+        let has_replica = disk.records.is_live(replica)
             && disk.records.replica(replica).record.incarnation == self.incarnation;
-        if !live || !cx.phase.is_mounted() || job.blocks().iter().any(|block| block.state == BlockState::Bad)
-        {
+
+        // A bad block stays in the source until it is repaired, and the repair schedules the merge again.
+        let has_bad_block = job.blocks().iter().any(|block| block.state == BlockState::Bad);
+        if !has_replica || !cx.phase.is_mounted() || has_bad_block {
             cx.intake.unlock(Some(self.lock));
             return MergeOutcome::Abandoned;
         }

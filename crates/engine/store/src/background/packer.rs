@@ -1,6 +1,13 @@
-//! The packer, which makes the layers that no longer change take less space.
+//! The packer, which makes data that no longer changes take less space. The store calls [`Packer::advance`]
+//! in each pass over its background work.
 //!
-//! Once per *settle time*, a lap visits all layers. A layer that two laps in a row find unchanged is *due* for one of these:
+//! A *layer* holds the blocks that one generation (the writes between two snapshots) has in one 64 KiB extent
+//! of a replica. Its *home* on the drive is *plain* (16 pages) or *packed* (compressed *frames* in fewer
+//! pages). *Loose* blocks lie outside a home and take memory, and a *sparse* layer has only those.
+//! Compression is a setting of the *branch*, the volume to which the layer belongs.
+//!
+//! Once per *settle time*, a *lap* visits all layers. A layer that two laps in a row find unchanged is *due*
+//! for one of these:
 //!
 //! | Layer | Work |
 //! | --- | --- |
@@ -13,12 +20,12 @@
 //! turned on, and after a resync or a merge has filled them. The [`Rewriter`] copies the data.
 
 use crate::background::gc::Deps;
-use crate::background::rewrite::{Form, PAGES_SAVED_MIN, Rewriter, may_rewrite};
+use crate::background::rewrite::{Form, PAGES_SAVED_MIN, Requester, Rewriter, may_rewrite};
 use crate::background::wear::WearBudget;
 use crate::context::{Context, Phase};
 use crate::ids::LayerId;
 use crate::state::Disk;
-use crate::table::rows::page_of;
+use crate::table::rows::{Copies, page_of};
 use crate::table::{Age, Allocation, DENSE_BLOCKS, Filter, TableEntry, sparse_layer_bytes};
 use proto::work::step_size;
 use proto::{Span, Time};
@@ -127,14 +134,7 @@ impl Packer {
         }
 
         let is_short = deps.allocator.is_short(cx);
-        let disk = cx.disk_mut();
-        let was_short = std::mem::replace(&mut disk.is_short_of_space, is_short);
-        if is_short && !was_short {
-            disk.wants_packing_lap |= disk.records.branches().any(|branch| branch.record.label.compression);
-        }
-        if self.hurried.is_none() && std::mem::take(&mut disk.wants_packing_lap) {
-            self.hurried = Some(Lap::new(cx.now));
-        }
+        self.start_hurried_lap_if_wanted(cx, is_short);
 
         if cx.disk().table.census().layers() == 0 {
             // The first data must wait as long as any other.
@@ -142,12 +142,29 @@ impl Packer {
         } else if self.next_ageing(cx.disk()) <= cx.now {
             self.age(cx);
         }
+
         self.hurry(cx);
         if self.due.next_step <= cx.now && cx.disk().table.any(Filter::Due) {
             self.examine_due(cx, deps, rewriter);
         }
     }
 
+    /// Starts a hurried lap if space has just become short, or a branch's compression has changed.
+    fn start_hurried_lap_if_wanted(&mut self, cx: &mut Context, is_short: bool) {
+        let disk = cx.disk_mut();
+        if is_short && !disk.is_short_of_space {
+            disk.wants_packing_lap |= disk.records.branches().any(|branch| branch.record.label.compression);
+        }
+        disk.is_short_of_space = is_short;
+
+        // A lap that is running may have passed the layers concerned, so the request waits for its end.
+        if self.hurried.is_none() && disk.wants_packing_lap {
+            disk.wants_packing_lap = false;
+            self.hurried = Some(Lap::new(cx.now));
+        }
+    }
+
+    /// Takes one step of the lap that finds the unchanged layers.
     fn age(&mut self, cx: &mut Context) {
         self.aged_at = cx.now;
         for layer in self.ageing.take(cx.disk(), LAYERS_PER_STEP) {
@@ -163,13 +180,20 @@ impl Packer {
         }
     }
 
+    /// Takes one step of the hurried lap, if one is running and due.
     fn hurry(&mut self, cx: &mut Context) {
-        let Some(lap) = self.hurried.as_mut().filter(|lap| lap.next_step <= cx.now) else { return };
+        let Some(lap) = &mut self.hurried else { return };
+        if cx.now < lap.next_step {
+            return;
+        }
+
         lap.next_step = cx.now + STEP_INTERVAL;
         for layer in lap.take(cx.disk(), step_size(LAYERS_PER_STEP)) {
             cx.disk_mut().expedite(layer);
         }
-        self.hurried.take_if(|lap| lap.cursor.is_none());
+        if lap.cursor.is_none() {
+            self.hurried = None;
+        }
     }
 
     /// Returns the work that a layer calls for. It reads nothing, so packing may still turn out to save no space.
@@ -191,24 +215,36 @@ impl Packer {
             if !is_compressed && disk.has_room_to_unpack() && (!is_thin || has_memory) {
                 return Some(Work::Rewrite(Form::Plain));
             }
-            let pages = disk.table.pages(layer, entry);
-            let waste = disk.packed_waste(layer, entry);
-            return if waste == 0 || !disk.can_pack_again() {
-                None
-            } else if disk.is_short_of_space || waste * 3 >= pages {
-                Some(Work::Rewrite(Form::Packed))
-            } else {
-                (!self.wear.is_exhausted(cx.now)).then_some(Work::Polish)
-            };
+            return self.repacking_for(cx, layer, entry);
         }
 
         if layer.is_plain() && is_thin && has_memory {
             return Some(Work::Thin);
         }
         let may_shrink = blocks > PAGES_SAVED_MIN.into() && entry.age != Age::Incompressible;
-        (is_compressed && may_shrink && disk.can_pack_more()).then_some(Work::Rewrite(Form::Packed))
+        if is_compressed && may_shrink && disk.can_pack_more() {
+            return Some(Work::Rewrite(Form::Packed));
+        }
+        None
     }
 
+    /// Returns the work for a packed layer that stays packed.
+    fn repacking_for(&self, cx: &Context, layer: LayerId, entry: &TableEntry) -> Option<Work> {
+        let disk = cx.disk();
+        let pages = disk.table.pages(layer, entry);
+        let waste = disk.packed_waste(layer, entry);
+        if waste == 0 || !disk.can_pack_again() {
+            None
+        } else if disk.is_short_of_space || waste * 3 >= pages {
+            Some(Work::Rewrite(Form::Packed))
+        } else if self.wear.is_exhausted(cx.now) {
+            None
+        } else {
+            Some(Work::Polish)
+        }
+    }
+
+    /// Starts the work of a bounded number of due layers.
     fn examine_due(&mut self, cx: &mut Context, deps: &mut Deps<'_>, rewriter: &mut Rewriter) {
         for _ in 0..DUE_PER_STEP {
             if rewriter.jobs() >= JOBS {
@@ -237,11 +273,14 @@ impl Packer {
         layer: LayerId,
     ) -> Examined {
         let entry = cx.disk().table.get(layer);
-        let work = self.work_for(cx, layer, &entry);
-        // A layer with a bad block waits for its repair, which changes the layer and so starts its ageing again.
-        let Some(work) = work.filter(|work| *work == Work::Thin || !cx.disk().has_bad_block(layer)) else {
-            cx.disk_mut().table.set_age(layer, Age::Fresh);
-            return Examined::Done;
+        let work = match self.work_for(cx, layer, &entry) {
+            // Thinning reads nothing. Other work waits for the repair of a bad block, which changes the layer
+            // and so starts its ageing again.
+            Some(work) if work == Work::Thin || !cx.disk().has_bad_block(layer) => work,
+            _ => {
+                cx.disk_mut().table.set_age(layer, Age::Fresh);
+                return Examined::Done;
+            }
         };
         if !may_rewrite(cx, deps.allocator, layer) || rewriter.is_rewriting(layer) {
             return Examined::Busy;
@@ -255,15 +294,16 @@ impl Packer {
                 Form::Packed
             }
         };
-        rewriter.start(cx, deps, layer, form, false);
+        rewriter.start(cx, deps, layer, form, Requester::Packer);
         Examined::Done
     }
 }
 
+/// Thins a layer once the *row* with the 16 checksums of its home is in memory.
 fn thin(cx: &mut Context, home: LayerId) -> Examined {
     // The blocks take their checksums from the row into the map.
     let Some(row) = cx.disk().rows.get(&cx.disk().table, home) else {
-        cx.load_checksums(page_of(home), false);
+        cx.load_checksums(page_of(home), Copies::First);
         return Examined::AwaitsRow;
     };
     let disk = cx.disk_mut();

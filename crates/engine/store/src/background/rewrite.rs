@@ -1,8 +1,16 @@
-//! The jobs that copy a whole layer into a new packed home, or out of one into a plain home.
+//! The jobs that copy a whole layer into a new home, in order to compress it or to undo that. The packer and
+//! the cleaner start them.
 //!
-//! A job reads and verifies the blocks, compresses them a few at a time, writes the new home, and then lets it replace
-//! the old one. Like the cleaner's jobs, it takes no lock and has no journal entry: until the next checkpoint, a mount
+//! A *layer* holds the blocks that one generation (the writes between two snapshots) has in one 64 KiB extent
+//! of a replica. Its *home* on the drive is *plain* (one page per block) or *packed* (one compressed *frame*
+//! per block, end to end). Blocks that were written since are *loose*: they lie in pages outside the home.
+//!
+//! A job reads and verifies the blocks, compresses them a few at a time, writes the new home, and then lets
+//! it replace the old one. It takes no lock and has no journal entry: until the next checkpoint, a mount
 //! finds the old layer.
+//!
+//! A *credit* is the promise of space that a session obtains before it sends a write. An overwrite in a plain
+//! home needs none, but one in a packed home does.
 //!
 //! # Invariants
 //!
@@ -17,13 +25,15 @@ use crate::background::cleaner::is_replaceable;
 use crate::background::gc::Deps;
 use crate::context::{Context, Job, Phase};
 use crate::format::checksums::Row;
+use crate::format::layout::Page;
 use crate::format::packing::{Codec, Lengths, Packing};
 use crate::format::states::blocks_in;
 use crate::ids::LayerId;
 use crate::read::{Purpose, ReadJob, ResolvedBlock};
 use crate::space::allocator::Allocator;
 use crate::space::free::Stream;
-use crate::table::{Age, Allocation, DENSE_BLOCKS};
+use crate::state::Disk;
+use crate::table::{Age, Allocation, DENSE_BLOCKS, TableEntry};
 use proto::bugs::Bug;
 use proto::limits::BLOCK;
 use proto::message::BlockState;
@@ -44,6 +54,13 @@ const FAST_INTERVAL: Span = Span::micros(250);
 pub(crate) enum Form {
     Packed,
     Plain,
+}
+
+/// The part of the store that has started a job.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Requester {
+    Cleaner,
+    Packer,
 }
 
 /// The copying of one layer.
@@ -81,8 +98,13 @@ pub(crate) struct Rewriter {
 /// Returns true if a layer may be replaced by one in which a write needs more space.
 pub(crate) fn may_rewrite(cx: &Context, allocator: &Allocator, layer: LayerId) -> bool {
     let entry = cx.disk().table.get(layer);
-    is_replaceable(cx, layer)
-        && (!allocator.has_cleared(cx.now, entry.replica, entry.extent.into()) || Bug::PackProbed.fires())
+    if !is_replaceable(cx, layer) {
+        return false;
+    }
+
+    // A session was told that its write to this extent needs no credit. If the write needed space after all,
+    // a full drive would refuse it, and the replica would become stale.
+    !allocator.has_cleared(cx.now, entry.replica, entry.extent.into()) || Bug::PackProbed.fires()
 }
 
 impl Rewriter {
@@ -102,31 +124,35 @@ impl Rewriter {
         if self.ready.is_empty() { Time::NEVER } else { self.next_step }
     }
 
-    /// Starts reading a layer.
+    /// Pins the data of a layer, and starts reading it.
     pub fn start(
         &mut self,
         cx: &mut Context,
         deps: &mut Deps<'_>,
         layer: LayerId,
         form: Form,
-        is_for_cleaner: bool,
+        requester: Requester,
     ) {
         let disk = cx.disk_mut();
         let mut originals = Vec::from([ResolvedBlock::ABSENT; 16]);
         let mut blocks = 0;
         for (block, original) in (0..).zip(&mut originals) {
             // A block that a resync's source had lost has nothing to copy, and stays loose.
-            if let Some(found) = disk.lookup_in(layer, block).filter(|found| found.state == BlockState::Data)
+            if let Some(found) = disk.lookup_in(layer, block)
+                && found.state == BlockState::Data
             {
-                found.pinned_pages().for_each(|page| disk.space.pin(page));
+                for page in found.pinned_pages() {
+                    disk.space.pin(page);
+                }
                 blocks |= 1 << block;
                 *original = found;
             }
         }
+
         let key = self.jobs.insert(Rewrite {
             layer,
             form,
-            is_for_cleaner,
+            is_for_cleaner: requester == Requester::Cleaner,
             originals: originals.clone(),
             blocks,
             uncompressed: if form == Form::Packed { blocks } else { 0 },
@@ -141,13 +167,16 @@ impl Rewriter {
         }
     }
 
+    /// Queues a job for compression, if all its blocks are intact.
     pub fn on_read(&mut self, cx: &mut Context, key: usize, read: &ReadJob) {
         let job = &mut self.jobs[key];
         let is_intact = blocks_in(job.blocks).all(|block| read.blocks()[block as usize].bytes.is_some());
         if job.blocks == 0 || !is_intact {
             // The reader has reported the bad block. The layer gets another chance after the repair.
-            return self.abandon(cx, key, Some(Age::Incompressible));
+            self.abandon(cx, key, Some(Age::Incompressible));
+            return;
         }
+
         job.originals.clone_from_slice(read.blocks());
         self.ready.push_back(key);
     }
@@ -183,8 +212,10 @@ impl Rewriter {
     /// Reserves the new home and writes it, unless the layer is better left as it is.
     fn write(&mut self, cx: &mut Context, allocator: &Allocator, key: usize) {
         let job = &mut self.jobs[key];
+        // The layer may have come into use, or lost all the copied blocks, during the compression.
         if !may_rewrite(cx, allocator, job.layer) || job.current_blocks(cx) == 0 {
-            return self.abandon(cx, key, None);
+            self.abandon(cx, key, None);
+            return;
         }
 
         let disk = cx.disk_mut();
@@ -192,32 +223,23 @@ impl Rewriter {
         let pages = job.lengths.pages(u16::MAX);
         let shrinks = u32::from(pages + PAGES_SAVED_MIN) <= job.blocks.count_ones();
         if !shrinks && !job.layer.is_packed() {
-            return self.abandon(cx, key, Some(Age::Incompressible));
+            self.abandon(cx, key, Some(Age::Incompressible));
+            return;
         }
 
         // Data that no longer shrinks is better off in a plain home, where an overwrite needs no space.
         let prefers_plain = job.form == Form::Plain || (!shrinks && job.blocks == u16::MAX);
-        let copies: Vec<_> = if prefers_plain && disk.has_room_to_unpack() {
-            job.home = disk.reserve_home(entry.replica, entry.extent.into(), entry.generation);
-            let bytes =
-                |block: u32| job.originals[block as usize].bytes.clone().expect("the block is intact");
-            blocks_in(job.blocks).map(|block| (job.home.page(block), bytes(block))).collect()
-        } else if job.form == Form::Packed
-            && disk.has_packed_number()
-            && disk.space.free_pages() >= pages.into()
-        {
-            let taken =
-                disk.space.take_pages(Stream::Packed, pages.into(), disk.table.census().loose_blocks());
-            let packing = Packing { lengths: job.lengths, pages: taken.into_iter().collect() };
-            job.home =
-                disk.table.reserve_packed(&packing, entry.replica, entry.extent.into(), entry.generation);
-            job.frames.resize(usize::from(pages) * BLOCK, 0);
-            let frames = Payload::copy_of(&std::mem::take(&mut job.frames));
-            packing.iter().enumerate().map(|(index, page)| (page, frames.slice(index, 1))).collect()
+        let can_pack =
+            job.form == Form::Packed && disk.has_packed_number() && disk.space.free_pages() >= pages.into();
+        let copies = if prefers_plain && disk.has_room_to_unpack() {
+            job.reserve_plain_home(disk, &entry)
+        } else if can_pack {
+            job.reserve_packed_home(disk, &entry)
         } else {
             // The next checkpoint returns pages and numbers. The layer stays due.
             self.has_lacked_pages |= job.is_for_cleaner && disk.space.returning_pages() > 0;
-            return self.abandon(cx, key, None);
+            self.abandon(cx, key, None);
+            return;
         };
 
         self.written_bytes += (copies.len() * BLOCK) as u64;
@@ -233,17 +255,25 @@ impl Rewriter {
             return;
         }
 
+        // The job held no lock. The copy of a block that a guest has overwritten meanwhile would bring the
+        // old data back, so only the current ones count.
         let current = job.current_blocks(cx);
         if current == 0 || !may_rewrite(cx, allocator, job.layer) || !job.is_rest_loose(cx, current) {
-            return self.abandon(cx, key, None);
+            self.abandon(cx, key, None);
+            return;
         }
+
+        // The job has no credit, so it must not take space that was promised to a guest.
         if job.would_grow(cx, current) {
-            return self.abandon(cx, key, Some(Age::Incompressible));
+            self.abandon(cx, key, Some(Age::Incompressible));
+            return;
         }
 
         // The copies need no flush yet. A mount uses the originals until the next checkpoint, which flushes first.
         let row: Row = std::array::from_fn(|block| job.originals[block].checksum.map_or(0, |sum| sum.0));
         cx.disk_mut().replace_home(job.layer, job.home, current, row);
+
+        // A mostly empty plain home is due at once, so that the packer frees its unused pages.
         if job.home.is_plain() && current.count_ones() < DENSE_BLOCKS.into() {
             cx.disk_mut().table.set_age(job.home, Age::Due);
         }
@@ -267,19 +297,45 @@ impl Rewriter {
 }
 
 impl Rewrite {
+    /// Reserves a plain home for the layer with this `entry`, and returns the pages to write.
+    fn reserve_plain_home(&mut self, disk: &mut Disk, entry: &TableEntry) -> Vec<(Page, Payload)> {
+        self.home = disk.reserve_home(entry.replica, entry.extent.into(), entry.generation);
+        let bytes = |block: u32| self.originals[block as usize].bytes.clone().expect("the block is intact");
+        blocks_in(self.blocks).map(|block| (self.home.page(block), bytes(block))).collect()
+    }
+
+    /// Reserves a packed home for the layer with this `entry`, and returns the pages to write.
+    fn reserve_packed_home(&mut self, disk: &mut Disk, entry: &TableEntry) -> Vec<(Page, Payload)> {
+        debug_assert_eq!(self.uncompressed, 0, "the home would lack the frames of some blocks");
+
+        let pages = usize::from(self.lengths.pages(u16::MAX));
+        let taken = disk.space.take_pages(Stream::Packed, pages, disk.table.census().loose_blocks());
+        let packing = Packing { lengths: self.lengths, pages: taken.into_iter().collect() };
+        self.home = disk.table.reserve_packed(&packing, entry.replica, entry.extent.into(), entry.generation);
+
+        self.frames.resize(pages * BLOCK, 0);
+        let frames = Payload::copy_of(&std::mem::take(&mut self.frames));
+        packing.iter().enumerate().map(|(index, page)| (page, frames.slice(index, 1))).collect()
+    }
+
     /// Returns the copied blocks that have not been overwritten, moved or freed since the start.
     fn current_blocks(&self, cx: &Context) -> u16 {
         let disk = cx.disk();
         if disk.table.get(self.layer).allocation != Allocation::Owned {
             return 0;
         }
-        let is_current = |block: &u32| {
-            let found = disk.lookup_in(self.layer, *block).filter(|found| found.state == BlockState::Data);
-            found.is_some_and(|found| {
-                found.is_at_same_place(&self.originals[*block as usize]) || Bug::PackOverNewer.fires()
-            })
-        };
-        blocks_in(self.blocks).filter(is_current).fold(0, |mask, block| mask | 1 << block)
+
+        let mut current = 0;
+        for block in blocks_in(self.blocks) {
+            // The original's pages are pinned, so no newer data can be at the same place.
+            if let Some(found) = disk.lookup_in(self.layer, block)
+                && found.state == BlockState::Data
+                && (found.is_at_same_place(&self.originals[block as usize]) || Bug::PackOverNewer.fires())
+            {
+                current |= 1 << block;
+            }
+        }
+        current
     }
 
     /// Returns true if the new home can take over all other data. It cannot if the cleaner has settled a block meanwhile.

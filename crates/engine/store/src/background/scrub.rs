@@ -18,8 +18,7 @@ use crate::format::log::LogPoint;
 use crate::ids::LayerId;
 use crate::read::{Purpose, ReadJob, Reader, ResolvedBlock};
 use crate::table::Allocation;
-use crate::table::rows::page_of;
-
+use crate::table::rows::{Copies, page_of};
 use proto::control::drive_health::RequestedScrub;
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
 use proto::message::BlockState;
@@ -217,7 +216,7 @@ impl Scrubber {
         // The previous slice has checked the page in which it ended.
         let pages = slice.iter().filter(|layer| layer.has_home()).map(|layer| page_of(*layer));
         for page in pages.filter(|page| page * ROWS_PER_PAGE >= first) {
-            cx.load_checksums(page, true);
+            cx.load_checksums(page, Copies::Both);
         }
         slice
     }

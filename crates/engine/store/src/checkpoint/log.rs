@@ -1,9 +1,16 @@
-//! Appends to the table log, and moves its tail.
+//! Appends to the table log, and moves its tail. The checkpointer calls this module, and writes the resulting
+//! pages.
 //!
-//! Changed layers and slots are appended in small steps. For each byte of them, a *sweep* appends two bytes of the
-//! unchanged ones, in a fixed cyclic order. The last lap of the sweep has a record of everything, so the tail follows
-//! one lap behind, and the log stays within one and a half times the size of the state. A short log saves writes by
-//! sweeping half as fast, and so may be twice that size.
+//! The log is the durable form of the store's metadata. Each *record* is the complete state of one *layer*
+//! (up to 64 KiB of a replica, with the places of its blocks) or of one *slot* (such as the description of a
+//! replica), and replaces the earlier records of it. A mount reads the pages from the *tail* to the end. A
+//! *round* is the changes between two checkpoints, and the *cut* ends it.
+//!
+//! The tail can pass a page only when all its records have been repeated or replaced. For each byte of
+//! changes, a *sweep* therefore owes two bytes of unchanged records (its *debt*), which it appends in a fixed
+//! cyclic order. The last *lap* of the sweep has a record of everything, so the tail follows one lap behind,
+//! and the log stays within one and a half times the size of the state. A short log saves writes by sweeping
+//! half as fast, and so may be twice that size.
 
 use crate::bitmap::Bitmap;
 use crate::format::log::{BODY_BYTES, LayerRecord, LogPoint, LogRecord, SWEEP_LAP, SWEEP_LAYERS};
@@ -41,6 +48,13 @@ enum SweepUntil {
     PageFull,
 }
 
+/// The treatment of a record that does not fit into the open page.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum IfFull {
+    StartPage,
+    Omit,
+}
+
 /// The pages of the table log.
 pub(crate) struct LogWriter {
     drive: DriveId,
@@ -54,6 +68,7 @@ pub(crate) struct LogWriter {
     body: Vec<u8>,
     /// The pages of the open round, each with its location.
     unwritten: Vec<(u32, Payload)>,
+    /// The sweep's position, which advances by [`SWEEP_LAP`] per lap.
     sweep: u64,
     /// The bytes that the sweep has yet to append.
     debt: usize,
@@ -105,7 +120,8 @@ impl LogWriter {
 
     /// Returns the first sealed page from `position` on.
     pub fn page_from(&self, position: u64) -> Option<LogPoint> {
-        self.pages.get(usize::try_from(position.saturating_sub(self.pages.front()?.position)).ok()?).copied()
+        let index = position.saturating_sub(self.pages.front()?.position);
+        self.pages.get(usize::try_from(index).ok()?).copied()
     }
 
     /// Notes a page with a damaged copy, and returns false if the log no longer needs that page.
@@ -128,15 +144,15 @@ impl LogWriter {
         }
     }
 
-    /// Appends a record and returns its length. A record that does not fit starts a new page only if `may_seal` is set.
-    fn append(&mut self, encode: impl FnOnce(&mut Vec<u8>), may_seal: bool) -> Option<usize> {
+    /// Appends a record and returns its length. Returns `None` if the record was omitted.
+    fn append(&mut self, encode: impl FnOnce(&mut Vec<u8>), if_full: IfFull) -> Option<usize> {
         let before = self.body.len();
         encode(&mut self.body);
         let length = self.body.len() - before;
 
         // A record never spans two pages, so that the tail can move to any page.
         if self.body.len() > BODY_BYTES {
-            if !may_seal {
+            if if_full == IfFull::Omit {
                 self.body.truncate(before);
                 return None;
             }
@@ -195,18 +211,18 @@ impl Disk {
         !self.journal.has_room() || self.round_percent() >= 200
     }
 
-    fn log_slot(&mut self, slot: SlotIndex, may_seal: bool) -> Option<usize> {
+    fn log_slot(&mut self, slot: SlotIndex, if_full: IfFull) -> Option<usize> {
         let image = self.records.stored(slot);
-        self.log.append(|out| LogRecord::encode_slot(slot.0, &image, out), may_seal)
+        self.log.append(|out| LogRecord::encode_slot(slot.0, &image, out), if_full)
     }
 
-    fn log_layer(&mut self, layer: LayerId, may_seal: bool) -> Option<usize> {
+    fn log_layer(&mut self, layer: LayerId, if_full: IfFull) -> Option<usize> {
         let entry @ TableEntry { extent, generation, version, states, digest, .. } = self.table.get(layer);
 
-        // A reserved layer is logged as free. Its entry is not applied yet, so a replay creates it again.
-        let record = LogRecord::Layer(
-            layer.0,
-            (entry.allocation == Allocation::Owned).then(|| LayerRecord {
+        // A reserved layer is logged as free. Its journal entry is not applied yet, so a replay creates it
+        // again.
+        let record = if entry.allocation == Allocation::Owned {
+            Some(LayerRecord {
                 slot: self.records.replica(entry.replica).slot.0,
                 extent,
                 generation,
@@ -216,22 +232,25 @@ impl Disk {
                 row: self.rows.new_row(layer),
                 packing: layer.is_packed().then(|| self.table.packing(layer).into()),
                 loose: self.table.loose(&entry).map(|(loose, _)| loose).collect(),
-            }),
-        );
-        self.log.append(|out| record.encode(out), may_seal)
+            })
+        } else {
+            None
+        };
+        self.log.append(|out| LogRecord::Layer(layer.0, record).encode(out), if_full)
     }
 
     /// Appends a bounded number of changes, and their portion of the sweep.
     pub(crate) fn log_step(&mut self) -> Logged {
         for _ in 0..CHANGES_PER_STEP {
             let length = if let Some(slot) = self.records.take_dirty() {
-                self.log_slot(slot, true)
+                self.log_slot(slot, IfFull::StartPage)
             } else if let Some(layer) = self.table.take_dirty() {
-                // Every changed layer passes here soon, which keeps this test out of the guests' writes.
+                // While space is short, the packer takes changed layers at once. Every one passes here soon,
+                // which keeps this test out of the guests' writes.
                 if self.is_short_of_space {
                     self.expedite(layer);
                 }
-                self.log_layer(layer, true)
+                self.log_layer(layer, IfFull::StartPage)
             } else {
                 break;
             };
@@ -245,6 +264,7 @@ impl Disk {
     /// Appends a bounded number of current records, so that the tail can pass their older ones.
     fn sweep(&mut self, until: SweepUntil) {
         let for_debt = until == SweepUntil::DebtPaid;
+        let if_full = if for_debt { IfFull::StartPage } else { IfFull::Omit };
         let start = self.log.sweep;
         for _ in 0..SWEPT_PER_STEP {
             // A whole lap has recorded everything, so the remaining debt would only repeat it.
@@ -257,15 +277,15 @@ impl Disk {
             let at = self.log.sweep % SWEEP_LAP;
             let number = (at & 0xffff_ffff) as u32;
             let (next, length) = if at < SWEEP_LAYERS {
-                let slot = self.records.next_stored(SlotIndex(number));
-                slot.map_or((SWEEP_LAYERS, Some(0)), |slot| {
-                    (u64::from(slot.0) + 1, self.log_slot(slot, for_debt))
-                })
+                match self.records.next_stored(SlotIndex(number)) {
+                    Some(slot) => (u64::from(slot.0) + 1, self.log_slot(slot, if_full)),
+                    None => (SWEEP_LAYERS, Some(0)),
+                }
             } else {
-                let layer = self.table.next(LayerId(number), Filter::Any);
-                layer.map_or((SWEEP_LAP, Some(0)), |layer| {
-                    (SWEEP_LAYERS + u64::from(layer.0) + 1, self.log_layer(layer, for_debt))
-                })
+                match self.table.next(LayerId(number), Filter::Any) {
+                    Some(layer) => (SWEEP_LAYERS + u64::from(layer.0) + 1, self.log_layer(layer, if_full)),
+                    None => (SWEEP_LAP, Some(0)),
+                }
             };
 
             // If the record did not fit, the position stays. Otherwise this lap would lack the record.
@@ -293,10 +313,14 @@ impl Disk {
         let log = &mut self.log;
         let lap = if Bug::LogTailEarly.fires() { 0 } else { SWEEP_LAP };
         let covering = log.pages.partition_point(|page| log.open.sweep.wrapping_sub(page.sweep) >= lap);
-        next.log_tail = covering.checked_sub(1).map_or(next.log_tail, |last| log.pages[last]);
+        if covering > 0 {
+            next.log_tail = log.pages[covering - 1];
+        }
 
-        // This round began at the previous end. The rows of earlier rounds are in the checksum pages by now.
-        next.rows_from = std::mem::replace(&mut next.log_end, log.open).position;
+        // This round began at the previous end. The rows of checksums from earlier rounds are in the checksum
+        // pages by now, so a mount ignores them in the log.
+        next.rows_from = next.log_end.position;
+        next.log_end = log.open;
         std::mem::take(&mut log.unwritten)
     }
 }

@@ -1,7 +1,14 @@
-//! Checkpoints, which make the table durable, and so free the journal and the pages that are no longer needed.
+//! Checkpoints, which make the table durable, and so free the journal and the pages that are no longer
+//! needed. The store calls [`Checkpointer::advance`] in each pass over its background work.
 //!
-//! The changes between two checkpoints are a *round*. A checkpoint moves no guest data, and its work depends only on
-//! the size of its round. It has these stages, each followed by a flush:
+//! The *table* says where every block is. A mount reads it from the table [`log`], and then replays the
+//! journal's batches from the *tail* on. The *superblock* has the bounds of both. The checksums of most
+//! blocks are stored apart, in *rows* of 16 that fill *checksum pages*. The log, the superblock and those
+//! pages each have two copies.
+//!
+//! The changes between two checkpoints are a *round*. A checkpoint moves no guest data, and its work depends
+//! only on the size of its round. It begins with the *cut*, the moment at which the log in memory has the
+//! exact state after the last applied batch. Each of these stages is then followed by a flush:
 //!
 //! 1. Write the round's pages of the table [`log`]. The flush also covers all data that they refer to.
 //! 2. Write one copy of the superblock, and then the other. The round is now *committed*.
@@ -17,6 +24,7 @@ use crate::context::{Context, Job, Phase};
 use crate::event::{Effect, Failure, IoOp};
 use crate::format::layout::{Layout, LayoutError};
 use crate::format::superblock::Superblock;
+use crate::table::rows::Copies;
 use proto::bugs::Bug;
 use proto::limits::BLOCK;
 use proto::{Payload, Span, Time};
@@ -65,7 +73,7 @@ pub(crate) struct Checkpointer {
     /// The pages that the stage has yet to submit, each with its byte offset.
     queue: VecDeque<(u64, Payload)>,
     pages_in_flight: usize,
-    /// The write stamp that must be flushed before the next stage.
+    /// The count of the store's completed writes that a flush must cover before the next stage.
     stamp: u64,
     /// The copy of the superblock that is written first. At the mount, it was not the newest.
     first_copy: u8,
@@ -134,10 +142,11 @@ impl Checkpointer {
 
     pub fn deadline(&self, cx: &Context) -> Time {
         let disk = cx.disk();
+        if disk.space.has_releasable() || disk.unlogged_changes() >= log::CHANGES_PER_STEP {
+            return self.next_step;
+        }
+
         match self.stage {
-            _ if disk.space.has_releasable() || disk.unlogged_changes() >= log::CHANGES_PER_STEP => {
-                self.next_step
-            }
             Stage::Cutting => self.next_step,
             Stage::Idle if self.requested && !disk.superblock.clean => cx.now,
             Stage::Idle if cx.phase == Phase::Running => {
@@ -201,13 +210,12 @@ impl Checkpointer {
 
         // The cleaner changes the table without a journal entry, so an empty journal is not enough.
         let has_changes = disk.journal.applied() >= disk.superblock.tail_seq || disk.round_percent() > 0;
-        self.start_by = has_changes.then(|| self.start_by.unwrap_or(cx.now + MAX_INTERVAL));
-        let is_due = self.start_by.is_some_and(|time| {
-            time.min(cx.intake.idle_at()) <= cx.now
-                || is_urgent(cx)
-                || disk.journal.used() * 4 > disk.journal.capacity()
-                || disk.round_percent() >= 50
-        });
+        if has_changes {
+            self.start_by.get_or_insert(cx.now + MAX_INTERVAL);
+        } else {
+            self.start_by = None;
+        }
+        let is_due = self.start_by.is_some_and(|start_by| is_due(cx, start_by));
 
         // A shutdown ends with a checkpoint anyway.
         let is_needed = (is_due || disk.log.has_damage() || disk.rows.has_damage())
@@ -239,8 +247,11 @@ impl Checkpointer {
 
         // The rest happens within this event, so no batch is applied between the last record and the cut.
         let next = self.draft.as_mut().expect("the drive is mounted");
-        // The setting may not survive a power loss, so the next mount depends on this field to put the branches in doubt.
+
+        // A cache that was enabled during this mount may be disabled again after a power loss. Only this
+        // field then tells the next mount that acknowledged writes may be lost.
         next.write_through &= !cx.durability.has_volatile_cache();
+
         let disk = cx.disk_mut();
         let pages = disk.cut_log(next);
         if disk.log.has_overflowed {
@@ -260,9 +271,10 @@ impl Checkpointer {
 
         // Both copies can be written at once, because no superblock refers to these locations yet.
         for copy in 0..2 {
-            self.queue.extend(
-                pages.iter().map(|(index, bytes)| (disk.layout.log_page(*index, copy).0, bytes.clone())),
-            );
+            for (index, bytes) in &pages {
+                let (offset, _) = disk.layout.log_page(*index, copy);
+                self.queue.push_back((offset, bytes.clone()));
+            }
         }
         disk.on_cut();
 
@@ -293,7 +305,8 @@ impl Checkpointer {
         }
     }
 
-    /// Returns true once all queued pages are written and flushed.
+    /// Submits the queued pages, and requests their flush if work waits for it. Returns true once all are
+    /// flushed.
     fn sync(&mut self, cx: &mut Context) -> bool {
         self.submit(cx);
         if self.pages_in_flight > 0 {
@@ -350,17 +363,23 @@ impl Checkpointer {
                 self.queue.push_back((disk.layout.checksum_page(page, copy), bytes.clone()));
                 self.second_copies.push_back((disk.layout.checksum_page(page, 1 - copy), bytes));
             } else {
-                cx.load_checksums(page, true);
+                cx.load_checksums(page, Copies::Both);
                 self.loading.push(page);
             }
         }
         self.submit(cx);
 
-        // These pages are updated in place. If both copies were unflushed together, a power loss could tear
-        // both, and lose the rows that are not in the log.
-        if !self.loading.is_empty() || !(self.sync(cx) || Bug::ChecksumCopiesTogether.fires()) {
+        if !self.loading.is_empty() {
             return Step::Waiting;
         }
+
+        // These pages are updated in place. If both copies were unflushed together, a power loss could tear
+        // both, and lose the rows that are not in the log.
+        let are_first_copies_flushed = self.sync(cx);
+        if !are_first_copies_flushed && !Bug::ChecksumCopiesTogether.fires() {
+            return Step::Waiting;
+        }
+
         self.queue.append(&mut self.second_copies);
         self.stage = Stage::SecondChecksums;
         Step::Advanced
@@ -374,6 +393,7 @@ impl Checkpointer {
         self.outdated.pop()
     }
 
+    /// Forgets the new rows that both copies of their pages have now, and continues with the next pages.
     fn finish_checksums(&mut self, cx: &mut Context) -> Step {
         assert!(
             self.queue.is_empty() && self.second_copies.is_empty(),
@@ -385,6 +405,14 @@ impl Checkpointer {
         self.stage = if self.outdated.is_empty() { Stage::Idle } else { Stage::FirstChecksums };
         Step::Advanced
     }
+}
+
+/// Returns true if a round that has changes should end now, given that it must end by `start_by`.
+fn is_due(cx: &Context, start_by: Time) -> bool {
+    let disk = cx.disk();
+    let is_time = start_by.min(cx.intake.idle_at()) <= cx.now;
+    let is_filling_up = disk.journal.used() * 4 > disk.journal.capacity() || disk.round_percent() >= 50;
+    is_time || is_urgent(cx) || is_filling_up
 }
 
 /// Returns true if writes wait for a checkpoint, or soon will.

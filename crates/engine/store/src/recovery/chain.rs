@@ -1,4 +1,13 @@
-//! Finds the valid batches of the journal.
+//! Finds the journal's batches that a mount must replay.
+//!
+//! The journal is a ring of headers. A *batch* is one header, whose *entries* describe changes, and the data
+//! that was written to free pages at the same time. A *large write* is an entry for a whole 64 KiB extent.
+//! Each header has the checksum of its predecessor, so the batches form a *chain* from the *tail*, where the
+//! last checkpoint ended.
+//!
+//! A crash may tear the last batches. The chain must then end before the first incomplete one, or garbage
+//! would replace older data. But if a missing batch is known to have been complete, ending there would
+//! silently lose acknowledged writes, so the mount fails instead.
 //!
 //! [`Walk`] follows the chain of headers from the tail. It then verifies the data of every batch that is not recorded
 //! as flushed, and ends the chain before the first incomplete one. The data of flushed batches is not read.
@@ -61,8 +70,9 @@ pub enum Crash {
     CacheLost,
 }
 
-/// A block of an unflushed batch.
+/// A block of an unflushed batch, which must be verified.
 struct Check {
+    /// The index of its batch in [`Walk::links`].
     link: usize,
     offset: u64,
     checksum: u32,
@@ -85,8 +95,10 @@ pub struct Walk {
     window_start: u64,
     /// The byte offsets of unreadable pages.
     unreadable: BTreeSet<u64>,
-    /// The last read, and the limit for the next. A failure halves it, so that a bad sector does not hide its neighbors.
+    /// The byte offset and the number of pages of the last read.
     requested: (u64, u32),
+    /// The most pages for the next read. A failure halves it, so that a bad sector does not hide its
+    /// neighbors.
     read_limit: u32,
     /// The blocks that are yet to be verified. It is `None` until all headers are known.
     checks: Option<VecDeque<Check>>,
@@ -106,7 +118,7 @@ impl Walk {
             requested: (0, 0),
             read_limit: READ_PAGES,
             // A clean shutdown leaves the journal empty.
-            checks: superblock.clean.then(VecDeque::new),
+            checks: if superblock.clean { Some(VecDeque::new()) } else { None },
         }
     }
 
@@ -129,13 +141,12 @@ impl Walk {
             return step;
         }
 
-        let Some(checks) = self.checks.as_ref().filter(|checks| !checks.is_empty()) else { return Step::End };
-        let offset = checks[0].offset;
+        let Some(checks) = &self.checks else { return Step::End };
+        let Some(&Check { offset, .. }) = checks.front() else { return Step::End };
         if self.unreadable.contains(&offset) {
-            return if self.judge(None) == DataVerdict::Refuse {
-                Step::Unreadable(offset)
-            } else {
-                Step::End
+            return match self.judge(None) {
+                DataVerdict::Refuse => Step::Unreadable(offset),
+                DataVerdict::Take | DataVerdict::Cut => Step::End,
             };
         }
 
@@ -175,6 +186,7 @@ impl Walk {
     }
 
     /// Applies the [`DATA`] table to the next block, and ends the chain before its batch unless it is intact.
+    /// `page` is `None` if the block is unreadable.
     fn judge(&mut self, page: Option<&[u8]>) -> DataVerdict {
         let checks = self.checks.as_mut().expect("all headers are known");
         let check = checks.pop_front().expect("the block was requested");
@@ -209,24 +221,17 @@ impl Walk {
         header.flushed.max(if self.crash == Crash::Process { applied } else { 0 })
     }
 
-    /// Appends the headers in the window, and then searches behind them. Returns `None` once the chain has ended without a loss.
+    /// Appends the headers in the window, and then searches behind them. Returns `None` once the chain has
+    /// ended without a loss.
     fn follow_headers(&mut self) -> Option<Step> {
         assert!(self.checks.is_none(), "batches behind a cut would join the chain again");
 
-        loop {
-            let layout = &self.superblock.layout;
+        let outcome = loop {
             let end = self.end();
-            let next = layout.batch_start(end.position);
+            let next = self.superblock.layout.batch_start(end.position);
             let position = self.search.as_ref().map_or(next, |search| search.start);
-
-            // The window must have room for the longest header. A read stops at the end of the ring.
-            let unread = self.window_start + (self.window.len() / BLOCK) as u64;
-            if unread < position + HEADER_PAGES_MAX as u64 {
-                self.window.drain(..self.window_index(position.min(unread)));
-                self.window_start = position.min(unread);
-                return Some(
-                    self.request(layout.journal(unread), layout.journal_pages - layout.ring(unread)),
-                );
+            if let Some(read) = self.extend_window(position) {
+                return Some(read);
             }
 
             // The ring is never erased, so it also has intact headers of earlier laps and earlier mounts.
@@ -242,45 +247,69 @@ impl Walk {
             // A torn header and one that went bad after its flush look alike. Only a later header can show
             // that the missing batch was complete, and so must not be skipped.
             let was_complete = header.is_some_and(|header| self.complete_by(&header) >= end.seq);
-            let verdict = decide(CHAIN, [is_next, link.is_some(), was_complete]);
-            let outcome = match (verdict, link) {
+            match (decide(CHAIN, [is_next, link.is_some(), was_complete]), link) {
                 (ChainVerdict::Take, Some(link)) => {
                     self.flushed = self.flushed.max(link.header.flushed);
                     self.links.push(link);
-                    continue;
                 }
                 (ChainVerdict::End, _) => {
                     // An unreadable page matters only where the chain would continue, because it may hold the
                     // header of an acknowledged batch.
-                    let unreadable = if position == next {
-                        (position..position + pages)
-                            .map(|position| layout.journal(position))
-                            .find(|offset| self.unreadable.contains(offset))
-                    } else {
-                        None
-                    };
-
-                    // Each header that is found extends the search, because its successors know of later
-                    // flushes.
-                    let limit = match &self.search {
-                        Some(search) if header.is_none() => search.end,
-                        _ => position + LOOKAHEAD_PAGES.min(layout.journal_pages),
-                    };
-                    if unreadable.is_none() && position < limit {
-                        self.search = Some(position + 1..limit);
-                        continue;
+                    if position == next
+                        && let Some(offset) = self.first_unreadable(position, pages)
+                    {
+                        break Some(Step::Unreadable(offset));
                     }
-                    unreadable.map(Step::Unreadable)
-                }
-                _ => Some(Step::Lost),
-            };
 
-            // The checks are listed after a loss too, so that salvage can use the chain up to here.
-            self.checks = Some(self.list_checks());
-            return outcome;
+                    let limit = self.search_limit(position, header);
+                    if position >= limit {
+                        break None;
+                    }
+                    self.search = Some(position + 1..limit);
+                }
+                _ => break Some(Step::Lost),
+            }
+        };
+
+        // The checks are listed after a loss too, so that salvage can use the chain up to here.
+        self.checks = Some(self.list_checks());
+        outcome
+    }
+
+    /// Returns the next read, unless the window already has room for the longest header at `position`.
+    fn extend_window(&mut self, position: u64) -> Option<Step> {
+        let unread = self.window_start + (self.window.len() / BLOCK) as u64;
+        if unread >= position + HEADER_PAGES_MAX as u64 {
+            return None;
+        }
+
+        self.window.drain(..self.window_index(position.min(unread)));
+        self.window_start = position.min(unread);
+
+        // A read stops at the end of the ring.
+        let layout = &self.superblock.layout;
+        Some(self.request(layout.journal(unread), layout.journal_pages - layout.ring(unread)))
+    }
+
+    /// Returns the byte offset of the first unreadable page among `pages` pages of the ring from `position`
+    /// on.
+    fn first_unreadable(&self, position: u64, pages: u64) -> Option<u64> {
+        let mut offsets =
+            (position..position + pages).map(|position| self.superblock.layout.journal(position));
+        offsets.find(|offset| self.unreadable.contains(offset))
+    }
+
+    /// Returns the position at which the search behind the chain ends, after it has `found` a header or none
+    /// at `position`.
+    fn search_limit(&self, position: u64, found: Option<Header>) -> u64 {
+        match &self.search {
+            Some(search) if found.is_none() => search.end,
+            // Each header that is found extends the search, because its successors know of later flushes.
+            _ => position + LOOKAHEAD_PAGES.min(self.superblock.layout.journal_pages),
         }
     }
 
+    /// Decodes the entries of an intact header of `pages` pages. Returns `None` if they are invalid.
     fn link(&self, Decoded { header, crc, units, payload }: Decoded<'_>, pages: u64) -> Option<Link> {
         let layout = &self.superblock.layout;
         let entries = entry::parse(units, layout)?;
@@ -293,6 +322,7 @@ impl Walk {
         is_valid.then_some(Link { header, pages, crc, entries, payload })
     }
 
+    /// Lists the blocks of the batches that may be incomplete, in journal order.
     fn list_checks(&self) -> VecDeque<Check> {
         let mut checks = VecDeque::new();
 
@@ -301,22 +331,12 @@ impl Walk {
         let complete = self.links.last().map_or(0, |link| self.complete_by(&link.header)).max(self.flushed);
         let last = self.end().seq - 1;
         for (link, batch) in self.links.iter().enumerate().filter(|(_, batch)| batch.header.seq > complete) {
-            let check = |page, checksum, is_in_doubt| Check {
-                link,
-                offset: self.superblock.layout.data(page),
-                checksum,
-                is_in_doubt,
-            };
-
-            let small = batch.entries.iter().flat_map(|entry| entry::payload_checksums(&entry.raw));
-            checks.extend(
-                batch
-                    .payload
-                    .iter()
-                    .flat_map(|pages| pages.iter())
-                    .zip(small)
-                    .map(|(page, (_, checksum))| check(page, checksum, false)),
-            );
+            let pages = batch.payload.iter().flat_map(|pages| pages.iter());
+            let checksums = batch.entries.iter().flat_map(|entry| entry::payload_checksums(&entry.raw));
+            for (page, (_, checksum)) in pages.zip(checksums) {
+                let offset = self.superblock.layout.data(page);
+                checks.push_back(Check { link, offset, checksum, is_in_doubt: false });
+            }
 
             // Only the last batches can have been in flight. The large writes of an earlier one had completed,
             // and can be missing only if the drive has lost its cache.
@@ -329,12 +349,10 @@ impl Walk {
                 if !is_in_doubt && Bug::ReplayLargeUnverified.fires() {
                     continue;
                 }
-                checks.extend(
-                    Pages::whole(entry::target_of(raw))
-                        .iter()
-                        .zip(raw.checksums)
-                        .map(|(page, checksum)| check(page, checksum.get(), is_in_doubt)),
-                );
+                for (page, checksum) in Pages::whole(entry::target_of(raw)).iter().zip(raw.checksums) {
+                    let offset = self.superblock.layout.data(page);
+                    checks.push_back(Check { link, offset, checksum: checksum.get(), is_in_doubt });
+                }
             }
         }
         checks

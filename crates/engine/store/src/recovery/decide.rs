@@ -1,5 +1,10 @@
 //! The decisions of recovery, written as tables with one row per case.
 //!
+//! A mount follows the *chain* of journal *batches* (a header and its data) that were written since the last
+//! checkpoint. [`CHAIN`] and [`DATA`] decide where that chain ends. [`DOUBT`] decides whether the drive's
+//! volumes are *in doubt*, which means that it may have lost acknowledged writes with its cache. A *large
+//! write* covers a whole 64 KiB extent.
+//!
 //! Tests check that exactly one row matches each combination of facts, so no case can be overlooked.
 
 /// A row's condition on one fact.
@@ -21,12 +26,16 @@ pub struct Row<const N: usize, T: 'static> {
 }
 
 fn matches<const N: usize>(when: &[Condition; N], facts: &[bool; N]) -> bool {
-    when.iter().zip(facts).all(|(w, f)| *w == Any || (*w == Yes) == *f)
+    when.iter().zip(facts).all(|(condition, fact)| match condition {
+        Yes => *fact,
+        No => !*fact,
+        Any => true,
+    })
 }
 
 /// Returns the decision of the row that matches the facts.
 pub fn decide<const N: usize, T: Copy>(rows: &'static [Row<N, T>], facts: [bool; N]) -> T {
-    rows.iter().find(|r| matches(&r.when, &facts)).expect("the table is complete").then
+    rows.iter().find(|row| matches(&row.when, &facts)).expect("the table is complete").then
 }
 
 /// How to treat the bytes at the position where the next batch header is expected.
@@ -39,6 +48,7 @@ pub enum ChainVerdict {
     /// A batch that must not be skipped is missing or unusable, so the mount fails.
     Lost,
 }
+
 /// Decides whether a header continues the chain. The facts are:
 ///
 /// 1. It is an intact header of this drive and of its last mount, with the expected sequence number and position and
@@ -98,6 +108,7 @@ mod tests {
     fn all<const N: usize>() -> impl Iterator<Item = [bool; N]> {
         (0..1u32 << N).map(|bits| std::array::from_fn(|i| bits >> i & 1 == 1))
     }
+
     fn assert_one_row_matches<const N: usize, T>(rows: &[Row<N, T>]) {
         for facts in all::<N>() {
             let n = rows.iter().filter(|r| matches(&r.when, &facts)).count();

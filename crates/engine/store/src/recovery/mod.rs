@@ -1,4 +1,15 @@
-//! Mounting a drive, which includes recovery from a crash.
+//! Mounting a drive, which includes recovery from a crash. The store drives a [`Recovery`] from its creation
+//! until it serves.
+//!
+//! The drive holds the last *checkpoint* of the metadata, which consists of the *superblock* and the *table
+//! log*, and a *journal* with the *batches* of changes since. After a crash, a mount can also put two marks
+//! on the drive's branches (volumes), which a session must later clear:
+//!
+//! - *In doubt*: the drive may have lost its cache, and so acknowledged writes that were not flushed.
+//! - *Uncompared*: the drive was not shut down cleanly. If it ignores flushes, it may have lost flushed
+//!   writes too.
+//!
+//! *Salvage* is a mount that only reads, and skips whatever is damaged.
 //!
 //! A mount performs these steps in order:
 //!
@@ -48,6 +59,7 @@ pub(crate) enum OnLoss {
 }
 
 impl OnLoss {
+    /// Returns the failure if it ends the mount.
     fn report(self, failure: Failure) -> Result<(), Failure> {
         if self == OnLoss::Skip { Ok(()) } else { Err(failure) }
     }
@@ -60,16 +72,25 @@ pub(crate) enum Progress {
     Finished,
 }
 
+/// The step of a mount that is in progress.
 enum Stage {
     FirstSuperblock,
+    /// The second copy is being read. This is the first.
     SecondSuperblock(Payload),
-    Journal(Box<(Walk, Superblock)>),
+    Journal(Box<JournalRead>),
+    /// The table log is being read. The journal's batches and the slots read so far wait for the replay.
     Log(Box<LogReader>, Vec<Link>, BTreeMap<SlotIndex, Slot>),
     /// The replay continues at this time.
     Replay(Replay, Time),
     Flush,
     /// The mount ends when the superblock has this mount count.
     Checkpoint(u64),
+}
+
+/// The search for the journal's batches, with the superblock from whose tail it started.
+struct JournalRead {
+    walk: Walk,
+    superblock: Superblock,
 }
 
 /// A mount in progress.
@@ -139,19 +160,12 @@ impl Recovery {
             Stage::SecondSuperblock(first) => {
                 let superblock = self.choose_superblock([first.bytes(), bytes.bytes()])?;
 
-                // The kind of crash decides which batches must be complete, and which data is verified.
-                let crash = if self.may_have_lost_writes(&superblock) {
-                    Crash::CacheLost
-                } else if self.params.is_same_boot(superblock.boot_id) {
-                    Crash::Process
-                } else {
-                    Crash::Reboot
-                };
-                self.continue_walk(cx, Box::new((Walk::new(&superblock, crash), superblock)))?
+                let walk = Walk::new(&superblock, self.kind_of_crash(&superblock));
+                self.continue_walk(cx, Box::new(JournalRead { walk, superblock }))?
             }
             Stage::Journal(mut state) => {
                 self.replayed_bytes += bytes.len() as u64;
-                state.0.supply(bytes);
+                state.walk.supply(bytes);
                 self.continue_walk(cx, state)?
             }
             Stage::Log(mut reader, links, mut slots) => {
@@ -174,6 +188,19 @@ impl Recovery {
         Ok(())
     }
 
+    /// Returns how the last mount may have ended. That decides which batches must be complete, and which data
+    /// is verified.
+    fn kind_of_crash(&self, superblock: &Superblock) -> Crash {
+        if self.may_have_lost_writes(superblock) {
+            Crash::CacheLost
+        } else if self.params.is_same_boot(superblock.boot_id) {
+            Crash::Process
+        } else {
+            Crash::Reboot
+        }
+    }
+
+    /// Returns the newest valid copy, unless the drive belongs to another node or has shrunk.
     fn choose_superblock(&mut self, copies: [&[u8]; 2]) -> Result<Superblock, Failure> {
         let (copy, superblock) =
             superblock::newest(copies).map_err(|failure| match (failure, self.errno) {
@@ -186,13 +213,11 @@ impl Recovery {
         Ok(superblock)
     }
 
-    fn continue_walk(
-        &mut self,
-        cx: &mut Context,
-        mut state: Box<(Walk, Superblock)>,
-    ) -> Result<Stage, Failure> {
+    /// Submits the next read of the journal, or the first read of the table log once the journal's end is
+    /// known.
+    fn continue_walk(&mut self, cx: &mut Context, mut state: Box<JournalRead>) -> Result<Stage, Failure> {
         loop {
-            match state.0.step() {
+            match state.walk.step() {
                 Step::Read { offset, blocks } => {
                     read(cx, offset, blocks);
                     return Ok(Stage::Journal(state));
@@ -206,7 +231,7 @@ impl Recovery {
         }
 
         // The batches are kept for later, because they apply on top of the checkpoint in the table log.
-        let (walk, superblock) = *state;
+        let JournalRead { walk, superblock } = *state;
         let reader =
             LogReader::new(&superblock.layout, superblock.drive, superblock.log_tail, superblock.log_end);
         self.replayed_batches = walk.links.len() as u64;
@@ -323,7 +348,9 @@ impl Recovery {
 /// Applies a record from the log page at `position`.
 fn load(disk: &mut Disk, slots: &mut BTreeMap<SlotIndex, Slot>, position: u64, record: LogRecord) {
     match record {
-        LogRecord::Slot(number, slot) => _ = slots.insert(SlotIndex(number), slot),
+        LogRecord::Slot(number, slot) => {
+            slots.insert(SlotIndex(number), slot);
+        }
         LogRecord::Layer(number, record) => {
             disk.table.load(LayerId(number), record.as_ref());
 
@@ -338,6 +365,7 @@ fn load(disk: &mut Disk, slots: &mut BTreeMap<SlotIndex, Slot>, position: u64, r
     }
 }
 
+/// Submits the next read of the table log, or prepares the replay after the last one.
 fn continue_log(
     cx: &mut Context,
     reader: Box<LogReader>,

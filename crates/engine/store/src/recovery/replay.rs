@@ -1,9 +1,19 @@
-//! Rebuilds the in-memory state from the last checkpoint and the journal, in bounded steps.
+//! Rebuilds the in-memory state from the last checkpoint and the journal, in bounded steps. A mount runs this
+//! after it has read both.
 //!
-//! The record slots are replayed first, so layers and entries of deleted replicas can be skipped. The checkpoint's
-//! layers and the zero markers are then linked into their chains, and the other entries go through [`crate::write::apply`] again.
-//! A last pass lists the replicas. No event can change a record between two steps, because a mounting store refuses
-//! requests and ignores metad's orders.
+//! The checkpoint has *slots*, which hold the records of branches and replicas, and *layers*, which each
+//! locate up to 64 KiB of one replica in one generation. A layer names its replica by the slot. The journal
+//! has the later changes, as *entries* in *batches* ([`Link`]s). The stages are:
+//!
+//! 1. Apply the entries that change slots, so that the layers and entries of deleted replicas can be skipped.
+//! 2. Let each layer of the checkpoint claim its pages, and link it into the *chain* of layers of its extent.
+//! 3. Add the *zero markers*, the extents that were discarded entirely. They are stored in slots, as bitmaps
+//!    called *windows*.
+//! 4. Pass the other entries through [`crate::write::apply`], as before the crash.
+//! 5. List the replicas.
+//!
+//! No event can change a record between two steps, because a mounting store refuses requests and ignores
+//! metad's orders.
 
 use crate::event::{Failure, Source};
 use crate::format::entry::{self, Entry, FLAG_LARGE, FLAG_LAYER, KIND_SLOT, KIND_WATERMARKS};
@@ -14,6 +24,7 @@ use crate::recovery::Progress;
 use crate::recovery::chain::Link;
 use crate::replica::records::{Records, Restore};
 use crate::space::markers::extents_in_window;
+use crate::state::Disk;
 use crate::store::Store;
 use crate::table::{Filter, MarkerState};
 use arrayvec::ArrayVec;
@@ -144,22 +155,31 @@ impl Replay {
             let Some(link) = self.links.next() else {
                 return Ok(self.list_replicas(&mut store.cx.disk_mut().records, replicas));
             };
-            let mut payload = link.payload.iter().flat_map(|pages| pages.iter());
-            for (index, Entry { raw, .. }) in
-                link.entries.iter().enumerate().filter(|(_, entry)| !is_record(&entry.raw))
-            {
-                // An entry takes its pages even if it is skipped, or the next one would get the wrong data.
-                let pages = ArrayVec::<_, 16>::from_iter(payload.by_ref().take(entry::payload_blocks(raw)));
-                self.apply(store, (link.header.seq, index), raw, &pages)?;
-                work += 2
-                    * SEARCH_EFFORT
-                    * match raw.kind {
-                        entry::KIND_DROP | entry::KIND_MERGE => 2 * entry::selected_extents(raw).count(),
-                        _ => 1 + raw.count.get() as usize / 16,
-                    };
-            }
+            work += self.apply_batch(store, &link)?;
         }
         Ok(Progress::Unfinished)
+    }
+
+    /// Applies the entries of a batch that change blocks, and returns the effort.
+    fn apply_batch(&self, store: &mut Store, link: &Link) -> Result<usize, Failure> {
+        let mut effort = 0;
+        let mut payload = link.payload.iter().flat_map(|pages| pages.iter());
+        for (index, Entry { raw, .. }) in link.entries.iter().enumerate() {
+            if is_record(raw) {
+                continue;
+            }
+
+            // An entry takes its pages even if it is skipped, or the next one would get the wrong data.
+            let pages = ArrayVec::<_, 16>::from_iter(payload.by_ref().take(entry::payload_blocks(raw)));
+            self.apply(store, (link.header.seq, index), raw, &pages)?;
+
+            let layers = match raw.kind {
+                entry::KIND_DROP | entry::KIND_MERGE => 2 * entry::selected_extents(raw).count(),
+                _ => 1 + raw.count.get() as usize / 16,
+            };
+            effort += 2 * SEARCH_EFFORT * layers;
+        }
+        Ok(effort)
     }
 
     /// Continues the last pass. It must follow the journal, whose entries raise the replicas' versions.
@@ -181,34 +201,33 @@ impl Replay {
         // to a new replica, the layer belongs to the deleted one.
         let slot = SlotIndex(entry.replica.0);
         let replica = if self.created_by.contains_key(&slot) { None } else { disk.records.replica_in(slot) };
-        if let Some(replica) = replica {
-            disk.table.update_unlogged(layer, |entry| entry.replica = replica);
+        let Some(replica) = replica else {
+            remove_layer(disk, layer);
+            return Ok(1);
+        };
+        disk.table.update_unlogged(layer, |entry| entry.replica = replica);
 
-            // Free space is not stored. It is what remains when all layers have claimed their pages.
-            let home = disk.home_pages(layer);
-            let loose = disk.table.loose(&entry).filter_map(|(loose, _)| loose.page.map(Pages::from));
-            let has_pages = loose.chain(home).all(|pages| disk.space.claim(pages));
-            let is_first = disk.newest(replica, entry.extent.into()).is_none();
-            if has_pages && disk.try_link(layer) {
-                if disk.rows.new_row(layer).is_some() {
-                    // A mount takes rows only from the newest round, so the next round must log this one
-                    // again. The empty update marks the layer as changed.
-                    disk.table.update(layer, |_| ());
-                }
-                store.reclaimer.add_if_empty(disk, layer);
-                return Ok(if is_first { 1 } else { SEARCH_EFFORT });
-            }
+        // Free space is not stored. It is what remains when all layers have claimed their pages.
+        let home = disk.home_pages(layer);
+        let loose = disk.table.loose(&entry).filter_map(|(loose, _)| loose.page.map(Pages::from));
+        let has_pages = disk.space.claim_all(loose.chain(home));
+        let is_first = disk.newest(replica, entry.extent.into()).is_none();
+        if !has_pages || !disk.try_link(layer) {
+            // Another layer has claimed the same page or the same place in the chain.
+            remove_layer(disk, layer);
+            return Err(Failure::Inconsistent);
         }
 
-        // The removal is logged, or a later mount could give the layer to the slot's next replica.
-        disk.table.load(layer, None);
-        disk.table.update(layer, |_| ());
-        disk.rows.remove(layer);
-
-        // If the replica exists, another layer has claimed the same page or the same place in the chain.
-        if replica.is_some() { Err(Failure::Inconsistent) } else { Ok(1) }
+        // A mount takes new checksums only from the newest checkpoint's part of the log, so the next
+        // checkpoint must log these again.
+        if disk.rows.new_row(layer).is_some() {
+            disk.table.mark_changed(layer);
+        }
+        store.reclaimer.add_if_empty(disk, layer);
+        Ok(if is_first { 1 } else { SEARCH_EFFORT })
     }
 
+    /// Applies one entry, whose data is in `pages`, unless its replica has been deleted since.
     fn apply(&self, store: &mut Store, id: EntryId, raw: &RawRecord, pages: &[Page]) -> Result<(), Failure> {
         assert!(self.next_layer.is_none(), "the entry could miss a layer that is not linked yet");
 
@@ -217,23 +236,19 @@ impl Replay {
 
         // The records are already in their final state, so the entry's replica may be gone, or may have been
         // created again after the entry.
-        let existed = |replica: &ReplicaIndex| {
-            self.created_by.get(&disk.records.replica(*replica).slot).is_none_or(|created| *created < id)
-        };
-        let Some(replica) = disk.records.find_replica(key.branch, key.chunk, key.incarnation).filter(existed)
-        else {
+        let Some(replica) = disk.records.find_replica(key.branch, key.chunk, key.incarnation) else {
             return Ok(());
         };
+        if let Some(created) = self.created_by.get(&disk.records.replica(replica).slot)
+            && id <= *created
+        {
+            return Ok(());
+        }
 
         // A freed page is not reused before the next checkpoint, so no page can be claimed twice.
         let home = (raw.flags == FLAG_LARGE).then(|| entry::target_of(raw));
-        if !pages
-            .iter()
-            .copied()
-            .map(Pages::from)
-            .chain(home.map(Pages::whole))
-            .all(|pages| disk.space.claim(pages))
-        {
+        let written = pages.iter().copied().map(Pages::from).chain(home.map(Pages::whole));
+        if !disk.space.claim_all(written) {
             return Err(Failure::Inconsistent);
         }
 
@@ -249,6 +264,15 @@ impl Replay {
     }
 }
 
+/// Removes a layer of the checkpoint that is not linked.
+fn remove_layer(disk: &mut Disk, layer: LayerId) {
+    disk.table.load(layer, None);
+
+    // The removal is logged, or a later mount could give the layer to the slot's next replica.
+    disk.table.mark_changed(layer);
+    disk.rows.remove(layer);
+}
+
 /// Adds one window of zero markers from the records to the table, and returns their number.
 fn load_markers(store: &mut Store, replica: ReplicaIndex, generation: Generation, number: u32) -> usize {
     let disk = store.cx.disk_mut();
@@ -259,7 +283,9 @@ fn load_markers(store: &mut Store, replica: ReplicaIndex, generation: Generation
     let mut count = 0;
     for extent in extents_in_window(number, &window.bits) {
         let marker = disk.set_marker(extent, state, &mut shared);
-        // A clone may have very many markers, and needs all that have nothing above them.
+
+        // The reclaimer frees the markers that hide nothing. A clone may have very many, and those with
+        // nothing above them all hide its parent.
         if !has_parent || disk.newest(replica, extent) != marker {
             store.reclaimer.add_entry(disk, extent, marker);
         }
@@ -268,6 +294,7 @@ fn load_markers(store: &mut Store, replica: ReplicaIndex, generation: Generation
     count
 }
 
+/// Returns true for an entry that changes a slot instead of blocks.
 fn is_record(raw: &RawRecord) -> bool {
     matches!(raw.kind, KIND_SLOT | KIND_WATERMARKS)
 }

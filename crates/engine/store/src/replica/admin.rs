@@ -1,9 +1,22 @@
-//! Requests that change records: fencing, creating and deleting replicas, starting a resync, updating a
-//! configuration, clearing doubt and recording a comparison.
+//! The requests that change the records of branches and replicas. The admission of requests passes them here.
 //!
-//! Each change is made in memory at admission, so that all later requests see it, and its journal entry goes
-//! through the [backlog](crate::write::backlog). The response is sent once that entry is flushed, except for a configuration
-//! update, which is confirmed when it is written.
+//! A *branch* is the history of one volume. Its *session* is the one process that may write it, and each new
+//! session has a higher *epoch*. A replica holds one chunk of a branch, and its *incarnation* distinguishes
+//! it from earlier replicas of that chunk.
+//!
+//! | Request | Effect |
+//! | --- | --- |
+//! | `Fence` | Refuses older sessions from now on, and reports the recent writes to the new one |
+//! | `Create` | Adds replicas, and deletes their older incarnations |
+//! | `ResyncBegin`, `ResyncEnd` | Start and end an *attempt* to copy another replica onto this one |
+//! | `Survey` | Reports which replicas are empty, so that they need no copy |
+//! | `Configure` | Stores the members of a chunk, and whether each is in-sync or stale |
+//! | `ClearDoubt` | Ends the *doubt*: the mark that a power loss may have undone acknowledged writes |
+//! | `MarkCompared` | Records that the replicas have agreed with their peers after an unclean mount |
+//!
+//! Each change is made in memory at admission, so that all later requests see it. Its journal entry waits in
+//! the [backlog](crate::write::backlog), which keeps bulk changes from delaying the guests. The response is
+//! sent once that entry is flushed, except for a configuration update, which is confirmed when it is written.
 
 use crate::context::{Context, Phase};
 use crate::event::{Effect, Source};
@@ -107,6 +120,9 @@ impl Store {
             }
             _ => return Err(Refusal::Invalid),
         };
+
+        // If a fence were answered before its flush, a power loss could make the drive accept the old session
+        // again.
         self.cx.respond_after_records(scope.branch, response);
         if is_fence && Bug::CheckBeforeQueue.fires_if(|| self.cx.intake.queued().nth(1).is_some()) {
             self.cx.intake.overtake_queue();
@@ -121,19 +137,27 @@ impl Store {
         if scope.epoch < branch.record.epoch {
             return Err(Refusal::OldEpoch);
         }
+
         branch.record.watermarks.raise(scope.watermarks);
         if scope.epoch == branch.record.epoch {
             return Ok(());
         }
+
         branch.record.epoch = scope.epoch;
         branch.record.holder = NodeId(0);
         self.allocator.revoke_branch_credits(branch);
         self.allocator
             .cancel_reservations(|replica| self.cx.disk().records.belongs_to(replica, scope.branch));
+
+        // The new session's writes wait until the epoch has its place in the journal.
         self.cx.backlog.of(scope.branch).has_new_epoch = true;
+
+        // An old session's waiting write would be missing from the fence report, and then land on this
+        // replica alone.
         self.cx.cancel_large(|large| {
             large.epoch < scope.epoch && large.op.branch() == scope.branch && !Bug::ReportUndrained.fires()
         });
+
         let targets = self.cx.disk().records.attempt_targets(scope.branch);
         self.end_attempts(|replica, _| targets.contains(&replica));
         self.cx.cancel_blocked(|blocked| {
@@ -165,6 +189,7 @@ impl Store {
         if !valid {
             return Err(Refusal::Invalid);
         }
+
         let exists = self.cx.disk().records.branch(info.branch).is_some();
         if exists {
             self.adopt_epoch(scope)?;
@@ -174,19 +199,28 @@ impl Store {
         } else if !exists {
             return Err(Refusal::UnknownReplica);
         }
-        for chunk in chunks {
-            let records = &self.cx.disk().records;
-            if let Some(old) = records.replica_index(info.branch, chunk.chunk)
-                && records.replica(old).record.incarnation < chunk.incarnation
-            {
-                self.delete_replica(old);
-            }
-        }
+
+        // Nothing below can be refused, so an old replica is never deleted without its replacement being
+        // created.
+        self.delete_older_incarnations(info.branch, chunks);
         upsert_branch(&mut self.cx, scope, info);
         for chunk in chunks {
             upsert_replica(&mut self.cx, info.branch, chunk);
         }
         Ok(())
+    }
+
+    /// Deletes the replicas that `chunks` replace. A drive holds only one replica of a chunk.
+    fn delete_older_incarnations(&mut self, branch: BranchId, chunks: &[ChunkRecord]) {
+        for chunk in chunks {
+            let records = &self.cx.disk().records;
+            let Some(old) = records.replica_index(branch, chunk.chunk) else { continue };
+
+            // A repeated request has the same incarnation, and must keep the data that was written since.
+            if records.replica(old).record.incarnation < chunk.incarnation {
+                self.delete_replica(old);
+            }
+        }
     }
 
     /// Refuses replicas that were deleted or superseded, or for which there are not enough record slots.
@@ -203,14 +237,20 @@ impl Store {
             let stored = records
                 .replica_index(branch, chunk.chunk)
                 .map(|index| records.replica(index).record.incarnation);
-            if self.tombstones.contains(chunk.incarnation)
-                || stored.is_some_and(|stored| stored > chunk.incarnation)
-            {
+
+            // A delayed request must not bring back a replica that metad has deleted.
+            if self.tombstones.contains(chunk.incarnation) {
                 return Err(Refusal::UnknownReplica);
             }
-            slots += usize::from(stored.is_none());
-            replaced += usize::from(stored.is_some_and(|stored| stored < chunk.incarnation));
+            match stored {
+                None => slots += 1,
+                // metad has placed a newer replica since the request was sent.
+                Some(stored) if stored > chunk.incarnation => return Err(Refusal::UnknownReplica),
+                Some(stored) if stored < chunk.incarnation => replaced += 1,
+                Some(_) => {}
+            }
         }
+
         // A replaced replica keeps its slot only until it is purged, so its successor may borrow a spare one.
         let needed = slots + if slots > 0 { records.spare_slots().max(replaced) } else { replaced };
         if needed > records.free_slots() { Err(Refusal::NoSpace) } else { Ok(()) }
@@ -231,9 +271,11 @@ impl Store {
         {
             return Err(Refusal::Invalid);
         }
+
         self.adopt_epoch(scope)?;
         let cx = &mut self.cx;
         cancel_unordered(cx, |_, other| other == replica);
+
         let ResyncAttempt { number, generation, size, .. } = *attempt;
         let records = &mut cx.disk_mut().records;
         records.begin_attempt(
@@ -266,7 +308,12 @@ impl Store {
 
     /// Carries out metad's order to delete exactly these incarnations.
     pub(crate) fn on_delete(&mut self, replicas: Vec<StoredReplica>, index: LogIndex) {
-        if self.cx.phase == Phase::Running && self.tombstones.record(&replicas, index) {
+        if self.cx.phase != Phase::Running {
+            return;
+        }
+
+        let is_current = self.tombstones.record(&replicas, index);
+        if is_current {
             self.deleter.add_order(self.cx.now, replicas);
         }
     }
@@ -277,8 +324,10 @@ impl Store {
         cx.cancel_large(|large| large.op.replica == replica);
         cx.cancel_blocked(|blocked| blocked.range.replica == replica);
         self.allocator.cancel_reservations(|other| other == replica);
+
         let Replica { slot: own_slot, record: ReplicaRecord { branch, chunk, .. }, .. } =
             *cx.disk().records.replica(replica);
+
         // The branch is deleted with its last replica, and must not take its outstanding responses with it.
         if cx.disk().records.branch_of(replica).replicas.len() == 1 {
             abandon_review(cx, replica);
@@ -286,6 +335,10 @@ impl Store {
             self.allocator.revoke_branch_credits(cx.disk_mut().records.branch_of_mut(replica));
         }
         cx.backlog.remove(branch, chunk);
+
+        // The slots are emptied in reverse, so that the replica's own slot precedes those of its zero
+        // markers. Otherwise a crash could keep the replica without the markers, and discarded data would
+        // return.
         for slot in cx.disk_mut().records.delete_replica(replica).into_iter().rev() {
             let mut op = cx.slot_op(branch, slot);
             if slot == own_slot {
@@ -331,8 +384,10 @@ fn upsert_branch(cx: &mut Context, scope: &Scope, info: &BranchInfo) {
         record.geometry = info.geometry;
         record.generation = record.generation.max(info.generation);
         record.relink = Relink::furthest(record.relink.into_iter().chain(info.relink));
-        return cx.disk_mut().update_label(info.branch, &info.label);
+        cx.disk_mut().update_label(info.branch, &info.label);
+        return;
     }
+
     let slot = records.add_branch(BranchRecord {
         branch: info.branch,
         epoch: scope.epoch,
@@ -354,7 +409,8 @@ fn upsert_branch(cx: &mut Context, scope: &Scope, info: &BranchInfo) {
 fn upsert_replica(cx: &mut Context, branch: BranchId, chunk: &ChunkRecord) {
     let records = &mut cx.disk_mut().records;
     if let Some(replica) = records.replica_index(branch, chunk.chunk) {
-        if !records.replica_mut(replica).update_configuration(&chunk.configuration) {
+        let has_changed = records.replica_mut(replica).update_configuration(&chunk.configuration);
+        if !has_changed {
             return;
         }
     } else {
@@ -379,10 +435,12 @@ fn configure(
 ) -> Result<(), Refusal> {
     cx.disk().check_epoch(scope)?;
     let replica = cx.disk().check_replica(scope)?;
+
     let stored = cx.disk_mut().records.replica_mut(replica);
     let was_stale = stored.is_stale();
     let has_changed = stored.update_configuration(&configuration);
     let is_promoted = was_stale && !stored.is_stale();
+
     if to.token != 0 {
         let op = cx.slot_op(scope.branch, cx.disk().records.replica(replica).slot);
         cx.intake.push(Op { completion: Completion::Done { token: to.token }, source: to.source, ..op });
@@ -390,7 +448,9 @@ fn configure(
         cx.backlog.of(scope.branch).chunks.insert(scope.chunk);
         cx.advance_backlog();
     }
-    // Until this record is flushed, the replica would lose a comparison, and the source of a move is about to be removed.
+
+    // A replica whose own record says "stale" loses any comparison after a crash, even against a drive that
+    // has lost flushed writes. So its promotion to in-sync is flushed at once.
     if is_promoted {
         cx.respond_after_records(scope.branch, Deferred::Promoted);
     }
@@ -426,6 +486,7 @@ pub(crate) fn respond(cx: &mut Context, reports: &mut FenceReports, response: De
     }
 }
 
+/// Returns whether a replica exists, and whether it has any data or zeroes in any generation.
 fn occupancy(disk: &Disk, branch: BranchId, (chunk, incarnation): (ChunkIndex, Incarnation)) -> Occupancy {
     let Some(index) = disk.records.find_replica(branch, chunk, incarnation) else {
         return Occupancy::Missing;

@@ -1,7 +1,15 @@
-//! Deletes replicas in bounded steps.
+//! Erases the replicas that metad has ordered to be deleted, in bounded steps. metad decides whether that is
+//! safe; this module only makes the deletion atomic and durable.
 //!
-//! A replica is gone once the entry that empties its slot is flushed. Its layers are *purged* afterwards. If a crash
-//! interrupts that, the mount frees the rest, because their slot holds no replica.
+//! A replica's record is stored in a *slot*, and its data in *layers* of up to 64 KiB. Each replica goes
+//! through these stages:
+//!
+//! 1. An order names it by branch, chunk and *incarnation*, so a later replica of the same chunk is not
+//!    affected.
+//! 2. It becomes invisible to requests, and a journal entry that empties its slot is queued.
+//! 3. Once that entry is flushed, its layers are freed (*purged*). If a crash interrupts that, the mount
+//!    frees the rest, because their slot holds no replica.
+//! 4. The order is confirmed after its last replica has been purged.
 //!
 //! # Invariants
 //!
@@ -29,7 +37,8 @@ struct Order {
     replicas: Vec<StoredReplica>,
     /// The first of `replicas` that may still exist.
     next: usize,
-    /// The order is confirmed when this many replicas have been purged since the mount. Valid once none is left.
+    /// The order is confirmed when this many replicas have been purged since the mount. It is set when `next`
+    /// reaches the end.
     ticket: usize,
 }
 
@@ -105,10 +114,17 @@ impl Deleter {
         !self.orders.is_empty() && self.unpurged_layers < UNPURGED_LAYERS_MAX && cx.room_for_records() > 0
     }
 
+    /// Returns true if the layers of the first deleted replica may be freed now.
     fn can_purge(&self, cx: &Context) -> bool {
         let disk = cx.disk();
-        self.applied.front().is_some_and(|seq| *seq <= disk.journal.flushed())
-            && !disk.is_checkpoint_overdue()
+        let Some(&deleted_in) = self.applied.front() else { return false };
+
+        // Until its entry is flushed, a power loss can bring the replica back.
+        let is_durable = deleted_in <= disk.journal.flushed();
+
+        // Each freed layer adds a record to the next checkpoint, and guests' writes wait if that grows too
+        // large.
+        is_durable && !disk.is_checkpoint_overdue()
     }
 
     /// Advances the first order by one replica, and returns that replica if it exists.
@@ -120,6 +136,7 @@ impl Deleter {
             self.unconfirmed.extend(self.orders.pop_front());
             return None;
         };
+
         self.condemned.remove(held);
         order.next += 1;
         cx.disk().records.find_replica(held.branch, held.chunk, held.incarnation)
@@ -173,11 +190,13 @@ impl Store {
             }
             remaining -= 1;
         }
+
         let Deleter { unconfirmed, purged, next_step, .. } = &mut self.deleter;
         // A shorter step waits for the drive anyway.
         if remaining == 0 {
             *next_step = self.cx.now + STEP_INTERVAL;
         }
+
         while let Some(order) = unconfirmed.pop_front_if(|order| order.ticket <= *purged) {
             self.cx.emit(Effect::Deleted { replicas: order.replicas });
         }

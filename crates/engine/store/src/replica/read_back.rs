@@ -1,5 +1,11 @@
-//! The store's side of a read-back, which reads every block of one replica
-//! (`docs/internals/consistency.md#erasing-replicas`).
+//! The store's side of a *read-back*, which reads every block of one replica. metad erases a removed replica
+//! only after a read-back has shown that the remaining ones do not need its blocks
+//! (`docs/internals/consistency.md#erasing-replicas`). A missed bad block could therefore lose its last
+//! intact copy.
+//!
+//! A replica has a *layer* for each 64 KiB extent and each *generation* (the writes between two snapshots)
+//! that wrote there. A *view*, a snapshot or the live head, reads each block from the newest layer that it
+//! includes. A *fetch* is an extent that a resync has copied onto this replica.
 //!
 //! The node asks for one *step* at a time, and repairs the bad blocks that the step has found. The store keeps nothing
 //! between two steps.
@@ -49,7 +55,10 @@ impl Store {
     pub(crate) fn on_read_back(&mut self, token: u64, replica: StoredReplica, from: ReadBackPosition) {
         let index = match self.check_serving().and_then(|()| self.cx.disk().find_stored(replica)) {
             Ok(index) => index,
-            Err(refusal) => return self.cx.emit(Effect::ReadBack { token, result: Err(refusal) }),
+            Err(refusal) => {
+                self.cx.emit(Effect::ReadBack { token, result: Err(refusal) });
+                return;
+            }
         };
 
         let disk = self.cx.disk();
@@ -74,35 +83,44 @@ impl Store {
 
     /// Reports a step whose blocks have been read.
     pub(crate) fn finish_read_back(&mut self, step: &PendingStep, job: &ReadJob) {
-        let disk = self.cx.disk();
-        let result = disk.find_stored(step.replica).and_then(|replica| {
-            if disk.records.replica(replica).applied_fetches != step.fetches {
-                return Err(Refusal::ResyncAborted);
-            }
+        let result = self.findings_of(step, job);
+        self.cx.emit(Effect::ReadBack { token: step.token, result });
+    }
 
-            let mut bad = Vec::new();
-            let mut is_inconclusive = false;
-            for (extent, layer) in step.extents.iter().zip(job.blocks().chunks(BLOCKS_PER_EXTENT as usize)) {
-                for (block, read) in (extent * BLOCKS_PER_EXTENT..).zip(layer) {
-                    if read.state != BlockState::Bad {
-                        continue;
-                    }
-                    if disk.is_in_place(replica, block, read) {
-                        bad.extend(disk.describe_if_needed(replica, block, read));
-                    } else {
-                        is_inconclusive = true;
-                    }
+    fn findings_of(&self, step: &PendingStep, job: &ReadJob) -> Result<ReadBackStep, Refusal> {
+        let disk = self.cx.disk();
+        let replica = disk.find_stored(step.replica)?;
+
+        // A resync may have copied a bad block into a part of the replica that has already been read.
+        if disk.records.replica(replica).applied_fetches != step.fetches {
+            return Err(Refusal::ResyncAborted);
+        }
+
+        let mut bad = Vec::new();
+        let mut is_inconclusive = false;
+        for (extent, layer) in step.extents.iter().zip(job.blocks().chunks(BLOCKS_PER_EXTENT as usize)) {
+            for (block, read) in (extent * BLOCKS_PER_EXTENT..).zip(layer) {
+                if read.state != BlockState::Bad {
+                    continue;
+                }
+
+                // The cleaner may have moved the block during the read. It would look overwritten, although
+                // it is still bad.
+                if !disk.is_in_place(replica, block, read) {
+                    is_inconclusive = true;
+                } else if let Some(needed) = disk.describe_if_needed(replica, block, read) {
+                    bad.push(needed);
                 }
             }
-            Ok(ReadBackStep {
-                bad,
-                is_inconclusive,
-                bytes: step.pages * BLOCK as u64,
-                next: step.next,
-                has_guests: self.collector.are_guests_active(self.cx.now),
-            })
-        });
-        self.cx.emit(Effect::ReadBack { token: step.token, result });
+        }
+
+        Ok(ReadBackStep {
+            bad,
+            is_inconclusive,
+            bytes: step.pages * BLOCK as u64,
+            next: step.next,
+            has_guests: self.collector.are_guests_active(self.cx.now),
+        })
     }
 }
 
@@ -164,16 +182,19 @@ impl Disk {
             Some(generation) => Some(View::At(generation)),
             None => branch.head_is_view().then_some(View::Head),
         };
+
         // A snapshot of which this drive has not learned yet may need the block. As for the garbage collector, nothing
         // hides an unsealed generation, and generations that are newer than the retention list hide nothing.
         let is_unsealed = read.generation >= branch.record.retention.first_unsealed;
         let unlisted = if is_unsealed { Some(read.generation) } else { branch.oldest_view(read.generation) };
 
-        oldest.into_iter().chain(unlisted.map(View::At)).find_map(|view| {
-            let current = self.lookup(replica, block, view);
-            let ResolvedBlock { layer, generation, version, .. } = current;
+        for view in [oldest, unlisted.map(View::At)].into_iter().flatten() {
+            let ResolvedBlock { layer, generation, version, .. } = self.lookup(replica, block, view);
             let checksum = read.checksum.expect("a finished read has the checksum of each data block");
-            (layer == read.layer).then_some(BadStoredBlock { block, view, generation, version, checksum })
-        })
+            if layer == read.layer {
+                return Some(BadStoredBlock { block, view, generation, version, checksum });
+            }
+        }
+        None
     }
 }

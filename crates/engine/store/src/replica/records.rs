@@ -1,8 +1,21 @@
-//! The in-memory records of the drive's branches and replicas, and the allocation of their record slots.
+//! The in-memory records of the drive's branches and replicas, and the allocation of the *slots* that store
+//! them. Callers decide whether a change is permitted; this module does not.
+//!
+//! A *branch* is the history of one volume, and a *generation* is its writes between two snapshots. A *view*
+//! is a snapshot or the live *head*. A generation is *sealed* once a snapshot has ended it, and *retained*
+//! while metad's *retention list* names that snapshot. A replica holds one chunk of a branch, and its
+//! *incarnation* distinguishes it from earlier replicas of that chunk.
+//!
+//! A slot has 384 bytes, and holds a branch, a replica or a *window*. A window is a bitmap of either a
+//! branch's retained generations or a replica's *zero markers*, the extents that one generation has discarded
+//! entirely.
 //!
 //! The records hold the *admitted* state: a change is made here immediately, and its journal entry is queued
-//! at the same time or through the backlog. A second copy of each slot holds the *applied* state, which is the only state that
-//! the table log may show. Callers decide whether a change is permitted; this module does not.
+//! then or soon after. A second copy of each slot holds the *applied* state, which changes when that entry
+//! has been written. A checkpoint stores only the applied state, because it must describe the drive after a
+//! whole journal batch.
+//!
+//! [`Restore`] rebuilds the records during a mount.
 
 use crate::background::schedule::GcSchedule;
 use crate::bitmap::Bitmap;
@@ -59,6 +72,7 @@ pub struct Branch {
     /// The newest retention list whose effects are flushed.
     pub flushed_list: CommitIndex,
 }
+
 impl Branch {
     /// Returns true if a retention list has been applied. A volume without snapshots has none.
     pub fn has_list(&self) -> bool {
@@ -84,14 +98,18 @@ impl Branch {
     /// Returns the oldest view that includes `generation`, according to the retention list.
     pub fn oldest_view(&self, generation: Generation) -> Option<Generation> {
         let list = self.record.retention;
-        let head = (list.has_volume && list.head >= generation).then_some(list.head);
-        self.retained.at_or_above(generation).into_iter().chain(head).min()
+        let snapshot = self.retained.at_or_above(generation);
+        if !list.has_volume || list.head < generation {
+            return snapshot;
+        }
+        Some(snapshot.map_or(list.head, |snapshot| snapshot.min(list.head)))
     }
 
     /// Returns true if the generation is sealed but not retained. Blocks of that view may have been freed.
     pub fn is_withdrawn(&self, generation: Generation) -> bool {
         generation < self.record.retention.first_unsealed && !self.retained.contains(generation)
     }
+
     /// Returns true if a sealed, retained view would see a write to this generation.
     pub fn is_immutable(&self, generation: Generation) -> bool {
         self.has_view_between(generation, self.record.retention.first_unsealed)
@@ -132,6 +150,7 @@ pub struct Replica {
     /// The number of journal entries for `markers` that have not been applied to the table yet.
     pub pending_marker_changes: u32,
 }
+
 impl Replica {
     /// Returns true if the stored configuration lists this replica as stale.
     pub fn is_stale(&self) -> bool {
@@ -152,8 +171,9 @@ impl Replica {
     pub fn has_marker(&self, generation: Generation, extent: u32) -> bool {
         let at = extent % EXTENTS_PER_WINDOW;
         let window = self.markers.get(&(generation, extent / EXTENTS_PER_WINDOW));
-        window.is_some_and(|w| w.bits[(at / 64) as usize] >> (at % 64) & 1 == 1)
+        window.is_some_and(|window| window.bits[(at / 64) as usize] >> (at % 64) & 1 == 1)
     }
+
     /// Returns the generations strictly between `after` and `before` in which the extent has a zero marker.
     pub fn markers_between(&self, after: Generation, before: Generation, extent: u32) -> Vec<Generation> {
         let all = self
@@ -181,6 +201,7 @@ pub struct MarkerWindow {
 pub struct BlockSet {
     words: Vec<u16>,
 }
+
 impl BlockSet {
     pub fn insert(&mut self, first: u32, count: u32) {
         for block in first..first + count {
@@ -191,6 +212,7 @@ impl BlockSet {
             self.words[at] |= 1 << (block % BLOCKS_PER_EXTENT);
         }
     }
+
     /// Returns the members within one extent, as one bit per block.
     pub fn of_extent(&self, extent: u32) -> u16 {
         self.words.get(extent as usize).copied().unwrap_or(0)
@@ -217,17 +239,19 @@ fn windows_of(retained: &Generations) -> BTreeSet<u32> {
     retained
         .ranges()
         .iter()
-        .flat_map(|(a, b)| a.0 / GENERATIONS_PER_WINDOW..=b.0 / GENERATIONS_PER_WINDOW)
+        .flat_map(|(first, last)| first.0 / GENERATIONS_PER_WINDOW..=last.0 / GENERATIONS_PER_WINDOW)
         .collect()
 }
+
 /// Returns the part of a set of generations that falls into one window.
 fn in_window(retained: &Generations, window: u32) -> Generations {
     let first = window * GENERATIONS_PER_WINDOW;
     let last = first + (GENERATIONS_PER_WINDOW - 1);
     let ranges = retained.ranges();
-    let clipped =
-        ranges[ranges.partition_point(|(_, b)| b.0 < first)..].iter().take_while(|(a, _)| a.0 <= last);
-    let ranges = clipped.map(|(a, b)| (Generation(a.0.max(first)), Generation(b.0.min(last)))).collect();
+    let start = ranges.partition_point(|(_, to)| to.0 < first);
+    let overlapping = ranges[start..].iter().take_while(|(from, _)| from.0 <= last);
+    let ranges =
+        overlapping.map(|(from, to)| (Generation(from.0.max(first)), Generation(to.0.min(last)))).collect();
     Generations::from_ranges(ranges).expect("clipping keeps the ranges valid")
 }
 
@@ -266,29 +290,37 @@ impl Records {
     pub fn replica_in(&self, slot: SlotIndex) -> Option<ReplicaIndex> {
         if let Owner::Replica(replica) = self.owners[slot.index()] { Some(replica) } else { None }
     }
+
     pub fn branch_index(&self, branch: BranchId) -> Option<BranchIndex> {
         self.by_branch.get(&branch).copied()
     }
+
     pub fn branch(&self, branch: BranchId) -> Option<&Branch> {
         self.branch_index(branch).map(|n| &self.branches[n.index()])
     }
+
     pub fn branch_mut(&mut self, branch: BranchId) -> Option<&mut Branch> {
         self.branch_index(branch).map(|n| &mut self.branches[n.index()])
     }
+
     pub fn replica_index(&self, branch: BranchId, chunk: ChunkIndex) -> Option<ReplicaIndex> {
         self.by_chunk.get(&(branch, chunk)).copied()
     }
+
     pub fn replica(&self, index: ReplicaIndex) -> &Replica {
         Unit::Chunk.count(1);
         &self.replicas[index.index()]
     }
+
     pub fn replica_mut(&mut self, index: ReplicaIndex) -> &mut Replica {
         Unit::Chunk.count(1);
         &mut self.replicas[index.index()]
     }
+
     pub fn branch_of(&self, replica: ReplicaIndex) -> &Branch {
         &self.branches[self.replica(replica).branch.index()]
     }
+
     pub fn branch_of_mut(&mut self, replica: ReplicaIndex) -> &mut Branch {
         &mut self.branches[self.replicas[replica.index()].branch.index()]
     }
@@ -359,7 +391,11 @@ impl Records {
         self.sorted().iter().filter(|branch| branch.uncompared).map(|branch| branch.record.branch).collect()
     }
 
-    /// Derives each branch's state after a mount, from the superblock's fields of these names.
+    /// Marks the branches as in doubt or uncompared after a mount.
+    ///
+    /// `doubt_at` is the first batch after the last possible loss of the drive's cache, and `unclean_at` the
+    /// first after the last unclean mount. A mark applies unless a session has cleared it in that batch or a
+    /// later one.
     pub fn on_mounted(&mut self, doubt_at: u64, unclean_at: u64) {
         for (_, branch) in &mut self.branches {
             branch.in_doubt = branch.record.clear_seq < doubt_at;
@@ -409,7 +445,12 @@ impl Records {
         self.attempts.retain(|&index| {
             // The replica may have been deleted with its attempt, and its index reused.
             let Some(replica) = self.replicas.get_mut(index.index()) else { return false };
-            ended.extend(replica.attempt.take_if(|attempt| matches(index, attempt)).map(|_| index));
+            if let Some(attempt) = &replica.attempt
+                && matches(index, attempt)
+            {
+                replica.attempt = None;
+                ended.push(index);
+            }
             replica.attempt.is_some()
         });
         ended
@@ -419,11 +460,13 @@ impl Records {
     pub fn free_slots(&self) -> usize {
         self.free.len()
     }
+
     /// Returns the number of slots that new replicas may not take, so that retention lists can still be
     /// stored.
     pub fn spare_slots(&self) -> usize {
         (self.owners.len() / 16).min(64)
     }
+
     /// Returns true if the replica exists and is not being deleted.
     pub fn is_live(&self, index: ReplicaIndex) -> bool {
         let replica = self.replicas.get(index.index());
@@ -431,6 +474,7 @@ impl Records {
             self.replica_index(replica.record.branch, replica.record.chunk) == Some(index)
         })
     }
+
     /// Returns all branches, sorted by id.
     pub fn sorted(&self) -> Vec<&Branch> {
         let mut all: Vec<&Branch> = self.branches().collect();
@@ -444,6 +488,7 @@ impl Records {
         self.insert_branch(record, slot);
         slot
     }
+
     fn insert_branch(&mut self, record: BranchRecord, slot: SlotIndex) {
         let id = record.branch;
         let stored_durable = record.watermarks.durable;
@@ -471,11 +516,13 @@ impl Records {
         self.by_branch.insert(id, index);
         self.owners[slot.index()] = Owner::Branch(index);
     }
+
     /// Adds a replica of a known branch. The caller must have checked that a slot is free.
     pub fn add_replica(&mut self, record: ReplicaRecord) {
         let slot = self.free.pop().expect("the caller checked that a slot is free");
         self.insert_replica(record, slot);
     }
+
     fn insert_replica(&mut self, record: ReplicaRecord, slot: SlotIndex) -> ReplicaIndex {
         Unit::Chunk.count(1);
         let branch = self.by_branch[&record.branch];
@@ -522,6 +569,7 @@ impl Records {
         let existing = &self.branches[branch.index()].windows;
         windows_of(retained).iter().filter(|w| !existing.contains_key(w)).count()
     }
+
     /// Replaces a branch's retained generations, and returns the slots whose content changed. Slots of
     /// windows that became empty are freed. The caller must have checked that enough slots are free.
     pub fn set_retained(&mut self, branch: BranchIndex, retained: Generations) -> Vec<SlotIndex> {
@@ -529,22 +577,26 @@ impl Records {
         let state = &mut self.branches[branch.index()];
         let before = std::mem::replace(&mut state.retained, retained);
         let all: BTreeSet<u32> = state.windows.keys().copied().chain(needed.iter().copied()).collect();
+
         let mut changed = Vec::new();
         for window in all {
-            if let Some(slot) = state.windows.get(&window).copied() {
-                if !needed.contains(&window) {
+            match state.windows.get(&window).copied() {
+                None => {
+                    let slot = self.free.pop().expect("the caller checked that a slot is free");
+                    state.windows.insert(window, slot);
+                    self.owners[slot.index()] = Owner::Window(branch, window);
+                    changed.push(slot);
+                }
+                Some(slot) if !needed.contains(&window) => {
                     state.windows.remove(&window);
                     self.owners[slot.index()] = Owner::Free;
                     self.free.push(slot);
-                } else if in_window(&before, window) == in_window(&state.retained, window) {
-                    continue;
+                    changed.push(slot);
                 }
-                changed.push(slot);
-            } else {
-                let slot = self.free.pop().expect("the caller checked that a slot is free");
-                state.windows.insert(window, slot);
-                self.owners[slot.index()] = Owner::Window(branch, window);
-                changed.push(slot);
+                Some(slot) if in_window(&before, window) != in_window(&state.retained, window) => {
+                    changed.push(slot)
+                }
+                Some(_) => {}
             }
         }
         changed
@@ -555,38 +607,48 @@ impl Records {
     pub fn set_markers(
         &mut self,
         replica: ReplicaIndex,
-        key: (Generation, u32),
+        generation: Generation,
+        window: u32,
         bits: &ZeroBits,
         version: Version,
     ) -> SlotIndex {
+        let key = (generation, window);
         if !self.replica(replica).markers.contains_key(&key) {
             let slot = self.free.pop().expect("the caller checked that a slot is free");
-            self.owners[slot.index()] = Owner::Markers(replica, key.0, key.1);
+            self.owners[slot.index()] = Owner::Markers(replica, generation, window);
             let markers = MarkerWindow { slot, bits: ZeroBits::default(), version: Version::ZERO };
             self.replica_mut(replica).markers.insert(key, markers);
         }
+
         let window = self.replica_mut(replica).markers.get_mut(&key).expect("the window exists");
-        window.bits.iter_mut().zip(bits).for_each(|(to, from)| *to |= from);
+        for (word, added) in window.bits.iter_mut().zip(bits) {
+            *word |= added;
+        }
         window.version = window.version.max(version);
         window.slot
     }
+
     /// Clears zero markers in one window, and returns its slot if anything changed. An empty window's slot is
     /// freed.
     pub fn clear_markers(
         &mut self,
         replica: ReplicaIndex,
-        key: (Generation, u32),
+        generation: Generation,
+        window: u32,
         bits: &ZeroBits,
     ) -> Option<SlotIndex> {
+        let key = (generation, window);
         let window = self.replica_mut(replica).markers.get_mut(&key)?;
         let before = window.bits;
-        window.bits.iter_mut().zip(bits).for_each(|(to, from)| *to &= !from);
-        let slot = window.slot;
-        let empty = window.bits == ZeroBits::default();
+        for (word, removed) in window.bits.iter_mut().zip(bits) {
+            *word &= !removed;
+        }
         if window.bits == before {
             return None;
         }
-        if empty {
+
+        let slot = window.slot;
+        if window.bits == ZeroBits::default() {
             self.replica_mut(replica).markers.remove(&key);
             self.owners[slot.index()] = Owner::Free;
             self.free.push(slot);
@@ -602,35 +664,47 @@ impl Records {
     /// hide.
     pub fn delete_replica(&mut self, index: ReplicaIndex) -> Vec<SlotIndex> {
         let Replica { branch, slot, ref record, .. } = *self.replica(index);
-        let key = (record.branch, record.chunk);
-        self.by_chunk.remove(&key);
+        let ReplicaRecord { branch: id, chunk, .. } = *record;
+        self.by_chunk.remove(&(id, chunk));
+
         let markers = std::mem::take(&mut self.replica_mut(index).markers);
-        let mut emptied: Vec<SlotIndex> = markers.into_values().map(|w| w.slot).collect();
+        let mut emptied: Vec<SlotIndex> = markers.into_values().map(|window| window.slot).collect();
         emptied.push(slot);
+
         let state = &mut self.branches[branch.index()];
-        state.replicas.remove(&key.1);
-        state.incomplete.remove(&key.1);
+        state.replicas.remove(&chunk);
+        state.incomplete.remove(&chunk);
         if state.replicas.is_empty() {
             emptied.extend(state.windows.values());
             emptied.push(state.slot);
-            self.by_branch.remove(&key.0);
+            self.by_branch.remove(&id);
             self.branches.remove(branch.index());
         }
+
         for slot in &emptied {
             self.owners[slot.index()] = Owner::Free;
         }
+
+        // The replica's own slot stays taken. A mount would give the remaining layers to its next owner.
         self.free.extend(emptied.iter().filter(|other| **other != slot));
         emptied
     }
+
     /// Frees the index and the slot of a deleted replica that has no layers left.
     pub fn remove_purged(&mut self, index: ReplicaIndex) {
         let replica = self.replicas.remove(index.index());
         assert_eq!(replica.index.entry_count(), 0, "the next owner of the slot would inherit layers");
         self.free.push(replica.slot);
     }
+
     /// Records that an applied entry has set a slot.
     pub fn on_slot_applied(&mut self, slot: SlotIndex, image: Image) {
-        _ = if image[0] == 0 { self.stored.remove(&slot) } else { self.stored.insert(slot, image) };
+        // The first byte is the kind of the record, and 0 in an empty slot.
+        if image[0] == 0 {
+            self.stored.remove(&slot);
+        } else {
+            self.stored.insert(slot, image);
+        }
         self.mark_dirty(slot);
     }
 
@@ -642,8 +716,12 @@ impl Records {
         self.dirty.len() as usize
     }
 
+    /// Takes the first slot that the next checkpoint has yet to log.
     pub fn take_dirty(&mut self) -> Option<SlotIndex> {
-        (!self.dirty.is_empty()).then(|| self.dirty.take_next(0))?.map(SlotIndex)
+        if self.dirty.is_empty() {
+            return None;
+        }
+        self.dirty.take_next(0).map(SlotIndex)
     }
 
     /// Returns the first slot from `from` on whose applied content is not empty.
@@ -674,6 +752,7 @@ impl Records {
             }
         }
     }
+
     /// Returns the content of a slot for the table log, which is the applied content.
     ///
     /// A branch's watermarks are the exception and are written as they are now. They only rise, and a
@@ -685,6 +764,7 @@ impl Records {
         }
         image
     }
+
     /// Returns the total number of slots.
     pub fn slots(&self) -> u32 {
         u32::try_from(self.owners.len()).expect("the slot count fits in 32 bits")
@@ -763,7 +843,9 @@ impl Records {
             return;
         }
         state.windows.insert(stored.window, slot);
-        stored.retained.iter().for_each(|generation| state.retained.insert(generation));
+        for generation in stored.retained.iter() {
+            state.retained.insert(generation);
+        }
         self.owners[slot.index()] = Owner::Window(branch, stored.window);
     }
 }
@@ -814,9 +896,9 @@ impl Restore {
                 work += window.retained.count();
                 records.insert_window(&window, index);
             } else if let Some((index, window)) = self.markers.pop_first() {
-                let replica = records.insert_markers(&window, index);
-                self.restored_markers
-                    .extend(replica.map(|replica| (replica, window.generation, window.window)));
+                if let Some(replica) = records.insert_markers(&window, index) {
+                    self.restored_markers.insert((replica, window.generation, window.window));
+                }
             } else if self.sweep(records) {
                 return true;
             }
@@ -827,11 +909,12 @@ impl Restore {
     /// Extends the free list down to the next stored slot, and empties that slot if it has no owner. Returns true once
     /// the list is complete.
     fn sweep(&mut self, records: &mut Records) -> bool {
-        let end = self.swept_from.unwrap_or_else(|| {
+        if self.swept_from.is_none() {
             records.remove_empty_branches();
             records.free.clear();
-            SlotIndex(records.slots())
-        });
+        }
+
+        let end = self.swept_from.unwrap_or(SlotIndex(records.slots()));
         let stored = records.stored.range(..end).next_back().map(|(slot, _)| *slot);
         let first_empty = stored.map_or(0, |slot| slot.0 + 1);
         records.free.extend((first_empty..end.0).rev().map(SlotIndex));
@@ -847,6 +930,7 @@ impl Restore {
         false
     }
 
+    /// Restores a branch at once, and sets any other record aside until its branch or replica is known.
     fn read(&mut self, records: &mut Records, index: SlotIndex, slot: Slot) {
         if slot != Slot::Empty {
             records.stored.insert(index, Box::new(slot.encode()));
@@ -856,10 +940,14 @@ impl Restore {
             Slot::Branch(branch) if records.by_branch.contains_key(&branch.branch) => {}
             Slot::Branch(branch) => records.insert_branch(branch, index),
             Slot::Replica(replica) => {
-                _ = self.replicas.insert((Reverse(replica.incarnation), index), replica)
+                self.replicas.insert((Reverse(replica.incarnation), index), replica);
             }
-            Slot::Retention(window) => _ = self.windows.insert(index, window),
-            Slot::Zeroes(window) => _ = self.markers.insert(index, window),
+            Slot::Retention(window) => {
+                self.windows.insert(index, window);
+            }
+            Slot::Zeroes(window) => {
+                self.markers.insert(index, window);
+            }
         }
     }
 }

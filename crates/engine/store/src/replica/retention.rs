@@ -1,7 +1,16 @@
-//! Retention lists: metad's statement of which generations of a branch are retained, which are sealed, and
-//! which replicas hold them completely.
+//! Applies the retention lists from metad, which decide what the garbage collector may free and which
+//! snapshots a replica may serve.
 //!
-//! A list is journaled in a fixed order: the windows of retained generations, then the replica records, then
+//! A *branch* is the history of one volume, and a *generation* is its writes between two snapshots. A
+//! snapshot is the *view* of all generations up to its own. A list states:
+//!
+//! - the *retained* generations, whose snapshots exist. Those that a newer list omits are *withdrawn*;
+//! - `first_unsealed`, below which the generations are *sealed* and get no more writes;
+//! - `head`, the generation that the volume was writing when the list was issued;
+//! - the replicas that are not *complete*, because they may have missed writes of a retained snapshot. It
+//!   names each by its chunk and its *incarnation*, a number that rises with every placement of a replica.
+//!
+//! A list is journaled in a fixed order: the bitmaps (*windows*) of retained generations, then the replica records, then
 //! the branch record with the list's index. A crash leaves a prefix with the old index, so metad sends the
 //! list again. This module frees nothing; it only schedules garbage collection, whose entries follow the list
 //! in the journal.
@@ -18,7 +27,7 @@ use crate::background::gc::GarbageCollector;
 use crate::context::{Context, Phase};
 use crate::event::Effect;
 use crate::format::slot::RetentionRecord;
-use crate::ids::ReplicaIndex;
+use crate::ids::{BranchIndex, ReplicaIndex};
 use crate::replica::records::{Branch, Records};
 use crate::state::Disk;
 use crate::write::op::{Completion, Deferred};
@@ -37,10 +46,14 @@ const REPLICAS_PER_STEP: usize = 256;
 /// to have named it (a snapshot takes the generation of the head at that time). Generations too new for
 /// `retention` stay as they are.
 fn retained_after(branch: &Branch, list: &RetentionList) -> Generations {
+    // The blocks of a withdrawn view may have been freed, so it must not return even if the list names it.
     let withdrawn = without(&list.retained.below(branch.record.retention.head), &branch.retained);
     let mut retained = without(&list.retained, &withdrawn);
+
     let newer = without(&branch.retained, &branch.retained.below(list.head));
-    newer.iter().for_each(|generation| retained.insert(generation));
+    for generation in newer.iter() {
+        retained.insert(generation);
+    }
     retained
 }
 
@@ -76,6 +89,8 @@ fn affected_generations(
     let after_last_view =
         Generation(branch.retained.before(list.first_unsealed).map_or(1, |view| view.0 + 1));
     let mut affected = Vec::new();
+
+    // A withdrawn view lets the generations up to the next view hide the older ones, or merge with them.
     let mut next = withdrawn.at_or_above(Generation::FIRST);
     while let Some(view) = next {
         let Some(successor) = branch.oldest_view(view) else {
@@ -86,12 +101,15 @@ fn affected_generations(
         affected.push(Generation(view.0 + 1)..=successor);
         next = withdrawn.at_or_above(successor);
     }
+
+    // The head has become a view or ceased to be one, which affects the generations after the last snapshot.
     if previous.index.0 > 0 && previous.has_volume != list.has_volume {
         affected.push(after_last_view..=list.head);
     }
+
     if (previous.first_unsealed, previous.head) != (list.first_unsealed, list.head) {
         // Newly sealed generations can be freed, and those up to the new head can hide others. Neither has an effect
-        // while each sealed generation is a view, as under rewind.
+        // while each sealed generation is a view, as when a snapshot is taken every minute for rewind.
         let first = previous.first_unsealed.max(Generation::FIRST);
         let mut sealed = ((first.0 - 1).max(1)..list.first_unsealed.0).map(Generation);
         if let Some(unretained) = sealed.find(|generation| !branch.retained.contains(*generation)) {
@@ -106,13 +124,18 @@ pub(crate) fn apply(cx: &mut Context, collector: &mut GarbageCollector, list: Re
     if cx.phase != Phase::Running || !list.is_valid() {
         return;
     }
+
     let id = list.branch;
     let index = list.index;
-    let records = &mut cx.disk_mut().records;
+    let records = &cx.disk().records;
     let Some((branch_index, branch)) = records.branch_index(id).zip(records.branch(id)) else {
         // The branch has no replica here, and any replica placed later is newer than the list.
-        return cx.emit(Effect::RetentionApplied { branch: id, index });
+        cx.emit(Effect::RetentionApplied { branch: id, index });
+        return;
     };
+
+    // A delayed list lacks the newer snapshots. A repeated one is confirmed only if a crash can no longer
+    // undo it.
     let previous = branch.record.retention;
     if index <= previous.index {
         if index <= branch.flushed_list {
@@ -120,26 +143,52 @@ pub(crate) fn apply(cx: &mut Context, collector: &mut GarbageCollector, list: Re
         }
         return;
     }
+
+    // Without slots for the retained generations the list is ignored, so nothing is freed. metad will resend
+    // it.
     let retained = retained_after(branch, &list);
-    // Without slots for the retained generations the list is ignored, so nothing is freed. metad will resend it.
     if records.missing_windows(branch_index, &retained) > records.free_slots() {
         return;
     }
+
     let withdrawn = without(&branch.retained, &retained);
-    let first_unsealed = previous.first_unsealed.max(list.first_unsealed);
-    let head = previous.head.max(list.head);
+    adopt_and_journal(cx, branch_index, list, retained);
+
+    let branch = cx.disk().records.branch(id).expect("the branch exists");
+    for generations in affected_generations(branch, previous, &withdrawn) {
+        collector.schedule_generations(cx.now, branch_index, generations);
+    }
+}
+
+/// Changes the branch in memory, and journals the windows, the replicas and the branch's record in that
+/// order.
+fn adopt_and_journal(
+    cx: &mut Context,
+    branch_index: BranchIndex,
+    list: RetentionList,
+    retained: Generations,
+) {
+    let id = list.branch;
+    let index = list.index;
+    let records = &mut cx.disk_mut().records;
     let branch = records.branch_mut(id).expect("the branch exists");
-    // If the previous list's review is unfinished, its older limit stays.
+
+    // A stale replica must not serve the newly sealed snapshots before the review has reached it. If the
+    // previous list's review is unfinished, its older limit stays.
     branch.review_limit = Some(branch.complete_through());
+
     let record = &mut branch.record;
+    let previous = record.retention;
+    debug_assert!(index > previous.index, "an older list would withdraw the newer snapshots");
     record.geometry.size = record.geometry.size.max(list.size);
     record.retention = RetentionRecord {
         index,
-        first_unsealed,
-        head,
+        first_unsealed: previous.first_unsealed.max(list.first_unsealed),
+        head: previous.head.max(list.head),
         last_incarnation: list.last_incarnation,
         has_volume: list.has_volume,
     };
+
     for window in records.set_retained(branch_index, retained) {
         cx.queue_slot(id, window, Completion::None);
     }
@@ -150,10 +199,6 @@ pub(crate) fn apply(cx: &mut Context, collector: &mut GarbageCollector, list: Re
         stage: Stage::DemoteNamed(list.incomplete.into_iter()),
     });
     cx.respond_after_records(id, Deferred::RetentionApplied { branch: id, index });
-    let branch = cx.disk().records.branch(id).expect("the branch exists");
-    for generations in affected_generations(branch, previous, &withdrawn) {
-        collector.schedule_generations(cx.now, branch_index, generations);
-    }
 }
 
 /// Marks a replica as incomplete, and adds its chunk to `changed` if it was complete. It keeps the views that it serves.
@@ -253,6 +298,9 @@ impl Review {
                     *next = Bound::Excluded(chunk);
                     let replica = branch.replicas[&chunk];
                     let incarnation = records.replica(replica).record.incarnation;
+
+                    // The list knows nothing about a later replica, so its silence does not show that one to
+                    // be complete.
                     if incarnation <= self.last_incarnation && !self.behind.contains(&(chunk, incarnation)) {
                         records.set_complete(replica, true);
                         changed.insert(chunk);
@@ -274,11 +322,14 @@ impl Disk {
             record.complete_through
         }
     }
+
     /// Returns true if a reader without a session may read this view.
     pub(crate) fn serves(&self, replica: ReplicaIndex, generation: Generation) -> bool {
         let branch = self.records.branch_of(replica);
         let sealed =
             generation < branch.record.retention.first_unsealed && branch.retained.contains(generation);
+
+        // A replica that was stale when the snapshot was taken may lack some of its writes.
         sealed && (generation <= self.complete_through(replica) || Bug::ServeIncomplete.fires())
     }
 }

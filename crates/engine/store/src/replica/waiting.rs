@@ -1,4 +1,10 @@
-//! Requests that need rows of checksums which are not in memory, and fetches that wait for the packer to free space.
+//! The requests that must wait for checksums from the drive, or for free space.
+//!
+//! The checksums of most blocks are not in memory. They are stored in *rows* of 16, one row for each *home*
+//! (the place of up to 64 KiB of data), and the table has only each row's *digest*. Two kinds of request need
+//! rows: a *fetch*, which stores an extent that a resync has copied, and a *description*, which lists or
+//! hashes a replica's contents. On a nearly full drive, a fetch also waits for the packer to compress earlier
+//! ones.
 //!
 //! A fetch, or one step of a description, is evaluated once to learn which rows it lacks, and again when it has them. It
 //! keeps copies, so it does not depend on the size of the cache. Its result describes the moment of the last evaluation.
@@ -10,7 +16,7 @@ use crate::ids::LayerId;
 use crate::replica::describe::Description;
 use crate::state::Disk;
 use crate::table::Allocation;
-use crate::table::rows::{layers_of, page_of};
+use crate::table::rows::{Copies, layers_of, page_of};
 use proto::{Map, Time};
 use std::collections::{BTreeSet, VecDeque};
 
@@ -31,20 +37,23 @@ impl Collected {
 
         // Loose blocks have their checksums in the map, so the row is needed only for data in the home.
         let uses_home = entry.states.data_mask().count_ones() > entry.loose.into();
-        let mut row = if uses_home { self.row(disk, layer).unwrap_or_default() } else { Row::default() };
+        let mut row =
+            if uses_home { self.collect_row(disk, layer).unwrap_or_default() } else { Row::default() };
         for (loose, _) in disk.table.loose(&entry) {
             row[loose.block as usize] = loose.checksum;
         }
         row
     }
 
-    fn row(&mut self, disk: &Disk, layer: LayerId) -> Option<Row> {
+    /// Takes a copy of a layer's row if it is in memory, and otherwise notes it as missing.
+    fn collect_row(&mut self, disk: &Disk, layer: LayerId) -> Option<Row> {
         // The layer may change while the request waits. A row that is kept by its digest cannot be outdated.
         let digest = disk.table.get(layer).digest;
         let row = self.by_digest.get(&digest).copied().or_else(|| disk.rows.get(&disk.table, layer));
-        match row {
-            Some(row) => _ = self.by_digest.insert(digest, row),
-            None => _ = self.missing.insert(layer.0),
+        if let Some(row) = row {
+            self.by_digest.insert(digest, row);
+        } else {
+            self.missing.insert(layer.0);
         }
         row
     }
@@ -62,9 +71,9 @@ impl Collected {
         {
             self.missing.remove(&layer.0);
             if cx.disk().table.get(layer).allocation == Allocation::Owned
-                && self.row(cx.disk(), layer).is_none()
+                && self.collect_row(cx.disk(), layer).is_none()
             {
-                cx.load_checksums(page_of(layer), false);
+                cx.load_checksums(page_of(layer), Copies::First);
                 loads += 1;
 
                 // This load also brings the other missing rows of the page.

@@ -136,6 +136,18 @@ impl FreeSpace {
         mask & !free == 0
     }
 
+    /// Claims all these pages in order. Returns false at the first that is not free, and keeps the earlier
+    /// ones.
+    #[must_use]
+    pub fn claim_all(&mut self, list: impl Iterator<Item = Pages>) -> bool {
+        for pages in list {
+            if !self.claim(pages) {
+                return false;
+            }
+        }
+        true
+    }
+
     /// Makes pages allocatable at once. Nothing on the drive may refer to them.
     pub fn release(&mut self, Pages { physical, mask }: Pages) {
         let free = self.free_mask(physical);

@@ -13,7 +13,7 @@ use crate::space::allocator::Allocator;
 use crate::state::Disk;
 use crate::table::{Allocation, TableEntry};
 use crate::write::intake::ExtentRange;
-use crate::write::op::Completion;
+use crate::write::op::{Completion, MarkerOrigin};
 use proto::bugs::Bug;
 use proto::{Generation, Set, Span, Time, Version};
 use std::collections::{BTreeMap, VecDeque};
@@ -199,7 +199,13 @@ fn convert_to_markers(
     let disk = cx.disk();
     let versions =
         extents.iter().filter_map(|extent| Some(disk.version(disk.find(replica, *extent, generation)?)));
-    cx.set_markers(replica, generation, extents, versions.max().unwrap_or(Version::ZERO), true);
+    cx.set_markers(
+        replica,
+        generation,
+        extents,
+        versions.max().unwrap_or(Version::ZERO),
+        MarkerOrigin::StoredZeroes,
+    );
     let is_queued = cx.queue_drop(replica, generation, extents, Completion::None);
     assert!(is_queued, "the range was unlocked, and no later step would free these layers");
     true

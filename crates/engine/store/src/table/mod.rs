@@ -152,6 +152,11 @@ impl Table {
         self.update_unlogged(layer, |entry| entry.age = age);
     }
 
+    /// Has the table log record a layer as it is now.
+    pub fn mark_changed(&mut self, layer: LayerId) {
+        self.update(layer, |_| ());
+    }
+
     /// Changes a layer in a way that does not affect its record.
     pub fn update_unlogged(&mut self, layer: LayerId, change: impl FnOnce(&mut TableEntry)) {
         Unit::Layer.count(1);

@@ -1,4 +1,12 @@
-//! The rows of checksums that are in memory: new ones that the checksum pages lack, and a cache of those pages.
+//! The block checksums that are in memory: new ones that the drive's checksum pages lack, and a cache of
+//! those pages.
+//!
+//! A *home* is the place of up to 64 KiB of a replica's data (a *layer*), and its *row* has the checksums of
+//! its 16 blocks. A *checksum page* holds 64 rows, is stored twice, and is updated in place. The table has
+//! only a *digest* of each row.
+//!
+//! Reads and background jobs load pages. The checkpointer writes a new row to its page after it has committed
+//! the row's *round*, the changes between two checkpoints.
 //!
 //! A row from a page is used only if it matches its layer's digest. A lookup that fails starts a read of the page's
 //! first copy. If the row is wrong there, both copies are read and combined, and the page is rewritten.
@@ -32,6 +40,15 @@ struct CachedPage {
     bytes: Payload,
     /// Set once both copies have been verified. It names the copy to write first: the damaged one, if there is one.
     first_copy: Option<u8>,
+}
+
+/// The copies of a checksum page that a load reads.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Copies {
+    /// The first copy, and the second too if the first is cached already.
+    First,
+    /// Both copies, which verifies every row. A page must be loaded like this before it is rewritten.
+    Both,
 }
 
 /// The reads of one page.
@@ -85,12 +102,17 @@ impl Rows {
 
     /// Returns the row of a home, if it is in memory.
     pub fn get(&self, table: &Table, layer: LayerId) -> Option<Row> {
-        self.new_row(layer).or_else(|| {
-            let page = self.writing.get(&page_of(layer)).or_else(|| self.cache.get(&page_of(layer)))?;
-            Some(row_at(page.bytes.bytes(), layer.0)).filter(|row| digest(row) == table.get(layer).digest)
-        })
+        if let Some(row) = self.new_row(layer) {
+            return Some(row);
+        }
+
+        // A row that does not match is damaged or outdated, and would make intact blocks look corrupt.
+        let page = self.writing.get(&page_of(layer)).or_else(|| self.cache.get(&page_of(layer)))?;
+        let row = row_at(page.bytes.bytes(), layer.0);
+        if digest(&row) == table.get(layer).digest { Some(row) } else { None }
     }
 
+    /// Returns the row of a home if its checksum page may still lack it.
     pub fn new_row(&self, layer: LayerId) -> Option<Row> {
         self.new.get(&layer.0).map(|new| new.row)
     }
@@ -113,23 +135,30 @@ impl Rows {
     }
 
     /// Registers a load of a page, and returns the copies to read.
-    pub fn start_load(&mut self, page: u32, both: bool) -> Range<u8> {
+    pub fn start_load(&mut self, page: u32, wanted: Copies) -> Range<u8> {
         if self.is_loading(page) || self.writing.contains_key(&page) {
             return 0..0;
         }
-        // The caller has not found its row in the cached copy.
-        let copies = if both || self.cache.contains_key(&page) { 0..2 } else { 0..1 };
+
+        // If the page is cached, the caller has not found its row there, so reading the first copy again
+        // would not help.
+        let copies = if wanted == Copies::Both || self.cache.contains_key(&page) { 0..2 } else { 0..1 };
         self.loads.insert(page, Load { copies: [None, None], wanted: copies.len() });
         copies
     }
 
-    /// Returns the extents whose rows a page must have, with their digests.
+    /// Returns the numbers of the layers whose rows a page must have, with their digests.
     fn expected(&self, table: &Table, page: u32) -> impl Iterator<Item = (u32, u64)> {
-        layers_of(page).filter_map(|physical| {
-            let entry = table.get(LayerId(physical));
-            let stored =
-                matches!(entry.allocation, Allocation::Owned | Allocation::Freed).then_some(entry.digest);
-            Some((physical, self.new.get(&physical).map_or(stored, |new| new.replaces)?))
+        layers_of(page).filter_map(|number| {
+            let entry = table.get(LayerId(number));
+            let digest = match (self.new.get(&number), entry.allocation) {
+                // The page still has the previous row, if there was one.
+                (Some(new), _) => new.replaces?,
+                // The last checkpoint and reads in flight may still need the row of a freed home.
+                (None, Allocation::Owned | Allocation::Freed) => entry.digest,
+                (None, _) => return None,
+            };
+            Some((number, digest))
         })
     }
 
@@ -142,6 +171,7 @@ impl Rows {
         if load.copies.iter().flatten().count() < load.wanted {
             return Loaded::Pending;
         }
+
         let [first, second] = self.loads.remove(&page).expect("the page is being loaded").copies;
         let first = first.expect("every load reads the first copy");
         let Some(second) = second else {
@@ -149,14 +179,21 @@ impl Rows {
             return Loaded::Intact;
         };
 
+        self.combine_copies(table, page, [&first, &second])
+    }
+
+    /// Caches a page that takes each row from the copy in which it matches its digest.
+    fn combine_copies(&mut self, table: &Table, page: u32, copies: [&Payload; 2]) -> Loaded {
         let mut combined = PageBuf::zeroed(1);
         let mut damaged = None;
         for (physical, expected) in self.expected(table, page) {
-            let rows = [&first, &second].map(|copy| row_at(copy.bytes(), physical));
+            let rows = copies.map(|copy| row_at(copy.bytes(), physical));
             let Some(row) = rows.iter().find(|row| digest(row) == expected) else { return Loaded::Lost };
             put_row(combined.bytes_mut(), physical, row);
             damaged = (0..2u8).find(|copy| rows[usize::from(*copy)] != *row).or(damaged);
         }
+
+        // The damaged copy is written first. Otherwise a torn write could destroy the only good one.
         self.cache_page(page, CachedPage { bytes: combined.freeze(), first_copy: damaged.or(Some(0)) });
         if damaged.is_some() && self.damaged.insert(page) { Loaded::Repairable } else { Loaded::Intact }
     }
@@ -187,12 +224,19 @@ impl Rows {
     /// Builds a page with the rows of all rounds before `open`, and returns the copy to write first with it. Returns
     /// `None` if both copies must be loaded before.
     pub fn start_write(&mut self, table: &Table, page: u32, open: Round) -> Option<(u8, Payload)> {
+        if self.is_loading(page) {
+            return None;
+        }
+
         let (first, mut bytes) = match self.cache.get(&page) {
-            _ if self.is_loading(page) => return None,
             Some(CachedPage { bytes, first_copy: Some(first) }) => (*first, PageBuf::copy_of(bytes.bytes())),
+            // The page has no row that is still needed.
             _ if self.expected(table, page).next().is_none() => (0, PageBuf::zeroed(1)),
+            // Writing unverified rows to both copies could replace a good row with a damaged one.
             _ => return None,
         };
+
+        // A crash undoes the open round. Its rows would then match no digest, and the old ones would be gone.
         for physical in layers_of(page) {
             if let Some(new) = self.new.get(&physical)
                 && (new.round != open || Bug::ChecksumsAhead.fires())
@@ -200,6 +244,7 @@ impl Rows {
                 put_row(bytes.bytes_mut(), physical, &new.row);
             }
         }
+
         let bytes = bytes.freeze();
         self.damaged.remove(&page);
         self.writing.insert(page, CachedPage { bytes: bytes.clone(), first_copy: Some(first) });

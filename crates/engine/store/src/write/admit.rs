@@ -14,7 +14,7 @@ use crate::space::allocator::{Budget, CreditRequest};
 use crate::space::markers::ZeroNeeds;
 use crate::store::Store;
 use crate::write::intake::{BlockedRequest, ExtentRange};
-use crate::write::op::{Completion, Op, ReplyTo, reply_address};
+use crate::write::op::{Completion, MarkerOrigin, Op, ReplyTo, reply_address};
 use proto::bugs::Bug;
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::{Request, RequestFrame, Scope};
@@ -223,7 +223,7 @@ impl Store {
         }
 
         // Nothing below can be refused, so a lack of space never leaves a part of the discard in the journal.
-        cx.set_markers(replica, generation, &to_mark, record.version, false);
+        cx.set_markers(replica, generation, &to_mark, record.version, MarkerOrigin::NewZeroes);
 
         // An entry can name only one layer, so each new layer needs an entry of its own.
         for extent in to_allocate {

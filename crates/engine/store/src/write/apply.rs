@@ -14,11 +14,10 @@ use crate::space::markers::extents_in_window;
 use crate::state::Disk;
 use crate::store::Store;
 use crate::table::{Allocation, MarkerState};
-use crate::write::op::{MarkerChange, Op};
+use crate::write::op::{MarkerChange, MarkerOrigin, Op};
 use proto::Version;
 use proto::bugs::Bug;
 use proto::limits::BLOCKS_PER_EXTENT;
-
 use proto::record::{Checksum, KIND_WRITE, KIND_ZERO};
 
 impl Store {
@@ -261,7 +260,10 @@ impl Store {
             let version = old.map_or(version, |old| old.version.max(version));
 
             // Moving zeroes changes no view, so it must not make them count as unflushed again.
-            let seq = if change.moved { old.map_or(0, |old| old.seq) } else { seq };
+            let seq = match change.origin {
+                MarkerOrigin::StoredZeroes => old.map_or(0, |old| old.seq),
+                MarkerOrigin::NewZeroes => seq,
+            };
             let marker =
                 disk.set_marker(extent, MarkerState { replica, generation, version, seq }, &mut shared);
 

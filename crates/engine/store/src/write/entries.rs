@@ -10,7 +10,7 @@ use crate::ids::{LayerId, ReplicaIndex, SlotIndex};
 use crate::space::markers::group_by_window;
 use crate::table::Allocation;
 use crate::write::intake::{Blocked, BlockedRequest, ExtentRange, LargeWrite};
-use crate::write::op::{Completion, MarkerChange, Op};
+use crate::write::op::{Completion, MarkerChange, MarkerOrigin, Op};
 use proto::bugs::Bug;
 use proto::limits::{BLOCK, EXTENT};
 use proto::record::{KIND_WRITE, KIND_ZERO, RawRecord};
@@ -139,18 +139,18 @@ impl Context {
     }
 
     /// Sets zero markers, or raises the version of existing ones. The caller must have checked
-    /// `Allocator::can_add_markers`. See [`MarkerChange::moved`] for `moved`.
+    /// `Allocator::can_add_markers`.
     pub fn set_markers(
         &mut self,
         replica: ReplicaIndex,
         generation: Generation,
         extents: &[u32],
         version: Version,
-        moved: bool,
+        origin: MarkerOrigin,
     ) {
         for (window, bits) in group_by_window(extents) {
-            let slot = self.disk_mut().records.set_markers(replica, (generation, window), &bits, version);
-            let change = MarkerChange { replica, generation, window, bits, version: Some(version), moved };
+            let slot = self.disk_mut().records.set_markers(replica, generation, window, &bits, version);
+            let change = MarkerChange { replica, generation, window, bits, version: Some(version), origin };
             self.queue_markers(slot, change);
         }
     }
@@ -158,8 +158,15 @@ impl Context {
     /// Clears the zero markers of those `extents` that have one.
     pub fn clear_markers(&mut self, replica: ReplicaIndex, generation: Generation, extents: &[u32]) {
         for (window, bits) in group_by_window(extents) {
-            if let Some(slot) = self.disk_mut().records.clear_markers(replica, (generation, window), &bits) {
-                let change = MarkerChange { replica, generation, window, bits, version: None, moved: false };
+            if let Some(slot) = self.disk_mut().records.clear_markers(replica, generation, window, &bits) {
+                let change = MarkerChange {
+                    replica,
+                    generation,
+                    window,
+                    bits,
+                    version: None,
+                    origin: MarkerOrigin::NewZeroes,
+                };
                 self.queue_markers(slot, change);
             }
         }

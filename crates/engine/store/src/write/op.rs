@@ -41,9 +41,17 @@ pub struct MarkerChange {
     pub bits: ZeroBits,
     /// The version to set the markers with, or `None` to clear them.
     pub version: Option<Version>,
-    /// True if the markers replace zeroes that were already stored, in a layer or in an older
-    /// generation's markers.
-    pub moved: bool,
+    pub origin: MarkerOrigin,
+}
+
+/// The source of the zeroes for which new markers stand.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum MarkerOrigin {
+    /// A discard or a resync, which changes what a view reads. Changes that clear markers have this value
+    /// too.
+    NewZeroes,
+    /// A layer, or an older generation's markers. Only the form of the zeroes changes.
+    StoredZeroes,
 }
 
 /// The action to take when an operation has been applied.
@@ -133,6 +141,7 @@ impl Op {
     pub fn units(&self) -> usize {
         if self.slot.is_some() { SLOT_UNITS } else { 1 }
     }
+
     /// Returns the number of payload blocks that the entry adds to its batch.
     pub fn blocks(&self) -> usize {
         entry::payload_blocks(&self.raw)
@@ -142,10 +151,12 @@ impl Op {
     pub fn promised_pages(&self) -> u64 {
         if self.layer.is_plain() { 0 } else { self.blocks() as u64 }
     }
+
     /// Returns true for a large write, whose data goes to a new home.
     pub fn is_large(&self) -> bool {
         self.raw.flags & FLAG_LARGE != 0
     }
+
     /// Returns true if the operation changes blocks. Only such operations may be cancelled while they are
     /// queued.
     pub fn is_data(&self) -> bool {

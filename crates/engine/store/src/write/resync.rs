@@ -16,7 +16,7 @@ use crate::space::allocator::{Allocator, Budget};
 use crate::state::Disk;
 use crate::store::Store;
 use crate::write::intake::{BlockedRequest, ExtentRange};
-use crate::write::op::{Completion, Op};
+use crate::write::op::{Completion, MarkerOrigin, Op};
 use proto::bugs::Bug;
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::{BlockState, Run, View};
@@ -370,7 +370,7 @@ fn choose_layer(
 
     if masks.zero == u16::MAX && (has_marker || allocator.can_add_markers(cx, replica, generation, &[extent]))
     {
-        cx.set_markers(replica, generation, &[extent], fetched.version, false);
+        cx.set_markers(replica, generation, &[extent], fetched.version, MarkerOrigin::NewZeroes);
         return Ok(LayerId::NONE);
     }
 
