@@ -1,8 +1,16 @@
-//! The read path.
+//! The read path, for guests and for every background job that reads data.
 //!
-//! A read resolves each block to the newest generation within its view that has the block. It reads the bytes,
-//! and at the same time any checksums that are not in memory. Reads never wait for writes: their pages are pinned, so
-//! nothing overwrites them in the meantime. The frames of packed homes are decompressed before they are verified.
+//! Each write belongs to a *generation* (the writes between two snapshots), whose blocks in one 64 KiB extent
+//! are a *layer*. A *view* is a snapshot or the live *head*. A read has three steps:
+//!
+//! 1. *Resolve* each block to the newest layer of the view that has it. The block is either *loose* in a page
+//!    of its own, or in the layer's *home*. In a *packed* home it is a compressed *frame*. A *zero marker*
+//!    stands for a layer of zeroes.
+//! 2. Read the pages, and at the same time any *rows* (the 16 checksums of a home) that are not in memory.
+//! 3. Decompress the frames, verify every block, and report the bad ones.
+//!
+//! Reads never wait for writes: their pages are *pinned*, so nothing reuses or overwrites them in the
+//! meantime.
 
 use crate::background::bad_blocks::BadBlockReporter;
 use crate::background::merge::Merge;
@@ -53,7 +61,7 @@ pub(crate) struct ResolvedBlock {
     pub bytes: Option<Payload>,
     /// The layer or zero marker that provides the block.
     pub layer: LayerId,
-    /// A read has found [`PLACEHOLDER_PAGE`] in place of the data.
+    /// True if a read has found [`PLACEHOLDER_PAGE`] in place of the data.
     pub is_marked: bool,
 }
 
@@ -93,6 +101,7 @@ impl ResolvedBlock {
     /// Returns what must be pinned so that the block's bytes and its checksum stay where they are.
     pub fn pinned_pages(&self) -> impl Iterator<Item = Page> + use<> {
         let row = self.layer.page(0);
+        // A packed home has no page that stands for its row, so page 0 of its number is pinned instead.
         self.page.into_iter().chain(self.frame.into_iter().flat_map(move |frame| frame.pages().chain([row])))
     }
 }
@@ -144,72 +153,95 @@ impl Disk {
     /// Resolves a block (0 to 15) within one layer. Returns `None` if it is absent there.
     pub(crate) fn lookup_in(&self, layer: LayerId, block: u32) -> Option<ResolvedBlock> {
         let entry = &self.table.get(layer);
-        let mut frame = None;
-        let (state, checksum, page) = match entry.states.get(block) {
-            Presence::Absent => return None,
-            Presence::Zero => (BlockState::Zero, None, None),
-            Presence::Data => match self.table.loose_block(entry, block) {
-                Some(loose) => (
-                    loose.page.map_or(BlockState::Bad, |_| BlockState::Data),
-                    Some(Checksum(loose.checksum)),
-                    loose.page,
-                ),
-                None if layer.is_packed() => {
-                    frame = Some(self.table.packing(layer).frame(block).expect("packed data has a frame"));
-                    (BlockState::Data, None, None)
-                }
-                None => (BlockState::Data, None, Some(layer.page(block))),
-            },
-        };
-        Some(ResolvedBlock {
-            state,
+        let mut found = ResolvedBlock {
             version: entry.version,
             generation: entry.generation,
-            checksum,
-            page,
-            frame,
-            bytes: None,
             layer,
-            is_marked: false,
-        })
+            ..ResolvedBlock::ABSENT
+        };
+        match entry.states.get(block) {
+            Presence::Absent => return None,
+            Presence::Zero => {
+                found.state = BlockState::Zero;
+                return Some(found);
+            }
+            Presence::Data => found.state = BlockState::Data,
+        }
+
+        // A loose block is newer than the one in the home.
+        if let Some(loose) = self.table.loose_block(entry, block) {
+            found.checksum = Some(Checksum(loose.checksum));
+            found.page = loose.page;
+            if loose.page.is_none() {
+                // The source of a resync had lost this block, so only its checksum was copied.
+                found.state = BlockState::Bad;
+            }
+        } else if layer.is_packed() {
+            found.frame = Some(self.table.packing(layer).frame(block).expect("packed data has a frame"));
+        } else {
+            found.page = Some(layer.page(block));
+        }
+        Some(found)
     }
 
     /// Checks that a request may read a view, and returns the replica.
     ///
-    /// A session may read any view that has not been withdrawn. A reader without a session may read only the
-    /// sealed, retained views that this replica holds completely, and from an uncompared replica only as its
-    /// last choice.
+    /// A *session*, the process that writes the volume, may read any view whose snapshot has not been
+    /// deleted. A reader without a session, such as a backup, may read only the snapshots that this replica
+    /// holds completely.
     pub(crate) fn check_reader(
         &self,
         scope: &Scope,
         view: View,
-        resync: bool,
+        access: Access,
     ) -> Result<ReplicaIndex, Refusal> {
-        let View::At(generation) = view else { return self.check_session(scope, resync) };
-        let (replica, readable);
-        if scope.epoch == READER_EPOCH {
-            replica = self.check_replica(scope)?;
-            readable = !resync && self.serves(replica, generation);
-            let branch = self.records.branch_of(replica);
-            if readable && branch.uncompared && !scope.accept_uncompared {
-                return Err(if branch.in_doubt { Refusal::InDoubt } else { Refusal::Uncompared });
-            }
-        } else {
-            replica = self.check_session(scope, resync)?;
-            readable = !self.records.branch_of(replica).is_withdrawn(generation);
+        let View::At(generation) = view else { return self.check_session(scope, access) };
+        if scope.epoch != READER_EPOCH {
+            // The blocks of a deleted snapshot may have been freed, and would read as absent.
+            let replica = self.check_session(scope, access)?;
+            let is_withdrawn = self.records.branch_of(replica).is_withdrawn(generation);
+            return if is_withdrawn { Err(Refusal::UnknownView) } else { Ok(replica) };
         }
-        if readable { Ok(replica) } else { Err(Refusal::UnknownView) }
+
+        let replica = self.check_replica(scope)?;
+        let is_served = access == Access::Ordinary && self.serves(replica, generation);
+        let branch = self.records.branch_of(replica);
+        if !is_served {
+            return Err(Refusal::UnknownView);
+        }
+
+        // The drive has crashed since it was last compared with its peers, and may have lost a part of the
+        // snapshot. The reader accepts such a replica only as its last choice.
+        if branch.uncompared && !scope.accept_uncompared {
+            return Err(if branch.in_doubt { Refusal::InDoubt } else { Refusal::Uncompared });
+        }
+        Ok(replica)
     }
 
-    /// Refuses sessions of an older epoch, and refuses to be the source of a resync while in doubt.
-    pub(crate) fn check_session(&self, scope: &Scope, resync: bool) -> Result<ReplicaIndex, Refusal> {
+    /// Checks that a session may read, and returns the replica.
+    pub(crate) fn check_session(&self, scope: &Scope, access: Access) -> Result<ReplicaIndex, Refusal> {
         let replica = self.check_replica(scope)?;
         let branch = self.records.branch_of(replica);
+
+        // A newer session has taken the volume over.
         if scope.epoch < branch.record.epoch {
             return Err(Refusal::OldEpoch);
         }
-        if resync && branch.in_doubt { Err(Refusal::InDoubt) } else { Ok(replica) }
+
+        // The drive may have lost acknowledged writes, and a resync would spread that loss.
+        if access == Access::ResyncSource && branch.in_doubt {
+            return Err(Refusal::InDoubt);
+        }
+        Ok(replica)
     }
+}
+
+/// The use that a request will make of a replica's contents.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Access {
+    Ordinary,
+    /// Another replica will be overwritten with them.
+    ResyncSource,
 }
 
 /// The reason for a read, which determines where its result goes.
@@ -270,18 +302,9 @@ impl Reader {
         reporter: &mut BadBlockReporter,
         mut job: ReadJob,
     ) -> Option<ReadJob> {
-        let mut expected = None;
-        let disk = cx.disk_mut();
-        job.add_frame_pages(disk);
-        for (index, block) in job.blocks.iter().enumerate() {
-            let offset = block.page.inspect(|page| disk.space.pin(*page)).map(|page| disk.layout.data(page));
-            match (offset, job.segments.last_mut()) {
-                (None, _) => {}
-                (_, Some(segment)) if offset == expected => segment.end += 1,
-                _ => job.segments.push(index..index + 1),
-            }
-            expected = offset.map(|offset| offset + BLOCK as u64);
-        }
+        job.add_frame_pages(cx.disk_mut());
+        job.pin_and_divide(cx.disk_mut());
+
         let key = self.jobs.insert(job);
         for segment in 0..self.jobs[key].segments.len() {
             self.jobs[key].submit_segment(cx, key, segment);
@@ -294,22 +317,27 @@ impl Reader {
     /// the job, but the checksum of a pinned page does not change.
     fn find_checksums(&mut self, cx: &mut Context, key: usize) {
         let job = &mut self.jobs[key];
-        let mut last = (LayerId::NONE, None);
+        let mut layer = LayerId::NONE;
+        let mut row = None;
         for block in &mut job.blocks[..job.count] {
+            // Only the data in a home lacks its checksum.
             let index = block.page.map(|page| page.index).or(block.frame.map(|frame| frame.block));
             let (Some(index), None) = (index, block.checksum) else { continue };
-            if last.0 != block.layer {
-                last = (block.layer, cx.disk().rows.get(&cx.disk().table, block.layer));
-                if last.1.is_none()
-                    && let keys = self.waiting.entry(page_of(block.layer)).or_default()
-                    && let Err(position) = keys.binary_search(&key)
-                {
-                    keys.insert(position, key);
-                    job.in_flight += 1;
-                    cx.load_checksums(page_of(block.layer), Copies::First);
+
+            if layer != block.layer {
+                layer = block.layer;
+                row = cx.disk().rows.get(&cx.disk().table, layer);
+                if row.is_none() {
+                    // The job waits for each page only once, however many of its rows are there.
+                    let waiting = self.waiting.entry(page_of(layer)).or_default();
+                    if let Err(position) = waiting.binary_search(&key) {
+                        waiting.insert(position, key);
+                        job.in_flight += 1;
+                        cx.load_checksums(page_of(layer), Copies::First);
+                    }
                 }
             }
-            block.checksum = last.1.map(|row| Checksum(row[usize::from(index)]));
+            block.checksum = row.map(|row| Checksum(row[usize::from(index)]));
         }
     }
 
@@ -320,13 +348,15 @@ impl Reader {
         reporter: &mut BadBlockReporter,
         page: u32,
     ) -> Vec<ReadJob> {
-        let keys = self.waiting.remove(&page).unwrap_or_default();
-        let resume = |key| {
+        let mut finished = Vec::new();
+        for key in self.waiting.remove(&page).unwrap_or_default() {
             self.jobs[key].in_flight -= 1;
             self.find_checksums(cx, key);
-            self.take_if_finished(cx, reporter, key)
-        };
-        keys.into_iter().filter_map(resume).collect()
+            if let Some(job) = self.take_if_finished(cx, reporter, key) {
+                finished.push(job);
+            }
+        }
+        finished
     }
 
     /// Handles the completion of one segment's I/O, and returns the job if it is finished.
@@ -347,8 +377,8 @@ impl Reader {
                 for (index, block) in job.blocks[range].iter_mut().enumerate() {
                     block.bytes = Some(bytes.slice(index, 1));
                 }
-                job.single_buffer =
-                    (job.segments.len() == 1 && job.blocks.len() == job.count).then_some(bytes);
+                let is_only_buffer = job.segments.len() == 1 && job.blocks.len() == job.count;
+                job.single_buffer = if is_only_buffer { Some(bytes) } else { None };
             }
             IoResult::Failed(errno) if !MEDIA_ERRORS.contains(&errno) => {
                 cx.fail(Failure::from_io(offset, errno));
@@ -379,26 +409,11 @@ impl Reader {
         if self.jobs[key].in_flight > 0 {
             return None;
         }
+
         let mut job = self.jobs.remove(key);
         job.decode_frames(cx.disk_mut(), &mut self.codec);
         job.verify(cx);
-        if !cx.disk().bad_blocks.is_empty() {
-            for (index, block) in (job.first..).zip(&job.blocks).filter(|(_, block)| block.bytes.is_some()) {
-                reporter.on_intact_read(cx, index % BLOCKS_PER_EXTENT, block);
-            }
-        }
-
-        // metad asks only about blocks that were found earlier, so each mount would count them again.
-        let is_known_loss = matches!(job.purpose, Purpose::Damage);
-        for (index, block) in
-            (job.first..).zip(&job.blocks).filter(|(_, block)| block.state == BlockState::Bad)
-        {
-            let is_new = reporter.on_bad_read(cx, index % BLOCKS_PER_EXTENT, block);
-            // A placeholder was already lost on the source of a resync, so this drive is not at fault.
-            let was_read =
-                !block.is_placeholder() && !job.unreadable.contains(&((index - job.first) as usize));
-            cx.counts.checksum_errors += u64::from(is_new && was_read && !is_known_loss);
-        }
+        job.report_findings(cx, reporter);
 
         // A placeholder can never help. If it counted as a bad block, metad would keep this replica for it.
         if matches!(job.purpose, Purpose::Salvage(_)) {
@@ -446,13 +461,16 @@ impl ReadJob {
             }
             _ => return Err(Refusal::Invalid),
         };
+
         let disk = cx.disk();
-        let replica =
-            disk.check_reader(scope, view, matches!(purpose, Purpose::Read { resync: true, .. }))?;
+        let is_resync = matches!(purpose, Purpose::Read { resync: true, .. });
+        let access = if is_resync { Access::ResyncSource } else { Access::Ordinary };
+        let replica = disk.check_reader(scope, view, access)?;
         disk.check_range(replica, range)?;
         if matches!(purpose, Purpose::Read { .. }) && range.count as usize * BLOCK > FRAME_PAYLOAD_MAX {
             return Err(Refusal::Invalid);
         }
+
         if let Purpose::Verify { next_stored, .. } = &mut purpose {
             let index = &disk.records.replica(replica).index;
             let mut later = index.range(range.end() / BLOCKS_PER_EXTENT, u32::MAX);
@@ -462,17 +480,20 @@ impl ReadJob {
         Ok(ReadJob::new(purpose, range.first, blocks))
     }
 
-    /// Validates a `Salvage` request and resolves its blocks.
+    /// Validates a `Salvage` request, which seeks a good copy of blocks that are bad on another replica, and
+    /// resolves them.
     pub fn for_salvage(
         disk: &Disk,
         to: ReplyTo,
         scope: &Scope,
-        (view, range): (View, BlockRange),
+        view: View,
+        range: BlockRange,
     ) -> Result<ReadJob, Refusal> {
         let replica = disk.check_replica(scope)?;
         disk.check_range(replica, range)?;
 
-        // The sender may not know yet that the view is withdrawn. A merge may have moved its blocks up to the next view.
+        // The sender may not know yet that the view is withdrawn. A merge may have moved its blocks up to
+        // the next view. If this replica denied having them, it could be erased with their only intact copy.
         let branch = disk.records.branch_of(replica);
         let view = match view {
             View::At(generation) if branch.is_withdrawn(generation) => {
@@ -506,6 +527,25 @@ impl ReadJob {
         [head].into_iter().chain(rest.chunks(extent))
     }
 
+    /// Pins the pages, and divides them into segments that are adjacent on the drive.
+    fn pin_and_divide(&mut self, disk: &mut Disk) {
+        let mut expected = None;
+        for (index, block) in self.blocks.iter().enumerate() {
+            let Some(page) = block.page else {
+                expected = None;
+                continue;
+            };
+            disk.space.pin(page);
+
+            let offset = disk.layout.data(page);
+            match self.segments.last_mut() {
+                Some(segment) if expected == Some(offset) => segment.end += 1,
+                _ => self.segments.push(index..index + 1),
+            }
+            expected = Some(offset + BLOCK as u64);
+        }
+    }
+
     /// Appends the pages that hold the frames, and pins the rows of their homes. Neighboring frames share a page.
     fn add_frame_pages(&mut self, disk: &mut Disk) {
         for index in 0..self.count {
@@ -525,7 +565,9 @@ impl ReadJob {
             return;
         }
         let pages = self.blocks.split_off(self.count);
-        pages.iter().filter_map(|item| item.page).for_each(|page| disk.space.unpin(page));
+        for page in pages.iter().filter_map(|item| item.page) {
+            disk.space.unpin(page);
+        }
 
         // The frames come in the order in which their pages were appended.
         let mut rest = &pages[..];
@@ -534,7 +576,10 @@ impl ReadJob {
             disk.space.unpin(block.layer.page(0));
             let mut contents = [Some(&[][..]); 2];
             for (page, content) in frame.pages().zip(&mut contents) {
-                rest = &rest[usize::from(rest[0].page != Some(page))..];
+                // A frame begins in the page where the previous one has ended, or in the next.
+                if rest[0].page != Some(page) {
+                    rest = &rest[1..];
+                }
                 *content = rest[0].bytes.as_ref().map(Payload::bytes);
             }
             match contents {
@@ -558,12 +603,44 @@ impl ReadJob {
     /// Unpins the blocks, and marks those as bad that do not match their checksums.
     fn verify(&mut self, cx: &mut Context) {
         for block in &mut self.blocks {
-            block.page.into_iter().for_each(|page| cx.disk_mut().space.unpin(page));
-            let is_wrong =
-                |bytes: &mut Payload| Some(Checksum::of(cx.cluster, bytes.bytes())) != block.checksum;
-            if let Some(bytes) = block.bytes.take_if(is_wrong) {
-                block.state = BlockState::Bad;
+            if let Some(page) = block.page {
+                cx.disk_mut().space.unpin(page);
+            }
+
+            // Wrong bytes are dropped here, so that no caller can return or copy them.
+            if let Some(bytes) = &block.bytes
+                && Some(Checksum::of(cx.cluster, bytes.bytes())) != block.checksum
+            {
                 block.is_marked = bytes.bytes() == PLACEHOLDER_PAGE;
+                block.state = BlockState::Bad;
+                block.bytes = None;
+            }
+        }
+    }
+
+    /// Tells the reporter which blocks were bad, and which of the known bad ones were intact.
+    fn report_findings(&self, cx: &mut Context, reporter: &mut BadBlockReporter) {
+        if !cx.disk().bad_blocks.is_empty() {
+            for (position, block) in (self.first..).zip(&self.blocks) {
+                if block.bytes.is_some() {
+                    reporter.on_intact_read(cx, position % BLOCKS_PER_EXTENT, block);
+                }
+            }
+        }
+
+        // metad asks only about blocks that were found earlier, so each mount would count them again.
+        let is_known_loss = matches!(self.purpose, Purpose::Damage);
+        for (position, block) in (self.first..).zip(&self.blocks) {
+            if block.state != BlockState::Bad {
+                continue;
+            }
+            let is_new = reporter.on_bad_read(cx, position % BLOCKS_PER_EXTENT, block);
+
+            // A placeholder was already lost on the source of a resync, so this drive is not at fault.
+            let was_read =
+                !block.is_placeholder() && !self.unreadable.contains(&((position - self.first) as usize));
+            if is_new && was_read && !is_known_loss {
+                cx.counts.checksum_errors += 1;
             }
         }
     }
@@ -583,6 +660,7 @@ impl ReadJob {
                 _ => runs.push(Run { count: 1, state, version, generation }),
             }
         }
+
         let checksums_of = |state| {
             self.blocks.iter().filter(move |block| block.state == state).filter_map(|block| block.checksum)
         };
@@ -601,7 +679,9 @@ impl ReadJob {
         }
         let data = || self.blocks.iter().filter_map(|block| block.bytes.as_ref());
         assert_eq!(data().count(), count, "every intact data block has been read");
-        if let Some(single) = data().next().filter(|_| count == 1) {
+        if count == 1
+            && let Some(single) = data().next()
+        {
             return single.clone();
         }
         let mut buffer = PageBuf::zeroed(count);
@@ -618,6 +698,7 @@ impl ReadJob {
         for (extent, blocks) in (first_extent..).zip(self.blocks.chunks(BLOCKS_PER_EXTENT as usize)) {
             let mut hash = 0;
             for (index, block) in (0..).zip(blocks) {
+                // Replicas free their zeroes at different times, so zero and absent differ only in a clone.
                 let state = match block.state {
                     BlockState::Bad => {
                         bad.push(extent * BLOCKS_PER_EXTENT + index);

@@ -1,9 +1,19 @@
 //! The in-memory state of a mounted drive, and the operations that keep its structures consistent with each
-//! other.
+//! other. The write path and the background jobs change layers through [`Disk`], which performs no I/O and
+//! sends no messages. Queries that serve a single feature are in that feature's module.
 //!
-//! The table has the acknowledged state of every block.
-//! [`Disk`] performs no I/O and sends no messages. Queries that serve a single feature are in
-//! that feature's module.
+//! The *table* has the acknowledged state of every block:
+//!
+//! - A *layer* holds the blocks that one *generation* (the writes between two snapshots) has in one logical
+//!   extent of 64 KiB. The layers of an extent form a *chain*, newest first. A *zero marker* in a chain
+//!   stands for an entirely discarded extent.
+//! - A layer's data is in its *home*, which is *plain* (16 pages) or *packed* (compressed). The home's *row*
+//!   has the checksums. *Loose* blocks lie in other pages and take precedence. A *sparse* layer has no home.
+//! - A layer is *reserved* until its first write is applied, and then *owned*.
+//!
+//! A *round* is the changes between two checkpoints. It is *cut* when its checkpoint begins, and *committed*
+//! when that is durable. Until then a crash returns to the previous checkpoint, so pages that the round has
+//! freed are not reused.
 
 use crate::background::bad_blocks::KnownBad;
 use crate::checkpoint::log::LogWriter;
@@ -59,7 +69,7 @@ pub(crate) struct Disk {
     pub is_short_of_space: bool,
     /// True if the packer should examine all layers soon.
     pub wants_packing_lap: bool,
-    /// The merge entries that found two homes, and so had no effect.
+    /// The merge entries that had no effect, because both of their layers had a home.
     pub skipped_merges: u64,
 }
 
@@ -202,6 +212,7 @@ impl Disk {
         assert!(self.try_link(layer), "{layer:?} duplicates a generation of its chain");
     }
 
+    /// Like [`Disk::link`], but returns false if the chain has a layer of the same generation.
     pub fn try_link(&mut self, layer: LayerId) -> bool {
         let TableEntry { replica, version, .. } = self.table.get(layer);
         let replica = self.records.replica_mut(replica);
@@ -218,21 +229,26 @@ impl Disk {
 
     /// Returns the layer of exactly this generation, and reserves a sparse one if there is none.
     pub fn find_or_reserve(&mut self, replica: ReplicaIndex, extent: u32, generation: Generation) -> LayerId {
-        self.find(replica, extent, generation).unwrap_or_else(|| {
-            let layer = self.table.reserve(None, replica, extent, generation);
-            self.link(layer);
-            layer
-        })
+        if let Some(layer) = self.find(replica, extent, generation) {
+            return layer;
+        }
+
+        let layer = self.table.reserve(None, replica, extent, generation);
+        self.link(layer);
+        layer
     }
 
     /// Returns true if data in the blocks of `mask` would take no more space than the layer has.
     pub fn has_room_in(&self, layer: Option<LayerId>, mask: u16) -> bool {
-        layer.is_some_and(|layer| match layer.kind() {
+        let Some(layer) = layer else { return false };
+        match layer.kind() {
             Kind::Plain => true,
             Kind::Packed if Bug::PackedHasRoom.fires() => true,
+            // Overwriting a compressed block frees nothing, so only the blocks that are loose already have
+            // room.
             Kind::Packed => mask & !self.table.loose_mask(&self.table.get(layer)) == 0,
             Kind::Sparse => mask & !self.table.get(layer).states.data_mask() == 0,
-        })
+        }
     }
 
     /// Returns the pages of a layer's home. A sparse layer has none.
@@ -286,9 +302,8 @@ impl Disk {
 
     /// Sets or removes the loose copy of a block, and frees the page of the previous one.
     pub fn set_loose(&mut self, layer: LayerId, block: u32, new: Option<LooseBlock>) {
-        if let Some(page) =
-            self.table.set_loose(layer, block, new.map(|new| (new, self.round))).and_then(|old| old.page)
-        {
+        let old = self.table.set_loose(layer, block, new.map(|new| (new, self.round)));
+        if let Some(LooseBlock { page: Some(page), .. }) = old {
             self.space.free(page.into());
         }
     }
@@ -311,6 +326,8 @@ impl Disk {
 
     /// Makes the blocks of `mask` zero or absent.
     pub fn clear_blocks(&mut self, layer: LayerId, mask: u16, presence: Presence) {
+        debug_assert_ne!(presence, Presence::Data, "a block with data needs a page and a checksum");
+
         let entry = self.table.get(layer);
         if entry.loose > 0 || !self.bad_blocks.is_empty() {
             for block in blocks_in(mask & entry.states.data_mask()) {
@@ -318,16 +335,16 @@ impl Disk {
                 self.set_loose(layer, block, None);
             }
         }
+
         let mut states = entry.states;
-        blocks_in(mask).for_each(|block| states.set(block, presence));
+        for block in blocks_in(mask) {
+            states.set(block, presence);
+        }
         self.set_states(layer, states);
     }
 
     /// Removes a layer from its chain and frees its pages. Returns the entry that was directly above it.
     pub fn free_layer(&mut self, layer: LayerId) -> Option<LayerId> {
-        if !layer.has_home() {
-            return self.end_layer(layer, &[]);
-        }
         self.end_layer(layer, &self.home_pages(layer))
     }
 
@@ -335,14 +352,20 @@ impl Disk {
     fn end_layer(&mut self, layer: LayerId, home: &[Pages]) -> Option<LayerId> {
         self.clear_blocks(layer, u16::MAX, Presence::Absent);
         let newer = self.unlink(self.table.get(layer).extent.into(), layer);
+
+        // A home keeps its number until its pages are released, because reads in flight may still need its
+        // row.
         let allocation = if layer.has_home() { Allocation::Freed } else { Allocation::Free };
         self.table.update(layer, |entry| {
             entry.allocation = allocation;
             entry.replica = ReplicaIndex::NONE;
             entry.is_scanned = false;
         });
+
         if let Some((last, others)) = home.split_last() {
-            others.iter().for_each(|pages| self.space.free(*pages));
+            for pages in others {
+                self.space.free(*pages);
+            }
             self.space.free_with(*last, layer);
         }
         newer
@@ -388,7 +411,7 @@ impl Disk {
         );
 
         self.free_layer(layer);
-        self.settle(home, row, None, []);
+        self.set_first_row(home, row);
         self.link(home);
         self.note_saving(before, home);
     }
@@ -398,6 +421,9 @@ impl Disk {
     pub fn thin(&mut self, home: LayerId, row: &Row) -> LayerId {
         let entry @ TableEntry { replica, extent, generation, states, .. } = self.table.get(home);
         let in_home = states.data_mask() & !self.table.loose_mask(&entry);
+
+        // At least one page must be freed with the home, because the release of its number waits for that
+        // page.
         assert_ne!(
             in_home,
             u16::MAX,
@@ -443,6 +469,8 @@ impl Disk {
     }
 
     /// Lays a sparse layer over `base`, which is not linked, and puts the result in the sparse layer's place.
+    ///
+    /// Where both have a block, that of the sparse layer wins, because it is newer.
     pub fn absorb(&mut self, base: LayerId, sparse: LayerId) {
         let TableEntry { replica, extent, generation, .. } = self.table.get(sparse);
         self.table.update(base, |entry| {
@@ -455,7 +483,15 @@ impl Disk {
         self.link(base);
     }
 
-    /// Records that a home now holds `blocks`, besides those of `row`. See [`Rows::insert`] for `replaces`.
+    /// Sets the checksums of a new home, whose data has been written.
+    pub fn set_first_row(&mut self, home: LayerId, row: Row) {
+        self.settle(home, row, None, []);
+    }
+
+    /// Records that the loose `blocks` have been copied into their layer's home, and frees their pages.
+    ///
+    /// `row` has the checksums of the home's other blocks. `replaces` is the digest of the row that the
+    /// checksum page has for this home, or `None` for a new home.
     pub fn settle(
         &mut self,
         layer: LayerId,

@@ -1,11 +1,13 @@
-//! The state machine of one drive.
+//! The state machine of one drive, which routes each event to the part that handles it.
 //!
-//! [`Store`] owns the parts and routes each event to them. Handlers mostly just record what happened.
-//! Afterwards [`Store::advance`] lets every part start whatever work has become possible, always in the same
-//! order. Guest I/O only starts journal writes and flushes, once for the whole iteration of the event loop, and
-//! leaves the background parts to a timer.
-//! Operations that span several parts, such as admitting and applying a write, are methods of `Store`
-//! in [`crate::write`] and [`crate::replica`].
+//! Handlers mostly just record what happened. Afterwards [`Store::advance`] lets every part start whatever
+//! work has become possible, always in the same order. Guest I/O only starts journal writes and flushes, once
+//! for the whole iteration of the event loop, and leaves the background parts to a timer.
+//!
+//! Operations that span several parts, such as admitting and applying a write, are methods of `Store` in
+//! [`crate::write`] and [`crate::replica`]. To *seal* a *batch* is to submit the queued operations as one
+//! journal write. The queue *stalls* when the journal, the free pages or the memory for scattered blocks run
+//! out. *metad* is the cluster's metadata service.
 
 use crate::background::bad_blocks::BadBlockReporter;
 use crate::background::cleaner::{Awaits, Cleaner};
@@ -20,23 +22,22 @@ use crate::background::watchdog::Watchdog;
 use crate::checkpoint::Checkpointer;
 use crate::context::{Context, Job, Phase};
 use crate::event::{Effect, Event, Failure, IoId, IoResult, MetadataKind, Notice};
-use crate::replica::describe::Describer;
-use crate::replica::waiting::{Postponed, WaitingRoom};
-use crate::table::rows::Loaded;
-use proto::Payload;
-
 use crate::read::{MEDIA_ERRORS, Purpose, ReadJob, Reader};
 use crate::recovery::{MountParams, OnLoss, Progress, Recovery};
 use crate::replica::admin::{self, Tombstones};
 use crate::replica::deletion::Deleter;
+use crate::replica::describe::Describer;
 use crate::replica::report::FenceReports;
 use crate::replica::retention;
+use crate::replica::waiting::{Postponed, WaitingRoom};
 use crate::space::allocator::Allocator;
 use crate::space::limits::Memory;
 use crate::space::reclaim::Reclaimer;
 use crate::state::Disk;
+use crate::table::rows::Loaded;
 use crate::write::service_time::ServiceTimes;
 use crate::write::watermarks::WatermarkWriter;
+use proto::Payload;
 use proto::Time;
 use proto::message::{Reply, Request};
 
@@ -55,25 +56,43 @@ pub struct Store {
     pub(crate) data_bytes: u64,
     pub(crate) mount_read_bytes: u64,
     memory: Memory,
+    /// Journals the versions up to which all replicas have acknowledged and flushed a volume's writes.
     pub(crate) watermarks: WatermarkWriter,
+    /// Promises free space to sessions.
     pub(crate) allocator: Allocator,
+    /// Frees the entries that discards have left without a purpose.
     pub(crate) reclaimer: Reclaimer,
+    /// Keeps a delayed request from creating a deleted replica again.
     pub(crate) tombstones: Tombstones,
+    /// Erases replicas on metad's orders.
     pub(crate) deleter: Deleter,
     pub(crate) reader: Reader,
+    /// Stores the table on the drive, which frees the journal and the replaced pages.
     pub(crate) checkpointer: Checkpointer,
+    /// Holds the requests that wait for checksums or for space.
     pub(crate) waiting: WaitingRoom,
+    /// Lists and hashes the contents of replicas, for comparisons and backups.
     pub(crate) describer: Describer,
+    /// Tells a new session about the recent writes of its predecessors.
     pub(crate) fence_reports: FenceReports,
+    /// Copies the scattered blocks of small writes together.
     pub(crate) cleaner: Cleaner,
+    /// Chooses the unchanged data to compress.
     pub(crate) packer: Packer,
+    /// Compresses and copies data for the packer and the cleaner.
     pub(crate) rewriter: Rewriter,
+    /// Frees the data of deleted snapshots.
     pub(crate) collector: GarbageCollector,
+    /// Reads all data periodically to find corruption.
     pub(crate) scrubber: Scrubber,
+    /// Sends TRIM for freed extents.
     discarder: Discarder,
+    /// Fails the drive if an I/O hangs.
     watchdog: Watchdog,
     pub(crate) service_times: ServiceTimes,
+    /// Reports corrupt blocks to the sessions, which repair them.
     pub(crate) reporter: BadBlockReporter,
+    /// Answers metad's questions about lost blocks.
     pub(crate) survey: DamageSurvey,
 }
 
@@ -139,6 +158,26 @@ impl Store {
         self.cx.now = self.cx.now.max(now);
         self.is_advance_owed = self.cx.phase == Phase::Running && self.comes_in_bursts(&event);
         let ends_iteration = matches!(event, Event::IterationEnd);
+        self.route(event);
+
+        // A burst of events needs only one pass over the parts. The end of the iteration or the next wake
+        // makes up for it.
+        self.is_advance_owed &= self.cx.phase == Phase::Running;
+        if self.is_advance_owed {
+            self.admit_unblocked();
+            return;
+        }
+
+        if ends_iteration && !self.awaits_background() && self.background_timer.postpone(self.cx.now) {
+            self.advance_guest_io();
+        } else {
+            self.advance();
+        }
+        self.watchdog.advance(&mut self.cx);
+    }
+
+    /// Passes an event to the part that handles it.
+    fn route(&mut self, event: Event) {
         match event {
             Event::Io { io, result } => self.on_io(io, result),
             Event::Request { source, frame } => self.on_request(source, frame),
@@ -177,17 +216,6 @@ impl Store {
             Event::Damage(query) => self.survey.on_query(query),
             Event::Close => self.on_close(),
         }
-        self.is_advance_owed &= self.cx.phase == Phase::Running;
-        if self.is_advance_owed {
-            self.admit_unblocked();
-            return;
-        }
-        if ends_iteration && !self.awaits_background() && self.background_timer.postpone(self.cx.now) {
-            self.advance_guest_io();
-        } else {
-            self.advance();
-        }
-        self.watchdog.advance(&mut self.cx);
     }
 
     fn set_memory(&mut self, memory: Memory) {
@@ -242,27 +270,29 @@ impl Store {
         if self.is_advance_owed {
             return cx.now;
         }
+
         let mut next = self.watchdog.deadline(cx);
         if cx.phase == Phase::Mounting
             && let Some(recovery) = &self.recovery
         {
-            return next.min(if cx.is_replayed {
-                self.checkpointer.deadline(cx)
-            } else {
-                recovery.deadline()
-            });
+            // After the replay, a mount waits only for its checkpoint.
+            let mount = if cx.is_replayed { self.checkpointer.deadline(cx) } else { recovery.deadline() };
+            return next.min(mount);
         }
         if !cx.phase.is_mounted() {
             return next;
         }
+
         if self.can_seal() {
             let has_work = cx.intake.has_queued() || cx.is_backlog_due();
             next = next.min(if has_work { cx.now } else { self.watermarks.deadline() });
         }
-        // The background timer would add its delay to every slice.
+
+        // The background timer would add its delay to every read of a fast scrub.
         if cx.phase == Phase::Running && self.scrubber.is_fast() {
             next = next.min(self.scrubber.deadline());
         }
+
         // A report can begin during guest I/O, which does not set the background timer.
         next.min(self.fence_reports.deadline())
             .min(cx.flusher.deadline())
@@ -306,7 +336,8 @@ impl Store {
             self.seal_batches();
         }
         if self.awaits_background() {
-            return self.advance();
+            self.advance();
+            return;
         }
         self.cx.complete_durable_requests();
         self.cx.start_flush_if_due();
@@ -320,46 +351,67 @@ impl Store {
         if !self.cx.phase.is_mounted() || self.on_loss == OnLoss::Skip {
             return;
         }
+
         self.reclaimer.advance(&mut self.cx, &self.allocator);
         self.admit_unblocked();
         self.advance_deletions();
         self.fence_reports.advance(&mut self.cx);
         self.advance_descriptions();
-        let Store { cx, allocator, reader, reporter, .. } = self;
-        self.collector.advance(cx, &mut Deps { allocator, reader, reporter });
+        self.advance_collection();
         self.advance_packing();
+
         let is_freeing = self.expects_space();
-        let Store { cx, allocator, reader, reporter, .. } = self;
-        allocator.retry_waiting(cx, is_freeing);
-        if self.scrubber.advance(cx, reader, reporter) {
-            // This rewrites both superblocks, which a drive that is only read would otherwise never repair.
-            self.checkpointer.request();
-        }
-        self.survey.advance(cx, reader, reporter);
-        reporter.advance(cx);
-        self.discarder.advance(cx, allocator);
-        if cx.intake.take_seal_request() || cx.intake.is_stalled() {
+        self.allocator.retry_waiting(&mut self.cx, is_freeing);
+        self.advance_corruption_checks();
+        self.discarder.advance(&mut self.cx, &self.allocator);
+
+        if self.cx.intake.take_seal_request() || self.cx.intake.is_stalled() {
             self.seal_batches();
         }
         self.cx.complete_durable_requests();
         self.advance_close();
+
+        // A checkpoint may free the room for which the queue has stalled. It can also fail the drive.
         self.checkpointer.advance(&mut self.cx, self.scrubber.position());
         if self.cx.phase.is_mounted() && self.cx.intake.is_stalled() {
             self.seal_batches();
         }
-        let Store { cx, allocator, reader, reporter, .. } = self;
-        if cx.phase.is_mounted()
-            && self.cleaner.advance(cx, &mut Deps { allocator, reader, reporter }, &mut self.rewriter)
-                == Awaits::Checkpoint
-        {
-            self.checkpointer.request();
+        if self.cx.phase.is_mounted() {
+            self.advance_cleaning();
         }
+
+        let cx = &mut self.cx;
         cx.start_flush_if_due();
         if cx.phase == Phase::MarkingClean && cx.disk().superblock.clean && !cx.has_io_in_flight() {
             self.finish_close();
         }
         if self.cx.phase.is_mounted() {
             self.background_timer.on_pass(self.cx.now, self.background_deadline());
+        }
+    }
+
+    fn advance_collection(&mut self) {
+        let Store { cx, allocator, reader, reporter, collector, .. } = self;
+        collector.advance(cx, &mut Deps { allocator, reader, reporter });
+    }
+
+    /// Continues the scrub and the reads for metad's questions, and reports the bad blocks.
+    fn advance_corruption_checks(&mut self) {
+        let Store { cx, reader, reporter, .. } = self;
+        let is_last_of_pass = self.scrubber.advance(cx, reader, reporter);
+        if is_last_of_pass {
+            // This rewrites both superblocks, which a drive that is only read would otherwise never repair.
+            self.checkpointer.request();
+        }
+        self.survey.advance(cx, reader, reporter);
+        reporter.advance(cx);
+    }
+
+    fn advance_cleaning(&mut self) {
+        let Store { cx, allocator, reader, reporter, rewriter, .. } = self;
+        let awaits = self.cleaner.advance(cx, &mut Deps { allocator, reader, reporter }, rewriter);
+        if awaits == Awaits::Checkpoint {
+            self.checkpointer.request();
         }
     }
 
@@ -432,12 +484,16 @@ impl Store {
         let Disk { rows, table, .. } = self.cx.disk_mut();
         match rows.on_read(table, page, copy, bytes) {
             Loaded::Pending => return,
-            Loaded::Lost => return self.cx.fail(Failure::ChecksumsLost(page)),
+            Loaded::Lost => {
+                self.cx.fail(Failure::ChecksumsLost(page));
+                return;
+            }
             Loaded::Repairable => {
                 self.cx.notice(Notice::BadPage { kind: MetadataKind::Checksums, page: page.into() })
             }
             Loaded::Intact => {}
         }
+
         for job in self.reader.on_checksums(&mut self.cx, &mut self.reporter, page) {
             self.finish_read(&job);
         }
@@ -482,12 +538,16 @@ impl Store {
         self.collector.on_mounted(cx);
     }
 
+    /// Starts serving, and records in the superblock that metad has confirmed this mount.
     fn on_confirmed(&mut self) {
-        if self.cx.phase == Phase::Running && !std::mem::replace(&mut self.trusted, true) {
-            let next = self.checkpointer.amend();
-            next.trusted = true;
-            next.confirmed = *next.mounts.last().expect("the history contains this mount");
+        if self.cx.phase != Phase::Running || self.trusted {
+            return;
         }
+
+        self.trusted = true;
+        let next = self.checkpointer.amend();
+        next.trusted = true;
+        next.confirmed = *next.mounts.last().expect("the history contains this mount");
     }
 
     /// Completes everything that was waiting for the flush in flight.
@@ -511,7 +571,7 @@ impl Store {
             admin::respond(cx, &mut self.fence_reports, response);
         }
 
-        // A layer gets another number with its home, so the reclaimer has lost track of these.
+        // The cleaner has given these empty layers new numbers, so the reclaimer has lost track of them.
         for layer in self.cleaner.empty_homes.drain(..) {
             self.reclaimer.add_if_empty(cx.disk(), layer);
         }

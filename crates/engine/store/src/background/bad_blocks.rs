@@ -1,12 +1,17 @@
-//! Tracking and reporting of corrupt blocks.
+//! Tracks the corrupt blocks of this drive, and reports them for repair. The read path calls this module when
+//! a block fails its checksum or cannot be read.
+//!
+//! A block is identified by its *layer*, the data of one generation in one 64 KiB extent. A *view* is a
+//! snapshot or the live head of a *branch* (volume), and the branch's *session* is the process that writes it
+//! and can reach the other replicas.
 //!
 //! Every read compares a block with a checksum that is stored apart from it, which detects flipped bits, lost writes and
 //! misdirected writes alike. The store cannot repair a block itself. It reports the block to the branch's
 //! session, which rewrites it from another replica. The report is sent immediately and repeated with
 //! exponential backoff until the block is repaired, overwritten or freed, or until a read finds it intact.
 //!
-//! A *placeholder* is a block that a resync has copied as bad. It is reported and repaired like any other bad block, but
-//! it is not counted against this drive.
+//! A *placeholder* is a block that was already bad on the source of a resync, so that only its checksum was
+//! copied. It is reported and repaired like any other bad block, but it is not counted against this drive.
 //!
 //! A repair never changes content: it is admitted only for a block that is known to be bad or whose replica has
 //! untracked bad blocks, and only with data that matches the stored checksum.
@@ -17,7 +22,6 @@ use crate::context::{Context, Phase};
 use crate::event::{Effect, Notice};
 use crate::format::slot::ReplicaRecord;
 use crate::ids::{LayerId, ReplicaIndex};
-
 use crate::read::ResolvedBlock;
 use crate::state::{BlockAddress, Disk};
 use crate::table::TableEntry;
@@ -76,9 +80,17 @@ pub(crate) struct KnownBad {
     pub is_placeholder: bool,
 }
 
+/// The state of a bad block's layer when its repair arrives.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LayerState {
+    AsReported,
+    /// The layer has been written since the report, or is being written.
+    Changed,
+}
+
 impl Disk {
-    /// Returns a view that reads this block of a layer, preferring the head. The head of an
-    /// unnamed branch does not count, because its content may differ between replicas.
+    /// Returns a view that reads this block of a layer, preferring the head. If no volume uses
+    /// the branch, its head does not count, because that content may differ between replicas.
     pub(crate) fn view_of(&self, layer: LayerId, block: u32) -> Option<View> {
         let entry = self.table.get(layer);
         let branch = self.records.branch_of(entry.replica);
@@ -118,8 +130,12 @@ impl BadBlockReporter {
     /// Records a block that failed a read, unless it was overwritten or moved while the read was in flight. Returns
     /// true if the block is bad and was not being tracked.
     pub fn on_bad_read(&mut self, cx: &mut Context, block: u32, read: &ResolvedBlock) -> bool {
-        let current = cx.disk().lookup_in(read.layer, block).filter(|now| now.is_same_as(read));
-        let Some(checksum) = current.and(read.checksum) else { return false };
+        let Some(current) = cx.disk().lookup_in(read.layer, block) else { return false };
+        if !current.is_same_as(read) {
+            return false;
+        }
+
+        let Some(checksum) = read.checksum else { return false };
         self.add(cx, read.layer, block, KnownBad { checksum, is_placeholder: read.is_placeholder() })
     }
 
@@ -140,18 +156,21 @@ impl BadBlockReporter {
         if cx.disk().bad_blocks.len() < BACKLOG {
             self.progress_at = cx.now;
         }
+
         let disk = cx.disk_mut();
         let Some(&ReplicaRecord { branch, chunk, .. }) = disk.live_owner(layer) else { return false };
         if let Some(known) = disk.bad_blocks.get_mut(&(layer, block)) {
             *known = bad;
             return false;
         }
+
         let is_full = disk.bad_blocks.len() >= MAX_TRACKED;
         let excess = self.reminders.get(&branch).map_or(0, |reminder| reminder.excess) + usize::from(is_full);
         if excess > RESERVED_PER_BRANCH {
             self.untracked.add(disk, layer, block);
             return true;
         }
+
         disk.bad_blocks.insert((layer, block), bad);
         self.report_at((layer, block), cx.now);
         self.reminders.insert(
@@ -169,21 +188,21 @@ impl BadBlockReporter {
     /// Returns true if the block is known to be bad, or its replica has untracked bad blocks, and `checksum`
     /// is the one that it should have.
     ///
-    /// `unchanged` is false if the layer has been written since the report, or is being written. The repair
-    /// is then refused and the block is reported again with the new version.
+    /// If the layer has changed, the repair could replace a newer write. It is then refused, and the block is
+    /// reported again with the new version.
     pub fn accepts_repair(
         &mut self,
         cx: &Context,
         layer: LayerId,
         block: u32,
         checksum: Checksum,
-        unchanged: bool,
+        state: LayerState,
     ) -> bool {
         let tracked = cx.disk().bad_blocks.get(&(layer, block)).map(|known| known.checksum);
         let Some(expected) = tracked.or_else(|| self.untracked_checksum(cx.disk(), layer, block)) else {
             return false;
         };
-        if !unchanged {
+        if state == LayerState::Changed {
             self.report_at((layer, block), cx.now + REPAIR_RETRY_DELAY);
             return false;
         }
@@ -236,18 +255,22 @@ impl BadBlockReporter {
         if cx.phase != Phase::Running || cx.now < self.deadline() {
             return;
         }
+
         if self.unreported_due <= cx.now {
             let mut blocks = std::mem::take(&mut self.unreported);
             blocks.retain(|address| cx.disk().bad_blocks.contains_key(address));
             broadcast(cx, &blocks);
         }
+
         let mut due = Vec::new();
         for (branch, reminder) in self.reminders.iter_mut().filter(|(_, reminder)| reminder.due <= cx.now) {
             let backoff = Span((reminder.backoff.0 * 2).min(MAX_BACKOFF.0));
             *reminder = Reminder { due: cx.now + backoff, backoff, session_seen: false, ..*reminder };
             due.push(*branch);
         }
-        due.into_iter().for_each(|branch| self.report_branch(cx, branch));
+        for branch in due {
+            self.report_branch(cx, branch);
+        }
     }
 
     fn report_at(&mut self, address: BlockAddress, due: Time) {
@@ -287,6 +310,7 @@ fn broadcast(cx: &mut Context, blocks: &[BlockAddress]) {
             disk.bad_blocks.remove(&(layer, block));
         }
     }
+
     for (replica, blocks) in by_replica {
         let ReplicaRecord { branch, chunk, incarnation, .. } = cx.disk().records.replica(replica).record;
         for blocks in blocks.chunks(BLOCKS_PER_FRAME) {

@@ -1,4 +1,15 @@
-//! Requests that describe a replica from its metadata: manifests, fingerprints and block maps.
+//! Answers the requests that describe a replica from its metadata, without reading its data.
+//!
+//! | Request | Answer | Used by |
+//! | --- | --- | --- |
+//! | `Manifest` | A hash of each extent in each view in which it was written | A resync, to find the differences |
+//! | `Fingerprint` | One hash of the whole replica | The comparison of replicas after a crash |
+//! | `Map`, `Changes` | The blocks that hold data or zeroes, in all or since an older view | Block status and backups |
+//! | `FindAbsent` | Whether any block of some ranges was never written | The flattening of a clone |
+//!
+//! A *generation* is a volume's writes between two snapshots, and a *layer* is its blocks in one 64 KiB
+//! extent. A *view* is a snapshot or the live head. It is *withdrawn* when the snapshot is deleted. A *row*
+//! is 16 block checksums, which may have to be loaded from the drive.
 //!
 //! A chunk with a long history has millions of layers, so a description proceeds in *steps*, between which the store
 //! serves its guests. All descriptions of a drive take turns, and share one allowance of effort. A step that lacks
@@ -14,6 +25,7 @@ use crate::event::Source;
 use crate::format::checksums::mix;
 use crate::format::states::{Presence, blocks_in, mask_of};
 use crate::ids::ReplicaIndex;
+use crate::read::Access;
 use crate::replica::manifest::{Lister, newest_generation};
 use crate::replica::waiting::{Collected, Postponed};
 use crate::state::Disk;
@@ -80,7 +92,10 @@ impl Describer {
             self.spent = 0;
             self.interval_end = now + STEP_INTERVAL;
         }
-        self.queue.pop_front_if(|_| self.spent < EFFORT_PER_STEP)
+        if self.spent >= EFFORT_PER_STEP {
+            return None;
+        }
+        self.queue.pop_front()
     }
 }
 
@@ -123,6 +138,20 @@ impl Store {
     }
 }
 
+/// Adds the entries of one extent, oldest view first, to a fingerprint.
+fn add_to_fingerprint(summary: &mut Fingerprint, extent: u32, entries: &[ViewEntry]) {
+    // Only changes of the content count, because a resync may have stored the same blocks again.
+    let mut previous = 0;
+    for &ViewEntry { view, hash, .. } in entries {
+        if hash != previous {
+            let words = [extent.into(), newest_generation(view).0.into(), hash];
+            summary.hash = words.into_iter().fold(summary.hash, mix);
+            summary.extents += 1;
+        }
+        previous = hash;
+    }
+}
+
 /// One step of a description. Its methods return the reply if the step was the last one, and leave `partial` unchanged
 /// if a row is missing.
 struct Step<'a> {
@@ -137,7 +166,9 @@ impl Step<'_> {
         let disk = self.disk;
         Ok(match *request {
             Request::Manifest(ref query) => {
-                let replica = disk.check_session(scope, query.source_process.is_some())?;
+                let access =
+                    if query.source_process.is_some() { Access::ResyncSource } else { Access::Ordinary };
+                let replica = disk.check_session(scope, access)?;
                 self.check_views(replica, &query.views)?;
                 if self.is_withdrawn(replica, query.base) {
                     return Err(Refusal::UnknownView);
@@ -145,7 +176,7 @@ impl Step<'_> {
                 self.manifest(replica, query)
             }
             Request::Fingerprint { ref views, include_head, first_unsealed, ref unflushed } => {
-                let replica = disk.check_session(scope, false)?;
+                let replica = disk.check_session(scope, Access::Ordinary)?;
                 self.check_views(replica, views)?;
                 if include_head && !disk.records.branch_of(replica).head_is_view() {
                     return Err(Refusal::UnknownView);
@@ -153,12 +184,12 @@ impl Step<'_> {
                 self.fingerprint(replica, views, include_head, first_unsealed, unflushed)
             }
             Request::Map { view, range } => {
-                let replica = disk.check_reader(scope, view, false)?;
+                let replica = disk.check_reader(scope, view, Access::Ordinary)?;
                 disk.check_range(replica, range)?;
                 self.map(replica, view, Generation(0), range)
             }
             Request::Changes { view, after, range } => {
-                let replica = disk.check_reader(scope, view, false)?;
+                let replica = disk.check_reader(scope, view, Access::Ordinary)?;
                 if after >= newest_generation(view) {
                     return Err(Refusal::Invalid);
                 }
@@ -169,12 +200,16 @@ impl Step<'_> {
                 self.map(replica, view, after, range)
             }
             Request::FindAbsent { ref views, include_head, ref ranges } => {
-                let replica = disk.check_session(scope, false)?;
+                let replica = disk.check_session(scope, Access::Ordinary)?;
                 self.check_views(replica, views)?;
-                ranges.iter().try_for_each(|range| disk.check_range(replica, *range))?;
+                for range in ranges {
+                    disk.check_range(replica, *range)?;
+                }
+
                 // A block present in the oldest view is present in all later ones, so checking that view is enough.
-                match views.iter().next().map(View::At).or(include_head.then_some(View::Head)) {
-                    Some(oldest) => self.find_absent(replica, oldest, ranges),
+                match views.iter().next() {
+                    Some(oldest) => self.find_absent(replica, View::At(oldest), ranges),
+                    None if include_head => self.find_absent(replica, View::Head, ranges),
                     None => Some(Reply::Absence { any: false }),
                 }
             }
@@ -194,12 +229,15 @@ impl Step<'_> {
         base > Generation(0) && self.disk.records.branch_of(replica).is_withdrawn(base)
     }
 
+    /// Lists the next extents of a manifest. The reply is one page, or `Done` if the requester already has an
+    /// equal one.
     fn manifest(&mut self, replica: ReplicaIndex, query: &ManifestQuery) -> Option<Reply> {
         let disk = self.disk;
         let ManifestQuery { base, ref views, include_head, ref extents, known, .. } = *query;
         let has_parent = disk.has_parent(replica);
         let mut lister =
             Lister { disk, rows: self.rows, base, views, include_head, has_parent, layers: Vec::new() };
+
         let Partial { next, entries, .. } = &mut *self.partial;
         let finished = entries.len();
         let mut end = extents.end;
@@ -212,19 +250,25 @@ impl Step<'_> {
             }
             self.effort += lister.list(extent, newest, entries);
         }
+
         if !self.rows.is_complete() {
             entries.truncate(finished);
             return None;
         }
+
         *next = end;
         if end == extents.end && known.is_some_and(|known| known == digest(entries)) {
             return Some(Reply::Done);
         }
         let is_last = end == extents.end || entries.len() >= PAGE_ENTRIES;
-        is_last.then(|| Reply::Manifest { entries: std::mem::take(entries), end })
+        if !is_last {
+            return None;
+        }
+        Some(Reply::Manifest { entries: std::mem::take(entries), end })
     }
 
-    /// Summarizes a replica for the comparison after an unclean mount.
+    /// Summarizes a replica for the comparison after an unclean mount. In the `unflushed` ranges of extents,
+    /// only the views below `first_unsealed` count.
     fn fingerprint(
         &mut self,
         replica: ReplicaIndex,
@@ -239,6 +283,7 @@ impl Step<'_> {
         let has_parent = disk.has_parent(replica);
         let mut lister =
             Lister { disk, rows: self.rows, base, views, include_head, has_parent, layers: Vec::new() };
+
         let mut summary = self.partial.fingerprint;
         let mut entries = Vec::new();
         let mut chains = disk.records.replica(replica).index.range(self.partial.next, u32::MAX);
@@ -250,16 +295,10 @@ impl Step<'_> {
             if nearest.is_some_and(|range| range.contains(&extent)) {
                 entries.retain(|entry| newest_generation(entry.view) < first_unsealed);
             }
-            // Only changes of the content count, because a resync may have stored the same blocks again.
-            let mut previous = 0;
-            for ViewEntry { view, hash, .. } in entries.drain(..) {
-                if std::mem::replace(&mut previous, hash) != hash {
-                    let words = [extent.into(), newest_generation(view).0.into(), hash];
-                    summary.hash = words.into_iter().fold(summary.hash, mix);
-                    summary.extents += 1;
-                }
-            }
-            // A seal flushes all replicas, even if no watermark has recorded that yet. Versions from after the
+            add_to_fingerprint(&mut summary, extent, &entries);
+            entries.clear();
+
+            // A snapshot flushes all replicas, even if no watermark has recorded that yet. Versions from after the
             // mount prove nothing, because a drive that lost older writes has received them too.
             for (_, entry) in &lister.layers {
                 if entry.generation < first_unsealed && entry.version <= branch.newest_at_mount {
@@ -267,6 +306,7 @@ impl Step<'_> {
                 }
             }
         }
+
         if !self.rows.is_complete() {
             return None;
         }
@@ -275,6 +315,7 @@ impl Step<'_> {
             self.partial.fingerprint = summary;
             return None;
         }
+
         if disk.records.replica(replica).is_unpromoted {
             // The drive may have kept the watermark and the newest versions, and lost the older data of a resync.
             summary.flushed = Version::ZERO;
@@ -295,21 +336,29 @@ impl Step<'_> {
     ) -> [BlockState; 16] {
         let mut states = [BlockState::Absent; 16];
         self.effort += SINGLE_LAYER_EFFORT;
-        let newest = self.disk.table.walk(self.disk.newest(replica, extent)).next();
-        let Some(mut last) = newest.filter(|(_, entry)| entry.generation > after) else {
+        let Some((mut layer, mut entry)) = self.disk.table.walk(self.disk.newest(replica, extent)).next()
+        else {
             return states;
         };
-        if last.1.older.is_some() {
+        if entry.generation <= after {
+            return states;
+        }
+        if entry.older.is_some() {
             self.effort += CHAIN_EFFORT;
         }
-        for (block, layer) in
-            (0..).zip(self.disk.providers(replica, extent, view)).filter(|(_, l)| l.is_some())
-        {
-            if last.0 != layer {
-                last = (layer, self.disk.table.get(layer));
+
+        for (block, provider) in (0..).zip(self.disk.providers(replica, extent, view)) {
+            if provider.is_none() {
+                continue;
             }
-            if last.1.generation > after {
-                let is_data = last.1.states.get(block) == Presence::Data;
+
+            // Neighboring blocks mostly come from the same layer.
+            if provider != layer {
+                layer = provider;
+                entry = self.disk.table.get(layer);
+            }
+            if entry.generation > after {
+                let is_data = entry.states.get(block) == Presence::Data;
                 states[block as usize] = if is_data { BlockState::Data } else { BlockState::Zero };
             }
         }
@@ -326,6 +375,7 @@ impl Step<'_> {
     ) -> Option<Reply> {
         let index = &self.disk.records.replica(replica).index;
         let mut block = range.first.max(self.partial.next * BLOCKS_PER_EXTENT);
+
         // Most chunks of a large volume do not change between two backups.
         let is_changed = index.generations(Generation(after.0 + 1)..=Generation(u32::MAX)).next().is_some();
         let end = if is_changed { range.end().div_ceil(BLOCKS_PER_EXTENT) } else { 0 };
@@ -336,7 +386,9 @@ impl Step<'_> {
                 return None;
             }
             let states = self.states(replica, extent, view, after);
-            blocks_in(mask_of(extent, range)).for_each(|block| self.append(states[block as usize], 1));
+            for offset in blocks_in(mask_of(extent, range)) {
+                self.append(states[offset as usize], 1);
+            }
             block = (extent + 1) * BLOCKS_PER_EXTENT;
         }
         self.append(BlockState::Absent, range.end().saturating_sub(block));
@@ -345,8 +397,10 @@ impl Step<'_> {
 
     /// Adds blocks to the runs. Versions and generations are left at zero, so that the runs are long.
     fn append(&mut self, state: BlockState, count: u32) {
+        if count == 0 {
+            return;
+        }
         match self.partial.runs.last_mut() {
-            _ if count == 0 => {}
             Some(run) if run.state == state => run.count += count,
             _ => self.partial.runs.push(Run {
                 count,

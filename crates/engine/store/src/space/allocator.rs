@@ -1,20 +1,23 @@
-//! The policy for handing out free extents.
+//! The policy for handing out free space, which is counted in extents of 64 KiB. Admission asks it before
+//! every operation that takes new space.
 //!
-//! A write that one replica refuses after others accepted it would make that replica stale. Sessions
-//! therefore secure space before they send: a *credit* guarantees up to one extent of new space for a write, and a
-//! *reservation* guarantees the extents and record slots for one particular discard.
+//! A *session* sends each write of a volume to all replicas. A replica that refuses a write which the others
+//! have accepted becomes stale. Sessions therefore secure space before they send: a *credit* guarantees up to
+//! one extent of new space for a write, and a *reservation* guarantees the extents and record slots for one
+//! particular discard. A session without a credit sends a *probe*, which describes its write or discard. If
+//! the write needs no new space, the probe *clears* it to proceed without one.
 //!
 //! Part of the drive is withheld from guests. The *headroom* lies above the configured fill level. Within it,
 //! a small *emergency reserve* is withheld from resyncs too, for writes that must not fail.
 //!
 //! The first write after a snapshot needs new space even if the snapshot is already deleted, in which case
-//! the old data is freed as soon as the two layers are merged. On a full drive such a write may borrow from the
+//! the old data is freed as soon as the old and new *layers* of the extent are merged. On a full drive such a write may borrow from the
 //! headroom, so that creating and deleting a snapshot does not make overwrites fail. Other credit requests
 //! wait for borrowed extents to return. If extents are still being freed when that wait times out, the
 //! request is refused with `SpacePending` and the session retries.
 //!
-//! An overwrite of packed data needs new space too. It may borrow half of the headroom, so that a guest on a full drive
-//! can still delete files.
+//! An overwrite of *packed* (compressed) data needs new space too. It may borrow half of the headroom, so
+//! that a guest on a full drive can still delete files.
 //!
 //! See `docs/internals/consistency.md#full-drives`.
 
@@ -94,7 +97,7 @@ struct Reservation {
     expires: Time,
 }
 
-/// What a write or discard needs, according to its probe.
+/// The space that a write or discard needs, according to its probe.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Demand {
     /// It can proceed without a credit.
@@ -104,6 +107,14 @@ enum Demand {
     /// It overwrites packed data, and so needs more space than it frees.
     OverPacked,
     NewSpace,
+}
+
+/// The decision on a credit for a write that a guest is waiting for.
+enum Grant {
+    Granted,
+    Denied,
+    /// Space is expected soon, so the request has been queued.
+    Queued,
 }
 
 /// Accounts for credits and reservations, and decides which allocations may proceed.
@@ -129,6 +140,7 @@ pub(crate) struct Allocator {
     pub refused_fetches: u64,
 }
 
+/// Returns the number of free extents that only writes which must not fail may take.
 fn emergency_reserve(disk: &Disk) -> u64 {
     u64::from(disk.layout.extents / 128).clamp(2, 1024)
 }
@@ -147,12 +159,19 @@ fn write_frees_older(
         .walk_from(replica, extent, generation)
         .find(|(_, entry)| entry.generation < generation)
         .map(|(layer, _)| layer);
-    // A list that predates `generation` may also lack a snapshot before it.
-    let Some(older) = older.filter(|_| {
-        list.has_volume && generation <= list.head && disk.has_room_in(older, mask_of(extent, range))
-    }) else {
+
+    // A retention list that predates `generation` may also lack a snapshot before it.
+    if !list.has_volume || generation > list.head {
         return false;
-    };
+    }
+
+    // The merge frees as much as the write takes only if the older layer has room for these blocks.
+    let Some(older) = older else { return false };
+    if !disk.has_room_in(Some(older), mask_of(extent, range)) {
+        return false;
+    }
+
+    // The collector merges only a sealed generation, and never into the head of a resync target.
     let old = disk.table.get(older).generation;
     old < list.first_unsealed
         && !branch.has_view_between(old, generation)
@@ -220,6 +239,7 @@ impl Allocator {
         (current && now < self.cleared_until + RESERVATION_TIMEOUT) || (previous && now < self.cleared_until)
     }
 
+    /// Remembers that a probe has cleared a write to `range`, for one to two periods.
     fn note_cleared(&mut self, now: Time, replica: ReplicaIndex, range: BlockRange) {
         if now >= self.cleared_until {
             self.cleared.swap(0, 1);
@@ -281,8 +301,10 @@ impl Allocator {
         generation: Generation,
         budget: Budget,
     ) -> Option<LayerId> {
-        (cx.disk().space.has_whole() && self.admit(cx, replica, budget))
-            .then(|| cx.disk_mut().reserve_home(replica, extent, generation))
+        if !cx.disk().space.has_whole() || !self.admit(cx, replica, budget) {
+            return None;
+        }
+        Some(cx.disk_mut().reserve_home(replica, extent, generation))
     }
 
     /// Responds to a credit request, or queues it if space is about to be freed. `is_freeing` is true if the
@@ -295,57 +317,80 @@ impl Allocator {
     ) -> Result<(), Refusal> {
         let CreditRequest { to, scope, wanted, probe, .. } = request;
         let now = cx.now;
-        let holder = (to.source, scope.epoch);
         cx.disk().check_epoch(&scope)?;
-        let demand =
-            probe.map_or(Ok(Demand::NewSpace), |probe| self.evaluate_probe(cx, to.source, &scope, probe))?;
+
+        let demand = match probe {
+            Some(probe) => self.evaluate_probe(cx, to.source, &scope, probe)?,
+            None => Demand::NewSpace,
+        };
         let allocated = demand == Demand::Nothing;
-        self.revoke_credits(cx, |branch| {
-            branch.record.branch == scope.branch && branch.credit_holder != holder
-        });
-        if self.available_to_guests(cx) < u64::from(wanted) * 4 {
-            self.revoke_credits(cx, |branch| {
-                branch.record.branch != scope.branch
-                    && now.since(branch.last_credit_request) > CREDIT_IDLE_TIMEOUT
-            });
-        }
+        self.revoke_unused_credits(cx, &request);
+
         let free = cx.disk().free_extents();
         let available = self.available_to_guests(cx);
         let granted = if allocated {
-            // An overwrite needs no credit, but having one saves its session the next probe. Half of the
-            // free space stays available for writes that do need one.
+            // An overwrite needs no credit, but having one saves its session the next probe. Half of the free
+            // space stays available for writes that do need one.
             u32::from(wanted > 0 && available > 0 && self.credits < free / 2)
         } else if probe.is_some() {
-            let Some(granted) = self.grant_for_write(cx, request, demand, is_freeing)? else {
-                return Ok(());
-            };
-            granted
+            match self.grant_for_write(cx, request, demand, is_freeing)? {
+                Grant::Granted => 1,
+                Grant::Denied => 0,
+                Grant::Queued => return Ok(()),
+            }
         } else {
             // Credits in advance. Other sessions and resyncs need space too, so one request gets at most a
             // quarter of what is available, and all unspent credits stay below a quarter of the free space.
             let limit = available.div_ceil(4).min((free / 4).saturating_sub(self.credits));
             u32::try_from(limit).unwrap_or(u32::MAX).min(wanted)
         };
-        if let Some(probe) = probe.filter(|probe| allocated && granted == 0 && !probe.zero) {
+
+        // The write will arrive without a credit. If the packer compressed its extent first, it would need
+        // one.
+        if allocated
+            && granted == 0
+            && let Some(probe) = probe
+            && !probe.zero
+        {
             self.note_cleared(now, cx.disk().check_replica(&scope)?, probe.range);
         }
+
         self.credits += u64::from(granted);
         let branch = cx.disk_mut().records.branch_mut(scope.branch).ok_or(Refusal::UnknownReplica)?;
         branch.credits += u64::from(granted);
-        branch.credit_holder = holder;
+        branch.credit_holder = (to.source, scope.epoch);
         branch.last_credit_request = now;
+
+        // The two thresholds differ, so that a drive near one of them does not repeat the notice.
         let headroom = self.headroom(cx.disk());
+        let was_limited = granted < wanted && !allocated;
         if free > 3 * headroom {
             self.space_low = false;
-        } else if free < 2 * headroom
-            && granted < wanted
-            && !allocated
-            && !std::mem::replace(&mut self.space_low, true)
-        {
+        } else if free < 2 * headroom && was_limited && !self.space_low {
+            self.space_low = true;
             cx.notice(Notice::SpaceLow { free_extents: free });
         }
+
         cx.reply(to, Reply::Credit { granted, allocated });
         Ok(())
+    }
+
+    /// Takes back the branch's credits from an earlier session or connection. If space is short, it also
+    /// takes back those of other branches whose sessions are idle.
+    fn revoke_unused_credits(&mut self, cx: &mut Context, request: &CreditRequest) {
+        let CreditRequest { to, scope, wanted, .. } = *request;
+        let holder = (to.source, scope.epoch);
+        self.revoke_credits(cx, |branch| {
+            branch.record.branch == scope.branch && branch.credit_holder != holder
+        });
+
+        let now = cx.now;
+        if self.available_to_guests(cx) < u64::from(wanted) * 4 {
+            self.revoke_credits(cx, |branch| {
+                branch.record.branch != scope.branch
+                    && now.since(branch.last_credit_request) > CREDIT_IDLE_TIMEOUT
+            });
+        }
     }
 
     /// Returns what the probed operation needs. For a discard this makes the reservation.
@@ -362,10 +407,12 @@ impl Allocator {
         if range.end() > disk.chunk_blocks(replica) {
             return Err(Refusal::Invalid);
         }
+
         if zero {
             let is_reserved = self.reserve_for_discard(cx, source, replica, probe);
             return Ok(if is_reserved { Demand::Nothing } else { Demand::NewSpace });
         }
+
         let mut extents = range.extent()..range.end().div_ceil(BLOCKS_PER_EXTENT);
         let allocated = extents
             .clone()
@@ -381,15 +428,17 @@ impl Allocator {
         })
     }
 
-    /// Decides on one credit for a write that a guest is waiting for. Returns `None` if the request was
-    /// queued. The credit is denied only if the drive is full, not because others hold credits in advance.
+    /// Decides on one credit for a write that a guest is waiting for.
+    ///
+    /// A denial gives the guest ENOSPC. So the credit is denied only if the drive is full, not because others
+    /// hold credits in advance or because space is about to be freed.
     fn grant_for_write(
         &mut self,
         cx: &Context,
         request: CreditRequest,
         demand: Demand,
         is_freeing: bool,
-    ) -> Result<Option<u32>, Refusal> {
+    ) -> Result<Grant, Refusal> {
         let disk = cx.disk();
         let frees_older = demand == Demand::UntilMerge;
         let withheld = match demand {
@@ -399,26 +448,33 @@ impl Allocator {
         };
         let full_at = self.reserved_extents(cx.now) + withheld;
         let promised = self.committed(cx.now) + emergency_reserve(disk);
-        let granted = request.wanted > 0 && disk.free_extents() > full_at.max(promised);
-        if request.wanted > 0 && !granted {
-            // Overwrites in flight return their space. So do credits, if their writes need none or their session is idle.
-            let returning =
-                disk.free_extents() + disk.promised_pages.div_ceil(16) + cx.intake.large_count() as u64;
-            let space_pending = cx.now < self.borrowed_until
-                || is_freeing
-                || (returning > full_at && returning + self.credits > promised);
-            let expects_space = (frees_older || space_pending) && !Bug::RefuseFreed.fires();
-            if expects_space && cx.now < request.deadline {
-                self.waiting.push(request);
-                return Ok(None);
-            } else if expects_space && space_pending {
-                return Err(Refusal::SpacePending);
+        if request.wanted == 0 {
+            return Ok(Grant::Denied);
+        }
+
+        if disk.free_extents() > full_at.max(promised) {
+            if frees_older {
+                self.borrowed_until = cx.now + CREDIT_WAIT;
             }
+            return Ok(Grant::Granted);
         }
-        if frees_older && granted {
-            self.borrowed_until = cx.now + CREDIT_WAIT;
+
+        // Overwrites in flight return their space. So do credits, if their writes need none or their session
+        // is idle.
+        let returning =
+            disk.free_extents() + disk.promised_pages.div_ceil(16) + cx.intake.large_count() as u64;
+        let space_pending = cx.now < self.borrowed_until
+            || is_freeing
+            || (returning > full_at && returning + self.credits > promised);
+        let expects_space = (frees_older || space_pending) && !Bug::RefuseFreed.fires();
+        if expects_space && cx.now < request.deadline {
+            self.waiting.push(request);
+            Ok(Grant::Queued)
+        } else if expects_space && space_pending {
+            Err(Refusal::SpacePending)
+        } else {
+            Ok(Grant::Denied)
         }
-        Ok(Some(u32::from(granted)))
     }
 
     pub fn deadline(&self) -> Time {
@@ -430,7 +486,8 @@ impl Allocator {
         if self.waiting.is_empty() {
             return;
         }
-        // The reclaimer runs after a flush.
+
+        // The reclaimer frees discarded extents only after a flush.
         cx.flusher.request_if(cx.disk().journal.applied() > cx.disk().journal.flushed());
         for request in std::mem::take(&mut self.waiting) {
             if let Err(refusal) = self.request_credits(cx, request, is_freeing) {
@@ -487,8 +544,10 @@ impl Allocator {
     ) -> bool {
         let disk = cx.disk();
         let now = cx.now;
+
         self.reservations
             .retain(|old| old.expires > now && !(old.replica == replica && old.range.overlaps(range)));
+
         let ZeroNeeds { partial, whole, .. } = disk.needs_of_zero(replica, generation, range);
         let (extents, slots) = if self.can_add_markers(cx, replica, generation, &whole) {
             (partial.len() as u64, disk.marker_slots_needed(replica, generation, &whole))
@@ -498,14 +557,20 @@ impl Allocator {
         } else {
             ((partial.len() + whole.len()) as u64, 0)
         };
+
         // Half of the emergency reserve stays available for the rewrites of session recovery.
         let withheld = if optional { self.headroom(disk) } else { emergency_reserve(disk) / 2 };
-        if extents > 0
-            && (disk.free_extents() < self.committed(now) + withheld + extents
-                || !(disk.can_log_more() || self.has_spare(cx)))
-        {
-            return false;
+        if extents > 0 {
+            if disk.free_extents() < self.committed(now) + withheld + extents {
+                return false;
+            }
+
+            // If the table log is too short for further layers without a home, they will need whole extents.
+            if !disk.can_log_more() && !self.has_spare(cx) {
+                return false;
+            }
         }
+
         if extents > 0 || slots > 0 {
             let expires = now + RESERVATION_TIMEOUT;
             self.reservations.push(Reservation {
@@ -528,10 +593,11 @@ impl Allocator {
         generation: Generation,
         range: BlockRange,
     ) -> u64 {
-        let matches = |r: &Reservation| (r.replica, r.range, r.generation) == (replica, range, generation);
-        self.reservations
-            .iter()
-            .position(matches)
-            .map_or(0, |index| self.reservations.swap_remove(index).extents)
+        let matches =
+            |held: &Reservation| (held.replica, held.range, held.generation) == (replica, range, generation);
+        match self.reservations.iter().position(matches) {
+            Some(index) => self.reservations.swap_remove(index).extents,
+            None => 0,
+        }
     }
 }

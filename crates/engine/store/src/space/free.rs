@@ -1,7 +1,15 @@
-//! The pages of the data zone that can be written now.
+//! Tracks which 4 KiB pages of the drive's data zone can be written now. This is never stored: a mount starts
+//! with all pages free, and lets the data *claim* its pages.
 //!
-//! A plain home takes a whole physical extent. Loose blocks and packed homes share extents, and leave *holes* when they
-//! are freed. New ones prefer whole extents, where a batch needs only one write, and fill the holes once there are many.
+//! The zone consists of *physical extents* of 16 pages. A *plain home*, the uncompressed data of one extent
+//! of a volume, takes a whole one. *Loose* blocks from small writes and *packed* (compressed) homes share
+//! extents, and leave *holes* when they are freed. New ones prefer whole extents, where a batch needs only
+//! one write, and fill the holes once there are many. The cleaner *vacates* nearly empty extents to make them
+//! whole again.
+//!
+//! A page that loses its data is first *freed*, and is *released* for allocation only later. The next
+//! checkpoint must have been *cut* (its contents fixed) and *committed* (made durable), and no read or job
+//! may have *pinned* the page.
 //!
 //! # Invariants
 //!
@@ -104,7 +112,9 @@ impl FreeSpace {
         self.holes.get(&physical).or_else(|| self.vacated.get(&physical)).copied().unwrap_or(0)
     }
 
+    /// Changes the free pages of an extent from `old` to `new`, and updates all indexes.
     fn set_free_mask(&mut self, physical: u32, old: u16, new: u16) {
+        // An entirely free extent has no holes.
         let holes = |mask: u16| u64::from(mask.count_ones() % 16);
         self.hole_pages = self.hole_pages + holes(new) - holes(old);
         if holes(new) == 0 {
@@ -117,11 +127,15 @@ impl FreeSpace {
             self.holes.insert(physical, new);
             self.with_holes.insert(physical);
         }
+
         if new == u16::MAX {
             self.whole.insert(physical);
             self.undiscarded[0].insert(physical);
         } else if self.whole.remove(physical) {
-            self.undiscarded.iter_mut().for_each(|extents| _ = extents.remove(physical));
+            // The extent is about to get data, which a discard on the device would destroy.
+            for extents in &mut self.undiscarded {
+                extents.remove(physical);
+            }
             self.high_water = self.high_water.max(physical + 1);
         }
     }
@@ -130,10 +144,11 @@ impl FreeSpace {
     #[must_use]
     pub fn claim(&mut self, Pages { physical, mask }: Pages) -> bool {
         let free = self.free_mask(physical);
-        if mask & !free == 0 {
-            self.set_free_mask(physical, free, free & !mask);
+        if mask & !free != 0 {
+            return false;
         }
-        mask & !free == 0
+        self.set_free_mask(physical, free, free & !mask);
+        true
     }
 
     /// Claims all these pages in order. Returns false at the first that is not free, and keeps the earlier
@@ -172,7 +187,10 @@ impl FreeSpace {
 
     /// Allocates a whole extent.
     pub fn take_whole(&mut self) -> Option<u32> {
-        self.next_whole().filter(|physical| self.claim(Pages::whole(*physical)))
+        let physical = self.next_whole()?;
+        let is_claimed = self.claim(Pages::whole(physical));
+        debug_assert!(is_claimed, "all pages of a whole extent are free");
+        Some(physical)
     }
 
     fn next_with_holes(&mut self) -> Option<u32> {
@@ -180,9 +198,14 @@ impl FreeSpace {
         Some(self.hole_cursor)
     }
 
+    /// Allocates the first `count` free pages of an extent, or all if it has fewer.
     fn take_from(&mut self, physical: u32, count: usize) -> Pages {
         let free = self.free_mask(physical);
-        let rest = (0..count.min(16)).fold(free, |rest, _| rest & rest.wrapping_sub(1));
+        let mut rest = free;
+        for _ in 0..count.min(16) {
+            // This clears the lowest bit that is set.
+            rest &= rest.wrapping_sub(1);
+        }
         self.set_free_mask(physical, free, rest);
         Pages { physical, mask: free & !rest }
     }
@@ -192,19 +215,27 @@ impl FreeSpace {
         let mut taken = Vec::new();
         while count > 0 {
             if !self.holes.contains_key(&self.open[stream as usize]) {
-                // Half of the free space stays whole, for large writes.
-                let fills_holes = self.hole_pages > (loose + TOLERATED_HOLES).min(self.free_pages() / 2);
-                let next =
-                    fills_holes.then(|| self.next_with_holes()).flatten().or_else(|| self.next_whole());
-                self.open[stream as usize] = next
-                    .or(self.vacated.keys().next().copied())
-                    .expect("the caller has counted the free pages");
+                self.open[stream as usize] = self.choose_extent_to_fill(loose);
             }
             let pages = self.take_from(self.open[stream as usize], count);
             count -= pages.mask.count_ones() as usize;
             taken.push(pages);
         }
         taken
+    }
+
+    /// Chooses the extent for a stream's next pages: one with holes if there are many, else a whole one, and
+    /// a vacated one last.
+    fn choose_extent_to_fill(&mut self, loose: u64) -> u32 {
+        // Half of the free space stays whole, for large writes.
+        let fills_holes = self.hole_pages > (loose + TOLERATED_HOLES).min(self.free_pages() / 2);
+        if fills_holes && let Some(physical) = self.next_with_holes() {
+            return physical;
+        }
+        if let Some(physical) = self.next_whole() {
+            return physical;
+        }
+        *self.vacated.keys().next().expect("the caller has counted the free pages")
     }
 
     /// Allocates a hole outside the vacated extents.
@@ -229,6 +260,7 @@ impl FreeSpace {
         if !self.is_fragmented() {
             return;
         }
+
         let wanted = usize::try_from(self.hole_pages.div_ceil(32)).unwrap_or(usize::MAX).min(VACATED_MAX);
         let mut sample = Vec::from_iter(
             self.with_holes
@@ -256,8 +288,8 @@ impl FreeSpace {
         self.free_with(pages, LayerId::NONE);
     }
 
-    /// Like [`FreeSpace::free`], for pages of the home of a layer that has ended. They also wait for all reads of that
-    /// home, which may still need its row.
+    /// Like [`FreeSpace::free`], for pages of the home of a layer that has ended. They also wait for all
+    /// reads of that home, which may still need its row of checksums.
     pub fn free_with(&mut self, pages: Pages, home: LayerId) {
         self.freed_pages += pages.count();
         let freed = Freed { pages, home };
@@ -287,23 +319,28 @@ impl FreeSpace {
         let count = self.committed.min(limit);
         self.committed -= count;
         self.cut -= count;
+
         let mut draining = std::mem::take(&mut self.draining);
         draining.extend(self.freed.drain(..count));
         draining.retain(|&Freed { pages, home }| {
+            // A read in flight would find the next owner's data, and report an intact block as bad.
             let is_pinned = self.pinned_mask(pages.physical) & pages.mask != 0
                 || (home.is_some() && self.pinned_mask(home.0) != 0);
-            if !is_pinned {
-                self.freed_pages -= pages.count();
-                self.release(pages);
-                if home.is_some() {
-                    each(home);
-                }
+            if is_pinned {
+                return true;
             }
-            is_pinned
+
+            self.freed_pages -= pages.count();
+            self.release(pages);
+            if home.is_some() {
+                each(home);
+            }
+            false
         });
         self.draining = draining;
     }
 
+    /// Keeps a page from being released or overwritten until the matching [`FreeSpace::unpin`].
     pub fn pin(&mut self, page: Page) {
         self.pins.entry(page.physical).or_default()[usize::from(page.index)] += 1;
     }
@@ -316,6 +353,7 @@ impl FreeSpace {
         }
     }
 
+    /// Returns one bit for each pinned page of an extent.
     pub fn pinned_mask(&self, physical: u32) -> u16 {
         self.pins
             .get(&physical)
@@ -344,12 +382,22 @@ impl FreeSpace {
 
     /// Withholds up to `limit` adjacent extents that are due for a discard from allocation, and returns them.
     pub fn begin_discard(&mut self, layout: &Layout, limit: u32) -> Option<Range<u32>> {
-        let first = self.undiscarded[1].next(0).filter(|_| limit > 0)?;
-        let limit = first + limit.min(layout.adjacent_extents(first));
-        let end = (first..limit).find(|physical| !self.undiscarded[1].remove(*physical)).unwrap_or(limit);
-        for physical in first..end {
-            assert!(self.whole.remove(physical), "extent {physical} is discarded but not free");
+        if limit == 0 {
+            return None;
         }
+
+        let first = self.undiscarded[1].next(0)?;
+        let limit = first + limit.min(layout.adjacent_extents(first));
+        let mut end = first;
+        while end < limit && self.undiscarded[1].contains(end) {
+            self.undiscarded[1].remove(end);
+
+            // A write to the extent could complete before the discard, which would then destroy its data.
+            let was_free = self.whole.remove(end);
+            assert!(was_free, "extent {end} is discarded but not free");
+            end += 1;
+        }
+
         self.discarding += end - first;
         Some(first..end)
     }

@@ -1,8 +1,16 @@
-//! The limits on the memory of loose blocks, sparse layers and packed layers.
+//! The limits on the memory for scattered and compressed data. Writes wait for the cleaner at these limits,
+//! and the packer stops before them.
 //!
-//! The *map limit* bounds shadows and overlays, which the cleaner can remove without losing space. The *history limit*
-//! bounds sparse layers, which it can remove only by giving them whole extents. The table log must be able to store
-//! all of these and the packed layers, so they share its *room*:
+//! A *layer* is one generation's data in one 64 KiB extent. It is cheapest in a *plain home*, a whole extent
+//! of the drive. Everything else takes more memory, and longer records in the *table log* that stores the
+//! metadata:
+//!
+//! - *Shadows* and *overlays* are blocks that were written outside a plain or a *packed* (compressed) home.
+//!   The *map limit* bounds them. The cleaner can remove them without losing space.
+//! - *Sparse* layers have no home, and mostly hold the scattered history of snapshots. The *history limit*
+//!   bounds them. The cleaner can remove them only by giving them whole extents.
+//!
+//! The log must be able to store all of these and the packed layers, so they share its *room*:
 //!
 //! | Records | Portion of the room |
 //! | --- | --- |
@@ -87,6 +95,7 @@ impl Disk {
         self.table.sparse_bytes() > self.room_for_history() / 16 * 15
     }
 
+    /// Returns true if a number, and so a place for its checksums, is free for another packed home.
     pub(crate) fn has_packed_number(&self) -> bool {
         self.table.packed_numbers() < self.layout.packed_homes()
     }

@@ -1,17 +1,20 @@
-//! Zero markers: a compact representation of extents that were discarded entirely.
+//! Zero markers: a compact representation of 64 KiB extents that a guest has discarded entirely.
 //!
-//! A discard over an older generation or a parent branch must be stored, or the older data would show
-//! through. A zero marker stores it as one bit in a record slot instead of in a layer. It means
-//! that the extent reads as zeroes wherever the marker's generation has no other block.
+//! Each write belongs to a *generation* (the writes between two snapshots), whose blocks in one extent are a
+//! *layer*. Reads fall through to older generations, and in a clone to its parent. A discard above such data
+//! must therefore be stored, or the data would show through. A zero marker stores it as one bit of a
+//! *window*, a bitmap in a record slot, instead of in a layer. It means that the extent reads as zeroes
+//! wherever the marker's generation has no other block.
 //!
-//! Admitted markers are in the replica's record. They appear in the table, and so become visible to
-//! reads, when their slot entry is applied.
+//! Admission asks this module what a discard has to store. Admitted markers are in the replica's record. They
+//! appear in the table, and so become visible to reads, when their journal entry has been written.
 //!
 //! # Invariants
 //!
 //! - A marker's slot entry precedes the entry of its discard in the journal.
 //! - Blocks of the same generation take precedence over the marker, so a write never changes a marker.
-//! - A marker is cleared only if that changes no view, and no fence report needs it any more.
+//! - A marker is cleared only if that changes no view, and all replicas have flushed its discard. Until
+//!   then, a new session must be able to learn of the discard.
 
 use crate::format::slot::{EXTENTS_PER_WINDOW, ZeroBits};
 use crate::ids::{LayerId, ReplicaIndex};
@@ -60,12 +63,15 @@ impl Disk {
     /// hide nothing, and storing them would add a marker for each snapshot of a regularly trimmed volume.
     fn rests_on_marker(&self, replica: ReplicaIndex, extent: u32, generation: Generation) -> bool {
         let first_unsealed = self.records.branch_of(replica).record.retention.first_unsealed;
-        let below = self.walk_from(replica, extent, generation).find(|(_, e)| e.generation < generation);
-        below.is_some_and(|(layer, entry)| {
-            layer.is_marker()
-                && entry.generation < first_unsealed
-                && self.records.replica(replica).has_marker(entry.generation, extent)
-        })
+        let mut chain = self.walk_from(replica, extent, generation);
+        let Some((below, entry)) = chain.find(|(_, entry)| entry.generation < generation) else {
+            return false;
+        };
+
+        // The table may still show a marker whose removal is queued, so the record must have it too.
+        below.is_marker()
+            && entry.generation < first_unsealed
+            && self.records.replica(replica).has_marker(entry.generation, extent)
     }
 
     /// Returns the number of new record slots needed to give these extents markers.
@@ -90,34 +96,51 @@ impl Disk {
         range: BlockRange,
     ) -> ZeroNeeds {
         let state = self.records.replica(replica);
+        let is_resync_target = state.attempt.is_some();
+
         // In a clone, every zero hides the parent. During a resync, an older view may yet be fetched below
         // the zero, and another member may have data there and never receive the discard.
-        let always_hides = state.attempt.is_some() || self.has_parent(replica);
+        let always_hides = is_resync_target || self.has_parent(replica);
+
         let mut needs = ZeroNeeds::default();
-        let mut classify = |extent: u32| {
+        let mut add_extent = |extent: u32| {
+            // The discard changes an existing layer in place.
             if self.find(replica, extent, generation).is_some() {
                 return;
             }
-            let whole =
+
+            // During a resync, a fetch may clear an older marker. Newly zeroed blocks must survive that, so a
+            // partial discard then gets a layer.
+            let is_whole =
                 range.first <= extent * BLOCKS_PER_EXTENT && (extent + 1) * BLOCKS_PER_EXTENT <= range.end();
             let has_marker = state.has_marker(generation, extent);
-            // During a resync, newly zeroed blocks must be distinguishable from an older marker, which a
-            // fetch may clear.
-            if has_marker && (whole || state.attempt.is_none()) {
+            if has_marker && (is_whole || !is_resync_target) {
                 needs.marked.push(extent);
-            } else if (always_hides || has_marker || self.has_older(replica, extent, generation))
-                && (state.attempt.is_some() || !self.rests_on_marker(replica, extent, generation))
-            {
-                if whole { &mut needs.whole } else { &mut needs.partial }.push(extent);
+                return;
+            }
+
+            let may_hide = always_hides || has_marker || self.has_older(replica, extent, generation);
+            if !may_hide || (!is_resync_target && self.rests_on_marker(replica, extent, generation)) {
+                return;
+            }
+            if is_whole {
+                needs.whole.push(extent);
+            } else {
+                needs.partial.push(extent);
             }
         };
+
         let end = range.end().div_ceil(BLOCKS_PER_EXTENT);
         if always_hides {
-            (range.extent()..end).for_each(classify);
+            for extent in range.extent()..end {
+                add_extent(extent);
+            }
         } else {
-            // Only extents with a chain can hide anything. This skips admitted markers that are not in the
-            // table yet, which is safe because they have nothing below them.
-            state.index.range(range.extent(), end).for_each(|(extent, _)| classify(extent));
+            // Only extents with older entries can hide anything. This skips admitted markers that are not in
+            // the table yet, which is safe because they have nothing below them.
+            for (extent, _) in state.index.range(range.extent(), end) {
+                add_extent(extent);
+            }
         }
         needs
     }

@@ -1,9 +1,17 @@
-//! Reclaims the space of discarded extents.
+//! Frees the metadata and space that a guest's discards leave behind. Changed entries become *candidates*,
+//! and the store has them examined after each flush.
 //!
-//! A layer without data, or a zero marker, is freed once it has no purpose left. It has a purpose
-//! while it hides older data, while a resync targets its replica, or while its version is above the durable
-//! watermark, because a fence must then report it. An entirely zero layer that is still needed is replaced
-//! by a marker. Candidates are examined after each flush.
+//! A discard leaves a *layer* (one generation's blocks in a 64 KiB extent) without data, or a *zero marker*,
+//! which stands for an entirely discarded extent and takes only one bit on the drive. Such an entry must stay
+//! in these cases:
+//!
+//! - Its zeroes *hide* an older generation or the parent of a clone. Without them, the discarded data would
+//!   return.
+//! - Its version is above the *durable watermark*, so another replica may lack the discard. The next
+//!   session's *fence* must then be able to report it.
+//! - A resync *attempt* is filling the replica, and may yet fetch older data beneath the zeroes.
+//!
+//! An entirely zero layer that must stay is replaced by a marker.
 
 use crate::context::{Context, Phase};
 use crate::format::entry::DROP_EXTENTS;
@@ -56,6 +64,25 @@ impl Candidate {
             }
         }
     }
+}
+
+/// The layers that one journal entry can free.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Group {
+    replica: ReplicaIndex,
+    generation: Generation,
+    /// Their logical extents, divided by [`DROP_EXTENTS`].
+    span: u32,
+    verdict: Verdict,
+}
+
+/// The candidates of one step that can go.
+#[derive(Default)]
+struct Findings {
+    /// The logical extents of the layers.
+    layers: BTreeMap<Group, Vec<u32>>,
+    /// The generation and logical extent of each marker.
+    markers: BTreeMap<ReplicaIndex, Vec<(Generation, u32)>>,
 }
 
 /// The queue of layers and markers that may hold no data.
@@ -122,59 +149,74 @@ impl Reclaimer {
             return;
         }
 
-        let out_of_space = cx.disk().free_extents() <= allocator.committed(cx.now);
-        // Extents are grouped so that one drop entry can free each group.
-        let mut groups: BTreeMap<(ReplicaIndex, Generation, u32, Verdict), Vec<u32>> = BTreeMap::new();
-        let mut markers: BTreeMap<ReplicaIndex, Vec<(Generation, u32)>> = BTreeMap::new();
         let count = self.due.min(CANDIDATES_PER_STEP);
         self.due -= count;
         self.next_step = cx.now + STEP_INTERVAL;
 
+        let Findings { layers, markers } = self.examine_candidates(cx, allocator, count);
+        self.free_layers(cx, allocator, layers);
+        self.clear_markers(cx, markers);
+    }
+
+    /// Takes up to `count` candidates from the queue, and returns those that can go.
+    fn examine_candidates(&mut self, cx: &Context, allocator: &Allocator, count: usize) -> Findings {
+        let out_of_space = cx.disk().free_extents() <= allocator.committed(cx.now);
+        let mut findings = Findings::default();
         for _ in 0..count {
             let Some(candidate) = self.queue.pop_front() else { break };
             self.queued.remove(&candidate);
             let Some((extent, layer)) = candidate.resolve(cx.disk()) else { continue };
+
             match examine(cx, extent, layer, out_of_space) {
                 Verdict::Keep => {}
                 Verdict::Later => self.push(candidate),
-                verdict => {
+                verdict @ (Verdict::Free | Verdict::ConvertToMarker) => {
                     let TableEntry { replica, generation, .. } = cx.disk().table.get(layer);
                     if layer.is_marker() {
-                        markers.entry(replica).or_default().push((generation, extent));
+                        findings.markers.entry(replica).or_default().push((generation, extent));
                     } else {
-                        groups
-                            .entry((replica, generation, extent / DROP_EXTENTS, verdict))
-                            .or_default()
-                            .push(extent);
+                        let group = Group { replica, generation, span: extent / DROP_EXTENTS, verdict };
+                        findings.layers.entry(group).or_default().push(extent);
                     }
                 }
             }
         }
+        findings
+    }
 
-        for ((replica, generation, _, verdict), mut extents) in groups {
+    /// Queues the entries that free each group of layers, or replace it with markers.
+    fn free_layers(&mut self, cx: &mut Context, allocator: &Allocator, layers: BTreeMap<Group, Vec<u32>>) {
+        for (Group { replica, generation, verdict, .. }, mut extents) in layers {
             extents.sort_unstable();
             extents.dedup();
-            let queued = match verdict {
+            let is_queued = match verdict {
                 Verdict::ConvertToMarker => convert_to_markers(cx, allocator, replica, generation, &extents),
                 _ => cx.queue_drop(replica, generation, &extents, Completion::None),
             };
-            if !queued {
-                // The range is locked or there is no room for markers. Try again after the next flush.
-                let retry = extents.iter().filter_map(|extent| cx.disk().find(replica, *extent, generation));
-                for layer in retry {
+            if is_queued {
+                continue;
+            }
+
+            // The range is locked or there is no room for markers. Try again after the next flush.
+            for extent in extents {
+                if let Some(layer) = cx.disk().find(replica, extent, generation) {
                     self.push(Candidate::Layer(layer));
                 }
             }
         }
+    }
 
+    fn clear_markers(&mut self, cx: &mut Context, markers: BTreeMap<ReplicaIndex, Vec<(Generation, u32)>>) {
         for (replica, list) in markers {
-            if cx.disk().records.replica(replica).pending_marker_changes > 0 {
-                // A conversion above may depend on one of these markers, so the verdicts are out of date.
-                for (generation, extent) in list {
-                    self.push(Candidate::Marker(replica, generation, extent));
-                }
-            } else {
+            if cx.disk().records.replica(replica).pending_marker_changes == 0 {
                 cx.clear_marker_list(replica, &list);
+                continue;
+            }
+
+            // A layer that this step has converted may depend on one of these markers, so the verdicts are
+            // out of date.
+            for (generation, extent) in list {
+                self.push(Candidate::Marker(replica, generation, extent));
             }
         }
     }
@@ -217,6 +259,7 @@ fn examine(cx: &Context, extent: u32, candidate: LayerId, out_of_space: bool) ->
 
     let entry = disk.table.get(candidate);
     let exists = matches!(entry.allocation, Allocation::Owned | Allocation::Marker);
+
     // A replica that is being deleted may no longer have a branch record.
     if !exists || entry.states.any_data() || !disk.records.is_live(entry.replica) {
         return Verdict::Keep;
@@ -229,17 +272,23 @@ fn examine(cx: &Context, extent: u32, candidate: LayerId, out_of_space: bool) ->
     }
 
     let all_zero = entry.states == States::ALL_ZERO;
+
     // Zero blocks hide older data. Absent blocks do not.
     let hides = entry.states.any_zero() && (disk.has_parent(entry.replica) || entry.older.is_some());
     if hides && !Bug::DropHidingZero.fires() {
         let has_own_marker =
             entry.older.is_marker() && disk.table.get(entry.older).generation == entry.generation;
-        return match (candidate.is_marker(), all_zero || has_own_marker, replica.attempt.is_none()) {
-            (true, _, _) => examine_hiding_marker(disk, extent, &entry),
-            (false, false, _) => Verdict::Keep,
-            (false, true, true) => Verdict::ConvertToMarker,
-            (false, true, false) => Verdict::Later,
-        };
+        if candidate.is_marker() {
+            return examine_hiding_marker(disk, extent, &entry);
+        }
+
+        // A marker zeroes all 16 blocks, so it would also hide the older data under this layer's absent ones.
+        if !all_zero && !has_own_marker {
+            return Verdict::Keep;
+        }
+
+        // A fetch may clear a marker, so during a resync the zeroes stay in their layer.
+        return if replica.attempt.is_some() { Verdict::Later } else { Verdict::ConvertToMarker };
     }
 
     // The entry hides nothing, but it is the only evidence of its discard. A fence must be able to report
@@ -260,10 +309,8 @@ fn examine(cx: &Context, extent: u32, candidate: LayerId, out_of_space: bool) ->
 /// A marker that hides older data may be freed only if the layer of its own generation has all 16
 /// blocks.
 fn examine_hiding_marker(disk: &Disk, extent: u32, marker: &TableEntry) -> Verdict {
-    let own = disk.find(marker.replica, extent, marker.generation);
+    let Some(own) = disk.find(marker.replica, extent, marker.generation) else { return Verdict::Keep };
+
     // A layer without data does not count, because it will itself be replaced by the marker.
-    match own.filter(|own| disk.present_mask(*own) == u16::MAX && disk.has_data(*own)) {
-        Some(_) => Verdict::Free,
-        None => Verdict::Keep,
-    }
+    if disk.present_mask(own) == u16::MAX && disk.has_data(own) { Verdict::Free } else { Verdict::Keep }
 }

@@ -1,9 +1,17 @@
-//! Admission: validates each request, routes it to its handler, and allocates the space for writes.
+//! Admission: validates each request, routes it to its handler, and allocates the space for writes. Every
+//! request of a *session*, the one process that may write a volume, enters the store here.
+//!
+//! Each new session has a higher *epoch*. It begins with a *fence*, which makes the store refuse older epochs
+//! and *report* the recent writes. A write belongs to a *generation* (the writes between two snapshots), and
+//! changes that generation's *layer* in a 64 KiB extent. A *large write* covers the whole extent, and gets a
+//! new *home* on the drive. Smaller ones are stored as *loose* blocks in any free pages. A *credit* is space
+//! that the store has promised to the session in advance.
 //!
 //! A small write's epoch is checked here and never again. That is safe because admission also fixes the
 //! journal order: a write admitted before a fence precedes the fence in the journal, and so appears in the
 //! fence's report. Large writes and blocked requests have no journal position yet, so a fence cancels them.
 
+use crate::background::bad_blocks::LayerState;
 use crate::context::{Context, Phase};
 use crate::event::Source;
 use crate::format::states::mask_of;
@@ -61,6 +69,7 @@ impl Store {
         }
     }
 
+    /// Refuses requests unless the drive is running, and metad has confirmed that it is not an outdated copy.
     pub(crate) fn check_serving(&self) -> Result<(), Refusal> {
         match self.cx.phase {
             Phase::Failed => Err(Refusal::DriveFailed),
@@ -81,17 +90,17 @@ impl Store {
         match frame.request {
             Request::Write { ref record, ref payload, has_credit } => {
                 let range = check_write(cx, &scope, record, payload)?;
+
                 // A correct session never writes into a retained snapshot. Repairs may, because they restore
                 // the existing content.
                 if cx.disk().records.branch_of(range.replica).is_immutable(record.generation) {
                     return Err(Refusal::Invalid);
                 }
 
-                // The holder of a lock will replace or free the layer that this write would use. A blocked
-                // request is validated again from the start, because the epoch may change while it waits.
-                let awaits_epoch = cx.backlog.has_new_epoch(scope.branch);
-                if awaits_epoch || cx.intake.conflicts(&range) {
-                    cx.intake.block(BlockedRequest::Write(to.source, frame), range, awaits_epoch);
+                // A blocked request is validated again from the start, because the epoch may change while it
+                // waits.
+                if let Some(obstacle) = cx.obstacle(scope.branch, &range) {
+                    cx.intake.block(BlockedRequest::Write(to.source, frame), range, obstacle);
                 } else if record.kind == RecordKind::Zero {
                     self.admit_zero(to.source, range, record)?;
                 } else {
@@ -126,7 +135,7 @@ impl Store {
                 }
             }
             Request::Salvage { view, range } => {
-                let job = ReadJob::for_salvage(cx.disk(), to, &scope, (view, range))?;
+                let job = ReadJob::for_salvage(cx.disk(), to, &scope, view, range)?;
                 if let Some(job) = self.reader.start(cx, &mut self.reporter, job) {
                     self.finish_read(&job);
                 }
@@ -159,7 +168,8 @@ impl Store {
         let generation = record.generation;
         let mut existing = cx.disk().find(replica, extent, generation);
         let newest = || {
-            Some(cx.disk().newest(replica, extent)).filter(|newest| newest.is_some() && !newest.is_marker())
+            let newest = cx.disk().newest(replica, extent);
+            if newest.is_none() || newest.is_marker() { None } else { Some(newest) }
         };
         if Bug::WriteIntoSealed.fires_if(|| newest() != existing) {
             existing = newest();
@@ -188,15 +198,19 @@ impl Store {
 
         // A new layer is linked at once, so that further writes to the extent share it. Reads do not see it,
         // because its blocks stay absent until the entry is applied.
-        let layer = existing.unwrap_or_else(|| cx.disk_mut().find_or_reserve(replica, extent, generation));
+        let layer = match existing {
+            Some(layer) => layer,
+            None => cx.disk_mut().find_or_reserve(replica, extent, generation),
+        };
         let mut op = cx.data_op(source, RawRecord::from_record(record), Some(payload), replica, layer);
         op.completion = completion;
         cx.queue_data(op);
         Ok(())
     }
 
-    /// Admits a discard. Where the zeroes must hide something, whole extents get a zero marker and partial
-    /// ones get a layer. Whole extents also get a layer if there is no room for markers.
+    /// Admits a discard. Where the zeroes must hide older data, whole extents get a *zero marker*, which is
+    /// one bit in a record, and partial ones get a layer. Whole extents also get a layer if there is no room
+    /// for markers.
     fn admit_zero(&mut self, source: Source, affected: ExtentRange, record: &Record) -> Result<(), Refusal> {
         let Store { cx, allocator, .. } = self;
         let replica = affected.replica;
@@ -215,11 +229,12 @@ impl Store {
 
         // A new layer takes no page, but it needs a home if the map is full.
         let unreserved = (to_allocate.len() as u64).saturating_sub(reserved);
-        if unreserved > 0
-            && (cx.disk().free_extents() < unreserved
-                || !allocator.admit(cx, replica, Budget::without_credit(cx.disk(), replica)))
-        {
-            return Err(Refusal::NoSpace);
+        if unreserved > 0 {
+            let is_admitted = cx.disk().free_extents() >= unreserved
+                && allocator.admit(cx, replica, Budget::without_credit(cx.disk(), replica));
+            if !is_admitted {
+                return Err(Refusal::NoSpace);
+            }
         }
 
         // Nothing below can be refused, so a lack of space never leaves a part of the discard in the journal.
@@ -263,7 +278,7 @@ impl Store {
         range: &ExtentRange,
         record: &Record,
         payload: Payload,
-        failed: Version,
+        expected_version: Version,
     ) -> Result<(), Refusal> {
         if record.kind != RecordKind::Write || record.range.count != 1 {
             return Err(Refusal::Invalid);
@@ -274,20 +289,22 @@ impl Store {
         let cx = &mut self.cx;
         let layer =
             cx.disk().find(range.replica, range.first, record.generation).ok_or(Refusal::BlockChanged)?;
+
         // A resync would take the repair for a new write of the guest, and keep it in place of the source's block.
         let is_resync_target = cx.disk().records.replica(range.replica).attempt.is_some();
         let block = record.range.first % BLOCKS_PER_EXTENT;
-        let unchanged = !is_resync_target
+        let is_unchanged = !is_resync_target
             && !cx.intake.conflicts(range)
             && cx.intake.allows_repair(layer, block)
-            && cx.disk().version(layer) == failed;
-        let accepted = self.reporter.accepts_repair(cx, layer, block, record.checksums[0], unchanged);
+            && cx.disk().version(layer) == expected_version;
+        let state = if is_unchanged { LayerState::AsReported } else { LayerState::Changed };
+        let accepted = self.reporter.accepts_repair(cx, layer, block, record.checksums[0], state);
         if !accepted && !Bug::RepairOverNewer.fires() {
             return Err(Refusal::BlockChanged);
         }
 
         // A repair restores the previous content, so the layer keeps its version.
-        let version = if accepted { failed } else { record.version };
+        let version = if accepted { expected_version } else { record.version };
         let raw = RawRecord::from_record(&Record { version, ..record.clone() });
         let op = cx.data_op(to.source, raw, Some(payload), range.replica, layer);
         cx.intake.add_pending_repair(layer, block);

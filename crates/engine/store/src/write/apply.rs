@@ -1,7 +1,18 @@
-//! Applies journaled operations to the table, which makes them visible to reads.
+//! Applies journaled operations to the table, which makes them visible to reads. The group commit calls
+//! [`Store::apply`] when a batch has been written, and [`crate::recovery::replay`] calls it for the same
+//! entries after a crash.
 //!
-//! [`crate::recovery::replay`] applies the same entries again after a crash. Applying an operation can also
-//! make older layers obsolete, so it schedules them for the garbage collector and the reclaimer.
+//! The table has a *layer* for each 64 KiB extent of a replica and each *generation* (the writes between two
+//! snapshots) that wrote there. The layers of an extent form a *chain*, newest first. A layer's data is in
+//! its *home* on the drive or in *loose* pages. A *zero marker* in a chain stands for an entirely discarded
+//! extent.
+//!
+//! Each layer has the *version* of its newest write. A new session's *fence* asks for the layers above the
+//! *durable watermark*, the version up to which all replicas have flushed. It makes the replicas equal only
+//! there, so every change must raise the version.
+//!
+//! An operation can make older layers obsolete, so this module also schedules them for the garbage collector
+//! and for the reclaimer of empty layers. Freed pages are reused only after the next checkpoint.
 
 use crate::background::bad_blocks::KnownBad;
 use crate::format::entry::{self, FetchMasks, KIND_DROP, KIND_FETCH, KIND_MERGE, KIND_SLOT, version_of};
@@ -28,33 +39,13 @@ impl Store {
             KIND_WRITE => self.apply_small_write(op, pages),
             KIND_ZERO => self.apply_zero(op),
             KIND_FETCH if op.layer.is_some() => self.apply_fetch(op, pages),
-            KIND_DROP => {
-                for extent in entry::selected_extents(&op.raw) {
-                    if let Some(layer) = self.cx.disk().find(op.replica, extent, op.generation()) {
-                        self.free_layer(layer);
-                    }
-                }
-            }
+            KIND_DROP => self.apply_drop(op),
             KIND_MERGE => {
                 for extent in entry::selected_extents(&op.raw) {
                     self.apply_merge(op, extent);
                 }
             }
-            KIND_SLOT => {
-                // A slot entry names a replica only if it deletes that replica.
-                if op.replica != ReplicaIndex::NONE {
-                    self.deleter.on_applied(&mut self.cx, seq);
-                }
-                if let Some(change) = op.markers.take() {
-                    self.apply_markers(&change, seq);
-                }
-
-                // The record in memory may have changed again since this entry was queued. A checkpoint must
-                // describe the state after a batch, so it logs this image instead.
-                let image = op.slot.take().expect("a slot entry has content");
-                let slot = SlotIndex(op.raw.physical_extent.get() - 1);
-                self.cx.disk_mut().records.on_slot_applied(slot, image);
-            }
+            KIND_SLOT => self.apply_slot(op, seq),
             // The other entries, such as a fetch with nothing to store, only order their response.
             _ => {}
         }
@@ -83,6 +74,33 @@ impl Store {
         self.cx.intake.leave_period(op.period);
     }
 
+    /// Frees the selected layers of one generation.
+    fn apply_drop(&mut self, op: &Op) {
+        for extent in entry::selected_extents(&op.raw) {
+            if let Some(layer) = self.cx.disk().find(op.replica, extent, op.generation()) {
+                self.free_layer(layer);
+            }
+        }
+    }
+
+    /// Stores the new content of a record slot.
+    fn apply_slot(&mut self, op: &mut Op, seq: u64) {
+        // A slot entry names a replica only if it deletes that replica.
+        if op.replica != ReplicaIndex::NONE {
+            self.deleter.on_applied(&mut self.cx, seq);
+        }
+        if let Some(change) = op.markers.take() {
+            self.apply_markers(&change, seq);
+        }
+
+        // The record in memory may have changed again since this entry was queued. A checkpoint must describe
+        // the state after a batch, so it logs this image instead.
+        let image = op.slot.take().expect("a slot entry has content");
+        let slot = SlotIndex(op.raw.physical_extent.get() - 1);
+        self.cx.disk_mut().records.on_slot_applied(slot, image);
+    }
+
+    /// Adds the blocks of a write to its layer as loose blocks.
     fn apply_small_write(&mut self, op: &Op, pages: &mut impl Iterator<Item = Page>) {
         let disk = self.cx.disk_mut();
         let before = disk.table.get(op.layer);
@@ -119,7 +137,8 @@ impl Store {
                     Bug::LateLargeEntry.is_enabled(),
                     "a newer write was admitted to an extent that a large write has locked"
                 );
-                return cx.disk_mut().unreserve(op.layer);
+                cx.disk_mut().unreserve(op.layer);
+                return;
             }
             self.free_layer(old);
         }
@@ -129,11 +148,12 @@ impl Store {
         let disk = self.cx.disk_mut();
         disk.set_version(op.layer, version_of(&op.raw));
         disk.set_states(op.layer, States::ALL_DATA);
-        disk.settle(op.layer, op.raw.checksums.map(|checksum| checksum.get()), None, []);
+        disk.set_first_row(op.layer, op.raw.checksums.map(|checksum| checksum.get()));
         disk.link(op.layer);
         self.recheck(op.layer);
     }
 
+    /// Makes the discarded blocks zero in the layers that the discard's generation has in the range.
     fn apply_zero(&mut self, op: &Op) {
         let first = op.raw.first.get();
         let end = op.raw.first.get() + op.raw.count.get();
@@ -141,14 +161,16 @@ impl Store {
         let extent_version = self.version_after_discard(version);
         let disk = self.cx.disk();
 
-        // A layer that a later write has reserved is not affected.
-        let affected: Vec<(u32, LayerId)> = (disk.records.replica(op.replica).index)
-            .range(first / BLOCKS_PER_EXTENT, end.div_ceil(BLOCKS_PER_EXTENT))
-            .filter_map(|(extent, _)| Some((extent, disk.find(op.replica, extent, op.generation())?)))
-            .filter(|(_, layer)| {
-                *layer == op.layer || disk.table.get(*layer).allocation != Allocation::Reserved
-            })
-            .collect();
+        let mut affected = Vec::new();
+        let index = &disk.records.replica(op.replica).index;
+        for (extent, _) in index.range(first / BLOCKS_PER_EXTENT, end.div_ceil(BLOCKS_PER_EXTENT)) {
+            let Some(layer) = disk.find(op.replica, extent, op.generation()) else { continue };
+
+            // A layer that a later write has reserved is not affected.
+            if layer == op.layer || disk.table.get(layer).allocation != Allocation::Reserved {
+                affected.push((extent, layer));
+            }
+        }
 
         // An emptied layer is not freed here. Its zeroes may hide older data, and a fence must be able to
         // report the discard until it is durable on all replicas.
@@ -167,6 +189,7 @@ impl Store {
         if Bug::ForgetDiscards.fires() { Version::ZERO } else { version }
     }
 
+    /// Sets the blocks that a resync has fetched from its source, or that a merge has copied.
     fn apply_fetch(&mut self, op: &Op, pages: &mut impl Iterator<Item = Page>) {
         let masks = FetchMasks::of(&op.raw);
         let version = version_of(&op.raw);
@@ -211,28 +234,27 @@ impl Store {
     /// homes that background work has added, because a thinned layer is not merged before its checkpoint.
     fn apply_merge(&mut self, op: &Op, extent: u32) {
         let disk = self.cx.disk_mut();
-        let merged = match [entry::source_of(&op.raw), op.generation()]
-            .map(|generation| disk.find(op.replica, extent, generation))
-        {
+        let source = disk.find(op.replica, extent, entry::source_of(&op.raw));
+        let target = disk.find(op.replica, extent, op.generation());
+        let (Some(source), Some(target)) = (source, target) else { return };
+
+        // The newer layer's blocks take precedence in both cases. Otherwise deleting a snapshot would bring
+        // its data back into the volume.
+        let merged = if !target.has_home() {
             // The older layer keeps its home, if it has one, and passes to the newer generation.
-            [Some(source), Some(target)] if !target.has_home() => {
-                disk.unlink(extent, source);
-                disk.absorb(source, target);
-                source
-            }
-            // The newer layer's own blocks take precedence, so it gets only those that it lacks.
-            [Some(source), Some(target)] if !source.has_home() => {
-                disk.dissolve(source, target, !disk.present_mask(target));
-                target
-            }
-            [Some(_), Some(_)] => {
-                disk.skipped_merges += 1;
-                return;
-            }
-            _ => return,
+            disk.unlink(extent, source);
+            disk.absorb(source, target);
+            source
+        } else if !source.has_home() {
+            // The newer layer gets only the blocks that it lacks.
+            disk.dissolve(source, target, !disk.present_mask(target));
+            target
+        } else {
+            disk.skipped_merges += 1;
+            return;
         };
 
-        // The space of a deleted snapshot's frames returns only when the layer is packed again.
+        // The space of a deleted snapshot's compressed blocks returns only when the layer is packed again.
         if merged.is_packed() {
             disk.expedite(merged);
         }
@@ -240,6 +262,7 @@ impl Store {
         self.recheck(merged);
     }
 
+    /// Sets or clears zero markers in the table. The replica's record has had the change since its admission.
     fn apply_markers(&mut self, change: &MarkerChange, seq: u64) {
         let MarkerChange { replica, generation, .. } = *change;
         self.cx.disk_mut().records.replica_mut(replica).pending_marker_changes -= 1;
@@ -248,13 +271,16 @@ impl Store {
         let mut shared = None;
         for extent in extents_in_window(change.window, &change.bits) {
             let existing = self.cx.disk().find_marker(replica, extent, generation);
-            let Some(version) = change.version.map(|version| self.version_after_discard(version)) else {
+
+            // A change without a version clears the markers.
+            let Some(version) = change.version else {
                 if let Some(marker) = existing {
                     self.free_marker(extent, marker);
                 }
                 continue;
             };
 
+            let version = self.version_after_discard(version);
             let disk = self.cx.disk_mut();
             let old = existing.map(|marker| disk.table.marker_state(marker));
             let version = old.map_or(version, |old| old.version.max(version));

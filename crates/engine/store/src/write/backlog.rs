@@ -1,8 +1,13 @@
 //! The backlog: changes to records that have taken effect in memory, but have no place in the journal yet.
 //!
-//! One request can change the records of thousands of replicas. If their entries were queued at once, the writes and
-//! flushes of all guests would wait behind them. The backlog only remembers which records have changed, and queues a few
-//! whenever the intake has room. Branches take turns, and a record that changes again meanwhile needs no second entry.
+//! A drive has a *record* for each *branch* (the history of one volume) and for each of its replicas. A
+//! branch's record has the *epoch* of its newest session and its newest *retention list*, in which metad
+//! names the existing snapshots. The *review* of a list marks the replicas that lack some of those snapshots.
+//!
+//! One request can change the records of thousands of replicas. If their entries were queued at once, the
+//! writes and flushes of all guests would wait behind them. The backlog only remembers which records have
+//! changed, and queues a few whenever the *intake*, the queue for the next journal batch, has room. Branches
+//! take turns, and a record that changes again meanwhile needs no second entry.
 //!
 //! # Invariants
 //!
@@ -122,25 +127,20 @@ impl Context {
             self.backlog.next_notice = None;
             return;
         }
-        if self.now < *self.backlog.next_notice.get_or_insert(self.now + NOTICE_INTERVAL) {
+
+        let due = *self.backlog.next_notice.get_or_insert(self.now + NOTICE_INTERVAL);
+        if self.now < due {
             return;
         }
 
         self.backlog.next_notice = Some(self.now + NOTICE_INTERVAL);
         let responses = self.backlog.branches.values().flat_map(|pending| &pending.responses);
-        let waiting = Vec::from_iter(responses.filter_map(|response| match response {
-            Deferred::Done(to)
-            | Deferred::DoubtEnded(to)
-            | Deferred::Report { to, .. }
-            | Deferred::Surveyed { to, .. }
-                if to.token != 0 =>
-            {
-                Some(*to)
-            }
-            _ => None,
-        }));
+        let waiting = Vec::from_iter(responses.filter_map(Deferred::requester));
         for to in waiting {
-            self.reply(to, Reply::Queued);
+            // A request with token 0 expects no response.
+            if to.token != 0 {
+                self.reply(to, Reply::Queued);
+            }
         }
     }
 
@@ -165,9 +165,15 @@ impl Context {
     /// Queues up to `limit` records of a branch's replicas, and then the branch's own record if none is left.
     fn queue_backlog(&mut self, branch: BranchId, limit: usize) {
         let mut pending = self.backlog.branches.remove(&branch).expect("the branch has a backlog");
-        pending.review.take_if(|review| review.advance(self.disk_mut(), branch, &mut pending.chunks));
+        if let Some(review) = &mut pending.review {
+            let is_finished = review.advance(self.disk_mut(), branch, &mut pending.chunks);
+            if is_finished {
+                pending.review = None;
+            }
+        }
 
-        for chunk in std::iter::from_fn(|| pending.chunks.pop_first()).take(limit) {
+        for _ in 0..limit {
+            let Some(chunk) = pending.chunks.pop_first() else { break };
             let records = &self.disk().records;
             let replica = records.replica_index(branch, chunk).expect("a deleted replica leaves the backlog");
             self.queue_slot(branch, records.replica(replica).slot, Completion::None);

@@ -1,4 +1,10 @@
-//! Group commit: seals queued operations into journal batches, and acknowledges them.
+//! Group commit: seals queued operations into journal batches, and acknowledges them. The store calls
+//! [`Store::seal_batches`] at the end of each iteration of the event loop, and [`Store::on_batch_written`]
+//! when a write completes.
+//!
+//! To *seal* a batch is to fix its contents and submit its writes. To *apply* it is to enter its changes into
+//! the table in memory. Each block of a small write then takes an entry of the *block map*, so sealing
+//! *stalls* when that map, the free pages or the journal run out.
 //!
 //! A *batch* is a header in the journal with one entry per operation, and their data in free pages of the data zone.
 //! Entries are measured in *units* of 128 bytes. Two kinds of entry matter here:
@@ -20,6 +26,7 @@ use crate::context::{Context, Job, Phase};
 use crate::event::{Effect, IoOp, Notice, Source};
 use crate::format::entry::{self, ExtentKey, KIND_WATERMARKS, version_of};
 use crate::format::header::{Header, PAYLOAD_BLOCKS_MAX, UNITS_MAX};
+use crate::format::layout::Pages;
 use crate::journal::{Batch, JournalPoint};
 use crate::replica::admin;
 use crate::space::free::Stream;
@@ -47,9 +54,18 @@ struct BatchSize {
     blocks: usize,
 }
 
+/// Returns the number of existing layers that a drop, a merge or a discard will change. A write counts as 0.
+fn affected_layers(op: &Op) -> u64 {
+    if matches!(op.raw.kind, entry::KIND_DROP | entry::KIND_MERGE) {
+        entry::selected_extents(&op.raw).count() as u64
+    } else {
+        op.zeroed.as_ref().map_or(0, |layers| layers.len() as u64)
+    }
+}
+
 impl BatchSize {
     /// Returns the size of the longest prefix of the queue that fits in a batch, behind `units` watermark
-    /// entries. If the map is full, it ends before the first write.
+    /// entries. If `is_map_full`, it ends before the first entry that would add to the block map.
     fn fit(cx: &Context, units: usize, is_map_full: bool) -> BatchSize {
         let disk = cx.disk();
         let mut size = BatchSize { ops: 0, units, blocks: 0 };
@@ -72,11 +88,7 @@ impl BatchSize {
             }
 
             // Counting after the check lets an operation through that exceeds the limit on its own.
-            affected += if matches!(op.raw.kind, entry::KIND_DROP | entry::KIND_MERGE) {
-                entry::selected_extents(&op.raw).count() as u64
-            } else {
-                op.zeroed.as_ref().map_or(0, |layers| layers.len() as u64)
-            };
+            affected += affected_layers(op);
             size = next;
         }
         size
@@ -182,22 +194,10 @@ impl Store {
 
         // The data and the header are written concurrently. If only the header survives a crash, its block
         // checksums show recovery that the batch is incomplete.
-        let blocks = ops
-            .iter_mut()
-            .filter(|op| !op.is_large())
-            .filter_map(|op| op.payload.take())
-            .flat_map(|data| (0..data.blocks()).map(move |block| data.slice(block, 1)));
-        let data_writes = cx.write_pages(
-            payload.iter().flat_map(|pages| pages.iter()).zip(blocks),
-            || Job::Batch(seq),
-            fua,
-        );
+        let data_writes = write_loose_blocks(cx, seq, &mut ops, &payload, fua);
         cx.submit(Job::Batch(seq), IoOp::Write { offset, pieces: [header].into(), fua });
 
-        // The extents of a stream are mostly adjacent on the drive, and then share one write.
-        let large_fua = fua && !Bug::FuaForLargeWrite.fires_if(|| ops.iter().any(Op::is_large));
-        let extents = ops.iter_mut().filter_map(|op| op.payload.take().map(|data| (op.layer.page(0), data)));
-        let large_writes = cx.write_pages(extents, || Job::Batch(seq), large_fua);
+        let large_writes = write_large_data(cx, seq, &mut ops, fua);
 
         let writes_in_flight = 1 + data_writes + large_writes;
         let batch = Batch { submitted_at: cx.now, ops, payload, writes_in_flight, end };
@@ -331,8 +331,28 @@ impl Store {
     }
 }
 
-/// Returns true if a session waits to have one of `ops` flushed, and writing them as the next batch with FUA makes
-/// that flush unnecessary.
+/// Takes the data of the small writes in batch `seq`, and writes it to `pages` in order. Returns the number
+/// of writes.
+fn write_loose_blocks(cx: &mut Context, seq: u64, ops: &mut [Op], pages: &[Pages], fua: bool) -> usize {
+    let payloads = ops.iter_mut().filter(|op| !op.is_large()).filter_map(|op| op.payload.take());
+    let blocks = payloads.flat_map(|data| (0..data.blocks()).map(move |block| data.slice(block, 1)));
+    let pages = pages.iter().flat_map(|pages| pages.iter());
+    cx.write_pages(pages.zip(blocks), || Job::Batch(seq), fua)
+}
+
+/// Takes the remaining data of batch `seq`, which is that of its large writes, and writes it to their homes.
+/// Returns the number of writes.
+fn write_large_data(cx: &mut Context, seq: u64, ops: &mut [Op], fua: bool) -> usize {
+    // If only the header had FUA, a power loss could keep a durable entry without its data.
+    let fua = fua && !Bug::FuaForLargeWrite.fires_if(|| ops.iter().any(Op::is_large));
+
+    // The extents of a stream are mostly adjacent on the drive, and then share one write.
+    let extents = ops.iter_mut().filter_map(|op| op.payload.take().map(|data| (op.layer.page(0), data)));
+    cx.write_pages(extents, || Job::Batch(seq), fua)
+}
+
+/// Returns true if a session waits to have one of `ops` flushed, and writing them as the next batch with FUA
+/// (force unit access) makes that flush unnecessary.
 fn replaces_flush(cx: &Context, ops: &[Op]) -> bool {
     if !cx.durability.benefits_from_fua() || !ops.iter().any(|op| cx.flusher.is_awaited(op.period)) {
         return false;

@@ -1,5 +1,9 @@
 //! Tracks which journal batches are durable although no flush has covered them.
 //!
+//! A *batch* is one write to the journal with its data. It is *sealed* when it is submitted, and *applied*
+//! when it and all earlier ones have completed. A *session* is the process that writes a volume, and asks for
+//! a flush when its guest does.
+//!
 //! There are two such cases. On a *write-through* drive, every completed write is durable. On other drives, a
 //! batch that a session is waiting to have flushed can be written with FUA (force unit access), which saves the
 //! flush. Recovery stops at the first missing batch, so FUA helps only if all earlier batches are durable too.

@@ -1,5 +1,19 @@
 //! Builds, queues and cancels journal entries on behalf of all parts of the store.
 //!
+//! An *entry* describes one change. Most concern a *layer*, the blocks that one generation (the writes
+//! between two snapshots) has in one 64 KiB extent of a replica:
+//!
+//! | Entry | Effect |
+//! | --- | --- |
+//! | Write, zero, fetch | Sets blocks, for a guest's write, a guest's discard or a resync |
+//! | Large write | Replaces a whole layer with one in a new *home*, a free extent of the drive |
+//! | Drop | Frees layers |
+//! | Merge | Passes the blocks of layers to a newer generation |
+//! | Slot | Replaces a record: a branch, a replica, or a bitmap such as that of the *zero markers* (entirely discarded extents) |
+//!
+//! An entry takes effect when it is *applied*, after its batch has been written. Until then, its layer may be
+//! only *reserved*.
+//!
 //! Queuing an entry fixes its position in the journal. A crash always leaves a prefix of the journal, so
 //! callers rely on the order of these calls: an entry can never survive without the entries queued before it.
 
@@ -9,7 +23,7 @@ use crate::format::entry::{self, DROP_EXTENTS, FLAG_LARGE, FLAG_LAYER};
 use crate::ids::{LayerId, ReplicaIndex, SlotIndex};
 use crate::space::markers::group_by_window;
 use crate::table::Allocation;
-use crate::write::intake::{Blocked, BlockedRequest, ExtentRange, LargeWrite};
+use crate::write::intake::{Blocked, BlockedRequest, ExtentRange, LargeWrite, Obstacle};
 use crate::write::op::{Completion, MarkerChange, MarkerOrigin, Op};
 use proto::bugs::Bug;
 use proto::limits::{BLOCK, EXTENT};
@@ -17,7 +31,29 @@ use proto::record::{KIND_WRITE, KIND_ZERO, RawRecord};
 use proto::{BranchId, Generation, Payload, Record, Refusal, Version};
 use std::collections::BTreeMap;
 
+/// Whether a layer is in the chain of its extent, where reads and other writes find it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Place {
+    InChain,
+    Unlinked,
+}
+
 impl Context {
+    /// Returns the reason why a write, discard or fetch for these extents of a branch must wait, if there is
+    /// one.
+    pub fn obstacle(&self, branch: BranchId, range: &ExtentRange) -> Option<Obstacle> {
+        // A crash could otherwise keep an acknowledged write, but not the epoch under which it was sent.
+        if self.backlog.has_new_epoch(branch) {
+            return Some(Obstacle::NewEpoch);
+        }
+
+        // The holder of a lock will replace or free the layer that this request would use.
+        if self.intake.conflicts(range) {
+            return Some(Obstacle::Conflict);
+        }
+        None
+    }
+
     /// Creates an operation on a replica's blocks, and registers it as a pending write to `layer`. The
     /// caller sets the completion action and then queues the operation.
     pub fn data_op(
@@ -214,7 +250,7 @@ impl Context {
         // The entry has no place in the journal until a batch has room. Without the lock, a later write to
         // the extent could get there first, and would be freed with the layer that this one replaces.
         let range = ExtentRange::single(replica, record.range.extent());
-        let lock = (!Bug::LateLargeEntry.fires()).then(|| self.intake.lock(range));
+        let lock = if Bug::LateLargeEntry.fires() { None } else { Some(self.intake.lock(range)) };
         let epoch = self.disk().records.branch_of(replica).record.epoch;
         self.intake.add_large(Op { completion, lock, ..op }, epoch);
     }
@@ -247,7 +283,9 @@ impl Context {
         self.intake.unlock(op.lock);
         self.intake.on_ended(op);
         if op.layer.is_some() {
-            self.end_pending_write(op.layer, !op.is_large());
+            // The layer of a large write enters its chain only when the write is applied.
+            let place = if op.is_large() { Place::Unlinked } else { Place::InChain };
+            self.end_pending_write(op.layer, place);
         }
         self.release_zeroed(op);
     }
@@ -264,17 +302,19 @@ impl Context {
     /// Ends a discard's pending writes to the layers in its range.
     pub fn release_zeroed(&mut self, op: &Op) {
         for layer in op.zeroed.iter().flatten() {
-            self.end_pending_write(*layer, true);
+            self.end_pending_write(*layer, Place::InChain);
         }
     }
 
     /// Ends a pending write. If the layer is still only reserved and no other operation needs it, it is
-    /// freed. `linked` is false for a large write, whose layer enters its chain only when it is applied.
-    fn end_pending_write(&mut self, layer: LayerId, linked: bool) {
-        let last = self.intake.remove_pending_write(layer);
+    /// freed.
+    fn end_pending_write(&mut self, layer: LayerId, place: Place) {
+        let was_last = self.intake.remove_pending_write(layer);
         let disk = self.disk_mut();
-        if last && disk.table.get(layer).allocation == Allocation::Reserved {
-            if linked {
+
+        // A reserved layer has never had an applied write, so it holds no data.
+        if was_last && disk.table.get(layer).allocation == Allocation::Reserved {
+            if place == Place::InChain {
                 disk.unlink(disk.table.get(layer).extent.into(), layer);
             }
             disk.unreserve(layer);
@@ -282,6 +322,7 @@ impl Context {
     }
 }
 
+/// Returns the bitmap with which a drop or merge entry selects `extents`, counted from `first`.
 fn bitmap_of(extents: &[u32], first: u32) -> [u32; 16] {
     let mut bits = [0; 16];
     for offset in extents.iter().map(|extent| extent - first) {

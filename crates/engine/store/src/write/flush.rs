@@ -1,12 +1,19 @@
 //! Flushes of the drive's cache, and the work that waits for them.
 //!
+//! Three kinds of work wait for a flush, and each says in its own way which writes it needs:
+//!
+//! - A *session*, the process that writes a volume, sends a request that ends an *admission period*. The
+//!   flush must start after all operations of that period have been *applied*, which means written and
+//!   entered into the table.
+//! - A *deferred* response, such as that to a fence, names the journal *batch* with its entry.
+//! - A checkpoint names a *write stamp*: the number of writes that had completed at some moment.
+//!
 //! A flush covers only the writes that completed before it was submitted, and at most one flush is in flight.
 //! A flush starts when a session requests one, when another part needs one, or when unflushed writes have
 //! exceeded [`SELF_FLUSH_BYTES`] or [`SELF_FLUSH_AFTER`]. A session's request needs no flush if the journal is
 //! [durable already](super::durability).
 
 use crate::event::Source;
-
 use crate::write::op::{Deferred, ReplyTo};
 use proto::Time;
 use proto::limits::{SELF_FLUSH_AFTER, SELF_FLUSH_BYTES};
@@ -138,11 +145,15 @@ impl Flusher {
 
         // The waiters are fixed at submission. A request that becomes ready later needs the next flush,
         // because its writes may have completed after this one began.
-        let requests = std::iter::from_fn(|| self.take_request(open_period)).collect();
+        let mut requests = Vec::new();
+        while let Some(to) = self.take_request(open_period) {
+            requests.push(to);
+        }
         self.in_flight = Some(Flush { number, mark, upto, submitted_at: now, requests });
         number
     }
 
+    /// Records that the flush in flight has completed, and returns it.
     pub fn complete(&mut self) -> Flush {
         let flush = self.in_flight.take().expect("a flush is in flight");
         self.durable_mark = flush.mark;

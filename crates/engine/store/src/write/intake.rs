@@ -1,8 +1,16 @@
-//! The waiting area for operations that are not yet part of a batch.
+//! The waiting area for admitted operations that are not yet part of a *batch*, one write to the journal.
+//! Admission and background work add operations, and the group commit takes them.
 //!
-//! An operation can wait in three places: in the queue for the next batch, as a large write that waits for room in a
-//! batch, or blocked behind an extent lock. Large writes, merges and drops take such locks, because they
-//! replace or free a layer that other operations would use. A request is also blocked while its epoch is in the backlog.
+//! An operation waits in one of three places:
+//!
+//! - In the *queue* for the next batch. Its position there is its position in the journal.
+//! - As a *large write*, which replaces a whole 64 KiB extent, until a batch has room for it.
+//! - *Blocked*, behind an extent lock or until the journal has the *epoch* of its new session. Large writes
+//!   and the garbage collector's merges and drops take such locks. They replace or free a *layer* (one
+//!   generation's blocks in the extent) that other operations would use.
+//!
+//! An operation is *applied* when its batch is written and the table shows it. Until then, it counts as a
+//! *pending write* to its layer, which keeps background work away from that layer.
 //!
 //! Operations are also counted by *admission period*. A flush request ends the current period, and the flush
 //! starts once every operation of that period has been applied or cancelled.
@@ -17,7 +25,6 @@ use crate::event::{FetchedExtent, Source};
 use crate::format::entry::version_of;
 use crate::ids::{LayerId, LockId, ReplicaIndex};
 use crate::write::op::{Completion, Op, ReplyTo, reply_address};
-
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::RequestFrame;
 use proto::work::{Unit, step_size};
@@ -73,8 +80,12 @@ impl ExtentRange {
     }
 
     fn conflicts_with(&self, other: &ExtentRange) -> bool {
-        let independent = self.dropped_generation.zip(other.dropped_generation).is_some_and(|(a, b)| a != b);
-        self.replica == other.replica && self.first < other.end && other.first < self.end && !independent
+        if let (Some(own), Some(others)) = (self.dropped_generation, other.dropped_generation)
+            && own != others
+        {
+            return false;
+        }
+        self.replica == other.replica && self.first < other.end && other.first < self.end
     }
 }
 
@@ -82,6 +93,15 @@ impl ExtentRange {
 pub(crate) enum BlockedRequest {
     Write(Source, Box<RequestFrame>),
     Fetch(FetchedExtent),
+}
+
+/// The reason why a request cannot be admitted yet.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Obstacle {
+    /// The record with the request's epoch has no place in the journal yet.
+    NewEpoch,
+    /// A lock holder or an earlier blocked request needs one of its extents.
+    Conflict,
 }
 
 /// A blocked request, with the extents that it needs and its admission period.
@@ -176,6 +196,7 @@ impl Intake {
         self.queue.rotate_right(1);
     }
 
+    /// Removes the first `count` operations of the queue, which become the next batch.
     pub fn take_batch(&mut self, count: usize, now: Time) -> Vec<Op> {
         self.last_batch = now;
         Unit::Item.count(count);
@@ -306,6 +327,7 @@ impl Intake {
             || self.blocked.iter().take(count).any(|blocked| blocked.range.conflicts_with(range))
     }
 
+    /// Locks extents. It does not wait, so the caller must have checked [`Intake::conflicts`].
     pub fn lock(&mut self, range: ExtentRange) -> LockId {
         self.last_lock += 1;
         self.locks.push((LockId(self.last_lock), range));
@@ -319,9 +341,11 @@ impl Intake {
         }
     }
 
-    /// Parks a request until `range` has no conflicts, and with `awaits_epoch` also until [`Intake::end_epoch_wait`].
-    pub fn block(&mut self, request: BlockedRequest, range: ExtentRange, awaits_epoch: bool) {
+    /// Parks a request until `range` has no conflicts, and for a new epoch also until
+    /// [`Intake::end_epoch_wait`].
+    pub fn block(&mut self, request: BlockedRequest, range: ExtentRange, obstacle: Obstacle) {
         let period = self.enter_period();
+        let awaits_epoch = obstacle == Obstacle::NewEpoch;
         self.blocked.push_back(Blocked { request, range, period, awaits_epoch });
     }
 
@@ -334,6 +358,7 @@ impl Intake {
         }
     }
 
+    /// Returns true, once, if a blocked request may have become admissible.
     pub fn take_retry_request(&mut self) -> bool {
         std::mem::take(&mut self.retry_blocked)
     }
@@ -348,7 +373,10 @@ impl Intake {
         {
             *cursor += 1;
         }
-        Some((self.blocked.remove(*cursor)?, self.blocked.split_off(*cursor)))
+
+        let unblocked = self.blocked.remove(*cursor)?;
+        let behind = self.blocked.split_off(*cursor);
+        Some((unblocked, behind))
     }
 
     pub fn restore_blocked(&mut self, behind: VecDeque<Blocked>) {
@@ -375,8 +403,10 @@ impl Intake {
 
     /// Takes the oldest waiting large write, if the queue has room for it.
     pub fn take_large(&mut self) -> Option<Op> {
-        let has_room = self.queued_large < step_size(LARGE_WRITES_MAX);
-        self.large_writes.pop_front_if(|_| has_room).map(|large| large.op)
+        if self.queued_large >= step_size(LARGE_WRITES_MAX) {
+            return None;
+        }
+        self.large_writes.pop_front().map(|large| large.op)
     }
 
     /// Removes and returns the waiting large writes that match.

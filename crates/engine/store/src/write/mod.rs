@@ -1,4 +1,6 @@
-//! The write path, from a session's request to its acknowledgement.
+//! The write path, from a request to its acknowledgement. Requests come from a *session*, the one process
+//! that may write a volume. A *batch* is one header in the journal, which describes several operations,
+//! together with their data.
 //!
 //! 1. [`admit`] validates the request, allocates its space and creates an [`op::Op`].
 //! 2. The operation waits in the [`intake`] until the end of the event loop iteration.
@@ -7,8 +9,12 @@
 //! 5. A later [`flush`] makes the batch durable. Sessions need
 //!    not wait for it if [`durability`] knows that the batch is durable already.
 //!
-//! A *large write* covers a whole extent, and its data goes to a new home. Each batch takes only a few of them, and
-//! the others wait outside the queue, so that small writes overtake a stream.
+//! A *large write* covers a whole 64 KiB extent, and its data goes to a free extent of the drive, its new
+//! *home*. Each batch takes only a few of them, and the others wait outside the queue, so that small writes
+//! overtake a stream.
+//!
+//! Other changes take the same path. [`resync`] admits the data that is copied from another replica,
+//! [`backlog`] paces the changes to many records, and [`entries`] builds the entries for all of them.
 //!
 //! See `docs/internals/consistency.md#the-drive` for the reasons behind the rules.
 

@@ -1,4 +1,13 @@
 //! An admitted operation: a journal entry, together with the action to take once it has been applied.
+//!
+//! An [`Op`] exists from the *admission* of a request or of background work until it is *applied*: its
+//! journal batch has been written, and the table shows the change. It holds the locks and the space that the
+//! change needs meanwhile.
+//!
+//! Most operations change a *layer*, the blocks that one generation (the writes between two snapshots) has in
+//! one 64 KiB extent. A *slot* entry instead replaces a record, such as a replica or a *window*: a bitmap of
+//! *zero markers*, the extents that were discarded entirely. A *large write* covers a whole extent, and its
+//! data goes to a new *home* on the drive.
 
 use crate::event::Source;
 use crate::format::entry::{self, FLAG_LARGE, KIND_FETCH, SLOT_UNITS};
@@ -98,13 +107,27 @@ pub(crate) enum Deferred {
         to: ReplyTo,
         replicas: Vec<(proto::ChunkIndex, proto::Incarnation)>,
     },
+    /// Like `Done`. The branch's mark of possibly lost writes is cleared when the response is sent.
     DoubtEnded(ReplyTo),
-    /// A replica's promotion. No response is sent, but the entry is flushed at once.
+    /// A replica's promotion from stale to in-sync. No response is sent, but the entry is flushed at once.
     Promoted,
     RetentionApplied {
         branch: BranchId,
         index: proto::CommitIndex,
     },
+}
+
+impl Deferred {
+    /// Returns the address of the session's request that waits for this response, if there is one.
+    pub fn requester(&self) -> Option<ReplyTo> {
+        match self {
+            Deferred::Done(to)
+            | Deferred::DoubtEnded(to)
+            | Deferred::Report { to, .. }
+            | Deferred::Surveyed { to, .. } => Some(*to),
+            Deferred::Promoted | Deferred::RetentionApplied { .. } => None,
+        }
+    }
 }
 
 impl Op {
@@ -149,6 +172,7 @@ impl Op {
 
     /// Returns the most pages by which the operation will increase the used space.
     pub fn promised_pages(&self) -> u64 {
+        // A plain home already counts with all its 16 pages.
         if self.layer.is_plain() { 0 } else { self.blocks() as u64 }
     }
 

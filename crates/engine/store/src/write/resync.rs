@@ -1,9 +1,16 @@
-//! Admission of the extents that a resync target has fetched from its source.
+//! Stores the extents that a resync has fetched. A *resync* repairs a stale or new replica (the *target*, on
+//! this drive) from an in-sync one (the *source*). The node reads each 64 KiB extent that differs, and passes
+//! it here as a *fetch*. See `docs/internals/consistency.md#resync`.
+//!
+//! A *generation* is a volume's writes between two snapshots, and its blocks in one extent are a *layer*. A
+//! *view*, a snapshot or the live *head*, reads each block from the newest generation that it includes. In a
+//! generation, a block is data, zero, or *absent*, which lets older generations show through. A *zero marker*
+//! makes all blocks of an extent zero that the layer lacks.
 //!
 //! A resync fetches the views of an extent from the oldest to the head, each into its own generation. After a
-//! fetch, the target's view of that extent equals the source's, except for blocks that the session has
-//! written since the attempt began. Those are newer and are never overwritten. See
-//! `docs/internals/consistency.md#resync`.
+//! fetch, the target's view of that extent equals the source's, with one exception. The guest keeps writing
+//! during a resync *attempt*, and its writes reach the target directly. Those blocks are newer than the
+//! fetched ones, and are never overwritten.
 
 use crate::context::Context;
 use crate::event::{Effect, FetchedExtent};
@@ -32,8 +39,9 @@ const PACKING_WAIT: Span = Span::millis(250);
 type Checksums = [Checksum; 16];
 
 impl Store {
-    /// Returns the number of extents in a replica's chunk, and the generation up to which a resync may take the
-    /// replica's views to be complete. That is 0 if the drive may have lost writes. Returns `None` without the replica.
+    /// Returns the number of extents in a replica's chunk, and the newest snapshot generation that a resync
+    /// may skip because the replica holds it completely. That is 0 if the drive may have lost writes. Returns
+    /// `None` without the replica.
     pub fn resync_start(&self, branch: BranchId, chunk: ChunkIndex) -> Option<(u32, Generation)> {
         let disk = self.cx.replayed()?;
         let replica = disk.records.replica_index(branch, chunk)?;
@@ -82,6 +90,7 @@ impl Store {
         is_nearly_full && self.is_packing() && !Bug::FetchOutrunsPacker.fires()
     }
 
+    /// Admits a fetch or reports its refusal. `rows` has the checksums that an earlier try has had loaded.
     pub(crate) fn on_fetch(&mut self, fetched: FetchedExtent, rows: Collected) {
         let token = fetched.token;
         if let Err(refusal) = self.check_serving().and_then(|()| self.admit_fetch(fetched, rows)) {
@@ -97,53 +106,22 @@ impl Store {
         }
     }
 
+    /// Queues the entries for a fetch, or lets it wait for a lock or for checksums.
     fn admit_fetch(&mut self, fetched: FetchedExtent, mut rows: Collected) -> Result<(), Refusal> {
         let cx = &mut self.cx;
         self.allocator.make_room_for_fetch(cx);
-        let FetchedExtent { source, extent, generation, .. } = fetched;
-        let disk = cx.disk();
-
-        // Only the current attempt knows which blocks the session has written since it began. A fetch of an
-        // earlier attempt could overwrite them.
-        let replica =
-            disk.records.replica_index(fetched.branch, fetched.chunk).ok_or(Refusal::UnknownReplica)?;
-        let attempt = disk.records.replica(replica).attempt.as_ref().ok_or(Refusal::ResyncAborted)?;
-        let epoch = disk.records.branch_of(replica).record.epoch;
-        if (attempt.number, epoch, attempt.source) != (fetched.attempt, fetched.epoch, source) {
-            return Err(Refusal::ResyncAborted);
-        }
+        let (replica, attempt) = check_attempt(cx.disk(), &fetched)?;
 
         // A large write enters `attempt.written` only when its entry is queued, so the masks below would miss
         // one that still holds its lock.
-        let range = ExtentRange::single(replica, extent);
-        let awaits_epoch = cx.backlog.has_new_epoch(fetched.branch);
-        if awaits_epoch || cx.intake.conflicts(&range) {
-            cx.intake.block(BlockedRequest::Fetch(fetched), range, awaits_epoch);
+        let range = ExtentRange::single(replica, fetched.extent);
+        if let Some(obstacle) = cx.obstacle(fetched.branch, &range) {
+            cx.intake.block(BlockedRequest::Fetch(fetched), range, obstacle);
             return Ok(());
         }
 
-        let (mut masks, checksums) = decode(cx.cluster, disk, replica, &fetched)?;
-        // Since the manifests were compared, the source may have freed the previous view and with it the
-        // zeroes that hid that view. Here the view still exists, so such absent blocks must become zeroes.
-        let hidden = present_in(disk, replica, extent, fetched.previous_view, masks.absent & fetched.blocks);
-
-        // Writes since the attempt began belong to the head, so they do not affect fetches of older views.
-        let newer = if generation == attempt.generation { attempt.written.of_extent(extent) } else { 0 };
-        let overwrites = newer != 0 && (Bug::FetchOverNewer.fires() || Bug::ReplayFetchOverNewer.fires());
-        let kept = !fetched.blocks | if overwrites { 0 } else { newer };
-
-        // Inherited blocks become absent in this generation, so that the previous view shows through.
-        let inherited = inherited(cx, replica, &fetched, &checksums, &mut rows) & !kept;
-        let payload = without_blocks(&fetched.payload, masks.data, kept | inherited);
-        masks = FetchMasks {
-            data: masks.data & !kept & !inherited,
-            zero: (masks.zero | hidden) & !kept & !inherited,
-            absent: masks.absent & !hidden & !kept | inherited,
-            // A block that is corrupt on the source may still be intact here.
-            bad: masks.bad
-                & !kept
-                & !already_present(disk, replica, &fetched, masks.bad, &checksums, &mut rows),
-        };
+        let (on_source, checksums) = decode(cx.cluster, cx.disk(), replica, &fetched)?;
+        let masks = blocks_to_store(cx, replica, attempt, &fetched, on_source, &checksums, &mut rows);
 
         // The comparisons above are meaningless if a row was missing. Nothing has changed yet, so the fetch
         // starts over once the rows are loaded, and then also sees the writes that have arrived meanwhile.
@@ -151,6 +129,8 @@ impl Store {
             self.waiting.add(cx, Postponed::Fetch(fetched), rows);
             return Ok(());
         }
+
+        let payload = without_blocks(&fetched.payload, on_source.data, !masks.data);
         self.store_fetched(replica, fetched, masks, checksums, payload)
     }
 
@@ -207,6 +187,63 @@ impl Store {
         let completion = Completion::Fetched { token, written: masks.all().count_ones() };
         cx.queue_data(Op { completion, ..op });
         Ok(())
+    }
+}
+
+/// Returns the target of a fetch and its attempt, unless the fetch belongs to an attempt that has ended.
+fn check_attempt<'a>(
+    disk: &'a Disk,
+    fetched: &FetchedExtent,
+) -> Result<(ReplicaIndex, &'a AttemptState), Refusal> {
+    let replica = disk.records.replica_index(fetched.branch, fetched.chunk).ok_or(Refusal::UnknownReplica)?;
+    let attempt = disk.records.replica(replica).attempt.as_ref().ok_or(Refusal::ResyncAborted)?;
+    let epoch = disk.records.branch_of(replica).record.epoch;
+
+    // Only the current attempt knows which blocks the session has written since it began. A fetch of an
+    // earlier attempt could overwrite them.
+    if (attempt.number, epoch, attempt.source) != (fetched.attempt, fetched.epoch, fetched.source) {
+        return Err(Refusal::ResyncAborted);
+    }
+    Ok((replica, attempt))
+}
+
+/// Decides the new state of each block on the target, given its state `on_source`. A block in no mask stays
+/// as it is.
+///
+/// The result is valid only if `rows` is complete afterwards.
+fn blocks_to_store(
+    cx: &Context,
+    replica: ReplicaIndex,
+    attempt: &AttemptState,
+    fetched: &FetchedExtent,
+    on_source: FetchMasks,
+    checksums: &Checksums,
+    rows: &mut Collected,
+) -> FetchMasks {
+    let disk = cx.disk();
+    let FetchedExtent { extent, generation, previous_view, blocks, .. } = *fetched;
+
+    // Since the replicas were compared, the source may have freed the previous view and with it the zeroes
+    // that hid that view. Here the view still exists, so such absent blocks must become zeroes.
+    let hidden = present_in(disk, replica, extent, previous_view, on_source.absent & blocks);
+
+    // The guest's writes since the attempt began are newer than the fetched data. They belong to the head, so
+    // they do not affect fetches of older views.
+    let newer = if generation == attempt.generation { attempt.written.of_extent(extent) } else { 0 };
+    let overwrites = newer != 0 && (Bug::FetchOverNewer.fires() || Bug::ReplayFetchOverNewer.fires());
+    let kept = !blocks | if overwrites { 0 } else { newer };
+
+    // Inherited blocks become absent in this generation, so that the previous view shows through.
+    let inherited = inherited(cx, replica, fetched, checksums, rows) & !kept;
+
+    // A block that is corrupt on the source may still be intact here, and may be its only good copy.
+    let present = already_present(disk, replica, fetched, on_source.bad, checksums, rows);
+
+    FetchMasks {
+        data: on_source.data & !kept & !inherited,
+        zero: (on_source.zero | hidden) & !kept & !inherited,
+        absent: (on_source.absent & !hidden & !kept) | inherited,
+        bad: on_source.bad & !kept & !present,
     }
 }
 
@@ -302,6 +339,7 @@ fn inherited(
 ) -> u16 {
     let disk = cx.disk();
     let is_old = |run: &Run| run.generation <= fetched.previous_view;
+
     // A partial fetch has only changed blocks. And without a block of its own, the generation could not carry the
     // fetched version.
     if fetched.blocks != u16::MAX || !fetched.runs.iter().any(is_old) || fetched.runs.iter().all(is_old) {
@@ -315,21 +353,31 @@ fn inherited(
         return 0;
     }
 
-    // Equal generations do not prove equal content, so the checksums must match too. A local block that is
-    // known to be bad is no substitute for the fetched one.
-    let is_inherited = |&(block, run): &(u32, &Run)| {
+    let mut inherited = 0;
+    let runs = fetched.runs.iter().flat_map(|run| std::iter::repeat_n(run, run.count as usize));
+    for (block, run) in (0..).zip(runs) {
         let local =
             disk.lookup(replica, fetched.extent * BLOCKS_PER_EXTENT + block, View::At(fetched.generation));
-        run.generation.max(local.generation) <= fetched.previous_view
-            && local.version <= fetched.version
-            && local.state == run.state
-            && (run.state == BlockState::Zero
-                || run.state == BlockState::Data
-                    && !disk.bad_blocks.contains_key(&(local.layer, block))
-                    && rows.checksums(disk, local.layer)[block as usize] == checksums[block as usize].0)
-    };
-    let blocks = (0..).zip(fetched.runs.iter().flat_map(|run| std::iter::repeat_n(run, run.count as usize)));
-    blocks.filter(is_inherited).fold(0, |mask, (block, _)| mask | 1 << block)
+        let is_old_on_both = run.generation.max(local.generation) <= fetched.previous_view;
+        if !is_old_on_both || local.version > fetched.version || local.state != run.state {
+            continue;
+        }
+
+        let is_equal = match run.state {
+            BlockState::Zero => true,
+            // A local block that is known to be bad is no substitute for the fetched one.
+            BlockState::Data if disk.bad_blocks.contains_key(&(local.layer, block)) => false,
+            // Equal generations do not prove equal content, so the checksums must match too.
+            BlockState::Data => {
+                rows.checksums(disk, local.layer)[block as usize] == checksums[block as usize].0
+            }
+            BlockState::Absent | BlockState::Bad => false,
+        };
+        if is_equal {
+            inherited |= 1 << block;
+        }
+    }
+    inherited
 }
 
 /// Returns the extent's layers and markers that the fetched view has and the previous one lacks, newest first.
@@ -364,7 +412,9 @@ fn choose_layer(
     let has_marker = disk.records.replica(replica).has_marker(generation, extent);
     let hides_something =
         has_marker || disk.has_older(replica, extent, generation) || disk.has_parent(replica);
-    if masks.data | masks.bad == 0 && !(masks.zero != 0 && hides_something) {
+    let has_data = masks.data | masks.bad != 0;
+    let needs_zeroes = masks.zero != 0 && hides_something;
+    if !has_data && !needs_zeroes {
         return Ok(LayerId::NONE);
     }
 

@@ -1,4 +1,6 @@
-//! The service time that an acknowledgement reports. Sessions drop a drive whose times are far above those of its peers.
+//! The service time that an acknowledgement reports: the time from a write's admission to the completion of
+//! its journal batch. The *session* that writes a volume compares these times, and drops a replica whose
+//! drive is far slower than its peers.
 //!
 //! Bulk work, such as a rebuild, loads some drives much more than others, and a guest's write may wait behind it. Dropping
 //! a drive for that would cost another replica just when one is missing. A busy drive differs from a slow one in that
@@ -33,6 +35,7 @@ impl ServiceTimes {
         self.cpu_delay = delay;
     }
 
+    /// Notes whether a batch was quick, apart from the delay that a lack of CPU time explains.
     pub fn on_batch_written(&mut self, now: Time, submitted_at: Time) {
         if now.since(submitted_at + self.cpu_delay) <= QUICK {
             self.quick_until = now + REMEMBERED_FOR;

@@ -1,12 +1,15 @@
-//! Persistence of the watermarks that sessions attach to their requests.
+//! Stores the watermarks that sessions attach to their requests.
 //!
-//! A raised watermark is journaled with the next batch, or in a batch of its own after [`WATERMARK_INTERVAL`]. The
-//! stored durable watermark limits how much a fence must report, and determines when zeroed layers may be
-//! freed.
+//! A *session* writes one branch (volume), and gives each write a rising *version*. Its *committed* watermark
+//! is the version up to which all in-sync replicas have acknowledged the writes, and its *durable* watermark
+//! the one up to which they have flushed them. Replicas can differ only above the durable watermark. The next
+//! session's *fence* therefore asks only for the changes above it, and discards at or below it need no trace.
+//!
+//! A raised watermark is journaled with the next batch, or in a batch of its own after
+//! [`WATERMARK_INTERVAL`].
 
 use crate::context::Context;
 use crate::format::entry;
-
 use crate::state::Disk;
 use proto::limits::WATERMARK_INTERVAL;
 use proto::message::Scope;
@@ -40,7 +43,8 @@ impl WatermarkWriter {
         // Almost every request raises a watermark, so the entry waits for the next batch. Losing it in a
         // crash only makes the next fence report more.
         branch.record.watermarks = raised;
-        if !std::mem::replace(&mut branch.watermarks_dirty, true) {
+        if !branch.watermarks_dirty {
+            branch.watermarks_dirty = true;
             self.dirty.push_back(scope.branch);
             self.dirty_since.get_or_insert(cx.now);
         }
@@ -70,10 +74,11 @@ impl WatermarkWriter {
             }
         }
 
-        self.dirty_since = (!self.dirty.is_empty()).then_some(cx.now);
+        self.dirty_since = if self.dirty.is_empty() { None } else { Some(cx.now) };
         entries
     }
 
+    /// Lets the durable watermarks take effect whose entries are flushed now.
     pub fn on_flushed(&mut self, disk: &mut Disk) {
         while let Some((_, id, durable)) =
             self.unflushed.pop_front_if(|(seq, ..)| *seq <= disk.journal.flushed())
