@@ -1,12 +1,12 @@
 //! Notices devices that were enlarged, and adds the space to their drives on an operator's request.
 //!
-//! [`growth`] divides the space among the slices. Each store records its share in its own superblock, and metad learns
+//! [`growth`] divides the space among the slices. Each store records its addition in its own superblock, and metad learns
 //! the capacity from heartbeats and mounts. A crash therefore leaves nothing to repair.
 
 use super::member::Member;
 use errors::{ErrorCode, Failure};
 use event_loop::device::claims::Claims;
-use event_loop::device::growth::{self, ALIGNMENT, SHARE_MIN, Share, Slice};
+use event_loop::device::growth::{self, ADDITION_MIN, ALIGNMENT, Addition, Slice};
 use event_loop::device::{self, Access, signature};
 use event_loop::status::Status;
 use event_loop::to_control::GrowCallback;
@@ -43,7 +43,7 @@ pub(super) async fn measure(member: &Arc<Member>) {
         let unused = |drive: DriveId| {
             let slices = slices_of(&status, drive)?;
             let size = device::current_size(&member.mounts.claims().current_path(drive)?)?;
-            let bytes: u64 = growth::plan(&slices, size).iter().map(|share| share.length).sum();
+            let bytes: u64 = growth::divide(&slices, size).iter().map(|addition| addition.length).sum();
             (bytes >= growth::end(&slices) / GROWTH_DIVISOR).then_some((drive, bytes))
         };
         member
@@ -54,7 +54,7 @@ pub(super) async fn measure(member: &Arc<Member>) {
 }
 
 /// Makes a drive use all of its device. The caller must not cancel the future, because a store could then still be
-/// adding a range while the next plan is made.
+/// adding a range while the space is divided again.
 pub(crate) async fn grow(member: &Arc<Member>, order: GrowthOrder) -> Result<DriveGrowth, Failure> {
     let drive = DriveId(order.drive);
     let turn = member.mounts.growing.lock().await;
@@ -65,16 +65,16 @@ pub(crate) async fn grow(member: &Arc<Member>, order: GrowthOrder) -> Result<Dri
         let claims = member.mounts.claims().clone();
         let slices = slices.clone();
         let force = !order.force.is_empty();
-        tokio::task::spawn_blocking(move || checked_plan(&claims, &slices, force))
+        tokio::task::spawn_blocking(move || checked_additions(&claims, &slices, force))
     };
-    let Ok(Ok(plan)) = tokio::time::timeout(CHECK_TIMEOUT, check).await else {
+    let Ok(Ok(additions)) = tokio::time::timeout(CHECK_TIMEOUT, check).await else {
         return Err(unreadable(drive, "its device does not respond"));
     };
 
     let mut added = 0;
-    for share in plan?.into_iter().filter(|_| !order.check_only) {
-        let slice = &slices[share.slice];
-        let result = add_share(member, slice, share).await.ok_or_else(|| not_serving(drive))?;
+    for addition in additions?.into_iter().filter(|_| !order.check_only) {
+        let slice = &slices[addition.slice];
+        let result = add_range(member, slice, addition).await.ok_or_else(|| not_serving(drive))?;
         let capacity = result.map_err(|error| unsupported(drive, error))?;
         added += capacity.saturating_sub(slice.layout.capacity());
         tracing::info!(drive = %slice.id, capacity, force = %order.force, "drive has grown");
@@ -86,18 +86,18 @@ pub(crate) async fn grow(member: &Arc<Member>, order: GrowthOrder) -> Result<Dri
 }
 
 /// Returns the store's response, or `None` if the drive has failed. The drive's I/O timeout bounds the wait.
-async fn add_share(member: &Member, slice: &Slice, share: Share) -> Option<Result<u64, LayoutError>> {
+async fn add_range(member: &Member, slice: &Slice, addition: Addition) -> Option<Result<u64, LayoutError>> {
     let (sender, response) = tokio::sync::oneshot::channel();
     let on_grown: GrowCallback = Box::new(move |result| {
         let _ = sender.send(result);
     });
     let shard = member.shard_of_drive(slice.id)?;
-    member.shards().get(shard).send(ToShard::Grow { handle: slice.handle, share, on_grown });
+    member.shards().get(shard).send(ToShard::Grow { handle: slice.handle, addition, on_grown });
     response.await.ok()
 }
 
-/// Plans the growth, and makes every check that can refuse it before the first slice changes. This blocks.
-fn checked_plan(claims: &Claims, slices: &[Slice], force: bool) -> Result<Vec<Share>, Failure> {
+/// Divides the added space, and makes every check that can refuse it before the first slice changes. This blocks.
+fn checked_additions(claims: &Claims, slices: &[Slice], force: bool) -> Result<Vec<Addition>, Failure> {
     let drive = slices[0].id;
     let path = claims.current_path(drive).ok_or_else(|| {
         refusal(
@@ -109,21 +109,22 @@ fn checked_plan(claims: &Claims, slices: &[Slice], force: bool) -> Result<Vec<Sh
     })?;
     let opened = device::open(&path, Access::ReadOnlyShared, Duration::ZERO)
         .map_err(|error| unreadable(drive, error))?;
-    let shares = growth::plan(slices, opened.size);
-    if shares.is_empty() {
-        return Ok(shares);
+    let additions = growth::divide(slices, opened.size);
+    if additions.is_empty() {
+        return Ok(additions);
     }
-    for share in &shares {
-        slices[share.slice]
+    for addition in &additions {
+        slices[addition.slice]
             .layout
-            .grown(share.offset, share.length)
+            .grown(addition.offset, addition.length)
             .map_err(|error| unsupported(drive, error))?;
     }
 
     // A partition that was extended over its neighbour has the neighbour's signature near its own former end.
     let file = File::from(opened.fd);
     let end = growth::end(slices);
-    let aligned = (0..SHARE_MIN / ALIGNMENT).map(|index| end.next_multiple_of(ALIGNMENT) + index * ALIGNMENT);
+    let aligned =
+        (0..ADDITION_MIN / ALIGNMENT).map(|index| end.next_multiple_of(ALIGNMENT) + index * ALIGNMENT);
     for offset in aligned.chain([end]) {
         let found = signature::find_known_at(&file, offset).map_err(|error| unreadable(drive, error))?;
         if let Some(contents) = found.filter(|_| !force) {
@@ -136,7 +137,7 @@ fn checked_plan(claims: &Claims, slices: &[Slice], force: bool) -> Result<Vec<Sh
         // `truncate` does not make the size durable, and a drive that is larger than its file cannot be mounted.
         file.sync_all().map_err(|error| unreadable(drive, error))?;
     }
-    Ok(shares)
+    Ok(additions)
 }
 
 fn refusal(code: ErrorCode, drive: DriveId, cause: impl Display) -> Failure {

@@ -333,8 +333,9 @@ fn watch_for_failure(member: &Member, first: &mut Drive, superblock: &Superblock
     }
     // The slices report only their first failure, and do so before the claim is released. Each mount therefore counts
     // once, and no report arrives during the next mount.
-    let siblings = first.siblings.get_or_insert_default();
-    siblings.subscribe(move |failure| retries.update(|machine, now| machine.on_failed(now, drive, &failure)));
+    let failure_relay = first.failure_relay.get_or_insert_default();
+    failure_relay
+        .subscribe(move |failure| retries.update(|machine, now| machine.on_failed(now, drive, &failure)));
 }
 
 /// Mounts a claimed drive and waits for the result, without a limit if `timeout` is `None`.

@@ -220,7 +220,7 @@ fn mount_store(drive: &Drive, file: &Reader, mut store: Store, strict: bool) -> 
 
 /// Names a drive or a slice in messages.
 fn name(drive: &Drive) -> String {
-    let slice = drive.siblings.as_ref().map(|_| format!(" (slice {})", drive.offset / drive.size));
+    let slice = drive.failure_relay.as_ref().map(|_| format!(" (slice {})", drive.offset / drive.size));
     format!("{}{}", drive.path.display(), slice.unwrap_or_default())
 }
 

@@ -13,8 +13,8 @@ use crate::counters::{IoCounters, Kind};
 use crate::device::Drive;
 use crate::device::cache::{self, CacheWatch};
 use crate::device::claims::Claim;
-use crate::device::growth::{self, Share, Slice};
-use crate::device::slices::Siblings;
+use crate::device::growth::{self, Addition, Slice};
+use crate::device::slices::FailureRelay;
 use crate::ring::tag::Tag;
 use crate::ring::{Fd, Ring};
 use crate::status::{DriveCounts, DriveStatus};
@@ -38,7 +38,7 @@ struct Entry {
     changes_in_flight: usize,
     /// The byte offset of the slice on the device.
     offset: u64,
-    siblings: Option<Arc<Siblings>>,
+    failure_relay: Option<Arc<FailureRelay>>,
     /// The number of slices on the device.
     slices: u8,
     /// `None` if the drive gets no discards.
@@ -107,9 +107,9 @@ impl Drives {
         self.all.retain(|_, entry| entry.device.is_some() || entry.claim.is_some() || !replaced(entry));
         let handle = self.next;
         self.next += 1;
-        if let Some(siblings) = &drive.siblings {
+        if let Some(failure_relay) = &drive.failure_relay {
             let shard = shard.clone();
-            siblings.subscribe(move |failure| shard.send(ToShard::SliceFailed { handle, failure }));
+            failure_relay.subscribe(move |failure| shard.send(ToShard::SliceFailed { handle, failure }));
         }
         // Holes in a preallocated file would give up the guarantee that its writes find space.
         let discard = self.settings.discard.filter(|_| !drive.preallocated);
@@ -149,7 +149,7 @@ impl Drives {
             claim: drive.claim,
             changes_in_flight: 0,
             offset: drive.offset,
-            siblings: drive.siblings,
+            failure_relay: drive.failure_relay,
             slices: drive.slices,
             discards,
             cache_watch,
@@ -238,12 +238,12 @@ impl Drives {
         Some(ToControl::Mounted { drive })
     }
 
-    /// Returns the event that adds `share` to a drive. Drops `on_grown` instead if the drive has failed or is growing.
-    pub fn grow(&mut self, handle: u32, share: Share, on_grown: GrowCallback) -> Option<Event> {
+    /// Returns the event that adds `addition` to a drive. Drops `on_grown` instead if the drive has failed or is growing.
+    pub fn grow(&mut self, handle: u32, addition: Addition, on_grown: GrowCallback) -> Option<Event> {
         let entry =
             self.all.get_mut(&handle).filter(|entry| entry.device.is_some() && entry.on_grown.is_none())?;
         entry.on_grown = Some(on_grown);
-        Some(Event::GrowDrive { handle, offset: share.offset, length: share.length })
+        Some(Event::GrowDrive { handle, offset: addition.offset, length: addition.length })
     }
 
     /// Passes on the result of a growth.
@@ -269,7 +269,7 @@ impl Drives {
         } else {
             tracing::error!(path = %path.display(), error = %failure, "drive failed");
         }
-        entry.siblings.iter().for_each(|siblings| siblings.report(&failure));
+        entry.failure_relay.iter().for_each(|failure_relay| failure_relay.report(&failure));
         entry.discards = None;
         entry.cache_watch = None;
         entry.on_grown = None;

@@ -163,7 +163,7 @@ impl<C: StateMachine> Shard<C> {
         self.id = ShardId { index, count: shards.count() };
         proto::depot::join();
         self.siblings = Some(Siblings::new(node, index, shards));
-        self.exports.share(self.id, exports);
+        self.exports.join(self.id, exports);
     }
 
     /// Sets the cluster's nodes and the ids of their keys, until metad sends its list.
@@ -300,7 +300,7 @@ impl<C: StateMachine> Shard<C> {
     /// Delivers one event and executes its effects.
     fn deliver(&mut self, now: Time, event: Event) {
         self.machine.handle(now, event);
-        self.drain(now);
+        self.execute_effects(now);
     }
 
     /// Delivers the queued events and forwards the queued control messages. Returns true if there were
@@ -373,7 +373,7 @@ impl<C: StateMachine> Shard<C> {
     /// Delivers all input that a link has received.
     fn read_link(&mut self, now: Time, link: LinkId) -> io::Result<()> {
         while self.links.read(&mut self.ring, link, |bytes| self.machine.received(now, link, bytes))? {
-            self.drain(now);
+            self.execute_effects(now);
         }
         Ok(())
     }
@@ -462,8 +462,8 @@ impl<C: StateMachine> Shard<C> {
                     self.drives.add(&mut self.ring, now, self.mailbox.sender(), drive, mount_id, on_mounted);
                 self.deliver(now, Event::AddDrive(params));
             }
-            ToShard::Grow { handle, share, on_grown } => {
-                self.pending.extend(self.drives.grow(handle, share, on_grown));
+            ToShard::Grow { handle, addition, on_grown } => {
+                self.pending.extend(self.drives.grow(handle, addition, on_grown));
             }
             ToShard::SliceFailed { handle, failure } => {
                 self.deliver(now, Event::StopDrive { handle, failure })
@@ -511,7 +511,7 @@ impl<C: StateMachine> Shard<C> {
                     // The previous slice may have made the state machine close the link.
                     if self.sibling_link(link).is_some() {
                         self.machine.received(now, link, bytes);
-                        self.drain(now);
+                        self.execute_effects(now);
                     }
                 }
                 if let Some(siblings) = &mut self.siblings {
@@ -535,7 +535,7 @@ impl<C: StateMachine> Shard<C> {
     }
 
     /// Executes all pending effects of the state machine.
-    fn drain(&mut self, now: Time) {
+    fn execute_effects(&mut self, now: Time) {
         while let Some(effect) = self.machine.poll() {
             match effect {
                 Effect::Io { handle, io, op } => {

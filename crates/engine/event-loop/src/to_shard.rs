@@ -81,7 +81,7 @@ pub enum ToShard {
         /// The handle of the drive.
         handle: u32,
         /// The range.
-        share: crate::device::growth::Share,
+        addition: crate::device::growth::Addition,
         /// Receives the result.
         on_grown: GrowCallback,
     },

@@ -11,7 +11,7 @@ use store::layout::Layout;
 /// Added ranges begin and end at multiples of this many bytes, as partitions do.
 pub const ALIGNMENT: u64 = 1 << 20;
 /// The fewest bytes that a slice is given, because it can grow only a limited number of times.
-pub const SHARE_MIN: u64 = 16 << 20;
+pub const ADDITION_MIN: u64 = 16 << 20;
 
 /// A mounted slice and its place on the device.
 #[derive(Clone, Debug)]
@@ -30,7 +30,7 @@ pub struct Slice {
 
 /// A range of the device that one slice is to get.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Share {
+pub struct Addition {
     /// The index of the slice in the list from which the plan was made.
     pub slice: usize,
     /// The start of the range, in bytes from the start of that slice.
@@ -55,9 +55,9 @@ pub fn end(slices: &[Slice]) -> u64 {
 
 /// Divides the rest of a device of `size` bytes among `slices`, which must be all of its slices.
 ///
-/// The caller must add the shares in order and stop at the first failure. A skipped share would stay unused for good.
+/// The caller must add the additions in order and stop at the first failure. A skipped addition would stay unused for good.
 #[must_use]
-pub fn plan(slices: &[Slice], size: u64) -> Vec<Share> {
+pub fn divide(slices: &[Slice], size: u64) -> Vec<Addition> {
     let mut start = end(slices).next_multiple_of(ALIGNMENT);
     let free = size.saturating_sub(start);
     let mut takers = Vec::from_iter(slices.iter().map(|slice| occupied(&slice.layout)).enumerate());
@@ -66,18 +66,18 @@ pub fn plan(slices: &[Slice], size: u64) -> Vec<Share> {
     let target = loop {
         let Some(&(_, largest)) = takers.last() else { return Vec::new() };
         let target = (free + takers.iter().map(|(_, bytes)| bytes).sum::<u64>()) / takers.len() as u64;
-        if target >= largest + SHARE_MIN {
+        if target >= largest + ADDITION_MIN {
             break target;
         }
         takers.pop();
     };
-    let mut shares = Vec::new();
+    let mut additions = Vec::new();
     for (slice, bytes) in takers {
         let length = (target - bytes) / ALIGNMENT * ALIGNMENT;
-        shares.push(Share { slice, offset: start - slices[slice].offset, length });
+        additions.push(Addition { slice, offset: start - slices[slice].offset, length });
         start += length;
     }
-    shares
+    additions
 }
 
 #[cfg(test)]
@@ -97,9 +97,9 @@ mod tests {
         (0..count).map(slice).collect()
     }
 
-    /// Adds the first `steps` shares of a plan, and checks that each lies in the unused part of the device.
+    /// Adds the first `steps` additions of a plan, and checks that each lies in the unused part of the device.
     fn grow(slices: &mut [Slice], size: u64, steps: u8) {
-        for Share { slice, offset, length } in plan(slices, size).into_iter().take(steps.into()) {
+        for Addition { slice, offset, length } in divide(slices, size).into_iter().take(steps.into()) {
             let start = slices[slice].offset + offset;
             assert!(start >= end(slices) && start + length <= size);
             slices[slice].layout = slices[slice].layout.grown(offset, length).unwrap();
@@ -115,9 +115,9 @@ mod tests {
                 let size = u64::from(count) * factor * GIB + BLOCK as u64;
                 grow(&mut slices, size, count);
                 for slice in &slices {
-                    assert!(occupied(&slice.layout).abs_diff(factor * GIB) < SHARE_MIN, "{slices:?}");
+                    assert!(occupied(&slice.layout).abs_diff(factor * GIB) < ADDITION_MIN, "{slices:?}");
                 }
-                assert!(plan(&slices, size).is_empty());
+                assert!(divide(&slices, size).is_empty());
             }
         }
     }
@@ -126,10 +126,10 @@ mod tests {
     fn a_small_addition_goes_to_one_slice_or_to_none() {
         let slices = formatted(4);
         assert_eq!(
-            plan(&slices, 4 * GIB + SHARE_MIN),
-            [Share { slice: 0, offset: 4 * GIB, length: SHARE_MIN }]
+            divide(&slices, 4 * GIB + ADDITION_MIN),
+            [Addition { slice: 0, offset: 4 * GIB, length: ADDITION_MIN }]
         );
-        assert!(plan(&slices, 4 * GIB + SHARE_MIN - 1).is_empty());
-        assert!(plan(&slices, GIB).is_empty());
+        assert!(divide(&slices, 4 * GIB + ADDITION_MIN - 1).is_empty());
+        assert!(divide(&slices, GIB).is_empty());
     }
 }

@@ -89,7 +89,7 @@ pub struct Drive {
     /// The claim on the drive, if this process is going to serve it.
     pub claim: Option<Arc<claims::Claim>>,
     /// Passes a failure on to the other slices of the device, and to the retries.
-    pub siblings: Option<Arc<slices::Siblings>>,
+    pub failure_relay: Option<Arc<slices::FailureRelay>>,
     /// The number of slices on the device, which is 1 until it has been [split](slices::split).
     pub slices: u8,
     /// Drive id from the superblock, or 0 if the superblock has not been read.
@@ -156,7 +156,7 @@ pub fn open(path: &Path, access: Access, wait: Duration) -> Result<Drive, Device
         offset: 0,
         reach: size,
         claim: None,
-        siblings: None,
+        failure_relay: None,
         slices: 1,
         id: DriveId(0),
         failed: false,

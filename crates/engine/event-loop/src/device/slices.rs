@@ -47,7 +47,7 @@ pub fn split(device: Drive, superblock: &Superblock) -> io::Result<Vec<Drive>> {
     let Some(own) = superblock.slice else { return Ok(vec![Drive { id: superblock.drive, ..device }]) };
     let size = superblock.layout.pages * BLOCK as u64;
     let whole = superblock.drive.whole(|_| true);
-    let siblings = Arc::new(Siblings::default());
+    let failure_relay = Arc::new(FailureRelay::default());
     let slice = |index: u8| {
         Ok(Drive {
             fd: device.fd.try_clone()?,
@@ -56,7 +56,7 @@ pub fn split(device: Drive, superblock: &Superblock) -> io::Result<Vec<Drive>> {
             reach: device.size.saturating_sub(u64::from(index) * size),
             size,
             claim: device.claim.clone(),
-            siblings: Some(siblings.clone()),
+            failure_relay: Some(failure_relay.clone()),
             slices: own.count,
             id: whole.slice(index),
             ..device
@@ -116,7 +116,7 @@ impl Reader {
 /// other slices must therefore stop too, even if their own operations succeed. That also releases the device, so that
 /// it can be added again.
 #[derive(Default)]
-pub struct Siblings(Mutex<Subscribers>);
+pub struct FailureRelay(Mutex<Subscribers>);
 
 #[derive(Default)]
 struct Subscribers {
@@ -124,13 +124,13 @@ struct Subscribers {
     failure: Option<Failure>,
 }
 
-impl std::fmt::Debug for Siblings {
+impl std::fmt::Debug for FailureRelay {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Siblings").finish_non_exhaustive()
+        f.debug_struct("FailureRelay").finish_non_exhaustive()
     }
 }
 
-impl Siblings {
+impl FailureRelay {
     fn locked(&self) -> MutexGuard<'_, Subscribers> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -178,18 +178,18 @@ mod tests {
 
     #[test]
     fn every_slice_learns_of_the_first_failure_and_of_the_removal() {
-        let siblings = Siblings::default();
+        let failure_relay = FailureRelay::default();
         let (sender, received) = std::sync::mpsc::channel();
         let subscribe = |slice: u8| {
             let sender = sender.clone();
-            siblings.subscribe(move |failure| sender.send((slice, failure)).unwrap());
+            failure_relay.subscribe(move |failure| sender.send((slice, failure)).unwrap());
         };
         subscribe(0);
-        siblings.report(&Failure::JournalLost);
-        siblings.report(&Failure::Inconsistent);
+        failure_relay.report(&Failure::JournalLost);
+        failure_relay.report(&Failure::Inconsistent);
         subscribe(1);
-        siblings.report(&Failure::Removed);
-        siblings.report(&Failure::Removed);
+        failure_relay.report(&Failure::Removed);
+        failure_relay.report(&Failure::Removed);
         let expected = [Failure::JournalLost, Failure::Removed].map(|f| [(0, f.clone()), (1, f)]).concat();
         assert_eq!(Vec::from_iter(received.try_iter()), expected);
     }

@@ -73,7 +73,7 @@ pub struct Exports {
 
 impl Exports {
     /// Makes these the exports of `shard`, which shares `node` with its siblings. Call it before any client connects.
-    pub fn share(&mut self, shard: ShardId, node: NodeWide) {
+    pub fn join(&mut self, shard: ShardId, node: NodeWide) {
         self.hub.records = node.records;
         self.hub.routes = node.routes;
         self.hub.routes.shard = shard;

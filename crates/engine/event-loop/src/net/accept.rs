@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 /// Minimum interval between log messages about failed connections.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Counts failed connections, and logs them at a limited rate. Clones share the count.
+/// Counts failed connections, and logs them at a limited rate. Clones allowance the count.
 #[derive(Clone, Default)]
 pub struct Failures(Arc<(AtomicU64, Mutex<Option<Instant>>)>);
 
@@ -55,8 +55,8 @@ fn bounded_for(listener: std::net::TcpListener, shards: u8) -> io::Result<Listen
     listener.set_nonblocking(true)?;
     sys::maximize_backlog(&listener)?;
     let shards = usize::from(shards);
-    let share = usize::try_from(sys::descriptors() / 16).unwrap_or(usize::MAX);
-    let limit = share.clamp(shards * shards, shards * CONNECTIONS_MAX);
+    let allowance = usize::try_from(sys::descriptors() / 16).unwrap_or(usize::MAX);
+    let limit = allowance.clamp(shards * shards, shards * CONNECTIONS_MAX);
     Ok(Listener::new(tokio::net::TcpListener::from_std(listener)?).with_limit(limit))
 }
 

@@ -141,7 +141,13 @@ impl Nbd {
     ///
     /// This only checks the limits. The caller must pass `op` to `submit_request`, which charges it, before
     /// admitting another.
-    pub(super) fn admit(&mut self, cx: &Context, id: ConnId, request: RequestId, op: Op) -> Option<Op> {
+    pub(super) fn admit_lookup(
+        &mut self,
+        cx: &Context,
+        id: ConnId,
+        request: RequestId,
+        op: Op,
+    ) -> Option<Op> {
         let Some(key) = self.lookup_key(cx, id, &op) else { return Some(op) };
         let busy = |lookups: &Lookups| lookups.free_at() > self.now || !lookups.deferred.is_empty();
         if self.budget.lookups < LOOKUPS_PER_ITERATION && !self.budget.by_key.get(&key).is_some_and(busy) {
@@ -156,7 +162,7 @@ impl Nbd {
     ///
     /// Closing the connection that has been silent for longest removes stalled clients before merely slow
     /// ones.
-    pub(super) fn account(&mut self, cx: &mut Context, id: ConnId) {
+    pub(super) fn account_partial_write(&mut self, cx: &mut Context, id: ConnId) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         let bytes = connection.server.partial_write_bytes();
         self.budget.partial_write_bytes = self.budget.partial_write_bytes + bytes
@@ -175,7 +181,7 @@ impl Nbd {
     }
 
     /// Releases the memory and the deferred lookups of a closed connection.
-    pub(super) fn release(&mut self, id: ConnId, partial_write_bytes: usize) {
+    pub(super) fn release_budget(&mut self, id: ConnId, partial_write_bytes: usize) {
         self.budget.partial_write_bytes -= partial_write_bytes;
         self.budget.by_key.retain(|_, lookups| {
             lookups.deferred.remove(&id);

@@ -358,9 +358,9 @@ impl Nbd {
                 return true;
             };
             let mut dispatched = false;
-            while let Some(ask) = self.connections.get_mut(&id).and_then(Connection::next_query) {
+            while let Some(query) = self.connections.get_mut(&id).and_then(Connection::next_query) {
                 dispatched = true;
-                self.dispatch(cx, id, ask);
+                self.dispatch(cx, id, query);
             }
             if !progress && !dispatched {
                 break;
@@ -370,7 +370,7 @@ impl Nbd {
         if let Some(conn) = self.connections.get_mut(&id) {
             conn.receive(cx.ring, Tag::Guest(id, SocketOp::Receive));
         }
-        self.account(cx, id);
+        self.account_partial_write(cx, id);
         self.mark_dirty(id);
         progressed
     }
@@ -385,8 +385,8 @@ impl Nbd {
     }
 
     /// Dispatches one request of a protocol machine.
-    fn dispatch(&mut self, cx: &mut Context, id: ConnId, ask: Query) {
-        match ask {
+    fn dispatch(&mut self, cx: &mut Context, id: ConnId, query: Query) {
+        match query {
             Query::Export { name, .. } if let Err(refused) = self.check_grant(cx, id, &name) => {
                 self.reply_export(id, Err(refused));
             }
@@ -409,7 +409,8 @@ impl Nbd {
             }
             Query::Request { id: request, op } => {
                 self.begin_requests(cx, id);
-                let op = self.admit(cx, id, request, op).and_then(|op| self.admit_read(id, request, op));
+                let op =
+                    self.admit_lookup(cx, id, request, op).and_then(|op| self.admit_read(id, request, op));
                 if let Some(op) = op {
                     self.submit_request(cx, id, request, op);
                 }
@@ -629,7 +630,7 @@ impl Nbd {
     fn drop_connection(&mut self, cx: &mut Context, id: ConnId) {
         let Some(conn) = self.connections.remove(&id) else { return };
         self.counts.of(conn.client.is_remote()).fetch_sub(1, Ordering::Relaxed);
-        self.release(id, conn.partial_write_bytes);
+        self.release_budget(id, conn.partial_write_bytes);
         self.replies.forget(id);
         let export = conn.export;
         let deliberate = conn.server.received_disconnect();
