@@ -1,8 +1,11 @@
-//! The shard's table of drives: descriptors, claims and I/O counters.
+//! The shard's table of drives, through which every read, write, flush and discard of a store reaches its device.
 //!
-//! The state machine tracks the state of each drive and refers to it by a handle that this table assigns.
-//! When a drive fails, its descriptor and claim are released so that it can be added again without a restart.
-//! Its entry remains until then, for status reports.
+//! A shard is one event loop thread. Its state machine decides what to do with each drive, and refers to the drive by a
+//! *handle* that this table assigns for one mount. A device can be divided into *slices*, each with a store of its own.
+//! Every slice is a drive here, and this table adds the slice's offset to the store's offsets.
+//!
+//! A *claim* keeps this process from mounting a device twice. When a drive fails, its descriptor and claim are released
+//! so that it can be added again without a restart. Its entry remains until then, for status reports.
 //!
 //! The claim outlasts the drive's last write in the kernel, which could otherwise land on top of the next mount. The
 //! descriptor's lock does not suffice for that, because the device can return under another name.
@@ -33,11 +36,13 @@ use store::{IoId, IoOp, IoResult};
 struct Entry {
     /// The descriptor, or `None` after the drive has failed.
     device: Option<Fd>,
+    /// Shared by the slices of a device. It is `None` once the drive has failed and `changes_in_flight` is 0.
     claim: Option<Arc<Claim>>,
     /// The number of writes, flushes and discards that have not completed.
     changes_in_flight: usize,
     /// The byte offset of the slice on the device.
     offset: u64,
+    /// Reports this drive's failure to the other slices of its device, and to the retries of the mount.
     failure_relay: Option<Arc<FailureRelay>>,
     /// The number of slices on the device.
     slices: u8,
@@ -61,10 +66,27 @@ struct Entry {
 }
 
 impl Entry {
+    /// Releases the claim of a failed drive, unless the kernel may still change the device.
     fn release_if_drained(&mut self) {
         if self.device.is_none() && self.changes_in_flight == 0 {
             self.claim = None;
         }
+    }
+
+    /// Closes a failed drive. The operations that are in flight still complete.
+    fn close(&mut self, ring: &mut Ring<Tag>) {
+        self.discards = None;
+        self.cache_watch = None;
+        self.on_grown = None;
+        if let Some(fd) = self.device.take() {
+            ring.close(fd);
+        }
+        self.release_if_drained();
+    }
+
+    /// Returns whether a mount has succeeded, even if the drive has failed since.
+    fn was_mounted(&self) -> bool {
+        self.drive != 0
     }
 }
 
@@ -103,29 +125,27 @@ impl Drives {
         mount_id: MountId,
         on_mounted: MountCallback,
     ) -> DriveParams {
-        let replaced = |entry: &Entry| entry.id == drive.id || (entry.drive == 0 && entry.path == drive.path);
-        self.all.retain(|_, entry| entry.device.is_some() || entry.claim.is_some() || !replaced(entry));
+        self.remove_replaced_by(&drive);
         let handle = self.next;
         self.next += 1;
+
+        // A device that fails one slice's write may have lost the cached writes of all slices, so they stop together.
         if let Some(failure_relay) = &drive.failure_relay {
             let shard = shard.clone();
             failure_relay.subscribe(move |failure| shard.send(ToShard::SliceFailed { handle, failure }));
         }
+
         // Holes in a preallocated file would give up the guarantee that its writes find space.
-        let discard = self.settings.discard.filter(|_| !drive.preallocated);
-        let discards = discard.and_then(|_| {
-            DiscardThread::start(&drive, handle, shard)
-                .inspect_err(|error| tracing::warn!(%error, "cannot start a thread for discards"))
-                .ok()
-        });
-        // Without the watch, the kernel's report could become outdated unnoticed.
-        let cache_watch = (!drive.volatile_cache).then(|| CacheWatch::start(&drive)).and_then(|watch| {
-            watch.inspect_err(|error| tracing::warn!(%error, "cannot watch the drive's cache mode")).ok()
-        });
+        let discard = if drive.preallocated { None } else { self.settings.discard };
+        let discards = if discard.is_some() { start_discards(&drive, handle, shard) } else { None };
+
+        // The store may rely on the absence of a volatile cache only while a watch would notice that one is enabled.
+        let cache_watch = if drive.volatile_cache { None } else { start_cache_watch(&drive) };
         let power_loss_protected = cache::is_listed(&drive, &self.protected);
         if power_loss_protected {
             tracing::info!(path = %drive.path.display(), "drive is declared as protected against power loss");
         }
+
         // With direct I/O, FUSE leaves it to each file system whether a synchronous write is durable.
         let fua = !drive.submission_blocks;
         let params = DriveParams {
@@ -140,10 +160,12 @@ impl Drives {
             slices: drive.slices,
             settings: DeviceSettings { discard, fua, power_loss_protected, ..self.settings },
         };
+
         let fd = ring.add(drive.fd);
         if drive.submission_blocks {
             ring.offload(fd);
         }
+
         let entry = Entry {
             device: Some(fd),
             claim: drive.claim,
@@ -167,17 +189,25 @@ impl Drives {
         params
     }
 
+    /// Removes the entries of earlier mounts of `drive` that have failed.
+    fn remove_replaced_by(&mut self, drive: &Drive) {
+        self.all.retain(|_, entry| {
+            // An entry that still has its claim must stay, or the device could be mounted under its last writes.
+            let is_in_use = entry.device.is_some() || entry.claim.is_some();
+            let is_replaced = entry.id == drive.id || (!entry.was_mounted() && entry.path == drive.path);
+            is_in_use || !is_replaced
+        });
+    }
+
     /// Submits an operation. If the drive is closed, returns the failure event for the state machine instead.
     /// It also returns an event when it finds that the drive's cache has been enabled.
     pub fn io(&mut self, ring: &mut Ring<Tag>, now: Time, handle: u32, io: IoId, op: IoOp) -> Option<Event> {
         let tag = |kind, bytes| Tag::Drive { handle, io, kind, bytes, since: now };
-        let Some((entry, fd)) = self.all.get_mut(&handle).and_then(|entry| {
-            let fd = entry.device?;
-            Some((entry, fd))
-        }) else {
-            return Some(Event::Io { handle, io, result: IoResult::Failed(libc::EBADF) });
-        };
+        let fail = |errno| Some(Event::Io { handle, io, result: IoResult::Failed(errno) });
+        let Some(entry) = self.all.get_mut(&handle) else { return fail(libc::EBADF) };
+        let Some(fd) = entry.device else { return fail(libc::EBADF) };
         let is_change = !matches!(op, IoOp::Read { .. });
+
         let counts = &mut entry.counts;
         match op {
             IoOp::Read { offset, blocks } => {
@@ -188,24 +218,36 @@ impl Drives {
             }
             IoOp::Write { offset, pieces, fua } => {
                 counts.writes += 1;
-                let bytes = pieces.iter().map(|p| p.len() as u64).sum();
+                let bytes = pieces.iter().map(|piece| piece.len() as u64).sum();
                 counts.bytes_written += bytes;
-                let write = if fua { Ring::write_durably } else { Ring::write };
-                write(ring, fd, entry.offset + offset, pieces, tag(Kind::Write, bytes));
+                let device_offset = entry.offset + offset;
+                if fua {
+                    ring.write_durably(fd, device_offset, pieces, tag(Kind::Write, bytes));
+                } else {
+                    ring.write(fd, device_offset, pieces, tag(Kind::Write, bytes));
+                }
             }
             IoOp::Discard { offset, blocks } => match &entry.discards {
+                // The thread adds the slice's offset itself.
                 Some(thread) => thread.submit(io, offset, blocks),
-                None => return Some(Event::Io { handle, io, result: IoResult::Failed(libc::EOPNOTSUPP) }),
+                None => return fail(libc::EOPNOTSUPP),
             },
             IoOp::Flush => {
                 counts.flushes += 1;
                 ring.flush(fd, tag(Kind::Flush, 0));
             }
         }
-        entry.changes_in_flight += usize::from(is_change);
-        entry.cache_watch.take_if(|watch| watch.is_enabled())?;
-        tracing::warn!(path = %entry.path.display(), "the drive's volatile write cache has been enabled");
-        Some(Event::CacheEnabled { handle })
+        if is_change {
+            entry.changes_in_flight += 1;
+        }
+
+        // From now on, a completed write may sit in the drive's cache. The store must learn that once.
+        if entry.cache_watch.as_ref().is_some_and(CacheWatch::is_enabled) {
+            entry.cache_watch = None;
+            tracing::warn!(path = %entry.path.display(), "the drive's volatile write cache has been enabled");
+            return Some(Event::CacheEnabled { handle });
+        }
+        None
     }
 
     /// Counts a completed operation. `bytes` is `None` if it has failed.
@@ -240,8 +282,11 @@ impl Drives {
 
     /// Returns the event that adds `addition` to a drive. Drops `on_grown` instead if the drive has failed or is growing.
     pub fn grow(&mut self, handle: u32, addition: Addition, on_grown: GrowCallback) -> Option<Event> {
-        let entry =
-            self.all.get_mut(&handle).filter(|entry| entry.device.is_some() && entry.on_grown.is_none())?;
+        let entry = self.all.get_mut(&handle)?;
+        if entry.device.is_none() || entry.on_grown.is_some() {
+            return None;
+        }
+
         entry.on_grown = Some(on_grown);
         Some(Event::GrowDrive { handle, offset: addition.offset, length: addition.length })
     }
@@ -264,28 +309,30 @@ impl Drives {
         let drive = entry.id;
         let removed = failure == Failure::Removed;
         let io_error = failure.is_device_fault();
+
         if removed {
             tracing::warn!(%drive, path = %path.display(), "drive was removed from the cluster; releasing it");
         } else {
             tracing::error!(path = %path.display(), error = %failure, "drive failed");
         }
-        entry.failure_relay.iter().for_each(|failure_relay| failure_relay.report(&failure));
-        entry.discards = None;
-        entry.cache_watch = None;
-        entry.on_grown = None;
-        if let Some(fd) = entry.device.take() {
-            ring.close(fd);
+
+        // The report precedes the release of the claim, so that it cannot arrive during the device's next mount.
+        if let Some(failure_relay) = &entry.failure_relay {
+            failure_relay.report(&failure);
         }
-        entry.release_if_drained();
+        entry.close(ring);
         if let Some(callback) = entry.on_mounted.take() {
             callback(Err(failure));
         }
+
         if removed {
             self.all.remove(&handle);
             self.failed.remove(&drive);
             return Some(ToControl::Removed { drive });
         }
-        if entry.drive == 0 && !io_error {
+
+        // A mount that failed without a fault of the device has lost no writes, so there is nothing to record.
+        if !entry.was_mounted() && !io_error {
             return None;
         }
         self.failed.insert(drive);
@@ -304,7 +351,7 @@ impl Drives {
         self.failed.iter().copied()
     }
 
-    /// Combines the table with the state machine's `views` of the drives.
+    /// Combines the table with `views`, the state machine's descriptions of the drives.
     #[must_use]
     pub fn status(&self, views: Vec<DriveView>) -> Vec<DriveStatus> {
         let mut views: BTreeMap<u32, DriveView> = views.into_iter().map(|v| (v.handle, v)).collect();
@@ -336,6 +383,18 @@ impl Drives {
         };
         self.all.iter().map(describe).collect()
     }
+}
+
+fn start_discards(drive: &Drive, handle: u32, shard: Sender<ToShard>) -> Option<DiscardThread> {
+    DiscardThread::start(drive, handle, shard)
+        .inspect_err(|error| tracing::warn!(%error, "cannot start a thread for discards"))
+        .ok()
+}
+
+fn start_cache_watch(drive: &Drive) -> Option<CacheWatch> {
+    CacheWatch::start(drive)
+        .inspect_err(|error| tracing::warn!(%error, "cannot watch the drive's cache mode"))
+        .ok()
 }
 
 #[cfg(test)]

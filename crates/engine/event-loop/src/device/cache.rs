@@ -1,4 +1,8 @@
 //! The write cache of a mounted drive: whether the operator has declared it safe, and whether it gets enabled.
+//!
+//! Writes to a drive without a volatile cache are durable when they complete. The same holds if the operator has listed
+//! the device as protected against power loss. The shard checks both when it adds a drive, and tells the drive's store.
+//! If the cache were then enabled unnoticed, a power failure could lose writes that the store regards as durable.
 
 use super::{Drive, has_volatile_cache};
 use crate::sys;
@@ -18,6 +22,7 @@ fn device_number(metadata: &Metadata) -> Option<u64> {
     metadata.file_type().is_block_device().then(|| metadata.rdev())
 }
 
+/// Returns the device number of an open drive, or `None` if it is a file.
 fn number_of(drive: &Drive) -> io::Result<Option<u64>> {
     Ok(device_number(&File::from(drive.fd.try_clone()?).metadata()?))
 }
@@ -48,14 +53,17 @@ impl CacheWatch {
         CacheWatch::start_in("/sys".into(), sys::device_numbers(number))
     }
 
+    /// Watches the device with these major and minor `numbers`. `sys` is the root of sysfs.
     fn start_in(sys: PathBuf, numbers: (u32, u32)) -> io::Result<CacheWatch> {
         let watch = CacheWatch(Arc::default());
         let shared = Arc::downgrade(&watch.0);
         std::thread::Builder::new().name("cache-watch".into()).spawn(move || {
             while let Some(enabled) = shared.upgrade() {
                 if has_volatile_cache(&sys, numbers) {
-                    return enabled.store(true, Ordering::Relaxed);
+                    enabled.store(true, Ordering::Relaxed);
+                    return;
                 }
+                // The thread holds no strong reference while it sleeps, so the next upgrade fails if the watch is gone.
                 drop(enabled);
                 std::thread::sleep(POLL_INTERVAL);
             }

@@ -1,5 +1,8 @@
 //! Prevents one process from mounting the same drive twice.
 //!
+//! A claim also outlasts a failed drive's last write in the kernel. A new mount therefore cannot start while such a write
+//! could still land on top of it.
+//!
 //! The drive lock cannot tell this process from another one, so a second mount would wait for the lock and
 //! then report a misleading error. A drive is therefore claimed here before it is locked. Claims identify the
 //! underlying device or inode, so they also detect aliases such as symbolic links.
@@ -81,6 +84,7 @@ impl Claims {
     /// only after the node's next heartbeat.
     pub fn wait_until_released(&self, path: &Path) {
         let deadline = Instant::now() + RELEASE_TIMEOUT;
+        // A claim that succeeds here is dropped at once.
         while matches!(self.claim(path), Err(DeviceError::AlreadyClaimed { .. })) && Instant::now() < deadline
         {
             std::thread::sleep(Duration::from_millis(20));
@@ -125,9 +129,13 @@ impl Claim {
     #[must_use]
     pub fn identify(&self, drive: DriveId) -> bool {
         let mut table = locked(&self.claimed);
-        let unique = !holds(&table, drive);
-        table.entry(self.identity).and_modify(|claimed| claimed.drive = unique.then_some(drive));
-        unique
+        // Two devices hold the same drive if one is a copy of the other, or if a failed device has returned under
+        // another name while its old writes are still in flight.
+        let is_unique = !holds(&table, drive);
+        if let Some(claimed) = table.get_mut(&self.identity) {
+            claimed.drive = if is_unique { Some(drive) } else { None };
+        }
+        is_unique
     }
 }
 

@@ -1,7 +1,15 @@
-//! Divides the space that was added to a device among the slices of its drive. An ordinary drive is its own only slice.
+//! Divides the space that was added to a device among the slices of its drive.
 //!
-//! No byte may belong to two slices, so new ranges begin beyond the last byte that any slice uses. A plan depends only on
-//! the slices' present layouts, and the smallest slices get the most. A new plan therefore completes an interrupted one.
+//! A *slice* is a part of a device with a complete store of its own, and an ordinary drive is its own only slice. Slices
+//! lie side by side, so they cannot simply be extended. Each instead gets a separate range of the new space, an
+//! [`Addition`]. blockd calls [`divide`] for `blockctl drive grow`, and each store then records its range in its superblock.
+//! This module only calculates.
+//!
+//! No byte may belong to two slices, or one store would overwrite the other's data. New ranges therefore begin beyond
+//! the last byte that any slice uses.
+//!
+//! No progress is stored. The division depends only on the slices' present layouts, and the smallest slices get the most.
+//! If a crash leaves only some slices grown, the next division gives the rest to the others.
 //! See `docs/design/drives.md#growth`.
 
 use proto::DriveId;
@@ -31,7 +39,7 @@ pub struct Slice {
 /// A range of the device that one slice is to get.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Addition {
-    /// The index of the slice in the list from which the plan was made.
+    /// The index of the slice in the list that was passed to [`divide`].
     pub slice: usize,
     /// The start of the range, in bytes from the start of that slice.
     pub offset: u64,
@@ -42,11 +50,13 @@ pub struct Addition {
 /// Returns the bytes of its device that a store occupies, including its journal and metadata.
 #[must_use]
 pub fn occupied(layout: &Layout) -> u64 {
+    // `layout.pages` is the size at formatting, so the regions beyond it are earlier additions.
     let added = layout.regions.iter().filter(|region| region.start >= layout.pages);
-    (layout.pages + added.map(|region| region.end - region.start).sum::<u64>()) * BLOCK as u64
+    let added_pages: u64 = added.map(|region| region.end - region.start).sum();
+    (layout.pages + added_pages) * BLOCK as u64
 }
 
-/// Returns the byte offset on the device from which on no slice uses anything.
+/// Returns the byte offset on the device just past the last byte that any slice uses.
 #[must_use]
 pub fn end(slices: &[Slice]) -> u64 {
     let end = |slice: &Slice| slice.offset + slice.layout.end().max(slice.layout.pages * BLOCK as u64);
@@ -60,24 +70,38 @@ pub fn end(slices: &[Slice]) -> u64 {
 pub fn divide(slices: &[Slice], size: u64) -> Vec<Addition> {
     let mut start = end(slices).next_multiple_of(ALIGNMENT);
     let free = size.saturating_sub(start);
-    let mut takers = Vec::from_iter(slices.iter().map(|slice| occupied(&slice.layout)).enumerate());
-    takers.sort_by_key(|(_, bytes)| *bytes);
-    // The size that all takers will have. The largest drops out if it would gain too little.
+
+    let recipient = |(index, slice): (usize, &Slice)| Recipient { index, occupied: occupied(&slice.layout) };
+    let mut recipients = Vec::from_iter(slices.iter().enumerate().map(recipient));
+    recipients.sort_by_key(|recipient| recipient.occupied);
+
+    // Find the size that all recipients will have. The largest drops out as long as it would gain too little.
     let target = loop {
-        let Some(&(_, largest)) = takers.last() else { return Vec::new() };
-        let target = (free + takers.iter().map(|(_, bytes)| bytes).sum::<u64>()) / takers.len() as u64;
-        if target >= largest + ADDITION_MIN {
+        let Some(largest) = recipients.last() else { return Vec::new() };
+        let total = free + recipients.iter().map(|recipient| recipient.occupied).sum::<u64>();
+        let target = total / recipients.len() as u64;
+        if target >= largest.occupied + ADDITION_MIN {
             break target;
         }
-        takers.pop();
+        recipients.pop();
     };
+
+    // Lay out the ranges one after the other.
     let mut additions = Vec::new();
-    for (slice, bytes) in takers {
-        let length = (target - bytes) / ALIGNMENT * ALIGNMENT;
-        additions.push(Addition { slice, offset: start - slices[slice].offset, length });
+    for Recipient { index, occupied } in recipients {
+        let length = (target - occupied) / ALIGNMENT * ALIGNMENT;
+        additions.push(Addition { slice: index, offset: start - slices[index].offset, length });
         start += length;
     }
+    debug_assert!(start <= size, "the lengths are rounded down, so their sum fits into the free space");
     additions
+}
+
+/// A slice that may get a part of the free space.
+struct Recipient {
+    index: usize,
+    /// Its present size in bytes.
+    occupied: u64,
 }
 
 #[cfg(test)]

@@ -1,5 +1,8 @@
 //! Opening and locking the block devices and files that serve as drives.
 //!
+//! blockd calls [`open`] before it mounts a drive, and its offline tools do so before they format or inspect one. A device
+//! can be divided into *slices*, each with a store of its own, so a [`Drive`] may also describe a part of a device.
+//!
 //! Drives are opened with `O_DIRECT`. The lock (`O_EXCL` for a device, `flock` for a file) is taken on the
 //! same descriptor that io_uring uses. If the process is killed, the kernel therefore holds the lock until
 //! the last in-flight write has finished, and a new process cannot race with those writes.
@@ -110,41 +113,24 @@ pub fn open(path: &Path, access: Access, wait: Duration) -> Result<Drive, Device
     if !kind.is_block_device() && !kind.is_file() {
         return Err(DeviceError::UnsupportedType(path.into()));
     }
+
+    // A block device is locked by opening it, and a file afterwards.
     let locked = access != Access::ReadOnlyShared;
     let exclusive = if kind.is_block_device() && locked { libc::O_EXCL } else { 0 };
-    let in_use = || DeviceError::InUse { path: path.into(), waited: wait };
-    let deadline = Instant::now() + wait;
-    let file = loop {
-        let opened = OpenOptions::new()
-            .read(true)
-            .write(access == Access::ReadWrite)
-            .custom_flags(libc::O_DIRECT | exclusive)
-            .open(path);
-        match opened {
-            Ok(f) => break f,
-            Err(e) if e.raw_os_error() == Some(libc::EBUSY) => {
-                if Instant::now() >= deadline {
-                    return Err(in_use());
-                }
-                std::thread::sleep(Duration::from_millis(20));
-            }
-            Err(e) if e.raw_os_error() == Some(libc::EINVAL) => {
-                return Err(DeviceError::NoDirectIo(path.into()));
-            }
-            Err(e) => return Err(failed(e)),
-        }
-    };
+    let file = open_when_free(path, access, libc::O_DIRECT | exclusive, wait)?;
     if kind.is_file() && locked && !os::files::lock(&file, wait).map_err(failed)? {
-        return Err(in_use());
+        return Err(DeviceError::InUse { path: path.into(), waited: wait });
     }
+
     let meta = file.metadata().map_err(failed)?;
     let is_device = meta.file_type().is_block_device();
     let size = if is_device { sys::device_size(&file).map_err(failed)? } else { meta.len() };
-    let sys = Path::new("/sys");
+    let sysfs = Path::new("/sys");
     let numbers = sys::device_numbers(if is_device { meta.rdev() } else { meta.dev() });
-    let volatile_cache = !is_device || has_volatile_cache(sys, numbers);
+    let volatile_cache = !is_device || has_volatile_cache(sysfs, numbers);
     let submission_blocks = !is_device && sys::is_on_fuse(&file).unwrap_or(false);
     let size = size / BLOCK as u64 * BLOCK as u64;
+
     Ok(Drive {
         fd: file.into(),
         path: path.into(),
@@ -160,8 +146,27 @@ pub fn open(path: &Path, access: Access, wait: Duration) -> Result<Drive, Device
         slices: 1,
         id: DriveId(0),
         failed: false,
-        disk: disk_number(sys, numbers),
+        disk: disk_number(sysfs, numbers),
     })
+}
+
+/// Opens `path` with `flags`, and retries for up to `wait` while another process has the device open exclusively.
+fn open_when_free(path: &Path, access: Access, flags: i32, wait: Duration) -> Result<File, DeviceError> {
+    let deadline = Instant::now() + wait;
+    loop {
+        let opened =
+            OpenOptions::new().read(true).write(access == Access::ReadWrite).custom_flags(flags).open(path);
+        let error = match opened {
+            Ok(file) => return Ok(file),
+            Err(error) => error,
+        };
+        match error.raw_os_error() {
+            Some(libc::EBUSY) if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(20)),
+            Some(libc::EBUSY) => return Err(DeviceError::InUse { path: path.into(), waited: wait }),
+            Some(libc::EINVAL) => return Err(DeviceError::NoDirectIo(path.into())),
+            _ => return Err(DeviceError::Io { path: path.into(), source: error }),
+        }
+    }
 }
 
 /// Returns the current size in bytes of the device or file at `path`, without opening it.
@@ -205,7 +210,9 @@ pub fn create_file(path: &Path, size: u64, preallocate: bool) -> io::Result<()> 
         sys::allocate(&file, size)?;
     }
     file.sync_all()?;
-    if let Some(folder) = path.parent().filter(|f| !f.as_os_str().is_empty()) {
+
+    // The file's name is durable only once its directory has been synced too.
+    if let Some(folder) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
         File::open(folder)?.sync_all()?;
     }
     Ok(())

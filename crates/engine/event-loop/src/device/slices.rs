@@ -1,5 +1,9 @@
 //! Drives with several slices: equal ranges of one device, each a complete store that any shard can serve.
 //!
+//! One NVMe drive is faster than one shard, which is one event loop thread. blockd therefore calls [`split`] when it mounts
+//! a device, and treats each slice as a drive. Slice *i* has the drive's id plus *i*. Reports for operators [`fold`] the
+//! slices into one drive again.
+//!
 //! The slices share the device's lock and claim, which are released when the last one is closed. They are mounted
 //! together and fail together. See `docs/design/drives.md#slices`.
 
@@ -45,9 +49,12 @@ fn nvme_count(size: u64, cores: usize) -> u8 {
 /// Fails if the descriptor cannot be duplicated.
 pub fn split(device: Drive, superblock: &Superblock) -> io::Result<Vec<Drive>> {
     let Some(own) = superblock.slice else { return Ok(vec![Drive { id: superblock.drive, ..device }]) };
+
+    // All slices were formatted with the same size, which growth does not change, and lie side by side.
     let size = superblock.layout.pages * BLOCK as u64;
     let whole = superblock.drive.whole(|_| true);
     let failure_relay = Arc::new(FailureRelay::default());
+
     let slice = |index: u8| {
         Ok(Drive {
             fd: device.fd.try_clone()?,
@@ -68,6 +75,7 @@ pub fn split(device: Drive, superblock: &Superblock) -> io::Result<Vec<Drive>> {
 /// Folds each slice among `items` into the item of its drive with `merge`. The other items keep their order.
 pub fn fold<T>(items: Vec<T>, id: impl Fn(&T) -> DriveId, merge: impl Fn(&mut T, T)) -> Vec<T> {
     let all = BTreeSet::from_iter(items.iter().map(&id));
+    // An id alone does not show whether it is a slice's. It counts as one only if its drive is among the items.
     let whole = |item: &T| id(item).whole(|whole| all.contains(&whole));
     let (mut drives, slices): (Vec<T>, Vec<T>) = items.into_iter().partition(|item| whole(item) == id(item));
     for slice in slices {
@@ -138,17 +146,27 @@ impl FailureRelay {
     /// Calls `stop` when a slice fails, or now if one has failed already. It must not block.
     pub fn subscribe(&self, stop: impl Fn(Failure) + Send + 'static) {
         let mut subscribers = self.locked();
-        subscribers.failure.iter().cloned().for_each(&stop);
+        if let Some(failure) = &subscribers.failure {
+            stop(failure.clone());
+        }
         subscribers.all.push(Box::new(stop));
     }
 
     /// Notifies all slices of the first failure, and of a removal that follows it.
     pub fn report(&self, failure: &Failure) {
         let mut subscribers = self.locked();
-        let is_news = |known: &Failure| *failure == Failure::Removed && known != failure;
-        if subscribers.failure.as_ref().is_none_or(is_news) {
-            subscribers.failure = Some(failure.clone());
-            subscribers.all.iter().for_each(|stop| stop(failure.clone()));
+        // Each slice that is stopped reports that failure again, which must not start another round.
+        let is_news = match &subscribers.failure {
+            None => true,
+            Some(known) => *failure == Failure::Removed && *known != Failure::Removed,
+        };
+        if !is_news {
+            return;
+        }
+
+        subscribers.failure = Some(failure.clone());
+        for stop in &subscribers.all {
+            stop(failure.clone());
         }
     }
 }
