@@ -1,5 +1,8 @@
 //! The identity by which a client is recognized when it connects again.
 //!
+//! blockd keeps a record of the state in which each client has last seen its volume. A guest that returns to a volume that
+//! has changed behind it then gets errors, instead of corrupting the volume with its outdated caches.
+//!
 //! Each kind of export adds a variant to [`ClientId`] and a function that derives it from a new connection. An
 //! identity must survive a restart of blockd, and should change when the guest loses its caches. Sharing one identity
 //! among several guests is safe, but gives a new guest the errors that were meant for an old one.
@@ -76,6 +79,7 @@ impl ClientId {
 
     /// Returns whether a client that has lost its connection may still want its disk.
     pub(super) fn may_return(&self, current_boot: &str) -> bool {
+        // A process that has exited keeps its entry in `/proc` until its parent has waited for it.
         let is_zombie = self.status().is_some_and(|status| status.contains("\nState:\tZ"));
         self.presence(current_boot) != Presence::Gone && !is_zombie
     }
@@ -86,6 +90,7 @@ impl ClientId {
         std::fs::read_to_string(format!("/proc/{pid}/status")).ok()
     }
 
+    /// Returns whether the client still exists. Only `Gone` is a proof that it cannot return with its caches.
     pub(super) fn presence(&self, current_boot: &str) -> Presence {
         match self {
             ClientId::Process { boot, .. }
@@ -97,6 +102,7 @@ impl ClientId {
             }
             ClientId::Process { pid, start, .. } => match start_time(*pid) {
                 Ok(found) if found == Some(*start) => Presence::Running,
+                // The process has exited, and another one may have its id.
                 Ok(_) => Presence::Gone,
                 Err(_) => Presence::Unknown,
             },

@@ -1,14 +1,28 @@
 //! Remembers which client has used which volume, so that a client that reconnects is not taken for a new guest.
 //!
-//! A guest caches data, so it must not continue on a volume that has changed behind it. The state machine decides
-//! that from a [`ResumePoint`]. [`Clients`] keeps that point for each [`ClientId`] and export name, for all kinds of
-//! export. The control thread stores the records in the state directory. See
-//! `docs/design/attaching.md#recognizing-a-guest`.
+//! A guest caches data, so it must not continue on a volume that has changed behind it. Suppose that blockd is down, a guest
+//! on another host writes to the volume, and the first guest's QEMU then reconnects. In NBD, that QEMU looks exactly like one
+//! that has just started. [`Clients`] therefore keeps a *record* for each [`ClientId`] and export name, with the state of
+//! the volume that the client has seen ([`ResumePoint`]). The node's state machine decides from that point whether the
+//! client may continue.
+//!
+//! The exports of all shards update the records when a client opens or closes a volume, and the control thread stores them
+//! in the state directory. See `docs/design/attaching.md#recognizing-a-guest`.
+//!
+//! # Terms
+//!
+//! - A *fenced* client may not continue. It is admitted, but all its requests fail.
+//! - A *plain volume* is opened by its name alone, and not as `VOLUME@SNAPSHOT` or `VOLUME:TICKET`. A *ticket* is a secret
+//!   number that reserves a volume for one owner.
+//! - A *lost* guest has no connection and may still be running, and blockd cannot see its exit. An example is a guest on
+//!   another host whose TCP connection has broken.
+//! - An identity is *shared* if several programs can have it, such as all programs of one user on a remote host.
 //!
 //! # Invariants
 //!
-//! - A client can do I/O only once its record is durable ([`Clients::is_durable`]).
-//! - A record that is [`ResumePoint::Fenced`] stays so until it is removed.
+//! - A client can do I/O only once its record is durable ([`Clients::is_durable`]). After a crash, it would otherwise pass
+//!   for a new guest.
+//! - A record that is [`ResumePoint::Fenced`] stays so until it is removed, so reconnecting does not lift a fence.
 //! - A record with a connection is never removed.
 //! - The record of a lost guest neither expires nor ends with another program's close ([`Clients::set_lost`]).
 
@@ -116,10 +130,12 @@ impl Record {
         if !key.purpose.is_expected_back() {
             return self.connections > 0;
         }
+
         let client = &key.client;
-        let is_prompt =
+        let returns_promptly =
             matches!(client, ClientId::Mapping { .. }) || (client.is_remote() && self.disk.read_only);
-        !(self.has_left || (is_prompt && self.disconnected_secs > PROMPT_RETURN_SECS))
+        let is_overdue = returns_promptly && self.disconnected_secs > PROMPT_RETURN_SECS;
+        !self.has_left && !is_overdue
     }
 }
 
@@ -128,12 +144,15 @@ impl Record {
 pub struct Clients {
     boot: String,
     records: BTreeMap<Key, Record>,
-    /// The number of changes to the records, and how many of them the latest save and the latest successful save
-    /// included.
+    /// The number of changes to the records so far.
     changes: u64,
+    /// The value of `changes` when the latest save began.
     submitted: u64,
+    /// The value of `changes` when the latest successful save began.
     saved: u64,
+    /// Whether a save is in progress.
     saving: bool,
+    /// When to look for clients that are gone, and to retry a failed save.
     check_at: Option<Time>,
 }
 
@@ -145,6 +164,7 @@ impl Clients {
     pub fn load(text: &str, boot: [u8; 16]) -> serde_json::Result<Clients> {
         let mut records: BTreeMap<Key, Record> =
             text.lines().map(serde_json::from_str::<(Key, Record)>).collect::<Result<_, _>>()?;
+        // The restart has broken every connection, and the guests behind them may still be running.
         for (key, record) in &mut records {
             record.is_lost = key.can_be_lost() && !record.has_left;
         }
@@ -186,17 +206,30 @@ impl Clients {
         });
         record.connections += 1;
         record.shard = shard;
-        self.changes += u64::from(std::mem::take(&mut record.disconnected_secs) > 0);
-        self.changes += u64::from(std::mem::take(&mut record.has_left));
+
+        // These two fields are stored, so resetting them needs a save.
+        if record.disconnected_secs > 0 {
+            record.disconnected_secs = 0;
+            self.changes += 1;
+        }
+        if record.has_left {
+            record.has_left = false;
+            self.changes += 1;
+        }
+
         self.advance(key, disk.point);
     }
 
     /// Records a new point for a connected client.
     pub fn advance(&mut self, key: &Key, point: ResumePoint) {
-        if let Some(Record { disk, .. }) = self.records.get_mut(key)
-            && ![point, ResumePoint::Fenced].contains(&disk.point)
-        {
-            disk.point = point;
+        let Some(record) = self.records.get_mut(key) else { return };
+        // A fence is final. The client's next flush would otherwise succeed although its earlier writes may be gone.
+        if record.disk.point == ResumePoint::Fenced {
+            return;
+        }
+
+        if record.disk.point != point {
+            record.disk.point = point;
             self.changes += 1;
         }
     }
@@ -209,9 +242,14 @@ impl Clients {
         if record.connections > 0 {
             return;
         }
-        let closed = closed && !(record.is_lost && key.client.is_shared());
-        // No I/O has been done under a record that is not durable.
-        if closed || record.created_by > self.saved {
+
+        // The close may come from `qemu-img info` on the host of a lost guest. Removing the record would then let that
+        // guest return as a new one.
+        let may_be_other_program = record.is_lost && key.client.is_shared();
+        let guest_has_ended = closed && !may_be_other_program;
+        // No I/O has been done under a record that is not durable, so there is nothing to protect.
+        let is_unused = record.created_by > self.saved;
+        if guest_has_ended || is_unused {
             self.records.remove(key);
             self.changes += 1;
         } else {
@@ -222,11 +260,17 @@ impl Clients {
 
     /// Records that the client, and not blockd, has ended a connection. Call it after [`Clients::disconnect`].
     pub fn note_left(&mut self, key: &Key) {
-        if let Some(record) = self.records.get_mut(key).filter(|record| record.connections == 0) {
-            record.is_lost &= key.client.is_shared();
-            record.has_left = !record.is_lost;
-            self.changes += 1;
+        let Some(record) = self.records.get_mut(key) else { return };
+        if record.connections > 0 {
+            return;
         }
+
+        // With a shared identity, the program that has left need not be the lost guest.
+        if !key.client.is_shared() {
+            record.is_lost = false;
+        }
+        record.has_left = !record.is_lost;
+        self.changes += 1;
     }
 
     /// Records whether a guest may still be running after its connection has broken. Call it before
@@ -237,11 +281,12 @@ impl Clients {
     /// A fenced local guest with a shared identity stays lost until [`Clients::forget_lost`]. Another container could
     /// otherwise lift its fence. For remote guests, the administrator has accepted that risk.
     pub fn set_lost(&mut self, key: &Key, is_lost: bool) {
-        if let Some(record) = self.records.get_mut(key) {
-            let keeps_fence =
-                record.disk.point == ResumePoint::Fenced && key.client.is_shared() && !key.client.is_remote();
-            record.is_lost = (is_lost && key.can_be_lost()) || (record.is_lost && keeps_fence);
-        }
+        let Some(record) = self.records.get_mut(key) else { return };
+        let keeps_fence =
+            record.disk.point == ResumePoint::Fenced && key.client.is_shared() && !key.client.is_remote();
+        let becomes_lost = is_lost && key.can_be_lost();
+        let stays_lost = record.is_lost && keeps_fence;
+        record.is_lost = becomes_lost || stays_lost;
     }
 
     /// Forgets the lost guests of `volume`, which an administrator has declared dead, and returns their number. A record
@@ -249,15 +294,19 @@ impl Clients {
     pub fn forget_lost(&mut self, volume: &str) -> u32 {
         let mut count = 0_u32;
         self.records.retain(|key, record| {
-            let was_lost = key.volume == volume && std::mem::take(&mut record.is_lost);
-            count += u32::from(was_lost);
-            !was_lost || record.connections > 0
+            if key.volume != volume || !record.is_lost {
+                return true;
+            }
+            record.is_lost = false;
+            count += 1;
+            record.connections > 0
         });
         self.changes += u64::from(count);
         count
     }
 
-    /// Returns what the clients have open. A view comes with its client if that has yet to reconnect.
+    /// Returns the volumes and snapshots that the clients have open. metad checks them before it destroys data. Each comes
+    /// with its client if that has yet to reconnect.
     fn views(&self) -> Vec<(OpenView, Option<ClientId>)> {
         let view = |(key, record): (&Key, &Record)| {
             let view = match record.disk.point {
@@ -267,21 +316,30 @@ impl Clients {
                 ResumePoint::Snapshot { branch, generation, .. } => OpenView::Snapshot(branch, generation),
                 ResumePoint::Fenced => return None,
             };
-            record.keeps_in_use(key).then(|| (view, (record.connections == 0).then(|| key.client.clone())))
+            if !record.keeps_in_use(key) {
+                return None;
+            }
+            let absent_client = if record.connections == 0 { Some(key.client.clone()) } else { None };
+            Some((view, absent_client))
         };
         self.records.iter().filter_map(view).collect()
     }
 
     /// Returns false if `key` is a further plain volume of a client that has left too many unclosed.
+    ///
+    /// The open is then refused. Forgetting an older record instead could let an outdated guest return as a new one.
     #[must_use]
     pub fn has_room_for(&self, key: &Key) -> bool {
-        !key.is_plain_volume()
-            || self.records.contains_key(key)
-            || self.disconnected(&key.client).filter(|(key, _)| key.is_plain_volume()).count()
-                < DISCONNECTED_MAX
+        if !key.is_plain_volume() || self.records.contains_key(key) {
+            return true;
+        }
+        let unclosed = self.disconnected(&key.client).filter(|(key, _)| key.is_plain_volume()).count();
+        unclosed < DISCONNECTED_MAX
     }
 
+    /// Returns the client's records that have no connection.
     fn disconnected(&self, client: &ClientId) -> impl Iterator<Item = (&Key, &Record)> {
+        // The keys are sorted by client, and no name is less than the empty one.
         let first = Key::of_guest(client.clone(), String::new());
         let own = self.records.range(first..).take_while(move |(key, _)| key.client == *client);
         own.filter(|(_, record)| record.connections == 0)
@@ -321,6 +379,7 @@ impl Clients {
         if self.next_wake() > now {
             return;
         }
+
         let before = self.records.len();
         self.records.retain(|key, record| {
             if record.connections > 0 {
@@ -330,13 +389,19 @@ impl Clients {
             match key.client.presence(&self.boot) {
                 Presence::Running => true,
                 Presence::Gone => false,
+                // A lost guest can stay idle for any length of time, and must still be recognized afterwards.
                 Presence::Unknown => record.is_lost || record.disconnected_secs <= UNKNOWN_EXPIRY_SECS,
             }
         });
-        let failed = !self.saving && self.saved < self.submitted;
-        self.changes += u64::from(failed || self.records.len() < before);
-        let waiting = self.records.values().any(|record| record.connections == 0);
-        self.check_at = waiting.then(|| now + Span::secs(CHECK_INTERVAL_SECS));
+
+        // Counting a change causes a save.
+        let save_has_failed = !self.saving && self.saved < self.submitted;
+        if save_has_failed || self.records.len() < before {
+            self.changes += 1;
+        }
+
+        let has_disconnected = self.records.values().any(|record| record.connections == 0);
+        self.check_at = if has_disconnected { Some(now + Span::secs(CHECK_INTERVAL_SECS)) } else { None };
     }
 
     /// Returns the new content of [`FILE`] if the records have changed and no save is in progress.
@@ -345,6 +410,7 @@ impl Clients {
         if self.saving || self.submitted == self.changes {
             return None;
         }
+
         self.saving = true;
         self.submitted = self.changes;
         let line = |entry| serde_json::to_string(&entry).expect("a record is representable in JSON") + "\n";

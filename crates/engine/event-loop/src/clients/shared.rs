@@ -1,7 +1,8 @@
-//! A shard's access to the records, which all shards of the process share.
+//! A shard's access to the client records, which all shards (event loop threads) of the process have in common.
 //!
-//! The records are locked when an export opens, closes or changes its session. The calls that the event loop makes in
-//! every iteration take no lock unless this shard has changed something.
+//! A record holds the state in which a client has last seen a volume, so that an outdated guest is recognized when it
+//! reconnects. The records are locked when an export opens, closes or changes its session. The calls that the event loop
+//! makes in every iteration take no lock unless this shard has changed something.
 
 use super::{Clients, Disk, Key};
 use proto::Time;
@@ -45,25 +46,25 @@ impl SharedClients {
         self.locked()
     }
 
-    /// See [`Clients::boot`].
+    /// Returns the kernel's boot id in hexadecimal.
     #[must_use]
     pub fn boot(&self) -> &str {
         &self.boot
     }
 
-    /// See [`Clients::get`].
+    /// Returns the disk as the client knows it, or `None` if it is a new guest.
     #[must_use]
     pub fn get(&self, key: &Key) -> Option<Disk> {
         self.locked().get(key)
     }
 
-    /// See [`Clients::has_room_for`].
+    /// Returns false if the client has left too many volumes unclosed to open this one.
     #[must_use]
     pub fn has_room_for(&self, key: &Key) -> bool {
         self.locked().has_room_for(key)
     }
 
-    /// See [`Clients::fenced_on`].
+    /// Returns the shard on which the client still has a connection, if it is fenced, so that all its requests fail.
     #[must_use]
     pub fn fenced_on(&self, key: &Key) -> Option<u8> {
         self.locked().fenced_on(key)
@@ -73,7 +74,7 @@ impl SharedClients {
     #[must_use]
     pub fn get_durable(&self, key: &Key) -> Option<Disk> {
         let clients = self.locked();
-        clients.get(key).filter(|_| clients.is_durable(key))
+        if clients.is_durable(key) { clients.get(key) } else { None }
     }
 
     /// Returns what is open in the clients that are connected or are expected to reconnect. It reads `/proc`, but not
@@ -97,7 +98,7 @@ impl SharedClients {
             .collect()
     }
 
-    /// See [`Clients::is_idle`].
+    /// Returns whether no save is in progress or due.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.locked().is_idle()
@@ -109,18 +110,20 @@ impl SharedClients {
         self.next_wake
     }
 
-    /// See [`Clients::maintain`].
+    /// Removes the records of clients that are gone and retries a failed save, if that is due.
     pub fn maintain(&mut self, now: Time) {
         if self.next_wake <= now {
             self.change().maintain(now);
         }
     }
 
-    /// See [`Clients::begin_save`]. If another shard is saving, that shard saves this one's changes next.
+    /// Returns the text to store if a save is due. If another shard is saving, that shard saves this one's changes next.
     pub fn begin_save(&mut self) -> Option<String> {
-        if !std::mem::take(&mut self.has_changed) {
+        if !self.has_changed {
             return None;
         }
+        self.has_changed = false;
+
         let mut clients = self.all.lock().unwrap_or_else(PoisonError::into_inner);
         self.next_wake = clients.next_wake();
         clients.begin_save()

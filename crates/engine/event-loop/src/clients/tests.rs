@@ -1,3 +1,5 @@
+//! Tests of the client records. They call [`Clients`] directly, and pass in the time and the results of saves.
+
 use super::*;
 use proto::{BranchId, Epoch, Generation};
 use std::os::unix::net::UnixStream;
