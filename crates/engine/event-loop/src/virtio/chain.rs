@@ -1,5 +1,9 @@
 //! Reads a descriptor chain, and treats its buffers as two streams of bytes.
 //!
+//! A virtio request is a chain of *descriptors*, each of which names a buffer in guest memory. The buffers that the device
+//! reads come first, followed by those that it writes. A queue calls [`walk`] for each request, with the index of the first
+//! descriptor, the *head*. The guest is not trusted, so every index, length and address is checked.
+//!
 //! A driver may split a request over descriptors in any way, so descriptor boundaries have no meaning. The chain is
 //! walked here because `virtio-queue` ends a malformed chain silently, and cannot start at a given head, which the
 //! resubmission after a crash needs.
@@ -44,7 +48,9 @@ impl Buffers {
         let taken = Buffer { address: first.address, len: first.len.min(max) };
         first.address += taken.len as u64;
         first.len -= taken.len;
-        self.next += usize::from(first.len == 0);
+        if first.len == 0 {
+            self.next += 1;
+        }
         self.len -= taken.len;
         Ok(taken)
     }
@@ -109,7 +115,9 @@ pub(crate) fn walk(
         let descriptor: Descriptor = memory.read_object(at.ok_or(Fault::Address)?)?;
         let address = descriptor.addr().0;
         let len = descriptor.len();
+        // `Buffers` relies on the end of a buffer not to overflow.
         address.checked_add(len.into()).ok_or(Fault::Address)?;
+
         if descriptor.refers_to_indirect_table() {
             if is_indirect || descriptor.has_next() || len == 0 || !len.is_multiple_of(DESCRIPTOR_BYTES) {
                 return Err(Fault::IndirectTable);
@@ -119,6 +127,7 @@ pub(crate) fn walk(
             is_indirect = true;
             continue;
         }
+
         if len > 0 {
             let buffers = match descriptor.is_write_only() {
                 true => &mut *writable,

@@ -1,5 +1,8 @@
 //! Records the requests in flight in memory that the hypervisor keeps, so that they survive a crash of the device.
 //!
+//! A queue identifies a request by its *head*, the index of its first descriptor. It calls [`Tracker::begin`] when it takes a
+//! request, and *publishes* a finished one in the guest's used ring. After a restart, [`Tracker::recover`] returns the rest.
+//!
 //! Requests complete out of order, so the used ring alone does not show which of them are unfinished. The layout is that
 //! of "Inflight I/O tracking" in QEMU's vhost-user specification, with batches of one request. A later version of
 //! blockd takes over the region during an upgrade, so the layout must not change.
@@ -103,6 +106,8 @@ impl Tracker {
         self.store(USED_INDEX, used_index);
         self.store(DESCRIPTOR_COUNT, self.size);
         self.store(VERSION, 1_u16);
+
+        // The sequence numbers restore the order in which the requests were taken.
         let heads = (0..self.size).filter(|head| self.load::<u8>(entry(*head) + IN_FLIGHT) != 0);
         let mut unfinished =
             Vec::from_iter(heads.map(|head| (self.load::<u64>(entry(head) + SEQUENCE), head)));
@@ -111,6 +116,7 @@ impl Tracker {
         unfinished.into_iter().map(|(_, head)| head).collect()
     }
 
+    /// Marks a request as in flight. The flag is stored last, so that a marked request always has its sequence number.
     pub fn begin(&mut self, head: u16) {
         self.sequence = self.sequence.wrapping_add(1);
         self.store(entry(head) + SEQUENCE, self.sequence);

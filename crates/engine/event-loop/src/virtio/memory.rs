@@ -1,4 +1,8 @@
 //! Guest memory, and the log of the pages that the device has written during a live migration.
+//!
+//! The hypervisor shares the guest's memory as files, which the thread of its vhost-user connection maps. The queues read
+//! requests and write results only through [`Memory`], which checks each address. An access also fails, instead of ending
+//! the process with SIGBUS, if the hypervisor has shrunk a file. A live migration copies each logged page again.
 
 use crate::shared_memory::{Guard, Mapping};
 use crate::virtio::fault::Fault;
@@ -113,7 +117,11 @@ impl Memory {
 
     /// Logs a range. This must follow the write, or the hypervisor could copy the old contents and clear the bit.
     pub(crate) fn mark_dirty(&self, address: u64, len: u64) {
-        let Some(log) = self.log.as_ref().filter(|_| self.logging && len > 0) else { return };
+        let Some(log) = &self.log else { return };
+        if !self.logging || len == 0 {
+            return;
+        }
+
         // After a fault the next access fails, so no request completes whose data is missing from the log.
         self.guard.access(std::slice::from_ref(log), || {
             for page in address / LOG_PAGE..=address.saturating_add(len - 1) / LOG_PAGE {

@@ -1,6 +1,6 @@
 //! The virtio-blk device model: it turns the requests in a guest's virtqueues into operations on a volume.
 //!
-//! The crate accesses guest memory but makes no other I/O, so that it can be fuzzed. The vhost-user protocol and the
+//! The module accesses guest memory but makes no other I/O, so that it can be fuzzed. The vhost-user protocol and the
 //! notifications are in `export::vhost_user`. The formats are those of the
 //! [virtio 1.2 specification](https://docs.oasis-open.org/virtio/virtio/v1.2/virtio-v1.2.html), sections 2.7 (split
 //! virtqueues) and 5.2 (block devices). Start reading at [`Queue`].

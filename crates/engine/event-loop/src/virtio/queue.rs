@@ -1,13 +1,17 @@
-//! One running virtqueue.
+//! One running virtqueue, from which a vhost-user-blk device takes a guest's requests.
 //!
-//! Without inflight tracking, the used index is all that survives a restart of blockd. Such a queue therefore publishes
-//! its requests in their original order, so that exactly those from that index on are unfinished.
+//! The guest's *driver* puts the *head* of each request, the index of its first descriptor, into the *available ring*. The
+//! device *publishes* a finished request by putting its head into the *used ring*.
+//!
+//! Unfinished requests must survive a restart of blockd. With *inflight tracking*, a tracker marks them in memory that the
+//! hypervisor keeps. Without it, the used index is all that survives. Such a queue therefore publishes its requests in their
+//! original order, so that exactly those from that index on are unfinished.
 
 use crate::virtio::chain::{self, Buffers, QUEUE_SIZE_MAX, Table};
 use crate::virtio::fault::Fault;
 use crate::virtio::inflight::Tracker;
 use crate::virtio::memory::Layout;
-use crate::virtio::request::Status;
+use crate::virtio::request::{Decoded, Status};
 use crate::virtio::{Disk, Inflight, Memory, Request};
 use replication::{GuestError, GuestOp, GuestReply};
 use std::collections::VecDeque;
@@ -55,33 +59,34 @@ impl Queue {
         base: u16,
         inflight: Option<(&Inflight, u16)>,
     ) -> Result<Queue, Fault> {
-        let build = || {
-            let mut ring = virtio_queue::Queue::new(QUEUE_SIZE_MAX)?;
-            ring.try_set_size(layout.size)?;
-            ring.try_set_desc_table_address(GuestAddress(layout.descriptors))?;
-            ring.try_set_avail_ring_address(GuestAddress(layout.available))?;
-            ring.try_set_used_ring_address(GuestAddress(layout.used)).map(|()| ring)
-        };
-        let mut ring = build().map_err(|_| Fault::Layout)?;
+        let mut ring = build_ring(layout).map_err(|_| Fault::Layout)?;
         ring.set_event_idx(disk.has_event_index());
         ring.set_ready(true);
         if !memory.access(|guest| ring.is_valid(guest))? {
             return Err(Fault::Address);
         }
         let used = memory.access(|guest| ring.used_idx(guest, Ordering::Acquire))?.map_err(ring_fault)?.0;
-        let tracker = inflight
-            .map(|(region, index)| region.tracker(&memory.guard, index, layout.size).ok_or(Fault::Layout));
-        let mut tracker = tracker.transpose()?;
-        let recovered = tracker.as_mut().map(|tracker| tracker.recover(used));
-        // Every request that was ever taken is either in the used ring or unfinished.
-        let taken =
-            |heads: &Vec<u16>| used.wrapping_add(u16::try_from(heads.len()).expect("at most the size"));
-        ring.set_next_avail(recovered.as_ref().map_or(base, taken));
+
+        let mut tracker = match inflight {
+            Some((region, index)) => {
+                Some(region.tracker(&memory.guard, index, layout.size).ok_or(Fault::Layout)?)
+            }
+            None => None,
+        };
+        let mut recovered = Vec::new();
+        let mut next_available = base;
+        if let Some(tracker) = &mut tracker {
+            recovered = tracker.recover(used);
+            // Every request that was ever taken is either in the used ring or unfinished.
+            next_available = used.wrapping_add(u16::try_from(recovered.len()).expect("at most the size"));
+        }
+        ring.set_next_avail(next_available);
         ring.set_next_used(used);
+
         Ok(Queue {
             ring,
             tracker,
-            recovered: recovered.unwrap_or_default().into(),
+            recovered: recovered.into(),
             unpublished: VecDeque::new(),
             in_flight: 0,
             descriptors_read: 0,
@@ -101,16 +106,21 @@ impl Queue {
         self.descriptors_read += chain::walk(memory, table, head, &mut self.input, &mut output)? as u64;
         let status_address = output.pop_byte().ok_or(Fault::NoStatus)?;
         let mut request = Request { head, output, status_address, position: self.reserve_position()? };
+
         let capacity = request.output.len();
-        match request.decode(memory, disk, &mut self.input) {
-            Ok(op) => {
+        let status = match request.decode(memory, disk, &mut self.input) {
+            Ok(Decoded::Submit(op)) => {
                 self.in_flight += 1;
-                Ok(Next::Operation(request, op))
+                return Ok(Next::Operation(request, op));
             }
-            Err(status) => self.publish(memory, request, capacity, status).map(|()| Next::Completed),
-        }
+            Ok(Decoded::Done) => Status::Ok,
+            Err(status) => status,
+        };
+        self.publish(memory, request, capacity, status)?;
+        Ok(Next::Completed)
     }
 
+    /// Returns the position in the used ring for the next request. Without a tracker, it also reserves that position.
     fn reserve_position(&mut self) -> Result<u16, Fault> {
         let waiting = u16::try_from(self.unpublished.len()).ok().filter(|count| *count < self.ring.size());
         let position = self.ring.next_used().wrapping_add(waiting.ok_or(Fault::AvailableIndex)?);
@@ -120,6 +130,7 @@ impl Queue {
         Ok(position)
     }
 
+    /// Takes the head of the next request, and marks it as in flight.
     fn next_head(&mut self, memory: &Memory) -> Result<Option<u16>, Fault> {
         if let Some(head) = self.recovered.pop_front() {
             return Ok(Some(head));
@@ -137,12 +148,16 @@ impl Queue {
             self.log_used_ring(memory);
             head = pop(&mut self.ring)?;
         }
-        match (head, &mut self.tracker) {
-            (Some(head), _) if head >= self.ring.size() => return Err(Fault::DescriptorIndex),
-            (Some(head), Some(tracker)) => tracker.begin(head),
-            _ => {}
+        let Some(head) = head else { return Ok(None) };
+
+        // The guest has chosen the head, and the tracker has entries only for valid ones.
+        if head >= self.ring.size() {
+            return Err(Fault::DescriptorIndex);
         }
-        Ok(head)
+        if let Some(tracker) = &mut self.tracker {
+            tracker.begin(head);
+        }
+        Ok(Some(head))
     }
 
     /// Writes the result of a request that [`Queue::take`] has returned, and hands it back to the driver.
@@ -179,9 +194,11 @@ impl Queue {
         if self.tracker.is_some() {
             return self.add_used(memory, head, written);
         }
+
         // The used ring can fail halfway through an update, after which the positions no longer match.
         let index = usize::from(position.wrapping_sub(self.ring.next_used()));
         *self.unpublished.get_mut(index).ok_or(Fault::Address)? = Some((head, written));
+        // A request that has finished early waits for all older ones.
         while let Some(&Some((head, written))) = self.unpublished.front() {
             self.add_used(memory, head, written)?;
             self.unpublished.pop_front();
@@ -190,13 +207,19 @@ impl Queue {
     }
 
     fn add_used(&mut self, memory: &Memory, head: u16, written: u32) -> Result<(), Fault> {
-        self.tracker.iter().for_each(|tracker| tracker.publishing(head));
+        // The tracker's two steps let the next process tell whether a crash came before or after the update of the ring.
+        if let Some(tracker) = &self.tracker {
+            tracker.publishing(head);
+        }
         memory.access(|guest| self.ring.add_used(guest, head, written))?.map_err(ring_fault)?;
-        self.tracker.iter().for_each(|tracker| tracker.published(head, self.ring.next_used()));
+        if let Some(tracker) = &self.tracker {
+            tracker.published(head, self.ring.next_used());
+        }
         self.log_used_ring(memory);
         Ok(())
     }
 
+    /// Marks the used ring as changed, so that a live migration copies it again.
     fn log_used_ring(&self, memory: &Memory) {
         // Two 16-bit fields, the entries, and the 16-bit event index.
         memory.mark_dirty(self.ring.used_ring(), 4 + 8 * u64::from(self.ring.size()) + 2);
@@ -230,6 +253,15 @@ impl Queue {
     pub fn descriptors_read(&self) -> u64 {
         self.descriptors_read
     }
+}
+
+fn build_ring(layout: Layout) -> Result<virtio_queue::Queue, virtio_queue::Error> {
+    let mut ring = virtio_queue::Queue::new(QUEUE_SIZE_MAX)?;
+    ring.try_set_size(layout.size)?;
+    ring.try_set_desc_table_address(GuestAddress(layout.descriptors))?;
+    ring.try_set_avail_ring_address(GuestAddress(layout.available))?;
+    ring.try_set_used_ring_address(GuestAddress(layout.used))?;
+    Ok(ring)
 }
 
 fn ring_fault(error: virtio_queue::Error) -> Fault {

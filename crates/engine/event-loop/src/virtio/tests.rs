@@ -1,3 +1,5 @@
+//! Tests of the virtio-blk device model. A [`Driver`] plays the guest, and the tests complete the requests themselves.
+
 use crate::virtio::driver::{Descriptor, Driver, INDIRECT, NEXT, WRITE};
 use crate::virtio::fault::Fault;
 use crate::virtio::{Disk, Inflight, Memory, Next, Queue, Request};
