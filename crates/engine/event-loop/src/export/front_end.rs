@@ -1,4 +1,8 @@
 //! The interface between the hub and the front ends.
+//!
+//! A *front end* speaks one of the guests' protocols: NBD, vhost-user-blk, or that of kernel block devices. It opens
+//! *exports*, each one client's use of a volume or snapshot, and submits requests through the [`Hub`] in its [`Context`].
+//! The event loop reports what then happens to an export through the trait `FrontEnd`.
 
 use crate::clients::Disk;
 use crate::export::hub::{Hub, Refusal};

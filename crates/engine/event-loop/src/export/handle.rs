@@ -1,4 +1,7 @@
-//! Lets other threads call a shard's exports.
+//! Lets other threads call a shard's exports, which are its clients' open volumes.
+//!
+//! A shard is one event loop thread, and no lock protects its exports. Another thread, such as that of a vhost-user
+//! connection, therefore posts a function to the shard's mailbox, and gets the result through a channel.
 
 use crate::export::Exports;
 use crate::mailbox::Sender;
@@ -18,9 +21,10 @@ impl Handle {
         function: impl FnOnce(&mut Exports, &mut Ring<Tag>) -> T + Send + 'static,
     ) -> oneshot::Receiver<T> {
         let (sender, receiver) = oneshot::channel();
-        // Sending the result fails only if the caller has stopped waiting.
         self.0.send(ToShard::Exports(Box::new(move |exports, ring| {
-            drop(sender.send(function(exports, ring)))
+            let result = function(exports, ring);
+            // Sending fails only if the caller has stopped waiting.
+            let _ = sender.send(result);
         })));
         receiver
     }

@@ -1,4 +1,13 @@
-//! What all front ends share: the open exports, the clients' records, the tickets of requests, and the statistics.
+//! The state that all front ends have in common: the open exports, the clients' records, the requests in flight, and the
+//! statistics.
+//!
+//! A *front end* speaks a guest's protocol, such as NBD. It calls the hub to open an *export*, which is one client's use of
+//! a volume or snapshot, and to submit requests. The hub queues events for the node's state machine, and the event loop
+//! passes the resulting effects back. Each shard, which is one event loop thread, has a hub of its own.
+//!
+//! A client's *record* holds the state in which it has last seen the volume. A client with a record *resumes* instead of
+//! opening the volume anew. If the volume has changed behind it, its export is *broken* and the client is *fenced*: it
+//! stays connected, but all its requests fail. A guest is *lost* if it may still be running without a connection.
 //!
 //! # Invariants
 //!
@@ -6,7 +15,8 @@
 //!   each disconnect and can drop that client's queued requests.
 //! - When an export closes, its requests that the [`Throttle`] holds follow the close to the state machine, which
 //!   fails them. They therefore never reach the volume.
-//! - A front end learns that an export is ready only once its client's record in [`SharedClients`] is durable.
+//! - A front end learns that an export is ready only once its client's record in [`SharedClients`] is durable. After a
+//!   crash, the client could otherwise pass for a new guest, and continue with outdated caches.
 
 use super::routes::{MOVES_MAX, Routes};
 use super::statistics::{Series, SeriesId, Statistics, volume_name};
@@ -56,6 +66,15 @@ struct Export {
     has_written: bool,
     /// Whether a possible successor of this client has begun to write to the volume.
     is_overtaken: bool,
+}
+
+/// How a client's use of an export has ended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Ending {
+    /// The client has closed the volume deliberately. If it opens the volume again, it is a new guest.
+    Closed,
+    /// The export has ended in any other way, so the client may return with its caches.
+    Interrupted,
 }
 
 /// A guest request that the state machine has not completed yet.
@@ -143,9 +162,10 @@ impl Hub {
         let point = self.records.get(key).map(|disk| disk.point);
         // A fenced client may have just closed its old connection in order to start over. Only the shard of that
         // connection is sure to see the close before the new open.
-        let shard = match self.records.fenced_on(key).filter(|_| moves == 0) {
-            Some(shard) => Some(shard).filter(|shard| *shard != self.routes.shard.index),
-            None => self.routes.redirect(&key.volume, point, moves),
+        let shard = match self.records.fenced_on(key) {
+            Some(shard) if moves == 0 && shard == self.routes.shard.index => None,
+            Some(shard) if moves == 0 => Some(shard),
+            _ => self.routes.redirect(&key.volume, point, moves),
         };
         match shard {
             Some(shard) => Err(Refusal::new(&self.node, &key.volume, ExportError::OtherShard(shard))),
@@ -165,14 +185,18 @@ impl Hub {
                 key.volume, self.node
             )));
         }
+
         let export = ExportId(self.next_export);
         self.next_export += 1;
+
+        // For a client with a record, the state machine checks that the volume has not changed behind it.
         let known = self.records.get(&key);
         let volume = key.volume.clone();
         self.events.push_back(match known {
             Some(disk) => Event::ResumeExport { export, volume, from: disk.point },
             None => Event::OpenExport { export, volume },
         });
+
         let phase = Phase::Opening(known);
         let entry = Export {
             key,
@@ -191,12 +215,12 @@ impl Hub {
         Ok(export)
     }
 
-    /// Gives up an export in any phase. `deliberate` means that its client has closed the volume, instead of losing
-    /// its connection. The client's requests in flight still complete.
-    pub(super) fn release(&mut self, export: ExportId, deliberate: bool) {
+    /// Gives up an export in any phase. The client's requests in flight still complete.
+    pub(super) fn release(&mut self, export: ExportId, ending: Ending) {
         match self.exports.get_mut(&export) {
+            // `record_client` closes the export when the state machine has answered.
             Some(entry) if matches!(entry.phase, Phase::Opening(_)) => entry.owner = None,
-            Some(_) => self.close(export, deliberate),
+            Some(_) => self.close(export, ending),
             None => {}
         }
     }
@@ -215,24 +239,33 @@ impl Hub {
         }
     }
 
-    /// Assigns a ticket to a request and queues it for the state machine as soon as the volume's limits allow.
+    /// Assigns a [`Ticket`], which identifies a request until it completes. The request is queued for the state machine as
+    /// soon as the volume's limits allow.
     pub(super) fn submit(&mut self, export: ExportId, requester: Requester, op: GuestOp) {
         self.requests += 1;
         let bytes =
             if let GuestOp::Read { len, .. } | GuestOp::Write { len, .. } = op { len as usize } else { 0 };
+
+        let mut series = None;
+        let mut limited = None;
         let mut is_first_write = false;
-        let (series, limited) = self.exports.get_mut(&export).map_or((None, None), |entry| {
-            is_first_write = op.writes() && !std::mem::replace(&mut entry.has_written, true);
+        if let Some(entry) = self.exports.get_mut(&export) {
+            if op.writes() && !entry.has_written {
+                entry.has_written = true;
+                is_first_write = true;
+            }
             entry.in_flight += 1;
             entry.in_flight_bytes += bytes;
-            (entry.series, entry.limited)
-        });
+            series = entry.series;
+            limited = entry.limited;
+        }
         if is_first_write {
             self.overtake_others(export);
         }
         if let Some(series) = series {
             self.statistics[series].in_flight += 1;
         }
+
         let kind = Kind::of(&op);
         let key = self.tickets.insert(Pending {
             export,
@@ -244,6 +277,7 @@ impl Hub {
             series,
         });
         let mut request = GuestRequest { ticket: Ticket(key as u64), op };
+
         if let Some(source) = limited
             && let Some(cost) = throttle::cost(&request.op)
         {
@@ -256,18 +290,25 @@ impl Hub {
         self.events.push_back(Event::Guest { export, request });
     }
 
-    /// Marks the remote clients that `writer` may have replaced. A later export that has not written is spared, because
-    /// it may be the target of a live migration.
+    /// Marks the remote clients that `writer`, which has just sent its first write, may have replaced.
+    ///
+    /// Over TCP, a dead client looks alive while the network stalls. Its delayed write could arrive after its successor
+    /// has written the same blocks, and undo that. The front end therefore accepts no more writes from a marked export.
     fn overtake_others(&mut self, writer: ExportId) {
         let Some(volume) = self.info(writer).filter(|info| !info.read_only).map(|info| info.volume) else {
             return;
         };
         for (id, other) in &mut self.exports {
-            other.is_overtaken |= *id != writer
-                && (id.0 < writer.0 || other.has_written)
+            // An export that was opened later and has not written may be the target of a live migration.
+            let may_be_predecessor = id.0 < writer.0 || (*id != writer && other.has_written);
+            // The death of a local client is visible on its socket, and `VOLUME:TICKET` is fenced by its ticket.
+            if may_be_predecessor
                 && other.key.client.is_remote()
                 && other.key.is_plain_volume()
-                && matches!(&other.phase, Phase::Open(info) if info.volume == volume);
+                && matches!(&other.phase, Phase::Open(info) if info.volume == volume)
+            {
+                other.is_overtaken = true;
+            }
         }
     }
 
@@ -281,7 +322,7 @@ impl Hub {
         self.exports.get(&export).is_some_and(|entry| matches!(entry.key.client, ClientId::Mapping { .. }))
     }
 
-    /// Returns whether an export may submit another request without exceeding its share of memory.
+    /// Returns whether an export may submit another request without exceeding its allowance of memory.
     pub(super) fn has_credit(&self, export: ExportId) -> bool {
         let below = |entry: &Export| {
             entry.in_flight < EXPORT_CREDIT_REQUESTS && entry.in_flight_bytes < EXPORT_CREDIT_BYTES
@@ -331,6 +372,7 @@ impl Hub {
         self.submit_released();
     }
 
+    /// Decides whether an open export's requests must pass the throttle, and notes the limits in its statistics.
     fn look_up_limits(&mut self, export: ExportId) {
         let Some(Export { phase: Phase::Open(info), series, limited, key, .. }) =
             self.exports.get_mut(&export)
@@ -338,11 +380,8 @@ impl Hub {
             return;
         };
         let limits = self.throttle.limits(info.volume);
-        *limited = (limits.is_limited() && key.purpose.is_throttled()).then_some(Source {
-            volume: info.volume,
-            export,
-            is_snapshot: info.read_only,
-        });
+        let source = Source { volume: info.volume, export, is_snapshot: info.read_only };
+        *limited = if limits.is_limited() && key.purpose.is_throttled() { Some(source) } else { None };
         if let Some(series) = *series {
             self.statistics[series].limits = limits;
         }
@@ -369,7 +408,9 @@ impl Hub {
 
     /// Submits the held requests of an export that is closed or broken, so that the state machine fails them.
     fn withdraw(&mut self, source: Option<Source>) {
-        source.into_iter().for_each(|source| self.throttle.withdraw(source));
+        if let Some(source) = source {
+            self.throttle.withdraw(source);
+        }
         self.submit_released();
     }
 
@@ -398,6 +439,7 @@ impl Hub {
         self.exports.get(&export)?.owner
     }
 
+    /// Handles a successful open. The client is notified later if its record is not durable yet.
     pub(super) fn opened(&mut self, export: ExportId, info: ExportInfo) -> Option<Opened> {
         let disk = Disk { point: info.point, size: info.geometry.size, read_only: info.read_only };
         self.record_client(export, Phase::Open(Box::new(info)), disk)
@@ -406,28 +448,36 @@ impl Hub {
     /// Ends the opening phase of an export.
     fn record_client(&mut self, export: ExportId, phase: Phase, disk: Disk) -> Option<Opened> {
         let entry = self.exports.get_mut(&export)?;
+        // The client has disconnected during the open.
         if entry.owner.is_none() {
-            self.close(export, false);
+            self.close(export, Ending::Interrupted);
             return None;
         }
+
         // A client that resumes may use a name that the volume no longer has.
         let name = if let Phase::Open(info) = &phase { &info.name } else { &entry.key.volume };
-        entry.series.get_or_insert_with(|| self.statistics.open(self.now, volume_name(name)));
-        if matches!(phase, Phase::Open(_)) && entry.route.is_none() {
-            self.routes.opened(entry.route.insert(volume_name(name).into()));
+        if entry.series.is_none() {
+            entry.series = Some(self.statistics.open(self.now, volume_name(name)));
         }
+        if matches!(phase, Phase::Open(_)) && entry.route.is_none() {
+            self.routes.opened(volume_name(name));
+            entry.route = Some(volume_name(name).into());
+        }
+
         entry.phase = phase;
         self.records.change().connect(&entry.key, disk, self.routes.shard.index);
         self.look_up_limits(export);
         self.ready_if_recorded(export)
     }
 
+    /// Returns the outcome of an open if the client's record is durable. Otherwise the export waits for the next save.
     fn ready_if_recorded(&mut self, export: ExportId) -> Option<Opened> {
         let Export { key, phase, owner, .. } = self.exports.get(&export)?;
         let Some(mut disk) = self.records.get_durable(key) else {
             self.unrecorded.push(export);
             return None;
         };
+        // The record has the size of the client's first open, and the volume may have grown since.
         if let Phase::Open(info) = phase {
             disk = Disk { point: info.point, size: info.geometry.size, read_only: info.read_only };
         }
@@ -437,23 +487,31 @@ impl Hub {
     /// Handles the result of any shard's [`ToControl::SaveClients`]. After an error, the clients that are not recorded are
     /// refused, because the next process would take them for new guests.
     pub(super) fn records_saved(&mut self, result: &Result<(), String>) -> Vec<Opened> {
-        let waiting = std::mem::take(&mut self.unrecorded);
-        let outcome = |export| {
-            let Err(error) = result else { return self.ready_if_recorded(export) };
-            let message = format!(
-                "cannot open volume \"{}\" on host {}: cannot record the client in {error}. Make sure that \
-                 blockd's state directory is writable and has free space",
-                self.name(export)?,
-                self.node
-            );
-            let owner = self.owner(export)?;
-            self.close(export, false);
-            Some((owner, Err(message.into())))
-        };
-        waiting.into_iter().filter_map(outcome).collect()
+        let mut outcomes = Vec::new();
+        for export in std::mem::take(&mut self.unrecorded) {
+            let outcome = match result {
+                Ok(()) => self.ready_if_recorded(export),
+                Err(error) => self.refuse_unrecorded(export, error),
+            };
+            outcomes.extend(outcome);
+        }
+        outcomes
     }
 
-    /// See [`Clients::forget_lost`](crate::clients::Clients::forget_lost).
+    /// Closes an export whose client's record could not be saved.
+    fn refuse_unrecorded(&mut self, export: ExportId, error: &str) -> Option<Opened> {
+        let message = format!(
+            "cannot open volume \"{}\" on host {}: cannot record the client in {error}. Make sure that \
+             blockd's state directory is writable and has free space",
+            self.name(export)?,
+            self.node
+        );
+        let owner = self.owner(export)?;
+        self.close(export, Ending::Interrupted);
+        Some((owner, Err(message.into())))
+    }
+
+    /// Forgets the lost guests of `volume`, which an administrator has declared dead, and returns their number.
     pub fn forget_lost(&mut self, volume: &str) -> u32 {
         self.records.change().forget_lost(volume)
     }
@@ -482,7 +540,7 @@ impl Hub {
     }
 
     pub(super) fn closed(&mut self, export: ExportId) -> Option<Owner> {
-        let entry = self.remove(export, false)?;
+        let entry = self.remove(export, Ending::Interrupted)?;
         tracing::warn!(volume = entry.key.volume, "export closed: this host no longer serves the volume");
         self.withdraw(entry.limited);
         entry.owner
@@ -499,6 +557,8 @@ impl Hub {
              fail until it closes the volume or exits. If a new client fails too, see `blockctl volume detach \
              --lost-guests`"
         );
+
+        // The record keeps the fence, so that the client cannot lift it by reconnecting.
         self.records.change().advance(&entry.key, ResumePoint::Fenced);
         match entry.phase {
             Phase::Opening(Some(disk)) => {
@@ -536,6 +596,7 @@ impl Hub {
         pending
     }
 
+    /// Removes an export from the table, the statistics and the routes, without touching its client's record.
     fn take(&mut self, export: ExportId) -> Option<Export> {
         let entry = self.exports.remove(&export)?;
         if let Some(series) = entry.series {
@@ -547,27 +608,36 @@ impl Hub {
         Some(entry)
     }
 
-    fn remove(&mut self, export: ExportId, deliberate: bool) -> Option<Export> {
+    /// Removes an export, and notes in its client's record how the connection has ended.
+    fn remove(&mut self, export: ExportId, ending: Ending) -> Option<Export> {
         let entry = self.take(export)?;
-        if !matches!(entry.phase, Phase::Opening(_)) {
-            let mut records = self.records.change();
-            let may_return = self.draining || entry.is_expected_back;
-            if may_return && !deliberate {
-                records.set_lost(&entry.key, true);
-            } else if entry.has_written {
-                // A writer is the guest itself or has replaced it.
-                records.set_lost(&entry.key, false);
-            }
-            records.disconnect(self.now, &entry.key, deliberate);
-            if !may_return {
-                records.note_left(&entry.key);
-            }
+        // The record counts a connection only from the end of the opening phase.
+        if matches!(entry.phase, Phase::Opening(_)) {
+            return Some(entry);
+        }
+
+        let mut records = self.records.change();
+        let is_closed = ending == Ending::Closed;
+        // In these cases, blockd or the network may have ended the connection under a running guest.
+        let may_return = self.draining || entry.is_expected_back;
+        if may_return && !is_closed {
+            records.set_lost(&entry.key, true);
+        } else if entry.has_written {
+            // A writer is the guest itself or has replaced it, whereas a reader may be a tool beside a lost guest.
+            records.set_lost(&entry.key, false);
+        }
+
+        records.disconnect(self.now, &entry.key, is_closed);
+        if !may_return {
+            records.note_left(&entry.key);
         }
         Some(entry)
     }
 
-    fn close(&mut self, export: ExportId, deliberate: bool) {
-        let source = self.remove(export, deliberate).and_then(|entry| entry.limited);
+    /// Removes an export, and tells the state machine.
+    fn close(&mut self, export: ExportId, ending: Ending) {
+        let source = self.remove(export, ending).and_then(|entry| entry.limited);
+        // The close must precede the held requests. A dead client's write could otherwise undo one of its successor.
         self.events.push_back(Event::CloseExport { export });
         self.withdraw(source);
     }

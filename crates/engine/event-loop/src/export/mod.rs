@@ -1,5 +1,9 @@
 //! The node's exports: the glue between the guests' protocols and the node's state machine.
 //!
+//! An *export* is one client's use of a volume or snapshot. A *shard* is one event loop thread. Its loop calls
+//! [`Exports::begin_iteration`], [`Exports::resume`] and [`Exports::flush`] in every iteration. A client's *record* holds the
+//! state in which it has last seen its volume. If that has changed behind it, the export is *broken* and all requests fail.
+//!
 //! Three front ends speak the protocols: [`nbd`], [`vhost_user`] for virtual machines, and [`mapping`] for kernel block
 //! devices. They make no decisions about volumes. Each opens volumes and submits requests through the [`Hub`], and
 //! [`Exports`] routes the state machine's effects back to it.
@@ -28,7 +32,7 @@ use crate::export::requester::{Protocol, Requester};
 use crate::ring::Ring;
 use crate::ring::tag::{ConnId, Tag};
 use crate::to_control::ToControl;
-use hub::Opened;
+use hub::{Ending, Opened};
 use mapping::Mappings;
 use node::{ExportError, ExportInfo};
 use proto::qos::LimitsUpdate;
@@ -142,8 +146,9 @@ impl Exports {
         let cx = &mut Context { hub: &mut self.hub, ring };
         self.vhost_user.flush(cx);
         let progressed = self.nbd.flush(cx);
-        let text = self.hub.records.begin_save();
-        self.hub.to_control.extend(text.map(|text| ToControl::SaveClients { text }));
+        if let Some(text) = self.hub.records.begin_save() {
+            self.hub.to_control.push(ToControl::SaveClients { text });
+        }
         progressed
     }
 
@@ -160,6 +165,7 @@ impl Exports {
         self.nbd.is_flushed() && self.hub.records.is_idle()
     }
 
+    /// Tells each client's front end how its open has ended.
     fn notify(&mut self, ring: &mut Ring<Tag>, outcomes: impl IntoIterator<Item = Opened>) {
         for ((protocol, client), result) in outcomes {
             let (front_end, mut cx) = self.front_end(ring, protocol);
@@ -169,16 +175,19 @@ impl Exports {
 
     /// Handles [`node::Effect::ExportOpened`].
     pub fn opened(&mut self, ring: &mut Ring<Tag>, export: ExportId, info: ExportInfo) {
+        // The client was admitted by a name, which may have passed to another volume since.
         if let Some((protocol, client)) = self.hub.owner(export) {
             let (front_end, mut cx) = self.front_end(ring, protocol);
             if !front_end.permit(&mut cx, client, &info) {
-                cx.hub.release(export, false);
+                cx.hub.release(export, Ending::Interrupted);
             }
         }
+
         // The new client may succeed one whose death is not known yet, and whose unread writes would undo newer ones.
         let cx = &Context { hub: &mut self.hub, ring };
         self.nbd.supersede_dead(cx, info.volume);
         self.vhost_user.supersede_dead(cx, info.volume);
+
         let outcome = self.hub.opened(export, info);
         self.notify(ring, outcome);
     }
@@ -186,6 +195,7 @@ impl Exports {
     /// Handles the response to [`ToControl::SaveClients`].
     pub fn records_saved(&mut self, ring: &mut Ring<Tag>, result: &Result<(), String>) {
         self.hub.records.change().finish_save(self.hub.now, result.is_ok());
+
         // The save may have included the records of the other shards' clients.
         let ShardId { index, count } = self.hub.routes.shard;
         for sibling in (0..count).filter(|sibling| *sibling != index) {
@@ -208,6 +218,7 @@ impl Exports {
         self.to_siblings.drain(..).chain(moves)
     }
 
+    /// Ends the opens that have waited for a save of the records.
     fn admit_recorded(&mut self, ring: &mut Ring<Tag>, result: &Result<(), String>) {
         let outcomes = self.hub.records_saved(result);
         self.notify(ring, outcomes);
@@ -267,11 +278,12 @@ impl Exports {
         result: Result<GuestReply, GuestError>,
     ) {
         let pending = self.hub.complete(now, ticket, result.is_ok());
+
         // During shutdown, the request stays unanswered. The client repeats it for the next process, and its guest sees
         // a pause instead of an error. At any other time the error must be reported, because another guest may have
         // used the volume.
         let abandoned = self.hub.draining && matches!(result, Err(GuestError::SessionClosed));
-        let result = (!abandoned).then_some(result);
+        let result = if abandoned { None } else { Some(result) };
         match (pending.requester, result) {
             (Requester::Nbd(request), result) => self.nbd.complete(&request, pending.since, result),
             (Requester::VhostUser { device, queue, request }, Some(result)) => {

@@ -1,4 +1,7 @@
 //! Identifies the client that owns an export or has sent a request.
+//!
+//! An *export* is one client's use of a volume or snapshot. The hub stores these values when a front end (NBD, vhost-user-blk
+//! or kernel devices) opens an export or submits a request, and uses them to route the result back.
 
 use crate::ring::tag::ConnId;
 use nbd::RequestId;
@@ -18,8 +21,16 @@ pub(super) type Owner = (Protocol, u64);
 /// Where the result of a request must go.
 pub(super) enum Requester {
     Nbd(Request),
-    VhostUser { device: u64, queue: u8, request: crate::virtio::Request },
-    Ublk { mapping: u64, tag: u16 },
+    VhostUser {
+        device: u64,
+        queue: u8,
+        request: crate::virtio::Request,
+    },
+    /// The request with the kernel's `tag` on the ublk device that has the id `mapping`.
+    Ublk {
+        mapping: u64,
+        tag: u16,
+    },
 }
 
 /// An NBD request that the state machine has not completed yet.

@@ -1,5 +1,8 @@
 //! Finds the shard on which a client should open a volume.
 //!
+//! A *shard* is one event loop thread. A *branch* is the line of history to which a volume's name points, and its id
+//! determines its shard. The hub asks [`Routes::redirect`] before it opens a volume.
+//!
 //! Every client starts on shard 0, but a volume is served by the shard that owns its branch. The state machine refuses
 //! a client on any other shard and names the right one, for which it usually has to ask metad. The guesses here save
 //! that request, so that a further client of an attached volume can connect while metad has no leader. A wrong guess
@@ -65,6 +68,7 @@ impl Routes {
         let owner = |branch| Some(ShardId::index_of(branch, self.shard.count));
         let shard = match point {
             Some(ResumePoint::Volume { branch, .. }) => owner(branch),
+            // The previous arm is no guess, and therefore also applies after a move. The following ones are guesses.
             _ if moves > 0 => None,
             Some(ResumePoint::Snapshot { branch, .. }) => owner(branch),
             Some(ResumePoint::Fenced) | None => self.locked().get(volume_name(name)).map(|found| found.shard),

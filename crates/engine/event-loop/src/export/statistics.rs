@@ -1,5 +1,8 @@
 //! The statistics of the guests' requests, by volume.
 //!
+//! The hub counts each request in the *series* of its volume, and the metrics page shows the series. An *export* is one
+//! client's use of a volume or snapshot.
+//!
 //! All exports of a volume share one series, which they find by name when they open and by index afterwards. A series
 //! outlives its exports for a while. Its counters therefore continue when a client reconnects, and the last requests
 //! of a client are still scraped and reported.
@@ -76,13 +79,15 @@ impl Statistics {
         }
     }
 
+    /// Removes the unused series that are too old or too many.
     fn expire(&mut self, now: Time) {
         let unused = self.all.iter().filter(|(_, series)| series.exports == 0 && series.in_flight == 0);
         let mut unused: Vec<_> = unused.map(|(index, series)| (series.last_closed, index)).collect();
         unused.sort_unstable();
         for (newer, (closed, index)) in unused.into_iter().rev().enumerate() {
             if newer >= CLOSED_MAX || closed + RETENTION <= now {
-                self.by_name.remove(&self.all.remove(index).volume);
+                let series = self.all.remove(index);
+                self.by_name.remove(&series.volume);
             }
         }
     }
@@ -91,7 +96,9 @@ impl Statistics {
     pub fn snapshot(&mut self, now: Time, in_flight: impl Iterator<Item = (SeriesId, Time)>) -> Vec<Series> {
         self.expire(now);
         let mut oldest = vec![now; self.all.capacity()];
-        in_flight.for_each(|(SeriesId(index), since)| oldest[index] = oldest[index].min(since));
+        for (SeriesId(index), since) in in_flight {
+            oldest[index] = oldest[index].min(since);
+        }
         let copy =
             |index: &usize| Series { oldest_request: now.since(oldest[*index]), ..self.all[*index].clone() };
         self.by_name.values().map(copy).collect()

@@ -1,12 +1,15 @@
 //! The front end for kernel block devices.
 //!
+//! blockd's control thread opens and closes mappings for `blockd-map`, on the *shard* (event loop thread) that serves the
+//! volume. A device is *fenced* if the volume has changed behind it. Its page cache is then outdated, and all requests fail.
+//!
 //! A *mapping* keeps a volume open for one kernel device, and reports its size and whether it is fenced. The privileged
 //! `blockd-map` process creates the device. With ublk, the requests arrive here. With kernel NBD and FUSE, they arrive
 //! on an NBD connection that has the same [`ClientId`] as the mapping.
 
 mod ublk;
 
-use super::hub::Refusal;
+use super::hub::{Ending, Refusal};
 use crate::clients::{ClientId, Disk, Key};
 use crate::export::front_end::{Context, FrontEnd};
 use crate::export::requester::Protocol;
@@ -79,7 +82,7 @@ impl Mappings {
     /// Closes a mapping for good. The requests of its ublk device fail from now on, including those in flight.
     pub fn close(&mut self, cx: &mut Context, id: u64) {
         if let Some(mapping) = self.open.remove(&id) {
-            cx.hub.release(mapping.export, true);
+            cx.hub.release(mapping.export, Ending::Closed);
         }
         if let Some(device) = self.devices.get_mut(&id) {
             device.revoke(cx.ring);
@@ -95,9 +98,13 @@ impl Mappings {
             self.open.get(&id).filter(|mapping| matches!(*mapping.state.borrow(), State::Open { .. }));
         let export = mapping.ok_or_else(|| io::Error::other("its volume is not open"))?.export;
         match self.devices.get(&id) {
+            // The call was repeated.
             Some(device) if device.serves(export, index) => {}
             Some(_) => return Err(io::Error::other("the mapping's previous device has not stopped yet")),
-            None => drop(self.devices.insert(id, Ublk::open(cx.ring, id, export, index, depth)?)),
+            None => {
+                let device = Ublk::open(cx.ring, id, export, index, depth)?;
+                self.devices.insert(id, device);
+            }
         }
         Ok(())
     }
@@ -108,7 +115,8 @@ impl Mappings {
         match result {
             Ok(()) => device.start_request(cx, tag),
             Err(errno) => {
-                if device.retire(cx.ring, tag, errno) {
+                let was_last_tag = device.retire(cx.ring, tag, errno);
+                if was_last_tag {
                     self.devices.remove(&id);
                 }
             }
@@ -128,6 +136,7 @@ impl Mappings {
         }
     }
 
+    /// Lets `change` modify the size and the fence of an open mapping, and notifies its watchers.
     fn update(&mut self, id: u64, change: impl FnOnce(&mut u64, &mut bool)) {
         if let Some(mapping) = self.open.get(&id) {
             mapping.state.send_modify(|state| {
@@ -144,15 +153,16 @@ impl FrontEnd for Mappings {
         match result {
             Ok(Disk { size, read_only, point }) => {
                 let fenced = point == node::ResumePoint::Fenced;
-                self.open
-                    .get(&id)
-                    .map(|mapping| mapping.state.send_replace(State::Open { size, read_only, fenced }))
+                if let Some(mapping) = self.open.get(&id) {
+                    mapping.state.send_replace(State::Open { size, read_only, fenced });
+                }
             }
-            Err(refusal) => self
-                .open
-                .remove(&id)
-                .map(|mapping| mapping.state.send_replace(State::after(refusal, mapping.moves))),
-        };
+            Err(refusal) => {
+                if let Some(mapping) = self.open.remove(&id) {
+                    mapping.state.send_replace(State::after(refusal, mapping.moves));
+                }
+            }
+        }
     }
 
     fn resized(&mut self, id: u64, new_size: u64) {

@@ -1,5 +1,8 @@
 //! Serves the requests of one ublk device. The constants are from `linux/ublk_cmd.h`.
 //!
+//! ublk is the kernel's interface for block devices that a process implements. The device's *mapping* keeps the volume open
+//! as an *export*. The event loop calls `start_request` when a command completes, and `complete` with the volume's result.
+//!
 //! The device has one queue with a fixed number of *tags*. For each tag, a command waits in the ring until the kernel
 //! has a request. The next command commits the result and waits again. Data is copied by reading and writing the
 //! character device (`UBLK_F_USER_COPY`), so the kernel never holds a pointer into this process.
@@ -12,7 +15,7 @@ use crate::ring::tag::Tag;
 use crate::ring::{Errno, Fd, Ring, UblkCommand};
 use proto::ExportId;
 use proto::limits::{REQUEST_MAX, SECTOR};
-use replication::{GuestError, GuestOp, GuestReply};
+use replication::{GuestError, GuestOp, GuestReply, ReadPiece};
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -70,6 +73,7 @@ impl Ublk {
         let descriptors =
             MmapRegion::build(Some(file), len, libc::PROT_READ, libc::MAP_SHARED | libc::MAP_POPULATE);
         let descriptors = descriptors.map_err(io::Error::other)?;
+
         let fd = ring.add(device.try_clone()?.into());
         for tag in 0..depth {
             ring.ublk(fd, UblkCommand { tag, commit: None }, Tag::Ublk { mapping, tag });
@@ -91,11 +95,14 @@ impl Ublk {
         self.export == Some(export) && self.index == index
     }
 
+    /// Submits the request that the kernel has placed in the descriptor of `tag`.
     pub fn start_request(&mut self, cx: &mut Context, tag: u16) {
         let Some(export) = self.export else { return self.commit(cx.ring, tag, -libc::EIO) };
+        // During a shutdown, the request stays uncommitted, so that the kernel issues it to the next process.
         if cx.hub.draining {
             return;
         }
+
         match self.decode(tag) {
             Ok(op) => {
                 let transferred =
@@ -107,11 +114,13 @@ impl Ublk {
         }
     }
 
+    /// Reads the descriptor of `tag`, and the data if it is a write.
     fn decode(&self, tag: u16) -> Result<GuestOp, Errno> {
         let all = self.descriptors.as_volatile_slice();
         let at = usize::from(tag) * DESCRIPTOR_BYTES;
         let [flags, sectors]: [u32; 2] = all.read_obj(at).map_err(|_| libc::EIO)?;
         let start: u64 = all.read_obj(at + 8).map_err(|_| libc::EIO)?;
+
         let offset = start.wrapping_mul(SECTOR as u64);
         let len = u64::from(sectors) * SECTOR as u64;
         let data_len = u32::try_from(len).ok().filter(|len| *len <= REQUEST_MAX);
@@ -136,6 +145,7 @@ impl Ublk {
         })
     }
 
+    /// Copies the data of a read to the kernel, and commits the result.
     pub fn complete(
         &mut self,
         ring: &mut Ring<Tag>,
@@ -147,15 +157,13 @@ impl Ublk {
         if self.export != Some(export) {
             return;
         }
+
         let success = self.in_flight[usize::from(tag)].take().expect("the tag has a request in flight");
         let result = match result {
-            Ok(GuestReply::Read(pieces)) => {
-                let copy =
-                    |at, bytes: &[u8]| self.device.write_all_at(bytes, at).map(|()| at + bytes.len() as u64);
-                crate::virtio::read_slices(&pieces)
-                    .try_fold(data_position(tag), copy)
-                    .map_or(-libc::EIO, |_| success)
-            }
+            Ok(GuestReply::Read(pieces)) => match self.copy_to_kernel(tag, &pieces) {
+                Ok(()) => success,
+                Err(_) => -libc::EIO,
+            },
             Ok(_) => success,
             Err(GuestError::NoSpace) => -libc::ENOSPC,
             Err(_) => -libc::EIO,
@@ -163,6 +171,16 @@ impl Ublk {
         self.commit(ring, tag, result);
     }
 
+    fn copy_to_kernel(&self, tag: u16, pieces: &[ReadPiece]) -> io::Result<()> {
+        let mut position = data_position(tag);
+        for bytes in crate::virtio::read_slices(pieces) {
+            self.device.write_all_at(bytes, position)?;
+            position += bytes.len() as u64;
+        }
+        Ok(())
+    }
+
+    /// Completes the request of `tag` with a number of bytes or a negated `errno`, and waits for the next one.
     fn commit(&self, ring: &mut Ring<Tag>, tag: u16, result: i32) {
         ring.ublk(
             self.fd,
@@ -184,13 +202,15 @@ impl Ublk {
     /// Handles a command that has failed. Returns true if it was the last one, so that the device must be dropped.
     pub fn retire(&mut self, ring: &mut Ring<Tag>, tag: u16, errno: Errno) -> bool {
         self.live_tags -= 1;
-        if errno != ABORTED && self.live_tags == 0 {
+        if self.live_tags > 0 {
+            return false;
+        }
+
+        if errno != ABORTED {
             let error = io::Error::from_raw_os_error(errno);
             tracing::error!(device = self.index, tag, %error, "the kernel has refused the commands of a ublk device");
         }
-        if self.live_tags == 0 {
-            ring.close(self.fd);
-        }
-        self.live_tags == 0
+        ring.close(self.fd);
+        true
     }
 }

@@ -1,5 +1,8 @@
 //! Limits that keep one NBD client from monopolizing the event loop or the node's memory.
 //!
+//! The NBD front end asks here before it starts a request, and after each receive. A [`LookupKey`] stands for one volume, or
+//! for all its snapshots.
+//!
 //! **Extent lookups.** A block status request is a lookup in the in-memory tables of a replica, on this node
 //! or another. It reads no drive but costs CPU time, and one packet can contain thousands of them. Lookups
 //! are limited per event loop iteration and per [`LookupKey`]. The excess is deferred and served round-robin,
@@ -55,9 +58,12 @@ struct Lookups {
 impl Lookups {
     /// Returns the earliest time at which another lookup may start.
     fn free_at(&self) -> Time {
+        // If the limit is reached, a lookup may start once this one counts as stalled.
         let nth = self.in_flight.len().checked_sub(LOOKUPS_PER_KEY);
         nth.map_or(Time::ZERO, |nth| self.in_flight[nth] + LOOKUP_STALL_TIMEOUT)
     }
+
+    /// Dequeues a deferred lookup of the connection whose turn it is.
     fn next(&mut self) -> Option<(ConnId, RequestId, Op)> {
         let id = next_round_robin(&self.deferred, self.last, |_| true)?;
         let queue = self.deferred.get_mut(&id)?;
@@ -153,6 +159,7 @@ impl Nbd {
         if self.budget.lookups < LOOKUPS_PER_ITERATION && !self.budget.by_key.get(&key).is_some_and(busy) {
             return Some(op);
         }
+
         let lookups = self.budget.by_key.entry(key).or_default();
         lookups.deferred.entry(id).or_default().push_back((request, op));
         None
@@ -165,8 +172,10 @@ impl Nbd {
     pub(super) fn account_partial_write(&mut self, cx: &mut Context, id: ConnId) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         let bytes = connection.server.partial_write_bytes();
-        self.budget.partial_write_bytes = self.budget.partial_write_bytes + bytes
-            - std::mem::replace(&mut connection.partial_write_bytes, bytes);
+        self.budget.partial_write_bytes -= connection.partial_write_bytes;
+        self.budget.partial_write_bytes += bytes;
+        connection.partial_write_bytes = bytes;
+
         while self.budget.partial_write_bytes > self.limits.partial_write_bytes {
             let waiting =
                 self.connections.iter().filter(|(_, connection)| connection.partial_write_bytes > 0);

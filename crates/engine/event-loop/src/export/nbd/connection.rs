@@ -1,5 +1,9 @@
 //! One NBD client connection: the protocol state machine, the socket, and the buffering between them.
 //!
+//! The *protocol machine*, `nbd::Server`, parses requests and encodes replies without any I/O. The NBD front end owns the
+//! connections and decides when they receive, flush and close. A connection's *credit* is the number of requests and bytes
+//! that it may have in flight. During its handshake, it can move to the shard (event loop thread) that serves its volume.
+//!
 //! The connection receives only while the protocol machine accepts input, which gives the client backpressure
 //! through the socket.
 
@@ -82,12 +86,23 @@ impl Connection {
         }
     }
 
+    /// Returns whether the client has yet to be given an export.
+    pub fn is_in_handshake(&self) -> bool {
+        self.server.export().is_none()
+    }
+
+    /// Returns whether the client is a remote one whose user may only read the volume.
+    pub fn has_read_only_grant(&self) -> bool {
+        self.grant.as_ref().is_some_and(|grant| grant.read_only)
+    }
+
     /// Returns the id of a remote client's key.
     pub fn key(&self) -> Option<u128> {
         self.stream.key()
     }
 
-    /// Returns the client's next request. A purpose is removed from the export's name here, so no later step sees it.
+    /// Returns the client's next request. A client can append its purpose, such as a backup, to the export's name. That
+    /// suffix is removed here, so no later step sees it.
     pub fn next_query(&mut self) -> Option<Query> {
         let mut query = self.server.poll()?;
         if let Query::Export { name, .. } | Query::Contexts { name, .. } = &mut query {
@@ -96,7 +111,8 @@ impl Connection {
         Some(query)
     }
 
-    /// Returns the key for the export in the [`Route`]. A client that may not declare a purpose is a guest.
+    /// Returns the key of the client's record, by which it is recognized when it reconnects to the export in the [`Route`].
+    /// A client that may not declare a purpose is a guest.
     pub fn record_key(&self, ring: &Ring<Tag>) -> Key {
         let mut key = Key::of_guest(self.client.clone(), self.route.name.clone());
         // The kernel recorded these credentials at the connect, so a setuid program that runs later cannot lend its own.
@@ -111,8 +127,10 @@ impl Connection {
     /// Takes the socket out of the ring, so that the connection can move to another shard. Returns `None` while a send
     /// or receive is in flight.
     pub fn leave(&mut self, ring: &mut Ring<Tag>) -> std::io::Result<Option<OwnedFd>> {
-        let is_busy = self.stream.is_sending() || self.stream.is_receiving();
-        (!is_busy).then(|| ring.take(self.stream.fd())).transpose()
+        if self.stream.is_sending() || self.stream.is_receiving() {
+            return Ok(None);
+        }
+        ring.take(self.stream.fd()).map(Some)
     }
 
     /// Continues on another shard, with the socket from [`Connection::leave`].
@@ -143,7 +161,11 @@ impl Connection {
     /// # Errors
     /// Fails if TLS has failed or ended.
     pub fn feed_input(&mut self) -> std::io::Result<bool> {
-        Ok(self.holds_input() && self.stream.read(|bytes| self.server.receive(bytes))? > 0)
+        if !self.holds_input() {
+            return Ok(false);
+        }
+        let consumed = self.stream.read(|bytes| self.server.receive(bytes))?;
+        Ok(consumed > 0)
     }
 
     /// Starts a receive if the protocol machine wants more input. Otherwise polls for hang-up, so that the
@@ -184,7 +206,7 @@ impl Connection {
         while out.len() < SEND_MAX {
             match self.server.poll_output() {
                 None => break,
-                Some(Piece::Bytes(b)) => out.push(b),
+                Some(Piece::Bytes(bytes)) => out.push(bytes),
                 Some(Piece::Data { payload, skip, len }) => out.payload(payload, skip, len),
                 Some(Piece::Zeroes { len }) => zeroes(out, len),
             }
@@ -248,9 +270,9 @@ fn zeroes(out: &mut Outgoing, mut len: usize) {
     static ZEROES: OnceLock<Payload> = OnceLock::new();
     let page = ZEROES.get_or_init(|| PageBuf::zeroed(64).freeze());
     while len > 0 {
-        let n = len.min(page.len());
-        out.payload(page.clone(), 0, n);
-        len -= n;
+        let part = len.min(page.len());
+        out.payload(page.clone(), 0, part);
+        len -= part;
     }
 }
 

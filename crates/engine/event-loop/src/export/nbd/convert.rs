@@ -1,4 +1,7 @@
-//! Conversions between the types of the `nbd` crate and those of `volume`, `node` and metad.
+//! Conversions between the types of the NBD protocol machine (the `nbd` crate) and those of the engine and metad.
+//!
+//! The NBD front end uses them to pass a client's requests to the volume, and to turn results, refusals and metad's
+//! descriptions of volumes into replies.
 
 use crate::export::hub::Refusal;
 use nbd::{Errno, Export, ExportListing, Op, ReadPiece, RefusalKind, Refused, RequestId, Server};
@@ -31,8 +34,8 @@ pub(super) fn complete(server: &mut Server, id: RequestId, result: Result<GuestR
     }
 }
 
-fn piece(p: replication::ReadPiece) -> ReadPiece {
-    match p {
+fn piece(piece: replication::ReadPiece) -> ReadPiece {
+    match piece {
         replication::ReadPiece::Zero { bytes } => ReadPiece::Zero { bytes },
         replication::ReadPiece::Data { payload, skip, len } => ReadPiece::Data { payload, skip, len },
     }
@@ -59,7 +62,7 @@ pub(super) fn refused(Refusal { error, message }: Refusal) -> Refused {
 
 fn volumes(response: MetaResponse) -> Result<Vec<VolumeSummary>, ExportError> {
     match response {
-        MetaResponse::Volumes(v) => Ok(v),
+        MetaResponse::Volumes(volumes) => Ok(volumes),
         MetaResponse::Refused(MetaRefusal::NoSuchVolume) => Ok(Vec::new()),
         _ => Err(ExportError::MetadUnavailable),
     }
@@ -67,7 +70,7 @@ fn volumes(response: MetaResponse) -> Result<Vec<VolumeSummary>, ExportError> {
 
 /// Builds the reply to `NBD_OPT_LIST`, which omits volumes that are not ready.
 pub(super) fn list(node: &str, response: MetaResponse) -> Result<Vec<ExportListing>, Refused> {
-    let failed = |e| refuse(RefusalKind::Policy, format!("host {node} cannot list the volumes: {e}"));
+    let failed = |error| refuse(RefusalKind::Policy, format!("host {node} cannot list the volumes: {error}"));
     let ready = volumes(response).map_err(failed)?.into_iter().filter(|v| v.ready);
     Ok(ready.map(|v| ExportListing { name: v.name, description: String::new() }).collect())
 }
@@ -86,7 +89,9 @@ pub(super) fn export_info(node: &str, name: &str, response: MetaResponse) -> Res
         _ => {}
     }
     match volumes(response).map_err(refused)?.as_slice() {
-        [v] if v.ready => Ok(Export { size: v.geometry.size, read_only: false, description: String::new() }),
+        [volume] if volume.ready => {
+            Ok(Export { size: volume.geometry.size, read_only: false, description: String::new() })
+        }
         [_] => Err(refused(ExportError::NotReady)),
         _ => Err(refused(ExportError::NoSuchVolume)),
     }

@@ -1,7 +1,15 @@
 //! The NBD front end: the glue between one `nbd::Server` per connection and the [`Hub`](super::Hub).
 //!
-//! [`Nbd`] owns the client connections. It queues messages for the control thread when a client only lists or inspects
-//! volumes.
+//! `nbd::Server`, the *protocol machine*, parses a client's bytes into queries and encodes the replies, without any I/O.
+//! [`Nbd`] owns the connections of one shard (event loop thread). The event loop passes it each completed receive and send.
+//! `pump` then feeds the protocol machine, and `dispatch` handles its queries. Opens and I/O requests go to the hub, which
+//! passes them to the node's state machine. Listing and inspecting volumes goes to metad, through the control thread.
+//! `flush` sends the replies at the end of the iteration.
+//!
+//! A *local* client uses the Unix socket. A *remote* one uses TCP with a user's certificate, and needs a *grant* for its
+//! volume. An *export* is one client's use of a volume or snapshot. A connection's *credit* is the number of requests and
+//! bytes that it may have in flight. A *changed-block context* lets a client ask which blocks differ from an older snapshot.
+//! metad identifies that snapshot by its *generation*, an interval in the *branch*, which is the volume's line of history.
 //!
 //! # Invariants
 //!
@@ -17,7 +25,7 @@ mod replies;
 mod succession;
 mod transfer;
 
-use super::hub::Refusal;
+use super::hub::{Ending, Refusal};
 use crate::clients::{ClientId, Disk};
 use crate::export::front_end::{Context, FrontEnd};
 use crate::export::nbd::convert::refuse;
@@ -166,25 +174,31 @@ impl Nbd {
     /// Starts an event loop iteration: enforces handshake and reconnect deadlines, and starts deferred
     /// lookups.
     pub(super) fn begin_iteration(&mut self, cx: &mut Context) {
-        let now = cx.hub.now;
-        self.now = now;
+        self.now = cx.hub.now;
+        self.expire_handshakes(cx);
+        self.expire_reconnects(cx);
+        self.start_deferred_lookups(cx);
+    }
+
+    /// Drops the connections that have not selected an export in time.
+    fn expire_handshakes(&mut self, cx: &mut Context) {
         while let Some(&(deadline, id)) = self.handshakes.front() {
-            match self.connections.get(&id) {
-                Some(conn) if conn.server.export().is_none() && deadline > now => break,
-                // The client is waiting for this node to open a volume, so extend its deadline.
-                Some(conn) if conn.server.export().is_none() && conn.export.is_some() => {
-                    self.handshakes.push_back((now + self.limits.handshake, id));
+            if let Some(conn) = self.connections.get(&id)
+                && conn.is_in_handshake()
+            {
+                if deadline > self.now {
+                    break;
                 }
-                Some(conn) if conn.server.export().is_none() => {
+                if conn.export.is_some() {
+                    // The client is waiting for this node to open a volume, so extend its deadline.
+                    self.handshakes.push_back((self.now + self.limits.handshake, id));
+                } else {
                     self.log_rejection("it did not select an export before the handshake timeout");
                     self.drop_connection(cx, id);
                 }
-                _ => {}
             }
             self.handshakes.pop_front();
         }
-        self.expire_reconnects(cx);
-        self.start_deferred_lookups(cx);
     }
 
     /// Returns the next deadline that [`Nbd::begin_iteration`] must handle, or `Time::NEVER` if there is
@@ -203,7 +217,7 @@ impl Nbd {
     fn expire_reconnects(&mut self, cx: &Context) {
         let now = self.now;
         let late: Vec<ConnId> =
-            self.reconnecting.extract_if(.., |(deadline, _)| *deadline <= now).map(|l| l.1).collect();
+            self.reconnecting.extract_if(.., |(deadline, _)| *deadline <= now).map(|(_, id)| id).collect();
         for id in late {
             let Some(conn) = self.connections.get_mut(&id) else { continue };
             conn.must_reconnect = false;
@@ -226,11 +240,14 @@ impl Nbd {
     pub(super) fn reconnect(&mut self, id: ConnId) {
         let Some(conn) = self.connections.get_mut(&id) else { return };
         // A client that is still in its handshake will learn the new size there.
-        if conn.server.export().is_some() && !std::mem::replace(&mut conn.must_reconnect, true) {
-            conn.server.pause(true);
-            self.reconnecting.push((self.now + RECONNECT_TIMEOUT, id));
-            self.mark_dirty(id);
+        if conn.is_in_handshake() || conn.must_reconnect {
+            return;
         }
+
+        conn.must_reconnect = true;
+        conn.server.pause(true);
+        self.reconnecting.push((self.now + RECONNECT_TIMEOUT, id));
+        self.mark_dirty(id);
     }
 
     /// Counts a rejected client and logs the reason, subject to a rate limit.
@@ -273,6 +290,7 @@ impl Nbd {
 
     /// Takes over an authenticated TCP connection, or closes it if its user was deleted or a limit is reached.
     pub fn accept_remote(&mut self, cx: &mut Context, NbdClient { socket, client, prelude }: NbdClient) {
+        // The TLS handshake has shown only that the cluster once issued the certificate.
         if self.access.user(&client, socket.key()).is_some() {
             self.accept(cx, socket, nbd::Server::after_starttls(&prelude), client);
         } else {
@@ -280,6 +298,7 @@ impl Nbd {
         }
     }
 
+    /// Starts the handshake of a new connection, unless a limit is reached and no idle connection can make way.
     fn accept(&mut self, cx: &mut Context, socket: Socket, server: nbd::Server, client: ClientId) {
         if let Some(reason) = self.rejection_reason(&socket, client.is_remote()) {
             self.log_rejection(reason);
@@ -290,6 +309,7 @@ impl Nbd {
             let Some(&(_, oldest)) = oldest else { return };
             self.drop_connection(cx, oldest);
         }
+
         let id = ConnId(self.next_connection);
         self.next_connection += 1;
         self.counts.of(client.is_remote()).fetch_add(1, Ordering::Relaxed);
@@ -306,9 +326,9 @@ impl Nbd {
     pub fn received(&mut self, cx: &mut Context, id: ConnId, result: Result<usize, Errno>, buf: Vec<u8>) {
         let Some(conn) = self.connections.get_mut(&id) else { return };
         match result {
-            Ok(n) if n > 0 => {
+            Ok(len) if len > 0 => {
                 conn.last_received = self.now;
-                conn.received(buf, n);
+                conn.received(buf, len);
                 self.pump(cx, id);
             }
             _ => self.drop_connection(cx, id),
@@ -332,7 +352,10 @@ impl Nbd {
 
     /// Handles a hang-up that a poll has detected.
     pub fn hung_up(&mut self, cx: &mut Context, id: ConnId) {
-        if !self.connections.get_mut(&id).is_some_and(Connection::defer_hang_up) {
+        let Some(conn) = self.connections.get_mut(&id) else { return };
+        // A receive in flight may still deliver `NBD_CMD_DISC`, which makes this a deliberate close.
+        let is_deferred = conn.defer_hang_up();
+        if !is_deferred {
             self.drop_connection(cx, id);
         }
     }
@@ -357,6 +380,7 @@ impl Nbd {
                 self.drop_connection(cx, id);
                 return true;
             };
+
             let mut dispatched = false;
             while let Some(query) = self.connections.get_mut(&id).and_then(Connection::next_query) {
                 dispatched = true;
@@ -367,6 +391,7 @@ impl Nbd {
             }
             progressed = true;
         }
+
         if let Some(conn) = self.connections.get_mut(&id) {
             conn.receive(cx.ring, Tag::Guest(id, SocketOp::Receive));
         }
@@ -378,8 +403,9 @@ impl Nbd {
     /// Schedules a connection for the flush at the end of this iteration.
     fn mark_dirty(&mut self, id: ConnId) {
         if let Some(conn) = self.connections.get_mut(&id)
-            && !std::mem::replace(&mut conn.dirty, true)
+            && !conn.dirty
         {
+            conn.dirty = true;
             self.dirty.push(id);
         }
     }
@@ -387,40 +413,51 @@ impl Nbd {
     /// Dispatches one request of a protocol machine.
     fn dispatch(&mut self, cx: &mut Context, id: ConnId, query: Query) {
         match query {
-            Query::Export { name, .. } if let Err(refused) = self.check_grant(cx, id, &name) => {
-                self.reply_export(id, Err(refused));
-            }
-            Query::Export { name, open: true } if let Err(refused) = self.check_fenceable(cx, id, &name) => {
-                self.reply_export(id, Err(refused));
-            }
-            Query::Contexts { name, .. } if let Err(refused) = self.check_grant(cx, id, &name) => {
-                self.answer_contexts(id, Err(refused));
-            }
             Query::List => {
                 cx.hub.to_control.push(ToControl::Volumes { query: VolumeQuery::List(id), name: None })
             }
-            Query::Export { name, open } => self.select_export(cx, id, name, open),
-            Query::Contexts { name, since } => self.negotiate_contexts(cx, id, name, since),
-            Query::Request { op, .. } if self.is_late_write(cx, id, &op) => {
-                self.log_rejection(
-                    "it wrote over TCP after another connection had begun to write to its volume",
-                );
-                self.drop_connection(cx, id);
-            }
-            Query::Request { id: request, op } => {
-                self.begin_requests(cx, id);
-                let op =
-                    self.admit_lookup(cx, id, request, op).and_then(|op| self.admit_read(id, request, op));
-                if let Some(op) = op {
-                    self.submit_request(cx, id, request, op);
-                }
-            }
+            Query::Export { name, open } => match self.check_export(cx, id, &name, open) {
+                Ok(()) => self.select_export(cx, id, name, open),
+                Err(refused) => self.reply_export(id, Err(refused)),
+            },
+            Query::Contexts { name, since } => match self.check_grant(cx, id, &name) {
+                Ok(()) => self.negotiate_contexts(cx, id, name, since),
+                Err(refused) => self.answer_contexts(id, Err(refused)),
+            },
+            Query::Request { id: request, op } => self.handle_request(cx, id, request, op),
         }
+    }
+
+    /// Checks that a client may inspect the export `name` or, with `open`, use it.
+    fn check_export(&mut self, cx: &mut Context, id: ConnId, name: &str, open: bool) -> Result<(), Refused> {
+        self.check_grant(cx, id, name)?;
+        if open {
+            self.check_fenceable(cx, id, name)?;
+        }
+        Ok(())
+    }
+
+    /// Starts an I/O request, or defers it until the limits allow it.
+    fn handle_request(&mut self, cx: &mut Context, id: ConnId, request: RequestId, op: nbd::Op) {
+        // The network may have delayed this write of a dead client, and it would undo its successor's. A client that is
+        // alive after all reconnects and repeats it, whereas an error would reach its guest.
+        if self.is_late_write(cx, id, &op) {
+            self.log_rejection("it wrote over TCP after another connection had begun to write to its volume");
+            self.drop_connection(cx, id);
+            return;
+        }
+        self.begin_requests(cx, id);
+
+        // Each of these steps keeps the request if it has to wait, and submits it later.
+        let Some(op) = self.admit_lookup(cx, id, request, op) else { return };
+        let Some(op) = self.admit_read(id, request, op) else { return };
+        self.submit_request(cx, id, request, op);
     }
 
     /// Passes an I/O request to the hub.
     fn submit_request(&mut self, cx: &mut Context, id: ConnId, request: RequestId, op: nbd::Op) {
         let conn = self.connections.get_mut(&id).expect("the requesting connection exists");
+        // The client has a successor, whose writes an old request from this socket's buffer could undo.
         if conn.is_superseded {
             conn.server.fail(
                 request,
@@ -429,14 +466,19 @@ impl Nbd {
             );
             return self.mark_dirty(id);
         }
+
         let export = conn.export.expect("requests come after the export was opened");
+        // A generation of another branch would select the wrong blocks, and an incremental backup would miss changes.
         if matches!(op, nbd::Op::Changes { .. }) && !contexts_match_branch(cx, conn) {
             let reason = "the volume is no longer on the same branch as the snapshot";
             conn.server.fail(request, nbd::Errno::Invalid, reason);
             return self.mark_dirty(id);
         }
+
         let lookup = self.lookup_key(cx, id, &op);
-        lookup.into_iter().for_each(|key| self.budget.start_lookup(self.now, key));
+        if let Some(key) = lookup {
+            self.budget.start_lookup(self.now, key);
+        }
         let conn = self.connections.get_mut(&id).expect("the requesting connection exists");
         let read_bytes = replies::read_bytes(&op);
         let remote = conn.client.is_remote();
@@ -507,9 +549,13 @@ impl Nbd {
         let key = conn.record_key(cx.ring);
         conn.server.set_single_writer(key.client.is_remote() && key.is_plain_volume());
         let moves = conn.route.moves;
+
+        // A fenced client, whose requests all fail, starts over by closing the volume and opening it again. If its close has
+        // not been processed yet, the new connection would be fenced too.
         if open && let Some(predecessor) = self.closing_predecessor(cx, &key) {
             return self.reopening.push((id, predecessor));
         }
+
         let opened = match cx.hub.check_shard(&key, moves) {
             Ok(()) if !open => return self.describe_export(cx, id, key.volume),
             Ok(()) => cx.hub.open((Protocol::Nbd, id.0), key),
@@ -527,7 +573,7 @@ impl Nbd {
     fn reply_export(&mut self, id: ConnId, mut response: Result<nbd::Export, Refused>) {
         if let Some(conn) = self.connections.get_mut(&id) {
             match &mut response {
-                Ok(export) => export.read_only |= conn.grant.as_ref().is_some_and(|grant| grant.read_only),
+                Ok(export) => export.read_only |= conn.has_read_only_grant(),
                 Err(_) => conn.export = None,
             }
             conn.route.moves = 0;
@@ -544,7 +590,9 @@ impl Nbd {
         since: Time,
         result: Option<Result<GuestReply, GuestError>>,
     ) {
-        request.lookup.into_iter().for_each(|key| self.budget.finish_lookup(since, key));
+        if let Some(key) = request.lookup {
+            self.budget.finish_lookup(since, key);
+        }
         let Some(conn) = self.connections.get_mut(&request.connection) else { return };
         conn.reading -= request.read_bytes;
         match result {
@@ -576,10 +624,11 @@ impl Nbd {
 
     /// Resumes the protocol machines that received replies. Their buffered input may produce new events.
     pub(super) fn resume(&mut self, cx: &mut Context) {
-        let mut i = 0;
-        while i < self.dirty.len() {
-            let id = self.dirty[i];
-            i += 1;
+        // `pump` can append to the list.
+        let mut index = 0;
+        while index < self.dirty.len() {
+            let id = self.dirty[index];
+            index += 1;
             let Some(conn) = self.connections.get_mut(&id) else { continue };
             conn.collect();
             if std::mem::take(&mut conn.resume) {
@@ -607,11 +656,13 @@ impl Nbd {
                 conn.receive(cx.ring, Tag::Guest(id, SocketOp::Receive));
             }
         }
+
         let mut progressed = self.resume_reopening(cx);
         for id in unblocked.drain(..) {
             progressed |= self.pump(cx, id);
         }
         self.unblocked = unblocked;
+
         self.start_deferred_reads(cx);
         self.send_leaving(cx);
         progressed
@@ -619,32 +670,39 @@ impl Nbd {
 
     /// Drops the connection of a client that has stalled. It may only be paused, so its volume stays in use.
     fn evict(&mut self, cx: &mut Context, id: ConnId) {
-        if let Some(export) =
-            self.connections.get(&id).filter(|conn| !conn.client.is_remote()).and_then(|conn| conn.export)
+        // `drop_connection` decides this for a remote client.
+        if let Some(conn) = self.connections.get(&id)
+            && !conn.client.is_remote()
+            && let Some(export) = conn.export
         {
             cx.hub.expect_back(export);
         }
         self.drop_connection(cx, id);
     }
 
+    /// Closes a connection and its export. Its requests in flight complete without a reply.
     fn drop_connection(&mut self, cx: &mut Context, id: ConnId) {
         let Some(conn) = self.connections.remove(&id) else { return };
         self.counts.of(conn.client.is_remote()).fetch_sub(1, Ordering::Relaxed);
         self.release_budget(id, conn.partial_write_bytes);
         self.replies.forget(id);
+
         let export = conn.export;
-        let deliberate = conn.server.received_disconnect();
+        let ending = if conn.server.received_disconnect() { Ending::Closed } else { Ending::Interrupted };
         // Even an orderly end of a TCP stream may come from a proxy or a firewall, while the guest keeps running.
-        if let Some(export) = export.filter(|_| conn.client.is_remote()) {
+        if conn.client.is_remote()
+            && let Some(export) = export
+        {
             if self.access.may_return_to_write(&conn) {
                 cx.hub.expect_back(export);
             } else {
                 cx.hub.dismiss(export);
             }
         }
+
         conn.close(cx.ring, Tag::Guest(id, SocketOp::Send));
         if let Some(export) = export {
-            cx.hub.release(export, deliberate);
+            cx.hub.release(export, ending);
         }
     }
 
@@ -673,8 +731,12 @@ impl Nbd {
 impl FrontEnd for Nbd {
     fn permit(&mut self, cx: &mut Context, client: u64, info: &ExportInfo) -> bool {
         // The name may denote another volume by now than it did when the grants were sent.
-        let checked = self.select_grant(cx, ConnId(client), info.volume);
-        checked.map_err(|refused| self.reply_export(ConnId(client), Err(refused))).is_ok()
+        let id = ConnId(client);
+        if let Err(refused) = self.select_grant(cx, id, info.volume) {
+            self.reply_export(id, Err(refused));
+            return false;
+        }
+        true
     }
 
     fn opened(&mut self, cx: &mut Context, client: u64, result: Result<Disk, Refusal>) {

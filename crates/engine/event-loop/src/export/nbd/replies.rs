@@ -1,5 +1,7 @@
 //! Bounds the memory that clients hold by not reading their replies.
 //!
+//! The NBD front end calls `admit_read` for each request, and `start_deferred_reads` at the end of each event loop iteration.
+//!
 //! A read holds memory from its start until its reply is sent. When the total reaches
 //! [`Limits::reply_bytes`](super::Limits::reply_bytes), further reads wait, and the clients that have stopped reading
 //! are disconnected. Local and remote clients have separate totals, and a client's first [`ALLOWANCE`] never waits.
@@ -50,7 +52,9 @@ impl Replies {
 
     /// Drops the deferred reads of a closed connection.
     pub fn forget(&mut self, id: ConnId) {
-        self.groups.iter_mut().for_each(|group| group.deferred.retain(|(owner, ..)| *owner != id));
+        for group in &mut self.groups {
+            group.deferred.retain(|(owner, ..)| *owner != id);
+        }
     }
 }
 
@@ -87,11 +91,14 @@ impl Nbd {
             if next.is_none() && !due {
                 continue;
             }
+
             let mut held = self.held_bytes(cx, remote);
             if held + next.unwrap_or(0) > limit {
                 self.drop_stalled(cx, remote);
                 held = self.held_bytes(cx, remote);
             }
+
+            // If nothing is held, a read starts even if it exceeds the limit by itself. It would otherwise wait forever.
             while let Some((id, request, op)) = self.replies.groups[index]
                 .deferred
                 .pop_front_if(|(.., op)| held == 0 || held + read_bytes(op) <= limit)
@@ -99,6 +106,7 @@ impl Nbd {
                 held += read_bytes(&op);
                 self.submit_request(cx, id, request, op);
             }
+
             self.replies.groups[index].estimate = held;
             if held > limit || !self.replies.groups[index].deferred.is_empty() {
                 self.replies.check_soon(self.now);
@@ -106,6 +114,7 @@ impl Nbd {
         }
     }
 
+    /// Counts the bytes that the remote or the local clients hold in recent reads and unsent replies.
     fn held_bytes(&self, cx: &Context, remote: bool) -> usize {
         let recent = cx.hub.pending().filter(|pending| pending.since + READ_STALL_TIMEOUT > self.now);
         let reads = recent.filter_map(|pending| match &pending.requester {
@@ -116,6 +125,7 @@ impl Nbd {
         reads.chain(connections.map(|conn| conn.unsent())).sum()
     }
 
+    /// Disconnects the remote or the local clients that have stopped reading.
     fn drop_stalled(&mut self, cx: &mut Context, remote: bool) {
         let stalled = self.connections.iter().filter(|(_, conn)| {
             conn.client.is_remote() == remote

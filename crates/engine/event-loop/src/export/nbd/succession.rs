@@ -1,5 +1,7 @@
 //! Keeps the unread requests of a dead connection from following those of its successor.
 //!
+//! The NBD front end calls these functions when a client opens a volume, and before it submits a request.
+//!
 //! A client can die with a write in its socket's buffer. Its successor repeats that write on another connection, and then
 //! overwrites the blocks. Sockets are read in no particular order, so the original could arrive last and undo the newer
 //! write. The dead connection is therefore *superseded* first: its further requests fail. The requests that it has
@@ -20,18 +22,25 @@ use proto::VolumeId;
 impl Nbd {
     /// Returns whether `op` is a write on an overtaken connection.
     pub(super) fn is_late_write(&self, cx: &Context, id: ConnId, op: &nbd::Op) -> bool {
-        matches!(op, nbd::Op::Write { .. } | nbd::Op::Discard { .. } | nbd::Op::WriteZeroes { .. })
-            && self.connections.get(&id).is_some_and(|conn| {
-                conn.client.is_remote() && conn.export.is_some_and(|export| cx.hub.is_overtaken(export))
-            })
+        if !matches!(op, nbd::Op::Write { .. } | nbd::Op::Discard { .. } | nbd::Op::WriteZeroes { .. }) {
+            return false;
+        }
+        let Some(conn) = self.connections.get(&id) else { return false };
+        let Some(export) = conn.export else { return false };
+
+        // Only a remote client can be overtaken. The death of a local one is visible on its socket.
+        conn.client.is_remote() && cx.hub.is_overtaken(export)
     }
 
     /// Returns a connection that the fenced client `key` has closed, but that has not been dropped yet.
     ///
-    /// A fenced client starts over by closing the volume and opening it again. `NBD_CMD_DISC` has no reply, so the
-    /// open can be read first. It must then wait, or the new connection would be fenced too.
+    /// A client is fenced, so that all its requests fail, if the volume has changed behind it. It starts over by closing
+    /// the volume and opening it again. `NBD_CMD_DISC` has no reply, so the open can be read first. It must then wait, or
+    /// the new connection would be fenced too.
     pub(super) fn closing_predecessor(&self, cx: &Context, key: &Key) -> Option<ConnId> {
+        // Any other client has no fence to escape, and need not wait.
         cx.hub.records.fenced_on(key)?;
+
         let (id, _) = self.connections.iter().find(|(_, conn)| {
             conn.client == key.client
                 && conn.export.and_then(|export| cx.hub.name(export)) == Some(&key.volume)
@@ -59,8 +68,9 @@ impl Nbd {
     /// Supersedes the connections to `volume` whose clients have hung up.
     pub(in crate::export) fn supersede_dead(&mut self, cx: &Context, volume: VolumeId) {
         for conn in self.connections.values_mut() {
-            if conn.export.is_some_and(|export| cx.hub.can_write(export, volume)) && conn.has_hung_up(cx.ring)
-            {
+            let Some(export) = conn.export else { continue };
+            // This asks the kernel, because the event loop may not have seen the hang-up yet.
+            if cx.hub.can_write(export, volume) && conn.has_hung_up(cx.ring) {
                 conn.is_superseded = true;
             }
         }
@@ -70,15 +80,20 @@ impl Nbd {
     /// opened, because a kernel NBD device can have a standby connection.
     pub(super) fn begin_requests(&mut self, cx: &Context, id: ConnId) {
         let Some(conn) = self.connections.get_mut(&id) else { return };
-        if std::mem::replace(&mut conn.has_sent_request, true) {
+        if conn.has_sent_request {
             return;
         }
+        conn.has_sent_request = true;
         let Some(info) = conn.export.and_then(|export| cx.hub.info(export)) else { return };
-        // A kernel device uses one connection at a time. The socket of a killed mapper may close later than its lock.
+
+        // A kernel device uses one connection at a time. The process that manages it (the mapper) can be replaced
+        // before the socket of the killed one has closed, so the older connections are superseded even without a hang-up.
         if matches!(conn.client, ClientId::Mapping { .. }) {
             let device = conn.client.clone();
             for (other_id, other) in &mut self.connections {
-                other.is_superseded |= *other_id < id && other.client == device;
+                if *other_id < id && other.client == device {
+                    other.is_superseded = true;
+                }
             }
         }
         self.supersede_dead(cx, info.volume);

@@ -1,5 +1,7 @@
 //! Moves a connection to the shard that serves the export that its client has named.
 //!
+//! A *shard* is one event loop thread. Every NBD client starts on shard 0, but each volume is served by one particular shard.
+//!
 //! A connection moves only during the handshake, while its client waits for the reply to an option. The whole state
 //! goes along, including the TLS session and any buffered input, and the other shard handles the option again.
 
@@ -54,12 +56,15 @@ impl Nbd {
         if cx.hub.draining {
             conn.server.drain();
         }
+
         let query = Query::Export { name: conn.route.name.clone(), open: conn.route.open };
+        // The connection was in no shard's table while it moved, so a revocation during that time has missed it.
         let is_revoked = conn.client.is_remote() && self.access.user(&conn.client, conn.key()).is_none();
         self.connections.insert(id, conn);
         if is_revoked {
             return self.drop_connection(cx, id);
         }
+
         self.handshakes
             .insert(self.handshakes.partition_point(|(other, _)| *other <= deadline), (deadline, id));
         self.dispatch(cx, id, query);

@@ -4,7 +4,8 @@
 //! snapshots. A request starts as soon as neither bucket is in debt, and is charged afterwards. A request of any size
 //! therefore passes, and the following ones wait until it is paid for.
 //!
-//! The module has no clock and performs no I/O.
+//! The hub of each shard (event loop thread) passes the requests to limited volumes through [`Throttle::admit`], and
+//! collects the delayed ones with [`Throttle::poll`]. The module has no clock and performs no I/O.
 //!
 //! # Invariants
 //!
@@ -104,8 +105,10 @@ impl<T> Volume<T> {
 
     /// Charges and returns the oldest request of a queue, if it may start by `deadline`.
     fn take(&mut self, queue: usize, deadline: Time) -> Option<T> {
-        let is_due = self.ready_at() <= deadline;
-        let held = self.queues[queue].pop_front_if(|_| is_due)?;
+        if self.ready_at() > deadline {
+            return None;
+        }
+        let held = self.queues[queue].pop_front()?;
         self.charge(held.arrived, held.bytes);
         self.last_served = queue;
         Some(held.request)
@@ -138,13 +141,18 @@ impl<T> Throttle<T> {
     /// Applies new limits, also to the held requests. A volume whose limits change starts with empty buckets, so
     /// neither savings nor debts from the old limits delay the effect.
     pub fn update(&mut self, now: Time, update: &LimitsUpdate) {
+        // A complete update lists every limited volume, so the others lose their limits.
         if update.complete {
             let listed: proto::Set<VolumeId> = update.volumes.iter().map(|(id, _)| *id).collect();
             let omitted: Vec<VolumeId> =
                 self.volumes.keys().copied().filter(|id| !listed.contains(id)).collect();
-            omitted.into_iter().for_each(|id| self.set(now, id, Limits::default()));
+            for id in omitted {
+                self.set(now, id, Limits::default());
+            }
         }
-        update.volumes.iter().for_each(|&(id, limits)| self.set(now, id, limits));
+        for &(id, limits) in &update.volumes {
+            self.set(now, id, limits);
+        }
         self.release_due(now);
     }
 
@@ -169,6 +177,7 @@ impl<T> Throttle<T> {
     /// Returns `request` if it may start now, and holds it otherwise. `bytes` is its [`cost`].
     pub fn admit(&mut self, now: Time, source: Source, bytes: u32, request: T) -> Option<T> {
         let Some(volume) = self.volumes.get_mut(&source.volume) else { return Some(request) };
+        // A request never passes a held one, even if the buckets have recovered. An older write could otherwise undo it.
         if volume.next_queue().is_none() {
             if volume.ready_at() <= now {
                 volume.charge(now, bytes);
@@ -179,6 +188,7 @@ impl<T> Throttle<T> {
                 self.waiting.push(source.volume);
             }
         }
+
         let held = Held { request, export: source.export, bytes, arrived: now };
         volume.queues[usize::from(source.is_snapshot)].push_back(held);
         None
@@ -196,6 +206,7 @@ impl<T> Throttle<T> {
         }
     }
 
+    /// Releases what the limits allow, and keeps only the volumes that still hold requests in `waiting`.
     fn release_due(&mut self, now: Time) {
         self.next_wake = Time::NEVER;
         self.waiting.retain(|id| {
@@ -216,8 +227,14 @@ impl<T> Throttle<T> {
     pub fn expedite(&mut self, now: Time, source: Source) {
         let Some(volume) = self.volumes.get_mut(&source.volume) else { return };
         let queue = usize::from(source.is_snapshot);
-        if let Some(last) = volume.queues[queue].iter().rposition(|held| held.export == source.export) {
-            self.released.extend((0..=last).map_while(|_| volume.take(queue, now + EXPEDITE_MAX)));
+        let Some(last) = volume.queues[queue].iter().rposition(|held| held.export == source.export) else {
+            return;
+        };
+
+        // The earlier requests of other clients leave too, which keeps the order of arrival.
+        for _ in 0..=last {
+            let Some(request) = volume.take(queue, now + EXPEDITE_MAX) else { break };
+            self.released.push_back(request);
         }
     }
 

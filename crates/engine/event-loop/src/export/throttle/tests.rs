@@ -1,3 +1,5 @@
+//! Tests of the throttle's rates and of the order of its requests. They call [`Throttle`] directly, and pass in the time.
+
 use super::*;
 
 const VOLUME: VolumeId = VolumeId(1);

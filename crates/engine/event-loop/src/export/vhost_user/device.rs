@@ -1,8 +1,16 @@
 //! One vhost-user-blk device on the shard: its export, its queues and their notifications.
+//!
+//! The *shard* is the event loop thread that serves the volume, and the *export* is the device's use of that volume. The
+//! thread of the hypervisor's connection creates and configures the device through the shard's mailbox. The guest announces
+//! requests on a queue's *kick* eventfd. In each iteration, the event loop calls `take_requests`, which submits them within
+//! the export's *credit* of requests and bytes, and `flush`, which interrupts the guest through the *call* eventfd.
+//!
+//! A guest that blockd has a record of is already running, and resumes. If the volume has changed behind it, the device is
+//! *fenced* and all its requests fail.
 
 use crate::clients::{Disk, Key};
 use crate::export::front_end::Context;
-use crate::export::hub::Refusal;
+use crate::export::hub::{Ending, Refusal};
 use crate::export::requester::{Protocol, Requester};
 use crate::ring::Fd;
 use crate::ring::tag::Tag;
@@ -46,7 +54,7 @@ pub enum State {
 pub enum Target {
     /// A volume. It keeps its ID when it is rolled back.
     Volume(VolumeId),
-    /// The snapshot that has sealed this generation of a branch.
+    /// A snapshot, by its branch (a volume's line of history) and the generation (an interval of it) that it has ended.
     Snapshot(BranchId, Generation),
 }
 
@@ -80,11 +88,30 @@ struct Slot {
 impl Slot {
     /// Returns the queue if a request should be taken from it.
     fn source(&mut self) -> Option<&mut Queue> {
-        let (queue, _) = self.running.as_mut().filter(|_| self.fault.is_none() && !self.is_superseded)?;
+        // A write that a dead hypervisor has left in the queue could undo the writes of its successor.
+        if self.is_superseded || self.fault.is_some() {
+            return None;
+        }
+        let (queue, _) = self.running.as_mut()?;
+
         // The requests of an earlier process count as taken already, so they must complete before the queue stops.
         let wanted =
             if self.stopped.is_some() { queue.is_recovering() } else { self.enabled && self.has_requests };
-        wanted.then_some(queue)
+        if wanted { Some(queue) } else { None }
+    }
+
+    /// Stops the queue, and reports its base: the position at which the next user of the queue must continue.
+    fn finish_stop(&mut self, cx: &mut Context) {
+        self.fault = None;
+        let mut base = None;
+        if let Some((queue, kick)) = self.running.take() {
+            cx.ring.close(kick);
+            base = Some(queue.base());
+        }
+        if let Some(stopped) = self.stopped.take() {
+            // Sending fails only if the connection's thread has stopped waiting.
+            let _ = stopped.send(base);
+        }
     }
 
     fn interrupt(&self) {
@@ -166,6 +193,7 @@ impl Device {
         device
     }
 
+    /// Starts to open the volume if it is closed and the next attempt is due.
     pub fn retry_if_due(&mut self, cx: &mut Context) {
         if matches!(self.volume, Volume::Closed { retry_at } if retry_at <= cx.hub.now) {
             match cx.hub.open((Protocol::VhostUser, self.id), self.key.clone()) {
@@ -182,9 +210,11 @@ impl Device {
             ResumePoint::Snapshot { branch, generation, .. } => Target::Snapshot(branch, generation),
             ResumePoint::Volume { .. } | ResumePoint::Fenced => Target::Volume(info.volume),
         };
-        if self.opened.is_none() || self.target == found {
+        let is_running_guest = self.opened.is_none();
+        if is_running_guest || self.target == found {
             return true;
         }
+
         let name = &self.key.volume;
         let message = format!(
             "the socket belongs to an earlier volume or snapshot named {name}. To serve the current one, run \
@@ -194,6 +224,7 @@ impl Device {
         false
     }
 
+    /// Handles the result of an open, or the loss of the export.
     pub fn opened(&mut self, cx: &Context, result: Result<Disk, Refusal>) {
         match (result, self.volume) {
             (Ok(disk), Volume::Opening(export)) => {
@@ -210,6 +241,8 @@ impl Device {
                     );
                     let _ = self.socket.shutdown(Shutdown::Both);
                 }
+
+                // A new guest is refused for good. A running one keeps its disk, and its requests wait for the retry.
                 let retry_at = if self.opened.is_some() { Time::NEVER } else { cx.hub.now + RETRY_INTERVAL };
                 self.volume = Volume::Closed { retry_at };
                 self.end_handshake(Err(refusal));
@@ -217,6 +250,7 @@ impl Device {
         }
     }
 
+    /// Adopts the properties of `disk`, and lets the hypervisor's handshake continue.
     fn describe(&mut self, disk: Disk) {
         self.disk.read_only |= disk.read_only;
         self.resize(disk.size);
@@ -238,8 +272,10 @@ impl Device {
     /// repeated when it starts.
     fn announce_size(&self) {
         let is_started = self.slots.iter().any(|slot| slot.running.is_some());
-        if let Some(socket) =
-            self.backchannel.as_ref().filter(|_| is_started && self.known_size != self.disk.size)
+        let is_outdated = self.known_size != self.disk.size;
+        if is_started
+            && is_outdated
+            && let Some(socket) = &self.backchannel
         {
             let message = CONFIG_CHANGE.map(u32::to_ne_bytes).concat();
             if let Err(error) = rustix::net::send(socket, &message, SendFlags::DONTWAIT | SendFlags::NOSIGNAL)
@@ -249,23 +285,32 @@ impl Device {
         }
     }
 
+    /// Notes the fence for status reports. It is the state machine that fails the requests.
     pub fn fence(&mut self) {
         self.is_fenced = true;
     }
 
+    /// Stops taking requests if the device can write to `volume` and its hypervisor has hung up.
+    ///
     /// The queues outlive the hypervisor until the connection's thread notices its death and closes the device.
     pub fn supersede_if_dead(&mut self, cx: &Context, volume: VolumeId) {
         if matches!(self.volume, Volume::Open(export) if cx.hub.can_write(export, volume))
             && crate::sys::has_hung_up(&self.socket)
         {
-            self.slots.iter_mut().for_each(|slot| slot.is_superseded = true);
+            for slot in &mut self.slots {
+                slot.is_superseded = true;
+            }
         }
     }
 
-    pub fn close(self, cx: &mut Context, deliberate: bool) {
-        self.slots.iter().filter_map(|slot| slot.running.as_ref()).for_each(|(_, kick)| cx.ring.close(*kick));
+    pub fn close(self, cx: &mut Context, ending: Ending) {
+        for slot in &self.slots {
+            if let Some((_, kick)) = slot.running {
+                cx.ring.close(kick);
+            }
+        }
         if let Volume::Opening(export) | Volume::Open(export) = self.volume {
-            cx.hub.release(export, deliberate);
+            cx.hub.release(export, ending);
         }
     }
 
@@ -298,6 +343,7 @@ impl Device {
         self.disk.offered_features()
     }
 
+    /// Returns the configuration space, and notes that the hypervisor knows the current size.
     pub fn read_config(&mut self) -> Vec<u8> {
         self.known_size = self.disk.size;
         self.disk.config().into()
@@ -314,6 +360,7 @@ impl Device {
         self.backchannel = Some(socket);
     }
 
+    /// Returns the slot of a queue, which is created if necessary.
     fn slot(&mut self, index: u8) -> &mut Slot {
         self.slots.resize_with(self.slots.len().max(usize::from(index) + 1), Slot::default);
         &mut self.slots[usize::from(index)]
@@ -339,7 +386,8 @@ impl Device {
         cx: &mut Context,
         index: u8,
         kick: File,
-        (layout, base): (Result<Layout, Fault>, u16),
+        layout: Result<Layout, Fault>,
+        base: u16,
         inflight: Option<&Inflight>,
     ) {
         let queue = match self.slot(index).running.take() {
@@ -355,6 +403,7 @@ impl Device {
             Ok(queue) => queue,
             Err(fault) => return self.fail(index, fault),
         };
+
         let kick = cx.ring.add(kick.into());
         cx.ring.event(kick, Tag::Kick { device: self.id, queue: index, kick });
         let slot = self.slot(index);
@@ -385,12 +434,21 @@ impl Device {
         }
     }
 
+    /// Submits requests until the queues are empty, or the credit or the iteration's budget is used up.
     pub fn take_requests(&mut self, cx: &mut Context) {
         self.yielded = false;
-        let (Volume::Open(export), false) = (self.volume, cx.hub.draining) else { return };
-        if std::mem::replace(&mut self.budget_time, cx.hub.now) != cx.hub.now {
+        let Volume::Open(export) = self.volume else { return };
+        // During a shutdown, the requests stay in their queues for the next process.
+        if cx.hub.draining {
+            return;
+        }
+
+        // This function can run several times per iteration, and the budget is renewed only the first time.
+        if self.budget_time != cx.hub.now {
+            self.budget_time = cx.hub.now;
             self.descriptors_read = 0;
         }
+
         for position in (self.first_slot..self.slots.len()).chain(0..self.first_slot) {
             let index = u8::try_from(position).expect("a queue's index has eight bits");
             while let Some(queue) = self.slots[position].source() {
@@ -399,6 +457,7 @@ impl Device {
                     self.first_slot = (position + 1) % self.slots.len();
                     return;
                 }
+
                 let before = queue.descriptors_read();
                 let next = queue.take(&self.memory, &self.disk);
                 self.descriptors_read += queue.descriptors_read() - before;
@@ -432,10 +491,12 @@ impl Device {
         }
     }
 
+    /// Stops taking requests from a queue until the hypervisor restarts it.
     fn fail(&mut self, index: u8, fault: Fault) {
         self.slot(index).fault = Some(fault);
         // A guest could otherwise fill the log by resetting its device in a loop.
-        if !std::mem::replace(&mut self.has_logged_fault, true) {
+        if !self.has_logged_fault {
+            self.has_logged_fault = true;
             tracing::warn!(volume = self.key.volume, queue = index, %fault, "virtqueue stopped; see blockctl volume attach --list");
         }
     }
@@ -449,18 +510,20 @@ impl Device {
             {
                 slot.interrupt();
             }
-            let is_busy = slot.running.as_ref().is_some_and(|(queue, _)| queue.in_flight() > 0);
-            // The hypervisor pauses the guest until the queue has stopped, for example at the end of a live migration.
-            if let (Volume::Open(export), true) = (self.volume, is_busy && slot.stopped.is_some()) {
-                cx.hub.expedite(export);
-            }
-            if slot.stopped.is_none() || is_busy || slot.source().is_some() {
+            if slot.stopped.is_none() {
                 continue;
             }
-            slot.fault = None;
-            let running = slot.running.take().inspect(|(_, kick)| cx.ring.close(*kick));
-            if let Some(stopped) = slot.stopped.take() {
-                let _ = stopped.send(running.map(|(queue, _)| queue.base()));
+
+            // A queue stops only when all its requests have completed. After a live migration, a late write of the source
+            // could otherwise land on top of the target's.
+            let is_busy = slot.running.as_ref().is_some_and(|(queue, _)| queue.in_flight() > 0);
+            if is_busy {
+                // The hypervisor pauses the guest until then, so the requests must not wait for the volume's limits.
+                if let Volume::Open(export) = self.volume {
+                    cx.hub.expedite(export);
+                }
+            } else if slot.source().is_none() {
+                slot.finish_stop(cx);
             }
         }
     }

@@ -1,5 +1,8 @@
 //! The vhost-user-blk front end, which serves a virtual machine's queues directly from its memory.
 //!
+//! A *shard* is one event loop thread. [`VhostUser`] holds its devices, and passes the event loop's calls on to them. A
+//! device's *export* is its use of a volume, and its *credit* is the number of requests and bytes that may be in flight.
+//!
 //! Each connection of a hypervisor is one device. A thread per connection speaks the control protocol ([`serve`]),
 //! because its messages block and map memory. That thread configures the device on the shard, which does all I/O. The
 //! `virtio` module parses the queues. See `docs/design/attaching.md#vhost-user-blk`.
@@ -16,7 +19,7 @@ mod protocol;
 pub use device::{State, Target};
 pub use protocol::serve;
 
-use super::hub::Refusal;
+use super::hub::{Ending, Refusal};
 use crate::clients::{ClientId, Disk, Key};
 use crate::export::front_end::{Context, FrontEnd};
 use crate::ring::Fd;
@@ -73,22 +76,25 @@ impl VhostUser {
         Ok(id)
     }
 
-    fn disconnect(&mut self, cx: &mut Context, id: u64, deliberate: bool) {
+    fn disconnect(&mut self, cx: &mut Context, id: u64, ending: Ending) {
         if let Some(device) = self.devices.remove(&id) {
-            device.close(cx, deliberate);
+            device.close(cx, ending);
         }
     }
 
     /// Closes the device that has `volume` open, even if it has requests in flight.
     pub fn revoke(&mut self, cx: &mut Context, volume: &str) {
         if let Some((&id, _)) = self.devices.iter().find(|(_, device)| device.volume() == volume) {
-            self.disconnect(cx, id, false);
+            self.disconnect(cx, id, Ending::Interrupted);
         }
     }
 
-    /// Stops taking requests from the devices of `volume` whose hypervisors have hung up.
+    /// Stops taking requests from the devices of `volume` whose hypervisors have hung up. A write that a dead
+    /// hypervisor has left in its queue could otherwise undo the writes of its successor.
     pub(super) fn supersede_dead(&mut self, cx: &Context, volume: VolumeId) {
-        self.devices.values_mut().for_each(|device| device.supersede_if_dead(cx, volume));
+        for device in self.devices.values_mut() {
+            device.supersede_if_dead(cx, volume);
+        }
     }
 
     /// Returns the volume and the state of each device.
@@ -97,10 +103,11 @@ impl VhostUser {
         self.devices.values().map(|device| (device.volume().to_owned(), device.state())).collect()
     }
 
-    /// Returns a device that is about to be changed.
+    /// Adds a device that is about to be changed to the active ones, so that this iteration serves it, and returns it.
     fn activate(&mut self, id: u64) -> Option<&mut Device> {
         let device = self.devices.get_mut(&id)?;
-        if !std::mem::replace(&mut device.is_active, true) {
+        if !device.is_active {
+            device.is_active = true;
             self.active.push(id);
         }
         Some(device)
@@ -108,7 +115,9 @@ impl VhostUser {
 
     fn for_each_active(&mut self, mut action: impl FnMut(&mut Device)) {
         for id in &self.active {
-            self.devices.get_mut(id).into_iter().for_each(&mut action);
+            if let Some(device) = self.devices.get_mut(id) {
+                action(device);
+            }
         }
     }
 
@@ -144,20 +153,21 @@ impl VhostUser {
         self.for_each_active(|device| device.take_requests(cx));
     }
 
+    /// Sends the interrupts at the end of an iteration. Only the devices that have a timer stay active.
     pub(super) fn flush(&mut self, cx: &mut Context) {
         self.active.retain(|id| {
-            self.devices.get_mut(id).is_some_and(|device| {
-                device.flush(cx);
-                device.is_active = device.next_wake() != Time::NEVER;
-                device.is_active
-            })
+            let Some(device) = self.devices.get_mut(id) else { return false };
+            device.flush(cx);
+            device.is_active = device.next_wake() != Time::NEVER;
+            device.is_active
         });
     }
 }
 
 impl FrontEnd for VhostUser {
     fn permit(&mut self, cx: &mut Context, client: u64, info: &ExportInfo) -> bool {
-        self.activate(client).is_some_and(|device| device.permit(cx, info))
+        let Some(device) = self.activate(client) else { return false };
+        device.permit(cx, info)
     }
 
     fn opened(&mut self, cx: &mut Context, client: u64, result: Result<Disk, Refusal>) {

@@ -1,10 +1,14 @@
 //! The control protocol of one hypervisor connection, as QEMU's `docs/interop/vhost-user.rst` specifies it.
+//!
+//! blockd calls [`serve`] on a thread of its own for each connection, because the messages block and map memory. The `vhost`
+//! crate parses them and calls `Connection`, which collects the settings. It passes them to the device on the *shard*, the
+//! event loop thread that serves the volume's requests, and replies only when the shard has applied them.
 
 use super::Options;
 use super::device::Device;
 use crate::export::front_end::Context;
 use crate::export::handle::Handle;
-use crate::export::hub::Refusal;
+use crate::export::hub::{Ending, Refusal};
 use crate::group::Group;
 use crate::virtio::{Fault, Inflight, Layout, Memory, QUEUE_SIZE_MAX, QUEUES_MAX, Region};
 use rustix::fs::{MemfdFlags, SealFlags};
@@ -38,32 +42,45 @@ const CLOSED: Error = Error::InvalidOperation("the device was detached");
 /// Returns a message for the user if the volume cannot be opened, or if the hypervisor violates the protocol.
 pub fn serve(socket: &UnixStream, options: &Options, shards: &Group) -> std::result::Result<(), String> {
     let for_handler = duplicate(socket)?;
-    let mut index = 0;
-    let mut moves = 0;
-    let (shard, device) = loop {
-        let shard = Handle(shards.get(index).clone());
-        match open_device(socket, options.clone(), &shard, moves) {
-            Ok(device) => break (shard, device),
-            Err(refusal) => {
-                index = refusal.next_shard(moves).ok_or(refusal.message)?;
-                moves += 1;
-            }
-        }
-    };
+    let (shard, device) = open_on_serving_shard(socket, options, shards)?;
+
     let connection = Arc::new(Mutex::new(Connection::new(shard.clone(), device)));
     let handler = BackendReqHandler::from_stream(for_handler, connection.clone());
     let result = match handle_requests(socket, handler, &connection) {
         Error::Disconnected | Error::SocketBroken(_) => Ok(()),
         error => Err(format!("the vhost-user connection has failed: {error}")),
     };
+
     // The protocol has no message for closing. A hypervisor that removes a disk stops its queues before it disconnects,
     // and one that has lost its connection does not.
     let connection = connection.lock().unwrap_or_else(PoisonError::into_inner);
-    let deliberate = result.is_ok() && connection.queues.values().all(|queue| !queue.is_started);
+    let has_stopped_queues = connection.queues.values().all(|queue| !queue.is_started);
+    let ending = if result.is_ok() && has_stopped_queues { Ending::Closed } else { Ending::Interrupted };
+
     // Unmapping the memory of a guest that has exited frees all of it, which is too slow for the shard. This thread
     // therefore keeps the last reference.
-    close_device(&shard, device, deliberate);
+    close_device(&shard, device, ending);
     result
+}
+
+/// Creates a device on the shard that serves the volume. It starts with shard 0, whose refusal names the right one.
+fn open_on_serving_shard(
+    socket: &UnixStream,
+    options: &Options,
+    shards: &Group,
+) -> std::result::Result<(Handle, u64), String> {
+    let mut index = 0;
+    let mut moves = 0;
+    loop {
+        let shard = Handle(shards.get(index).clone());
+        match open_device(socket, options.clone(), &shard, moves) {
+            Ok(device) => return Ok((shard, device)),
+            Err(refusal) => {
+                index = refusal.next_shard(moves).ok_or(refusal.message)?;
+                moves += 1;
+            }
+        }
+    }
 }
 
 fn duplicate(socket: &UnixStream) -> std::result::Result<UnixStream, String> {
@@ -85,14 +102,18 @@ fn open_device(
     });
     let device = connect.blocking_recv().map_err(|_| CLOSED.to_string())??;
     let result = opened.blocking_recv().unwrap_or_else(|_| Err(CLOSED.to_string().into()));
-    result.map(|()| device).inspect_err(|_| close_device(shard, device, false))
+    if let Err(refusal) = result {
+        close_device(shard, device, Ending::Interrupted);
+        return Err(refusal);
+    }
+    Ok(device)
 }
 
 /// Removes a device, and waits until that is done.
-fn close_device(shard: &Handle, device: u64, deliberate: bool) {
+fn close_device(shard: &Handle, device: u64, ending: Ending) {
     let closed = shard.call(move |exports, ring| {
         let (devices, mut cx) = exports.vhost_user(ring);
-        devices.disconnect(&mut cx, device, deliberate);
+        devices.disconnect(&mut cx, device, ending);
     });
     let _ = closed.blocking_recv();
 }
@@ -128,7 +149,8 @@ fn peek_backchannel(socket: &UnixStream) -> Option<OwnedFd> {
         RecvAncillaryMessage::ScmRights(mut descriptors) => descriptors.next(),
         _ => None,
     });
-    descriptor.filter(|_| u32::from_ne_bytes(request) == u32::from(FrontendReq::SET_BACKEND_REQ_FD))
+    let is_backchannel = u32::from_ne_bytes(request) == u32::from(FrontendReq::SET_BACKEND_REQ_FD);
+    if is_backchannel { descriptor } else { None }
 }
 
 /// A region of guest memory, with its place in the hypervisor's address space.
@@ -241,9 +263,10 @@ fn queue_index(index: u32) -> Result<u8> {
 fn eventfd(file: File) -> Result<File> {
     let target =
         std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())).map_err(Error::ReqHandlerError)?;
-    (target.as_os_str() == "anon_inode:[eventfd]")
-        .then_some(file)
-        .ok_or(Error::InvalidOperation("queue notifications need an eventfd"))
+    if target.as_os_str() != "anon_inode:[eventfd]" {
+        return Err(Error::InvalidOperation("queue notifications need an eventfd"));
+    }
+    Ok(file)
 }
 
 /// Creates a zeroed file of `len` bytes that is sealed against resizing.
@@ -318,7 +341,9 @@ impl VhostUserBackendReqHandlerMut for Connection {
         _: Option<bool>,
     ) -> Result<Option<Vec<u64>>> {
         self.regions.clear();
-        regions.iter().zip(files).try_for_each(|(region, file)| self.map_region(region, file))?;
+        for (region, file) in regions.iter().zip(files) {
+            self.map_region(region, file)?;
+        }
         self.apply_regions().map(|()| None)
     }
 
@@ -382,15 +407,16 @@ impl VhostUserBackendReqHandlerMut for Connection {
         Ok(())
     }
 
+    /// This message starts the queue.
     fn set_vring_kick(&mut self, index: u8, kick: Option<File>) -> Result<()> {
         let kick = eventfd(kick.ok_or(Error::InvalidOperation("polling a queue is not supported"))?)?;
         let queue = self.queue(index.into())?;
         queue.is_started = true;
         let layout = queue.layout;
         let base = queue.base;
-        let position = (self.translate(layout), base);
+        let layout = self.translate(layout);
         let inflight = self.inflight.clone();
-        self.on_device(move |device, cx| device.start(cx, index, kick, position, inflight.as_ref()))?;
+        self.on_device(move |device, cx| device.start(cx, index, kick, layout, base, inflight.as_ref()))?;
         // Without this feature, there is no message for enabling a queue.
         if self.features & VhostUserVirtioFeatures::PROTOCOL_FEATURES.bits() == 0 {
             self.set_vring_enable(index.into(), true)?;
@@ -413,6 +439,7 @@ impl VhostUserBackendReqHandlerMut for Connection {
         self.on_device(move |device, _| device.set_enabled(index, enabled))
     }
 
+    /// This message stops the queue. The reply waits until its requests in flight have completed.
     fn get_vring_base(&mut self, index: u32) -> Result<VhostUserVringState> {
         let slot = queue_index(index)?;
         let (report, stopped) = oneshot::channel();
