@@ -3,6 +3,10 @@
 //! A message sent on a connection that has ended may or may not have arrived, and will get no response. So
 //! every outstanding request on it is treated as lost, and unacknowledged writes are sent again on the next
 //! connection.
+//!
+//! A drive that comes back may have lost data. It is then *in doubt*: acknowledged writes that it had not flushed may be
+//! gone. Whatever relied on its earlier state must start again. That is the session's *recovery*, if the drive has
+//! already reported its recent writes in response to the fence, and any resync *attempt* that copies from or to it.
 
 use super::Session;
 use crate::clone::chain::Chain;
@@ -13,6 +17,7 @@ use proto::message::DriveHello;
 use proto::{ConnectionNumber, NodeId, ProcessNumber, Time};
 
 impl Session {
+    /// Handles a new connection, whose handshake has named the node's `process` and the `drives` that it has open.
     pub(super) fn connected(
         &mut self,
         id: NodeId,
@@ -44,11 +49,13 @@ impl Session {
                 self.cx.peers.back_off(drive, Time::ZERO);
                 self.detector.process_restarted(drive);
             }
+
             // Even a drive that has reported its doubt may have failed and been mounted again since, within one
             // process. It has then lost the writes of the reconciliation.
             let new_doubt = self.cx.peers[drive].in_doubt && self.recovery.report(drive).is_some();
             report_outdated |= self.cx.members.is_required(drive) && (restarted || new_doubt);
         }
+
         if restarted {
             // The source may have lost writes that it has listed. Attempts with a target on this node have already
             // ended with the connection.
@@ -61,6 +68,7 @@ impl Session {
             let source = &cx.peers[attempt.source_drive(cx)];
             source.node == node && source.in_doubt
         });
+
         if report_outdated && self.cx.is_recovering() {
             self.restart_recovery();
         }
@@ -83,9 +91,11 @@ impl Session {
         }
     }
 
-    /// Passes an input to the chain of parent views, if there is one.
+    /// Passes an input to the reader of a clone's parents, if there is one.
     pub(super) fn with_chain(&mut self, input: impl FnOnce(&mut Chain)) {
-        self.parents.as_mut().and_then(Parents::chain_mut).map(input);
+        if let Some(chain) = self.parents.as_mut().and_then(Parents::chain_mut) {
+            input(chain);
+        }
     }
 
     fn connection_lost(&mut self, node: NodeIx) {
@@ -111,8 +121,11 @@ impl Session {
     fn resume_drive(&mut self, drive: DriveIx) {
         self.cx.dirty = true;
         self.comparer.add_drive(&self.cx, drive);
+        if !self.cx.peers.is_reachable(drive) {
+            return;
+        }
+
         match self.cx.phase {
-            _ if !self.cx.peers.is_reachable(drive) => {}
             Phase::Creating => {}
             Phase::Fencing => self.recovery.send_fence(&mut self.cx, drive),
             _ => self.window.resend(&mut self.cx, drive),
@@ -130,6 +143,7 @@ impl Session {
         if in_doubt {
             self.drive_fell_into_doubt(drive);
         }
+
         let was_unavailable = self.cx.peers[drive].failed || !self.cx.peers[drive].serving;
         self.cx.peers.set_failed(drive, failed);
         if failed {
@@ -142,11 +156,14 @@ impl Session {
     pub(super) fn drive_fell_into_doubt(&mut self, drive: DriveIx) {
         self.cx.peers.begin_doubt(drive);
         self.surveyor.drive_lost(self.cx.now, drive);
+        // A flush that ends after the loss says nothing about the writes from before it.
         self.flusher.forget_begun(drive);
+
         let report_outdated = self.cx.members.is_required(drive) && self.recovery.reported_sound(drive);
         if report_outdated && self.cx.is_recovering() {
             self.restart_recovery();
         }
+
         self.abort_attempts(|cx, attempt| {
             [attempt.source_drive(cx), attempt.target_drive(cx)].contains(&drive)
         });

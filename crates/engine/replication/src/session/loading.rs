@@ -1,4 +1,8 @@
-//! Decodes the chunk configurations of the attach, in [steps](crate::steps).
+//! Decodes the chunk configurations with which a session starts.
+//!
+//! metad's response to the *attach*, which grants the session, lists the replicas of every chunk in compact *pages*. A
+//! volume has up to a million chunks, so they are decoded in short [steps](crate::steps), between which the thread serves
+//! other guests.
 //!
 //! Invariant: until it knows every chunk, the session sends nothing and handles no event. It then behaves as if
 //! metad's response had only just arrived.
@@ -22,6 +26,7 @@ impl Loading {
         Loading { pages: pages.into_iter(), deferred: Vec::new() }
     }
 
+    /// Keeps an event until all chunks are known.
     pub fn defer(&mut self, event: Event) {
         if !matches!(event, Event::Wake) {
             self.deferred.push(event);
@@ -38,6 +43,7 @@ impl Session {
                 self.loading = Some(loading);
                 return false;
             }
+
             // A short page would give all later chunks the replicas of other chunks.
             if page.checked_len().is_none() || !self.cx.members.end().0.is_multiple_of(PAGE_CHUNKS) {
                 break;
@@ -47,10 +53,13 @@ impl Session {
             }
             loading.pages.next();
         }
+
         self.provisioner.open(&mut self.cx);
-        if loading.pages.next().is_some() {
+        let has_invalid_page = !loading.pages.as_slice().is_empty();
+        if has_invalid_page {
             self.end(CloseReason::Aborted);
         }
+
         self.next_tick = self.cx.now;
         for event in loading.deferred {
             self.accept(self.cx.now, event);

@@ -1,5 +1,12 @@
 //! The [`Session`], which coordinates the parts of this crate.
 //!
+//! A session is the only writer of a *branch*, the replicated object behind a volume's name. Its number, the *epoch*, lets
+//! the replicas refuse its predecessors. The node that runs the guest passes it every event through [`Session::handle`].
+//! That gives the event to the part that it concerns, and then lets the parts act until none can make progress.
+//!
+//! Ordinary guest I/O advances only the data path. Any other change sets [`Context::dirty`], which makes the session
+//! advance all parts. It also does so on every *tick*, when it checks its timeouts.
+//!
 //! Each part owns its state, and borrows the [`Context`] and other parts as needed. The session holds only
 //! the steps that change several parts. This module has the event loop, and its submodules have the rest:
 //!
@@ -143,7 +150,7 @@ impl Session {
     /// Takes the proof from an earlier session's [`Effect::Closed`], so that guests can continue on replicas in doubt.
     /// Call this before the first event. The proof is ignored if another session may have run in between.
     pub fn inherit(&mut self, proof: FlushProof) {
-        self.recovery.proof = proof.directly_precedes(&self.cx).then_some(proof);
+        self.recovery.proof = if proof.directly_precedes(&self.cx) { Some(proof) } else { None };
     }
 
     /// Takes the keys that the session needs from `keys`. Until it has all of them, it serves no guest's data and runs
@@ -171,7 +178,12 @@ impl Session {
         let may_tick = !matches!(event, Event::Disconnected { .. } | Event::SendWrite);
         let is_open = self.cx.phase != Phase::Closed;
         self.accept(now, event);
-        if is_open && (self.loading.is_none() || self.load()) {
+        if !is_open {
+            return;
+        }
+
+        let is_loaded = self.loading.is_none() || self.load();
+        if is_loaded {
             self.run(leases, may_tick);
             #[cfg(debug_assertions)]
             proto::work::uncounted(|| self.check());
@@ -196,7 +208,8 @@ impl Session {
         let cx = &mut self.cx;
         cx.now = cx.now.max(now);
         if let Some(loading) = &mut self.loading {
-            return loading.defer(event);
+            loading.defer(event);
+            return;
         }
         if cx.phase == Phase::Closed {
             if let Event::Guest(request) = event {
@@ -204,6 +217,7 @@ impl Session {
             }
             return;
         }
+
         match event {
             Event::Guest(request) => self.requests.accept(cx, request, self.window.last_done()),
             Event::Cancel { tickets } => self.cancel(&tickets),
@@ -289,6 +303,7 @@ impl Session {
         if self.loading.is_some() {
             return self.cx.steps.next_wake();
         }
+
         let own = if self.needs_ticks() { self.next_tick.min(self.seal.deadline()) } else { Time::NEVER };
         let own = own.min(self.cx.steps.next_wake());
         self.parents.as_ref().map_or(own, |parents| parents.next_wake().min(own))
@@ -298,6 +313,7 @@ impl Session {
     fn run(&mut self, leases: &dyn Leases, may_tick: bool) {
         let now = self.cx.now;
         let mut tick = may_tick && now >= self.next_tick;
+        // A late tick means that the session itself was not running. The drives must not be blamed for that time.
         if tick {
             if now.since(self.next_tick) >= SUSPENDED {
                 self.detector.resumed(now);
@@ -306,19 +322,24 @@ impl Session {
         }
         self.cx.dirty |= now >= self.seal.deadline();
         self.cx.dirty |= self.cx.steps.take_due(now);
+
+        // The limit only turns an endless loop, which would be a bug, into a panic.
         for _ in 0..10_000 {
             while let Some(id) = self.requests.next_ready(&mut self.cx) {
                 self.start_op(id);
             }
             self.advance_parents();
+
             if (self.cx.dirty || tick) && self.cx.phase != Phase::Closed {
                 self.cx.dirty = false;
-                self.advance_all(leases, std::mem::take(&mut tick));
+                self.advance_all(leases, tick);
+                tick = false;
             }
             if self.cx.flush_dirty {
                 self.advance_flushes();
             }
             self.requests.complete_reads(&mut self.cx, leases);
+
             let parents_busy = self.parents.as_ref().is_some_and(Parents::has_output);
             let busy = self.requests.has_ready() || self.cx.flush_dirty || self.cx.dirty || parents_busy;
             if !busy || self.cx.phase == Phase::Closed {
@@ -330,16 +351,18 @@ impl Session {
 
     /// Advances everything that ordinary guest I/O does not affect.
     fn advance_all(&mut self, leases: &dyn Leases, tick: bool) {
-        // A replica that its drive lacks must not count as a witness, so every decision waits for this.
+        // A replica that its drive has lost must not justify the drop of another, so every decision waits for this.
         if self.cx.phase == Phase::Fencing && !self.recovery.find_missing_replicas(&mut self.cx) {
             return;
         }
+
         if tick {
             self.handle_timeouts();
             self.cx.send_changed_watermarks();
             self.cx.announce_inherited();
             self.detector.ping_drives(&mut self.cx);
         }
+
         self.advance_phase();
         self.run_closer(Closer::close_if_deferred);
         if tick {
@@ -348,16 +371,19 @@ impl Session {
         if self.cx.phase == Phase::Closed {
             return;
         }
+
         self.advance_comparisons(tick);
         self.advance_seal();
         self.advance_job();
         self.provisioner.advance_growth(&mut self.cx);
         self.start_repairs();
         self.advance_resync(leases);
+
         self.send_proposals();
         if let Some(chunks) = self.cx.members.take_lookups(self.cx.now) {
             self.cx.look_up_chunks(chunks);
         }
+
         self.retry_stalled();
         self.requests.accept_early(&mut self.cx, self.window.last_done());
         if tick {

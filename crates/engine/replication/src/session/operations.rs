@@ -1,5 +1,13 @@
 //! Starts each kind of operation, and routes intermediate results to its next stage.
 //!
+//! An *operation* is the part of a guest's request, a repair or a job that concerns one range of blocks in one chunk. It
+//! starts here once the *range lock* has ordered it after overlapping writes. [`Session::send_op_now`] is the last stop of
+//! a write before it goes to the replicas.
+//!
+//! A *map* queries the block status: data, zero, absent or bad. A *fetch* reads blocks. The *edges* of an unaligned write
+//! are the blocks that it covers only in part. A *fill* copies a parent's blocks into a clone. A *seal* pauses writes for a
+//! snapshot, and *leases* prove that no newer session has written.
+//!
 //! | operation | stages after the range lock |
 //! | --- | --- |
 //! | write, zero | get the edge blocks if unaligned, wait for the links, a seal or a comparison, reserve space, send |
@@ -33,6 +41,7 @@ use proto::{BlockRange, BranchViews, ChunkIndex, CommitIndex, PageBuf, Ticket};
 use std::collections::BTreeSet;
 
 impl Session {
+    /// Queues an operation at the range lock, or ends it if it may not be written.
     fn submit(&mut self, id: OpId) {
         if let Err(error) = self.requests.submit(&mut self.cx, id) {
             self.end_op(id, Err(error));
@@ -48,13 +57,14 @@ impl Session {
         self.unpark();
     }
 
-    /// Submits the parked writes again, after the membership has changed or some of them were cancelled.
+    /// Submits the writes again that wait for more replicas, after the membership has changed or some were cancelled.
     pub(super) fn unpark(&mut self) {
         for id in self.requests.take_parked(|_| true) {
             self.submit(id);
         }
     }
 
+    /// Ends an operation, and passes its result to the request or the job that it belongs to.
     pub(super) fn end_op(&mut self, id: OpId, result: OpResult) {
         if let Some(ended) = self.requests.end_op(&mut self.cx, id, result) {
             self.jobs.op_ended(&mut self.cx, ended);
@@ -72,7 +82,8 @@ impl Session {
                 }
             }
             OpKind::Zero if zeroes::checks_status(&self.cx, &self.window, op) => {
-                if self.zero_scans.take(self.cx.now, piece.range) {
+                let may_query = self.zero_scans.take(self.cx.now, piece.range);
+                if may_query {
                     self.start_map(id, piece);
                 } else {
                     self.requests.stall(id);
@@ -83,7 +94,8 @@ impl Session {
             OpKind::Read(_) => self.fetch(id, FetchKind::Guest, piece.range),
             OpKind::Map(_) | OpKind::Fill { .. } => self.start_map(id, piece),
             OpKind::Verify(ref mut verification) => {
-                if !verification.start(&mut self.cx, id, piece) {
+                let is_started = verification.start(&mut self.cx, id, piece);
+                if !is_started {
                     self.requests.stall(id);
                 }
             }
@@ -95,12 +107,14 @@ impl Session {
     fn get_edge(&mut self, id: OpId, edge: Edge, block: BlockRange) {
         let op = &self.requests[id];
         // A shrink must see what the replicas have.
-        match op.request().and_then(|_| self.partial_blocks.get(op.piece.chunk, block)) {
+        let kept = if op.request().is_some() { self.partial_blocks.get(op.piece.chunk, block) } else { None };
+        match kept {
             Some(kept) => self.merge_edge(id, edge, Some(kept)),
             None => self.fetch(id, FetchKind::Edge(edge), block),
         }
     }
 
+    /// Adds the old contents of an edge block to a write, and sends the write once it has all of them.
     fn merge_edge(&mut self, id: OpId, edge: Edge, old: Option<Part>) {
         match self.requests[id].merge_edge(edge, old) {
             Some(Ok(())) => self.send_op(id),
@@ -121,17 +135,24 @@ impl Session {
     /// again.
     pub(super) fn send_op_now(&mut self, id: OpId) {
         let op = &mut self.requests[id];
+        // Nothing more may be zeroed once the user has cancelled the shrink.
         if op.owner == Owner::Shrink && self.jobs.is_cancelling() {
-            return self.end_op(id, Err(GuestError::Cancelled));
+            self.end_op(id, Err(GuestError::Cancelled));
+            return;
         }
 
-        // These checks come last, because a pause may have begun while the write was in the backlog.
+        // Pauses are checked only here, because one may have begun while the write was in the backlog.
         if self.seal.pauses_writes() {
-            return self.seal.pause(id);
+            self.seal.pause(id);
+            return;
         }
+        // The write would give an extent with outdated blocks the newest version.
         if self.comparer.pauses_writes(&self.cx, &self.window, op.piece.chunk) {
-            return self.comparer.pause(&mut self.cx, op.piece.chunk, id);
+            self.comparer.pause(&mut self.cx, op.piece.chunk, id);
+            return;
         }
+
+        // A full drive must fail the write now, before any replica has applied it.
         let Some(credited) = self.credits.reserve(&mut self.cx, id, op) else { return };
 
         let Piece { chunk, range, .. } = op.piece;
@@ -139,6 +160,8 @@ impl Session {
             OpKind::Write(payload) => Some(self.cx.keys.encrypt(self.cx.branch, op.piece.start, payload)),
             _ => None,
         };
+
+        // The caches change now, because even a write that fails may reach a replica.
         if let Some(parents) = &mut self.parents {
             parents.wrote(chunk, range);
         }
@@ -154,6 +177,7 @@ impl Session {
         }
     }
 
+    /// Handles a drive's response to the question whether it has space for a write.
     pub(super) fn probe_responded(&mut self, id: OpId, drive: DriveIx, response: ProbeResponse) {
         match self.credits.probe_response(&mut self.cx, id, &mut self.requests[id], drive, response) {
             ProbeOutcome::Waiting => {}
@@ -192,38 +216,59 @@ impl Session {
         let Some(Fetch { op: id, kind, mut parts, .. }) = fetch else { return };
         match kind {
             FetchKind::Guest => self.requests.read_arrived(id, OpKind::Read(parts)),
-            FetchKind::Edge(_)
-                if self.requests[id].owner == Owner::Shrink
-                    && !self.jobs.shrink().is_some_and(|shrink| shrink.tail_read(&parts[0])) =>
-            {
-                self.end_op(id, Ok(Output::Written(0)));
+            FetchKind::Edge(edge) if self.requests[id].owner == Owner::Shrink => {
+                self.shrink_tail_read(id, edge, parts)
             }
             FetchKind::Edge(edge) => self.merge_edge(id, edge, parts.pop()),
             FetchKind::Repair(..) => {
-                if !self.repair_of(id).send(&mut self.cx, id, parts.pop()) {
+                let is_sent = self.repair_of(id).send(&mut self.cx, id, parts.pop());
+                if !is_sent {
                     self.repair_ended(id, false);
                 }
             }
-            FetchKind::Fill if self.cx.phase != Phase::Serving => {
-                self.end_op(id, Err(GuestError::SessionClosed))
-            }
-            FetchKind::Fill if parts.iter().any(Part::is_bad) => {
-                let flatten = self.jobs.flatten().expect("a job outlives its operations");
-                flatten.found_bad_block(self.requests[id].piece.start);
-                self.end_op(id, Err(GuestError::Io));
-            }
-            FetchKind::Fill => {
-                self.requests[id].kind = OpKind::Fill { inherited: parts, error: None };
-                self.submit(id);
-            }
+            FetchKind::Fill => self.fill_read(id, parts),
         }
+    }
+
+    /// Lets a shrink look at the block that contains the new end, and zeroes its tail only if the shrink says so.
+    fn shrink_tail_read(&mut self, id: OpId, edge: Edge, mut parts: Vec<Part>) {
+        let must_zero = match self.jobs.shrink() {
+            Some(shrink) => shrink.tail_read(&parts[0]),
+            None => false,
+        };
+        if must_zero {
+            self.merge_edge(id, edge, parts.pop());
+        } else {
+            self.end_op(id, Ok(Output::Written(0)));
+        }
+    }
+
+    /// Queues a fill operation at the range lock, now that it has the parents' blocks.
+    fn fill_read(&mut self, id: OpId, inherited: Vec<Part>) {
+        // A close does not wait for a fill that has no lock yet.
+        if self.cx.phase != Phase::Serving {
+            self.end_op(id, Err(GuestError::SessionClosed));
+            return;
+        }
+
+        // A bad block has no payload, so it would be written as zeroes.
+        if inherited.iter().any(Part::is_bad) {
+            let flatten = self.jobs.flatten().expect("a job outlives its operations");
+            flatten.found_bad_block(self.requests[id].piece.start);
+            self.end_op(id, Err(GuestError::Io));
+            return;
+        }
+
+        self.requests[id].kind = OpKind::Fill { inherited, error: None };
+        self.submit(id);
     }
 
     /// Queries one in-sync replica. It has every acknowledged write, and writes in flight are waited for
     /// afterwards.
     fn start_map(&mut self, id: OpId, Piece { kind, chunk, range, .. }: Piece) {
         let Some(slot) = self.cx.choose_readable(chunk, SlotSet::EMPTY) else {
-            return self.requests.stall(id);
+            self.requests.stall(id);
+            return;
         };
         let request = match kind {
             PieceKind::Changes(after) => Request::Changes { view: View::Head, after, range },
@@ -232,30 +277,41 @@ impl Session {
         self.cx.call_replica(chunk, slot, Purpose::Map(id, chunk), request);
     }
 
+    /// Continues a fill, a zero write or a guest's query with the branch's own block status.
     pub(super) fn map_received(&mut self, id: OpId, runs: Vec<Run>) {
         let op = &mut self.requests[id];
         let piece = op.piece;
         if !covers(&runs, piece.range) {
-            return self.requests.stall(id);
+            self.requests.stall(id);
+            return;
         }
+
         if let OpKind::Fill { inherited, .. } = &mut op.kind {
             let writes = plan_writes(piece.range, &runs, &std::mem::take(inherited));
-            return self.start_fill_writes(id, piece.chunk, writes);
+            self.start_fill_writes(id, piece.chunk, writes);
+            return;
         }
+
         let is_zero = matches!(op.kind, OpKind::Zero);
         if is_zero && zeroes::frees_space(piece.range, &runs) {
-            return self.send_op(id);
+            self.send_op(id);
+            return;
         }
-        // In a map of changes, an absent block is an unchanged one, so the parents do not matter.
-        let incomplete = (is_zero || piece.kind == PieceKind::Map)
+
+        // A clone reads its absent blocks from its parents. In a map of changes, however, an absent block is an
+        // unchanged one, so the parents do not matter.
+        let needs_parents = (is_zero || piece.kind == PieceKind::Map)
             && runs.iter().any(|run| run.state == BlockState::Absent);
-        let result = match self.parents.as_mut().filter(|_| incomplete) {
-            Some(parents) => parents.complete_map(&self.cx, id, piece, &runs),
-            None => Some(Inherited::Map(id, runs)),
+        let result = match &mut self.parents {
+            Some(parents) if needs_parents => parents.complete_map(&self.cx, id, piece, &runs),
+            _ => Some(Inherited::Map(id, runs)),
         };
-        result.into_iter().for_each(|result| self.deliver_inherited(result));
+        if let Some(result) = result {
+            self.deliver_inherited(result);
+        }
     }
 
+    /// Passes on a result that includes whatever a clone's parents contribute.
     fn deliver_inherited(&mut self, result: Inherited) {
         match result {
             Inherited::Map(id, runs) => match self.requests[id].kind {
@@ -277,24 +333,31 @@ impl Session {
         }
     }
 
+    /// Runs the lookups in a clone's parents, and delivers their results.
     pub(super) fn advance_parents(&mut self) {
-        self.parents.take_if(|parents| parents.is_obsolete(&self.cx));
         let Some(parents) = &mut self.parents else { return };
+        if parents.is_obsolete(&self.cx) {
+            self.parents = None;
+            return;
+        }
+
         parents.advance(&self.cx);
         while let Some(result) = self.parents.as_mut().and_then(|parents| parents.poll(&mut self.cx)) {
             self.deliver_inherited(result);
         }
     }
 
+    /// Handles metad's list of the branch's snapshots and parents.
     pub(super) fn views_received(&mut self, views: BranchViews) {
         let relinked =
             views.index > self.cx.attached.views.index && views.parents != self.cx.attached.views.parents;
         self.seal.views_received(&mut self.cx, views);
-        if let Some(parents) = self.parents.as_mut().filter(|_| relinked) {
+        if relinked && let Some(parents) = &mut self.parents {
             parents.relink(&self.cx);
         }
     }
 
+    /// Handles one replica's response to a verification. `None` means that it will not arrive.
     pub(super) fn hashes_received(&mut self, id: OpId, hashes: Option<Hashes>) {
         let op = &mut self.requests[id];
         let piece = op.piece;
@@ -336,8 +399,11 @@ impl Session {
         self.start_repairs();
     }
 
+    /// Applies metad's order to run `job`, or no job, as of the log index `index`.
     pub(super) fn update_job(&mut self, index: CommitIndex, job: Option<JobAssignment>) {
-        if self.jobs.update(&mut self.cx, index, job, self.parents.is_some()) {
+        let is_clone = self.parents.is_some();
+        let cancels_ops = self.jobs.update(&mut self.cx, index, job, is_clone);
+        if cancels_ops {
             // The zeroes of a cancelled shrink must not be sent once more replicas are available.
             for id in self.requests.take_parked(|op| op.owner == Owner::Shrink) {
                 self.end_op(id, Err(GuestError::Cancelled));
@@ -345,6 +411,7 @@ impl Session {
         }
     }
 
+    /// Advances the job, and starts the fill operations that a flatten asks for.
     pub(super) fn advance_job(&mut self) {
         loop {
             let inputs = JobInputs {
@@ -365,8 +432,10 @@ impl Session {
     /// Sends the writes of a fill operation. They bypass the range lock, because the fill holds it for them.
     fn start_fill_writes(&mut self, fill: OpId, chunk: ChunkIndex, writes: Vec<(BlockRange, OpKind)>) {
         if writes.is_empty() {
-            return self.end_op(fill, Ok(Output::Written(0)));
+            self.end_op(fill, Ok(Output::Written(0)));
+            return;
         }
+
         self.requests[fill].outstanding = writes.len();
         for (range, kind) in writes {
             let piece_kind = if matches!(kind, OpKind::Zero) { PieceKind::Zero } else { PieceKind::Write };

@@ -1,4 +1,12 @@
 //! Leads the session through its phases, from creation and recovery to the close, and through seals.
+//!
+//! A session first *recovers*. It fences the replicas, so that they refuse older sessions, *reconciles* the writes that
+//! only some of them have, and flushes the result. It then clears the flag of the drives that were *in doubt* after a power
+//! loss, and serves the guest. A close drains the writes, flushes them and detaches. [`Phase`] lists these stages.
+//!
+//! Each write belongs to a *generation*. A *seal* ends the current one for a snapshot.
+//!
+//! Each stage is the work of one part. This module starts the next stage, and informs the other parts.
 
 use super::Session;
 use crate::context::{Context, Phase};
@@ -18,58 +26,86 @@ impl Session {
     /// Advances recovery or the close through as many phases as possible.
     pub(super) fn advance_phase(&mut self) {
         loop {
-            let Session { cx, window, flusher, recovery, .. } = self;
-            let phase = cx.phase;
-            match phase {
-                Phase::Creating => self.provisioner.advance_creation(cx),
-                Phase::Fencing if recovery.advance_fencing(cx) => {
-                    self.reconciler = Reconciler::begin(cx, recovery, self.parents.is_some());
-                    // After a restart of recovery, a drive's earlier position may predate a power loss.
-                    flusher.assume_flushed(cx, Version::ZERO);
-                }
-                Phase::Reconciling if self.reconciler.advance(cx, window) => {
-                    recovery.set_out_of_space(false);
-                    // Otherwise a power loss could bring back data that a guest has already seen replaced.
-                    let must_flush = self.reconciler.rewritten() > 0 || self.reconciler.is_sealing();
-                    let flush = must_flush && !Bug::ServeBeforeFlush.fires();
-                    cx.flush_dirty |= flush;
-                    cx.enter(if flush { Phase::Flushing } else { Phase::EndingDoubt });
-                }
-                Phase::Flushing if flusher.all_flushed(cx, window, window.last_seq()) => {
-                    cx.enter(Phase::EndingDoubt)
-                }
-                Phase::EndingDoubt => match recovery.end_doubt(cx) {
-                    DoubtOutcome::Waiting => {}
-                    DoubtOutcome::Ended => self.begin_serving(),
-                    DoubtOutcome::GuestLostWrites => self.end(CloseReason::PossibleDataLoss),
-                },
-                Phase::Draining | Phase::Detaching => {
-                    let action = self.closer.advance(cx, window, flusher, self.requests.is_drained());
-                    self.follow_closer(action);
-                }
-                _ => {}
-            }
+            let phase = self.cx.phase;
+            self.advance_current_phase();
             if self.cx.phase == phase {
                 return;
             }
         }
     }
 
+    fn advance_current_phase(&mut self) {
+        let Session { cx, window, flusher, recovery, .. } = self;
+        match cx.phase {
+            Phase::Creating => self.provisioner.advance_creation(cx),
+            Phase::Fencing => {
+                let all_reported = recovery.advance_fencing(cx);
+                if all_reported {
+                    self.reconciler = Reconciler::begin(cx, recovery, self.parents.is_some());
+                    // After a restart of recovery, a drive's earlier position may predate a power loss.
+                    flusher.assume_flushed(cx, Version::ZERO);
+                }
+            }
+            Phase::Reconciling => {
+                let all_rewritten = self.reconciler.advance(cx, window);
+                if all_rewritten {
+                    self.end_reconciliation();
+                }
+            }
+            Phase::Flushing => {
+                if flusher.all_flushed(cx, window, window.last_seq()) {
+                    cx.enter(Phase::EndingDoubt);
+                }
+            }
+            Phase::EndingDoubt => match recovery.end_doubt(cx) {
+                DoubtOutcome::Waiting => {}
+                DoubtOutcome::Ended => self.begin_serving(),
+                DoubtOutcome::GuestLostWrites => self.end(CloseReason::PossibleDataLoss),
+            },
+            Phase::Draining | Phase::Detaching => {
+                let action = self.closer.advance(cx, window, flusher, self.requests.is_drained());
+                self.follow_closer(action);
+            }
+            Phase::Serving | Phase::Closed => {}
+        }
+    }
+
+    fn end_reconciliation(&mut self) {
+        self.recovery.set_out_of_space(false);
+
+        // Without the flush, the guest could read the chosen data, and the next session choose differently after a power
+        // loss.
+        let must_flush = self.reconciler.rewritten() > 0 || self.reconciler.is_sealing();
+        if must_flush && !Bug::ServeBeforeFlush.fires() {
+            self.cx.flush_dirty = true;
+            self.cx.enter(Phase::Flushing);
+        } else {
+            self.cx.enter(Phase::EndingDoubt);
+        }
+    }
+
     /// Fences all replicas again, because a report is outdated or reconciliation cannot continue.
     pub(super) fn restart_recovery(&mut self) {
-        if self.recovery.restart(&mut self.cx) {
-            self.window.restart();
-            self.cx.peers.drives().for_each(|drive| self.flusher.forget_in_flight(drive));
-            self.reconciler = Reconciler::default();
+        let had_progress = self.recovery.restart(&mut self.cx);
+        if !had_progress {
+            return;
         }
+
+        self.window.restart();
+        for drive in self.cx.peers.drives() {
+            self.flusher.forget_in_flight(drive);
+        }
+        self.reconciler = Reconciler::default();
     }
 
     fn begin_serving(&mut self) {
         let cx = &mut self.cx;
         // The previous session may have left unflushed writes on any drive.
         self.flusher.assume_flushed(cx, Version::ZERO);
-        cx.peers.drives().for_each(|drive| self.flusher.forget_begun(drive));
-        cx.peers.drives().for_each(|drive| self.comparer.add_drive(cx, drive));
+        for drive in cx.peers.drives() {
+            self.flusher.forget_begun(drive);
+            self.comparer.add_drive(cx, drive);
+        }
         self.recovery.discard_reports();
 
         let reconciler = std::mem::take(&mut self.reconciler);
@@ -90,33 +126,45 @@ impl Session {
         cx.emit(Effect::Opened { geometry: cx.geometry });
     }
 
+    /// Advances the seal, and makes the requests to metad that it needs.
     pub(super) fn advance_seal(&mut self) {
         if self.cx.is_serving() {
-            // The generation changes before a pause ends, so that the paused writes stay out of a group's snapshot.
-            if self.cx.expected_generation() > self.cx.generation {
-                self.abort_attempts_for_seal();
-                self.seal.catch_up(&mut self.cx, &self.window);
-            }
-            self.seal.end_if_obsolete(&mut self.cx);
-            // These writes are released before the next seal can begin another pause.
-            self.send_resumed_writes();
-
-            self.seal.begin_if_requested(&mut self.cx, &self.window);
-            while let Some(action) = self.seal.advance(&mut self.cx, &self.window, &self.flusher) {
-                let finished = matches!(action, seal::Action::Finish);
-                // A group's generation changes later, when metad has seen all its volumes drained.
-                if !(finished && self.seal.is_group()) {
-                    self.abort_attempts_for_seal();
-                }
-                if finished {
-                    self.seal.finish(&mut self.cx, &self.window);
-                }
-            }
-
-            self.send_resumed_writes();
+            self.follow_generation();
+            self.run_seal();
             self.seal.check_undrained(&mut self.cx, &self.window, &self.flusher);
         }
         self.seal.contact_metad(&mut self.cx);
+    }
+
+    /// Moves to the generation that metad expects, and ends a seal that metad has completed or aborted.
+    fn follow_generation(&mut self) {
+        // The generation changes before a pause ends, so that the paused writes stay out of a group's snapshot.
+        if self.cx.expected_generation() > self.cx.generation {
+            self.abort_attempts_for_seal();
+            self.seal.catch_up(&mut self.cx, &self.window);
+        }
+        self.seal.end_if_obsolete(&mut self.cx);
+
+        // These writes are released before the next seal can begin another pause.
+        self.send_resumed_writes();
+    }
+
+    /// Takes the seal that metad has requested as far as it can go now.
+    fn run_seal(&mut self) {
+        self.seal.begin_if_requested(&mut self.cx, &self.window);
+        while let Some(action) = self.seal.advance(&mut self.cx, &self.window, &self.flusher) {
+            match action {
+                seal::Action::AbortResyncs => self.abort_attempts_for_seal(),
+                seal::Action::Finish => {
+                    // A group's generation changes later, when metad has seen all its volumes drained.
+                    if !self.seal.is_group() {
+                        self.abort_attempts_for_seal();
+                    }
+                    self.seal.finish(&mut self.cx, &self.window);
+                }
+            }
+        }
+        self.send_resumed_writes();
     }
 
     /// No attempt may copy across a change of generation, because it would put blocks into the wrong one. A target
@@ -173,6 +221,8 @@ impl Session {
         if self.cx.phase == Phase::Closed {
             return;
         }
+
+        // The proof that no write is unflushed needs the state that is cleared below.
         let inherited = self.recovery.proof.take();
         let proof = FlushProof::at_end(&self.cx, &self.window, &self.resync, inherited).map(Box::new);
 
@@ -181,13 +231,16 @@ impl Session {
         self.partial_blocks = Default::default();
         self.backlog.clear();
         self.credits.clear();
-        self.parents.iter_mut().for_each(|parents| *parents = Default::default());
+        if let Some(parents) = &mut self.parents {
+            *parents = Default::default();
+        }
         self.seal.clear();
         self.resync.clear();
         self.comparer = Default::default();
         self.window.clear();
         self.wait_state.clear();
         self.cx.rpc.clear();
+
         self.cx.enter(Phase::Closed);
         self.cx.emit(Effect::Closed { reason, proof });
     }

@@ -1,20 +1,26 @@
 //! Coordinates changes to a chunk's replica sets: dropping failed replicas, resync attempts, proposals, and
 //! the configurations that metad commits.
 //!
-//! Every such change ends in [`Session::recompute`], which lets the writes in flight see the new sets.
+//! A chunk's *configuration* lists its replicas, and says which are *in-sync*. Only metad changes it, when the session
+//! *proposes* that. A proposal *drops* a replica that the failure detector has given up, *promotes* the target of a resync
+//! *attempt*, or removes a *leaving* replica whose replacement is in-sync. The detector searches the chunks in a *sweep*,
+//! one batch per tick. After a crash of a drive, a *comparison* finds its outdated replicas, and a *survey* finds the empty
+//! chunks, which need neither that nor any copying.
+//!
+//! The other parts decide, and this module carries their decisions out in a safe order. Every change ends in
+//! [`Session::recompute`], which lets the writes in flight see the new sets.
 
 use super::Session;
 use crate::context::{Context, Phase};
 use crate::event::{CloseReason, Leases, Notice};
 use crate::index::DriveIx;
-use crate::membership::chunk::Chunk;
 use crate::membership::failure_detector::{Verdict, abandon_call};
 use crate::membership::{Change, MAX_UNDECIDED, METAD_BATCH};
 use crate::recovery::resync::{Action, AfterRefusal, Attempt, Step, end_doubt_if_resynced};
 use crate::recovery::survivors::has_absent_and_doubt;
 use crate::rpc::{AttemptId, MetaPurpose, Token};
 use proto::bugs::Bug;
-use proto::control::{ChangeCause, MetaRequest, MetaResponse, SessionSettings};
+use proto::control::{ChangeCause, ChunkChange, MetaRequest, MetaResponse, SessionSettings};
 use proto::{ChunkIndex, Configuration, Refusal, Span};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -45,8 +51,11 @@ impl Session {
         // Responses can be late or repeated. Adopting a known number again would forget a proposal that is still
         // undecided.
         for (chunk, configuration) in chunks {
-            let is_newer = |known: &Chunk| configuration.number > known.number;
-            if self.cx.members.get(chunk).map_or(chunk == self.cx.members.end(), is_newer) {
+            let is_new = match self.cx.members.get(chunk) {
+                Some(known) => configuration.number > known.number,
+                None => chunk == self.cx.members.end(),
+            };
+            if is_new {
                 self.adopt(chunk, &configuration);
             }
         }
@@ -54,7 +63,9 @@ impl Session {
         if settings_changed {
             // A lower minimum releases the writes that were waiting for replicas.
             let waiting: BTreeSet<ChunkIndex> = self.window.iter().map(|(_, write)| write.chunk()).collect();
-            waiting.into_iter().for_each(|chunk| self.settle_chunk(chunk));
+            for chunk in waiting {
+                self.settle_chunk(chunk);
+            }
             self.unpark();
             self.cx.flush_dirty = true;
         }
@@ -63,9 +74,14 @@ impl Session {
     /// Switches to a configuration that metad has committed.
     pub(super) fn adopt(&mut self, chunk: ChunkIndex, configuration: &Configuration) {
         let cx = &mut self.cx;
-        let previous =
-            cx.members.get(chunk).into_iter().flat_map(|chunk| chunk.members().map(|replica| replica.drive));
-        let in_doubt: Vec<DriveIx> = previous.filter(|&drive| cx.peers[drive].in_doubt).collect();
+        let in_doubt: Vec<DriveIx> = match cx.members.get(chunk) {
+            Some(previous) => previous
+                .members()
+                .map(|replica| replica.drive)
+                .filter(|&drive| cx.peers[drive].in_doubt)
+                .collect(),
+            None => Vec::new(),
+        };
 
         let replaced = cx.members.adopt(&mut cx.peers, cx.now, chunk, configuration);
         if !replaced.is_empty() {
@@ -100,24 +116,43 @@ impl Session {
         self.settle_chunk(chunk);
     }
 
+    /// Records a change for the next request to metad. The session obeys both the old and the new set from now on.
     fn propose(&mut self, chunk: ChunkIndex, change: Change) {
         self.cx.members.propose(self.cx.now, chunk, change);
         self.recompute(chunk);
     }
 
-    /// Sends the proposals that are due in one request, after withdrawing those that are no longer justified.
+    /// Sends the proposals that are due in one request.
     pub(super) fn send_proposals(&mut self) {
         for token in self.cx.rpc.timed_out_metad(self.cx.now) {
             self.metad_responded(token, MetaResponse::Unavailable);
         }
 
-        let mut changes = vec![];
+        let changes = self.revalidate_due_proposals();
+        if changes.is_empty() {
+            return;
+        }
+
+        let cx = &mut self.cx;
+        let chunks: Vec<ChunkIndex> = changes.iter().map(|change| change.chunk).collect();
+        let request = MetaRequest::Propose { branch: cx.branch, epoch: cx.epoch, changes };
+        let token = cx.call_metad(MetaPurpose::Proposal(chunks.clone()), request);
+        for chunk in chunks {
+            cx.members.proposal_sent(chunk, token);
+        }
+    }
+
+    /// Returns the changes for the next request, after withdrawing the proposals that are no longer justified.
+    fn revalidate_due_proposals(&mut self) -> Vec<ChunkChange> {
         let members = &self.cx.members;
-        let is_due =
-            |&chunk: &ChunkIndex| members[chunk].proposal.as_ref().is_some_and(|p| p.is_due(self.cx.now));
+        let is_due = |&chunk: &ChunkIndex| {
+            members[chunk].proposal.as_ref().is_some_and(|proposal| proposal.is_due(self.cx.now))
+        };
         // Further proposals follow with the response, or at the next tick.
         let due: Vec<ChunkIndex> =
             members.undecided().iter().copied().filter(is_due).take(METAD_BATCH).collect();
+
+        let mut changes = vec![];
         let mut promotions = 0;
         for chunk in due {
             if self.detector.revalidate(&mut self.cx, &self.recovery, chunk) == Verdict::Withdraw {
@@ -132,14 +167,7 @@ impl Session {
                 break;
             }
         }
-
-        if !changes.is_empty() {
-            let cx = &mut self.cx;
-            let chunks: Vec<ChunkIndex> = changes.iter().map(|change| change.chunk).collect();
-            let request = MetaRequest::Propose { branch: cx.branch, epoch: cx.epoch, changes };
-            let token = cx.call_metad(MetaPurpose::Proposal(chunks.clone()), request);
-            chunks.into_iter().for_each(|chunk| cx.members.proposal_sent(chunk, token));
-        }
+        changes
     }
 
     /// Schedules a retry for each proposal that this request has left undecided.
@@ -148,8 +176,9 @@ impl Session {
             self.next_tick = self.next_tick.min(self.cx.now + SWEEP_PAUSE);
         }
         for chunk in chunks {
-            if self.cx.members.retry_proposal(self.cx.now, chunk, token) && Bug::TakeErrorAsUnchanged.fires()
-            {
+            // An error does not mean that the proposal has failed. metad may still commit it, so it stays in force.
+            let is_undecided = self.cx.members.retry_proposal(self.cx.now, chunk, token);
+            if is_undecided && Bug::TakeErrorAsUnchanged.fires() {
                 self.cx.members.forget_proposal(chunk);
                 self.abort_attempt(chunk);
                 self.recompute(chunk);
@@ -197,7 +226,8 @@ impl Session {
         // the announcements of their drops do not crowd the links to the remaining nodes.
         let is_awaited = self.cx.phase != Phase::Serving || !self.requests.is_idle() || self.seal.is_active();
         let limit = if is_awaited { MAX_UNDECIDED } else { METAD_BATCH };
-        if !self.detector.begin_round(&self.cx, is_idle) || self.cx.members.undecided().len() >= limit {
+        let may_drop = self.detector.begin_round(&self.cx, is_idle);
+        if !may_drop || self.cx.members.undecided().len() >= limit {
             return;
         }
 
@@ -220,19 +250,29 @@ impl Session {
 
         if self.detector.is_sweeping() {
             self.next_tick = self.cx.now + SWEEP_PAUSE;
-        } else if self.detector.end_sweep(&self.cx) {
-            // The next session's recovery determines whether anything is lost. More replicas may be back by
-            // then.
+        } else {
+            self.end_sweep();
+        }
+    }
+
+    /// Acts on the cases in which a complete sweep has found that no drop can help.
+    fn end_sweep(&mut self) {
+        // A chunk has only replicas left that may have lost writes. The next session's recovery determines whether
+        // anything is lost. More replicas may be back by then.
+        let only_doubt_remains = self.detector.end_sweep(&self.cx);
+        if only_doubt_remains {
             self.end(CloseReason::Aborted);
-        } else if (Phase::Reconciling..Phase::Serving).contains(&self.cx.phase)
-            && self.detector.lacks_evidence()
-            && has_absent_and_doubt(&self.cx)
-        {
-            // A drive has gone down since its report. The others can be compared without it only from new reports.
+            return;
+        }
+
+        // A drive has gone down since its report. The others can be compared without it only from new reports.
+        let is_past_fencing = (Phase::Reconciling..Phase::Serving).contains(&self.cx.phase);
+        if is_past_fencing && self.detector.lacks_evidence() && has_absent_and_doubt(&self.cx) {
             self.restart_recovery();
         }
     }
 
+    /// Proposes to drop the drive's replica of the chunk if the detector allows it, and counts that in `dropped`.
     fn drop_if_failed(&mut self, chunk: ChunkIndex, drive: DriveIx, dropped: &mut Dropped) {
         use ChangeCause::{Absent, Disconnected, InDoubt, LostFlushed, Reported, Timeout, TooSlow};
         let Some(change) = self.detector.evaluate(&mut self.cx, &self.recovery, chunk, drive) else { return };
@@ -245,10 +285,12 @@ impl Session {
             self.detector.begin_holdoff(self.cx.now, drive);
         }
 
+        // The rank only orders the notices.
         let rank = [Disconnected, Timeout, Reported, InDoubt, LostFlushed, TooSlow, Absent]
             .iter()
             .position(|other| *other == cause);
-        dropped.entry((drive, rank)).or_insert((0, cause)).0 += 1;
+        let (chunks, _) = dropped.entry((drive, rank)).or_insert((0, cause));
+        *chunks += 1;
     }
 
     /// Advances the comparisons after an unclean mount, and sends the writes that have waited for them.
@@ -256,12 +298,15 @@ impl Session {
         if !self.cx.is_serving() || !self.comparer.has_work() {
             return;
         }
+
+        // An outdated replica may be the source of the chunk's resync.
         for chunk in self.comparer.end_rounds(&mut self.cx) {
             self.abort_attempt(chunk);
         }
         for id in self.comparer.take_resumed(&self.cx, &self.window) {
             self.send_op(id);
         }
+
         let awaited = self.reads.stalled_chunks().chain(self.requests.stalled_chunks());
         self.comparer.advance(&mut self.cx, &self.window, &self.surveyor, awaited, tick);
     }
@@ -291,6 +336,7 @@ impl Session {
         self.resync.measure_rate(self.cx.now);
     }
 
+    /// Begins resyncs for chunks that lack a copy, and removes the leaving replicas of those that do not.
     fn heal_degraded_chunks(&mut self, leases: &dyn Leases) {
         if self.cx.members.degraded().is_empty() {
             // From now on, this session knows the cause of every drop.
@@ -327,6 +373,7 @@ impl Session {
         self.surveyor.begin(cx, comparer.pending(), window, detector, resync, provisioner);
     }
 
+    /// Begins to send writes to a resync's target, which has confirmed the attempt.
     pub(super) fn target_ready(&mut self, attempt: AttemptId) {
         if let Some(target) = self.resync.target_ready(self.cx.now, attempt, &self.window) {
             self.recompute(attempt.chunk);
@@ -343,8 +390,14 @@ impl Session {
 
     /// Aborts the attempt with this number, unless its promotion has been proposed, and delays the next one.
     pub(super) fn fail_attempt(&mut self, number: u64, refusal: Refusal) {
-        let attempt = self.resync.attempts().find(|a| a.id.number == number && a.step < Step::Proposed);
-        let Some((chunk, target)) = attempt.map(|attempt| (attempt.id.chunk, attempt.target)) else { return };
+        let Some(attempt) = self.resync.attempts().find(|attempt| attempt.id.number == number) else {
+            return;
+        };
+        if attempt.step == Step::Proposed {
+            return;
+        }
+        let chunk = attempt.id.chunk;
+        let target = attempt.target;
 
         // The abort sets a short delay, which the longer one of the failure must overwrite.
         self.abort_attempt(chunk);
@@ -356,8 +409,10 @@ impl Session {
         }
     }
 
+    /// Ends the chunk's resync attempt, unless its promotion has been proposed. Writes stop waiting for its target.
     pub(super) fn abort_attempt(&mut self, chunk: ChunkIndex) {
-        if self.resync.abort(&mut self.cx, chunk) {
+        let has_ended = self.resync.abort(&mut self.cx, chunk);
+        if has_ended {
             self.recompute(chunk);
         }
     }

@@ -1,7 +1,11 @@
 //! Routes messages from nodes and from metad to the parts that wait for them.
 //!
-//! A request to a drive ends in one of three ways: it succeeds, it is refused, or it is lost. Each has one
-//! function here that dispatches on the request's [`Purpose`].
+//! Each request of the session carries a *token*, under which the table of outstanding *calls* remembers its [`Purpose`].
+//! A call to a drive ends in one of three ways: it succeeds, it is refused, or it is lost. Each has one function here that
+//! dispatches on the purpose. Writes are no calls: they are acknowledged or refused by their version.
+//!
+//! A clone reads its parents through a *chain*, which has tokens of its own. Any message that reveals a higher *epoch*, the
+//! number of a newer session, ends this session as *fenced*.
 
 use super::Session;
 use crate::clone::chain::is_chain_token;
@@ -15,23 +19,29 @@ use crate::request::GuestError;
 use crate::rpc::{Call, MetaPurpose, Purpose, Segment, Token};
 use proto::control::{MetaRefusal, MetaResponse};
 use proto::message::{Reply, ReplyFrame, Run};
-use proto::{BranchId, ChunkIndex, Configuration, NodeId, Refusal};
+use proto::{BranchId, ChunkIndex, Configuration, Epoch, NodeId, Refusal};
 
 impl Session {
+    /// Handles a message from a node.
     pub(super) fn node_replied(&mut self, node: NodeId, frame: ReplyFrame) {
         let token = Token(frame.token);
         let now = self.cx.now;
         if is_chain_token(token) {
-            return self.with_chain(|chain| chain.node_replied(now, node, token, frame.reply));
+            self.with_chain(|chain| chain.node_replied(now, node, token, frame.reply));
+            return;
         }
+
+        // A faulty node must not be able to respond in the place of another.
         if self.is_expected_from_another(node, &frame) {
             return;
         }
-        let cx = &mut self.cx;
+
         // Messages about a whole drive carry branch 0.
+        let cx = &mut self.cx;
         if !cx.peers.is_connected(node) || (frame.branch != cx.branch && frame.branch != BranchId(0)) {
             return;
         }
+
         match frame.reply {
             Reply::Acks(acks) => self.writes_acknowledged(node, &acks),
             Reply::FlushBegun { drive, flush } if let Some(drive) = cx.peers.find_drive(node, drive) => {
@@ -40,6 +50,7 @@ impl Session {
             Reply::FlushDone { drive, flush } if let Some(drive) = cx.peers.find_drive(node, drive) => {
                 self.flush_done(drive, flush)
             }
+
             Reply::DriveState { drive, failed, in_doubt }
                 if let Some(drive) = cx.peers.find_drive(node, drive) =>
             {
@@ -53,6 +64,7 @@ impl Session {
                     self.start_repairs();
                 }
             }
+
             Reply::Revoke { branches }
                 if branches.iter().any(|&(branch, epoch)| branch == cx.branch && epoch > cx.epoch) =>
             {
@@ -61,6 +73,7 @@ impl Session {
             // The message concerns an unknown drive, or leases, which the node manages.
             Reply::FlushBegun { .. } | Reply::FlushDone { .. } | Reply::DriveState { .. } => {}
             Reply::BadBlocks { .. } | Reply::Revoke { .. } | Reply::Leased { .. } => {}
+
             Reply::Queued => cx.rpc.restart_timeout(now, token),
             Reply::ResyncProgress { number, bytes_left, bytes_moved, .. } => {
                 self.resync.progress(now, number, bytes_left, bytes_moved)
@@ -75,8 +88,10 @@ impl Session {
                 cx.rpc.take(token);
                 self.fail_attempt(number, refusal);
             }
+
             Reply::Refused { refusal: Refusal::OldEpoch, .. } => self.end(CloseReason::Fenced),
             Reply::Refused { refusal, version } => {
+                // A refusal without a call concerns a write.
                 match (cx.rpc.take(token), cx.peers.find_drive(node, frame.drive)) {
                     (Some(call), _) => self.call_refused(call, token, refusal),
                     (None, Some(drive)) => self.write_refused(drive, version, refusal),
@@ -95,13 +110,15 @@ impl Session {
             Reply::ResyncProgress { number, .. }
             | Reply::ResyncFetched { number, .. }
             | Reply::ResyncFailed { number, .. } => {
-                self.resync.attempts().find(|a| a.id.number == number).map(|a| a.location.node)
+                let attempt = self.resync.attempts().find(|attempt| attempt.id.number == number);
+                attempt.map(|attempt| attempt.location.node)
             }
             _ => None,
         };
-        callee.into_iter().chain(target).any(|expected| expected != node)
+        callee.is_some_and(|callee| callee != node) || target.is_some_and(|target| target != node)
     }
 
+    /// Passes a drive's response to the part that has made the call.
     fn call_succeeded(&mut self, call: Call, token: Token, reply: Reply) {
         let cx = &mut self.cx;
         let drive = call.drive;
@@ -109,6 +126,7 @@ impl Session {
         if !matches!(call.purpose, Purpose::Ping | Purpose::Credits | Purpose::Probe(_)) {
             self.detector.responded(drive);
         }
+
         match (call.purpose, reply) {
             (Purpose::Fetch(segment, slot), Reply::ReadDone { runs, checksums, payload }) => {
                 cx.peers.reads_mut(drive).end();
@@ -126,12 +144,16 @@ impl Session {
             (Purpose::Probe(op), Reply::Credit { granted, allocated }) => {
                 self.probe_responded(op, drive, ProbeResponse::Credits { granted, allocated });
             }
+
             (Purpose::Fence, Reply::FenceReport(report)) => {
+                // A long report arrives in several messages, so its call stays outstanding.
                 if report.more {
                     cx.rpc.restore(token, call);
                     cx.rpc.restart_timeout(cx.now, token);
                 }
-                if self.recovery.add_report(cx, drive, report) {
+                // A drive forgets the credits that it has granted when it is fenced.
+                let is_complete = self.recovery.add_report(cx, drive, report);
+                if is_complete {
                     self.credits.invalidate(drive);
                 }
             }
@@ -145,6 +167,7 @@ impl Session {
                 cx.peers.end_doubt(drive);
                 cx.dirty = true;
             }
+
             (Purpose::Compare(round, slot), Reply::Fingerprint(fingerprint)) if cx.is_recovering() => {
                 self.recovery.survivors.received(round.chunk, slot, fingerprint.hash)
             }
@@ -161,6 +184,7 @@ impl Session {
             (Purpose::CreateTarget(attempt), Reply::Done) => {
                 self.resync.send_begin(cx, attempt, &self.provisioner)
             }
+
             (Purpose::Map(op, _), Reply::Map { runs }) => self.map_received(op, runs),
             (
                 Purpose::Presence(_) | Purpose::FindAbsent(..) | Purpose::FindWritten(..),
@@ -169,12 +193,15 @@ impl Session {
             (Purpose::CheckAbsence(round), Reply::Absence { any }) => self.absence_checked(round, Some(any)),
             (Purpose::Relink(round), Reply::Done) => {
                 cx.dirty = true;
-                self.jobs.flatten().into_iter().for_each(|flatten| flatten.relink_recorded(round, drive));
+                if let Some(flatten) = self.jobs.flatten() {
+                    flatten.relink_recorded(round, drive);
+                }
             }
             (Purpose::Verify(op, _, slot), Reply::Verified { extents, bad, next_stored }) => {
                 self.hashes_received(op, Some(Hashes { slot, extents, bad_blocks: bad, next_stored }));
             }
             (Purpose::Repair(op, ..), Reply::Done) => self.repair_ended(op, true),
+
             (Purpose::Ping, _) => self.drive_serves_again(drive),
             (Purpose::Abandoned, _) => {}
             // A response of the wrong kind is a protocol violation by the drive.
@@ -183,9 +210,12 @@ impl Session {
                 self.call_lost(call);
             }
         }
+
+        // Recovery and a close can make progress with any response.
         self.cx.dirty |= self.cx.phase != Phase::Serving;
     }
 
+    /// Notes what a refusal says about the drive, and passes it to the part that has made the call.
     fn call_refused(&mut self, call: Call, token: Token, refusal: Refusal) {
         let cx = &mut self.cx;
         let drive = call.drive;
@@ -195,6 +225,7 @@ impl Session {
             _ => {}
         }
         cx.dirty = true;
+
         match call.purpose {
             Purpose::Fetch(segment, slot) => self.read_refused(drive, segment, slot, refusal),
             Purpose::Flush => self.flusher.responded(cx, drive, token, true),
@@ -242,6 +273,7 @@ impl Session {
         }
     }
 
+    /// Repeats a refused read on another replica.
     fn read_refused(&mut self, drive: DriveIx, segment: Segment, slot: Slot, refusal: Refusal) {
         self.cx.peers.reads_mut(drive).end();
         // Each of these refusals makes the replica unreadable, so the retry goes to another one.
@@ -252,7 +284,8 @@ impl Session {
             _ if is_unavailable(refusal) => {}
             _ => {
                 let fetch = self.reads.refused(&mut self.cx, segment, slot);
-                return self.deliver(fetch);
+                self.deliver(fetch);
+                return;
             }
         }
         let fetch = self.reads.retry(&mut self.cx, segment);
@@ -341,30 +374,28 @@ impl Session {
     pub(super) fn metad_responded(&mut self, token: Token, response: MetaResponse) {
         let now = self.cx.now;
         if is_chain_token(token) {
-            return self.with_chain(|chain| chain.metad_responded(now, token, &response));
+            self.with_chain(|chain| chain.metad_responded(now, token, &response));
+            return;
         }
         let Some(purpose) = self.cx.rpc.take_metad(token) else { return };
         self.cx.dirty = true;
-        let is_ok = matches!(response, MetaResponse::Ok);
-        let unavailable = matches!(response, MetaResponse::Unavailable);
-        let has_views = matches!(response, MetaResponse::Views { .. });
-        let has_configurations = matches!(response, MetaResponse::Configurations { .. });
+
+        // The contents of such a response describe the state of a newer session.
+        if shows_other_epoch(&response, self.cx.epoch) {
+            self.end(CloseReason::Fenced);
+            return;
+        }
+
+        let kind = ResponseKind::of(&response);
         match response {
-            MetaResponse::Configurations { epoch, .. }
-            | MetaResponse::Views { epoch, .. }
-            | MetaResponse::Job { epoch, .. }
-                if epoch != self.cx.epoch =>
-            {
-                return self.end(CloseReason::Fenced);
-            }
-            MetaResponse::Refused(MetaRefusal::OldEpoch { .. }) => return self.end(CloseReason::Fenced),
             MetaResponse::Configurations { chunks, down, loss_accepted, settings, .. } => {
                 self.cx.attached.loss_accepted |= loss_accepted;
                 self.cx.peers.set_down(now, &down);
                 self.reconfigure(settings, chunks);
             }
             MetaResponse::Created { configurations, placement } if self.provisioner.is_report(token) => {
-                return self.placement_decided(configurations, placement);
+                self.placement_decided(configurations, placement);
+                return;
             }
             MetaResponse::Views { views, .. } => self.views_received(views),
             MetaResponse::Job { index, job, geometry, placement, .. } => {
@@ -373,6 +404,18 @@ impl Session {
             }
             _ => {}
         }
+        self.metad_request_ended(purpose, token, kind);
+    }
+
+    /// Notifies the part that has sent a request to metad. The contents of the response have already been applied.
+    fn metad_request_ended(&mut self, purpose: MetaPurpose, token: Token, kind: ResponseKind) {
+        let now = self.cx.now;
+        let is_ok = kind == ResponseKind::Ok;
+        let unavailable = kind == ResponseKind::Unavailable;
+        let has_views = kind == ResponseKind::Views;
+        let has_configurations = kind == ResponseKind::Configurations;
+        let granted = if unavailable { None } else { Some(is_ok) };
+
         self.surveyor.lookup_ended(&mut self.cx, token, has_configurations, &self.provisioner);
         match purpose {
             MetaPurpose::Proposal(chunks) => self.proposal_request_ended(chunks, token),
@@ -392,19 +435,19 @@ impl Session {
             // Only a response with views shows that metad has recorded the report.
             MetaPurpose::Views(_) => self.seal.request_ended(now, None),
             MetaPurpose::Space(round) => {
-                let granted = (!unavailable).then_some(is_ok);
-                self.jobs
-                    .flatten()
-                    .into_iter()
-                    .for_each(|flatten| flatten.space_decided(now, round, granted));
+                if let Some(flatten) = self.jobs.flatten() {
+                    flatten.space_decided(now, round, granted);
+                }
             }
-            MetaPurpose::NeedSpace(drives) => {
-                self.credits.shortage_decided(now, &drives, (!unavailable).then_some(is_ok))
-            }
+            MetaPurpose::NeedSpace(drives) => self.credits.shortage_decided(now, &drives, granted),
             // If the report was lost, metad requests a seal.
             MetaPurpose::IdleReport => {}
             MetaPurpose::DetachParent(job) => self.jobs.detach_request_ended(job, has_views),
-            MetaPurpose::Shrunk => self.jobs.shrink().into_iter().for_each(|shrink| shrink.report_ended(now)),
+            MetaPurpose::Shrunk => {
+                if let Some(shrink) = self.jobs.shrink() {
+                    shrink.report_ended(now);
+                }
+            }
             MetaPurpose::AbsentReplicas => self.recovery.survivors.answered(&self.cx, token, is_ok),
             MetaPurpose::DataLoss => self.recovery.loss_report_ended(now, is_ok),
         }
@@ -414,14 +457,49 @@ impl Session {
     fn placement_decided(&mut self, chunks: Vec<(ChunkIndex, Configuration)>, placement: Option<u32>) {
         for (chunk, configuration) in chunks {
             // Adopting a committed configuration a second time would discard the chunk's attempt or proposal.
-            let is_new = self.cx.members.get(chunk).map_or(chunk == self.cx.members.end(), |known| {
-                !known.is_created() || configuration.number > known.number
-            });
+            let is_new = match self.cx.members.get(chunk) {
+                Some(known) => !known.is_created() || configuration.number > known.number,
+                None => chunk == self.cx.members.end(),
+            };
             if is_new {
                 self.adopt(chunk, &configuration);
             }
         }
         self.provisioner.decided(&mut self.cx, placement);
+    }
+}
+
+/// A response from metad, without its contents.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ResponseKind {
+    Ok,
+    /// The request may or may not have taken effect.
+    Unavailable,
+    Views,
+    Configurations,
+    Other,
+}
+
+impl ResponseKind {
+    fn of(response: &MetaResponse) -> ResponseKind {
+        match response {
+            MetaResponse::Ok => ResponseKind::Ok,
+            MetaResponse::Unavailable => ResponseKind::Unavailable,
+            MetaResponse::Views { .. } => ResponseKind::Views,
+            MetaResponse::Configurations { .. } => ResponseKind::Configurations,
+            _ => ResponseKind::Other,
+        }
+    }
+}
+
+/// Whether the response shows that metad has replaced the session with the epoch `own`.
+fn shows_other_epoch(response: &MetaResponse, own: Epoch) -> bool {
+    match response {
+        MetaResponse::Configurations { epoch, .. }
+        | MetaResponse::Views { epoch, .. }
+        | MetaResponse::Job { epoch, .. } => *epoch != own,
+        MetaResponse::Refused(MetaRefusal::OldEpoch { .. }) => true,
+        _ => false,
     }
 }
 

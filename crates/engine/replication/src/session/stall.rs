@@ -1,4 +1,8 @@
 //! Diagnoses why a session's I/O is stalled, for the cluster's health. It only reads the session's state.
+//!
+//! The node calls [`Session::diagnose_stall`] for a guest's request that has waited for too long. If the session knows what
+//! it waits for, such as space or metad, that is the cause. Otherwise the diagnosis looks for the drives that owe a
+//! response, and judges them by the state of their connections.
 
 use super::Session;
 use crate::event::WaitReason;
@@ -20,6 +24,7 @@ impl Session {
         let cx = &self.cx;
         let waits = |reason| self.wait_reasons().any(|active| active == reason);
         let unresponsive = || cx.members.required_drives().filter(|&drive| !cx.peers.is_responsive(drive));
+
         if waits(WaitReason::Doubt) {
             return (StallCause::InDoubt, self.nodes_of(unresponsive()));
         }
@@ -41,27 +46,37 @@ impl Session {
         if waits(WaitReason::Parent) {
             return (StallCause::SnapshotUnavailable, Vec::new());
         }
+
         let mut awaited: BTreeSet<DriveIx> = unresponsive().collect();
-        for (_, write) in self.window.iter().filter(|(_, w)| !w.done && now.since(w.sent_at) >= WRITE_OVERDUE)
-        {
-            let chunk = &cx.members[write.chunk()];
-            awaited.extend(chunk.replicas(chunk.required - write.acked).map(|replica| replica.drive));
-        }
+        awaited.extend(self.drives_with_overdue_writes(now));
         if awaited.is_empty() {
-            // A drive holds a probe only while it tries to free space.
+            // A probe asks whether a write has space. A drive holds it only while it tries to free some.
             let calls =
                 || cx.rpc.calls().map(|(_, call)| call).filter(|call| cx.members.is_required(call.drive));
-            let full = self.nodes_of(
-                calls().filter(|call| matches!(call.purpose, Purpose::Probe(_))).map(|call| call.drive),
-            );
+            let probes = calls().filter(|call| matches!(call.purpose, Purpose::Probe(_)));
+            let full = self.nodes_of(probes.map(|call| call.drive));
             if !full.is_empty() {
                 return (StallCause::NoSpace, full);
             }
             awaited.extend(calls().map(|call| call.drive));
         }
+
+        // If the drives have different symptoms, the one that `StallCause` lists first is reported.
         let symptom = |drive: &DriveIx| self.symptom(*drive, now, since);
         let cause = awaited.iter().map(symptom).min().unwrap_or(StallCause::Unknown);
         (cause, self.nodes_of(awaited.iter().filter(|drive| symptom(drive) == cause).copied()))
+    }
+
+    /// The drives whose acknowledgement a write has been awaiting for `WRITE_OVERDUE`.
+    fn drives_with_overdue_writes(&self, now: Time) -> BTreeSet<DriveIx> {
+        let mut drives = BTreeSet::new();
+        for (_, write) in self.window.iter() {
+            if !write.done && now.since(write.sent_at) >= WRITE_OVERDUE {
+                let chunk = &self.cx.members[write.chunk()];
+                drives.extend(chunk.replicas(chunk.required - write.acked).map(|replica| replica.drive));
+            }
+        }
+        drives
     }
 
     /// Classifies a drive that has been holding up a request since `since`, by the state of its connection.
@@ -73,6 +88,7 @@ impl Session {
             && self.cx.peers[drive].serving
             && node.id != self.cx.local_node
         {
+            // The node has reconnected during the stall. Handshakes get through, but the request does not.
             StallCause::LargeFramesLost
         } else {
             StallCause::Unresponsive

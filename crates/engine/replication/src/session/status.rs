@@ -1,5 +1,12 @@
 //! The session's read-only interface: status reports for metad and operators, and the details that the
 //! simulator and the tests check.
+//!
+//! Nothing here affects the data. The only state is [`Waits`], which the session updates on every tick, so that the start
+//! and the end of each wait are logged once.
+//!
+//! A *branch* is the replicated object behind a volume's name, and the *epoch* is the number of its session. A *generation*
+//! holds the writes between two snapshots. The *committed* and *durable watermarks* are the versions up to which all
+//! replicas have acknowledged and flushed every write. A drive is *in doubt* if it may have lost unflushed writes.
 
 use super::Session;
 use crate::context::{Context, Phase};
@@ -32,6 +39,7 @@ impl Waits {
         self.active.clear();
     }
 
+    /// Takes each reason with whether it applies now, and emits a notice for each change.
     fn update(&mut self, cx: &mut Context, reasons: &[(WaitReason, bool)]) {
         for &(reason, waiting) in reasons {
             if waiting != self.active.contains(&reason) {
@@ -49,6 +57,8 @@ impl Session {
         if cx.phase == Phase::Closed {
             return;
         }
+
+        // A read needs a lease from each required node. A wait for one ends when it is held, or no read needs it.
         for node in cx.peers.nodes() {
             let leased = |&drive: &DriveIx| !cx.members.is_required(drive) || cx.holds_lease(drive, leases);
             let held = cx.peers[node].drives.iter().all(leased);
@@ -56,6 +66,7 @@ impl Session {
                 cx.peers.end_lease_wait(node);
             }
         }
+
         let is_long = |since: Time| cx.now.since(since) >= REPORT_WAIT_AFTER;
         let recovery_needs_space = self.recovery.waits_for_space(cx);
         let fencing =
@@ -63,6 +74,7 @@ impl Session {
         let retried = |&chunk: &ChunkIndex| cx.members[chunk].proposal.as_ref().is_some_and(|p| p.tries > 1);
         let only_doubt = fencing && self.recovery.only_doubt_reported(cx);
         let parent_wait = self.parents.as_ref().and_then(|parents| parents.waiting_since(true));
+
         let reasons = [
             (WaitReason::Doubt, only_doubt || self.detector.is_all_in_doubt()),
             (WaitReason::Evidence, self.detector.lacks_evidence()),
@@ -207,17 +219,17 @@ impl Session {
         self.cx
             .peers
             .drives()
-            .find(|d| self.cx.peers[*d].id == drive)
-            .map_or(Time::ZERO, |drive| self.cx.lease_until(drive, leases))
+            .find(|&index| self.cx.peers[index].id == drive)
+            .map_or(Time::ZERO, |index| self.cx.lease_until(index, leases))
     }
 
     /// Whether the session considers the drive in doubt.
     pub fn is_in_doubt(&self, drive: DriveId) -> bool {
-        self.cx.peers.drives().any(|d| self.cx.peers[d].id == drive && self.cx.peers[d].in_doubt)
+        self.cx.peers.drives().any(|index| self.cx.peers[index].id == drive && self.cx.peers[index].in_doubt)
     }
 
-    /// Whether the drive's replica of the chunk is reachable and not in doubt, so that it can be a witness
-    /// against other replicas.
+    /// Whether the drive's replica of the chunk is reachable and not in doubt, so that it can justify the drop of other
+    /// replicas.
     pub fn is_witness(&self, chunk: u32, drive: DriveId) -> bool {
         let peers = &self.cx.peers;
         self.replica(chunk, drive)
@@ -273,10 +285,12 @@ impl Session {
             parents.check(&self.reads, &self.requests);
         }
         assert!(cx.phase != Phase::Closed || self.requests.all_completed(), "a request outlived the session");
+
         // A session that ended during creation may be left with uncreated chunks.
-        for (index, chunk) in
-            cx.members.sample(cx.now).filter(|_| (Phase::Fencing..Phase::Closed).contains(&cx.phase))
-        {
+        if !(Phase::Fencing..Phase::Closed).contains(&cx.phase) {
+            return;
+        }
+        for (index, chunk) in cx.members.sample(cx.now) {
             let has_members = !chunk.in_sync.is_empty();
             assert_eq!(has_members, chunk.is_created(), "{index}: only created chunks have in-sync replicas");
             let visible = cx.geometry.offset(index, 0) < cx.geometry.size;

@@ -1,4 +1,12 @@
 //! Carries the replicas' responses to writes and flushes through to the operations that wait for them.
+//!
+//! The [write window](crate::io::window) holds the writes in flight, by sequence number. To *settle* a write is to check
+//! whether it is *done*: all *required* replicas have acknowledged it, and they are at least `min_in_sync`. Its operation
+//! then ends, which completes the guest's request. A write is settled after each acknowledgement, and whenever its chunk's
+//! replicas change, because the drop of a failed replica releases the writes that were waiting for it.
+//!
+//! A replica that refuses a write must not stay in-sync without it. [`Session::write_refused`] decides whether the write is
+//! sent again, the replica is dropped, or only the resync of which that replica is the *target* is given up.
 
 use super::Session;
 use crate::context::Phase;
@@ -23,7 +31,9 @@ enum Window {
 impl Session {
     /// Handles a frame of acknowledgements, which all come from one drive.
     pub(super) fn writes_acknowledged(&mut self, node: NodeId, acks: &[Ack]) {
-        acks.iter().for_each(|ack| self.write_acknowledged(node, ack));
+        for ack in acks {
+            self.write_acknowledged(node, ack);
+        }
 
         // The flusher reads the drive's position from the window, so it comes second, and once per frame is enough.
         let Some(last) = acks.last() else { return };
@@ -49,6 +59,7 @@ impl Session {
         } else {
             Span::micros(ack.service_micros.into())
         };
+        // A credit reserves one extent. An overwrite has needed none, so the credit can serve another write.
         let credit_unused = write.credited.contains(slot) && ack.new_extents == 0;
 
         // Earlier refusals may have been waiting to learn whether any replica applies the write.
@@ -60,7 +71,8 @@ impl Session {
         if credit_unused {
             self.credits.refund(drive);
         }
-        if self.settle(seq) {
+        let progressed = self.settle(seq);
+        if progressed {
             self.window.advance(&mut self.cx);
         }
 
@@ -129,12 +141,15 @@ impl Session {
         self.window.advance(&mut self.cx);
     }
 
+    /// Handles a drive's refusal of the write with this version.
     pub(super) fn write_refused(&mut self, drive: DriveIx, version: Version, refusal: Refusal) {
         let Some((chunk, slot)) = self.window.awaited(&self.cx, drive, version) else { return };
         let required = self.cx.members[chunk].required.contains(slot);
         // A target can be required before its promotion is proposed, and can still simply be given up.
-        let is_target =
-            self.resync.attempt(chunk).is_some_and(|a| a.target == slot && a.step < Step::Proposed);
+        let is_target = match self.resync.attempt(chunk) {
+            Some(attempt) => attempt.target == slot && attempt.step < Step::Proposed,
+            None => false,
+        };
 
         match refusal {
             // The handshake of the newer connection makes the session send the write again.
@@ -143,8 +158,8 @@ impl Session {
             Refusal::DriveNotConfirmed | Refusal::ShuttingDown | Refusal::NoDrive => {
                 self.cx.peers.set_serving(self.cx.now, drive, false);
             }
-            Refusal::NoSpace if is_target => self.target_missed_write(chunk, Some(slot)),
-            _ if !required => self.target_missed_write(chunk, Some(slot)),
+            Refusal::NoSpace if is_target => self.target_missed_write(chunk, slot),
+            _ if !required => self.target_missed_write(chunk, slot),
             Refusal::NoSpace if Bug::FullReplicaStaysInSync.fires() => {
                 self.window.acknowledge(version.seq, slot);
                 self.settle(version.seq);
@@ -160,10 +175,10 @@ impl Session {
         self.cx.dirty = true;
     }
 
-    /// Fails the chunk's resync attempt because its target differs from the source in one write. With a
-    /// `slot`, it does so only if that is the target.
-    fn target_missed_write(&mut self, chunk: ChunkIndex, slot: Option<Slot>) {
-        if let Some(attempt) = self.resync.attempt(chunk).filter(|a| slot.is_none_or(|slot| slot == a.target))
+    /// Fails the chunk's resync attempt if the replica in `slot`, which has missed a write, is its target.
+    fn target_missed_write(&mut self, chunk: ChunkIndex, slot: Slot) {
+        if let Some(attempt) = self.resync.attempt(chunk)
+            && attempt.target == slot
         {
             self.fail_attempt(attempt.id.number, Refusal::NoSpace);
         }
@@ -175,7 +190,9 @@ impl Session {
             Refused::Waiting => {}
             Refused::Everywhere(chunk, op) => {
                 // A target may have applied the write. The next attempt overwrites it with the source's data.
-                self.target_missed_write(chunk, None);
+                if let Some(attempt) = self.resync.attempt(chunk) {
+                    self.fail_attempt(attempt.id.number, Refusal::NoSpace);
+                }
                 if let Some(op) = op {
                     self.end_op(op, Err(GuestError::NoSpace));
                 }
@@ -201,11 +218,14 @@ impl Session {
         });
 
         // Recovery, a close, a seal and a job each concern the whole volume, and so need all required drives.
-        let everything =
-            (cx.phase == Phase::Flushing || self.closer.is_flushing()).then(|| window.last_seq());
-        for up_to in
-            [everything, self.seal.flush_demand(window), self.jobs.flush_demand()].into_iter().flatten()
-        {
+        let flushes_everything = cx.phase == Phase::Flushing || self.closer.is_flushing();
+        if flushes_everything {
+            flusher.demand(window, cx.members.required_drives(), window.last_seq());
+        }
+        if let Some(up_to) = self.seal.flush_demand(window) {
+            flusher.demand(window, cx.members.required_drives(), up_to);
+        }
+        if let Some(up_to) = self.jobs.flush_demand() {
             flusher.demand(window, cx.members.required_drives(), up_to);
         }
         self.resync.demand_flushes(cx, window, flusher);
