@@ -3,7 +3,19 @@
 //! It holds the facts that every part reads (time, identity, phase, membership) and is the only way to
 //! produce effects. Effects leave in the order in which they were produced.
 //!
-//! The context also owns the watermarks, because every frame carries them. They never decrease.
+//! The context also owns the watermarks, because every frame carries them. They never decrease. All required replicas
+//! have acknowledged the writes up to the *committed* watermark, and have flushed those up to the *durable* one. The drives
+//! store both, and the next session reconciles only the writes above them.
+//!
+//! # Terms
+//!
+//! - A *branch* is the replicated object behind a volume's name. The *epoch* is the number of its session.
+//! - A *generation* holds the writes between two snapshots. The *head* is the newest, and a *seal* ends it.
+//! - A *slot* identifies a replica within its chunk. The chunk's `intersection` has the replicas that are in-sync however
+//!   an undecided change of membership ends.
+//! - A replica is *in doubt* if its drive may have lost unflushed writes, *uncompared* if it has not been checked against
+//!   its peers since a crash, and *deficient* if it is known to lack data. A *leaving* one is being replaced.
+//! - A *lease* is a node's promise not to accept a newer session for a few seconds.
 
 use crate::event::{Effect, Leases, Notice};
 use crate::index::{DriveIx, Slot, SlotSet, Table};
@@ -54,6 +66,7 @@ struct SentWatermarks {
     checked: Time,
 }
 
+/// The state that all parts of a session borrow.
 #[derive(Clone, Debug)]
 pub(crate) struct Context {
     pub now: Time,
@@ -211,6 +224,7 @@ impl Context {
         let Some(to_beat) = self.peers[chunk[preferred].drive].reads.latency_to_beat(self.now) else {
             return Some(preferred);
         };
+
         let usable = chunk.replicas(chunk.intersection - excluded).filter(|r| self.is_readable(index, r));
         let expected = usable.filter(|replica| !self.peers[replica.drive].overdue).filter_map(|replica| {
             Some((self.peers[replica.drive].reads.expected_latency(self.now)?, replica.slot))
@@ -295,23 +309,28 @@ impl Context {
     /// Completes the scope and emits the frame. The frame is dropped if the drive's node is not connected.
     fn send(&mut self, drive: DriveIx, token: Token, scope: Scope, request: Request) {
         let node = self.peers.node_of(drive);
-        if node.connection.is_some() {
-            let branch = self.branch;
-            let epoch = self.epoch;
-            let mut watermarks = self.watermarks;
-            // The next session would take the watermark as a sign that the drive has kept its flushed writes.
-            let may_have_lost =
-                !self.peers.is_reachable(drive) || self.members.census().has_in_doubt(&self.peers, drive);
-            if self.peers[drive].watermark_withheld || may_have_lost {
-                watermarks.durable = Version::ZERO;
-            }
-            let scope = Scope { drive: self.peers[drive].id, branch, epoch, watermarks, ..scope };
-            self.sent[drive].watermarks = watermarks;
-            self.emit(Effect::Send {
-                node: node.id,
-                frame: RequestFrame { token: token.0, scope, request }.into(),
-            });
+        if node.connection.is_none() {
+            return;
         }
+
+        // The next session would take the durable watermark as a sign that the drive has kept its flushed writes.
+        let mut watermarks = self.watermarks;
+        let may_have_lost =
+            !self.peers.is_reachable(drive) || self.members.census().has_in_doubt(&self.peers, drive);
+        if self.peers[drive].watermark_withheld || may_have_lost {
+            watermarks.durable = Version::ZERO;
+        }
+        self.sent[drive].watermarks = watermarks;
+
+        let scope = Scope {
+            drive: self.peers[drive].id,
+            branch: self.branch,
+            epoch: self.epoch,
+            watermarks,
+            ..scope
+        };
+        let frame = RequestFrame { token: token.0, scope, request };
+        self.emit(Effect::Send { node: node.id, frame: frame.into() });
     }
 
     pub fn call_metad(&mut self, purpose: MetaPurpose, request: MetaRequest) -> Token {
@@ -374,14 +393,15 @@ impl Context {
     /// frames.
     pub fn send_changed_watermarks(&mut self) {
         for drive in self.peers.drives() {
-            if self.receives_watermarks(drive)
-                && self.now.since(self.sent[drive].checked) >= WATERMARK_INTERVAL
-            {
-                if self.sent[drive].watermarks != self.watermarks {
-                    self.send_watermarks(drive);
-                }
-                self.sent[drive].checked = self.now;
+            let is_due = self.now.since(self.sent[drive].checked) >= WATERMARK_INTERVAL;
+            if !self.receives_watermarks(drive) || !is_due {
+                continue;
             }
+
+            if self.sent[drive].watermarks != self.watermarks {
+                self.send_watermarks(drive);
+            }
+            self.sent[drive].checked = self.now;
         }
     }
 

@@ -1,4 +1,12 @@
 //! The inputs and outputs of a [`Session`](crate::Session).
+//!
+//! A session replicates the writes of one volume, and does no I/O itself. The `node` crate turns guest requests, messages
+//! and timers into [`Event`]s, and carries out the [`Effect`]s.
+//!
+//! A *branch* is the replicated object behind a volume's name. The *epoch* is the number of its session, and a replica that
+//! knows a higher one *fences* the session by refusing its requests. A *generation* holds the writes between two snapshots.
+//! A replica is *in-sync* if it has every acknowledged write, and *stale* otherwise. It is *in doubt* if its drive may have
+//! lost writes that were not flushed.
 
 use crate::recovery::flushed::FlushProof;
 use crate::request::{GuestError, GuestReply, GuestRequest};
@@ -172,8 +180,8 @@ pub enum CloseReason {
     PossibleDataLoss,
 }
 
-#[derive(Clone, Debug)]
 /// An output of a session, for the caller to carry out.
+#[derive(Clone, Debug)]
 pub enum Effect {
     /// Sends a request to a node, which may be the local one. The frame is dropped if there is no connection.
     Send {

@@ -1,4 +1,8 @@
 //! Typed indexes into the session's tables, and the containers that accept only the matching index.
+//!
+//! The parts of a session refer to drives, replicas and operations by small integers, which are cheap to copy and borrow
+//! nothing. Each kind has its own type, so that one cannot be used for another. An [`Arena`] holds entries that come and go,
+//! a [`Table`] has a value for every key, and a [`SlotSet`] is a bit set of the replicas of one chunk.
 
 use proto::ChunkIndex;
 use slab::Slab;
@@ -36,7 +40,7 @@ keys! {
     OpId,
     /// A read from the replicas in progress.
     FetchId,
-    /// A lookup in a chain of sealed views, as named by the owner of the chain.
+    /// A lookup in a snapshot and its parents, as named by the owner of the `Chain` that performs it.
     LookupId,
     /// The same lookup, as named inside the chain.
     SearchId,
@@ -65,18 +69,23 @@ impl<K: Key, T> Arena<K, T> {
     pub fn insert(&mut self, value: T) -> K {
         K::new(self.0.insert(value))
     }
+
     pub fn remove(&mut self, key: K) -> T {
         self.0.remove(key.get())
     }
+
     pub fn contains(&self, key: K) -> bool {
         self.0.contains(key.get())
     }
+
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
+
     pub fn values(&self) -> impl Iterator<Item = &T> {
         self.0.iter().map(|(_, value)| value)
     }
+
     pub fn values_mut(&mut self) -> impl Iterator<Item = &mut T> {
         self.0.iter_mut().map(|(_, value)| value)
     }
@@ -112,13 +121,16 @@ impl<K: Key, T> Table<K, T> {
         self.entries.push(value);
         K::new(self.entries.len() - 1)
     }
+
     /// Iterates over all keys up to the highest one written, without borrowing the table.
     pub fn keys(&self) -> impl Iterator<Item = K> + use<K, T> {
         (0..self.entries.len()).map(K::new)
     }
+
     pub fn values(&self) -> impl Iterator<Item = &T> {
         self.entries.iter()
     }
+
     pub fn values_mut(&mut self) -> impl Iterator<Item = &mut T> {
         self.entries.iter_mut()
     }
@@ -151,24 +163,31 @@ impl SlotSet {
     pub fn of(slot: Slot) -> SlotSet {
         SlotSet(1 << slot.0)
     }
+
     pub fn contains(self, slot: Slot) -> bool {
         self.0 & (1 << slot.0) != 0
     }
+
     pub fn is_superset(self, other: SlotSet) -> bool {
         self & other == other
     }
+
     pub fn is_empty(self) -> bool {
         self.0 == 0
     }
+
     pub fn len(self) -> u32 {
         self.0.count_ones()
     }
+
     pub fn insert(&mut self, slot: Slot) {
         self.0 |= 1 << slot.0;
     }
+
     pub fn remove(&mut self, slot: Slot) {
         self.0 &= !(1 << slot.0);
     }
+
     /// Iterates in ascending order.
     pub fn iter(self) -> impl Iterator<Item = Slot> {
         (0..8).map(Slot).filter(move |&slot| self.contains(slot))

@@ -1,5 +1,8 @@
 //! The keys with which a session or a snapshot reader encrypts and decrypts blocks.
 //!
+//! A *branch* is the replicated object behind a volume's name, and each encrypted branch has a data key. The node obtains
+//! the keys and passes them in. Until all have arrived, the keyring is *locked*.
+//!
 //! A block is encrypted with the key of the branch that stores it, so a clone reads inherited blocks with its parents'
 //! keys and writes with its own. Checksums cover the ciphertext. Reconciliation, resync, repair and verification
 //! therefore copy and compare blocks without any key. Absent and zeroed blocks have no ciphertext.
@@ -77,7 +80,9 @@ impl Keyring {
     }
 
     fn cipher(&self, branch: BranchId) -> Option<&dyn Cipher> {
-        Some(&**self.ciphers.get(self.branches.get(&branch)?).expect("no I/O starts while a key is missing"))
+        let id = self.branches.get(&branch)?;
+        let cipher = self.ciphers.get(id).expect("no I/O starts while a key is missing");
+        Some(cipher.as_ref())
     }
 
     /// Returns the blocks that begin at the byte `offset` of the volume, as `branch` stores them.
@@ -105,7 +110,7 @@ impl Keyring {
         plaintext.freeze()
     }
 
-    /// Decrypts the result of a read. Parts that name no level come from the branch `own`.
+    /// Decrypts the result of a read. A part that names no other branch comes from the branch `own`.
     pub(crate) fn decrypt_parts(
         &self,
         own: BranchId,

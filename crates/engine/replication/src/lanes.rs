@@ -1,4 +1,7 @@
 //! A queue in which small requests overtake bulk data, without starving it.
+//!
+//! A session uses it for the writes that wait for room on the network. Without it, a program's small write would wait
+//! behind all the queued pieces of a large copy.
 
 use proto::limits::EXTENT;
 use std::collections::VecDeque;
@@ -59,10 +62,12 @@ impl<T> Lanes<T> {
 
     /// Takes the item whose turn it is.
     pub fn pop(&mut self) -> Option<T> {
-        if self.first()?.0 == Lane::Bulk {
+        let (lane, _) = self.first()?;
+        if lane == Lane::Bulk {
             self.overtaken = 0;
             return self.bulk.pop_front().map(|(item, _)| item);
         }
+
         let (item, bytes) = self.small.pop_front()?;
         if !self.bulk.is_empty() {
             // Items without data must not overtake forever either.

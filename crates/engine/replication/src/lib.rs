@@ -7,7 +7,34 @@
 //! writes. A *maintenance session* is the same code without a guest, and runs resyncs, repairs and jobs for
 //! volumes that are not in use.
 //!
+//! The unit that a session writes is a *branch*: one line of a volume's history. A volume is a name that points to a
+//! branch, and a rollback creates a new one.
+//!
 //! A [`SnapshotReader`] serves a snapshot. Snapshots never change, so it needs no session.
+//!
+//! # Where a write is replicated
+//!
+//! **`WriteWindow::send` in `io/window.rs`** gives a write its version and sends it to every replica of its chunk.
+//! `WriteWindow::settle`, in the same file, decides when enough replicas have acknowledged it. The whole path is:
+//!
+//! 1. `Requests::accept` (`io/requests.rs`) splits the guest's request, and locks its blocks against overlapping writes.
+//! 2. `Session::send_op_now` (`session/operations.rs`) reserves space on the drives, and encrypts the data.
+//! 3. `WriteWindow::send` emits one [`Effect::Send`] for each replica. The `node` crate delivers it, and the `store`
+//!    crate writes it to the drive.
+//! 4. `Session::writes_acknowledged` (`session/writes.rs`) passes each acknowledgement to `WriteWindow::settle`.
+//! 5. `Requests::end_op` completes the guest's request after its last piece.
+//!
+//! Apart from a guest's writes, these modules overwrite or give up data:
+//!
+//! | module | when |
+//! | --- | --- |
+//! | `recovery/reconcile.rs` | picks the version that survives a crash or a power failure |
+//! | `membership/failure_detector.rs` | drops a failed replica from the in-sync set |
+//! | `recovery/compare.rs`, `io/verify.rs` | choose the replicas to drop when in-sync replicas differ |
+//! | `recovery/resync.rs` | overwrites a dropped replica from an in-sync one |
+//! | `recovery/repair.rs` | overwrites a corrupt block |
+//! | `jobs/shrink.rs` | zeroes the end of a volume |
+//! | `jobs/flatten.rs` | ends a clone's need for its parent |
 //!
 //! # Design
 //!

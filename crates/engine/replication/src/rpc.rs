@@ -1,7 +1,8 @@
 //! The table of outstanding requests to drives and to metad.
 //!
-//! Every request that expects a response carries a token, and the table remembers the purpose of each token.
-//! Writes are not listed here: they are acknowledged by version (see [`crate::io::window`]).
+//! Every request that expects a response carries a token, and the table remembers the purpose of each token. A request to
+//! a drive is a *call*. `session/responses.rs` uses the purpose to route the response, and the failure detector searches the
+//! table for timeouts. Writes are not listed here: they are acknowledged by version (see [`crate::io::window`]).
 //!
 //! Invariants: tokens are never reused and grow with time, so comparing two tokens shows which request was
 //! sent first. A call leaves the table when its response arrives or can no longer arrive, so a late or
@@ -37,6 +38,7 @@ pub(crate) enum Purpose {
     /// Read blocks for a fetch.
     Fetch(Segment, Slot),
     Flush,
+    /// Make the drive refuse older sessions, and get its report of recent writes.
     Fence,
     /// Create the replica records of a new placement.
     Create,
@@ -98,6 +100,7 @@ pub(crate) enum MetaPurpose {
     Chunks(Vec<ChunkIndex>),
     /// Commit a placement whose replica records have been created.
     Created,
+    /// End the session.
     Detach,
     /// Get the branch's views, and optionally report a generation as drained and flushed.
     Views(Option<Generation>),
@@ -117,6 +120,7 @@ pub(crate) enum MetaPurpose {
     AbsentReplicas,
 }
 
+/// The outstanding requests of one session. Drives and metad draw their tokens from one sequence.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Rpc {
     /// Sorted by token. A B-tree would keep allocating nodes, because the tokens only rise.
@@ -131,6 +135,7 @@ impl Rpc {
         self.last
     }
 
+    /// Enters a call, and returns the token to send with it.
     pub fn begin(&mut self, now: Time, drive: DriveIx, purpose: Purpose) -> Token {
         self.last.0 += 1;
         self.drives.push_back((self.last, Call { drive, since: now, purpose, refused: false }));
@@ -146,6 +151,7 @@ impl Rpc {
         self.drives.binary_search_by_key(&token, |(token, _)| *token).ok()
     }
 
+    /// Removes a call. Returns `None` if it has already ended.
     pub fn take(&mut self, token: Token) -> Option<Call> {
         self.drives.remove(self.position(token)?).map(|(_, call)| call)
     }
@@ -171,6 +177,7 @@ impl Rpc {
         self.calls().filter(|(_, call)| matches(call)).map(|(token, _)| token).collect()
     }
 
+    /// Whether the drive has an outstanding call with a matching purpose.
     pub fn is_pending(&self, drive: DriveIx, matches: impl Fn(Purpose) -> bool) -> bool {
         self.calls().any(|(_, call)| call.drive == drive && matches(call.purpose))
     }
@@ -219,11 +226,13 @@ pub(crate) struct Segment {
     pub(crate) range: BlockRange,
     /// The replicas that failed to deliver the range in this pass.
     pub tried: SlotSet,
+    /// All in-sync replicas have already been tried once.
     pub(crate) second_pass: bool,
     /// The number of reads in flight on the replica's drive when the segment was sent, including itself.
     pub depth: u32,
 }
 
+/// One comparison of a chunk's replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct RoundId {
     pub chunk: ChunkIndex,
@@ -245,6 +254,7 @@ impl ExtentKey {
     }
 }
 
+/// One attempt to resync a replica of a chunk.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct AttemptId {
     pub chunk: ChunkIndex,

@@ -2,6 +2,9 @@
 //!
 //! A session shares its thread with other guests, and local drives respond within the same event. A loop over all
 //! chunks, or a chain of requests without I/O, would therefore stop those guests until it ends.
+//!
+//! Such a loop calls [`Steps::take`] for each item. When that refuses, the loop remembers its position and returns. The
+//! session is woken a millisecond later, and the loop continues.
 
 use proto::{Span, Time};
 
@@ -27,6 +30,8 @@ impl Steps {
             self.next_step = now + STEP_INTERVAL;
             self.points = STEP_POINTS;
         }
+
+        // The last item of a step may exceed the allowance. Otherwise a large item could never be done.
         let allowed = self.points > 0;
         self.points = self.points.saturating_sub(points);
         self.is_awaited |= !allowed;
@@ -45,6 +50,10 @@ impl Steps {
 
     /// Returns true, once, when an awaited step is due.
     pub fn take_due(&mut self, now: Time) -> bool {
-        now >= self.next_step && std::mem::take(&mut self.is_awaited)
+        let is_due = self.is_awaited && now >= self.next_step;
+        if is_due {
+            self.is_awaited = false;
+        }
+        is_due
     }
 }
