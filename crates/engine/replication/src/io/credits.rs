@@ -1,9 +1,12 @@
 //! Reserves space on the drives before a write is sent (`docs/internals/consistency.md#full-drives`).
 //!
-//! A *credit* is a drive's promise of one free extent. The session keeps a stock of credits per drive, and
+//! If one replica applied a write and another had no space for it, the full one would have to be dropped. So the session
+//! calls [`Credits::reserve`] just before it sends a write, and a full drive fails the write before any replica has it.
+//!
+//! A *credit* is a drive's promise of one free extent (64 KiB). The session keeps a stock of credits per drive, and
 //! each write carries one for each of its replicas. When a stock is empty, the session *probes* the drive: it
-//! asks whether this particular range can be written. So a full drive fails a write before any replica has
-//! applied it.
+//! asks whether this particular range can be written. An overwrite may need no new space, but only within the same
+//! *generation*, the interval between two snapshots. If the probe fails, metad may still be able to free some space.
 //!
 //! Zero writes carry no credits. They need space only where they hide data of a snapshot or a parent. If that
 //! is possible, they are always probed, and the drive reserves the space until the write arrives.
@@ -88,6 +91,7 @@ struct Stock {
     refilling: bool,
 }
 
+/// The stocks of all drives, and the writes that wait for space.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Credits {
     stocks: Table<DriveIx, Stock>,
@@ -104,7 +108,9 @@ impl Credits {
     pub fn reserve(&mut self, cx: &mut Context, id: OpId, op: &mut Op) -> Option<SlotSet> {
         let chunk = op.piece.chunk;
         let required = cx.members[chunk].required;
+        // A probe from before a snapshot is void, because the first write after it takes a new extent.
         let cleared = op.space.cleared_for == Some(cx.generation);
+
         if matches!(op.kind, OpKind::Zero) {
             if cleared || !zeroes_take_space(cx) {
                 return Some(SlotSet::EMPTY);
@@ -112,21 +118,14 @@ impl Credits {
             self.probe(cx, id, op, required);
             return None;
         }
-        for slot in (cx.members[chunk].fanout - op.space.credits).iter() {
-            let drive = cx.members[chunk][slot].drive;
-            let stock = &mut self.stocks[drive];
-            if stock.credits > 0 {
-                stock.credits -= 1;
-                op.space.credits.insert(slot);
-            }
-            if stock.credits < stock.batch.max(BATCH_MIN) * 3 / 8 {
-                stock.refill(cx, drive);
-            }
-        }
+
+        // A resync target gets a credit if there is one, but the guest does not wait for that.
+        self.take_from_stocks(cx, op);
         let missing = required - op.space.credits;
         if missing.is_empty() || cleared {
             return Some(op.space.credits);
         }
+
         if cx.members[chunk].replicas(missing).any(|replica| self.stocks[replica.drive].refilling) {
             self.waiting.push(id);
         } else {
@@ -135,6 +134,25 @@ impl Credits {
         None
     }
 
+    /// Gives the write a credit for each replica for which it has none, as far as the stocks last.
+    fn take_from_stocks(&mut self, cx: &mut Context, op: &mut Op) {
+        let chunk = op.piece.chunk;
+        for slot in (cx.members[chunk].fanout - op.space.credits).iter() {
+            let drive = cx.members[chunk][slot].drive;
+            let stock = &mut self.stocks[drive];
+            if stock.credits > 0 {
+                stock.credits -= 1;
+                op.space.credits.insert(slot);
+            }
+
+            // The refill is requested early, so that it can arrive before the stock is empty.
+            if stock.credits < stock.batch.max(BATCH_MIN) * 3 / 8 {
+                stock.refill(cx, drive);
+            }
+        }
+    }
+
+    /// Asks the reachable replicas among `slots` whether they have space for this write.
     fn probe(&mut self, cx: &mut Context, id: OpId, op: &mut Op, slots: SlotSet) {
         let reachable =
             cx.members[op.piece.chunk].select(slots, |replica| cx.peers.is_reachable(replica.drive));
@@ -149,6 +167,7 @@ impl Credits {
             let request = Request::Credit { wanted: u32::from(!zero), probe };
             cx.call_replica(op.piece.chunk, slot, Purpose::Probe(id), request);
         }
+
         op.space.no_space = false;
         op.space.probing = cx.generation;
         op.space.outstanding = reachable.len();
@@ -179,16 +198,20 @@ impl Credits {
             ProbeResponse::Credits { granted: 0, allocated: false }
                 | ProbeResponse::Refused(Refusal::NoSpace | Refusal::SpacePending)
         );
-        if let Some(slot) = slot.filter(|_| is_full) {
+        if is_full && let Some(slot) = slot {
             space.full.insert(slot);
         }
+
         match response {
-            ProbeResponse::Credits { granted, allocated } => {
-                let full = granted == 0 && !allocated;
-                match slot.filter(|_| granted > 0 || (full && Bug::FullReplicaStaysInSync.fires())) {
-                    Some(slot) => space.credits.insert(slot),
-                    None => space.no_space |= full && required,
+            ProbeResponse::Credits { granted, .. } => {
+                if let Some(slot) = slot
+                    && (granted > 0 || (is_full && Bug::FullReplicaStaysInSync.fires()))
+                {
+                    space.credits.insert(slot);
+                } else if is_full && required {
+                    space.no_space = true;
                 }
+                // The write keeps one credit, unless its replica has left the chunk meanwhile.
                 self.stocks[drive].credits += granted.saturating_sub(u32::from(slot.is_some()));
             }
             ProbeResponse::Refused(Refusal::NoSpace) => space.no_space = true,
@@ -197,54 +220,90 @@ impl Credits {
                 // The local drive responds synchronously, so an immediate retry would loop forever.
                 space.incomplete = true;
                 self.retry_after = cx.now + TICK;
-                if let Some(slot) = slot.filter(|_| refusal == Refusal::UnknownReplica) {
+                if refusal == Refusal::UnknownReplica
+                    && let Some(slot) = slot
+                {
                     cx.mark_deficient(chunk, slot);
                 }
             }
             ProbeResponse::Lost => space.incomplete = true,
         }
+
         space.outstanding -= 1;
         if space.outstanding > 0 { ProbeOutcome::Waiting } else { self.end_probe(cx, id, op) }
     }
 
+    /// Decides whether the write is sent, is probed again or fails, once all drives have responded to its probe.
     fn end_probe(&mut self, cx: &mut Context, id: OpId, op: &mut Op) -> ProbeOutcome {
-        let may_wait =
-            op.request().is_some() && !op.is_discard && !op.cancelled && cx.phase == Phase::Serving;
+        let is_freeing = std::mem::take(&mut op.space.space_pending);
+        if is_freeing {
+            self.count_deferral(cx, op);
+        }
+
+        let full = std::mem::take(&mut op.space.full);
+        if op.space.no_space {
+            self.ask_metad_for_space(cx, op, full);
+        }
+
         let space = &mut op.space;
-        let pending = std::mem::take(&mut space.space_pending);
-        space.deferrals = space.deferrals.saturating_add(u8::from(pending));
-        if pending && (space.deferrals >= MAX_PROBES || cx.now < self.fail_fast_until) {
-            space.no_space = true;
-            self.fail_fast_until = cx.now + FAIL_FAST_FOR;
-        }
-        // A close, or the next client, waits for this write and cannot wait for all the probes.
-        space.no_space |= pending && (op.cancelled || cx.phase >= Phase::Draining);
-        let full = std::mem::take(&mut space.full);
-        if space.no_space
-            && may_wait
-            && cx.now.since(*space.short_since.get_or_insert(cx.now)) < SHORTAGE_WAIT_MAX
-        {
-            let chunk = &cx.members[op.piece.chunk];
-            let replicas = chunk.replicas(chunk.required).filter(|replica| full.contains(replica.slot));
-            let drives: Vec<DriveId> = replicas.map(|replica| replica.location.drive).collect();
-            if !drives.is_empty() && self.shortages.should_wait(cx, drives) {
-                space.incomplete = true;
-                // Further writes must not postpone a retry that is already scheduled.
-                if self.retry_after <= cx.now {
-                    self.retry_after = cx.now + TICK;
-                }
-            }
-        }
-        if std::mem::take(&mut space.incomplete) || (pending && !space.no_space) {
+        let is_incomplete = std::mem::take(&mut space.incomplete);
+        if is_incomplete || (is_freeing && !space.no_space) {
             self.waiting.push(id);
             cx.dirty = true;
-            ProbeOutcome::Waiting
-        } else if space.no_space {
-            cx.members[op.piece.chunk].replicas(space.credits).for_each(|replica| self.refund(replica.drive));
-            ProbeOutcome::NoSpace
-        } else {
-            space.cleared_for = Some(space.probing);
-            ProbeOutcome::Cleared
+            return ProbeOutcome::Waiting;
+        }
+
+        if space.no_space {
+            for replica in cx.members[op.piece.chunk].replicas(space.credits) {
+                self.refund(replica.drive);
+            }
+            return ProbeOutcome::NoSpace;
+        }
+
+        space.cleared_for = Some(space.probing);
+        ProbeOutcome::Cleared
+    }
+
+    /// Counts a probe that found a drive still freeing space. Sets `no_space` if the write cannot wait any longer.
+    fn count_deferral(&mut self, cx: &Context, op: &mut Op) {
+        op.space.deferrals = op.space.deferrals.saturating_add(1);
+        if op.space.deferrals >= MAX_PROBES || cx.now < self.fail_fast_until {
+            op.space.no_space = true;
+            self.fail_fast_until = cx.now + FAIL_FAST_FOR;
+        }
+
+        // A close, or the next client, waits for this write and cannot wait for all the probes.
+        if op.cancelled || cx.phase >= Phase::Draining {
+            op.space.no_space = true;
+        }
+    }
+
+    /// Has a guest's write probed again, instead of failing, while metad may free space on the `full` replicas' drives.
+    fn ask_metad_for_space(&mut self, cx: &mut Context, op: &mut Op, full: SlotSet) {
+        let may_wait =
+            op.request().is_some() && !op.is_discard && !op.cancelled && cx.phase == Phase::Serving;
+        if !may_wait {
+            return;
+        }
+        let short_since = *op.space.short_since.get_or_insert(cx.now);
+        if cx.now.since(short_since) >= SHORTAGE_WAIT_MAX {
+            return;
+        }
+
+        let chunk = &cx.members[op.piece.chunk];
+        let drives: Vec<DriveId> =
+            chunk.replicas(chunk.required & full).map(|replica| replica.location.drive).collect();
+        if drives.is_empty() {
+            return;
+        }
+
+        let should_wait = self.shortages.should_wait(cx, drives);
+        if should_wait {
+            op.space.incomplete = true;
+            // Further writes must not postpone a retry that is already scheduled.
+            if self.retry_after <= cx.now {
+                self.retry_after = cx.now + TICK;
+            }
         }
     }
 
@@ -290,10 +349,12 @@ impl Credits {
 }
 
 impl Stock {
+    /// Requests more credits, in a batch that follows the rate at which they are used.
     fn refill(&mut self, cx: &mut Context, drive: DriveIx) {
         if self.refilling || cx.now < cx.peers[drive].retry_after || !cx.peers.is_reachable(drive) {
             return;
         }
+
         let batch = match cx.now.since(self.requested_at) {
             elapsed if elapsed < GROW_WITHIN => self.batch.max(BATCH_MIN) * 2,
             elapsed if elapsed > SHRINK_AFTER => self.batch / 2,

@@ -1,5 +1,10 @@
 //! Tracks how far each drive has flushed, and requests the flushes that are needed.
 //!
+//! An acknowledged write may still be in a drive's volatile cache. A guest's flush, a snapshot and a close therefore wait
+//! until each drive's flushed *position* has passed the *sequence numbers* of their writes. The lowest position becomes the
+//! *durable watermark*, below which the recovery after a power loss does not look for differences. A position must
+//! therefore never pass a write that the drive could still lose.
+//!
 //! A drive announces every flush, including those it starts by itself, with a `FlushBegun` and a `FlushDone`
 //! message. A flush covers the writes that the drive had acknowledged when `FlushBegun` arrived. The flushed
 //! position of a drive rises through such a pair of messages on one connection. It also rises through a *durable*
@@ -65,6 +70,7 @@ struct DriveFlushes {
     write_through: bool,
 }
 
+/// The flush state of all drives.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Flusher {
     drives: Table<DriveIx, DriveFlushes>,
@@ -89,10 +95,13 @@ impl Flusher {
         cx.members.required_drives().all(|drive| self.has_flushed(window, drive, up_to))
     }
 
+    /// Forgets all demands, which the waiters then declare again.
     pub fn begin_round(&mut self, cx: &mut Context) {
         cx.flush_dirty = false;
-        // Every waiter declares its demand again, so one that has gone away needs no cancellation.
-        self.drives.values_mut().for_each(|drive| drive.demand = 0);
+        // A waiter that has gone away thus needs no cancellation.
+        for drive in self.drives.values_mut() {
+            drive.demand = 0;
+        }
     }
 
     /// Demands a flush of the drive, however far it has flushed.
@@ -199,7 +208,9 @@ impl Flusher {
             cx.flush_dirty |= state.demand > 0;
             if Bug::OneDurableAckForAll.fires_if(|| self.drives.values().any(|other| !other.write_through)) {
                 let flushed = self.drives[drive].flushed;
-                self.drives.values_mut().for_each(|other| other.flushed = other.flushed.max(flushed));
+                for other in self.drives.values_mut() {
+                    other.flushed = other.flushed.max(flushed);
+                }
             }
         }
     }
@@ -237,7 +248,9 @@ impl Flusher {
 
     /// Sets every drive's flushed position. `ZERO` treats all drives as unflushed.
     pub fn assume_flushed(&mut self, cx: &Context, version: Version) {
-        cx.peers.drives().for_each(|drive| self.drives[drive].flushed = version);
+        for drive in cx.peers.drives() {
+            self.drives[drive].flushed = version;
+        }
     }
 }
 
@@ -249,18 +262,18 @@ fn acknowledged_prefix(cx: &Context, window: &WriteWindow, drive: DriveIx) -> u6
 
 /// The drives that a guest's flush waits for: those with a required replica of these chunks, or of any chunk.
 pub(crate) fn drives_to_flush(cx: &Context, chunks: Option<&[ChunkIndex]>) -> impl Iterator<Item = DriveIx> {
+    let of_all = if chunks.is_none() { Some(cx.members.required_drives()) } else { None };
+    let listed = chunks.unwrap_or_default().iter().map(|&chunk| &cx.members[chunk]);
+    let of_listed = listed.flat_map(|chunk| chunk.replicas(chunk.required)).map(|replica| replica.drive);
+
     // At most one of the two iterators yields drives. Chaining them gives both cases one type without allocating.
-    let of_all = cx.members.required_drives().take_while(move |_| chunks.is_none());
-    let listed = chunks.into_iter().flatten().map(|&chunk| &cx.members[chunk]);
-    let of_some = listed.flat_map(|chunk| chunk.replicas(chunk.required));
-    of_all
-        .chain(of_some.map(|replica| replica.drive))
-        .filter(|&drive| !Bug::FlushMissesTarget.fires_if(|| cx.members.in_sync_on(drive).next().is_none()))
+    let drives = of_all.into_iter().flatten().chain(of_listed);
+    drives.filter(|&drive| !Bug::FlushMissesTarget.fires_if(|| cx.members.in_sync_on(drive).next().is_none()))
 }
 
-/// Whether the drive's flushes do not count, because it has an in-sync replica in doubt. That replica is
-/// about to be dropped. If its flushes raised the durable watermark, no later recovery would look for the
-/// writes it lost.
+/// Whether the drive's flushes do not count, because it has an in-sync replica *in doubt*: one that may have lost unflushed
+/// writes. That replica is about to be dropped. If its flushes raised the durable watermark, no later recovery would look
+/// for the writes it lost.
 pub(crate) fn flushes_are_ignored(cx: &Context, drive: DriveIx) -> bool {
     cx.is_serving()
         && cx.members.census().has_in_doubt(&cx.peers, drive)

@@ -25,6 +25,7 @@ impl FlushPattern {
         self.repeats >= REPEATS_NEEDED && self.writes == self.period
     }
 
+    /// Ends a period. A flush without a write since the previous one says nothing about the pattern.
     pub fn on_flush(&mut self) {
         if self.writes > 0 {
             self.repeats = if self.writes == self.period { self.repeats.saturating_add(1) } else { 0 };

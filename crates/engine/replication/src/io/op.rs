@@ -3,6 +3,9 @@
 //! Guest requests, repairs and jobs all create operations, which [`Requests`](super::requests::Requests) owns
 //! and orders. The part that currently works on an operation keeps its progress in [`Op::kind`] or
 //! [`Op::space`].
+//!
+//! Replicas store whole blocks of 4 KiB, but guests write sectors. The first and the last block of a write are its *edges*
+//! if it covers them only in part. [`Op::merge_edge`] completes them with their old contents before the write is sent.
 
 use super::credits::Reservation;
 use super::split::{Piece, PieceKind};
@@ -27,6 +30,7 @@ pub(crate) enum Owner {
     Shrink,
 }
 
+/// What an operation does, with the data that it has gathered so far.
 #[derive(Clone, Debug)]
 pub(crate) enum OpKind {
     Write(Payload),
@@ -62,6 +66,7 @@ pub(crate) enum Output {
     Verified(Compared),
 }
 
+/// An operation in progress.
 #[derive(Clone, Debug)]
 pub(crate) struct Op {
     pub owner: Owner,
@@ -94,20 +99,20 @@ pub(super) struct LockState {
 
 impl Op {
     pub fn new(owner: Owner, piece: Piece, kind: OpKind) -> Op {
-        let (space, lock) = Default::default();
         Op {
             owner,
             piece,
             kind,
-            space,
+            space: Reservation::default(),
             is_discard: false,
             cancelled: false,
             outstanding: 0,
             edges: Vec::new(),
-            lock,
+            lock: LockState::default(),
         }
     }
 
+    /// The guest request that the operation belongs to, if any.
     pub fn request(&self) -> Option<RequestId> {
         if let Owner::Guest(request, _) = self.owner { Some(request) } else { None }
     }
@@ -153,26 +158,33 @@ impl Op {
         if self.outstanding > 0 {
             return None;
         }
+
+        // Any guess at the old contents would be stored under a valid checksum.
         let edges = std::mem::take(&mut self.edges);
         if edges.iter().flatten().any(Part::is_bad) {
             return Some(Err(GuestError::Io));
         }
+
+        // A write within one block has both its ends in the first edge.
+        let first = edges[Edge::First as usize].as_ref();
+        let last = if self.piece.range.count > 1 { edges[Edge::Last as usize].as_ref() } else { first };
+
         let OpKind::Write(payload) = &mut self.kind else { unreachable!("only writes have edges") };
-        let restore = |edge: &Option<Part>, from: usize, into: &mut [u8]| match edge
-            .as_ref()
-            .and_then(|part| part.payload.as_ref())
-        {
-            Some(old) => into.copy_from_slice(&old.bytes()[from..from + into.len()]),
-            None => into.fill(0),
-        };
         let mut merged = PageBuf::copy_of(payload.bytes());
         let head = self.piece.head();
         let tail = self.piece.tail();
         let end = merged.bytes().len();
-        restore(&edges[0], 0, &mut merged.bytes_mut()[..head]);
-        let last = &edges[usize::from(self.piece.range.count > 1)];
+        restore(first, 0, &mut merged.bytes_mut()[..head]);
         restore(last, BLOCK - tail, &mut merged.bytes_mut()[end - tail..]);
         *payload = merged.freeze();
         Some(Ok(()))
+    }
+}
+
+/// Fills `into` with the bytes of the `old` block from offset `from` on. A block without data reads as zeroes.
+fn restore(old: Option<&Part>, from: usize, into: &mut [u8]) {
+    match old.and_then(|part| part.payload.as_ref()) {
+        Some(payload) => into.copy_from_slice(&payload.bytes()[from..from + into.len()]),
+        None => into.fill(0),
     }
 }

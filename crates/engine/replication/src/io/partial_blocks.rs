@@ -3,11 +3,16 @@
 //! A log on a disk with 512-byte sectors appends to the same block several times. Each append would otherwise wait for
 //! a read, which may cross the network (`docs/design/write-path.md#partial-blocks`).
 //!
+//! Replicas store whole blocks, so a partial write is merged with the block's old contents. An outdated copy of those would
+//! bring back sectors that have since been overwritten or discarded.
+//!
 //! Invariant: a kept block equals the last write to it that was sent, and all required replicas have acknowledged that
 //! write. Every write forgets its blocks when it is sent, so one that fails leaves nothing behind. A block is kept and
-//! used only under the range lock. The session is the only writer, and the blocks end with it.
+//! used only under the range lock, which excludes other writes to it. The session is the only writer, and the blocks end
+//! with it.
 //!
-//! The blocks are plaintext. They never serve a guest's read, which needs the leases and reports bad blocks.
+//! The blocks are plaintext. They never serve a guest's read, which must prove that no newer session has written, and
+//! must report bad blocks.
 
 use super::op::{Op, OpKind};
 use super::parts::Part;
@@ -52,6 +57,7 @@ impl PartialBlocks {
         if op.request().is_none() {
             return;
         }
+
         for (_, block) in op.partial_blocks().into_iter().flatten() {
             // A slice would hold on to the memory of the whole write.
             let data = match payload.blocks() {

@@ -1,4 +1,9 @@
 //! The data that a read returns, as runs of blocks.
+//!
+//! A replica responds to a read with *runs*, each a number of consecutive blocks in one state, and with one payload for all
+//! runs that hold data. The other states are *zero*, *absent* (never written on this branch) and *bad* (corrupt). This module
+//! validates such a response, cuts it into [`Part`]s that each have their own range and data, and trims those to the bytes
+//! that the guest has requested. Sessions and snapshot readers both use it.
 
 use crate::index::Slot;
 use crate::io::split::{Piece, to_usize};
@@ -16,7 +21,7 @@ pub(crate) struct Part {
     /// `None` unless the blocks hold data.
     pub payload: Option<Payload>,
     pub version: Version,
-    /// The branch that stores the data, if it was read through a chain of views. It determines the key.
+    /// The branch that stores the data, if it was read from a snapshot or a clone's parent. It determines the key.
     pub level: Option<BranchId>,
 }
 
@@ -42,16 +47,18 @@ impl ReadData {
     /// Whether the response covers the range and matches its checksums. The local store has verified its own
     /// data.
     pub fn is_valid(&self, cluster: proto::ClusterId, range: BlockRange, local: bool) -> bool {
+        if !covers(&self.runs, range) {
+            return false;
+        }
+
         let data_runs = self.runs.iter().filter(|run| run.state == BlockState::Data);
         let blocks = self.payload.blocks();
-        let intact = || {
-            (0..blocks)
-                .map(|block| Checksum::of(cluster, self.payload.block(block)))
-                .eq(self.checksums.iter().copied())
-        };
-        covers(&self.runs, range)
-            && data_runs.map(|run| run.count as usize).sum::<usize>() == blocks
-            && (local || intact())
+        if data_runs.map(|run| run.count as usize).sum::<usize>() != blocks {
+            return false;
+        }
+
+        let computed = (0..blocks).map(|block| Checksum::of(cluster, self.payload.block(block)));
+        local || computed.eq(self.checksums.iter().copied())
     }
 }
 
@@ -66,8 +73,10 @@ pub fn to_parts(range: BlockRange, runs: &[Run], data: Option<&Payload>) -> impl
     let mut payload_used = 0;
     runs.iter().map(move |&Run { count, state, version, .. }| {
         let range = BlockRange::new(next_block, count);
-        let payload =
-            data.filter(|_| state == BlockState::Data).map(|all| all.slice(payload_used, count as usize));
+        let payload = match data {
+            Some(all) if state == BlockState::Data => Some(all.slice(payload_used, count as usize)),
+            _ => None,
+        };
         next_block += count;
         payload_used += payload.as_ref().map_or(0, Payload::blocks);
         Part { range, state, payload, version, level: None }
@@ -77,10 +86,10 @@ pub fn to_parts(range: BlockRange, runs: &[Run], data: Option<&Payload>) -> impl
 /// The maximal ranges within `range` whose runs are in one of these states.
 pub(crate) fn ranges_in(states: &[BlockState], range: BlockRange, runs: &[Run]) -> Vec<BlockRange> {
     let mut ranges = vec![];
-    for part in
-        to_parts(range, runs, None).filter(|part| states.contains(&part.state) && part.range.count > 0)
-    {
-        push_merged(&mut ranges, part.range);
+    for part in to_parts(range, runs, None) {
+        if states.contains(&part.state) && part.range.count > 0 {
+            push_merged(&mut ranges, part.range);
+        }
     }
     ranges
 }
@@ -96,18 +105,22 @@ pub(crate) fn push_merged(ranges: &mut Vec<BlockRange>, range: BlockRange) {
 /// Trims the whole blocks that were read for a piece to the bytes that the guest requested.
 pub(crate) fn to_read_pieces(parts: Vec<Part>, piece: &Piece) -> Vec<ReadPiece> {
     let to_u32 = |bytes: usize| u32::try_from(bytes).expect("a piece of a read is at most 1 MiB");
-    let mut head = piece.head();
+    let mut skip = piece.head();
     let mut remaining = to_usize(piece.len);
-    let trim = |part: Part| {
-        let skip = std::mem::take(&mut head);
+
+    // Collecting from `into_iter` can reuse the allocation of `parts`.
+    let pieces = parts.into_iter().map(|part| {
         let len = (part.range.count as usize * BLOCK - skip).min(remaining);
-        remaining -= len;
-        match part.payload {
+        let trimmed = match part.payload {
             Some(payload) => ReadPiece::Data { payload, skip: to_u32(skip), len: to_u32(len) },
             None => ReadPiece::Zero { bytes: to_u32(len) },
-        }
-    };
-    parts.into_iter().map(trim).collect()
+        };
+        // Only the first part begins before the piece.
+        skip = 0;
+        remaining -= len;
+        trimmed
+    });
+    pieces.collect()
 }
 
 /// One end of an unaligned write.
@@ -117,7 +130,7 @@ pub(crate) enum Edge {
     Last,
 }
 
-/// The reason for a fetch.
+/// The reason for a *fetch*, which is a read of one range from the replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum FetchKind {
     Guest,

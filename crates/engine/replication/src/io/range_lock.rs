@@ -1,8 +1,9 @@
 //! A lock on block ranges, which orders overlapping operations.
 //!
 //! Replicas may apply concurrent writes in different orders, so overlapping writes must never be in flight
-//! together. Writes, fills and verifications take an exclusive lock. An operation queues on all its extents
-//! at once, and each queue is in order of arrival, so operations cannot deadlock.
+//! together. Whatever writes or compares the replicas therefore takes an exclusive lock. There is one queue for each
+//! extent (64 KiB) in use. An operation queues on all its extents at once, and each queue is in order of arrival, so
+//! operations cannot deadlock. Entries in one queue conflict only if they have a block in common.
 //!
 //! A read waits for the exclusive locks ahead of it, but holds nothing once it runs. Instead, its completion
 //! waits for the [holders](RangeLock::holders) at the time its data arrives.
@@ -16,6 +17,7 @@ use crate::index::OpId;
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::{BlockRange, ChunkIndex, Map, Ticket};
 
+/// The owner of a lock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Locker {
     Op(OpId),
@@ -34,19 +36,25 @@ struct Entry {
 }
 
 impl Entry {
-    /// Whether this entry blocks a later one. Blocks that a request holds are on all replicas and can be
-    /// read.
-    fn blocks_later(&self, exclusive: bool) -> bool {
-        self.exclusive && (exclusive || matches!(self.locker, Locker::Op(_)))
+    /// Whether later writes of these blocks must wait for this entry.
+    fn blocks_writes(&self) -> bool {
+        self.exclusive
+    }
+
+    /// Whether later reads must wait. Blocks that a request holds are on all replicas, and can be read.
+    fn blocks_reads(&self) -> bool {
+        self.exclusive && matches!(self.locker, Locker::Op(_))
     }
 }
 
 /// Grants every entry that no earlier entry blocks. A granted read leaves the queue.
 fn grant(queue: &mut Vec<Entry>, granted: &mut Vec<OpId>) {
+    // The blocks that the entries so far keep from being written, and from being read.
     let mut unwritable = 0;
     let mut unreadable = 0;
     queue.retain_mut(|entry| {
-        let free = entry.blocks & if entry.exclusive { unwritable } else { unreadable } == 0;
+        let blocked = if entry.exclusive { unwritable } else { unreadable };
+        let free = entry.blocks & blocked == 0;
         if let Locker::Op(op) = entry.locker
             && !entry.granted
             && free
@@ -57,10 +65,12 @@ fn grant(queue: &mut Vec<Entry>, granted: &mut Vec<OpId>) {
                 return false;
             }
         }
-        if entry.blocks_later(true) {
+
+        // An entry that still waits blocks later ones too, or they would overtake it.
+        if entry.blocks_writes() {
             unwritable |= entry.blocks;
         }
-        if entry.blocks_later(false) {
+        if entry.blocks_reads() {
             unreadable |= entry.blocks;
         }
         true
@@ -92,6 +102,10 @@ impl RangeLock {
         self.extents.clear();
     }
 
+    fn queue(&self, extent: (ChunkIndex, u32)) -> &[Entry] {
+        self.extents.get(&extent).map_or(&[], Vec::as_slice)
+    }
+
     /// Queues an operation on a range. Returns the number of extents on which it must wait. Later calls
     /// report the operation in `granted` once for each of them.
     pub fn lock(&mut self, op: OpId, chunk: ChunkIndex, range: BlockRange, exclusive: bool) -> u32 {
@@ -99,12 +113,17 @@ impl RangeLock {
         if !exclusive && self.is_empty() {
             return 0;
         }
+
         let mut waits = 0;
         for (key, blocks) in extents(chunk, range) {
-            let blocking = self.extents.get(&key).into_iter().flatten().filter(|e| e.blocks_later(exclusive));
-            let before = blocking.fold(0, |mask, entry| mask | entry.blocks);
-            let granted = before & blocks == 0;
+            let conflicts = |entry: &Entry| {
+                let is_blocking = if exclusive { entry.blocks_writes() } else { entry.blocks_reads() };
+                is_blocking && entry.blocks & blocks != 0
+            };
+            let granted = !self.queue(key).iter().any(conflicts);
             waits += u32::from(!granted);
+
+            // A read that can start holds nothing.
             if exclusive || !granted {
                 let spare = &mut self.spare;
                 let queue = self.extents.entry(key).or_insert_with(|| spare.pop().unwrap_or_default());
@@ -145,11 +164,13 @@ impl RangeLock {
             return;
         }
         for (key, blocks) in extents(chunk, range) {
-            for entry in self.extents.get(&key).map_or(&[][..], Vec::as_slice) {
+            for entry in self.queue(key) {
                 let holds = entry.exclusive && entry.granted && entry.blocks & blocks != 0;
-                match entry.locker {
-                    Locker::Op(op) if holds && !out.contains(&op) => out.push(op),
-                    _ => {}
+                if holds
+                    && let Locker::Op(op) = entry.locker
+                    && !out.contains(&op)
+                {
+                    out.push(op);
                 }
             }
         }

@@ -3,6 +3,9 @@
 //! A remote read costs network bandwidth and CPU time on two nodes. The local drive therefore keeps all reads unless
 //! it has had a queue for a while, and another drive has proved to be clearly faster. Queue lengths alone would not
 //! do: a fast drive is the best choice even with a queue.
+//!
+//! The session keeps one [`ReadLoad`] per drive, and `Context::choose_for_data` consults it for each read. The estimate
+//! affects only speed, because it chooses among replicas that are all safe to read.
 
 use proto::{Span, Time};
 
@@ -60,16 +63,23 @@ impl ReadLoad {
     /// The expected latency of another read. A drive without measurements attracts one read, which provides the first.
     pub fn expected_latency(&self, now: Time) -> Option<Span> {
         if self.recent_samples(now) == 0 {
-            return (self.in_flight == 0).then_some(Span(0));
+            return if self.in_flight == 0 { Some(Span(0)) } else { None };
         }
-        Some(Span((self.latency * ONE_READ / self.depth).saturating_mul(u64::from(self.in_flight) + 1)))
+
+        let per_read = self.latency * ONE_READ / self.depth;
+        Some(Span(per_read.saturating_mul(u64::from(self.in_flight) + 1)))
     }
 
     /// Returns the latency that another drive must beat to take the next read, or `None` if this drive keeps it.
     pub fn latency_to_beat(&self, now: Time) -> Option<Span> {
         let has_queue = self.in_flight >= QUEUE_MIN && self.recent_samples(now) == SAMPLES;
+        if !has_queue {
+            return None;
+        }
+
         // The estimate is too high at the end of a burst if the drive works in parallel, so the measured latency limits it.
-        let expected = has_queue.then(|| self.expected_latency(now))??.0.min(self.latency);
-        Some(Span(expected.checked_sub(ADVANTAGE_MIN.0)? / 3 * 2))
+        let expected = self.expected_latency(now)?.0.min(self.latency);
+        let with_advantage = expected.checked_sub(ADVANTAGE_MIN.0)?;
+        Some(Span(with_advantage / 3 * 2))
     }
 }

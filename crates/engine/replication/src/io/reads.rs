@@ -1,11 +1,13 @@
 //! Reads blocks from the replicas.
 //!
-//! A *fetch* reads one range on behalf of an operation. It starts as one *segment*, which goes to the best
-//! readable replica. Blocks that are bad there become new segments for the next replica, and blocks that a
-//! clone does not have are looked up in its parents. Segments that no replica can serve at present wait.
+//! A *fetch* reads one range for a guest's read, an unaligned write, a repair or a flatten. It starts as one *segment*,
+//! which goes to the best readable replica. Blocks that are *bad* (corrupt) there become new segments for the next replica.
+//! Blocks that are *absent* in a clone are looked up in its parents. A segment that no replica can serve at present
+//! *stalls*, and the session retries it after the next change.
 //!
 //! Invariants: a fetch ends exactly once, with parts that cover its range. A block is reported as bad only
-//! after every in-sync replica has been tried twice (`docs/internals/consistency.md#corruption-and-repair`).
+//! after every in-sync replica has been tried twice, because the first one may be repaired while the others are tried
+//! (`docs/internals/consistency.md#corruption-and-repair`).
 //!
 //! [`Requests`](super::requests::Requests) decides when the data may be returned to the guest.
 
@@ -21,6 +23,7 @@ use proto::bugs::Bug;
 use proto::message::{BlockState, Request, View};
 use proto::{BlockRange, ChunkIndex};
 
+/// A read of one range, in progress or ended.
 #[derive(Clone, Debug)]
 pub(crate) struct Fetch {
     pub op: OpId,
@@ -53,6 +56,7 @@ impl Reads {
         self.fetches.contains(id)
     }
 
+    /// Begins a fetch for the operation `op`. It ends at once if no replica needs to be asked.
     #[must_use]
     pub fn start(
         &mut self,
@@ -65,8 +69,9 @@ impl Reads {
     ) -> Option<Fetch> {
         let id =
             self.fetches.insert(Fetch { op, kind, parts: Vec::new(), chunk, outstanding: 0, refused: false });
-        let segment =
-            Segment { fetch: id, chunk, range, tried: self.source(id).0, second_pass: false, depth: 0 };
+        let (excluded, _) = self.source(id);
+        let segment = Segment { fetch: id, chunk, range, tried: excluded, second_pass: false, depth: 0 };
+
         match (kind, parents) {
             (FetchKind::Fill, parents) => {
                 self.request_inherited(cx, parents.expect("only clones are filled"), id, range)
@@ -97,19 +102,28 @@ impl Reads {
     fn request(&mut self, cx: &mut Context, segment: Segment) {
         let Segment { fetch, chunk, range, tried, second_pass, .. } = segment;
         let (excluded, view) = self.source(fetch);
+
         if let Some(slot) = cx.choose_for_data(chunk, tried) {
             let depth = cx.peers.reads_mut(cx.members[chunk][slot].drive).begin();
             let request = Request::Read { view, range, bypass_cache: false, source_process: None };
             cx.call_replica(chunk, slot, Purpose::Fetch(Segment { depth, ..segment }, slot), request);
-        } else if !tried.is_superset(cx.members[chunk].in_sync) {
+            self.fetches[fetch].outstanding += 1;
+            return;
+        }
+
+        // A replica that cannot be read at present may have a good copy.
+        if !tried.is_superset(cx.members[chunk].in_sync) {
             self.stall(cx, segment);
-        } else if second_pass {
-            return self.fetches[fetch].parts.push(Part::without_data(range, BlockState::Bad));
+            self.fetches[fetch].outstanding += 1;
+            return;
+        }
+
+        if second_pass {
+            self.fetches[fetch].parts.push(Part::without_data(range, BlockState::Bad));
         } else {
             // A replica that was tried first may have been repaired since.
-            return self.request(cx, Segment { tried: excluded, second_pass: true, ..segment });
+            self.request(cx, Segment { tried: excluded, second_pass: true, ..segment });
         }
-        self.fetches[fetch].outstanding += 1;
     }
 
     fn request_inherited(&mut self, cx: &Context, parents: &mut Parents, id: FetchId, range: BlockRange) {
@@ -138,6 +152,7 @@ impl Reads {
         }
     }
 
+    /// Requests a segment again, which replaces its earlier request.
     #[must_use]
     pub fn retry(&mut self, cx: &mut Context, segment: Segment) -> Option<Fetch> {
         self.request(cx, segment);
@@ -166,7 +181,11 @@ impl Reads {
         if !data.is_valid(cx.cluster, segment.range, local) {
             return self.retry(cx, segment.without(slot));
         }
-        let parents = parents.filter(|_| !matches!(self.fetches[id].kind, FetchKind::Repair(..)));
+
+        // A repair must copy the clone's own block, and not one that it inherits.
+        let is_repair = matches!(self.fetches[id].kind, FetchKind::Repair(..));
+        let parents = if is_repair { None } else { parents };
+
         let mut absent = vec![];
         for part in to_parts(segment.range, &data.runs, Some(&data.payload)) {
             match part.state {
@@ -176,7 +195,9 @@ impl Reads {
             }
         }
         if let Some(parents) = parents {
-            absent.into_iter().for_each(|range| self.request_inherited(cx, parents, id, range));
+            for range in absent {
+                self.request_inherited(cx, parents, id, range);
+            }
         }
         self.count_result(cx, id)
     }
@@ -193,18 +214,30 @@ impl Reads {
         self.take_if_complete(cx, id)
     }
 
+    /// Ends the fetch if nothing is outstanding, and returns it with its parts in order and decrypted.
     fn take_if_complete(&mut self, cx: &mut Context, id: FetchId) -> Option<Fetch> {
-        let mut fetch = (self.fetches[id].outstanding == 0).then(|| self.fetches.remove(id))?;
+        if self.fetches[id].outstanding > 0 {
+            return None;
+        }
+
+        let mut fetch = self.fetches.remove(id);
         fetch.parts.sort_by_key(|part| part.range.first);
         if Bug::OwnKeyForParent.fires_if(|| fetch.parts.iter().any(|part| part.level.is_some())) {
-            fetch.parts.iter_mut().for_each(|part| part.level = None);
+            for part in &mut fetch.parts {
+                part.level = None;
+            }
         }
+
         // A repair copies the block as it is stored.
         if !matches!(fetch.kind, FetchKind::Repair(..)) {
             cx.keys.decrypt_parts(cx.branch, cx.geometry, fetch.chunk, &mut fetch.parts);
         }
-        for part in fetch.parts.iter().filter(|part| part.is_bad() && !fetch.refused) {
-            cx.notice(Notice::BadOnAllReplicas { chunk: fetch.chunk, block: part.range.first });
+
+        // After a refusal, it is unknown whether the block is bad on that replica.
+        if !fetch.refused {
+            for part in fetch.parts.iter().filter(|part| part.is_bad()) {
+                cx.notice(Notice::BadOnAllReplicas { chunk: fetch.chunk, block: part.range.first });
+            }
         }
         Some(fetch)
     }

@@ -1,8 +1,12 @@
 //! Guest requests, the operations in progress, and the order in which they run and complete.
 //!
-//! [`Requests`] splits each request into operations and passes them through the range lock. The session takes
-//! the operations that may start from [`Requests::next_ready`], and returns each result with
-//! [`Requests::end_op`].
+//! [`Requests`] splits each request into *operations*, each within one chunk, and passes them through the range lock, which
+//! makes overlapping ones wait for each other. The session takes the operations that may start from
+//! [`Requests::next_ready`], and returns each result with [`Requests::end_op`]. A *ticket* identifies a request to the guest.
+//! A *FUA* request completes only after its writes are flushed.
+//!
+//! If a session ends, the node submits its unfinished requests to the next one, each as a whole. Several of the rules below
+//! keep such a repeated write from undoing a newer one.
 //!
 //! Invariants:
 //!
@@ -10,10 +14,13 @@
 //! - An exclusive operation keeps its lock from its start until every required replica has acknowledged it.
 //! - A write that cannot be acknowledged, because its chunk has fewer than `min_in_sync` replicas, is
 //!   *parked* without a lock, so that reads continue. Later writes of the same bytes are parked behind it.
-//! - A write never starts while an earlier *long* write of the same bytes is unfinished. The next session would repeat
-//!   the whole long write, and so undo the newer one. Short writes keep their locks for the same reason.
-//! - A read completes only after all writes that overlapped it when its data arrived, and only under the
-//!   leases of all required replicas (`docs/internals/consistency.md#reads-and-leases`).
+//! - A write is *deferred* while an earlier *long* write (over 1 MiB) of the same bytes is unfinished. The next session would
+//!   repeat the whole long write, and so undo the newer one. Short writes keep their locks for the same reason.
+//! - A read completes only after all writes that overlapped it when its data arrived. It could otherwise return a write that
+//!   is never acknowledged, and a later read would return older data.
+//! - A read completes only under the *leases* of all required replicas, with which their nodes promise not to accept a newer
+//!   session. A session that is cut off could otherwise return data that its successor has overwritten
+//!   (`docs/internals/consistency.md#reads-and-leases`).
 
 use super::flush_pattern::FlushPattern;
 use super::op::{Op, OpKind, OpResult, Output, Owner};
@@ -37,6 +44,7 @@ use std::ops::{Index, IndexMut, Range};
 /// completes. Longer requests do not, because a discard may cover the whole volume.
 const SHORT_REQUEST_MAX: u64 = 1 << 20;
 
+/// A guest's request in progress, other than a flush.
 #[derive(Clone, Debug)]
 struct Request {
     ticket: Ticket,
@@ -66,6 +74,25 @@ enum WriteData {
     Payload(Payload, u64),
     /// One extent of zeroes, shared by all operations of a request that writes zeroes as data.
     Zeroes(Payload),
+}
+
+impl WriteData {
+    /// Takes the data that a request writes to `bytes`, if any. Fails if the payload does not cover exactly their blocks.
+    fn of(op: GuestOp, bytes: Range<u64>) -> Result<Option<WriteData>, GuestError> {
+        match op {
+            GuestOp::Write { data, .. } => {
+                let first_block = bytes.start / BLOCK as u64;
+                if data.payload.blocks() as u64 != bytes.end.div_ceil(BLOCK as u64) - first_block {
+                    return Err(GuestError::Invalid);
+                }
+                Ok(Some(WriteData::Payload(data.payload, first_block)))
+            }
+            GuestOp::WriteZeroes { no_hole: true, .. } => {
+                Ok(Some(WriteData::Zeroes(PageBuf::zeroed(EXTENT / BLOCK).freeze())))
+            }
+            _ => Ok(None),
+        }
+    }
 }
 
 /// The response under construction. Reads and maps have one entry per operation.
@@ -103,25 +130,19 @@ impl Request {
             ),
             GuestOp::Flush => unreachable!("a flush has no operations"),
         };
-        let end = offset.checked_add(len).filter(|&end| len > 0 && end <= cx.geometry.size);
-        let end = end.ok_or(GuestError::Invalid)?;
+
+        let end = match offset.checked_add(len) {
+            Some(end) if len > 0 && end <= cx.geometry.size => end,
+            _ => return Err(GuestError::Invalid),
+        };
         // Only a maintenance session can lack keys, and it has no guest.
         if cx.keys.is_locked() && matches!(kind, PieceKind::Read | PieceKind::Write | PieceKind::Zero) {
             return Err(GuestError::Io);
         }
+
         let fua = fua || (op.writes() && cx.attached.settings.write_through);
         let is_discard = matches!(op, GuestOp::Discard { .. });
-        let first_block = offset / BLOCK as u64;
-        let data = match op {
-            GuestOp::Write { data, .. }
-                if data.payload.blocks() as u64 != end.div_ceil(BLOCK as u64) - first_block =>
-            {
-                return Err(GuestError::Invalid);
-            }
-            GuestOp::Write { data, .. } => Some(WriteData::Payload(data.payload, first_block)),
-            _ => (kind == PieceKind::Write)
-                .then(|| WriteData::Zeroes(PageBuf::zeroed(EXTENT / BLOCK).freeze())),
-        };
+        let data = WriteData::of(op, offset..end)?;
         let splitter =
             if is_discard { Splitter::whole_blocks(offset, len) } else { Splitter::new(kind, offset, len) };
         Ok(Request {
@@ -150,8 +171,16 @@ impl Request {
         self.bytes.end - self.bytes.start <= SHORT_REQUEST_MAX
     }
 
+    /// Whether the request keeps the lock of a write that is ending, because it still waits for other writes or a flush.
+    ///
+    /// Only a short request may do so. It has queued for all its locks at once, so it cannot deadlock.
+    fn takes_over_locks(&self) -> bool {
+        (self.fua || self.ops_in_progress > 1) && self.is_short()
+    }
+
     /// Creates the next operation, unless the request has failed or enough operations are in progress.
     fn next_op(&mut self, cx: &Context, id: RequestId) -> Option<Op> {
+        // No limit is below the number of operations of a short write, which must queue for all its locks at once.
         let limit = match self.response {
             Response::Written { .. } if self.data.is_some() => 256,
             Response::Written { .. } | Response::Read(_) => 16,
@@ -160,9 +189,28 @@ impl Request {
         if self.ops_in_progress >= limit || self.error.is_some() {
             return None;
         }
+
         let piece = self.splitter.next(cx.geometry)?;
+        self.ops_in_progress += 1;
+        self.ops_unsent += 1;
+        if self.fua && !self.chunks.contains(&piece.chunk) {
+            self.chunks.push(piece.chunk);
+        }
+
+        let position = match &mut self.response {
+            Response::Read(results) => push_empty(results),
+            Response::Map(results) => push_empty(results),
+            Response::Written { .. } | Response::Verified { .. } => 0,
+        };
+        let mut op = Op::new(Owner::Guest(id, position), piece, self.kind_of(piece));
+        op.is_discard = self.is_discard;
+        Some(op)
+    }
+
+    /// The operation for one piece of the request, with its slice of the data.
+    fn kind_of(&self, piece: Piece) -> OpKind {
         let blocks = piece.range.count as usize;
-        let kind = match (piece.kind, &self.data) {
+        match (piece.kind, &self.data) {
             (PieceKind::Read, _) => OpKind::Read(Vec::new()),
             (PieceKind::Map | PieceKind::Changes(_), _) => OpKind::Map(vec![]),
             (PieceKind::Verify, _) => {
@@ -176,22 +224,10 @@ impl Request {
                 OpKind::Write(payload.slice(to_usize(piece.start / BLOCK as u64 - first), blocks))
             }
             (PieceKind::Write, None) => unreachable!("a write has data"),
-        };
-        self.ops_in_progress += 1;
-        self.ops_unsent += 1;
-        if self.fua && !self.chunks.contains(&piece.chunk) {
-            self.chunks.push(piece.chunk);
         }
-        let position = match &mut self.response {
-            Response::Read(results) => push_empty(results),
-            Response::Map(results) => push_empty(results),
-            Response::Written { .. } | Response::Verified { .. } => 0,
-        };
-        let mut op = Op::new(Owner::Guest(id, position), piece, kind);
-        op.is_discard = self.is_discard;
-        Some(op)
     }
 
+    /// Adds the result of the operation at `position` to the response.
     fn record(&mut self, position: usize, result: OpResult) {
         self.ops_in_progress -= 1;
         match (result, &mut self.response) {
@@ -219,7 +255,9 @@ pub(crate) fn push_empty<T: Default>(results: &mut Vec<T>) -> usize {
 fn concat<T: Send>(results: Vec<Vec<T>>) -> Vec<T> {
     let mut results = results.into_iter();
     let mut all = results.next().unwrap_or_default();
-    results.for_each(|result| all.extend(result));
+    for result in results {
+        all.extend(result);
+    }
     all
 }
 
@@ -236,6 +274,15 @@ struct PendingFlush {
     locked: Range<u64>,
 }
 
+/// The flush to request right behind a write, which saves a round trip.
+pub(crate) enum EarlyFlush<'a> {
+    NotNeeded,
+    /// The write completes a FUA request to these chunks.
+    Chunks(&'a [ChunkIndex]),
+    /// The guest is expected to flush next.
+    AllDrives,
+}
+
 /// An operation of a job has ended. The session passes this on to the job.
 #[must_use]
 pub(crate) struct JobOpEnded {
@@ -243,6 +290,7 @@ pub(crate) struct JobOpEnded {
     pub error: Option<GuestError>,
 }
 
+/// All requests and operations of a session, with the queues in which they wait.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Requests {
     /// Requests that arrived before the session began to serve.
@@ -339,26 +387,36 @@ impl Requests {
         let ticket = request.ticket;
         if cx.is_recovering() {
             self.early.push_back(request);
-        } else if cx.phase != Phase::Serving {
+            return;
+        }
+        if cx.phase != Phase::Serving {
             cx.complete(ticket, Err(GuestError::SessionClosed));
-        } else if matches!(request.op, GuestOp::Flush) {
+            return;
+        }
+
+        if matches!(request.op, GuestOp::Flush) {
             let up_to = last_acknowledged;
             let reply = GuestReply::Done;
             self.flushes.push_back(PendingFlush { ticket, up_to, chunks: None, reply, locked: 0..0 });
             self.pattern.on_flush();
             cx.flush_dirty = true;
-        } else {
-            match Request::new(cx, request) {
-                Err(error) => cx.complete(ticket, Err(error)),
-                Ok(request) if request.splitter.is_done() => cx.complete(ticket, Ok(GuestReply::Done)),
-                Ok(mut request) => {
-                    request.precedes_flush = request.writes() && !request.fua && self.pattern.on_write();
-                    self.start_or_defer(cx, request);
+            return;
+        }
+
+        match Request::new(cx, request) {
+            Err(error) => cx.complete(ticket, Err(error)),
+            // A discard that covers no whole block has nothing to do.
+            Ok(request) if request.splitter.is_done() => cx.complete(ticket, Ok(GuestReply::Done)),
+            Ok(mut request) => {
+                if request.writes() && !request.fua {
+                    request.precedes_flush = self.pattern.on_write();
                 }
+                self.start_or_defer(cx, request);
             }
         }
     }
 
+    /// Creates the request's first operations, unless it must wait for a long write.
     fn start_or_defer(&mut self, cx: &mut Context, request: Request) {
         if request.writes() {
             let overlaps =
@@ -366,12 +424,14 @@ impl Requests {
             if self.long_writes.iter().any(|(_, bytes)| overlaps(bytes))
                 || self.deferred.iter().any(|earlier| overlaps(&earlier.bytes))
             {
-                return self.deferred.push(request);
+                self.deferred.push(request);
+                return;
             }
             if !request.is_short() {
                 self.long_writes.push((request.ticket, request.bytes.clone()));
             }
         }
+
         let id = self.requests.insert(request);
         self.split(cx, id);
     }
@@ -388,22 +448,24 @@ impl Requests {
     /// Cancels everything of these requests that has not started, because their client has disconnected. A
     /// parked write must not take effect after the next client has begun to read.
     pub fn cancel(&mut self, cx: &mut Context, tickets: &BTreeSet<Ticket>) {
-        let mut survives = |ticket: Ticket| {
-            let cancelled = tickets.contains(&ticket);
-            if cancelled {
+        // These requests have no operations yet, so they can complete at once.
+        let early = self.early.iter().map(|request| request.ticket);
+        for ticket in early.chain(self.deferred.iter().map(|request| request.ticket)) {
+            if tickets.contains(&ticket) {
                 cx.complete(ticket, Err(GuestError::Cancelled));
             }
-            !cancelled
-        };
-        self.early.retain(|request| survives(request.ticket));
-        self.deferred.retain(|request| survives(request.ticket));
+        }
+        self.early.retain(|request| !tickets.contains(&request.ticket));
+        self.deferred.retain(|request| !tickets.contains(&request.ticket));
         self.recheck_deferred = !self.deferred.is_empty();
+
         // Between events, every other request has an operation, whose end will complete the request.
         for request in self.requests.values_mut() {
             if tickets.contains(&request.ticket) && !request.splitter.is_done() {
                 request.error.get_or_insert(GuestError::Cancelled);
             }
         }
+
         for op in self.ops.values_mut() {
             op.cancelled |= op.request().is_some_and(|id| tickets.contains(&self.requests[id].ticket));
         }
@@ -436,29 +498,12 @@ impl Requests {
     /// Fails if the operation writes, too few replicas are in sync, and the volume is configured not to wait.
     /// A write also fails once the session is detaching. The caller must then end the operation.
     pub fn submit(&mut self, cx: &mut Context, id: OpId) -> Result<(), GuestError> {
-        let op = &self.ops[id];
-        if op.writes() {
-            // A close does not wait for a parked fill, whose write would then follow the final flush.
-            if cx.phase >= Phase::Detaching {
-                return Err(GuestError::Cancelled);
-            }
-            // All operations of a short request wait together, so that the request locks all its blocks or
-            // none.
-            let short = op.request().map(|id| &self.requests[id]).filter(|request| request.is_short());
-            let bytes = short.map_or(op.piece.bytes(), |request| request.bytes.clone());
-            let counted = |chunk: ChunkIndex| cx.members[chunk].counted();
-            let chunks = cx.geometry.locate(bytes.start).0.0..=cx.geometry.locate(bytes.end - 1).0.0;
-            let degraded = chunks.map(ChunkIndex).find(|&chunk| !cx.meets_minimum(chunk, counted(chunk)));
-            let decided = degraded.is_some_and(|chunk| cx.members[chunk].proposal.is_none());
-            if decided && !cx.attached.settings.wait_when_degraded {
-                return Err(GuestError::Io);
-            }
-            if degraded.is_some() || (op.request().is_some() && self.overlaps_parked(&bytes)) {
-                self.parked.push(id);
-                cx.dirty = true;
-                return Ok(());
-            }
+        if self.ops[id].writes() && self.must_park(cx, id)? {
+            self.parked.push(id);
+            cx.dirty = true;
+            return Ok(());
         }
+
         let op = &mut self.ops[id];
         let exclusive = op.needs_exclusive_lock();
         let skips_lock =
@@ -471,6 +516,35 @@ impl Requests {
             self.ready.push_back(id);
         }
         Ok(())
+    }
+
+    /// Whether a write must wait for more replicas, or behind another write that does. Fails as [`submit`](Self::submit) does.
+    fn must_park(&self, cx: &Context, id: OpId) -> Result<bool, GuestError> {
+        // A close does not wait for a parked fill, whose write would then follow the final flush.
+        if cx.phase >= Phase::Detaching {
+            return Err(GuestError::Cancelled);
+        }
+
+        // All operations of a short request wait together, so that the request locks all its blocks or none. Otherwise a
+        // newer write could complete over its first half, and the next session would repeat the whole request.
+        let op = &self.ops[id];
+        let bytes = match op.request().map(|request| &self.requests[request]) {
+            Some(request) if request.is_short() => request.bytes.clone(),
+            _ => op.piece.bytes(),
+        };
+        let (first, _) = cx.geometry.locate(bytes.start);
+        let (last, _) = cx.geometry.locate(bytes.end - 1);
+
+        let mut chunks = (first.0..=last.0).map(ChunkIndex);
+        if let Some(degraded) = chunks.find(|&chunk| !cx.meets_minimum(chunk, cx.members[chunk].counted())) {
+            // While a change is undecided, the chunk may turn out to have enough replicas.
+            let is_decided = cx.members[degraded].proposal.is_none();
+            if is_decided && !cx.attached.settings.wait_when_degraded {
+                return Err(GuestError::Io);
+            }
+            return Ok(true);
+        }
+        Ok(op.request().is_some() && self.overlaps_parked(&bytes))
     }
 
     /// Whether a guest's parked write overlaps these bytes. Such a write must not be overtaken: a previous
@@ -491,7 +565,8 @@ impl Requests {
         while let Some(request) = self.to_split.pop_front() {
             self.split(cx, request);
         }
-        if std::mem::take(&mut self.recheck_deferred) {
+        if self.recheck_deferred {
+            self.recheck_deferred = false;
             for request in std::mem::take(&mut self.deferred) {
                 self.start_or_defer(cx, request);
             }
@@ -499,14 +574,20 @@ impl Requests {
         self.ready.pop_front()
     }
 
-    /// Records that an operation's write was sent. If it was the last write before a flush, returns the chunks whose
-    /// drives must then flush, where `None` means all.
-    pub fn write_sent(&mut self, id: OpId) -> Option<Option<&[ChunkIndex]>> {
-        let request = &mut self.requests[self.ops[id].request()?];
+    /// Records that an operation's write was sent. Returns whether a flush should follow it at once.
+    pub fn write_sent(&mut self, id: OpId) -> EarlyFlush<'_> {
+        let Some(request) = self.ops[id].request() else { return EarlyFlush::NotNeeded };
+        let request = &mut self.requests[request];
         request.ops_unsent -= 1;
+
         let is_last = request.ops_unsent == 0 && request.splitter.is_done();
-        (is_last && (request.fua || request.precedes_flush))
-            .then(|| request.fua.then_some(&request.chunks[..]))
+        if is_last && request.fua {
+            EarlyFlush::Chunks(&request.chunks)
+        } else if is_last && request.precedes_flush {
+            EarlyFlush::AllDrives
+        } else {
+            EarlyFlush::NotNeeded
+        }
     }
 
     /// Sets an operation aside until [`restart_stalled`](Self::restart_stalled). It keeps its lock.
@@ -542,6 +623,7 @@ impl Requests {
         if Bug::ReadUnacknowledged.fires_if(|| !self.scratch.is_empty()) {
             self.scratch.clear();
         }
+
         op.kind = result;
         op.lock.blockers = self.scratch.len();
         if self.scratch.is_empty() {
@@ -557,35 +639,45 @@ impl Requests {
         if self.awaiting_lease.is_empty() {
             return;
         }
+
+        // The list is filtered in place, which avoids an allocation per read.
         let mut reads = std::mem::take(&mut self.awaiting_lease);
         reads.retain(|&id| {
-            let Op { piece, kind, .. } = &mut self.ops[id];
-            let chunk = &cx.members[piece.chunk];
-            let unleased =
-                chunk.replicas(chunk.required).find(|replica| !cx.holds_lease(replica.drive, leases));
-            if let Some(replica) = unleased.filter(|_| !Bug::NoLeaseCheck.fires()) {
-                cx.peers.begin_lease_wait(cx.now, replica.drive);
-                return true;
-            }
-            let result = match kind {
-                // The chunk has lost replicas meanwhile, so the write must now wait or fail like any other.
-                OpKind::AlreadyZero(_) if cx.is_below_minimum(piece.chunk) => {
-                    *kind = OpKind::Zero;
-                    self.stall(id);
-                    return false;
-                }
-                OpKind::AlreadyZero(seq) => Ok(Output::Written(*seq)),
-                OpKind::Map(runs) => Ok(Output::Map(std::mem::take(runs))),
-                OpKind::Read(parts) if parts.iter().any(Part::is_bad) => Err(GuestError::Io),
-                OpKind::Read(parts) => Ok(Output::Read(to_read_pieces(std::mem::take(parts), piece))),
-                other => unreachable!("{other:?} is not a read"),
-            };
-            self.end_guest_op(cx, id, result);
-            false
+            let has_left = self.complete_if_leased(cx, leases, id);
+            !has_left
         });
         reads.append(&mut self.awaiting_lease);
         self.lease_missing = !reads.is_empty();
         self.awaiting_lease = reads;
+    }
+
+    /// Completes a read, a map or an unsent zero write. Returns false if it must keep waiting for a lease.
+    fn complete_if_leased(&mut self, cx: &mut Context, leases: &dyn Leases, id: OpId) -> bool {
+        let Op { piece, kind, .. } = &mut self.ops[id];
+        let chunk = &cx.members[piece.chunk];
+        let unleased = chunk.replicas(chunk.required).find(|replica| !cx.holds_lease(replica.drive, leases));
+        if let Some(replica) = unleased
+            && !Bug::NoLeaseCheck.fires()
+        {
+            cx.peers.begin_lease_wait(cx.now, replica.drive);
+            return false;
+        }
+
+        let result = match kind {
+            // The chunk has lost replicas meanwhile, so the write must now wait or fail like any other.
+            OpKind::AlreadyZero(_) if cx.is_below_minimum(piece.chunk) => {
+                *kind = OpKind::Zero;
+                self.stall(id);
+                return true;
+            }
+            OpKind::AlreadyZero(seq) => Ok(Output::Written(*seq)),
+            OpKind::Map(runs) => Ok(Output::Map(std::mem::take(runs))),
+            OpKind::Read(parts) if parts.iter().any(Part::is_bad) => Err(GuestError::Io),
+            OpKind::Read(parts) => Ok(Output::Read(to_read_pieces(std::mem::take(parts), piece))),
+            other => unreachable!("{other:?} is not a read"),
+        };
+        self.end_guest_op(cx, id, result);
+        true
     }
 
     /// Completes the flushes for which `is_flushed(cx, up_to, chunks)` returns true.
@@ -604,6 +696,7 @@ impl Requests {
             if blocked || !is_flushed(cx, flush.up_to, flush.chunks.as_deref()) {
                 return true;
             }
+
             cx.complete(flush.ticket, if too_few { Err(GuestError::Io) } else { Ok(flush.reply.clone()) });
             self.unlock_request(cx, flush.ticket, flush.locked.clone());
             false
@@ -619,27 +712,17 @@ impl Requests {
     /// Ends an operation: releases its lock, unblocks its dependents and passes the result to its owner.
     pub fn end_op(&mut self, cx: &mut Context, id: OpId, result: OpResult) -> Option<JobOpEnded> {
         let op = self.ops.remove(id);
-        let Piece { chunk, range, .. } = op.piece;
         if op.lock.exclusive {
-            // A request that outlives this write takes over the lock. Only a short request may do so: it has
-            // queued for all its locks at once, so it cannot deadlock.
-            let request = op.request().filter(|_| op.writes()).map(|id| &mut self.requests[id]);
-            match request.filter(|request| (request.fua || request.ops_in_progress > 1) && request.is_short())
-            {
-                Some(request) if !Bug::UnlockEarly.fires() => {
-                    request.holds_locks = true;
-                    self.lock.pass_on(id, request.ticket, (chunk, range), &mut self.scratch);
-                }
-                _ => self.lock.unlock(Locker::Op(id), chunk, range, &mut self.scratch),
-            }
-            self.wake_granted();
+            self.release_lock(id, &op);
         }
+
         for read in op.lock.dependents {
             self.ops[read].lock.blockers -= 1;
             if self.ops[read].lock.blockers == 0 {
                 self.awaiting_lease.push(read);
             }
         }
+
         match op.owner {
             Owner::Guest(id, position) => {
                 let request = &mut self.requests[id];
@@ -652,9 +735,26 @@ impl Requests {
                 None
             }
             Owner::Fill(fill) => self.fill_write_ended(cx, fill, result),
-            Owner::Flatten | Owner::Shrink => Some(JobOpEnded { chunk, error: result.err() }),
+            Owner::Flatten | Owner::Shrink => Some(JobOpEnded { chunk: op.piece.chunk, error: result.err() }),
             Owner::Repair => None,
         }
+    }
+
+    /// Releases the exclusive lock of an operation that has ended, or passes it on to its request.
+    fn release_lock(&mut self, id: OpId, op: &Op) {
+        let Piece { chunk, range, .. } = op.piece;
+        if op.writes()
+            && let Some(request) = op.request()
+            && self.requests[request].takes_over_locks()
+            && !Bug::UnlockEarly.fires()
+        {
+            let request = &mut self.requests[request];
+            request.holds_locks = true;
+            self.lock.pass_on(id, request.ticket, (chunk, range), &mut self.scratch);
+        } else {
+            self.lock.unlock(Locker::Op(id), chunk, range, &mut self.scratch);
+        }
+        self.wake_granted();
     }
 
     /// Ends a fill operation after the last of its writes.
@@ -665,8 +765,16 @@ impl Requests {
         if *error != Some(GuestError::NoSpace) {
             *error = result.err().or(*error);
         }
+
         *outstanding -= 1;
-        let result = (*outstanding == 0).then(|| error.map_or(Ok(Output::Written(0)), Err))?;
+        if *outstanding > 0 {
+            return None;
+        }
+
+        let result = match *error {
+            Some(error) => Err(error),
+            None => Ok(Output::Written(0)),
+        };
         self.end_op(cx, id, result)
     }
 
@@ -680,11 +788,13 @@ impl Requests {
         }
     }
 
+    /// Lets the writes start that have waited for a request: those behind its locks on `bytes`, and the deferred ones.
     fn unlock_request(&mut self, cx: &Context, ticket: Ticket, mut bytes: Range<u64>) {
         if let Some(index) = self.long_writes.iter().position(|(long, _)| *long == ticket) {
             self.long_writes.swap_remove(index);
             self.recheck_deferred = !self.deferred.is_empty();
         }
+
         while !bytes.is_empty() {
             let extent_end = (bytes.start + 1).next_multiple_of(EXTENT as u64);
             let (chunk, range) = blocks_of(cx.geometry, bytes.start..extent_end.min(bytes.end));
@@ -694,6 +804,7 @@ impl Requests {
         self.wake_granted();
     }
 
+    /// Completes a request after its last operation. A FUA request first waits for its flush.
     fn end_request(&mut self, cx: &mut Context, id: RequestId) {
         let request = self.requests.remove(id);
         let ticket = request.ticket;
@@ -710,6 +821,7 @@ impl Requests {
                 GuestReply::Verified { findings, bytes }
             }
         };
+
         // Zeroes that were found in place need a flush even if an earlier session wrote them.
         let needs_flush = up_to > 0 || matches!(reply, GuestReply::Done);
         if request.error.is_none() && request.fua && needs_flush {
@@ -727,6 +839,7 @@ impl Requests {
         let Requests { requests, flushes, early, deferred, lock, .. } = std::mem::take(self);
         self.lock = lock;
         self.lock.clear();
+
         let mut tickets: Vec<Ticket> =
             requests.values().chain(&deferred).map(|request| request.ticket).collect();
         tickets.extend(flushes.iter().map(|flush| flush.ticket));

@@ -1,5 +1,9 @@
 //! Asks metad whether space can be freed, before a client's write fails for lack of it.
 //!
+//! metad may be able to make room, for example by erasing rewind history or volumes in the trash. A *shortage* is a set of
+//! drives that a write has found full. For as long as [`Shortages::should_wait`] says so, the write *probes* them again
+//! instead of failing, which means that it asks whether they have space for it now.
+//!
 //! All writes that need the same drives share one request. This module allocates, but runs only while a drive is full.
 
 use crate::context::Context;
@@ -26,6 +30,7 @@ struct Shortage {
     refused_until: Time,
 }
 
+/// The current shortages, by their drives.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Shortages(BTreeMap<Vec<DriveId>, Shortage>);
 
@@ -37,9 +42,11 @@ impl Shortages {
         let new = Shortage { last_write: now, last_response: now, next_request: now, refused_until: now };
         let shortage = self.0.entry(drives.clone()).or_insert(new);
         shortage.last_write = now;
+
         if now < shortage.refused_until {
             return false;
         }
+
         if now >= shortage.next_request {
             shortage.next_request = Time::NEVER;
             let request =

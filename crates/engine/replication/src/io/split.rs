@@ -1,6 +1,8 @@
 //! Splits a byte range into pieces, each of which becomes one operation.
 //!
-//! Every piece lies within one chunk, and a piece that writes data lies within one extent.
+//! A guest addresses bytes of the volume. Replicas store *blocks* of 4 KiB, allocate them in *extents* of 64 KiB, and each
+//! hold one *chunk*, 256 MiB by default. Every piece lies within one chunk, and a piece that writes data lies within one
+//! extent. A [`Splitter`] produces the pieces on demand, because a discard can cover a whole volume.
 
 use proto::limits::{BLOCK, CHUNK_SHIFT_MIN, EXTENT};
 use proto::{BlockRange, ChunkIndex, Generation, Geometry};
@@ -9,6 +11,7 @@ use std::ops::Range;
 /// A range of blocks, and the chunk that it lies in.
 pub(crate) type ChunkRange = (ChunkIndex, BlockRange);
 
+/// What a piece does, which determines how large it may be.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum PieceKind {
     Read,
@@ -17,9 +20,11 @@ pub(crate) enum PieceKind {
     Zero,
     /// Zeroes part of one block, which takes a read-modify-write.
     ZeroEdge,
+    /// Queries which blocks hold data.
     Map,
     /// Maps the blocks that changed after this generation.
     Changes(Generation),
+    /// Compares the replicas.
     Verify,
 }
 
@@ -42,13 +47,16 @@ impl Piece {
         let len = u64::from(range.count) * BLOCK as u64;
         Piece { kind, chunk, range, start, len }
     }
+
     pub fn bytes(&self) -> Range<u64> {
         self.start..self.start + self.len
     }
+
     /// The number of bytes of the first block that precede the piece.
     pub fn head(&self) -> usize {
         to_usize(self.start % BLOCK as u64)
     }
+
     /// The number of bytes of the last block that follow the piece.
     pub fn tail(&self) -> usize {
         let in_last_block = to_usize((self.start + self.len) % BLOCK as u64);
@@ -98,28 +106,36 @@ impl Splitter {
     pub fn new(kind: PieceKind, start: u64, len: u64) -> Splitter {
         Splitter { kind, next: start, end: start + len }
     }
+
     /// Splits a discard, which covers only the blocks entirely within the range. There may be none.
     pub fn whole_blocks(start: u64, len: u64) -> Splitter {
         let end = (start + len) / BLOCK as u64 * BLOCK as u64;
         let next = start.next_multiple_of(BLOCK as u64).min(end);
         Splitter { kind: PieceKind::Zero, next, end }
     }
+
     pub fn is_done(&self) -> bool {
         self.next >= self.end
     }
+
     /// The byte offset at which the next piece begins.
     pub fn position(&self) -> u64 {
         self.next
     }
+
     pub fn next(&mut self, geometry: Geometry) -> Option<Piece> {
         if self.is_done() {
             return None;
         }
+
         let block = BLOCK as u64;
         let extent = EXTENT as u64;
         let start = self.next;
         let next_boundary = |unit: u64| ((start / unit + 1) * unit).min(self.end);
+
         let (kind, stop) = match self.kind {
+            // A zero write is divided into a partial block, blocks up to an extent's boundary, whole extents, and the same
+            // in reverse.
             PieceKind::Zero if !start.is_multiple_of(block) || self.end - start < block => {
                 (PieceKind::ZeroEdge, next_boundary(block))
             }
@@ -136,6 +152,7 @@ impl Splitter {
             PieceKind::Verify => (self.kind, next_boundary(VERIFY_MAX)),
             PieceKind::ZeroEdge => unreachable!("a splitter is never created for ZeroEdge"),
         };
+
         self.next = stop;
         let (chunk, range) = blocks_of(geometry, start..stop);
         Some(Piece { kind, chunk, range, start, len: stop - start })

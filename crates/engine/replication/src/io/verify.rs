@@ -3,10 +3,15 @@
 //! Every in-sync replica reads the range from its medium and returns one hash per extent. The operation holds
 //! an exclusive range lock, so no write can make the replicas differ during the comparison. Each replica also names
 //! the next extent that it stores, so that the caller can skip the extents that none of them has.
+//!
+//! An extent (64 KiB) of a replica is faulty if it has a *bad* block, which is corrupt, or if it differs from the best
+//! replica's. The *version* of an extent is that of its newest write. With `repair`, replicas that differ are dropped from
+//! the in-sync set, and a resync overwrites them. A bad block alone drops no replica.
 
 use super::split::Piece;
 use crate::context::Context;
 use crate::index::{OpId, Slot, SlotSet};
+use crate::membership::chunk::Chunk;
 use crate::recovery::compare::mark_outdated;
 use crate::request::Finding;
 use crate::rpc::Purpose;
@@ -44,6 +49,7 @@ pub(crate) enum Verdict {
     Done(Compared),
 }
 
+/// The comparison of one piece of a request.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Verification {
     repair: bool,
@@ -67,11 +73,13 @@ impl Verification {
         if !cx.can_query_all(chunk, in_sync) || !cx.is_settled(chunk) {
             return false;
         }
+
         let Range { start: first_extent, end } = extents_of(piece);
         for slot in in_sync.iter() {
             let request = Request::Verify { view: View::Head, first_extent, extents: end - first_extent };
             cx.call_replica(chunk, slot, Purpose::Verify(id, chunk, slot), request);
         }
+
         self.configuration = cx.members[chunk].number;
         self.outstanding = in_sync.len();
         true
@@ -84,16 +92,39 @@ impl Verification {
         if self.outstanding > 0 {
             return Verdict::Waiting;
         }
+
         let responses = std::mem::take(&mut self.responses);
         let members = &cx.members[piece.chunk];
         let responded: SlotSet = responses.iter().map(|response| response.slot).collect();
+        // A missing or new replica could be the one with the newest data.
         if members.number != self.configuration || responded != members.in_sync {
             return Verdict::Retry;
         }
+
+        let losses = self.record_faults(cx.geometry, members, piece, &responses);
+        if self.repair {
+            let any_dropped = drop_differing(cx, piece, losses);
+            if any_dropped {
+                return Verdict::Repairing;
+            }
+        }
+
+        let findings = std::mem::take(&mut self.findings).into_iter().collect();
+        Verdict::Done(Compared { findings, empty_until: empty_until(cx.geometry, piece, &responses) })
+    }
+
+    /// Adds the piece's faults to the findings. Returns the replicas that differ, each with its number of such extents.
+    fn record_faults(
+        &mut self,
+        geometry: Geometry,
+        members: &Chunk,
+        piece: Piece,
+        responses: &[Hashes],
+    ) -> BTreeMap<Slot, u32> {
         let mut losses: BTreeMap<Slot, u32> = BTreeMap::new();
         for extent in extents_of(piece) {
-            for (slot, bad_block) in faults_in(&responses, extent) {
-                let offset = cx.geometry.offset(piece.chunk, bad_block.unwrap_or(extent * BLOCKS_PER_EXTENT));
+            for (slot, bad_block) in faults_in(responses, extent) {
+                let offset = geometry.offset(piece.chunk, bad_block.unwrap_or(extent * BLOCKS_PER_EXTENT));
                 let drive = members[slot].location.drive;
                 let corrupt = bad_block.is_some();
                 self.findings.insert(Finding { offset, drive, corrupt });
@@ -102,11 +133,7 @@ impl Verification {
                 }
             }
         }
-        if self.repair && drop_differing(cx, piece, losses) {
-            return Verdict::Repairing;
-        }
-        let findings = std::mem::take(&mut self.findings).into_iter().collect();
-        Verdict::Done(Compared { findings, empty_until: empty_until(cx.geometry, piece, &responses) })
+        losses
     }
 }
 
@@ -130,11 +157,12 @@ fn faults_in(responses: &[Hashes], extent: u32) -> Vec<(Slot, Option<u32>)> {
     let mut intact = vec![];
     for Hashes { slot, extents, bad_blocks, .. } in responses {
         let bad_block = bad_blocks.iter().copied().filter(|block| block / BLOCKS_PER_EXTENT == extent).min();
-        match extents.iter().find(|entry| entry.extent == extent).filter(|_| bad_block.is_none()) {
-            Some(entry) => intact.push((*slot, *entry)),
-            None => faults.push((*slot, bad_block)),
+        match extents.iter().find(|entry| entry.extent == extent) {
+            Some(entry) if bad_block.is_none() => intact.push((*slot, *entry)),
+            _ => faults.push((*slot, bad_block)),
         }
     }
+
     // The highest version wins. But a discard leaves no version behind once its extent is freed, so there the
     // majority must decide.
     let rank = |entry: &&ManifestEntry| {
@@ -143,15 +171,21 @@ fn faults_in(responses: &[Hashes], extent: u32) -> Vec<(Slot, Option<u32>)> {
         (discarded, entry.version, agreeing().count())
     };
     let best = intact.iter().map(|(_, entry)| entry).max_by_key(rank).map(|entry| entry.hash);
-    faults.extend(intact.iter().filter(|(_, entry)| Some(entry.hash) != best).map(|(slot, _)| (*slot, None)));
+    for (slot, entry) in &intact {
+        if Some(entry.hash) != best {
+            faults.push((*slot, None));
+        }
+    }
     faults
 }
 
-/// Has the replicas dropped that differ, beginning with the one that differs in most extents. The last sound
-/// replica always stays. Returns true if any is dropped.
+/// Has the replicas dropped that differ, beginning with the one that differs in most extents. Returns true if any is dropped.
+///
+/// Each replica may be the faulty one in some extent, so the last sound one always stays.
 fn drop_differing(cx: &mut Context, Piece { chunk, .. }: Piece, losses: BTreeMap<Slot, u32>) -> bool {
     let mut slots: Vec<(Slot, u32)> = losses.into_iter().collect();
     slots.sort_by_key(|(_, extents)| std::cmp::Reverse(*extents));
+
     let mut any = false;
     for (slot, _) in slots {
         if !(cx.sound_replicas(chunk) - SlotSet::of(slot)).is_empty() {

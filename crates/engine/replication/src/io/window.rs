@@ -1,9 +1,17 @@
-//! The writes in flight: versions, fan-out and acknowledgements (`docs/internals/consistency.md#writes`).
+//! Replicates writes: sends each to all replicas of its chunk, and collects their acknowledgements
+//! (`docs/internals/consistency.md#writes`). Start with [`WriteWindow::send`] and [`WriteWindow::settle`].
 //!
-//! A write gets the next sequence number at the moment it is sent, and goes to all replicas in its chunk's
-//! `fanout` set at once. It is *done* when all required replicas, on at least `min_in_sync` nodes, have
-//! acknowledged it. It stays *live*, with its payload, until every replica it was sent to has done so, and is
+//! A write gets the next *sequence number* at the moment it is sent. Together with the session's *epoch*, that is its
+//! *version*. It goes at once to the chunk's `fanout` set: the *required* replicas, which include all in-sync ones, and the
+//! *target* of a resync. Overlapping writes never get here together, so the replicas may apply them in any order.
+//!
+//! A write is *done* when all required replicas, on at least `min_in_sync` nodes, have acknowledged it. The guest then gets
+//! its completion. The write stays *live*, with its payload, until every replica it was sent to has acknowledged it, and is
 //! sent again under the same version after a reconnect.
+//!
+//! The *committed watermark* is the version up to which all writes are done. The drives store it, and the next session
+//! *reconciles* the writes above it by writing them again, also through this window. A replica is *in doubt* if its drive may
+//! have lost unflushed writes, and *deficient* if it is known to lack data.
 //!
 //! Invariants: sequence numbers have no gaps. Every write up to `committed` is done. Neither `committed` nor
 //! `last_done` exceeds `last_seq`.
@@ -50,10 +58,13 @@ impl NewWrite {
 /// A write that has been sent.
 #[derive(Clone, Debug)]
 pub(crate) struct Write {
+    /// The write is not done, or a replica that it was sent to has yet to acknowledge it.
     pub live: bool,
+    /// Enough replicas have acknowledged the write, or it has failed.
     pub done: bool,
     /// The operation that waits for the write. Reconciliation writes and failed writes have none.
     op: Option<OpId>,
+    /// The replicas that the write is meant for, including those that are unreachable at present.
     pub sent: SlotSet,
     pub acked: SlotSet,
     /// The replicas that were sent a credit with the write.
@@ -97,14 +108,17 @@ impl Write {
         let replica = &cx.members[self.chunk()][slot];
 
         // A skipped replica stays in `sent`, so the write still waits for it.
-        if cx.peers.is_reachable(replica.drive) && !awaits_witness(cx, self.chunk(), replica) {
-            // The replicas share one record, but each has its own incarnation.
-            let record = Record { incarnation: replica.location.incarnation, ..self.record.clone() };
-            let payload = self.payload.clone().unwrap_or_else(Payload::empty);
-            cx.send_configuration(self.chunk(), slot);
-            let has_credit = self.credited.contains(slot);
-            cx.send_to_replica(self.chunk(), slot, Request::Write { record, payload, has_credit });
+        if !cx.peers.is_reachable(replica.drive) || must_not_be_written(cx, self.chunk(), replica) {
+            return;
         }
+
+        // The replicas share one record. But each has its own incarnation, which tells it from an earlier replica of the
+        // chunk on the same drive.
+        let record = Record { incarnation: replica.location.incarnation, ..self.record.clone() };
+        let payload = self.payload.clone().unwrap_or_else(Payload::empty);
+        cx.send_configuration(self.chunk(), slot);
+        let has_credit = self.credited.contains(slot);
+        cx.send_to_replica(self.chunk(), slot, Request::Write { record, payload, has_credit });
     }
 }
 
@@ -129,6 +143,7 @@ pub(crate) enum Refused {
     DuringRecovery,
 }
 
+/// The writes that a session has sent and may still need.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct WriteWindow {
     epoch: Epoch,
@@ -226,8 +241,9 @@ impl WriteWindow {
 
     /// The live writes of a chunk.
     pub fn live(&self, chunk: ChunkIndex) -> impl Iterator<Item = (u64, &Write)> {
-        let any = self.has_live(chunk);
-        self.iter().take_while(move |_| any).filter(move |(_, write)| write.live && write.chunk() == chunk)
+        // The count saves the scan for a chunk without any.
+        let to_scan = if self.has_live(chunk) { self.writes.len() } else { 0 };
+        self.iter().take(to_scan).filter(move |(_, write)| write.live && write.chunk() == chunk)
     }
 
     fn live_mut(&mut self, chunk: ChunkIndex) -> impl Iterator<Item = (u64, &mut Write)> {
@@ -241,6 +257,9 @@ impl WriteWindow {
     }
 
     /// Assigns the next version to a write and sends it to all replicas.
+    ///
+    /// `op` is the operation that waits for the write, or `None` for reconciliation. `credited` has the replicas on which
+    /// space is reserved for it.
     pub fn send(&mut self, cx: &mut Context, op: Option<OpId>, new: NewWrite, credited: SlotSet) {
         assert!(op.is_some() || !cx.is_serving(), "a write without an operation would bypass `min_in_sync`");
 
@@ -360,11 +379,15 @@ impl WriteWindow {
         }
         // Smaller writes take a shorter path through the store, so their latencies are not comparable.
         if now_done && bytes == EXTENT {
-            let (total, shortest) = self.finished_extents.unwrap_or((0, latency));
-            self.finished_extents = Some((total + bytes, shortest.min(latency)));
+            self.count_finished_extent(latency);
         }
 
         if now_done || retired { Settled::Progressed(op) } else { Settled::Unchanged }
+    }
+
+    fn count_finished_extent(&mut self, latency: Span) {
+        let (total, shortest) = self.finished_extents.unwrap_or((0, latency));
+        self.finished_extents = Some((total + EXTENT, shortest.min(latency)));
     }
 
     /// Advances `committed` and its watermark, and drops the writes that are no longer needed.
@@ -403,9 +426,13 @@ impl WriteWindow {
         // A write fails only once the remaining replicas all have it, so that they stay identical. Without its
         // operation it is exempt from `min_in_sync`, and the next `settle` finishes it.
         let required = cx.members[chunk].required;
-        let failed =
-            self.live_mut(chunk).filter(|(_, write)| !write.done && write.acked.is_superset(required));
-        Some(failed.filter_map(|(_, write)| write.op.take()).collect())
+        let mut failed = Vec::new();
+        for (_, write) in self.live_mut(chunk) {
+            if !write.done && write.acked.is_superset(required) {
+                failed.extend(write.op.take());
+            }
+        }
+        Some(failed)
     }
 
     /// Stops waiting for the replicas outside `keep`. Returns true if the write has refusals left to resolve.
@@ -443,19 +470,15 @@ impl WriteWindow {
         }
 
         let sound = chunk.select(chunk.intersection, |replica| !replica.deficient);
-        // Replicas in doubt are no witnesses, so they could not justify dropping the full ones.
-        let has_witness =
-            chunk.replicas(sound - refused).any(|r| cx.attached.loss_accepted || !cx.peers.is_in_doubt(r));
-        let reconciling = cx.phase == Phase::Reconciling;
-        let back_off = |cx: &mut Context| {
-            for replica in cx.members[index].replicas(refused) {
-                cx.peers.back_off(replica.drive, cx.now + NO_SPACE_RETRY);
-            }
-        };
+        // A replica in doubt could not justify dropping the full ones, which may have writes that it has lost.
+        let can_justify_drop = chunk
+            .replicas(sound - refused)
+            .any(|replica| cx.attached.loss_accepted || !cx.peers.is_in_doubt(replica));
 
         // A rewrite may carry acknowledged data, so it can neither fail nor leave too few copies of that data.
-        if reconciling && !(cx.meets_minimum(index, sound - refused) && has_witness) {
-            back_off(cx);
+        let reconciling = cx.phase == Phase::Reconciling;
+        if reconciling && !(cx.meets_minimum(index, sound - refused) && can_justify_drop) {
+            back_off(cx, index, refused);
             return Refused::DuringRecovery;
         }
 
@@ -473,10 +496,12 @@ impl WriteWindow {
 
         // A replica has applied the write, which cannot be undone. The full ones must either leave or catch up.
         if reconciling || cx.meets_minimum(index, sound & write.acked) {
-            refused.iter().for_each(|slot| cx.members.mark_out_of_space(index, slot));
+            for slot in refused.iter() {
+                cx.members.mark_out_of_space(index, slot);
+            }
             cx.dirty = true;
         } else {
-            back_off(cx);
+            back_off(cx, index, refused);
             self.waits_for_space = true;
         }
         Refused::Waiting
@@ -484,9 +509,11 @@ impl WriteWindow {
 
     /// Sends the writes that wait for space to their full replicas again.
     pub fn retry_refused(&mut self, cx: &mut Context) {
-        if !std::mem::take(&mut self.waits_for_space) {
+        if !self.waits_for_space {
             return;
         }
+        // The loop below sets the flag again if a write still waits.
+        self.waits_for_space = false;
 
         // This is decided in advance, because the first retry renews the drive's backoff and would hold back its
         // other writes.
@@ -508,9 +535,12 @@ impl WriteWindow {
     /// The chunks in which a write waits for space on the drive. No flush of the drive can cover such a
     /// write.
     pub fn starved_chunks(&self, cx: &Context, drive: DriveIx) -> impl Iterator<Item = ChunkIndex> {
-        let waiting = self.writes.iter().take_while(|_| self.waits_for_space).filter(|w| w.waits_for_space());
-        let refused_here =
-            move |w: &&Write| cx.members[w.chunk()].slot_of(drive).is_some_and(|s| w.refused.contains(s));
+        // The flag saves the scan while no drive is full.
+        let to_scan = if self.waits_for_space { self.writes.len() } else { 0 };
+        let waiting = self.writes.iter().take(to_scan).filter(|write| write.waits_for_space());
+        let refused_here = move |write: &&Write| {
+            cx.members[write.chunk()].slot_of(drive).is_some_and(|slot| write.refused.contains(slot))
+        };
         waiting.filter(refused_here).map(Write::chunk)
     }
 
@@ -518,12 +548,15 @@ impl WriteWindow {
     ///
     /// A source that has applied such a write has nothing left to list there. The target would then hold no
     /// trace of the write, and a later session could not tell that the target is newer than a replica that
-    /// missed it. This is safe only while the operation holds its lock. The resync waits for zero writes
-    /// without one.
+    /// missed it.
     pub fn send_zeroes_to(&mut self, cx: &mut Context, chunk: ChunkIndex, target: Slot) {
-        for (_, write) in self.live_mut(chunk).filter(|(_, w)| !w.done && w.is_zero() && w.op.is_some()) {
-            write.sent.insert(target);
-            write.transmit(cx, target);
+        for (_, write) in self.live_mut(chunk) {
+            // Without an operation, the write has no lock, and could land on top of a newer one. The resync waits for such
+            // a write instead.
+            if write.is_zero() && !write.done && write.op.is_some() {
+                write.sent.insert(target);
+                write.transmit(cx, target);
+            }
         }
     }
 
@@ -532,10 +565,11 @@ impl WriteWindow {
     pub fn acknowledge_copied(&mut self, chunk: ChunkIndex, target: Slot, first_seq: u64) {
         // The source had acknowledged these writes before it was listed, so the copy contains them. The target is
         // about to be required, and they would otherwise wait for it forever.
-        for (_, write) in self.live_mut(chunk).filter(|(seq, w)| *seq < first_seq && !w.sent.contains(target))
-        {
-            write.sent.insert(target);
-            write.acked.insert(target);
+        for (seq, write) in self.live_mut(chunk) {
+            if seq < first_seq && !write.sent.contains(target) {
+                write.sent.insert(target);
+                write.acked.insert(target);
+            }
         }
     }
 
@@ -562,6 +596,7 @@ impl WriteWindow {
         self.live_per_chunk = Table::default();
     }
 
+    /// Asserts the module's invariants.
     pub fn check(&self, cx: &Context) {
         assert!(self.committed.max(self.last_done) <= self.last_seq, "a write is done that was never sent");
         assert!(
@@ -576,16 +611,25 @@ impl WriteWindow {
     }
 }
 
+/// Delays the next write to the drives of these `full` replicas.
+fn back_off(cx: &mut Context, chunk: ChunkIndex, full: SlotSet) {
+    for replica in cx.members[chunk].replicas(full) {
+        cx.peers.back_off(replica.drive, cx.now + NO_SPACE_RETRY);
+    }
+}
+
 /// Whether an in-sync replica is in doubt, and no sound one responds that would justify dropping it.
 ///
 /// The next session may then reconcile from this replica. A write would give it the newest version of an extent, although
 /// its drive may have lost flushed blocks there. The write waits until the replica is dropped or the session ends.
-fn awaits_witness(cx: &Context, index: ChunkIndex, replica: &Replica) -> bool {
-    cx.peers.is_in_doubt(replica) && cx.is_serving() && {
-        let chunk = &cx.members[index];
-        chunk.in_sync.contains(replica.slot)
-            && !chunk.replicas(cx.sound_replicas(index)).any(|other| cx.peers.is_responsive(other.drive))
+fn must_not_be_written(cx: &Context, index: ChunkIndex, replica: &Replica) -> bool {
+    if !cx.peers.is_in_doubt(replica) || !cx.is_serving() {
+        return false;
     }
+
+    let chunk = &cx.members[index];
+    chunk.in_sync.contains(replica.slot)
+        && !chunk.replicas(cx.sound_replicas(index)).any(|other| cx.peers.is_responsive(other.drive))
 }
 
 /// Whether writes to the chunk fail, as opposed to waiting, because too few replicas are in sync.

@@ -1,8 +1,11 @@
 //! Decides which of a guest's zero writes need not be sent.
 //!
-//! A drive cannot see a clone's parents, so it would store every zero of a clone, even in space that was never
-//! written. The session therefore queries the block status first, under the range lock. If the blocks already
-//! read as zeroes, the operation completes like a read: under the leases, and without sending anything.
+//! A zero that may hide the data of a snapshot, or of a clone's parent, has to be stored, and so takes space. A drive cannot
+//! see a clone's parents, so it would store every zero of a clone, even in space that was never written.
+//!
+//! The session therefore first queries the *block status*, which says which blocks hold data, while the range is locked
+//! against other writes. If the blocks already read as zeroes, nothing is sent. The operation then completes like a read:
+//! only while the replicas' leases prove that no newer session has written those blocks.
 //!
 //! See `docs/internals/consistency.md#zeroes`.
 
@@ -44,15 +47,20 @@ pub(crate) fn zeroes_take_space(cx: &Context) -> bool {
     cx.generation > Generation::FIRST || cx.attached.origin.is_some()
 }
 
-/// Whether to query the block status before sending this zero write. A write that has failed may still be in
-/// flight without a lock, and one replica's status then says nothing about the others.
+/// Whether to query the block status before sending this zero write.
 pub(crate) fn checks_status(cx: &Context, window: &WriteWindow, op: &Op) -> bool {
-    op.request().is_some()
-        && zeroes_take_space(cx)
-        && !cx.is_below_minimum(op.piece.chunk)
-        && !window.live(op.piece.chunk).any(|(_, write)| write.record.range.overlaps(op.piece.range))
+    if op.request().is_none() || !zeroes_take_space(cx) {
+        return false;
+    }
+    // A discard must not succeed while all other writes wait or fail.
+    if cx.is_below_minimum(op.piece.chunk) {
+        return false;
+    }
+    // A write that has failed may still be in flight without a lock. It could land after the status was taken.
+    !window.live(op.piece.chunk).any(|(_, write)| write.record.range.overlaps(op.piece.range))
 }
 
+/// Whether any of the blocks holds data, which may be corrupt.
 pub(crate) fn has_data(runs: &[Run]) -> bool {
     runs.iter().any(|run| matches!(run.state, BlockState::Data | BlockState::Bad))
 }
@@ -60,9 +68,16 @@ pub(crate) fn has_data(runs: &[Run]) -> bool {
 /// Whether zeroing the range may free space on the branch's replicas, given their status `own`. That includes
 /// a partly zeroed extent, which takes space until it is zeroed entirely.
 pub(crate) fn frees_space(range: BlockRange, own: &[Run]) -> bool {
-    let mut changes =
-        to_parts(range, own, None).skip(1).zip(own).filter(|(part, run)| part.state != run.state);
-    has_data(own)
-        || (range.count >= BLOCKS_PER_EXTENT
-            && changes.any(|(part, _)| !part.range.first.is_multiple_of(BLOCKS_PER_EXTENT)))
+    if has_data(own) {
+        return true;
+    }
+    if range.count < BLOCKS_PER_EXTENT {
+        return false;
+    }
+
+    // The runs are all zero or absent, so an extent is partly zeroed if the state changes within it.
+    let mut with_previous = to_parts(range, own, None).skip(1).zip(own);
+    with_previous.any(|(part, previous)| {
+        part.state != previous.state && !part.range.first.is_multiple_of(BLOCKS_PER_EXTENT)
+    })
 }

@@ -26,6 +26,7 @@ use crate::io::credits::{ProbeOutcome, ProbeResponse};
 use crate::io::op::{OpKind, OpResult, Output, Owner};
 use crate::io::parts::{Edge, FetchKind, Part, covers};
 use crate::io::reads::Fetch;
+use crate::io::requests::EarlyFlush;
 use crate::io::split::{Piece, PieceKind};
 use crate::io::verify::{Hashes, Verdict};
 use crate::io::window::NewWrite;
@@ -172,8 +173,13 @@ impl Session {
         self.comparer.write_sent(chunk);
         self.surveyor.write_sent(chunk, write.payload.is_some());
         self.window.send(&mut self.cx, Some(id), write, credited);
-        if let Some(chunks) = self.requests.write_sent(id) {
-            self.flusher.request_early(&mut self.cx, &self.window, chunks);
+
+        match self.requests.write_sent(id) {
+            EarlyFlush::NotNeeded => {}
+            EarlyFlush::Chunks(chunks) => {
+                self.flusher.request_early(&mut self.cx, &self.window, Some(chunks))
+            }
+            EarlyFlush::AllDrives => self.flusher.request_early(&mut self.cx, &self.window, None),
         }
     }
 
