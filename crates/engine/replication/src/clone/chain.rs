@@ -1,12 +1,19 @@
-//! Reads a chain of sealed views without a session.
+//! Reads a snapshot and its ancestors, without a session.
 //!
-//! Each *level* of the chain is a sealed generation of a branch. A block that is absent in one level is
-//! looked up in the next, and reads as zeroes if it is absent in the last.
+//! A clone's session uses a [`Chain`] to read its parents, and a snapshot reader uses one for everything. Like its owner, the
+//! chain does no I/O: it takes responses and the time, and queues [`Output`]s.
+//!
+//! Each *level* of the chain is a *view*: a snapshot of one branch, which no longer changes. A block that is *absent* in one
+//! level is looked up in the next, and reads as zeroes if it is absent in the last. A lookup is a [`Search`]. It is divided
+//! into [`Segment`]s as its blocks turn out to be in different levels, or to be *bad* (corrupt) on a replica.
 //!
 //! Replicas serve requests under `READER_EPOCH` only from views that they retain completely. So any replica's
-//! data is correct, and no lease or watermark is needed. The local replica is tried first, then the in-sync
-//! ones, then the rest. Those that have not been compared since an unclean mount come last. When all have
-//! failed, the chain requests their locations from metad again and starts another round.
+//! data is correct, even a stale one's, and no lease is needed. In one *round*, the local replica is tried first, then the
+//! in-sync ones, then the rest. When all have failed, the chain requests their locations from metad again and starts another
+//! round.
+//!
+//! The exception is an *uncompared* replica, whose drive has crashed and may have lost flushed writes. It refuses the first
+//! request. It is asked again only if no other replica is left, under the rules of [`uncompared`](super::uncompared).
 //!
 //! Invariant: a block that no replica could be queried for is never taken for zeroes. Its lookup waits.
 
@@ -19,7 +26,7 @@ use proto::control::{MetaRequest, MetaResponse};
 use proto::limits::{BLOCK, READER_EPOCH, RESPONSE_TIMEOUT};
 use proto::message::{BlockState, Reply, Request, RequestFrame, Run, Scope, View};
 use proto::{
-    BlockRange, ChunkIndex, Configuration, Epoch, Generation, Level, NodeId, Payload, Refusal,
+    BlockRange, ChunkIndex, ConfigNumber, Configuration, Epoch, Generation, Level, NodeId, Payload, Refusal,
     ReplicaLocation, Set, Span, Time,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -41,6 +48,7 @@ pub(crate) fn is_chain_token(token: Token) -> bool {
     token.0 & CHAIN_TOKEN_BIT != 0
 }
 
+/// What a lookup asks for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Want {
     Data,
@@ -59,6 +67,7 @@ impl Want {
     }
 }
 
+/// A message for the owner to send, or a result for it.
 #[derive(Clone, Debug)]
 pub(crate) enum Output {
     Send {
@@ -80,6 +89,7 @@ pub(crate) enum Output {
     ViewUnknown,
 }
 
+/// A level, and the locations of its replicas as far as they are known.
 #[derive(Clone, Debug)]
 struct LevelState {
     level: Level,
@@ -97,10 +107,16 @@ struct LevelState {
 }
 
 impl LevelState {
+    fn is_in_sync(&self, chunk: ChunkIndex, location: ReplicaLocation) -> bool {
+        let Some(configuration) = self.chunks.get(&chunk) else { return false };
+        configuration.in_sync().any(|member| member.location == location)
+    }
+
     fn needs_locations(&self) -> bool {
         !self.wanted.is_empty() || !self.to_prefetch.is_empty()
     }
 
+    /// Records the replicas of a chunk. One that was stale at first, or has appeared since, is `unproven`.
     fn locate(&mut self, chunk: ChunkIndex, configuration: &Configuration) {
         proto::work::Unit::Chunk.count(1);
         let previous = self.chunks.insert(chunk, configuration.clone());
@@ -176,6 +192,15 @@ impl Segment {
             was_bad: false,
         }
     }
+
+    /// Forgets the replicas' responses, so that all of them are tried again.
+    fn begin_round(&mut self) {
+        self.tried = vec![];
+        self.uncompared = vec![];
+        self.unconfirmed = vec![];
+        self.unknown = 0;
+        self.bad = 0;
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -185,6 +210,7 @@ struct InFlight {
     since: Time,
 }
 
+/// The levels, and the lookups in progress.
 #[derive(Clone, Debug)]
 pub(crate) struct Chain {
     now: Time,
@@ -242,6 +268,7 @@ impl Chain {
         chain.advance(now);
         chain
     }
+
     /// Replaces the levels after one of them was flattened or consolidated. Lookups that have descended to a
     /// replaced level continue in its successor, which has the same contents for them.
     pub fn relink(&mut self, now: Time, levels: &[Level]) {
@@ -250,10 +277,12 @@ impl Chain {
         let same = self.levels.iter().zip(&new).take_while(|(old, new)| old.level == new.level).count();
         self.levels.truncate(same);
         self.levels.extend(new.into_iter().skip(same));
+
         let pending = self.pending.extract_if(.., |_, pending| pending.segment.level >= same);
         let mut displaced: Vec<Segment> = pending.map(|(_, pending)| pending.segment).collect();
         let waiting = self.waiting.extract_if(.., |(_, segment)| segment.level >= same);
         displaced.extend(waiting.map(|(_, segment)| segment));
+
         for segment in displaced {
             if self.searches[segment.search].want.descends() {
                 self.start_segment(Segment::new(segment.search, same, segment.range));
@@ -262,18 +291,23 @@ impl Chain {
             }
         }
     }
+
     pub fn poll(&mut self) -> Option<Output> {
         self.output.pop_front()
     }
+
     /// Records metad's response on whether the view still exists.
     pub fn set_deleted(&mut self, now: Time, deleted: bool) {
         self.deleted = deleted.then_some(now);
         if deleted {
             // The locations of a deleted view may never arrive, so the segments that wait for them must fail
             // now.
-            self.waiting.iter_mut().for_each(|(at, _)| *at = now);
+            for (at, _) in &mut self.waiting {
+                *at = now;
+            }
         }
     }
+
     /// Returns whether a replica that may have been accepted as stale has delivered its first blocks since the last call.
     pub fn take_unproven_read(&mut self) -> bool {
         std::mem::take(&mut self.has_read_unproven)
@@ -282,13 +316,16 @@ impl Chain {
     fn is_deleted(&self) -> bool {
         self.deleted.is_some_and(|since| self.now.since(since) < DELETED_LIFETIME)
     }
+
     /// Enables the seeded bug that reads the head of each level.
     pub fn read_heads(&mut self) {
         self.read_heads = true;
     }
+
     pub fn is_idle(&self) -> bool {
         self.searches.is_empty()
     }
+
     /// Whether [`poll`](Self::poll) has anything to return.
     pub fn has_output(&self) -> bool {
         !self.output.is_empty()
@@ -327,11 +364,7 @@ impl Chain {
         for (at, segment) in &mut self.waiting {
             if *at != Time::NEVER {
                 *at = now;
-                segment.tried = vec![];
-                segment.uncompared = vec![];
-                segment.unconfirmed = vec![];
-                segment.unknown = 0;
-                segment.bad = 0;
+                segment.begin_round();
             }
         }
         self.advance(now);
@@ -346,19 +379,24 @@ impl Chain {
         }
     }
 
+    /// Handles a replica's response. Unless it delivers the segment, the next replica is tried.
     pub fn node_replied(&mut self, now: Time, node: NodeId, token: Token, reply: Reply) {
         self.now = self.now.max(now);
         if self.pending.get(&token).is_some_and(|pending| pending.location.node != node) {
             return;
         }
         if matches!(reply, Reply::Queued) {
-            self.pending.entry(token).and_modify(|pending| pending.since = now);
+            if let Some(pending) = self.pending.get_mut(&token) {
+                pending.since = now;
+            }
             return;
         }
-        let Some(InFlight { mut segment, location, since }) = self.pending.remove(&token) else { return };
+
+        let Some(InFlight { segment, location, since }) = self.pending.remove(&token) else { return };
         if self.now.since(since) < RESPONSE_TIMEOUT {
             self.timeout = RESPONSE_TIMEOUT;
         }
+
         let wants_data = self.searches[segment.search].want == Want::Data;
         let range = segment.range;
         match reply {
@@ -373,34 +411,33 @@ impl Chain {
             Reply::Map { runs } if !wants_data && covers(&runs, range) => {
                 self.received(segment, location, &runs, None)
             }
-            Reply::Refused {
-                refusal: refusal @ (Refusal::UnknownView | Refusal::UnknownReplica), ..
-            } => {
-                let unknown = segment.unknown + 1;
-                if refusal == Refusal::UnknownReplica {
-                    // The replica may have moved.
-                    let chunk = self.searches[segment.search].chunk;
-                    self.refresh_locations(segment.level, chunk);
-                }
-                self.try_next_replica(Segment { unknown, ..segment }, location);
-            }
-            Reply::Refused { refusal: refusal @ (Refusal::Uncompared | Refusal::InDoubt), .. }
-                if !segment.tried.contains(&location) =>
-            {
-                segment.uncompared.push(Candidate { location, in_doubt: refusal == Refusal::InDoubt });
-                self.try_next_replica(segment, location);
-            }
-            Reply::Refused { refusal: Refusal::BaseViewDeleted, .. } => self.fail(&segment),
-            // A replica will refuse the same request again, so its blocks are as unreadable as corrupt ones.
-            Reply::Refused { refusal: Refusal::Invalid, .. } => {
-                let known = self.levels[segment.level].chunks.get(&self.searches[segment.search].chunk);
-                let in_sync =
-                    known.is_some_and(|known| known.in_sync().any(|member| member.location == location));
-                segment.bad += usize::from(in_sync);
-                self.try_next_replica(segment, location);
-            }
+            Reply::Refused { refusal, .. } => self.refused(segment, location, refusal),
             _ => self.try_next_replica(segment, location),
         }
+    }
+
+    /// Notes why a replica has refused a segment, and tries the next one unless that is pointless.
+    fn refused(&mut self, mut segment: Segment, location: ReplicaLocation, refusal: Refusal) {
+        let chunk = self.searches[segment.search].chunk;
+        match refusal {
+            Refusal::BaseViewDeleted => {
+                self.fail(&segment);
+                return;
+            }
+            Refusal::UnknownView => segment.unknown += 1,
+            Refusal::UnknownReplica => {
+                segment.unknown += 1;
+                // The replica may have moved.
+                self.refresh_locations(segment.level, chunk);
+            }
+            Refusal::Uncompared | Refusal::InDoubt if !segment.tried.contains(&location) => {
+                segment.uncompared.push(Candidate { location, in_doubt: refusal == Refusal::InDoubt });
+            }
+            // A replica will refuse the same request again, so its blocks are as unreadable as corrupt ones.
+            Refusal::Invalid if self.levels[segment.level].is_in_sync(chunk, location) => segment.bad += 1,
+            _ => {}
+        }
+        self.try_next_replica(segment, location);
     }
 
     /// Handles metad's response. A token that is not the chain's is ignored.
@@ -409,6 +446,7 @@ impl Chain {
         let is_requester =
             |state: &LevelState| state.request.as_ref().is_some_and(|(sent, ..)| *sent == token);
         let Some(level) = self.levels.iter().position(is_requester) else { return };
+
         let state = &mut self.levels[level];
         let (_, mut missing, _) = state.request.take().expect("found above");
         match response {
@@ -426,11 +464,13 @@ impl Chain {
             MetaResponse::Refused(_) => self.output.push_back(Output::ViewUnknown),
             _ => {}
         }
+
         let state = &mut self.levels[level];
         if !missing.is_empty() {
             state.wanted.extend(missing);
             state.request_after = now + ROUND_INTERVAL;
         }
+
         for (at, segment) in &mut self.waiting {
             let located = state.chunks.contains_key(&self.searches[segment.search].chunk);
             if *at == Time::NEVER && located && segment.level == level {
@@ -454,15 +494,17 @@ impl Chain {
                 self.timeout = Span(2 * self.timeout.0).min(TIMEOUT_MAX);
             }
         }
+
         let due: Vec<(Time, Segment)> = self.waiting.extract_if(.., |(at, _)| *at <= now).collect();
         for (_, segment) in due {
             self.start_segment(segment);
         }
-        for i in 0..self.levels.len() {
-            self.request_locations(i);
+        for level in 0..self.levels.len() {
+            self.request_locations(level);
         }
     }
 
+    /// Asks metad for the next batch of the level's replica locations, unless a request is outstanding.
     fn request_locations(&mut self, level: usize) {
         let state = &mut self.levels[level];
         if let Some((_, _, since)) = &state.request {
@@ -472,9 +514,11 @@ impl Chain {
             let (_, chunks, _) = state.request.take().expect("found above");
             state.wanted.extend(chunks);
         }
+
         if !state.needs_locations() || self.now < state.request_after {
             return;
         }
+
         let wanted = std::iter::from_fn(|| state.wanted.pop_first());
         let batch = BTreeSet::from_iter(wanted.chain(state.to_prefetch.by_ref().map(ChunkIndex)).take(BATCH));
         let chunks = Vec::from_iter(batch.iter().copied());
@@ -505,8 +549,10 @@ impl Chain {
     fn start_segment(&mut self, mut segment: Segment) {
         let within_level = self.blocks(segment.level, self.searches[segment.search].chunk);
         if segment.range.first >= within_level {
-            return self.resolve(&segment, BlockState::Absent);
+            self.resolve(&segment, BlockState::Absent);
+            return;
         }
+
         if segment.range.end() > within_level {
             self.searches[segment.search].outstanding += 1;
             let beyond = BlockRange::new(within_level, segment.range.end() - within_level);
@@ -519,82 +565,99 @@ impl Chain {
         self.request_segment(segment);
     }
 
+    /// Sends the segment to the next replica of its level, or ends its round if none is left.
     fn request_segment(&mut self, mut segment: Segment) {
         let chunk = self.searches[segment.search].chunk;
         let Some(configuration) = self.levels[segment.level].chunks.get(&chunk) else {
-            if self.is_deleted() {
-                return self.fail(&segment);
-            }
-            self.refresh_locations(segment.level, chunk);
-            return self.waiting.push((Time::NEVER, segment));
+            self.await_locations(segment, chunk);
+            return;
         };
-        let untried = configuration.members.iter().filter(|member| !segment.tried.contains(&member.location));
-        let next = untried
-            .filter(|member| self.connected.contains(&member.location.node))
-            .min_by_key(|member| (member.location.node != self.local_node, !member.in_sync()))
-            .map(|member| member.location);
-        segment.uncompared.retain(|candidate| self.connected.contains(&candidate.location.node));
-        let last_choice = match next {
-            Some(_) => None,
-            None => self.uncompared.choose(self.now, configuration, &mut segment.uncompared),
-        };
-        let next = next.or(last_choice);
-        let accept_uncompared = last_choice.is_some();
         let number = configuration.number;
-        let range = segment.range;
-        if let Some(location) = next {
-            let level = &self.levels[segment.level].level;
-            let view = if self.read_heads { View::Head } else { View::At(level.generation) };
-            let request = match self.searches[segment.search].want {
-                Want::Data => Request::Read { view, range, bypass_cache: false, source_process: None },
-                Want::States | Want::LevelStates => Request::Map { view, range },
-                Want::Changes(after) => Request::Changes { view, after, range },
-            };
-            let scope = Scope {
-                drive: location.drive,
-                branch: level.branch,
-                chunk,
-                epoch: if self.read_heads { Epoch(u32::MAX) } else { READER_EPOCH },
-                incarnation: location.incarnation,
-                configuration: number,
-                accept_uncompared,
-                ..Scope::default()
-            };
-            self.next_token += 1;
-            let token = Token(CHAIN_TOKEN_BIT | self.next_token);
-            let since = self.now;
-            self.pending.insert(token, InFlight { segment, location, since });
-            let frame = RequestFrame { token: token.0, scope, request };
-            return self.output.push_back(Output::Send { node: location.node, frame });
+        segment.uncompared.retain(|candidate| self.connected.contains(&candidate.location.node));
+
+        let untried = configuration.members.iter().filter(|member| !segment.tried.contains(&member.location));
+        let best = untried
+            .filter(|member| self.connected.contains(&member.location.node))
+            .min_by_key(|member| (member.location.node != self.local_node, !member.in_sync()));
+        if let Some(member) = best {
+            self.send(segment, member.location, number);
+            return;
         }
+
+        if let Some(location) = self.uncompared.choose(self.now, configuration, &mut segment.uncompared) {
+            debug_assert!(segment.tried.contains(&location), "the replica would refuse the request again");
+            self.send(segment, location, number);
+            return;
+        }
+
         let in_sync = configuration.in_sync_count();
         self.end_round(segment, in_sync);
+    }
+
+    /// Sets a segment aside until metad has named its chunk's replicas.
+    fn await_locations(&mut self, segment: Segment, chunk: ChunkIndex) {
+        if self.is_deleted() {
+            self.fail(&segment);
+            return;
+        }
+        self.refresh_locations(segment.level, chunk);
+        self.waiting.push((Time::NEVER, segment));
+    }
+
+    fn send(&mut self, segment: Segment, location: ReplicaLocation, configuration: ConfigNumber) {
+        let Search { want, chunk, .. } = self.searches[segment.search];
+        let level = &self.levels[segment.level].level;
+        let range = segment.range;
+        let view = if self.read_heads { View::Head } else { View::At(level.generation) };
+        let request = match want {
+            Want::Data => Request::Read { view, range, bypass_cache: false, source_process: None },
+            Want::States | Want::LevelStates => Request::Map { view, range },
+            Want::Changes(after) => Request::Changes { view, after, range },
+        };
+        let scope = Scope {
+            drive: location.drive,
+            branch: level.branch,
+            chunk,
+            epoch: if self.read_heads { Epoch(u32::MAX) } else { READER_EPOCH },
+            incarnation: location.incarnation,
+            configuration,
+            // Only an uncompared replica is asked twice in a round.
+            accept_uncompared: segment.tried.contains(&location),
+            ..Scope::default()
+        };
+
+        self.next_token += 1;
+        let token = Token(CHAIN_TOKEN_BIT | self.next_token);
+        self.pending.insert(token, InFlight { segment, location, since: self.now });
+        let frame = RequestFrame { token: token.0, scope, request };
+        self.output.push_back(Output::Send { node: location.node, frame });
     }
 
     /// Resolves a segment for which no untried replica is reachable, or schedules its next round.
     fn end_round(&mut self, mut segment: Segment, in_sync: usize) {
         let chunk = self.searches[segment.search].chunk;
-        // One replica that does not know the view is enough to suspect a deletion, because the others may
-        // never return.
-        let unknown = segment.unknown > 0;
+
+        // Blocks count as bad only after two rounds, because a replica may be repaired in between.
         let all_bad = segment.bad > 0 && segment.bad >= in_sync;
         if all_bad && segment.was_bad {
-            return self.resolve(&segment, BlockState::Bad);
+            self.resolve(&segment, BlockState::Bad);
+            return;
         }
         segment.was_bad = all_bad;
-        if unknown {
+
+        // One replica that does not know the view is enough to suspect a deletion, because the others may
+        // never return. It proves nothing, however: the replica may merely lag.
+        if segment.unknown > 0 {
             if self.is_deleted() {
-                return self.fail(&segment);
+                self.fail(&segment);
+                return;
             }
             self.output.push_back(Output::ViewUnknown);
         }
+
         // Start another round later, with refreshed locations.
         self.refresh_locations(segment.level, chunk);
-        segment.tried = vec![];
-        segment.uncompared = vec![];
-        segment.unconfirmed = vec![];
-        segment.unknown = 0;
-        segment.bad = 0;
+        segment.begin_round();
         self.waiting.push((self.now + ROUND_INTERVAL, segment));
     }
 
@@ -641,8 +704,10 @@ impl Chain {
         // Only an uncompared replica is asked twice in a round.
         if segment.tried.contains(&location) {
             let parts = to_parts(segment.range, runs, payload).collect();
-            if !self.confirm(&mut segment, location, parts) {
-                return self.request_segment(segment);
+            let is_confirmed = self.confirm(&mut segment, location, parts);
+            if !is_confirmed {
+                self.request_segment(segment);
+                return;
             }
         }
 
@@ -656,9 +721,7 @@ impl Chain {
                 }
                 (BlockState::Bad, Want::Data) => {
                     let tried = segment.tried.iter().copied().chain([location]).collect();
-                    let configuration = self.levels[segment.level].chunks.get(&search.chunk);
-                    let in_sync = configuration
-                        .is_some_and(|known| known.in_sync().any(|member| member.location == location));
+                    let in_sync = self.levels[segment.level].is_in_sync(search.chunk, location);
                     let bad = segment.bad + usize::from(in_sync);
                     let uncompared = segment.uncompared.clone();
                     Segment { range: part.range, tried, bad, uncompared, unconfirmed: vec![], ..segment }
@@ -675,8 +738,12 @@ impl Chain {
                 _ => follow_ups.push(next),
             }
         }
+
+        // The new segments are counted first, because one of them may end at once.
         search.outstanding += u32::try_from(follow_ups.len()).expect("a segment has fewer than 2^32 runs");
-        follow_ups.into_iter().for_each(|next| self.start_segment(next));
+        for next in follow_ups {
+            self.start_segment(next);
+        }
         self.count_result(segment.search);
     }
 
@@ -686,19 +753,22 @@ impl Chain {
         self.count_result(segment.search);
     }
 
+    /// Ends a segment without a result, which fails its whole search.
     fn fail(&mut self, segment: &Segment) {
         self.searches[segment.search].failed = true;
         self.count_result(segment.search);
     }
 
+    /// Counts a segment as ended, and ends the search after its last one.
     fn count_result(&mut self, search: SearchId) {
         self.searches[search].outstanding -= 1;
         if self.searches[search].outstanding > 0 {
             return;
         }
+
         let mut ended = self.searches.remove(search);
         ended.parts.sort_by_key(|part| part.range.first);
-        let parts = (!ended.failed).then_some(ended.parts);
+        let parts = if ended.failed { None } else { Some(ended.parts) };
         self.output.push_back(Output::Done { id: ended.id, parts });
     }
 }

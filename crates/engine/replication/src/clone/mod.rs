@@ -1,9 +1,11 @@
-//! Reading sealed generations: the parents of a clone, and snapshots
-//! (`docs/internals/consistency.md#clones`).
+//! Reading snapshots, including those that are the parents of a clone (`docs/internals/consistency.md#clones`).
 //!
-//! [`chain`] reads a stack of sealed views without a session. A clone's session uses it through [`parents`],
-//! with [`presence`] as a cache of which view has which extent. [`snapshot_reader`] uses it to export a
-//! snapshot.
+//! A clone stores only the blocks that were written to it, and reads the others from the snapshot that it was created from.
+//! That snapshot may itself belong to a clone. Snapshots never change, so reading them needs no session.
+//!
+//! [`chain`] reads such a stack of snapshots. A clone's session uses it through [`parents`], with [`presence`] as a cache of
+//! which snapshot has which extent. [`snapshot_reader`] uses it to export a snapshot. `uncompared` chooses the replica to
+//! read when all of them have crashed.
 
 pub(crate) mod chain;
 pub(crate) mod parents;

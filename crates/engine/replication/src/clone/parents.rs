@@ -1,9 +1,15 @@
 //! Reads the blocks that a clone does not have from its parents.
 //!
-//! [`Parents`] owns the [`Chain`] of parent views and the lookups in progress. A block that is absent in the
-//! clone comes from the nearest level that has it. It reads as zeroes only if every level has reported it
-//! absent or is too small to contain it. A lookup that no replica can serve waits, without blocking the rest
-//! of the session.
+//! A clone stores only the blocks that were written to it, and the others are *absent*. Its parents are a list of *views*,
+//! which are snapshots: the one that it was created from, and that one's ancestors. A position in this list is a *level*.
+//!
+//! [`Parents`] is the part of a clone's session that owns the [`Chain`], which does the reading, and the lookups in progress.
+//! A lookup gets data, or a *block status* that says which blocks hold data, or the *depths* for the [`Presence`] cache: the
+//! nearest level that has each extent.
+//!
+//! A block that is absent in the clone comes from the nearest level that has it. It reads as zeroes only if every level has
+//! reported it absent or is too small to contain it. A lookup that no replica can serve waits, without blocking the rest of
+//! the session.
 //!
 //! Parent views never change, so reading them needs no lease. A combined read is as current as its read of
 //! the clone itself, which the clone's leases cover. Reconciliation, resync, repair and seals never involve
@@ -81,17 +87,19 @@ impl LayeredMap {
     /// The query for the current level, or `None` if that level does not count.
     fn want(&self, levels: &[Level]) -> Option<Want> {
         let level = levels.get(self.level)?;
-        match self.owner {
-            MapOwner::Scan { onto: Some(onto), .. } if level.branch == onto.branch => {
-                (level.generation > onto.generation).then_some(Want::Changes(onto.generation))
-            }
-            MapOwner::Scan { onto: Some(onto), .. }
-                if levels[..self.level].iter().any(|l| l.branch == onto.branch) =>
-            {
+        let MapOwner::Scan { onto: Some(onto), .. } = self.owner else { return Some(Want::LevelStates) };
+
+        // The clone keeps reading from `onto`. Of that branch, only the changes after `onto` must be copied.
+        if level.branch == onto.branch {
+            return if level.generation > onto.generation {
+                Some(Want::Changes(onto.generation))
+            } else {
                 None
-            }
-            _ => Some(Want::LevelStates),
+            };
         }
+
+        let is_below_onto = levels[..self.level].iter().any(|nearer| nearer.branch == onto.branch);
+        if is_below_onto { None } else { Some(Want::LevelStates) }
     }
 
     /// Replaces absent blocks with `parts`, which cover [`missing`](Self::missing) in order.
@@ -101,9 +109,15 @@ impl LayeredMap {
         for own in to_parts(self.range, &self.runs, None) {
             let mut first = own.range.first;
             while first < own.range.end() {
-                while parts.next_if(|part| part.range.end() <= first).is_some() {}
-                let source =
-                    parts.peek().copied().filter(|_| own.state == BlockState::Absent).unwrap_or(&own);
+                while parts.peek().is_some_and(|part| part.range.end() <= first) {
+                    parts.next();
+                }
+
+                // A nearer level hides this one wherever it has a block.
+                let source = match parts.peek() {
+                    Some(&part) if own.state == BlockState::Absent => part,
+                    _ => &own,
+                };
                 let count = source.range.end().min(own.range.end()) - first;
                 match merged.last_mut() {
                     Some(last) if (last.state, last.version) == (source.state, source.version) => {
@@ -132,6 +146,7 @@ struct Started {
     relinks: u32,
 }
 
+/// A clone's access to its parents.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Parents {
     /// Created on first use.
@@ -196,7 +211,9 @@ impl Parents {
             // Getting the parents' replica locations early lets reads continue while metad has no leader.
             self.ensure_chain(cx);
         }
-        if let Some(chain) = self.chain.as_mut().filter(|chain| cx.now >= chain.next_wake()) {
+        if let Some(chain) = &mut self.chain
+            && cx.now >= chain.next_wake()
+        {
             chain.advance(cx.now);
         }
     }
@@ -219,10 +236,14 @@ impl Parents {
         }
     }
 
+    /// Handles the end of a lookup, where `None` means that it has failed. Returns the result for the session, unless another
+    /// level must be queried first.
     fn lookup_ended(&mut self, cx: &Context, id: LookupId, parts: Option<Vec<Part>>) -> Option<Inherited> {
         let Started { lookup, relinks, .. } = self.lookups.remove(id);
         // The result for a single level means nothing if that level's number has changed.
-        let parts = parts.filter(|_| relinks == self.relinks || matches!(lookup, Lookup::Read { .. }));
+        let is_single_level = !matches!(lookup, Lookup::Read { .. });
+        let parts = if is_single_level && relinks != self.relinks { None } else { parts };
+
         match (lookup, parts) {
             (Lookup::Read { fetch, .. }, parts) => {
                 Some(Inherited::Blocks(fetch, parts.expect("a session never reports a parent as deleted")))
@@ -240,7 +261,9 @@ impl Parents {
                 }
             },
             (Lookup::Depths(mut scan), Some(parts)) => {
-                parts.iter().for_each(|part| scan.record(part.range, part.state));
+                for part in parts {
+                    scan.record(part.range, part.state);
+                }
                 match scan.descend(cx.attached.views.parents.len()) {
                     Some(range) => self.scan_depths(cx, scan, range),
                     None => self.presence.depths_received(scan),
@@ -270,11 +293,15 @@ impl Parents {
     ) -> Vec<(BlockRange, bool)> {
         for index in range.first / SECTION_BLOCKS..=(range.end() - 1) / SECTION_BLOCKS {
             let section = SectionId { chunk, index };
-            let (own_wanted, depths_wanted) = self.presence.wanted(section, cx.now);
-            if own_wanted && cx.call_map(chunk, section.range(), Purpose::Presence(section)) {
-                self.presence.own_requested(section, window.live(chunk).map(|(_, write)| write.record.range));
+            let wanted = self.presence.wanted(section, cx.now);
+            if wanted.own {
+                let is_sent = cx.call_map(chunk, section.range(), Purpose::Presence(section));
+                if is_sent {
+                    self.presence
+                        .own_requested(section, window.live(chunk).map(|(_, write)| write.record.range));
+                }
             }
-            if depths_wanted {
+            if wanted.depths {
                 self.presence.depths_requested(section);
                 self.scan_depths(cx, DepthScan::new(section), section.range());
             }
@@ -291,9 +318,12 @@ impl Parents {
 
     /// Handles the response to a presence request. `None` means that it will not arrive.
     pub fn presence_received(&mut self, cx: &Context, drive: DriveIx, id: SectionId, runs: Option<&[Run]>) {
-        match runs.filter(|runs| covers(runs, id.range()) && !cx.peers[drive].in_doubt) {
-            Some(runs) => self.presence.own_received(id, runs),
-            None => self.presence.own_lost(id, cx.now),
+        // A drive in doubt may have lost writes. Reads would then skip the clone, and return the parent's older data.
+        match runs {
+            Some(runs) if covers(runs, id.range()) && !cx.peers[drive].in_doubt => {
+                self.presence.own_received(id, runs)
+            }
+            _ => self.presence.own_lost(id, cx.now),
         }
     }
 
@@ -346,15 +376,17 @@ impl Parents {
         )
     }
 
+    /// Queries the map's current level for the blocks that are still absent. Returns the map if it is complete.
     fn continue_map(&mut self, cx: &Context, map: Box<LayeredMap>) -> Option<Inherited> {
         let level = map.level;
         let chunk = map.chunk;
-        let Some((range, want)) = map.missing().zip(map.want(&cx.attached.views.parents)) else {
+        let (Some(range), Some(want)) = (map.missing(), map.want(&cx.attached.views.parents)) else {
             return Some(match map.owner {
                 MapOwner::Op(op) => Inherited::Map(op, map.runs),
                 MapOwner::Scan { tag, .. } => Inherited::Scan(tag, Some(map.runs)),
             });
         };
+
         self.look_up(cx, Lookup::Map(map), level, (chunk, range), want);
         None
     }

@@ -1,12 +1,16 @@
 //! A cache of where a clone's blocks are, so that a read goes directly to the level that has them.
 //!
+//! A clone reads the blocks that were never written to it from its parents, a stack of snapshots whose positions are called
+//! *levels*. Without the cache, each such read would ask the clone and then every level in turn.
+//!
 //! The cache is filled in sections of 16 MiB as they are read. For each extent it holds a *presence* bit,
 //! which is set if the clone itself has blocks there, and a *depth*, which is the nearest parent that has
 //! any. [`Parents`](super::parents::Parents) sends the requests.
 //!
-//! Invariant: a clear presence bit is always correct. The bits cover everything that the clone had at the
-//! time of the request and everything that this session, the only writer, has sent since. Depths describe
-//! views that never change. When the cache is full, the oldest section is evicted.
+//! Invariant: a clear presence bit is always correct. Otherwise a read would skip the clone's own data, and return the
+//! parent's. The bits cover everything that the clone had at the time of the request and everything that this session, the
+//! only writer, has sent since. Depths describe snapshots, which never change. When the cache is full, the oldest section is
+//! evicted.
 
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::{BlockState, Run};
@@ -38,6 +42,7 @@ impl SectionId {
     pub fn of(chunk: ChunkIndex, block: u32) -> SectionId {
         SectionId { chunk, index: block / SECTION_BLOCKS }
     }
+
     pub fn range(self) -> BlockRange {
         BlockRange::new(self.index * SECTION_BLOCKS, SECTION_BLOCKS)
     }
@@ -59,7 +64,7 @@ enum Knowledge {
 struct Section {
     own: Knowledge,
     depth: Knowledge,
-    /// A bit for each extent in which the clone may have blocks. Exact once `own` is `Knowledge`.
+    /// A bit for each extent in which the clone may have blocks. It is complete once `own` is `Known`.
     has: [u64; SECTION_EXTENTS / 64],
     /// The depth of each extent.
     nearest: Option<Box<[u8; SECTION_EXTENTS]>>,
@@ -72,6 +77,16 @@ impl Section {
     }
 }
 
+/// The requests to send for a section.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Wanted {
+    /// Request the presence bits from the clone.
+    pub own: bool,
+    /// Request the depths from the parents.
+    pub depths: bool,
+}
+
+/// The cached sections.
 #[derive(Clone, Debug)]
 pub(crate) struct Presence {
     sections: Map<SectionId, Section>,
@@ -88,22 +103,24 @@ impl Default for Presence {
 }
 
 impl Presence {
-    /// Adds the section to the cache. Returns whether to request its presence bits now, and whether to
-    /// request its depths.
-    pub fn wanted(&mut self, id: SectionId, now: Time) -> (bool, bool) {
+    /// Adds the section to the cache, and returns the requests to send for it now.
+    pub fn wanted(&mut self, id: SectionId, now: Time) -> Wanted {
         if !self.sections.contains_key(&id) {
             self.evict();
             self.order.push_back(id);
         }
+
         let section = self.sections.entry(id).or_default();
         if now < section.request_after {
-            return (false, false);
+            return Wanted { own: false, depths: false };
         }
+
         let own = section.own == Knowledge::Unknown && self.requests < MAX_REQUESTS;
-        let depth = section.depth == Knowledge::Unknown && self.requests + usize::from(own) < MAX_REQUESTS;
-        (own, depth)
+        let depths = section.depth == Knowledge::Unknown && self.requests + usize::from(own) < MAX_REQUESTS;
+        Wanted { own, depths }
     }
 
+    /// Makes room for one section. Those with an outstanding request stay, because they track the writes since.
     fn evict(&mut self) {
         for _ in 0..self.order.len() {
             if self.sections.len() < self.capacity {
@@ -129,6 +146,8 @@ impl Presence {
             self.wrote(id.chunk, range);
         }
     }
+
+    /// Adds the clone's block status of the section to the bits that writes have set since the request.
     pub fn own_received(&mut self, id: SectionId, runs: &[Run]) {
         self.requests -= 1;
         let section = self.sections.get_mut(&id).expect("a requested section is not evicted");
@@ -144,6 +163,7 @@ impl Presence {
         assert_eq!(first, SECTION_BLOCKS, "the response must cover the section");
         section.own = Knowledge::Known;
     }
+
     pub fn own_lost(&mut self, id: SectionId, now: Time) {
         self.requests -= 1;
         let section = self.sections.get_mut(&id).expect("a requested section is not evicted");
@@ -155,6 +175,7 @@ impl Presence {
         self.sections.get_mut(&id).expect("`wanted` has added the section").depth = Knowledge::Requested;
         self.requests += 1;
     }
+
     pub fn depths_received(&mut self, DepthScan { section: id, nearest, .. }: DepthScan) {
         self.requests -= 1;
         let section = self.sections.get_mut(&id).expect("a requested section is not evicted");
@@ -165,7 +186,9 @@ impl Presence {
     /// Forgets the known depths, because the chain of parents has changed.
     pub fn forget_depths(&mut self) {
         for id in &self.order {
-            if let Some(section) = self.sections.get_mut(id).filter(|s| s.depth == Knowledge::Known) {
+            if let Some(section) = self.sections.get_mut(id)
+                && section.depth == Knowledge::Known
+            {
                 section.depth = Knowledge::Unknown;
                 section.nearest = None;
             }
@@ -187,15 +210,21 @@ impl Presence {
 
     /// Whether the clone itself may have blocks in the extent that contains this block.
     pub fn has(&self, chunk: ChunkIndex, block: u32) -> bool {
-        let section = self.sections.get(&SectionId::of(chunk, block));
+        let Some(section) = self.sections.get(&SectionId::of(chunk, block)) else { return true };
+        if section.own != Knowledge::Known {
+            return true;
+        }
+
         let extent = extent_in_section(block);
-        let known = section.filter(|section| section.own == Knowledge::Known);
-        known.is_none_or(|section| section.has[extent / 64] & 1 << (extent % 64) != 0)
+        section.has[extent / 64] & (1 << (extent % 64)) != 0
     }
+
     /// The first level to search for the extent that contains this block.
     pub fn nearest(&self, chunk: ChunkIndex, block: u32) -> u8 {
-        let section = self.sections.get(&SectionId::of(chunk, block));
-        section.and_then(|section| Some(section.nearest.as_ref()?[extent_in_section(block)])).unwrap_or(0)
+        match self.sections.get(&SectionId::of(chunk, block)) {
+            Some(Section { nearest: Some(depths), .. }) => depths[extent_in_section(block)],
+            _ => 0,
+        }
     }
 }
 
@@ -211,6 +240,7 @@ impl DepthScan {
     pub fn new(id: SectionId) -> DepthScan {
         DepthScan { section: id, level: 0, nearest: Box::new([NOWHERE; SECTION_EXTENTS]) }
     }
+
     /// Records the state of a range at the current level.
     pub fn record(&mut self, BlockRange { first, count }: BlockRange, state: BlockState) {
         if state == BlockState::Absent || count == 0 {
@@ -221,6 +251,7 @@ impl DepthScan {
             *depth = (*depth).min(self.level);
         }
     }
+
     /// Moves to the next level and returns the range to query there, or `None` if the scan is complete.
     pub fn descend(&mut self, levels: usize) -> Option<BlockRange> {
         self.level += 1;
@@ -230,9 +261,14 @@ impl DepthScan {
             return None;
         }
         if self.level >= DEEPEST {
-            self.nearest.iter_mut().filter(|depth| **depth == NOWHERE).for_each(|depth| *depth = DEEPEST);
+            for depth in self.nearest.iter_mut() {
+                if *depth == NOWHERE {
+                    *depth = DEEPEST;
+                }
+            }
             return None;
         }
+
         let last = self.nearest.iter().rposition(missing).unwrap_or(first);
         let block =
             |extent: usize| u32::try_from(extent).expect("a section has 256 extents") * BLOCKS_PER_EXTENT;
@@ -297,7 +333,7 @@ mod tests {
                     Step::Acknowledge => has.extend(in_flight.drain(..).flat_map(|r| r.first..r.end())),
                     Step::Read(block) => {
                         let id = SectionId::of(ChunkIndex(0), block);
-                        let (own, _) = presence.wanted(id, now);
+                        let own = presence.wanted(id, now).own;
                         if own {
                             presence.own_requested(id, in_flight.iter().copied());
                             responses.push((id, runs(&has, id)));

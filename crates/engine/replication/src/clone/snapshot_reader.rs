@@ -1,13 +1,14 @@
 //! Serves guest reads of a snapshot (`volume@snapshot`) on any node, without a session.
 //!
-//! The reader owns the guest's requests, and gets the blocks from a [`Chain`]. It never writes. If the
-//! replicas do not know the view, it checks with metad whether the snapshot still exists. Reads of a deleted
-//! snapshot fail, and never return zeroes.
+//! The reader owns the guest's requests, and gets the blocks from a [`Chain`], which reads the snapshot and its ancestors
+//! (the *levels*) from their replicas. It never writes. If the replicas do not know the snapshot, the reader *checks* with
+//! metad whether it still exists. Reads of a deleted snapshot fail, and never return zeroes.
 //!
-//! Only `recovery accept-stale` changes a snapshot's contents, and it gives the snapshot a new ID. When a replica that
-//! was not in-sync delivers its first blocks, the reader therefore withholds its results and checks the ID. If metad
-//! is unavailable, the reads complete nevertheless, and the check is repeated. Once metad has reported an unfinished
-//! acceptance, however, they wait for its outcome.
+//! Only `recovery accept-stale` changes a snapshot's contents: an operator declares a replica that has missed writes to be
+//! the valid one. The snapshot then gets a new ID. A running backup must not store the outdated blocks under the old one.
+//! When a replica that was not in-sync delivers its first blocks, the reader therefore *withholds* its results and checks the
+//! ID. If metad is unavailable, the reads complete nevertheless, and the check is repeated. Once metad has reported an
+//! unfinished acceptance, however, they wait for its outcome.
 
 use super::chain::{Chain, Output, Want, is_chain_token};
 use crate::index::{Arena, LookupId, RequestId};
@@ -106,6 +107,7 @@ enum Response {
     Map(Vec<Vec<Run>>),
 }
 
+/// A piece of a request that the chain is reading, with its position in the response.
 #[derive(Debug)]
 struct Lookup {
     request: RequestId,
@@ -117,6 +119,7 @@ struct Lookup {
 /// [`Session`](crate::Session).
 #[derive(Debug)]
 pub struct SnapshotReader {
+    /// metad's description of the snapshot when it was opened. Only the levels are updated.
     found: SnapshotInfo,
     keys: Keyring,
     chain: Chain,
@@ -164,25 +167,31 @@ impl SnapshotReader {
         reader.process_chain_output(now);
         reader
     }
+
     /// Takes the keys that the reader needs from `keys`.
     pub fn unlock(&mut self, keys: &Keyring) {
         self.keys = keys.for_branches(self.found.keys.as_ref());
     }
+
     /// The size and chunk size of the snapshot.
     pub fn geometry(&self) -> Geometry {
         self.found.geometry
     }
+
     /// The branch that the snapshot belongs to.
     pub fn branch(&self) -> proto::BranchId {
         self.found.levels.first().map_or(proto::BranchId(0), |level| level.branch)
     }
+
     fn generation(&self) -> Generation {
         self.found.levels.first().map_or(Generation(0), |level| level.generation)
     }
+
     /// Returns the next effect. Effects must be carried out in this order.
     pub fn poll(&mut self) -> Option<ReaderEffect> {
         self.effects.pop_front()
     }
+
     /// The time at which the reader needs [`ReaderEvent::Wake`], or `Time::NEVER` if no timer is running.
     pub fn next_wake(&self) -> Time {
         let next_check =
@@ -202,15 +211,7 @@ impl SnapshotReader {
             ReaderEvent::Meta { token, response } => {
                 self.chain.metad_responded(now, Token(token), &response);
                 if self.check_token == Some(token) {
-                    self.check_token = None;
-                    self.check_after = now + CHECK_INTERVAL;
-                    self.check_responded(now, response);
-                    self.awaits_acceptance &= self.check_wanted;
-                    if !self.awaits_acceptance {
-                        for (ticket, result) in self.withheld.take().into_iter().flatten() {
-                            self.complete(ticket, result);
-                        }
-                    }
+                    self.check_ended(now, response);
                 }
             }
             ReaderEvent::Wake => self.chain.advance(now),
@@ -218,6 +219,23 @@ impl SnapshotReader {
         self.process_chain_output(now);
         #[cfg(debug_assertions)]
         proto::work::uncounted(|| self.check());
+    }
+
+    /// Ends the check, and releases the withheld results unless an acceptance is unfinished.
+    fn check_ended(&mut self, now: Time, response: MetaResponse) {
+        self.check_token = None;
+        self.check_after = now + CHECK_INTERVAL;
+        self.check_responded(now, response);
+
+        let has_result = !self.check_wanted;
+        if has_result {
+            self.awaits_acceptance = false;
+        }
+        if !self.awaits_acceptance {
+            for (ticket, result) in self.withheld.take().unwrap_or_default() {
+                self.complete(ticket, result);
+            }
+        }
     }
 
     /// Handles metad's response on whether the snapshot still exists.
@@ -246,14 +264,17 @@ impl SnapshotReader {
         }
     }
 
+    /// Turns the chain's output into effects and results, and begins a check if one is due.
     fn process_chain_output(&mut self, now: Time) {
-        if self.chain.take_unproven_read() {
+        let has_read_unproven = self.chain.take_unproven_read();
+        if has_read_unproven {
             self.withheld.get_or_insert_default();
             // A check that is already in progress may describe the time before this read.
             self.check_token = None;
             self.check_wanted = true;
             self.check_after = now;
         }
+
         while let Some(output) = self.chain.poll() {
             match output {
                 Output::Send { node, frame } => {
@@ -266,27 +287,49 @@ impl SnapshotReader {
                 Output::ViewUnknown => self.check_wanted = true,
             }
         }
-        if self.deleted && !std::mem::replace(&mut self.deletion_reported, true) {
+
+        if self.deleted && !self.deletion_reported {
+            self.deletion_reported = true;
             self.effects.push_back(ReaderEffect::SnapshotDeleted);
         }
+
         if self.check_wanted && self.check_token.is_none() && now >= self.check_after {
-            self.next_token += 1;
-            assert!(!is_chain_token(Token(self.next_token)), "a token collides with those of the chain");
-            self.check_token = Some(self.next_token);
-            // The names are left out, because they may have passed to another snapshot.
-            let view = Some((self.branch(), self.generation()));
-            let request = MetaRequest::Snapshot { volume: String::new(), snapshot: String::new(), view };
-            self.effects.push_back(ReaderEffect::Meta { token: self.next_token, request });
+            self.begin_check();
         }
     }
 
-    fn accept(&mut self, now: Time, request: GuestRequest) {
-        let ticket = request.ticket;
-        let (kind, offset, len, response) = match request.op {
-            GuestOp::Flush => return self.complete(ticket, Ok(GuestReply::Done)),
-            GuestOp::Read { .. } if self.keys.is_locked() => {
-                return self.complete(ticket, Err(GuestError::Io));
+    /// Asks metad for the snapshot's current ID and levels.
+    fn begin_check(&mut self) {
+        self.next_token += 1;
+        assert!(!is_chain_token(Token(self.next_token)), "a token collides with those of the chain");
+        self.check_token = Some(self.next_token);
+
+        // The names are left out, because they may have passed to another snapshot.
+        let view = Some((self.branch(), self.generation()));
+        let request = MetaRequest::Snapshot { volume: String::new(), snapshot: String::new(), view };
+        self.effects.push_back(ReaderEffect::Meta { token: self.next_token, request });
+    }
+
+    fn accept(&mut self, now: Time, GuestRequest { ticket, op }: GuestRequest) {
+        // A snapshot has nothing to flush.
+        if matches!(op, GuestOp::Flush) {
+            self.complete(ticket, Ok(GuestReply::Done));
+            return;
+        }
+
+        match self.validate(ticket, &op) {
+            Ok(request) => {
+                let id = self.requests.insert(request);
+                self.split(now, id);
             }
+            Err(error) => self.complete(ticket, Err(error)),
+        }
+    }
+
+    /// Validates a request other than a flush.
+    fn validate(&self, ticket: Ticket, op: &GuestOp) -> Result<Request, GuestError> {
+        let (kind, offset, len, response) = match *op {
+            GuestOp::Read { .. } if self.keys.is_locked() => return Err(GuestError::Io),
             GuestOp::Read { offset, len } => {
                 (PieceKind::Read, offset, len.into(), Response::Read(Vec::new()))
             }
@@ -296,20 +339,20 @@ impl SnapshotReader {
                 (PieceKind::Changes(since), offset, len, Response::Map(vec![]))
             }
             GuestOp::Write { .. } | GuestOp::Discard { .. } | GuestOp::WriteZeroes { .. } => {
-                return self.complete(ticket, Err(GuestError::ReadOnly));
+                return Err(GuestError::ReadOnly);
             }
-            GuestOp::Changes { .. } | GuestOp::Verify { .. } => {
-                return self.complete(ticket, Err(GuestError::Invalid));
-            }
+            GuestOp::Changes { .. } | GuestOp::Verify { .. } => return Err(GuestError::Invalid),
+            GuestOp::Flush => unreachable!("a flush has no pieces"),
         };
         if len == 0 || offset.checked_add(len).is_none_or(|end| end > self.found.geometry.size) {
-            return self.complete(ticket, Err(GuestError::Invalid));
+            return Err(GuestError::Invalid);
         }
+
         let splitter = Splitter::new(kind, offset, len);
-        let id = self.requests.insert(Request { ticket, splitter, response, outstanding: 0, error: None });
-        self.split(now, id);
+        Ok(Request { ticket, splitter, response, outstanding: 0, error: None })
     }
 
+    /// Completes a request, or withholds its result. It fails if the snapshot's contents have changed.
     fn complete(&mut self, ticket: Ticket, result: Result<GuestReply, GuestError>) {
         let result = if self.changed { Err(GuestError::Io) } else { result };
         match &mut self.withheld {
@@ -337,10 +380,12 @@ impl SnapshotReader {
         }
     }
 
+    /// Records the result of a piece, and completes its request after the last one.
     fn lookup_ended(&mut self, now: Time, lookup: LookupId, parts: Option<Vec<Part>>) {
         let Lookup { request: id, position, piece } = self.lookups.remove(lookup);
         // A query for changes also fails if only the older generation was deleted.
         self.deleted |= parts.is_none() && !matches!(piece.kind, PieceKind::Changes(_));
+
         let branch = self.branch();
         let request = &mut self.requests[id];
         request.outstanding -= 1;
@@ -352,10 +397,12 @@ impl SnapshotReader {
             (Some(parts), Response::Map(results)) => results[position] = parts.iter().map(to_run).collect(),
             _ => request.error = Some(GuestError::Io),
         }
+
         self.split(now, id);
         if self.requests[id].outstanding > 0 {
             return;
         }
+
         let request = self.requests.remove(id);
         let result = match (request.error, request.response) {
             (Some(error), _) => Err(error),

@@ -1,12 +1,12 @@
 //! Chooses among replicas that have not been compared since an unclean mount, when no other one can be read.
 //!
-//! A reader without a session cannot find out which of them has lost flushed writes. metad starts a session that
-//! compares them, so the reader waits for that. The wait is limited, because an absent peer or a metad without a
-//! quorum can prevent the comparison, and a large volume takes longer. After the wait, the reader accepts only blocks
-//! on which two replicas [agree].
+//! Such an *uncompared* replica may have lost flushed writes, so it refuses a snapshot's reader at first. The reader, which
+//! has no session, cannot find out which of them has lost any. metad starts a session that compares them, so the reader waits
+//! for that. The wait is limited, because an absent peer or a metad without a quorum can prevent the comparison, and a large
+//! volume takes longer. After the wait, the reader accepts only blocks on which two replicas [agree].
 //!
-//! If the replicas have lost power, the reader waits without a limit, as their own volume does. The comparison is then
-//! minutes away whenever a host boots late, and a power loss is when drives lose flushed writes.
+//! If the replicas are *in doubt*, because they have lost power, the reader waits without a limit, as their own volume does.
+//! The comparison is then minutes away whenever a host boots late, and a power loss is when drives lose flushed writes.
 
 use crate::io::parts::Part;
 use proto::message::BlockState;
@@ -45,21 +45,37 @@ impl UncomparedChoice {
         let in_sync = candidates.iter().filter(|candidate| is_in_sync(candidate)).count();
         let in_doubt =
             candidates.iter().filter(|candidate| is_in_sync(candidate) && candidate.in_doubt).count();
-        if in_doubt > 0 && in_doubt == in_sync && configuration.in_sync_count() > 1 {
+
+        // A chunk's only in-sync replica has no peer to be compared with, so waiting would not help.
+        let all_in_doubt = in_doubt > 0 && in_doubt == in_sync;
+        if all_in_doubt && configuration.in_sync_count() > 1 {
             return None;
         }
+
         if in_sync > 1 {
-            // After a long gap, the replicas are probably uncompared because of another crash.
-            let ongoing = self.ambiguous.filter(|(_, last)| now.since(*last) < FORGET_AFTER);
-            let first = ongoing.map_or(now, |(first, _)| first);
-            self.ambiguous = Some((first, now));
-            if now.since(first) < COMPARISON_TIMEOUT {
+            let since = self.note_ambiguity(now);
+            if now.since(since) < COMPARISON_TIMEOUT {
                 return None;
             }
         }
+
+        if candidates.is_empty() {
+            return None;
+        }
         // A stale replica may be stale precisely because it lost the comparison.
         let position = candidates.iter().position(is_in_sync).unwrap_or(0);
-        (!candidates.is_empty()).then(|| candidates.remove(position).location)
+        Some(candidates.remove(position).location)
+    }
+
+    /// Records that a read has found several in-sync candidates. Returns when the wait for their comparison began.
+    fn note_ambiguity(&mut self, now: Time) -> Time {
+        let first = match self.ambiguous {
+            Some((first, last)) if now.since(last) < FORGET_AFTER => first,
+            // After a long gap, the replicas are probably uncompared because of another crash.
+            _ => now,
+        };
+        self.ambiguous = Some((first, now));
+        first
     }
 }
 
@@ -69,18 +85,23 @@ pub(super) fn agree(mut left: &[Part], mut right: &[Part], absent_is_zero: bool)
         BlockState::Absent if absent_is_zero => BlockState::Zero,
         other => other,
     };
-    while let (Some(a), Some(b)) = (left.first(), right.first()) {
-        if !a.is_bad() && !b.is_bad() {
-            let mut common = a.range.first.max(b.range.first)..a.range.end().min(b.range.end());
-            let data_differs = a.payload.is_some() && common.any(|block| data(a, block) != data(b, block));
-            if data_differs || state(a) != state(b) {
+
+    // The two responses may be divided differently, so each part is compared with all that overlap it.
+    while let (Some(ours), Some(theirs)) = (left.first(), right.first()) {
+        if !ours.is_bad() && !theirs.is_bad() {
+            let mut common =
+                ours.range.first.max(theirs.range.first)..ours.range.end().min(theirs.range.end());
+            let data_differs =
+                ours.payload.is_some() && common.any(|block| data(ours, block) != data(theirs, block));
+            if data_differs || state(ours) != state(theirs) {
                 return false;
             }
         }
-        if a.range.end() <= b.range.end() {
+
+        if ours.range.end() <= theirs.range.end() {
             left = &left[1..];
         }
-        if b.range.end() <= a.range.end() {
+        if theirs.range.end() <= ours.range.end() {
             right = &right[1..];
         }
     }
