@@ -44,6 +44,13 @@ enum Lookup {
     Depths(DepthScan),
 }
 
+/// The party that waits for a lookup.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Waiter {
+    Guest,
+    Job,
+}
+
 /// A result for the session to deliver.
 pub(crate) enum Inherited {
     Blocks(FetchId, Vec<Part>),
@@ -391,8 +398,9 @@ impl Parents {
         None
     }
 
-    /// The start of the oldest lookup that a guest waits for, or that a job waits for.
-    pub fn waiting_since(&self, guest: bool) -> Option<Time> {
+    /// The start of the oldest lookup that `waiter` needs.
+    pub fn waiting_since(&self, waiter: Waiter) -> Option<Time> {
+        let guest = waiter == Waiter::Guest;
         let waiting = self.lookups.values().filter(|started| match &started.lookup {
             Lookup::Read { for_guest, .. } => *for_guest == guest,
             Lookup::Map(map) => matches!(map.owner, MapOwner::Op(_)) == guest,
@@ -404,7 +412,7 @@ impl Parents {
     /// Whether the clone has been detached from its parent and no read or job needs the parents any more.
     pub fn is_obsolete(&self, cx: &Context) -> bool {
         cx.attached.views.parents.is_empty()
-            && self.waiting_since(true).or(self.waiting_since(false)).is_none()
+            && self.waiting_since(Waiter::Guest).or(self.waiting_since(Waiter::Job)).is_none()
     }
 
     /// Asserts that every lookup is known to the chain and has a receiver.

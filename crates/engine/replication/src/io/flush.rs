@@ -216,22 +216,25 @@ impl Flusher {
     }
 
     /// Handles the response to a flush request, which follows its `FlushDone`.
-    pub fn responded(&mut self, cx: &mut Context, drive: DriveIx, token: Token, refused: bool) {
+    pub fn responded(&mut self, cx: &mut Context, drive: DriveIx, token: Token) {
         let state = &mut self.drives[drive];
         // An early request may miss its write, if that write had to wait for a lock on the drive.
         let early = state.requests.iter().any(|sent| sent.token == token && sent.reason == Reason::Early);
         state.requests.retain(|sent| sent.token != token);
 
-        if refused {
-            state.retry_after = cx.now + REFUSED_RETRY;
-        } else if !early
-            && state.requests.is_empty()
-            && state.demand > 0
-            && Version::new(cx.epoch, state.demand) > state.flushed
-        {
-            // The flush did not cover the demand, and an immediate repetition would not either.
+        // If the last flush did not cover the demand, an immediate repetition would not either.
+        let is_uncovered = state.demand > 0 && Version::new(cx.epoch, state.demand) > state.flushed;
+        if !early && state.requests.is_empty() && is_uncovered {
             state.retry_after = cx.now + TICK;
         }
+        cx.flush_dirty = true;
+    }
+
+    /// Handles the refusal of a flush request. A later round repeats it if it is still needed.
+    pub fn refused(&mut self, cx: &mut Context, drive: DriveIx, token: Token) {
+        let state = &mut self.drives[drive];
+        state.requests.retain(|sent| sent.token != token);
+        state.retry_after = cx.now + REFUSED_RETRY;
         cx.flush_dirty = true;
     }
 

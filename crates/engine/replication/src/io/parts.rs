@@ -44,9 +44,9 @@ pub(crate) struct ReadData {
 }
 
 impl ReadData {
-    /// Whether the response covers the range and matches its checksums. The local store has verified its own
-    /// data.
-    pub fn is_valid(&self, cluster: proto::ClusterId, range: BlockRange, local: bool) -> bool {
+    /// Whether the response covers the range and matches its checksums. A reader may `skip_checksums` for the
+    /// local store, which has verified its own data.
+    pub fn is_valid(&self, cluster: proto::ClusterId, range: BlockRange, skip_checksums: bool) -> bool {
         if !covers(&self.runs, range) {
             return false;
         }
@@ -58,7 +58,7 @@ impl ReadData {
         }
 
         let computed = (0..blocks).map(|block| Checksum::of(cluster, self.payload.block(block)));
-        local || computed.eq(self.checksums.iter().copied())
+        skip_checksums || computed.eq(self.checksums.iter().copied())
     }
 }
 

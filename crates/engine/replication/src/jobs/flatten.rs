@@ -28,7 +28,7 @@
 //! holds for later snapshots, and for replicas that are resynced later.
 
 use super::{JobInputs, REQUEST_RETRY, SCAN_POINTS, WIDE_SCAN_BLOCKS, WRITE_RETRY};
-use crate::clone::parents::{Inherited, Parents};
+use crate::clone::parents::{Inherited, Parents, Waiter};
 use crate::context::Context;
 use crate::index::DriveIx;
 use crate::io::op::OpKind;
@@ -159,7 +159,7 @@ impl Flatten {
             Step::RequestingSpace | Step::Filling => cx.geometry.offset(self.chunk, self.block).min(total),
             _ => total,
         };
-        let waiting_since = parents.and_then(|parents| parents.waiting_since(false));
+        let waiting_since = parents.and_then(|parents| parents.waiting_since(Waiter::Job));
         let unreachable = waiting_since.is_some_and(|since| cx.now.since(since) >= PARENT_TIMEOUT);
         let blocker = if unreachable { Some(JobBlocker::ParentUnavailable) } else { self.trouble };
         JobStatus { job, done, total, blocker }
@@ -598,7 +598,8 @@ impl Flatten {
         }
 
         // The old reads may have left lookups in the parents behind, which must end too.
-        let oldest_lookup = parents.and_then(|parents| parents.waiting_since(true)).unwrap_or(Time::NEVER);
+        let oldest_lookup =
+            parents.and_then(|parents| parents.waiting_since(Waiter::Guest)).unwrap_or(Time::NEVER);
         let needs_old_parents = match self.old_reads_ended {
             Some(ended) => oldest_lookup <= ended,
             None => true,
@@ -677,7 +678,7 @@ fn allocated_extents(section: BlockRange, inherited: &[Run], missing: &[BlockRan
 
 /// The writes that copy `inherited` blocks to the places where `own`, the clone's block status of `range`, is
 /// absent. Any other block has been written by the guest, and must stay. Data is written extent by extent.
-pub(crate) fn plan_writes(range: BlockRange, own: &[Run], inherited: &[Part]) -> Vec<(BlockRange, OpKind)> {
+pub(crate) fn fill_writes(range: BlockRange, own: &[Run], inherited: &[Part]) -> Vec<(BlockRange, OpKind)> {
     let mut writes: Vec<(BlockRange, OpKind)> = vec![];
     for hole in ranges_in(&[BlockState::Absent], range, own) {
         for part in inherited {

@@ -254,14 +254,24 @@ impl Provisioner {
         cx.dirty = true;
     }
 
-    /// Handles a request without confirmation. A lost one is sent again, whereas a refusal fails the drive.
-    pub fn batch_failed(&mut self, drive: DriveIx, refused: bool) {
+    /// Handles a drive's refusal of its records, which fails the drive.
+    pub fn batch_refused(&mut self, drive: DriveIx) {
+        if let Some(records) = self.records_of(drive)
+            && records.in_flight
+        {
+            records.in_flight = false;
+            records.given_up = true;
+        }
+    }
+
+    /// Handles a request that was lost with its connection. It is sent again, unless too many have been lost.
+    pub fn batch_lost(&mut self, drive: DriveIx) {
         if let Some(records) = self.records_of(drive)
             && records.in_flight
         {
             records.in_flight = false;
             records.losses += 1;
-            records.given_up |= refused || records.losses == LOSSES_MAX;
+            records.given_up |= records.losses == LOSSES_MAX;
         }
     }
 

@@ -584,7 +584,8 @@ impl Reconciler {
     ) {
         // The rewrite computes new checksums, which would make damaged data look intact everywhere. Even local data
         // is therefore verified.
-        if !data.is_valid(cx.cluster, key.range(), false) {
+        let skip_checksums = false;
+        if !data.is_valid(cx.cluster, key.range(), skip_checksums) {
             self.received_invalid(cx, window, key, slot);
             return;
         }

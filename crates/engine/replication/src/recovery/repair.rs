@@ -27,6 +27,13 @@ const MAX_QUEUED: usize = 16_384;
 /// The chunk, the replica, the block, and the generation in which the block is bad.
 type RepairKey = (ChunkIndex, Slot, u32, Generation);
 
+/// How a repair has ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RepairOutcome {
+    Repaired,
+    Failed,
+}
+
 /// The repair of one block of one replica.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Repair {
@@ -136,9 +143,9 @@ impl Repairs {
     }
 
     /// Forgets a repair. If it has failed, the replica's next report queues it again.
-    pub fn ended(&mut self, cx: &mut Context, repair: Repair, repaired: bool) {
+    pub fn ended(&mut self, cx: &mut Context, repair: Repair, outcome: RepairOutcome) {
         self.in_flight.remove(&repair.key());
-        if repaired {
+        if outcome == RepairOutcome::Repaired {
             let drive = cx.members[repair.chunk][repair.slot].location.drive;
             cx.notice(Notice::Repaired { chunk: repair.chunk, block: repair.bad.block, drive });
         }

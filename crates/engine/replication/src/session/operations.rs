@@ -32,8 +32,8 @@ use crate::io::verify::{Hashes, Verdict};
 use crate::io::window::NewWrite;
 use crate::io::zeroes;
 use crate::jobs::JobInputs;
-use crate::jobs::flatten::plan_writes;
-use crate::recovery::repair::Repair;
+use crate::jobs::flatten::fill_writes;
+use crate::recovery::repair::{Repair, RepairOutcome};
 use crate::request::GuestError;
 use crate::rpc::Purpose;
 use proto::control::JobAssignment;
@@ -229,7 +229,7 @@ impl Session {
             FetchKind::Repair(..) => {
                 let is_sent = self.repair_of(id).send(&mut self.cx, id, parts.pop());
                 if !is_sent {
-                    self.repair_ended(id, false);
+                    self.repair_ended(id, RepairOutcome::Failed);
                 }
             }
             FetchKind::Fill => self.fill_read(id, parts),
@@ -293,7 +293,7 @@ impl Session {
         }
 
         if let OpKind::Fill { inherited, .. } = &mut op.kind {
-            let writes = plan_writes(piece.range, &runs, &std::mem::take(inherited));
+            let writes = fill_writes(piece.range, &runs, &std::mem::take(inherited));
             self.start_fill_writes(id, piece.chunk, writes);
             return;
         }
@@ -398,9 +398,9 @@ impl Session {
         repair
     }
 
-    pub(super) fn repair_ended(&mut self, id: OpId, repaired: bool) {
+    pub(super) fn repair_ended(&mut self, id: OpId, outcome: RepairOutcome) {
         let repair = self.repair_of(id);
-        self.repairs.ended(&mut self.cx, repair, repaired);
+        self.repairs.ended(&mut self.cx, repair, outcome);
         self.end_op(id, Ok(Output::Written(0)));
         self.start_repairs();
     }

@@ -15,6 +15,7 @@ use crate::index::{DriveIx, Slot};
 use crate::io::credits::ProbeResponse;
 use crate::io::parts::ReadData;
 use crate::io::verify::Hashes;
+use crate::recovery::repair::RepairOutcome;
 use crate::request::GuestError;
 use crate::rpc::{Call, MetaPurpose, Purpose, Segment, Token};
 use proto::control::{MetaRefusal, MetaResponse};
@@ -139,7 +140,7 @@ impl Session {
                 let data = ReadData { runs, checksums, payload };
                 self.reconciler.received(cx, &mut self.window, &mut self.recovery, key, slot, &data);
             }
-            (Purpose::Flush, Reply::Flushed) => self.flusher.responded(cx, drive, token, false),
+            (Purpose::Flush, Reply::Flushed) => self.flusher.responded(cx, drive, token),
             (Purpose::Credits, Reply::Credit { granted, .. }) => self.refilled(drive, granted),
             (Purpose::Probe(op), Reply::Credit { granted, allocated }) => {
                 self.probe_responded(op, drive, ProbeResponse::Credits { granted, allocated });
@@ -200,7 +201,7 @@ impl Session {
             (Purpose::Verify(op, _, slot), Reply::Verified { extents, bad, next_stored }) => {
                 self.hashes_received(op, Some(Hashes { slot, extents, bad_blocks: bad, next_stored }));
             }
-            (Purpose::Repair(op, ..), Reply::Done) => self.repair_ended(op, true),
+            (Purpose::Repair(op, ..), Reply::Done) => self.repair_ended(op, RepairOutcome::Repaired),
 
             (Purpose::Ping, _) => self.drive_serves_again(drive),
             (Purpose::Abandoned, _) => {}
@@ -228,9 +229,9 @@ impl Session {
 
         match call.purpose {
             Purpose::Fetch(segment, slot) => self.read_refused(drive, segment, slot, refusal),
-            Purpose::Flush => self.flusher.responded(cx, drive, token, true),
+            Purpose::Flush => self.flusher.refused(cx, drive, token),
             Purpose::Fence => self.recovery.fence_refused(cx, drive, refusal),
-            Purpose::Create => self.provisioner.batch_failed(drive, true),
+            Purpose::Create => self.provisioner.batch_refused(drive),
             Purpose::BeginResync(attempt) | Purpose::CreateTarget(attempt) | Purpose::Copy(attempt) => {
                 self.attempt_refused(attempt, refusal);
             }
@@ -249,7 +250,7 @@ impl Session {
                 if refusal == Refusal::UnknownView {
                     self.seal.refresh_views(cx);
                 }
-                self.repair_ended(op, false);
+                self.repair_ended(op, RepairOutcome::Failed);
             }
             Purpose::Map(_, chunk)
             | Purpose::Verify(_, chunk, _)
@@ -332,9 +333,9 @@ impl Session {
             Purpose::Compare(round, _) => self.comparer.round_failed(round),
             Purpose::Survey(_) | Purpose::CreateTargets => self.surveyor.drive_lost(self.cx.now, call.drive),
             Purpose::MarkCompared => self.comparer.mark_failed(),
-            Purpose::Repair(op, ..) => self.repair_ended(op, false),
+            Purpose::Repair(op, ..) => self.repair_ended(op, RepairOutcome::Failed),
             Purpose::Reconcile(key, _) => self.reconciler.requeue(self.cx.now, key),
-            Purpose::Create => self.provisioner.batch_failed(call.drive, false),
+            Purpose::Create => self.provisioner.batch_lost(call.drive),
             // The senders of these requests notice by themselves that they need to repeat them.
             Purpose::Flush | Purpose::Fence | Purpose::Size(_) | Purpose::EndDoubt | Purpose::Credits => {}
             Purpose::BeginResync(_) | Purpose::CreateTarget(_) | Purpose::Copy(_) => {}

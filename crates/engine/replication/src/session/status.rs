@@ -9,6 +9,7 @@
 //! replicas have acknowledged and flushed every write. A drive is *in doubt* if it may have lost unflushed writes.
 
 use super::Session;
+use crate::clone::parents::Waiter;
 use crate::context::{Context, Phase};
 use crate::event::{Leases, Notice, WaitReason};
 use crate::index::{DriveIx, SlotSet};
@@ -73,7 +74,7 @@ impl Session {
             cx.phase == Phase::Fencing && is_long(self.wait_state.session_began) && !recovery_needs_space;
         let retried = |&chunk: &ChunkIndex| cx.members[chunk].proposal.as_ref().is_some_and(|p| p.tries > 1);
         let only_doubt = fencing && self.recovery.only_doubt_reported(cx);
-        let parent_wait = self.parents.as_ref().and_then(|parents| parents.waiting_since(true));
+        let parent_wait = self.parents.as_ref().and_then(|parents| parents.waiting_since(Waiter::Guest));
 
         let reasons = [
             (WaitReason::Doubt, only_doubt || self.detector.is_all_in_doubt()),
@@ -230,7 +231,7 @@ impl Session {
 
     /// Whether the drive's replica of the chunk is reachable and not in doubt, so that it can justify the drop of other
     /// replicas.
-    pub fn is_witness(&self, chunk: u32, drive: DriveId) -> bool {
+    pub fn is_witness_replica(&self, chunk: u32, drive: DriveId) -> bool {
         let peers = &self.cx.peers;
         self.replica(chunk, drive)
             .is_some_and(|replica| peers.is_reachable(replica.drive) && !peers.is_in_doubt(replica))

@@ -1,4 +1,4 @@
-//! Integration tests of the `volume` crate. They form one binary, so that their shared code is compiled once.
+//! Integration tests of the `replication` crate. They form one binary, so that their shared code is compiled once.
 //!
 //! Start with `world`, the model cluster in which the sessions run. `io`, `membership`, `copies`, `lifecycle`,
 //! `drives`, `seals`, `clones`, `flatten`, `growth` and `shrink` test one rule at a time. `random_walk` and

@@ -55,12 +55,13 @@ impl World {
                 (false, false) => copies / 2 + 1,
             };
             let is_unserved = change.cause == ChangeCause::Disconnected
-                && !session.is_witness(change.chunk.0, dropped)
+                && !session.is_witness_replica(change.chunk.0, dropped)
                 && old.member(dropped).is_some_and(|m| session.is_connected(m.location.node));
             let minimum = usize::from(session.settings().min_in_sync);
             let required = if is_unserved { required.min(minimum) } else { required };
             let stay = change.members.iter().filter(|m| m.in_sync());
-            let witnesses = stay.filter(|m| session.is_witness(change.chunk.0, m.location.drive)).count();
+            let witnesses =
+                stay.filter(|m| session.is_witness_replica(change.chunk.0, m.location.drive)).count();
             if !self.properties.evidence.checked.insert((branch, epoch, change.chunk, change.from, dropped)) {
                 continue;
             }
