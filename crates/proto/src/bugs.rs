@@ -8,7 +8,7 @@
 //! other.
 //!
 //! To add a bug, declare it below and call `fires` where the rule makes a difference. The simulator then fails to
-//! compile until the bug has a scenario. See `docs/internals/testing.md#seeded-bugs`.
+//! compile until the bug has a scenario. See `docs/internals/simulator.md#seeded-bugs`.
 
 /// The crate that contains a seeded bug.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

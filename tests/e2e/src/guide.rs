@@ -1,6 +1,6 @@
 //! Reads the commands of a guide, and compares what they print with the output that the guide shows.
 //!
-//! `docs/internals/testing.md#commands-in-the-documentation` has the rules for the authors of guides.
+//! `docs/internals/test-suites.md#commands-in-the-documentation` has the rules for the authors of guides.
 
 use crate::{Outcome, Run, binaries, eventually};
 use anyhow::{Context, Result, bail, ensure};

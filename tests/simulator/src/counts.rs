@@ -81,7 +81,7 @@ counted! {
 }
 
 counted! {
-    /// A checked property. See `docs/internals/testing.md`.
+    /// A checked property. See `docs/internals/simulator.md#properties`.
     Property {
         Lin = "LIN",
         Eio = "EIO",

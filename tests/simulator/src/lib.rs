@@ -3,7 +3,7 @@
 //! The nodes (`node::Node`) and the metadata service (`cluster`) are the production state machines. The
 //! simulator replaces their I/O layer with simulated drives, networks and Raft, sends guest and operator
 //! requests, injects faults, and checks the consistency properties throughout. The same seed always produces
-//! the same run. See `docs/internals/testing.md` for usage.
+//! the same run. See `docs/internals/simulator.md` for usage.
 //!
 //! | module | role |
 //! | --- | --- |

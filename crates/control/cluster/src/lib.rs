@@ -23,7 +23,7 @@
 //! 4. `registry.rs` has the interface of a feature, and `dispatcher.rs` takes an administrative call to its handler.
 //! 5. [`stored`] has the rows and the commands, which are generated from the `state.proto` of each folder.
 //!
-//! `CONTRIBUTING.md` shows how to add a call, a table, a job or a schedule.
+//! `docs/internals/extending.md` shows how to add a call, a table, a job or a schedule.
 //!
 //! # Invariants
 //!

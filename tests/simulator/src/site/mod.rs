@@ -2,7 +2,7 @@
 //!
 //! The nodes, sessions, stores and metad are the production state machines. Only the [`Hardware`] is modelled, so the
 //! figures show queueing, and are the same on every machine. They are not measurements of real hosts.
-//! `docs/internals/testing.md#the-site-in-simulated-time` lists the assumptions.
+//! `docs/internals/simulator.md#the-site-in-simulated-time` lists the assumptions.
 
 mod cluster;
 mod guests;

@@ -1,4 +1,4 @@
-//! The reference site at its real size and age. `docs/internals/testing.md` describes the test and its output.
+//! The reference site at its real size and age. `docs/internals/test-suites.md#the-aged-site` describes the test.
 //!
 //! [`ageing`] gives the site its history, and [`operations`] has everything that then happens to it. One guest runs
 //! throughout, in the [`observer`]. The others write when a step tells them to, so that the amount of data does not

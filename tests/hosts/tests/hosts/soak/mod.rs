@@ -1,4 +1,4 @@
-//! Everything together on seven hosts, under a fault every minute (`docs/internals/testing.md#the-long-run`).
+//! Everything together on seven hosts, under a fault every minute (`docs/internals/test-suites.md#the-long-run`).
 
 mod alerts;
 mod cluster;
