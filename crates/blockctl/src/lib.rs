@@ -19,9 +19,9 @@
 //! | `runtime` | the async runtime, and signals |
 //! | `local` | connections to a node's admin socket |
 //! | `host` | the commands that set up, check and reset the host that they run on |
-//! | `transfer` | `snapshot diff` and the `export` and `import` commands, on top of the crate `transfer` |
-//! | `apply` | `apply` and `config export`, on top of the crate `admin` |
-//! | `doctor` | the report from the crate `admin`, and the support bundle |
+//! | `transfer` | `snapshot diff` and the `export` and `import` commands, on top of the crate `import-export` |
+//! | `apply` | `apply` and `config export`, on top of the crate `declarative` |
+//! | `doctor` | the report from the crate `diagnosis`, and the support bundle |
 //! | `bench` | the benchmark of a scratch volume, and the promises that it checks |
 //!
 //! `docs/reference/cli.md` and `docs/reference/errors.md` are generated from this crate. After changing help

@@ -1,4 +1,4 @@
-//! `snapshot diff`, `export` and `import`, and `volume export` and `import`. The crate `transfer` moves their data.
+//! `snapshot diff`, `export` and `import`, and `volume export` and `import`. The crate `import-export` moves their data.
 
 use crate::commands::key::export_reminder;
 use crate::local::LocalNode;

@@ -1,7 +1,7 @@
 //! The storage node daemon, and the offline tools that work on its drives.
 //!
 //! All replication and storage decisions are made by `node::Node`, a state machine without I/O. The crate
-//! [`shard`] is its I/O layer. This crate starts the shards, and connects them to metad and to the operator.
+//! [`event_loop`] is its I/O layer. This crate starts the shards, and connects them to metad and to the operator.
 //! See `docs/internals/architecture.md`.
 //!
 //! # Threads

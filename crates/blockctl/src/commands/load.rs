@@ -1,4 +1,4 @@
-//! `blockctl load`: the command line of the load generator in [`load`].
+//! `blockctl load`: the command line of the load generator in [`load_generator`].
 
 use crate::prelude::*;
 use client::nbd_client::{Client, Settings};

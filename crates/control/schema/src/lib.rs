@@ -1,7 +1,7 @@
 //! The administrative API as data: its messages, its calls with their roles and HTTP routes, and its JSON.
 //!
 //! The files in `proto/blockd/` define and document all of that once. Start with `cluster.proto`, and with
-//! `options.proto` for the annotations. This crate performs no I/O; the crate `api` has the gRPC clients and servers.
+//! `options.proto` for the annotations. This crate performs no I/O; the crate `grpc` has the gRPC clients and servers.
 //!
 //! | File | Caller and server | Purpose |
 //! | --- | --- | --- |

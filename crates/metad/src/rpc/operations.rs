@@ -1,4 +1,5 @@
-//! Serves the calls that consist of many other calls, with the crate [`admin`] that `blockctl` uses too.
+//! Serves the calls that consist of many other calls, with the crates [`diagnosis`] and [`declarative`],
+//! which `blockctl` uses too.
 //!
 //! An operation is a client of this metad. Each of its calls passes the gate as a call of the operation's caller, so it
 //! has that caller's rights and appears under that name in the audit log.

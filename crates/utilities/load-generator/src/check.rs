@@ -1,6 +1,6 @@
 //! Verifies a volume against the load generator's log.
 //!
-//! Every block that the log mentions is read back. The `oracle` crate's [`Register`] then decides whether the
+//! Every block that the log mentions is read back. The history checker's [`Register`] then decides whether the
 //! block's history allows its contents. Log line numbers serve as logical time.
 //!
 //! For each block, only the writes that a read may still return are kept. Superseded writes are dropped while
@@ -26,7 +26,7 @@ const READ_BLOCKS_MAX: u64 = 64;
 const QUEUE_DEPTH: usize = 8;
 /// The number of bad blocks that the report describes individually.
 const FINDINGS_MAX: usize = 16;
-/// The oracle identifies a write by one number. Its low bits are the sequence number, and the bits above are
+/// The history checker identifies a write by one number. Its low bits are the sequence number, and the bits above are
 /// the run's position in the log, starting at 1.
 const SEQUENCE_BITS: u32 = 44;
 
@@ -227,10 +227,10 @@ impl History {
         }
     }
 
-    /// Returns the oracle's number for a block's contents, or `None` if no write can have produced them.
+    /// Returns the history checker's number for a block's contents, or `None` if no write can have produced them.
     fn value(&self, found: BlockContent) -> Option<u64> {
         match found {
-            // The oracle treats anything that the volume held before the log began as the initial value.
+            // The history checker treats anything that the volume held before the log began as the initial value.
             BlockContent::Zeroes | BlockContent::Foreign => Some(ZERO),
             BlockContent::Stamped(stamp) => Some(match self.runs.iter().position(|&r| r == stamp.run) {
                 Some(i) => ((i as u64 + 1) << SEQUENCE_BITS) | stamp.sequence,
@@ -412,7 +412,7 @@ mod tests {
         ]
     }
 
-    /// The same steps in two forms: as log lines, and as a history for the oracle's unpruned checker.
+    /// The same steps in two forms: as log lines, and as a history for the unpruned history checker.
     struct Scenario {
         lines: Vec<Line>,
         history: Vec<Entry>,

@@ -1,6 +1,6 @@
 //! The script with which all packages refuse a state that their programs cannot read.
 
-// A dependency on `platform` would have to be compiled before every task.
+// A dependency on `os` would have to be compiled before every task.
 #[path = "../../../support/os/src/state_format.rs"]
 mod state_format;
 

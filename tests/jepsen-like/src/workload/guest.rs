@@ -1,4 +1,4 @@
-//! The register and log workloads. Every written block is stamped with its operation's ID, and the `oracle`
+//! The register and log workloads. Every written block is stamped with its operation's ID, and the `history-checker`
 //! crate checks the recorded reads for linearizability.
 
 use crate::faults::schedule::SPACE_WAIT_MS;

@@ -1,7 +1,7 @@
 //! The checked properties, one per file. They examine the guests' results and the state machines' internal
 //! state.
 //!
-//! Some checks run when a request completes (`check_completion`), and others periodically (`periodic_check`). The `oracle`
+//! Some checks run when a request completes (`check_completion`), and others periodically (`periodic_check`). The `history-checker`
 //! crate checks LIN, EIO and the guests' side of FLUSH from the history that `workload` and `faults::damage`
 //! record. Every property counts its checks, so that a check that never runs is noticed.
 

@@ -5,7 +5,7 @@ use proto::control::{Attached, ChangeCause, ChunkChange, MetaRequest, SessionSta
 use proto::{ChunkIndex, Configuration, DriveId, Map, MemberState, NodeId, ReplicaLocation, Span, Time};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The resyncs that a session runs at a time, as in `volume`.
+/// The resyncs that a session runs at a time, as in `replication`.
 const COPIES_MAX: usize = 8;
 /// The bytes per second that a rebuild can read from a drive or write to it.
 const DRIVE_RATE: f64 = 400e6;

@@ -1,4 +1,4 @@
-//! The site's guests, and the record of their requests that the oracle checks.
+//! The site's guests, and the record of their requests that the history checker checks.
 
 use crate::{BLOCK_SIZE, TestRng};
 use anyhow::{Context, Result, anyhow, bail};

@@ -59,7 +59,7 @@ impl Site<'_, '_> {
             .try_for_each(|guest| guest.commit(PAGES_PER_COMMIT))
     }
 
-    /// Reads a past minute of a disk through `node`, for the oracle.
+    /// Reads a past minute of a disk through `node`, for the history checker.
     fn sample_minute(&self, layout: &Layout, minute_ms: u64, capture: Capture, node: &str) -> Result<()> {
         self.cluster.ctl(&format!("restore {} {} --as past", layout.disk.name, format_minute(minute_ms)))?;
         self.record.sample(capture, layout, &self.cluster.uri(node, "past"))?;

@@ -167,7 +167,7 @@ impl History {
         }
     }
 
-    /// Checks that the history of each block is linearizable, by replaying it into the `oracle` crate.
+    /// Checks that the history of each block is linearizable, by replaying it into `history-checker`.
     pub fn check_linearizable(&self) -> Result<(), String> {
         let mut events = BTreeMap::new();
         for op in self.ops.values() {
