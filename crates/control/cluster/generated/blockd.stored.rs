@@ -4419,22 +4419,6 @@ impl ::prost::Name for DefinitionDelete {
         "/blockd.stored.DefinitionDelete".into()
     }
 }
-/// Moves a volume to the trash if it has expired and is not in use.
-#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
-pub struct VolumeExpire {
-    #[prost(message, required, tag = "1")]
-    pub volume: ::proto::VolumeId,
-}
-impl ::prost::Name for VolumeExpire {
-    const NAME: &'static str = "VolumeExpire";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.VolumeExpire".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.VolumeExpire".into()
-    }
-}
 /// The data by which one copy of a volume and its snapshots exceeds the volume's size.
 #[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
 pub struct Surplus {
@@ -4841,6 +4825,22 @@ impl ::prost::Name for TrashEvict {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.stored.TrashEvict".into()
+    }
+}
+/// Moves a volume to the trash if it has expired and is not in use.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct VolumeExpire {
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+}
+impl ::prost::Name for VolumeExpire {
+    const NAME: &'static str = "VolumeExpire";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.VolumeExpire".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.VolumeExpire".into()
     }
 }
 /// The `JobRow.work` of a procedure. `JobRow.kind` says which procedure it is.
@@ -6072,6 +6072,40 @@ impl ::prost::Name for QuotaSet {
         "/blockd.stored.QuotaSet".into()
     }
 }
+/// Deletes the volume, but keeps it for as long as it has snapshots or clones.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct VolumeRetire {
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+}
+impl ::prost::Name for VolumeRetire {
+    const NAME: &'static str = "VolumeRetire";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.VolumeRetire".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.VolumeRetire".into()
+    }
+}
+/// Deletes the snapshot with this name, even if it has clones.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct SnapshotRelease {
+    #[prost(string, required, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(message, required, tag = "2")]
+    pub volume: ::proto::VolumeId,
+}
+impl ::prost::Name for SnapshotRelease {
+    const NAME: &'static str = "SnapshotRelease";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.SnapshotRelease".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.SnapshotRelease".into()
+    }
+}
 /// Applies both parts or neither. The result is a `v1.Committed` with the job of the move, if it needs one.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TierMove {
@@ -6308,40 +6342,6 @@ impl ::prost::Name for VolumeUnclaim {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.stored.VolumeUnclaim".into()
-    }
-}
-/// Deletes the volume, but keeps it for as long as it has snapshots or clones.
-#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
-pub struct VolumeRetire {
-    #[prost(message, required, tag = "1")]
-    pub volume: ::proto::VolumeId,
-}
-impl ::prost::Name for VolumeRetire {
-    const NAME: &'static str = "VolumeRetire";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.VolumeRetire".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.VolumeRetire".into()
-    }
-}
-/// Deletes the snapshot with this name, even if it has clones.
-#[derive(Clone, PartialEq, Eq, ::prost::Message)]
-pub struct SnapshotRelease {
-    #[prost(string, required, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    #[prost(message, required, tag = "2")]
-    pub volume: ::proto::VolumeId,
-}
-impl ::prost::Name for SnapshotRelease {
-    const NAME: &'static str = "SnapshotRelease";
-    const PACKAGE: &'static str = "blockd.stored";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.stored.SnapshotRelease".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.stored.SnapshotRelease".into()
     }
 }
 /// Makes a volume a share.

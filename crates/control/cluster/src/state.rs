@@ -439,4 +439,9 @@ impl MetaState {
     pub fn evictable_trash(&self, at: u64, drive: DriveId) -> BTreeSet<(LogIndex, VolumeId)> {
         volumes::evictable_trash(self, at, drive)
     }
+
+    /// Returns the volumes that pending restores read. The cluster must not erase them from the trash by itself.
+    pub(crate) fn restore_sources(&self) -> BTreeSet<VolumeId> {
+        features::protection::restore::sources_in_use(self)
+    }
 }

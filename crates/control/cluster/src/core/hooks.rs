@@ -39,6 +39,11 @@ pub(crate) enum Fact<'a> {
         to: &'a str,
     },
     NodeRemoved(NodeId),
+    /// A project without volumes is being deleted. Its row still exists.
+    ProjectDeleted {
+        at: u64,
+        name: &'a str,
+    },
     /// A guest has got the branch's session, and may write anything.
     GuestAttached(BranchId),
     /// A volume has got a hold of a kind that it did not have.

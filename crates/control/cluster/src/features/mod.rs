@@ -32,18 +32,18 @@ schema::tables! {
 }
 
 macro_rules! features {
-    ($($name:ident),+) => {
+    ($($name:ident: $part:ty,)+) => {
         /// The volatile state of every feature.
         #[derive(Debug, Default)]
         pub(crate) struct Features {
             /// Takes the place of a feature for the core's own calls.
             pub none: (),
-            $($name: $name::Leader,)+
+            $($name: $part,)+
         }
 
         impl Features {
             pub fn register(all: &mut Registered) {
-                $($name::Leader::register(&mut Registry::new(all, |features| &mut features.$name));)+
+                $(<$part>::register(&mut Registry::new(all, |features| &mut features.$name));)+
             }
 
             pub fn all(&self) -> impl Iterator<Item = &(dyn Feature + 'static)> {
@@ -58,23 +58,25 @@ macro_rules! features {
 }
 
 // Background work and hooks run in this order.
-features!(
-    clones,
-    volumes,
-    restore,
-    space,
-    projects,
-    plans,
-    snapshots,
-    rewind,
-    guests,
-    backups,
-    tiers,
-    shares,
-    publications,
-    hosts,
-    health,
-    access,
-    keys,
-    alerts
-);
+features! {
+    clones: clones::Leader,
+    volumes: volumes::Leader,
+    restore: restore::Leader,
+    space: space::Leader,
+    expiry: volumes::ExpiryTimer,
+    projects: projects::Leader,
+    plans: plans::Leader,
+    snapshots: snapshots::Leader,
+    rewind: rewind::Leader,
+    guests: guests::Leader,
+    backups: backups::Leader,
+    tiers: tiers::Leader,
+    protection: protection::Leader,
+    shares: shares::Leader,
+    publications: publications::Leader,
+    hosts: hosts::Leader,
+    health: health::Leader,
+    access: access::Leader,
+    keys: keys::Leader,
+    alerts: alerts::Leader,
+}

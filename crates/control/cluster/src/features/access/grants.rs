@@ -4,7 +4,7 @@ use super::{Leader, conclude};
 use crate::core::commands::answer::{AdminResponse, Response};
 use crate::core::commands::command::Command;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
-use crate::features::{projects, shares};
+use crate::features::projects;
 use crate::registry::Registry;
 use crate::state::MetaState;
 use crate::stored::{Grant, User, VolumeGrant, VolumeRevoke};
@@ -197,7 +197,7 @@ pub fn access_list(state: &MetaState) -> AccessList {
     }
     let grant = |(volume, read_only): (VolumeId, bool)| {
         // A storage host mounts the volume of a share, so no user may write to it, even with its ticket.
-        let read_only = read_only || shares::is_share(state, volume);
+        let read_only = read_only || state.is_share(volume);
         Some(access::Grant { volume, name: state.volumes.get(&volume)?.name.clone(), read_only })
     };
     let user = |(name, user): (&String, &User)| {

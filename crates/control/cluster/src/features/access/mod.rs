@@ -26,7 +26,6 @@ pub(crate) use grants::grant_to_creator;
 pub use grants::{access_list, grants_for};
 pub(crate) use grants::{check_may_become_standby, move_grants, writer_key};
 pub use login::INVITATION_TTL_MS;
-pub(crate) use users::revoke_project_members;
 
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::Decision;
@@ -95,6 +94,7 @@ impl Hooks for Reactions {
             Fact::HoldPlaced { at, volume, kind: HoldKind::Standby } => {
                 grants::revoke_from_standby(state, at, volume)
             }
+            Fact::ProjectDeleted { at, name } => users::revoke_project_members(state, at, name),
             Fact::VolumeErased(volume) => grants::forget_grants(state, volume),
             _ => {}
         }

@@ -102,7 +102,7 @@ pub(super) fn check_rights(state: &MetaState, rights: &Rights) -> Result<(), Adm
 }
 
 /// Deletes the users and the API tokens of a project that is being deleted, and unmaps its groups at the provider.
-pub(crate) fn revoke_project_members(state: &mut MetaState, at: u64, project: &str) {
+pub(super) fn revoke_project_members(state: &mut MetaState, at: u64, project: &str) {
     let is_member = |rights: &Rights| rights.project.as_deref() == Some(project);
     let site = &mut *state.features.access.site;
     if let Some(provider) = &mut site.provider

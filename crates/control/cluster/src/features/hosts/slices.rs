@@ -3,7 +3,7 @@
 use crate::core::commands::total;
 use crate::core::leader::Core;
 use crate::state::MetaState;
-use proto::{BranchId, DriveId};
+use proto::DriveId;
 use schema::v1;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -39,17 +39,4 @@ pub(super) fn whole_drive_view(core: &Core, state: &MetaState, id: DriveId) -> v
         replicas,
     };
     v1::Drive { slices: slices.into_iter().map(slice).collect(), ..whole }
-}
-
-/// Counts the chunks of a branch on each whole drive.
-pub(crate) fn shares(state: &MetaState, branch: BranchId) -> Vec<v1::DriveShare> {
-    let mut shares: BTreeMap<DriveId, u32> = BTreeMap::new();
-    for (slice, chunks) in state.drives_of(branch) {
-        *shares.entry(state.whole_drive(slice)).or_default() += chunks;
-    }
-    let share = |(drive, chunks)| {
-        let node = state.drives()[&drive].node;
-        v1::DriveShare { node: node.0, node_name: state.node_name(node), drive: drive.0, chunks }
-    };
-    shares.into_iter().map(share).collect()
 }

@@ -13,11 +13,10 @@ use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::{check_copies, check_labels, check_name};
 use crate::core::hooks::Fact;
 use crate::core::tables::changelog::Change;
-use crate::features::{access, keys, volumes};
+use crate::features::keys;
 use crate::state::MetaState;
 use crate::stored::{
-    ClassChange, DefinitionDelete, DefinitionSet, Expiry, VolumeConfig, VolumeCreate, VolumeExpire,
-    VolumeSet, VolumeTrash,
+    ClassChange, DefinitionDelete, DefinitionSet, Expiry, VolumeConfig, VolumeCreate, VolumeSet,
 };
 use proto::VolumeId;
 use proto::compat::FeatureLevel;
@@ -163,7 +162,7 @@ impl Apply for DefinitionDelete {
             return Err(refusal.into());
         }
         if owner == Owner::Project {
-            access::revoke_project_members(state, at, &name);
+            state.announce(Fact::ProjectDeleted { at, name: &name });
         }
         state.features.projects.definitions_mut(owner).remove(&name);
         compression::update_members(state, owner, &name);
@@ -274,26 +273,6 @@ pub(crate) fn catalog_edited(state: &mut MetaState, at: u64, set: &VolumeSet, en
     state.record_change(Change::Limits);
     let name = state.volumes[&set.volume].name.clone();
     state.log_event(at, EventKind::Catalog(CatalogEvent::Configured { name, settings }));
-}
-
-impl Apply for VolumeExpire {
-    type Output = Decision;
-
-    fn hold(&self, _: &MetaState) -> HoldRule {
-        HoldRule::Never(self.volume)
-    }
-
-    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
-        let volume = self.volume;
-        let name = state.live_name(volume)?;
-        let expiry = catalog_entry(state, volume).and_then(|entry| entry.expiry);
-        if expiry.is_none_or(|expiry| expiry.uptime_ms > state.uptime_ms()) || state.has_frozen(volume) {
-            return Err(AdminRefusal::Changed { name });
-        }
-        volumes::check_delete(state, at, volume, None, true, true)?;
-        state.log_event(at, EventKind::Catalog(CatalogEvent::Expired { name }));
-        VolumeTrash { volume, force: None, with_snapshots: true, allow_clones: true }.apply(state, at)
-    }
 }
 
 pub(super) fn set_entry(state: &mut MetaState, volume: VolumeId, entry: VolumeConfig) {

@@ -16,7 +16,6 @@ mod calls;
 mod commands;
 mod compression;
 mod encryption;
-mod expiry;
 mod media;
 mod old_data;
 mod privileges;
@@ -37,9 +36,7 @@ pub(crate) use old_data::{
     check_old_data, keeps_too_much, project_of_volume, quota as quota_of, surplus, with_quota,
 };
 pub(crate) use privileges::{changes_limits, default_class};
-pub(crate) use quota::{
-    NewVolume, check_arrival, check_growth, check_joint_demand, check_rename, check_snapshot_limit,
-};
+pub(crate) use quota::{NewVolume, check_arrival, check_growth, check_joint_demand, check_rename};
 pub use quota::{check_new_name, check_new_size};
 pub use resolve::{
     catalog_entry, class_named, class_of, definition_views, expiries, follow_after, followed_guest,
@@ -50,16 +47,14 @@ pub(crate) use rows::level_of;
 pub use rows::property_edits;
 
 use crate::core::hooks::{Fact, Hooks};
-use crate::core::leader::Notice;
 use crate::core::placement::new_chunks::Plan;
-use crate::registry::{Context, Feature, Phase, Registry};
+use crate::registry::{Feature, Registry};
 use crate::state::MetaState;
 use crate::stored::{
-    Class, DefinitionDelete, DefinitionSet, Surplus, SurplusSet, VolumeConfig, VolumeCreate, VolumeExpire,
+    Class, DefinitionDelete, DefinitionSet, Surplus, SurplusSet, VolumeConfig, VolumeCreate,
 };
-use expiry::ExpiryTimer;
 use proto::keys::WrappedKey;
-use proto::{Geometry, Time, VolumeId};
+use proto::{Geometry, VolumeId};
 use schema::catalog::Config;
 use schema::properties::Property;
 use schema::rows::{Definition, Placement};
@@ -117,34 +112,15 @@ schema::tables! {
 
 /// This feature's part of the leader.
 #[derive(Debug, Default)]
-pub(crate) struct Leader {
-    expiries: ExpiryTimer,
-}
+pub(crate) struct Leader {}
 
 impl Feature for Leader {
     fn register(registry: &mut Registry<Self>) {
         registry.command::<DefinitionSet>();
         registry.command::<DefinitionDelete>();
-        registry.command::<VolumeExpire>();
         registry.command::<SurplusSet>();
         calls::register(registry);
         registry.hooks(&Reactions);
-    }
-
-    fn maintain(&mut self, cx: &mut Context, phase: Phase) {
-        if phase == Phase::Timers {
-            self.expiries.maintain(cx);
-        }
-    }
-
-    fn next_wake(&self) -> Time {
-        self.expiries.next_wake()
-    }
-
-    fn notice(&mut self, _: &mut Context, notice: &Notice) {
-        if matches!(notice, Notice::BecameLeader) {
-            self.expiries = ExpiryTimer::default();
-        }
     }
 }
 

@@ -4,10 +4,9 @@
 //! together.
 
 use super::encryption::{check_encrypted, is_fully_encrypted};
-use super::old_data::{check_old_data, project_of_volume};
-use super::resolve::{layers, layers_of, own_properties, project, volumes_of_project};
+use super::old_data::check_old_data;
+use super::resolve::{layers, own_properties, project, volumes_of_project};
 use crate::core::commands::validate::check_volume_name;
-use crate::features::protection::snapshots;
 use crate::state::MetaState;
 use crate::stored::VolumeCreate;
 use errors::{ErrorCode, Failure};
@@ -180,19 +179,6 @@ fn check_count(state: &MetaState, project: &str, quota: u64, earlier: usize) -> 
         .cause(format!("its quota allows {max}, including those in the trash"))
         .fix("purge the trash, erase volumes, or raise the quota")
         .into())
-}
-
-/// Checks the limit of the volume's class or project for one more manual snapshot.
-pub(crate) fn check_snapshot_limit(state: &MetaState, volume: VolumeId) -> Result<(), AdminRefusal> {
-    check_old_data(state, project_of_volume(state, volume))?;
-    let Some((limit, source)) = layers_of(state, volume).number(Property::MaxSnapshots) else {
-        return Ok(());
-    };
-    let needs = snapshots::quota_demand(state, volume) + 1;
-    if needs <= limit {
-        return Ok(());
-    }
-    Err(CatalogRefusal::TooManySnapshots { name: state.live_name(volume)?, needs, limit, source }.into())
 }
 
 #[cfg(test)]

@@ -1,17 +1,14 @@
 //! The handlers of the calls in `publications.proto`.
 
 use super::Leader;
+use super::commands::check_not_share;
 use crate::core::calls::call::{Call, Reply, Result, non_empty};
 use crate::core::calls::finish;
 use crate::core::calls::lookup::find_volume;
 use crate::core::sessions::in_use::Part;
-use crate::features::protection::snapshots;
-use crate::features::shares;
 use crate::registry::{Context, Registry};
-use crate::stored::{
-    SnapshotRelease, VolumeClaim, VolumePublish, VolumeRetire, VolumeUnclaim, VolumeUnpublish,
-};
-use proto::LogIndex;
+use crate::stored::{ShareDetach, VolumeClaim, VolumePublish, VolumeUnclaim, VolumeUnpublish};
+use proto::{LogIndex, VolumeId};
 use schema::{rpc, v1};
 
 pub(super) fn register(registry: &mut Registry<Leader>) {
@@ -20,8 +17,6 @@ pub(super) fn register(registry: &mut Registry<Leader>) {
     registry.act(rpc::ReportHost, report_host);
     registry.change(rpc::FenceHost, fence_host, finish::done);
     registry.change(rpc::ClaimVolume, claim, finish::done);
-    registry.change(rpc::RetireVolume, retire, finish::done);
-    registry.change(rpc::ReleaseSnapshot, release_snapshot, finish::done);
 }
 
 fn publish(
@@ -67,10 +62,18 @@ fn fence_host(
 ) -> Result<Reply<v1::Done>> {
     let volume = find_volume(cx.state, &request.name)?;
     leader.presence.check_dead(cx, call, volume, &request.host)?;
-    if shares::is_share(cx.state, volume) {
-        return Ok(Reply::propose(shares::detach_command(call, volume, Some(request.host))));
+    if cx.state.is_share(volume) {
+        return Ok(Reply::propose(detach_command(call, volume, Some(request.host))));
     }
     Ok(Reply::propose(VolumeUnpublish { volume, host: Some(request.host), revision: None }))
+}
+
+/// Returns the command with which the caller takes a share from one host of an orchestrator, or from all.
+pub(crate) fn detach_command(call: &Call, volume: VolumeId, host: Option<String>) -> ShareDetach {
+    // Two orchestrators may give their hosts the same names.
+    let caller = call.caller.as_ref().filter(|_| call.is_provisioner());
+    let user = caller.and_then(|caller| caller.identity.user()).map(String::from);
+    ShareDetach { volume, host, user }
 }
 
 fn claim(
@@ -83,40 +86,11 @@ fn claim(
     let volume = find_volume(cx.state, &name)?;
     // The name of a share's server is no secret, so any provisioner could claim the volume under that name.
     if call.scope().is_some() {
-        shares::check_not_share(cx.state, volume)?;
+        check_not_share(cx.state, volume)?;
     }
     if release {
         return Ok(Reply::propose(VolumeUnclaim { volume, mapping }));
     }
     let revision = revision.map(LogIndex);
     Ok(Reply::propose(VolumeClaim { volume, host, mapping, ticket, resume, revision }))
-}
-
-fn retire(
-    _: &mut Leader,
-    cx: &mut Context,
-    call: &Call,
-    request: v1::RetireVolumeRequest,
-) -> Result<Reply<v1::Done>> {
-    let volume = find_volume(cx.state, &request.name)?;
-    if let Some(until) = cx.core.wait_for_clients(cx.state, call, &[volume], Part::Whole) {
-        return Ok(Reply::Wait(until));
-    }
-    Ok(Reply::propose(VolumeRetire { volume }))
-}
-
-fn release_snapshot(
-    _: &mut Leader,
-    cx: &mut Context,
-    call: &Call,
-    request: v1::ReleaseSnapshotRequest,
-) -> Result<Reply<v1::Done>> {
-    snapshots::require_erase_if_safety(cx.state, call, &request.volume, &request.snapshot)?;
-    let volume = find_volume(cx.state, &request.volume)?;
-    if let Some((key, _)) = cx.state.snapshot_named(volume, &request.snapshot)
-        && let Some(until) = cx.core.wait_for_clients(cx.state, call, &[volume], Part::Snapshot(key))
-    {
-        return Ok(Reply::Wait(until));
-    }
-    Ok(Reply::propose(SnapshotRelease { volume, name: request.snapshot }))
 }

@@ -4,19 +4,15 @@ use super::rows::HOST_MAX;
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::sessions::in_use::Part;
-use crate::features::protection::snapshots;
-use crate::features::{projects, shares, volumes};
+use crate::features::projects;
 use crate::state::MetaState;
 use crate::stored::{
-    Claim, Publication, Retired, SnapshotRelease, VolumeClaim, VolumePublish, VolumeRename, VolumeRetire,
-    VolumeUnclaim, VolumeUnpublish,
+    Claim, Publication, Retired, VolumeClaim, VolumePublish, VolumeUnclaim, VolumeUnpublish,
 };
 use errors::{ErrorCode, Failure};
 use proto::control::{MetaRefusal, MetaResponse};
-use proto::limits::NAME_MAX;
 use proto::{BranchId, LogIndex, NodeId, VolumeId};
 use schema::event::{EventKind, ProvisioningEvent};
-use schema::properties::{Property, Value};
 use schema::refusal::{AdminRefusal, ObjectKind};
 
 fn split_ticket(export: &str) -> Option<(&str, u64)> {
@@ -34,6 +30,12 @@ pub fn publication(state: &MetaState, volume: VolumeId) -> Option<Publication> {
 /// Returns the name under which the volume was deleted, if it is retired.
 pub fn retired_name(state: &MetaState, volume: VolumeId) -> Option<&str> {
     Some(&state.features.publications.retired.get(&volume)?.name)
+}
+
+/// Records that the volume was deleted under `name`, and remains for its snapshots under the name `to`.
+pub(crate) fn mark_retired(state: &mut MetaState, at: u64, volume: VolumeId, name: String, to: String) {
+    state.features.publications.retired.insert(volume, Retired { name: name.clone() });
+    log_provisioning(state, at, ProvisioningEvent::Retired { name, to });
 }
 
 /// Returns the branch that `NAME:TICKET` denotes, if that ticket is current.
@@ -80,9 +82,8 @@ pub(crate) fn excluding_host(state: &MetaState, volume: VolumeId) -> Option<Stri
     publication(state, volume)?.hosts.pop_first()
 }
 
-/// Refuses a volume that is published, or is about to be published to the server of a share.
-pub(crate) fn check_unpublished(state: &MetaState, volume: VolumeId) -> Result<(), AdminRefusal> {
-    shares::check_unserved(state, volume)?;
+/// Refuses a volume that is published.
+pub(super) fn check_unpublished(state: &MetaState, volume: VolumeId) -> Result<(), AdminRefusal> {
     let Some(current) = publication(state, volume) else { return Ok(()) };
     Err(already_published(state.live_name(volume)?, current))
 }
@@ -93,6 +94,17 @@ pub(super) fn bad_host() -> AdminRefusal {
         .cause("a host name has 1 to 256 printable ASCII characters")
         .fix("use the name of the Kubernetes node")
         .into()
+}
+
+/// Refuses the volume of a share.
+pub(super) fn check_not_share(state: &MetaState, volume: VolumeId) -> Result<(), AdminRefusal> {
+    if !state.is_share(volume) {
+        return Ok(());
+    }
+    let name = state.live_name(volume)?;
+    let failure = Failure::new(ErrorCode::VOLUME_IS_SHARE, format!("Volume {name} is a share"));
+    let failure = failure.cause("only its server can use it as a disk");
+    Err(failure.fix("mount the share, or use a clone of the volume").into())
 }
 
 fn already_published(name: String, mut current: Publication) -> AdminRefusal {
@@ -200,7 +212,7 @@ impl Apply for VolumePublish {
         let migratable = self.migratable && !read_only;
         let name = state.live_name(volume)?;
         check_host_name(host)?;
-        shares::check_not_share(state, volume)?;
+        check_not_share(state, volume)?;
         if retired_name(state, volume).is_some() {
             return Err(AdminRefusal::NotFound { noun: ObjectKind::Volume, name });
         }
@@ -254,7 +266,7 @@ impl Apply for VolumeUnpublish {
         let volume = self.volume;
         let host = self.host.as_ref();
         let name = state.live_name(volume)?;
-        shares::check_not_share(state, volume)?;
+        check_not_share(state, volume)?;
         check_revision(state, volume, self.revision)?;
         let Some(mut publication) = publication(state, volume) else { return Ok(AdminResponse::Done) };
         let is_writer = publication.writer().is_none_or(|writer| host.is_none_or(|host| host == writer));
@@ -338,86 +350,6 @@ impl Apply for VolumeUnclaim {
 
     fn request_text(&self, _: &MetaState) -> Option<String> {
         None
-    }
-}
-
-impl Apply for SnapshotRelease {
-    type Output = Decision;
-
-    fn hold(&self, _: &MetaState) -> HoldRule {
-        HoldRule::Never(self.volume)
-    }
-
-    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
-        let full_name = format!("{}@{}", state.live_name(self.volume)?, self.name);
-        let Some((key, _)) = state.snapshot_named(self.volume, &self.name) else {
-            return Err(AdminRefusal::NotFound { noun: ObjectKind::Snapshot, name: full_name });
-        };
-        snapshots::apply_snapshot_delete(state, at, key, &self.name, true)?;
-        Ok(AdminResponse::Done)
-    }
-
-    fn request_text(&self, _: &MetaState) -> Option<String> {
-        None
-    }
-}
-
-impl Apply for VolumeRetire {
-    type Output = Decision;
-
-    fn hold(&self, _: &MetaState) -> HoldRule {
-        HoldRule::BetweenJobs(self.volume)
-    }
-
-    fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
-        let volume = self.volume;
-        let name = state.live_name(volume)?;
-        check_unpublished(state, volume)?;
-        if !has_manual_snapshots(state, volume) {
-            trash_retired(state, at, volume)?;
-            return Ok(AdminResponse::Done);
-        }
-        if retired_name(state, volume).is_some() {
-            return Ok(AdminResponse::Done);
-        }
-        let suffix = format!(".deleted-{volume}");
-        let (project, own) = name.split_at(name.find('/').map_or(0, |slash| slash + 1));
-        // A project's name must stay whole. If it leaves no room, the rename refuses the result as too long.
-        let kept = NAME_MAX.saturating_sub(project.len() + suffix.len()).max(1);
-        let to = format!("{project}{}{suffix}", &own[..own.len().min(kept)]);
-        VolumeRename { volume, from: name.clone(), to: to.clone() }.apply(state, at)?;
-        snapshots::forget_policies(state, volume);
-        state.features.publications.retired.insert(volume, Retired { name: name.clone() });
-        log_provisioning(state, at, ProvisioningEvent::Retired { name, to });
-        Ok(AdminResponse::Done)
-    }
-
-    fn request_text(&self, _: &MetaState) -> Option<String> {
-        None
-    }
-}
-
-/// Even with `claim_trash=off`, the volume passes through the trash, which keeps it for as long as it has clones.
-fn trash_retired(state: &mut MetaState, at: u64, volume: VolumeId) -> Result<(), AdminRefusal> {
-    let branch = volumes::check_delete(state, at, volume, None, true, true)?;
-    let choice =
-        projects::catalog_entry(state, volume).and_then(|entry| entry.local.get(&Property::ClaimTrash));
-    let retention_ms = if choice == Some(&Value::switch(false)) { 0 } else { state.settings.trash_ms };
-    volumes::move_to_trash(state, at, volume, branch, None, retention_ms);
-    Ok(())
-}
-
-fn has_manual_snapshots(state: &MetaState, volume: VolumeId) -> bool {
-    let has_cold = state.backups().cold_snapshots(volume).is_none_or(|cold| !cold.is_empty());
-    has_cold || state.snapshots_of(volume).any(|(_, snapshot)| snapshot.purpose().is_permanent())
-}
-
-/// Moves a retired volume to the trash if it has lost its last snapshot.
-pub(crate) fn finish_retirement(state: &mut MetaState, at: u64, volume: VolumeId) {
-    if retired_name(state, volume).is_some() && !has_manual_snapshots(state, volume) {
-        // A reader only postpones this. If an administrator has attached the volume, or has protected a snapshot of
-        // its former policy, the volume stays until that administrator deletes it.
-        let _ = trash_retired(state, at, volume);
     }
 }
 

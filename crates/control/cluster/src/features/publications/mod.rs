@@ -25,19 +25,16 @@ pub(crate) mod status;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use calls::detach_command;
 pub(crate) use commands::{
-    admit_target, check_host_name, check_unpublished, excluding_host, finish_retirement, forget_usage,
-    replace_writer, resolve_ticket,
+    admit_target, check_host_name, excluding_host, forget_usage, mark_retired, replace_writer, resolve_ticket,
 };
 pub use commands::{publication, retired_name};
 
 use crate::core::hooks::{Fact, Hooks};
 use crate::registry::{Feature, Registry};
 use crate::state::MetaState;
-use crate::stored::{
-    Publication, Retired, SnapshotRelease, VolumeClaim, VolumePublish, VolumeRetire, VolumeUnclaim,
-    VolumeUnpublish,
-};
+use crate::stored::{Publication, Retired, VolumeClaim, VolumePublish, VolumeUnclaim, VolumeUnpublish};
 use proto::VolumeId;
 use schema::refusal::AdminRefusal;
 use schema::table::Table;
@@ -62,8 +59,6 @@ impl Feature for Leader {
         registry.command::<VolumeUnpublish>();
         registry.command::<VolumeClaim>();
         registry.command::<VolumeUnclaim>();
-        registry.command::<VolumeRetire>();
-        registry.command::<SnapshotRelease>();
         calls::register(registry);
         registry.hooks(&Reactions);
     }
@@ -73,7 +68,7 @@ struct Reactions;
 
 impl Hooks for Reactions {
     fn check_unused(&self, state: &MetaState, volume: VolumeId) -> Result<(), AdminRefusal> {
-        check_unpublished(state, volume)
+        commands::check_unpublished(state, volume)
     }
 
     fn verify(&self, state: &MetaState) -> Result<(), &'static str> {
@@ -84,10 +79,8 @@ impl Hooks for Reactions {
     }
 
     fn on(&self, state: &mut MetaState, fact: Fact) {
-        match fact {
-            Fact::GuestsInvalidated(branch) => commands::end_claim(state, branch),
-            Fact::ReaderLeft { at, volume } if !state.is_paused() => finish_retirement(state, at, volume),
-            _ => {}
+        if let Fact::GuestsInvalidated(branch) = fact {
+            commands::end_claim(state, branch);
         }
     }
 }

@@ -9,11 +9,11 @@ use crate::core::calls::finish;
 use crate::core::calls::lookup::{find_node, find_volume};
 use crate::core::sessions::in_use::Part;
 use crate::features::access;
+use crate::features::publications::detach_command;
 use crate::registry::{Context, Registry, View};
 use crate::state::MetaState;
 use crate::stored::{
-    Share, ShareAddress, ShareAttach, ShareAttachment, ShareCreate, ShareDetach, ShareNodes, ShareServer,
-    ShareSet,
+    Share, ShareAddress, ShareAttach, ShareAttachment, ShareCreate, ShareNodes, ShareServer, ShareSet,
 };
 use errors::{ErrorCode, Failure};
 use proto::text::abbreviate;
@@ -245,14 +245,6 @@ fn detach(
 ) -> Result<Reply<v1::Done>> {
     let volume = find_volume(cx.state, &request.name)?;
     Ok(Reply::propose(detach_command(call, volume, non_empty(request.host))))
-}
-
-/// Returns the command with which the caller takes a share from one host of an orchestrator, or from all.
-pub(crate) fn detach_command(call: &Call, volume: VolumeId, host: Option<String>) -> ShareDetach {
-    // Two orchestrators may give their hosts the same names.
-    let caller = call.caller.as_ref().filter(|_| call.is_provisioner());
-    let user = caller.and_then(|caller| caller.identity.user()).map(String::from);
-    ShareDetach { volume, host, user }
 }
 
 fn locate(view: &View, call: &Call, request: v1::LocateSharesRequest) -> Result<v1::ShareLocations> {

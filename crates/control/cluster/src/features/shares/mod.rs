@@ -26,7 +26,6 @@ mod status;
 mod tests;
 mod trust;
 
-pub(crate) use calls::detach_command;
 pub(crate) use commands::{check_replacement, move_share};
 pub(crate) use status::describe;
 pub(crate) use trust::{check_may_rewrite, mount_warning, note_restored};
@@ -132,7 +131,7 @@ pub fn needs_server(state: &MetaState, volume: VolumeId) -> bool {
 }
 
 /// Refuses a share that has a server or needs one.
-pub(crate) fn check_unserved(state: &MetaState, volume: VolumeId) -> Result<(), AdminRefusal> {
+fn check_unserved(state: &MetaState, volume: VolumeId) -> Result<(), AdminRefusal> {
     if !needs_server(state, volume) && server(state, volume).is_none() {
         return Ok(());
     }
@@ -142,20 +141,13 @@ pub(crate) fn check_unserved(state: &MetaState, volume: VolumeId) -> Result<(), 
     Err(failure.fix(format!("unmount it on its clients, and run `blockctl share stop {name}`")).into())
 }
 
-/// Refuses the volume of a share.
-pub(crate) fn check_not_share(state: &MetaState, volume: VolumeId) -> Result<(), AdminRefusal> {
-    if !is_share(state, volume) {
-        return Ok(());
-    }
-    let name = state.live_name(volume)?;
-    let failure = Failure::new(ErrorCode::VOLUME_IS_SHARE, format!("Volume {name} is a share"));
-    let failure = failure.cause("only its server can use it as a disk");
-    Err(failure.fix("mount the share, or use a clone of the volume").into())
-}
-
 struct Reactions;
 
 impl Hooks for Reactions {
+    fn check_unused(&self, state: &MetaState, volume: VolumeId) -> Result<(), AdminRefusal> {
+        check_unserved(state, volume)
+    }
+
     fn verify(&self, state: &MetaState) -> Result<(), &'static str> {
         let all_exist = state.features.shares.shares.keys().all(|volume| state.any_volume(*volume).is_some());
         if all_exist { Ok(()) } else { Err("an unknown volume is a share") }

@@ -16,7 +16,6 @@
 
 use super::{is_share, share};
 use crate::core::hooks::Fact;
-use crate::features::protection::backups::recovery::own_volume;
 use crate::state::MetaState;
 use crate::stored::TrustedContents;
 use errors::{ErrorCode, Failure};
@@ -81,8 +80,14 @@ fn trust_head(state: &mut MetaState, branch: BranchId) {
 }
 
 /// Passes the record of a backup's snapshot to the volume that was restored from it, and that no guest has opened yet.
-pub(crate) fn note_restored(state: &mut MetaState, volume: VolumeId, backup: &CatalogEntry) {
-    let Some((source, position)) = own_volume(state, backup).zip(backup.position) else { return };
+/// `source` is the volume of this cluster from which the backup was made.
+pub(crate) fn note_restored(
+    state: &mut MetaState,
+    volume: VolumeId,
+    source: VolumeId,
+    backup: &CatalogEntry,
+) {
+    let Some(position) = backup.position else { return };
     let branch = BranchId(position.branch);
     let is_of_source = state.features.shares.trusted.get(&branch).is_some_and(|row| row.volume == source);
     if is_of_source && is_view_trusted(state, (branch, Generation(position.generation))) {

@@ -1,8 +1,9 @@
-//! The handlers of the calls in `volumes.proto`. Those for clones and for the trash are in their own folders.
+//! The handlers of the calls in `volumes.proto`. Those for the trash are in `trash/`. The calls that list, show, measure,
+//! clone and roll back volumes also concern their earlier states, and are in `features/protection/`.
 
 use super::Leader;
 use super::settings::{Update, chunk_shift, class_of_new, config_of_new};
-use super::status::{condition_holds, note_suspect_drives, volume_lines, volume_view};
+use super::status::condition_holds;
 use crate::core::branches::chunks::Chunks;
 use crate::core::calls::call::{Call, Reply, Result, invalid, non_empty};
 use crate::core::calls::finish;
@@ -13,8 +14,6 @@ use crate::core::commands::validate::{check_chunk_shift, check_copies, check_siz
 use crate::core::placement::new_chunks::Plan;
 use crate::core::sessions::in_use::Part;
 use crate::features::projects;
-use crate::features::protection::backups::context::BackupContext;
-use crate::features::protection::backups::quota::check_leftovers;
 use crate::registry::{Context, Registry, View};
 use crate::stored::{Class, Flatten, Migrate, VolumeRename, VolumeResize, VolumeShrink};
 use errors::{ErrorCode, Failure};
@@ -30,8 +29,6 @@ const SHRINK: Privilege = Privilege { callers: Callers::OPERATORS, action: "shri
 
 pub(super) fn register(registry: &mut Registry<Leader>) {
     registry.change(rpc::CreateVolume, create, finish::created).issues_numbers().sees_dry_run();
-    registry.read(rpc::ListVolumes, list);
-    registry.read(rpc::ShowVolume, show);
     registry.read(rpc::WaitVolume, check_state);
     registry.change(rpc::ResizeVolume, resize, resized).issues_numbers();
     registry.change(rpc::RenameVolume, rename, finish::done);
@@ -67,29 +64,12 @@ fn create(
     let plan = if state.header().cluster.is_none() || state.volume_named(&name).is_some() {
         Plan::default()
     } else {
-        check_leftovers(&BackupContext::new(cx.core, state, Some(call)), &name)?;
+        cx.check_old_backups(call, &name)?;
         let prefer = (near != 0).then_some(NodeId(near));
         let destination = state.new_destination(&name, &resolved.placement, &resolved.entry.local);
         cx.core.plan(state, resolved.class, geometry.chunks(), chunk_shift, prefer, &destination)?
     };
     Ok(Reply::propose(resolved.into_command(name, geometry, plan)))
-}
-
-fn list(view: &View, call: &Call, _: v1::ListVolumesRequest) -> Result<v1::Volumes> {
-    let mut volumes = volume_lines(view);
-    volumes.retain(|volume| call.sees(view.state, &volume.name));
-    Ok(v1::Volumes { volumes })
-}
-
-/// metad adds the used space and the chunks.
-fn show(view: &View, call: &Call, request: v1::ShowVolumeRequest) -> Result<v1::VolumeDetail> {
-    let mut volume = volume_view(view, find_volume(view.state, &request.name)?);
-    note_suspect_drives(view, &mut volume);
-    call.hide_relatives(&mut volume.parent);
-    if let Some(history) = &mut volume.rewind {
-        history.members.retain(|name| call.sees(view.state, name));
-    }
-    Ok(v1::VolumeDetail { volume: Some(volume), chunks: Vec::new() })
 }
 
 /// Responds at once. metad repeats the call until the request's timeout.
@@ -130,7 +110,7 @@ fn resize(
         return Ok(Reply::propose(VolumeShrink { volume, branch, from, to, discard: request.discard }));
     }
     if to > from {
-        check_leftovers(&BackupContext::new(cx.core, state, Some(call)), &request.name)?;
+        cx.check_old_backups(call, &request.name)?;
     }
     // Chunks that remain from before a shrink are reused.
     let existing = state.chunks(branch).map_or(0, Chunks::count);

@@ -7,13 +7,16 @@ use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::{check_size, check_volume_name};
 use crate::core::sessions::in_use::Part;
 use crate::features::projects;
-use crate::features::protection::snapshots;
 use crate::state::MetaState;
 use crate::stored::{LossAccept, LossAcceptAll, Phase, VolumeDelete, VolumeRename, VolumeResize};
+use errors::{ErrorCode, Failure};
 use proto::{BranchId, Geometry, VolumeId};
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
 use schema::v1::{HoldKind, JobState, LossesAccepted};
+
+/// The maximum number of names listed in a refusal.
+const NAMES_SHOWN_MAX: usize = 10;
 
 /// Accepts the loss of unflushed writes. The acceptance lasts until the next session has opened, whether
 /// or not that session needed it.
@@ -101,8 +104,50 @@ pub fn check_delete(
             other => other,
         })?;
     }
-    snapshots::check_snapshots_allow_delete(state, at, id, with_snapshots, allow_clones)?;
+    check_snapshots_allow_delete(state, at, id, with_snapshots, allow_clones)?;
     Ok(volume.branch)
+}
+
+/// Refuses the deletion of a volume that has a protected snapshot, or has clones or snapshots that the
+/// flags do not allow.
+fn check_snapshots_allow_delete(
+    state: &MetaState,
+    at: u64,
+    volume: VolumeId,
+    with_snapshots: bool,
+    allow_clones: bool,
+) -> Result<(), AdminRefusal> {
+    let name = || state.volumes[&volume].name.clone();
+    if let Some((s, until_ms)) = state.longest_protection(at, volume) {
+        let full_name = format!("{}@{}", name(), s.name);
+        return Err(AdminRefusal::Protected { name: full_name, until_ms });
+    }
+    // This includes clones whose fork point has no snapshot.
+    let clones = if allow_clones { vec![] } else { state.clones_of_volume(volume) };
+    if !clones.is_empty() {
+        return Err(AdminRefusal::HasClones { name: name(), clones });
+    }
+    if with_snapshots {
+        return Ok(());
+    }
+    let (count, snapshots) = state.wanted_snapshots(volume, NAMES_SHOWN_MAX);
+    if count > 0 {
+        let name = name();
+        let message = match count {
+            1 => format!("Volume {name} has a snapshot"),
+            _ => format!("Volume {name} has {count} snapshots"),
+        };
+        let cause = format!(
+            "snapshots: {}{}",
+            snapshots.join(", "),
+            if count > snapshots.len() as u64 { ", ..." } else { "" }
+        );
+        let failure = Failure::new(ErrorCode::HAS_SNAPSHOTS, message)
+            .cause(cause)
+            .fix(format!("delete them, or: blockctl volume delete {name} --with-snapshots"));
+        return Err(failure.into());
+    }
+    Ok(())
 }
 
 impl Apply for VolumeRename {

@@ -1,15 +1,14 @@
-//! The command that creates a volume, which is either empty or a [clone](crate::features::protection::clones::commands).
+//! The command that creates a volume, which is either empty or a clone of a snapshot.
 
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::{check_chunk_shift, check_copies, check_size};
-use crate::features::protection::clones::commands::{Sources, sealed_point};
 use crate::features::{keys, projects};
 use crate::state::MetaState;
-use crate::stored::{ViewId, VolumeCreate};
+use crate::stored::{Snapshot, SnapshotState, ViewId, VolumeCreate};
 use errors::{ErrorCode, Failure};
 use proto::compat::FeatureLevel;
-use proto::{Geometry, Level};
+use proto::{BranchId, Generation, Geometry, Level};
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
 use schema::rows::Placement;
@@ -132,4 +131,30 @@ impl Apply for VolumeCreate {
         let initial = self.config.initial.iter().map(|initial| initial.property);
         projects::level_of(self.config.local.keys().copied().chain(initial))
     }
+}
+
+/// The volumes that may be the source of a clone. Only the restore of a guest clones one in the trash.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Sources {
+    Live,
+    LiveOrTrashed,
+}
+
+/// Returns the snapshot at `point` if it can be cloned. Hidden snapshots qualify.
+pub(crate) fn sealed_point(
+    state: &MetaState,
+    point: (BranchId, Generation),
+    sources: Sources,
+) -> Result<&Snapshot, AdminRefusal> {
+    let full = || state.snapshot_name(point.0, point.1);
+    let row = state
+        .snapshots
+        .get(&point)
+        .filter(|s| sources == Sources::LiveOrTrashed || state.volumes.contains_key(&s.volume));
+    let row = row.ok_or_else(|| AdminRefusal::NotFound { noun: ObjectKind::Snapshot, name: full() })?;
+    if row.state() == SnapshotState::Sealing {
+        return Err(AdminRefusal::NotSealed { name: full() });
+    }
+    state.check_not_frozen(point.0)?;
+    Ok(row)
 }

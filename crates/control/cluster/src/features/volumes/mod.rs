@@ -4,7 +4,9 @@ mod calls;
 mod class;
 mod commands;
 mod create;
+mod expiry;
 mod flatten;
+mod holds;
 pub(crate) mod settings;
 mod shrink;
 pub(crate) mod status;
@@ -14,6 +16,9 @@ mod trash;
 
 pub use class::inherited_copies;
 pub use commands::check_delete;
+pub(crate) use create::{Sources, sealed_point};
+pub(crate) use expiry::ExpiryTimer;
+pub(crate) use holds::set_hold;
 pub(crate) use trash::commands::move_to_trash;
 pub use trash::commands::{evictable_trash, gives_way, trash_views};
 

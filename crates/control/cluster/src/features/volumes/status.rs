@@ -1,4 +1,6 @@
 //! The views of volumes and their faults, computed from the replicated state and the latest heartbeats.
+//!
+//! `features/protection/status.rs` adds what the higher features know about a volume, and serves the calls.
 
 use super::class::inherited_copies;
 use crate::core::branches::chunks::Chunks;
@@ -10,9 +12,7 @@ use crate::core::recovery::absence::Doubt;
 use crate::core::recovery::status::frozen_faults;
 use crate::core::sessions::in_use::Part;
 use crate::core::sessions::status::session_view;
-use crate::features::protection::{backups, plans, rewind, snapshots};
-use crate::features::publications::status::publication;
-use crate::features::{access, keys, projects, publications, shares};
+use crate::features::{access, keys, projects};
 use crate::registry::View;
 use crate::state::MetaState;
 use crate::stored::{Branch, Phase};
@@ -20,22 +20,6 @@ use proto::{BranchId, DriveId, NodeId, VolumeId};
 use schema::refusal::AdminRefusal;
 use schema::v1::{self, VolumeState, WaitFor};
 use std::collections::BTreeMap;
-
-pub(super) fn volume_lines(view: &View) -> Vec<v1::VolumeSummary> {
-    let state = view.state;
-    let suspect = view.core.suspect_branches(state);
-    let blocked = BTreeMap::from_iter(view.core.blocked_by_absence(state));
-    let line = |id: &VolumeId| {
-        let mut line = volume_line(state, *id);
-        if blocked.contains_key(&BranchId(line.branch)) {
-            line.state = VolumeState::Unavailable.into();
-        } else if line.state() == VolumeState::Healthy && suspect.contains(&BranchId(line.branch)) {
-            line.state = VolumeState::Degraded.into();
-        }
-        line
-    };
-    state.volumes().keys().map(line).collect()
-}
 
 /// Degrades a volume that only looks healthy because one of its drives has not been marked down yet.
 pub(crate) fn note_suspect_drives(view: &View, volume: &mut v1::Volume) {
@@ -62,6 +46,7 @@ pub(crate) fn note_suspect_drives(view: &View, volume: &mut v1::Volume) {
     volume.faults.extend(merge_faults(state, drives.into_iter().map(fault).collect()));
 }
 
+/// Describes a volume outside the trash, without the fields that higher features add.
 pub(crate) fn volume_view(view: &View, id: VolumeId) -> v1::Volume {
     let state = view.state;
     let volume = &state.volumes()[&id];
@@ -78,7 +63,6 @@ pub(crate) fn volume_view(view: &View, id: VolumeId) -> v1::Volume {
         if wait.is_some() { VolumeState::Unavailable } else { volume_state(state, volume.branch, &survey) };
     v1::Volume {
         id: id.0,
-        rewind: rewind::history_view(view, id),
         locality: view.core.locality_view(state, id),
         branch: volume.branch.0,
         name: volume.name.clone(),
@@ -96,9 +80,8 @@ pub(crate) fn volume_view(view: &View, id: VolumeId) -> v1::Volume {
         placement: Some(state.placement_view(id)),
         encrypted: keys::key_of_volume(state, id).is_some(),
         compression: row.compression(),
-        compression_ignored: crate::features::projects::ignores_compression(state, id),
+        compression_ignored: projects::ignores_compression(state, id),
         key: keys::key_of_volume(state, id).map(|key| key.to_string()).unwrap_or_default(),
-        hold: hold(state, id),
         inherits_plaintext: keys::inherits_plaintext(state, id),
         // The row of a frozen branch lacks the guests since the metadata backup.
         untouched: row.parent.is_none() && row.latest_guest.is_none() && !state.is_frozen(volume.branch),
@@ -123,28 +106,21 @@ pub(crate) fn volume_view(view: &View, id: VolumeId) -> v1::Volume {
             moved_bytes: view.core.resyncs.moved(volume.branch),
             rate: resync.map_or(0, |s| s.resync_rate),
         }),
-        shares: crate::features::hosts::slices::shares(state, volume.branch),
+        shares: chunks_by_drive(state, volume.branch),
         snapshots: state.snapshots_of(id).map(|(_, s)| s.name.clone()).collect(),
         parent: row.parent_link().map(|link| state.parent_view(link)),
-        plan: plans::plan_of(state, id).map(|plan| plan.name.clone()).unwrap_or_default(),
-        guest: plans::guest_name(state, id),
-        snapshot_quota: snapshots::quota(state, id).map(|quota| quota.max),
-        quota_manual_only: snapshots::quota(state, id).is_some_and(|quota| quota.manual_only),
         grants: access::grants_for(state, id)
             .into_iter()
             .map(|(user, read_only)| v1::Grant { user, read_only })
             .collect(),
-        publication: state.publication(id).map(publication),
-        share: shares::describe(view, id),
-        retired_name: publications::retired_name(state, id).unwrap_or_default().into(),
         class: projects::class_of(state, id).unwrap_or_default().into(),
         labels: projects::catalog_entry(state, id).map(|entry| entry.labels.clone()).unwrap_or_default(),
         created_by_job: projects::catalog_entry(state, id).and_then(|entry| entry.created_by_job.clone()),
         // metad adds these from the nodes' reports.
         used: None,
         saved: 0,
-        lost_data: crate::features::protection::restore::lost_data::describe(view, id),
         bad_blocks: view.core.bad_block_count(state, volume.branch),
+        ..Default::default()
     }
 }
 
@@ -237,11 +213,11 @@ pub(crate) fn volume_state(state: &MetaState, branch: BranchId, survey: &Survey)
     }
 }
 
+/// Summarizes a volume outside the trash, without the fields that higher features add.
 pub(crate) fn volume_line(state: &MetaState, id: VolumeId) -> v1::VolumeSummary {
     let volume = &state.volumes()[&id];
     let row = &state.branches()[&volume.branch];
     let survey = state.survey(volume.branch);
-    let activity = backups::activity(state, id).cloned().unwrap_or_default();
     v1::VolumeSummary {
         id: id.0,
         branch: volume.branch.0,
@@ -255,21 +231,12 @@ pub(crate) fn volume_line(state: &MetaState, id: VolumeId) -> v1::VolumeSummary 
         attached_node: row.guest().map_or(0, |guest| guest.node.0),
         attached: row.guest().map(|guest| state.node_name(guest.node)).unwrap_or_default(),
         encrypted: state.key_of(volume.branch).is_some(),
-        hold: hold(state, id),
         pool: state.placement(id).pool,
         in_use: state.check_unused(id, Part::Contents).is_err(),
-        is_share: shares::is_share(state, id),
-        guest: plans::guest_name(state, id),
-        usage: Some(v1::VolumeUse {
-            created_ms: volume.created_ms,
-            last_used_ms: activity.last_used_ms,
-            attaches_ms: activity.attaches_ms,
-        }),
         class: projects::class_of(state, id).unwrap_or_default().into(),
         labels: projects::catalog_entry(state, id).map(|entry| entry.labels.clone()).unwrap_or_default(),
         created_by_job: projects::catalog_entry(state, id).and_then(|entry| entry.created_by_job.clone()),
-        published_to: state.publication(id).into_iter().flat_map(|publication| publication.hosts).collect(),
-        retired_name: publications::retired_name(state, id).unwrap_or_default().into(),
+        ..Default::default()
     }
 }
 
@@ -299,12 +266,15 @@ pub(super) fn condition_holds(view: &View, name: &str, wanted: WaitFor) -> Resul
     })
 }
 
-/// Returns a volume's hold without its ticket.
-pub(crate) fn hold(state: &MetaState, volume: VolumeId) -> Option<v1::Hold> {
-    state.hold(volume).map(|hold| v1::Hold {
-        kind: hold.kind,
-        reason: hold.reason.clone(),
-        imported_snapshot: hold.imported_snapshot.clone(),
-        cold_snapshots: state.backups().cold_snapshots(volume).map(|cold| cold.len() as u64),
-    })
+/// Counts the chunks of a branch on each whole drive.
+fn chunks_by_drive(state: &MetaState, branch: BranchId) -> Vec<v1::DriveShare> {
+    let mut shares: BTreeMap<DriveId, u32> = BTreeMap::new();
+    for (slice, chunks) in state.drives_of(branch) {
+        *shares.entry(state.whole_drive(slice)).or_default() += chunks;
+    }
+    let share = |(drive, chunks)| {
+        let node = state.drives()[&drive].node;
+        v1::DriveShare { node: node.0, node_name: state.node_name(node), drive: drive.0, chunks }
+    };
+    shares.into_iter().map(share).collect()
 }

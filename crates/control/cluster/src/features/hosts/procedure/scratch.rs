@@ -6,7 +6,7 @@
 use super::Procedure;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::features::projects;
-use crate::features::protection::backups::set_hold;
+use crate::features::volumes::set_hold;
 use crate::registry::View;
 use crate::state::MetaState;
 use crate::stored::{Class, Hold, ProcedureJob, ProcedureProgress, ScratchCreate};

@@ -1,12 +1,13 @@
 //! Applies [`BackupChange`], the command with which the leader and the backup daemons change rows, holds and tasks.
 
-use super::{backups, restart_age, schedules, tasks};
+use super::{backups, schedules, tasks};
 use crate::core::calls::call::Result;
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::schedules::action::WHOLE_CLUSTER;
 use crate::core::sessions::in_use::Part;
-use crate::features::{access, projects, publications, shares};
+use crate::features::volumes::set_hold;
+use crate::features::{access, shares};
 use crate::registry::View;
 use crate::state::MetaState;
 use crate::stored::{BackupChange, Hold};
@@ -325,18 +326,9 @@ fn check_hold_change(state: &MetaState, volume: VolumeId) -> Result<()> {
     let missing = || AdminRefusal::NotFound { noun: ObjectKind::Volume, name: volume.to_string() };
     let row = state.any_volume(volume).ok_or_else(missing)?;
     state.check_not_frozen(row.branch)?;
-    publications::check_unpublished(state, volume)?;
+    state.check_unused_by_features(volume)?;
     if state.hold(volume).is_none() {
         state.check_unused(volume, Part::Contents)?;
     }
     Ok(())
-}
-
-/// Places, replaces or releases the hold of an existing volume that is neither frozen nor published.
-pub(crate) fn set_hold(state: &mut MetaState, at: u64, volume: VolumeId, hold: Option<Hold>) {
-    state.replace_hold(at, volume, hold);
-    if state.hold(volume).is_none() {
-        restart_age(state, volume);
-        projects::end_unintended_expiry(state, volume);
-    }
 }

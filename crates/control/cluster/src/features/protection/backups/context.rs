@@ -3,8 +3,8 @@
 use crate::core::calls::call::{Call, Result};
 use crate::core::leader::Core;
 use crate::features::protection::plans;
+use crate::features::protection::status::volume_line;
 use crate::features::volumes;
-use crate::features::volumes::status::volume_line;
 use crate::state::MetaState;
 use errors::{ErrorCode, Failure, exit};
 use proto::VolumeId;

@@ -19,16 +19,16 @@
 mod activity;
 pub(super) mod calls;
 mod commands;
-pub(crate) mod context;
+pub(super) mod context;
 mod coverage;
 mod daemons;
 mod housekeeping;
-pub(crate) mod jobs;
+pub(super) mod jobs;
 pub mod kit;
-pub(crate) mod order;
+pub(super) mod order;
 pub(super) mod policies;
-pub(crate) mod quota;
-pub(crate) mod recovery;
+pub(super) mod quota;
+pub(super) mod recovery;
 mod repositories;
 mod results;
 mod review;
@@ -36,12 +36,12 @@ mod schedules;
 mod tasks;
 #[cfg(test)]
 mod tests;
-pub(crate) mod transaction;
+pub(super) mod transaction;
 mod upkeep;
 
 pub use self::activity::activity;
 pub(crate) use self::activity::{note_activity, restart_age};
-pub(crate) use self::commands::{check_may_hold, set_hold};
+pub(crate) use self::commands::check_may_hold;
 pub use self::schedules::{affects_shared_schedules, shared_schedules};
 pub(crate) use repositories::check_writable;
 

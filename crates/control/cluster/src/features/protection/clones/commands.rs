@@ -16,12 +16,11 @@ use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::check_name;
 use crate::core::placement::new_chunks::Plan;
-use crate::features::protection::backups;
+use crate::features::volumes::{Sources, sealed_point, set_hold};
 use crate::features::{keys, projects};
 use crate::state::MetaState;
 use crate::stored::{
-    ForkPoint, ForkPointDrop, Phase, Rollback, Snapshot, SnapshotItem, SnapshotState, SnapshotsStarted,
-    ViewId,
+    ForkPoint, ForkPointDrop, Phase, Rollback, SnapshotItem, SnapshotState, SnapshotsStarted, ViewId,
 };
 use proto::{BranchId, Generation, Geometry, Level, VolumeId};
 use schema::event::EventKind;
@@ -58,32 +57,6 @@ impl Apply for ForkPoint {
         let owner = if name.is_none() { SnapshotOwner::ForkPoint } else { SnapshotOwner::Rollback };
         state.begin_seal(at, &[item], &BTreeMap::new(), 0, owner)
     }
-}
-
-/// The volumes that may be the source of a clone. Only the restore of a guest clones one in the trash.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Sources {
-    Live,
-    LiveOrTrashed,
-}
-
-/// Returns the snapshot at `point` if it can be cloned. Hidden snapshots qualify.
-pub(crate) fn sealed_point(
-    state: &MetaState,
-    point: Point,
-    sources: Sources,
-) -> Result<&Snapshot, AdminRefusal> {
-    let full = || state.snapshot_name(point.0, point.1);
-    let row = state
-        .snapshots
-        .get(&point)
-        .filter(|s| sources == Sources::LiveOrTrashed || state.volumes.contains_key(&s.volume));
-    let row = row.ok_or_else(|| AdminRefusal::NotFound { noun: ObjectKind::Snapshot, name: full() })?;
-    if row.state() == SnapshotState::Sealing {
-        return Err(AdminRefusal::NotSealed { name: full() });
-    }
-    state.check_not_frozen(point.0)?;
-    Ok(row)
 }
 
 impl Apply for ForkPointDrop {
@@ -196,7 +169,7 @@ impl Apply for Rollback {
         check_safety(state, self.volume, self.current_branch, self.safety)?;
         apply_rollback(state, at, self.volume, self.current_branch, point, &self.plan)?;
         if self.ends_import(state) {
-            backups::set_hold(state, at, self.volume, None);
+            set_hold(state, at, self.volume, None);
         }
         let Some(generation) = self.safety else { return Ok(AdminResponse::Done) };
         let views = vec![ViewId { branch: self.current_branch, generation }];

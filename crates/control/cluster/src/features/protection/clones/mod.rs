@@ -7,7 +7,7 @@
 //! with the next leader finds it. A hidden snapshot that no retry claims is removed after a timeout.
 
 mod calls;
-pub(crate) mod commands;
+pub(super) mod commands;
 #[cfg(test)]
 mod tests;
 

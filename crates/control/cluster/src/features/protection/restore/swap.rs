@@ -6,10 +6,10 @@ use super::steps::Restore;
 use super::subject::{identity, last_guest, slot_of};
 use crate::core::calls::call::Result;
 use crate::core::commands::op::Apply;
-use crate::features::protection::backups::recovery::{hand_over, release_restored};
-use crate::features::protection::clones::commands::{Sources, sealed_point};
+use crate::features::protection::backups::recovery::{hand_over, own_volume, release_restored};
 use crate::features::protection::clones::plan_like;
 use crate::features::protection::{plans, snapshots};
+use crate::features::volumes::{Sources, sealed_point};
 use crate::features::{projects, shares};
 use crate::registry::Context;
 use crate::state::MetaState;
@@ -232,8 +232,10 @@ impl Restore {
         if !self.work.copy {
             disk.record_predecessors(state, volume);
         }
-        if let Some(backup) = &disk.backup {
-            shares::note_restored(state, volume, backup);
+        if let Some(backup) = &disk.backup
+            && let Some(source) = own_volume(state, backup)
+        {
+            shares::note_restored(state, volume, source, backup);
         }
     }
 

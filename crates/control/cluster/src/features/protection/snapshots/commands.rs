@@ -4,26 +4,23 @@
 //! Deleting a snapshot removes its row and queues new retention lists (`core/branches/retention.rs`). The drives free
 //! the space later; the command never waits for them.
 
+use super::retirement::finish_retirement;
 use crate::core::branches::snapshots::check_protection;
 use crate::core::calls::call::invalid;
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::{check_labels, check_name};
 use crate::core::sessions::in_use::Part;
-use crate::features::publications;
 use crate::state::MetaState;
 use crate::stored::{SnapshotDelete, SnapshotLabel, SnapshotProtect, SnapshotRename};
 use errors::{ErrorCode, Failure};
 use proto::text::format_date;
-use proto::{BranchId, Generation, VolumeId};
+use proto::{BranchId, Generation};
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
 use schema::v1::SnapshotPurpose;
 
 type SnapshotKey = (BranchId, Generation);
-
-/// The maximum number of names listed in a refusal.
-const NAMES_SHOWN_MAX: usize = 10;
 
 impl Apply for SnapshotDelete {
     type Output = Decision;
@@ -62,7 +59,7 @@ pub(crate) fn apply_snapshot_delete(
     state.views_changed(key.0);
     state.log_event(at, EventKind::SnapshotDeleted { name: full_name });
     state.erase_if_unreferenced(key.0);
-    publications::finish_retirement(state, at, volume);
+    finish_retirement(state, at, volume);
     Ok(AdminResponse::Done)
 }
 
@@ -158,48 +155,4 @@ impl Apply for SnapshotLabel {
     fn request_text(&self, state: &MetaState) -> Option<String> {
         Some(format!("new labels for snapshot {}@{}", state.branch_name(self.branch), self.name))
     }
-}
-
-// Deleting a volume with snapshots.
-
-/// Refuses the deletion of a volume that has a protected snapshot, or has clones or snapshots that the
-/// flags do not allow.
-pub(crate) fn check_snapshots_allow_delete(
-    state: &MetaState,
-    at: u64,
-    volume: VolumeId,
-    with_snapshots: bool,
-    allow_clones: bool,
-) -> Result<(), AdminRefusal> {
-    let name = || state.volumes[&volume].name.clone();
-    if let Some((s, until_ms)) = state.longest_protection(at, volume) {
-        let full_name = format!("{}@{}", name(), s.name);
-        return Err(AdminRefusal::Protected { name: full_name, until_ms });
-    }
-    // This includes clones whose fork point has no snapshot.
-    let clones = if allow_clones { vec![] } else { state.clones_of_volume(volume) };
-    if !clones.is_empty() {
-        return Err(AdminRefusal::HasClones { name: name(), clones });
-    }
-    if with_snapshots {
-        return Ok(());
-    }
-    let (count, snapshots) = state.wanted_snapshots(volume, NAMES_SHOWN_MAX);
-    if count > 0 {
-        let name = name();
-        let message = match count {
-            1 => format!("Volume {name} has a snapshot"),
-            _ => format!("Volume {name} has {count} snapshots"),
-        };
-        let cause = format!(
-            "snapshots: {}{}",
-            snapshots.join(", "),
-            if count > snapshots.len() as u64 { ", ..." } else { "" }
-        );
-        let failure = Failure::new(ErrorCode::HAS_SNAPSHOTS, message)
-            .cause(cause)
-            .fix(format!("delete them, or: blockctl volume delete {name} --with-snapshots"));
-        return Err(failure.into());
-    }
-    Ok(())
 }

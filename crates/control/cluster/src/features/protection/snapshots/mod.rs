@@ -4,14 +4,12 @@ mod batch;
 mod calls;
 pub(crate) mod commands;
 pub mod policy;
+mod retirement;
 pub(crate) mod status;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use calls::require_erase_if_safety;
-pub(crate) use commands::{apply_snapshot_delete, check_snapshots_allow_delete};
 pub use policy::commands::quota;
-pub(crate) use policy::commands::{forget_policies, quota_demand};
 
 use crate::core::hooks::{Fact, Hooks};
 use crate::core::leader::Notice;
@@ -51,6 +49,7 @@ impl Feature for Leader {
         registry.hooks(&Reactions);
         calls::register(registry);
         policy::calls::register(registry);
+        retirement::register(registry);
     }
 
     fn maintain(&mut self, cx: &mut Context, phase: Phase) {
@@ -92,8 +91,15 @@ impl Hooks for Reactions {
     }
 
     fn on(&self, state: &mut MetaState, fact: Fact) {
-        if let Fact::RunSealed { at, volume, origin } = fact {
-            on_run_sealed(state, at, volume, origin);
+        match fact {
+            Fact::RunSealed { at, volume, origin } => on_run_sealed(state, at, volume, origin),
+            Fact::ReaderLeft { at, volume } if !state.is_paused() => {
+                retirement::finish_retirement(state, at, volume)
+            }
+            Fact::VolumeErased(volume) => {
+                state.features.snapshots.quotas.remove(&volume);
+            }
+            _ => {}
         }
     }
 }

@@ -11,8 +11,6 @@ use crate::core::branches::verbs::not_trashed;
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::check_volume_name;
-use crate::features::protection::restore::sources_in_use;
-use crate::features::protection::snapshots;
 use crate::features::volumes::commands::check_delete;
 use crate::features::{keys, projects};
 use crate::state::MetaState;
@@ -101,7 +99,7 @@ impl Apply for VolumePurge {
         let row = state.trash.get(&id).ok_or_else(|| not_trashed(id.to_string()))?;
         let name = row.volume.name.clone();
         let is_retained = row.until_uptime_ms > state.uptime_ms() || state.has_frozen(id);
-        if !early && (is_retained || sources_in_use(state).contains(&id)) {
+        if !early && (is_retained || state.restore_sources().contains(&id)) {
             return Err(AdminRefusal::Changed { name });
         }
         state.check_inventory_complete(id)?;
@@ -147,7 +145,7 @@ impl Apply for TrashEvict {
 /// Each has the log index of its deletion, and the oldest comes first.
 pub fn evictable_trash(state: &MetaState, at: u64, drive: DriveId) -> BTreeSet<(LogIndex, VolumeId)> {
     let Some(stored) = state.branches_on(drive) else { return BTreeSet::new() };
-    let sources = LazyCell::new(|| sources_in_use(state));
+    let sources = LazyCell::new(|| state.restore_sources());
     let may_go = |id: VolumeId| {
         state.branches_of(id).any(|branch| stored.contains_key(&branch))
             && gives_way(state, at, id)
@@ -174,7 +172,6 @@ pub(crate) fn erase_volume(state: &mut MetaState, at: u64, id: VolumeId, branch:
     if let Some(seal) = state.branches[&branch].sealing {
         state.apply_seal_abort(at, branch, seal.generation);
     }
-    snapshots::forget_policies(state, id);
     state.forget_volume(at, id);
     state.erase_branches(id, branch);
     keys::log_key_destroyed(state, at, key, name);

@@ -6,7 +6,6 @@ pub(super) mod calls;
 pub(super) mod commands;
 
 use crate::core::calls::ids::ProposalKey;
-use crate::features::protection::restore::sources_in_use;
 use crate::registry::Context;
 use crate::stored::{Sweep, Trashed, VolumePurge};
 use proto::{LogIndex, Span, Time, VolumeId};
@@ -45,7 +44,7 @@ impl TrashTimer {
         };
         let expired = state.trash().iter().filter(|(id, t)| !is_retained(**id, t)).map(|(id, _)| *id);
         let expired: Vec<VolumeId> = expired.filter(|id| state.clones_of_volume(*id).is_empty()).collect();
-        let sources = LazyCell::new(|| sources_in_use(state));
+        let sources = LazyCell::new(|| state.restore_sources());
         for volume in expired.into_iter().filter(|id| !sources.contains(id)) {
             cx.core.propose_internal(ProposalKey::Purge(volume), VolumePurge { volume, early: false }.into());
             self.next = self.next.min(cx.core.now + PURGE_RETRY);

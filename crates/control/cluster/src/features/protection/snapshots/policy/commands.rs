@@ -126,9 +126,22 @@ impl Apply for QuotaSet {
     }
 }
 
+/// Checks the limit of the volume's class or project for one more manual snapshot.
+fn check_snapshot_limit(state: &MetaState, volume: VolumeId) -> Result<(), AdminRefusal> {
+    projects::check_old_data(state, projects::project_of_volume(state, volume))?;
+    let Some((limit, source)) = state.layers_of(volume).number(Property::MaxSnapshots) else {
+        return Ok(());
+    };
+    let needs = quota_demand(state, volume) + 1;
+    if needs <= limit {
+        return Ok(());
+    }
+    Err(CatalogRefusal::TooManySnapshots { name: state.live_name(volume)?, needs, limit, source }.into())
+}
+
 /// Refuses a manual snapshot that would exceed the volume's quota.
 fn check_quota(state: &MetaState, volume: VolumeId) -> Result<(), AdminRefusal> {
-    projects::check_snapshot_limit(state, volume)?;
+    check_snapshot_limit(state, volume)?;
     let Some(quota) = state.features.snapshots.quotas.get(&volume) else { return Ok(()) };
     let manual = charged_snapshots(state, volume).filter(|s| is_manual(state, s)).count() as u64;
     let taken = if quota.manual_only { manual } else { quota_demand(state, volume) };
@@ -214,7 +227,7 @@ pub(crate) fn is_manual(state: &MetaState, s: &Snapshot) -> bool {
 
 /// Returns the quota that the volume needs: its manual snapshots, plus the steady-state count of its policy. A policy
 /// that has more snapshots than that, because some are protected or have clones, counts with its actual number.
-pub(crate) fn quota_demand(state: &MetaState, volume: VolumeId) -> u64 {
+fn quota_demand(state: &MetaState, volume: VolumeId) -> u64 {
     let (manual, scheduled): (Vec<_>, Vec<_>) =
         charged_snapshots(state, volume).partition(|s| is_manual(state, s));
     let reserved = policy_of(state, volume).map_or(0, |id| max_snapshots(&state.schedules[&id]));
@@ -346,7 +359,7 @@ fn apply_retention(state: &mut MetaState, at: u64, volume: VolumeId, newest: Run
     }
 }
 
-/// Removes the policy and the quota of a volume that is erased or retired.
+/// Removes the policy and the quota of a volume that is retired.
 pub(crate) fn forget_policies(state: &mut MetaState, volume: VolumeId) {
     if let Some(id) = policy_of(state, volume) {
         state.detach_schedule(id, volume);
