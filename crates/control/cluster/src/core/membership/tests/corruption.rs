@@ -2,6 +2,8 @@
 //! corruption.
 //!
 //! See `docs/internals/consistency.md#corruption-and-repair`.
+//!
+//! The tests use a `Fleet`: one leader and fake nodes, on simulated time.
 
 use crate::testing::fleet::{Fleet, Purpose, drive};
 use proto::control::{BadBlockCount, Corruption, MetaRequest};

@@ -1,4 +1,6 @@
 //! A rolled-back drive whose replicas take several commands to become stale.
+//!
+//! The tests apply commands to a `World`: the replicated state, checked against its stored rows.
 
 use crate::testing::{World, delete_op, drive_of, states};
 use proto::MemberState::{InSync, Stale};

@@ -1,4 +1,6 @@
 //! The lasting record of a drive's errors and scrubs, and the scrub job.
+//!
+//! The tests use a `Fleet`: one leader and fake nodes, on simulated time.
 
 use crate::MetaState;
 use crate::testing::fleet::{Fleet, drive};

@@ -1,5 +1,7 @@
 //! Drive usage thresholds: health checks, events, the limit sent to nodes, and the effect on snapshot
 //! policies.
+//!
+//! The tests use a `Fleet`: one leader and fake nodes, on simulated time.
 
 use crate::stored::DriveFill;
 use crate::testing::fleet::{Fleet, drive};

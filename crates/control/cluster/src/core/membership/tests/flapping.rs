@@ -1,4 +1,6 @@
 //! Flap damping and mass failures: how long a flapping node stays marked down, and when rebuilds are paused.
+//!
+//! The tests use a `Fleet`: one leader and fake nodes, on simulated time.
 
 use crate::testing::fleet::Fleet;
 use proptest::prelude::*;

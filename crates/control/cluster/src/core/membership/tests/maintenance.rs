@@ -1,4 +1,6 @@
 //! `host maintenance`, which suspends rebuilds and flap damping for one node.
+//!
+//! The tests use a `Fleet`: one leader and fake nodes, on simulated time.
 
 use crate::testing::fleet::Fleet;
 use proto::{NodeId, Span};

@@ -1,4 +1,7 @@
 //! The move of a drive whose configurations take several commands to rewrite.
+//!
+//! Some tests use a `Fleet`: one leader and fake nodes, on simulated time. The others apply commands to a
+//! `World`: the replicated state, checked against its stored rows.
 
 use crate::stored::{DriveMove, SliceMounts};
 use crate::testing::fleet::{Fleet, drive};

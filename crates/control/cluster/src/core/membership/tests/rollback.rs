@@ -1,4 +1,6 @@
 //! A restarted leader compares the drives with its metadata. The tests play node 1.
+//!
+//! The tests apply commands to a `World`: the replicated state, checked against its stored rows.
 
 use crate::core::recovery::tests::restore::inventory_of;
 use crate::stored::Propose;

@@ -1,4 +1,6 @@
 //! A drive with several slices is one drive to administrators, and replicas do not move around within it.
+//!
+//! The tests use a `Fleet`: one leader and fake nodes, on simulated time.
 
 use crate::testing::done;
 use crate::testing::fleet::{Fleet, drive};

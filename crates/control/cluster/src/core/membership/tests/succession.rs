@@ -1,4 +1,6 @@
 //! Which new process may take the place of a node's previous one.
+//!
+//! The tests use a `Fleet`: one leader and fake nodes, on simulated time.
 
 use crate::ServiceEvent;
 use crate::testing::fleet::Fleet;

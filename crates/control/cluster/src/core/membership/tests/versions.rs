@@ -1,4 +1,7 @@
 //! Clusters whose daemons run different releases, and the rise of the feature level.
+//!
+//! Some tests use a `Fleet`: one leader and fake nodes, on simulated time. The others apply commands to a
+//! `World`: the replicated state, checked against its stored rows.
 
 use crate::core::tables::LoadError;
 use crate::stored::{LevelRaise, NodeBuild};

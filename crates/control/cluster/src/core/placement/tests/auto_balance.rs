@@ -1,4 +1,6 @@
 //! Balancing by space: it starts by itself, converges, and never moves a replica back.
+//!
+//! The tests use a `Fleet`: one leader and fake nodes, on simulated time.
 
 use crate::stored::Place;
 use crate::testing::fleet::{Fleet, drive};

@@ -1,4 +1,7 @@
 //! Jobs that move replicas (drain and balance), and the relocation of a resync that makes no progress.
+//!
+//! Some tests use a `Fleet`: one leader and fake nodes, on simulated time. The others apply commands to a
+//! `World`: the replicated state, checked against its stored rows.
 
 use crate::stored::{
     Balance, DriveRetire, JobCancel, JobStarted, MoveFinished, MoveJob, NodeDrain, NodeRemove,

@@ -1,4 +1,6 @@
 //! With `follow_after`, one replica of each chunk moves to the node of the guest.
+//!
+//! The tests use a `Fleet`: one leader and fake nodes, on simulated time.
 
 use super::pools::{complete, set_zones};
 use crate::testing::fleet::{Fleet, Purpose, drive};

@@ -1,4 +1,6 @@
 //! Jobs, the trash and the system's snapshots give way to guests and their users.
+//!
+//! The tests use a `Fleet`: one leader and fake nodes, on simulated time.
 
 use crate::features::volumes;
 use crate::testing::fleet::{Fleet, Purpose, drive};

@@ -1,4 +1,6 @@
 //! Pools, failure domains, and the jobs that move replicas between them.
+//!
+//! The tests use a `Fleet`: one leader and fake nodes, on simulated time.
 
 use crate::stored::{DriveAdd, NodeRegister};
 use crate::testing::fleet::{Fleet, drive};

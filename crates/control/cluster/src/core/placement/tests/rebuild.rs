@@ -1,4 +1,6 @@
 //! The order and the pace of rebuilds.
+//!
+//! The tests use a `Fleet`: one leader and fake nodes, on simulated time.
 
 use crate::Op;
 use crate::stored::Place;

@@ -1,4 +1,6 @@
 //! Volumes with `latency=low` avoid drives with slow flushes, but never at the cost of a copy.
+//!
+//! The tests use a `Fleet`: one leader and fake nodes, on simulated time.
 
 use super::pools::set_zones;
 use crate::MetaState;

@@ -1,4 +1,6 @@
 //! When the leader erases removed replicas, and what it refuses while it keeps them.
+//!
+//! The tests use a `Fleet`: one leader and fake nodes, on simulated time.
 
 use crate::testing::fleet::{Fleet, Purpose, drive};
 use crate::testing::requests::{copies_request, delete_request, drain_node_request, remove_node_request};

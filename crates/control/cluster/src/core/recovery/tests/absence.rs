@@ -1,4 +1,6 @@
 //! The leader's wait for a host that stays off after a power failure.
+//!
+//! The tests use a `Fleet`: one leader and fake nodes, on simulated time.
 
 use crate::testing::fleet::{Fleet, Purpose};
 use crate::testing::requests::{copies_request, min_in_sync_request};

@@ -4,6 +4,8 @@
 //! Most tests build a cluster, save its final state as `truth`, and replace the state with a restored one.
 //! Each drive then reports an inventory derived from `truth`. A branch stays frozen until the inventories
 //! determine its current replicas. See `docs/internals/consistency.md#metadata-loss`.
+//!
+//! The tests apply commands to a `World`: the replicated state, checked against its stored rows.
 
 use crate::core::recovery::CONFIG_NUMBER_GAP;
 use crate::stored::{

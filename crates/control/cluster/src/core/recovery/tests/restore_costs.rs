@@ -1,4 +1,6 @@
 //! The reconstruction of volumes that take several commands.
+//!
+//! The tests apply commands to a `World`: the replicated state, checked against its stored rows.
 
 use super::restore::{FROZEN, RESTORE_MS, install_state, inventory_of, rejoin, restore};
 use super::split_into_parts;

@@ -1,4 +1,7 @@
 //! `recovery accept-stale`, which makes a stale replica in-sync after all in-sync replicas are lost.
+//!
+//! Some tests use a `Fleet`: one leader and fake nodes, on simulated time. The others apply commands to a
+//! `World`: the replicated state, checked against its stored rows.
 
 use super::restore::{inventory_of, report_inventory, restore};
 use crate::stored::{DetachParent, Flatten, NodeRemove, StaleAccept, VolumeCreate};
