@@ -12,11 +12,12 @@
 
 use crate::core::branches::chunks::Cursor;
 use crate::core::commands::op::{Apply, HoldRule};
+use crate::core::placement::planner::members_max;
 use crate::core::tables::changelog::Change;
 use crate::state::MetaState;
 use crate::stored::{Assign, Place, PlaceItem, Prune};
 use proto::compat::FeatureLevel;
-use proto::limits::MEMBERS_MAX;
+
 use proto::{BranchId, ChunkIndex, ConfigNumber, Configuration, DriveId, Epoch, Member, MemberState};
 use schema::event::EventKind;
 use schema::rows::Placement;
@@ -185,7 +186,7 @@ impl MetaState {
     ) -> Option<Configuration> {
         let Some(position) = config.members.iter().position(|member| member.location.drive == item.drive)
         else {
-            if config.members.len() >= MEMBERS_MAX.min(usize::from(copies) + 2) {
+            if config.members.len() >= members_max(copies.into()) {
                 return None;
             }
             // In a rebuild, there is no in-sync member to replace.

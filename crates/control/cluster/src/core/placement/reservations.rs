@@ -241,7 +241,8 @@ impl Core {
         }
     }
 
-    /// Decides whether a client may write `bytes` more to the volume. They are assumed to spread evenly over its chunks. A request for no bytes releases the reservation.
+    /// Decides whether a client may write `bytes` more to the volume. They are assumed to spread evenly over
+    /// its chunks. A request for 0 bytes releases the reservation.
     pub(crate) fn reserve_for_writer(
         &mut self,
         state: &MetaState,

@@ -103,10 +103,11 @@ impl Doubt {
 
     /// Describes the wait of `volume` for the node, if it waits for that one.
     pub(crate) fn describe_wait(&self, state: &MetaState, volume: &str, node: NodeId) -> Option<String> {
-        self.absent.contains(&node).then(|| {
-            let (reason, action) = self.outlook.describe(&state.node_name(node), volume, self.left_ms);
-            format!("the volume waits for these copies: {reason}; {action}")
-        })
+        if !self.absent.contains(&node) {
+            return None;
+        }
+        let (reason, action) = self.outlook.describe(&state.node_name(node), volume, self.left_ms);
+        Some(format!("the volume waits for these copies: {reason}; {action}"))
     }
 }
 

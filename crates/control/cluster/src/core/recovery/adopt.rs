@@ -48,9 +48,9 @@ impl Adoption {
 }
 
 impl MetaState {
-    /// Carries out an adoption. The volume gets the name in `label`, and goes to the trash if that says so.
-    fn adopt(&mut self, at: u64, adoption: Adoption, label: &VolumeLabel) -> Decision {
-        check_volume_name(&label.name)?;
+    /// Carries out an adoption, and returns the volume. It gets the name in `label`, which must be valid, and
+    /// goes to the trash if the label says so.
+    fn adopt(&mut self, at: u64, adoption: Adoption, label: &VolumeLabel) -> VolumeId {
         let (branch, head) = adoption.head();
         let recorded = head.label.clone();
 
@@ -73,7 +73,7 @@ impl MetaState {
         self.announce(Fact::CompressionFound { volume, is_on: recorded.compression });
         self.correct_label(branch, &recorded);
         self.log_event(at, EventKind::Adopted { name: self.branch_name(branch), branch });
-        Ok(AdminResponse::of(&v1::VolumeCreated { id: volume.0 }))
+        volume
     }
 
     /// Reconstructs the branch and the ancestors that must be adopted with it, or explains why that is not
@@ -265,8 +265,11 @@ impl MetaState {
         let Ok(adoption) = self.adoption(branch) else { return };
         let (_, head) = adoption.head();
         let label = head.label.clone();
+
         // A branch whose recorded name is invalid stays listed, and an administrator can adopt it under another one.
-        let _ = self.adopt(at, adoption, &label);
+        if check_volume_name(&label.name).is_ok() {
+            self.adopt(at, adoption, &label);
+        }
     }
 }
 
@@ -301,9 +304,11 @@ impl Apply for Adopt {
             return Err(AdminRefusal::Frozen { name: label.name, reason });
         }
 
-        let adopted = state.adopt(at, adoption, &label)?;
+        check_volume_name(&label.name)?;
+
+        let volume = state.adopt(at, adoption, &label);
         state.work_on_backlog(at);
-        Ok(adopted)
+        Ok(AdminResponse::of(&v1::VolumeCreated { id: volume.0 }))
     }
 }
 

@@ -154,8 +154,8 @@ impl MetaState {
         // Replicas that are going to be erased do not count as found. If their branch were adopted, the
         // pending deletion would erase the data of a live volume.
         let mut cursor = Cursor::default();
-        replicas.retain(|r| {
-            let replica = StoredReplica { branch, chunk: r.chunk, incarnation: r.incarnation };
+        replicas.retain(|found| {
+            let replica = StoredReplica { branch, chunk: found.chunk, incarnation: found.incarnation };
             !self.is_in_garbage(drive, &replica) && !self.awaits_sweep(&mut cursor, drive, &replica)
         });
         if replicas.is_empty() && self.has_garbage_of(drive, branch) {

@@ -5,7 +5,7 @@
 //! *slice* is a part of a large drive that counts as a drive of its own. A *branch* is one line of a volume's
 //! history.
 //!
-//! There are two kinds of move. Both stay within a pool, and either keep a chunk on a copyset or stay within
+//! Balancing has two kinds of move. Both stay within a pool, and either keep a chunk on a copyset or stay within
 //! one node. Only a move for space off a drive that is nearly full may leave the copysets
 //! (`docs/design/placement.md#usable-capacity`).
 //!

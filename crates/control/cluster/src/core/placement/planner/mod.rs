@@ -1,5 +1,5 @@
 //! The planner compares the desired state with the actual state, and proposes commands that close the gap. It
-//! runs on the leader, which calls [`Core::maintain_planner`] after events.
+//! runs on the leader, which calls `Core::maintain_planner` after events.
 //!
 //! A *branch* is one line of a volume's history, and is divided into chunks. A chunk's *configuration* lists
 //! its replicas, the *members*. A member is `InSync`, `Stale` (it lacks writes until a *resync* has filled
@@ -14,7 +14,10 @@
 //! While more than a third of the nodes are down (a *mass failure*), being down or failed does not make a
 //! drive out.
 //!
-//! Branches are queued when the change log mentions them, and by a periodic scan. For each one, `plan_branch` assigns a maintenance session if needed, and then adds or removes replicas according to a `ChunkAssessment`. Every command carries the state that the planner saw, so an outdated command has no effect. Where a limit makes work wait, `priority` decides the order.
+//! Branches are queued when the change log mentions them, and by a periodic scan. For each one, `plan_branch`
+//! assigns a maintenance session if needed, and then adds or removes replicas according to a
+//! `ChunkAssessment`. Every command carries the state that the planner saw, so an outdated command has no
+//! effect. Where a limit makes work wait, `priority.rs` decides the order.
 
 mod balance;
 pub(crate) mod capacity;
@@ -127,6 +130,11 @@ pub(crate) struct DriveConditions {
     pub(crate) zones: BTreeMap<DriveId, String>,
 }
 
+/// Returns the most members that a chunk may have while replicas are being replaced.
+pub(super) fn members_max(copies: usize) -> usize {
+    MEMBERS_MAX.min(copies + 2)
+}
+
 /// Returns whether the member's node has another in-sync replica of the chunk that stays. Two replicas on one
 /// node count as one copy, because they fail together.
 fn shares_node_with_member(config: &Configuration, member: &Member, conditions: &DriveConditions) -> bool {
@@ -204,7 +212,7 @@ impl ChunkAssessment {
             missing,
             reassignment,
             resyncing: resyncing.is_some(),
-            can_grow: config.members.len() < MEMBERS_MAX.min(copies + 2),
+            can_grow: config.members.len() < members_max(copies),
             // Without a good replica, a stale one may be all that is left of the chunk.
             evictable: if good > 0 { chunk.evictable() } else { None },
             kept,
@@ -536,14 +544,16 @@ impl Core {
     /// Drops bookkeeping that has expired or refers to deleted branches.
     fn forget(&mut self, state: &MetaState) {
         let now = self.now;
-        let known = |b: &BranchId| state.branches().contains_key(b);
-        self.planner.wanted.retain(|b, t| known(b) && now.since(*t) < SESSION_DEMAND_TTL);
-        let in_flight: BTreeSet<ProposalKey> = self.internal.values().copied().collect();
+        let known = |branch: &BranchId| state.branches().contains_key(branch);
+        self.planner.wanted.retain(|branch, at| known(branch) && now.since(*at) < SESSION_DEMAND_TTL);
+
         // Assignments that have ended must not count towards their node's load.
-        self.planner.assigned.retain(|b, (node, _)| {
-            let active = state.branches().get(b).is_some_and(|r| r.assigned == Some(*node));
-            active || in_flight.contains(&ProposalKey::Branch(*b))
+        let in_flight: BTreeSet<ProposalKey> = self.internal.values().copied().collect();
+        self.planner.assigned.retain(|branch, (node, _)| {
+            let is_active = state.branches().get(branch).is_some_and(|row| row.assigned == Some(*node));
+            is_active || in_flight.contains(&ProposalKey::Branch(*branch))
         });
+
         self.resyncs.forget(state);
         self.planner.watchdog.forget(state);
         self.planner.guest_lost_at.retain(|b, _| known(b));
@@ -695,14 +705,16 @@ impl Core {
         conditions: &DriveConditions,
         placer: &Placer,
     ) -> bool {
-        let to_seal = row.sealing.is_some_and(|s| !s.drained) || state.index().unclosed.contains(&branch);
-        let job = state.running_job(branch).is_some_and(|job| self.consolidations.parked(job).is_none());
-        let ordered = self.planner.wanted.contains_key(&branch)
+        // In a group snapshot, a drained seal only waits for the other branches.
+        let has_seal =
+            row.sealing.is_some_and(|seal| !seal.drained) || state.index().unclosed.contains(&branch);
+        let has_job = state.running_job(branch).is_some_and(|job| self.consolidations.parked(job).is_none());
+        let is_requested = self.planner.wanted.contains_key(&branch)
             || self.planner.balance.wants(branch)
             || self.needs_repair(state, branch)
             || self.needs_comparison(state, branch)
             || Relocation::of(state, branch).is_some_and(|relocation| relocation.can_proceed(placer));
-        if row.pending_placement().is_some() || to_seal || job || ordered {
+        if row.pending_placement().is_some() || has_seal || has_job || is_requested {
             return true;
         }
 
@@ -746,8 +758,9 @@ impl Core {
         for (node, _) in self.planner.assigned.values() {
             *reserved.entry(*node).or_default() += 1;
         }
-        let load = |n: &NodeId| {
-            state.index().assigned.get(n).map_or(0, BTreeSet::len).max(reserved.get(n).copied().unwrap_or(0))
+        let load = |node: &NodeId| {
+            let committed = state.index().assigned.get(node).map_or(0, BTreeSet::len);
+            committed.max(reserved.get(node).copied().unwrap_or(0))
         };
 
         let limit = if has_higher_limit(row) { ASSIGNED_MAX_AWAITED } else { ASSIGNED_MAX };
@@ -777,19 +790,8 @@ impl Core {
         // and member states.
         for (rank, layouts) in layouts_in_need(state, branch, conditions) {
             // The layouts show how much there is to find, so that the search can stop early or need not start.
-            let mut left = Remedies::default();
-            for (config, chunks) in layouts {
-                let assessed = ChunkAssessment::of(&config, copies, conditions);
-                // A replica that waits for its drive to return causes no load, and must not hold up a rebuild.
-                let is_copying =
-                    |member: &Member| !member.in_sync() && !conditions.down.contains(&member.location.drive);
-                if assessed.resyncing && config.members.iter().any(is_copying) {
-                    healing.resyncing += chunks;
-                }
-                if let Some(remedy) = Remedy::of(state, &config, &assessed, placer) {
-                    *left.count_mut(remedy) += chunks;
-                }
-            }
+            let (mut left, resyncing) = survey_layouts(state, layouts, copies, conditions, placer);
+            healing.resyncing += resyncing;
 
             let mut chunks = chunks_in_need(state, branch, rank, conditions);
             while healing.has_room_for_any(&left) {
@@ -826,6 +828,32 @@ impl Core {
             self.propose_internal(ProposalKey::Branch(branch), Place { branch, epoch, items: place }.into());
         }
     }
+}
+
+/// Counts the chunks of these layouts by their remedy. Also returns the number of chunks that are resyncing
+/// now.
+fn survey_layouts(
+    state: &MetaState,
+    layouts: Vec<(Configuration, usize)>,
+    copies: u8,
+    conditions: &DriveConditions,
+    placer: &Placer,
+) -> (Remedies, usize) {
+    let mut remedies = Remedies::default();
+    let mut resyncing = 0;
+    for (config, chunks) in layouts {
+        let assessed = ChunkAssessment::of(&config, copies, conditions);
+        // A replica that waits for its drive to return causes no load, and must not hold up a rebuild.
+        let is_copying =
+            |member: &Member| !member.in_sync() && !conditions.down.contains(&member.location.drive);
+        if assessed.resyncing && config.members.iter().any(is_copying) {
+            resyncing += chunks;
+        }
+        if let Some(remedy) = Remedy::of(state, &config, &assessed, placer) {
+            *remedies.count_mut(remedy) += chunks;
+        }
+    }
+    (remedies, resyncing)
 }
 
 /// Returns whether a session could resync, add or remove a replica of the chunk now.
@@ -938,10 +966,9 @@ impl Remedies {
 /// Returns whether an administrator is waiting for a creation or seal that has neither a session nor an
 /// assignee. Such a branch bypasses the rate limits.
 fn is_awaited(state: &MetaState, branch: BranchId) -> bool {
-    state.branches().get(&branch).is_some_and(|b| {
-        let ordered = b.phase() == Phase::Creating || b.sealing.is_some_and(|s| !s.drained);
-        ordered && b.session.is_none() && b.assigned.is_none()
-    })
+    let Some(row) = state.branches().get(&branch) else { return false };
+    let is_ordered = row.phase() == Phase::Creating || row.sealing.is_some_and(|seal| !seal.drained);
+    is_ordered && row.session.is_none() && row.assigned.is_none()
 }
 
 /// Returns whether the branch's session would create or seal it. Nodes accept such sessions beyond their usual limit.

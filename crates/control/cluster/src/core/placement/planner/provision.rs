@@ -108,8 +108,9 @@ fn likeliest_to_return(
     absent.retain(|c| !has_failed(c) || !intact.contains(&c.node));
 
     let down_since = |node: NodeId| state.nodes()[&node].down.map(|down| down.since_ms);
-    let rank = |c: &Candidate| {
-        (has_failed(c), Reverse(down_since(c.node)), c.node, state.domain_of(placement, c.drive))
+    let rank = |candidate: &Candidate| {
+        let Candidate { node, drive, .. } = *candidate;
+        (has_failed(candidate), Reverse(down_since(node)), node, state.domain_of(placement, drive))
     };
     let ranked: BTreeSet<_> = absent.iter().map(rank).collect();
 

@@ -233,7 +233,8 @@ impl MetaState {
         }
     }
 
-    /// Refuses groups of drives for new chunks that were chosen before one of its drives changed pools, or before the placement changed.
+    /// Refuses the drives of new chunks if they were chosen before one of them changed pools, or before the
+    /// placement changed.
     pub(crate) fn check_plan_in(&self, plan: &Plan, placement: &Placement) -> Result<(), AdminRefusal> {
         let is_valid = |group: &Vec<DriveId>| {
             group.iter().all(|drive| self.drives.contains_key(drive) && self.allows(placement, *drive))
