@@ -1,5 +1,5 @@
 //! Moves a drive to another node, after it was plugged into another host
-//! (`docs/decisions/0065-moving-drives.md`).
+//! (`docs/design/drives.md#moving-a-drive`).
 //!
 //! The drive must be out of use on its old node. It must also have every *mount* (period of use) in its
 //! history that metad has confirmed, or it is an outdated copy. The command repeats the checks that depend

@@ -3,7 +3,7 @@
 //! A node can divide a large drive into *slices*, so that several threads serve it. Each slice has an ID and
 //! a row of its own, and placement, liveness and recovery treat it as a drive. Administrators see and change
 //! only *whole* drives, which have the ID of their first slice. The grouping needs no stored state, because
-//! it follows from the IDs (`docs/decisions/0043-slices.md`).
+//! it follows from the IDs (`docs/design/drives.md#slices`).
 
 use crate::state::MetaState;
 use proto::DriveId;

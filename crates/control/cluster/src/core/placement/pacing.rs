@@ -1,5 +1,5 @@
 //! Decides on the leader for how much of the time resyncs may copy data, so that a rebuild does not slow down
-//! guests more than the administrator allows (`docs/decisions/0046-rebuild-pacing.md`).
+//! guests more than the administrator allows (`docs/design/failures.md#pacing`).
 //!
 //! All resyncs copy in the same part of a short cycle, and pause for the rest. The percentage in which they
 //! copy is the *duty cycle*, which the message to the nodes calls `share_percent`. Each node compares its

@@ -1,4 +1,4 @@
-//! The one account of the space that jobs may take (`docs/decisions/0067-guests-come-first.md`).
+//! The one account of the space that jobs may take (`docs/design/placement.md#guests-come-first`).
 //!
 //! Background jobs such as a flatten, a restore or a rise in the number of copies write data that no guest is
 //! waiting for. They must not fill a drive, because the guests' writes would then fail. Jobs may therefore

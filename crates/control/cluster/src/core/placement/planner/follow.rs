@@ -4,8 +4,7 @@
 //! node. The leader calls [`Core::maintain_following`] after events. This module times each guest's *stay*,
 //! and starts *rounds* of moves. `loads.rs` chooses the moves, and they are carried out like those of a
 //! balance job. A chunk is *remote* if it has no replica on the guest's node, and a *branch* is one line of a
-//! volume's history. See `docs/decisions/0089-following-the-guest.md` and
-//! `docs/decisions/0131-a-local-copy.md`.
+//! volume's history. See `docs/design/placement.md#a-local-copy`.
 //!
 //! # Invariants
 //!

@@ -1,5 +1,5 @@
 //! Queries on the replicated state: which drives have slow flushes, and which volumes avoid them
-//! (`docs/decisions/0090-slow-drives.md`).
+//! (`docs/design/placement.md#slow-drives`).
 //!
 //! A write waits for all replicas, so one slow drive sets a volume's latency. The leader compares the flush
 //! latencies within each *pool* (a named set of drives), and commits a *mark* for each drive that is much
