@@ -604,6 +604,7 @@ impl Chain {
         self.waiting.push((Time::NEVER, segment));
     }
 
+    /// Requests the segment from one replica. `configuration` is the number of the list in which that replica was found.
     fn send(&mut self, segment: Segment, location: ReplicaLocation, configuration: ConfigNumber) {
         let Search { want, chunk, .. } = self.searches[segment.search];
         let level = &self.levels[segment.level].level;

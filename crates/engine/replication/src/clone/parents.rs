@@ -178,6 +178,7 @@ impl Parents {
         self.chain.as_mut()
     }
 
+    /// Returns the chain, after creating it with the session's current connections if there is none.
     fn ensure_chain(&mut self, cx: &Context) -> &mut Chain {
         self.chain.get_or_insert_with(|| {
             let mut chain = Chain::new(
@@ -255,11 +256,13 @@ impl Parents {
             (Lookup::Read { fetch, .. }, parts) => {
                 Some(Inherited::Blocks(fetch, parts.expect("a session never reports a parent as deleted")))
             }
+
             (Lookup::Map(mut map), Some(parts)) => {
                 map.fill_in(&parts);
                 map.level += 1;
                 self.continue_map(cx, map)
             }
+            // The list of parents has changed, so the query starts again from the nearest one.
             (Lookup::Map(mut map), None) => match map.owner {
                 MapOwner::Scan { tag, .. } => Some(Inherited::Scan(tag, None)),
                 MapOwner::Op(_) => {
@@ -267,6 +270,7 @@ impl Parents {
                     self.continue_map(cx, map)
                 }
             },
+
             (Lookup::Depths(mut scan), Some(parts)) => {
                 for part in parts {
                     scan.record(part.range, part.state);

@@ -108,7 +108,6 @@ pub(crate) fn to_read_pieces(parts: Vec<Part>, piece: &Piece) -> Vec<ReadPiece> 
     let mut skip = piece.head();
     let mut remaining = to_usize(piece.len);
 
-    // Collecting from `into_iter` can reuse the allocation of `parts`.
     let pieces = parts.into_iter().map(|part| {
         let len = (part.range.count as usize * BLOCK - skip).min(remaining);
         let trimmed = match part.payload {

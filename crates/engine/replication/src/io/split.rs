@@ -123,6 +123,7 @@ impl Splitter {
         self.next
     }
 
+    /// Returns the next piece, which is as large as its kind allows.
     pub fn next(&mut self, geometry: Geometry) -> Option<Piece> {
         if self.is_done() {
             return None;

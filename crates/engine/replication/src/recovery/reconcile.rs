@@ -64,7 +64,7 @@ use std::ops::Bound;
 const EXAMINED_PER_STEP: usize = 2048;
 /// The most extents that are read at once.
 const MAX_READING: usize = 32;
-/// A replica has failed once this many of its responses for one extent were malformed or damaged in transit.
+/// A replica is given up once this many of its responses for one extent were malformed or damaged in transit.
 const MAX_INVALID: u8 = 3;
 /// How long replicas that are all in doubt may fail to read a block in which they differ. The guest waits meanwhile.
 const UNREADABLE_WAIT: Span = Span::secs(60);
@@ -359,6 +359,7 @@ impl Reconciler {
         true
     }
 
+    /// Records the version of the run's first extent, and queues that extent if the replicas may differ in it.
     fn examine_first_extent(&mut self, cx: &Context, drive: DriveIx, run: ReportedRun) {
         // A drive also reports its stale and leftover replicas, which must not become sources.
         let Some(chunk) = cx.members.get(run.chunk) else { return };

@@ -311,8 +311,9 @@ impl Resync {
 
     /// Decides whether the following calls of [`advance`](Self::advance) propose promotions.
     pub fn begin_round(&mut self, now: Time) {
-        let is_flushing = self.attempts().any(|a| a.step == Step::Copied || a.awaits_flush())
-            && !Bug::FlushMissesTarget.is_enabled();
+        let is_flushing =
+            self.attempts().any(|attempt| attempt.step == Step::Copied || attempt.awaits_flush())
+                && !Bug::FlushMissesTarget.is_enabled();
         let others_follow = is_flushing || (self.copying() > 0 && !self.is_full());
 
         // The deadline runs from the first attempt that waited, so a stream of later ones cannot postpone it.
@@ -462,7 +463,8 @@ impl Resync {
         let members = &cx.members[chunk];
         // A response from metad can be older than a notification that overtook it. If it wrongly lists a
         // reachable drive as down, nothing but a new request corrects that.
-        let reachable_but_down = |r: &Replica| cx.peers.is_reachable(r.drive) && cx.peers.is_down(r.drive);
+        let reachable_but_down =
+            |replica: &Replica| cx.peers.is_reachable(replica.drive) && cx.peers.is_down(replica.drive);
         if members.in_state(MemberState::Stale).any(reachable_but_down) && cx.peers.expire_down_list(cx.now) {
             cx.members.queue_lookup([chunk]);
         }
@@ -480,8 +482,8 @@ impl Resync {
     /// unable to reach a particular source.
     fn choose_source(&self, cx: &Context, window: &WriteWindow, chunk: ChunkIndex) -> Option<Replica> {
         let members = &cx.members[chunk];
-        let usable = members.select(members.intersection, |r| {
-            cx.is_readable(chunk, r) && !is_starved(cx, window, chunk, r.drive)
+        let usable = members.select(members.intersection, |replica| {
+            cx.is_readable(chunk, replica) && !is_starved(cx, window, chunk, replica.drive)
         });
 
         // Attempts of neighbouring chunks alternate, so the low bits of the number alone would not vary per
@@ -491,6 +493,7 @@ impl Resync {
         members.replicas(usable).nth(position).copied()
     }
 
+    /// Adds an attempt at [`Step::Begun`]. Nothing is sent yet.
     fn begin(&mut self, cx: &Context, chunk: ChunkIndex, target: Replica, source: Replica) -> &mut Attempt {
         assert!(target.slot != source.slot, "a stale replica would be promoted as a copy of itself");
         debug_assert!(

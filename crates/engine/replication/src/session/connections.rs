@@ -56,19 +56,7 @@ impl Session {
             report_outdated |= self.cx.members.is_required(drive) && (restarted || new_doubt);
         }
 
-        if restarted {
-            // The source may have lost writes that it has listed. Attempts with a target on this node have already
-            // ended with the connection.
-            self.abort_attempts(|cx, attempt| {
-                cx.peers[attempt.source_drive(cx)].node == node && attempt.source_process != process
-            });
-        }
-        // A source that has failed and been mounted again may have lost writes too, although its process is the same.
-        self.abort_attempts(|cx, attempt| {
-            let source = &cx.peers[attempt.source_drive(cx)];
-            source.node == node && source.in_doubt
-        });
-
+        self.abort_attempts_from(node, process, restarted);
         if report_outdated && self.cx.is_recovering() {
             self.restart_recovery();
         }
@@ -79,6 +67,22 @@ impl Session {
         for drive in self.cx.peers[node].drives.clone() {
             self.resume_drive(drive);
         }
+    }
+
+    /// Aborts the resyncs whose source on a reconnected node may have lost writes that it has already listed. Those with a
+    /// target on the node have ended with the old connection.
+    fn abort_attempts_from(&mut self, node: NodeIx, process: ProcessNumber, restarted: bool) {
+        if restarted {
+            self.abort_attempts(|cx, attempt| {
+                cx.peers[attempt.source_drive(cx)].node == node && attempt.source_process != process
+            });
+        }
+
+        // A drive can also fail and be mounted again within one process.
+        self.abort_attempts(|cx, attempt| {
+            let source = &cx.peers[attempt.source_drive(cx)];
+            source.node == node && source.in_doubt
+        });
     }
 
     pub(super) fn disconnected(&mut self, id: NodeId) {
@@ -153,6 +157,7 @@ impl Session {
         }
     }
 
+    /// Gives up everything that relies on the drive, because it may have lost unflushed writes.
     pub(super) fn drive_fell_into_doubt(&mut self, drive: DriveIx) {
         self.cx.peers.begin_doubt(drive);
         self.surveyor.drive_lost(self.cx.now, drive);

@@ -226,6 +226,7 @@ impl Session {
                     self.send_op_now(id);
                 }
             }
+
             Event::Connected { node, connection, process, drives } => {
                 self.connected(node, connection, process, &drives)
             }
@@ -238,6 +239,7 @@ impl Session {
             Event::NodeBack { node } => cx.peers.set_gone(node, false),
             Event::LinkDelayed { node, delay } => self.detector.link_delayed(cx, node, delay),
             Event::Reply { node, frame } => self.node_replied(node, frame),
+
             Event::Meta { token, response } => self.metad_responded(Token(token), response),
             Event::ChunksChanged { chunks } => {
                 cx.members.queue_lookup(chunks);
@@ -253,6 +255,7 @@ impl Session {
                 self.provisioner.resize(cx, index, geometry, placement)
             }
             Event::Job { index, job } => self.update_job(index, job),
+
             Event::Revoked { epoch, .. } if epoch > cx.epoch => self.end(CloseReason::Fenced),
             Event::LeaseGained { .. } => cx.dirty = true,
             Event::Close => self.run_closer(Closer::close),

@@ -34,6 +34,7 @@ impl Session {
         }
     }
 
+    /// Lets the part that is responsible for the current phase work, and enters the next phase if it has finished.
     fn advance_current_phase(&mut self) {
         let Session { cx, window, flusher, recovery, .. } = self;
         match cx.phase {
@@ -98,6 +99,7 @@ impl Session {
         self.reconciler = Reconciler::default();
     }
 
+    /// Ends recovery, and tells the node that the volume is open.
     fn begin_serving(&mut self) {
         let cx = &mut self.cx;
         // The previous session may have left unflushed writes on any drive.

@@ -19,7 +19,7 @@ use crate::recovery::repair::RepairOutcome;
 use crate::request::GuestError;
 use crate::rpc::{Call, MetaPurpose, Purpose, Segment, Token};
 use proto::control::{MetaRefusal, MetaResponse};
-use proto::message::{Reply, ReplyFrame, Run};
+use proto::message::{FenceReport, Reply, ReplyFrame, Run};
 use proto::{BranchId, ChunkIndex, Configuration, Epoch, NodeId, Refusal};
 
 impl Session {
@@ -130,11 +130,7 @@ impl Session {
 
         match (call.purpose, reply) {
             (Purpose::Fetch(segment, slot), Reply::ReadDone { runs, checksums, payload }) => {
-                cx.peers.reads_mut(drive).end();
-                cx.peers.reads_mut(drive).measure(cx.now, call.since, segment.depth);
-                let data = ReadData { runs, checksums, payload };
-                let fetch = self.reads.received(cx, self.parents.as_mut(), segment, slot, &data);
-                self.deliver(fetch);
+                self.read_succeeded(call, segment, slot, &ReadData { runs, checksums, payload })
             }
             (Purpose::Reconcile(key, slot), Reply::ReadDone { runs, checksums, payload }) => {
                 let data = ReadData { runs, checksums, payload };
@@ -146,18 +142,8 @@ impl Session {
                 self.probe_responded(op, drive, ProbeResponse::Credits { granted, allocated });
             }
 
-            (Purpose::Fence, Reply::FenceReport(report)) => {
-                // A long report arrives in several messages, so its call stays outstanding.
-                if report.more {
-                    cx.rpc.restore(token, call);
-                    cx.rpc.restart_timeout(cx.now, token);
-                }
-                // A drive forgets the credits that it has granted when it is fenced.
-                let is_complete = self.recovery.add_report(cx, drive, report);
-                if is_complete {
-                    self.credits.invalidate(drive);
-                }
-            }
+            // Creation and recovery.
+            (Purpose::Fence, Reply::FenceReport(report)) => self.fence_reported(call, token, report),
             (Purpose::Create, Reply::Done) => self.provisioner.batch_created(cx, drive),
             (Purpose::Size(size), Reply::Done) => {
                 cx.peers.record_size(drive, size);
@@ -169,6 +155,7 @@ impl Session {
                 cx.dirty = true;
             }
 
+            // Comparison and resync. During recovery, only the survivors of a power failure are compared.
             (Purpose::Compare(round, slot), Reply::Fingerprint(fingerprint)) if cx.is_recovering() => {
                 self.recovery.survivors.received(round.chunk, slot, fingerprint.hash)
             }
@@ -186,6 +173,7 @@ impl Session {
                 self.resync.send_begin(cx, attempt, &self.provisioner)
             }
 
+            // Block status, jobs, verification and repair.
             (Purpose::Map(op, _), Reply::Map { runs }) => self.map_received(op, runs),
             (
                 Purpose::Presence(_) | Purpose::FindAbsent(..) | Purpose::FindWritten(..),
@@ -216,6 +204,30 @@ impl Session {
         self.cx.dirty |= self.cx.phase != Phase::Serving;
     }
 
+    fn read_succeeded(&mut self, call: Call, segment: Segment, slot: Slot, data: &ReadData) {
+        let load = self.cx.peers.reads_mut(call.drive);
+        load.end();
+        load.measure(self.cx.now, call.since, segment.depth);
+
+        let fetch = self.reads.received(&mut self.cx, self.parents.as_mut(), segment, slot, data);
+        self.deliver(fetch);
+    }
+
+    /// Handles one message of a drive's report of its recent writes, with which it responds to the fence.
+    fn fence_reported(&mut self, call: Call, token: Token, report: FenceReport) {
+        // A long report arrives in several messages, so its call stays outstanding.
+        if report.more {
+            self.cx.rpc.restore(token, call);
+            self.cx.rpc.restart_timeout(self.cx.now, token);
+        }
+
+        // A drive that is fenced forgets the space that it has reserved for the session.
+        let is_complete = self.recovery.add_report(&mut self.cx, call.drive, report);
+        if is_complete {
+            self.credits.invalidate(call.drive);
+        }
+    }
+
     /// Notes what a refusal says about the drive, and passes it to the part that has made the call.
     fn call_refused(&mut self, call: Call, token: Token, refusal: Refusal) {
         let cx = &mut self.cx;
@@ -242,6 +254,7 @@ impl Session {
             Purpose::Reconcile(key, slot) => self.reconciler.read_refused(cx, key, slot),
             Purpose::Probe(op) => self.probe_responded(op, drive, ProbeResponse::Refused(refusal)),
             Purpose::Credits => self.refilled(drive, 0),
+
             // These refusals cannot change, so a retry would never end.
             Purpose::Map(op, _) if matches!(refusal, Refusal::BaseViewDeleted | Refusal::Invalid) => {
                 self.end_op(op, Err(GuestError::Io))
@@ -260,6 +273,7 @@ impl Session {
             }
             Purpose::Presence(section) => self.query_refused(call, token, refusal, Some(section.chunk)),
             Purpose::Compare(round, _) => self.query_refused(call, token, refusal, Some(round.chunk)),
+
             // The drive has erased its replicas since it reported them.
             Purpose::EndDoubt if refusal == Refusal::UnknownReplica && cx.is_recovering() => {
                 self.restart_recovery()
@@ -268,6 +282,7 @@ impl Session {
                 self.query_refused(call, token, refusal, None)
             }
             Purpose::ConfirmReport => self.recovery.report_confirmed(cx, drive),
+
             // Any other refusal comes from the drive itself, which shows that it serves.
             Purpose::Ping if !is_unavailable(refusal) => self.drive_serves_again(drive),
             Purpose::Ping | Purpose::Abandoned | Purpose::Size(_) | Purpose::Relink(_) => {}
@@ -429,12 +444,14 @@ impl Session {
             }
             // A refusal confirms no location. The volume may have been deleted.
             MetaPurpose::Chunks(_) => {}
+
             MetaPurpose::Created => self.provisioner.report_failed(now, token),
             MetaPurpose::Detach if is_ok && self.cx.phase == Phase::Detaching => self.end(CloseReason::Clean),
             MetaPurpose::Detach => self.closer.detach_failed(now),
             MetaPurpose::Views(reported) if has_views => self.seal.request_ended(now, reported),
             // Only a response with views shows that metad has recorded the report.
             MetaPurpose::Views(_) => self.seal.request_ended(now, None),
+
             MetaPurpose::Space(round) => {
                 if let Some(flatten) = self.jobs.flatten() {
                     flatten.space_decided(now, round, granted);

@@ -43,6 +43,7 @@ impl Session {
         }
     }
 
+    /// Records one replica's acknowledgement, and completes the write if it was the last one needed.
     fn write_acknowledged(&mut self, node: NodeId, ack: &Ack) {
         let Some(drive) = self.cx.peers.find_drive(node, ack.drive) else { return };
         // Versions are unique only within a branch.
