@@ -2,6 +2,8 @@
 //!
 //! A block reads as the clone's own data, else as that of the nearest ancestor that has it, else as zeroes.
 //! An unavailable ancestor must never be taken for zeroes. See `docs/internals/consistency.md#clones`.
+//!
+//! The sessions run in the model cluster of `world`.
 
 use crate::world;
 use ::replication::*;

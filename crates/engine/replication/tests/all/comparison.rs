@@ -1,4 +1,6 @@
 //! Tests of the comparison after an unclean mount, with drives that compute their fingerprints late.
+//!
+//! The sessions run in the model cluster of `world`.
 
 use crate::world;
 use ::replication::*;

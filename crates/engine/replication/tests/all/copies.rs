@@ -1,5 +1,7 @@
 //! Tests of volumes with two copies, of changes to the number of copies, and of creation without all nodes. See
 //! `docs/internals/consistency.md#number-of-copies`.
+//!
+//! The sessions run in the model cluster of `world`.
 
 use crate::world;
 use ::replication::*;

@@ -1,4 +1,7 @@
-//! What creation, growth, takeover and jobs cost a session, by the size of the volume, and how it treats busy drives.
+//! Tests of the work that creation, growth, takeover and jobs cost a session, by the size of the volume, and
+//! of how it treats busy drives.
+//!
+//! The sessions run in the model cluster of `world`.
 
 use crate::world::ancestors::Ancestors;
 use crate::world::guest::{read, result_of, run, sent, state, write};

@@ -1,5 +1,7 @@
 //! Tests in which drives differ from nodes: a node has two drives, or a drive fails or hangs while its node
 //! stays connected.
+//!
+//! The sessions run in the model cluster of `world`.
 
 use crate::world;
 use ::replication::*;

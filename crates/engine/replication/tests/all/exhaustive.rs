@@ -5,6 +5,8 @@
 //! The search tries every enabled move in every state and checks the invariants after each. The clock stands
 //! still, so no timeout fires. A state without moves is then run with the clock, and must settle. States are
 //! identified by a hash of their components' `Debug` output.
+//!
+//! The sessions run in the model cluster of `world`.
 
 use crate::world;
 use ::replication::*;

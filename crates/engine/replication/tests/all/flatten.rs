@@ -1,6 +1,8 @@
 //! Tests of the flatten job. It copies every inherited block into the clone without overwriting the clone's
 //! own data, and detaches the clone only when no view needs the parent. The world checks every replica when
 //! metad commits the detach. See `docs/internals/consistency.md#clones`.
+//!
+//! The sessions run in the model cluster of `world`.
 
 use crate::world;
 use ::replication::*;

@@ -1,4 +1,6 @@
 //! Tests of the round trips that flushes and FUA writes take.
+//!
+//! The sessions run in the model cluster of `world`.
 
 use crate::world::guest::*;
 use crate::world::*;

@@ -1,5 +1,7 @@
 //! Tests of growing a volume that is in use. The session creates the new chunks, and exposes the new size
 //! only when metad has committed all of them. See `docs/internals/consistency.md#resizing`.
+//!
+//! The sessions run in the model cluster of `world`.
 
 use crate::world;
 use ::replication::*;

@@ -1,6 +1,8 @@
 //! Tests of the session's I/O path: writes, reads, range locks, zeroing, flushes, full drives, repair and
 //! verify. Each test checks which frames are sent and when the guest's request completes. See
 //! `docs/internals/consistency.md#writes`.
+//!
+//! The sessions run in the model cluster of `world`.
 
 use crate::world;
 use ::replication::*;

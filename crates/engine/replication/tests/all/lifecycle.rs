@@ -1,5 +1,7 @@
 //! Tests of how a session starts and ends: volume creation, fencing, reconciliation and closing. See
 //! `docs/internals/consistency.md#session-recovery`.
+//!
+//! The sessions run in the model cluster of `world`.
 
 use crate::world;
 use ::replication::*;

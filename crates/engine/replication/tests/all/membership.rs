@@ -1,5 +1,7 @@
 //! Tests of chunk membership: when a replica is dropped, resynced and promoted, and how replicas in doubt are
 //! handled after a power loss. See `docs/internals/consistency.md#membership`.
+//!
+//! The sessions run in the model cluster of `world`.
 
 use crate::world;
 use ::replication::*;

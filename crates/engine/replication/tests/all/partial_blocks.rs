@@ -1,4 +1,7 @@
-//! A partial write reads its block only if the session has not kept that block from an earlier partial write.
+//! Tests of writes that cover a block only in part. Such a write reads its block only if the session has not
+//! kept that block from an earlier partial write.
+//!
+//! The sessions run in the model cluster of `world`.
 
 use crate::world::World;
 use crate::world::guest::*;

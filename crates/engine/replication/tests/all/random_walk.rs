@@ -4,6 +4,8 @@
 //! Each block's history must be linearizable, in-sync replicas must be equal, snapshots must not change, and
 //! `docs/internals/consistency.md#the-invariant` must hold. Once the faults stop, every request must complete
 //! and all replicas must return to in-sync.
+//!
+//! The sessions run in the model cluster of `world`.
 
 use crate::world;
 use ::replication::*;

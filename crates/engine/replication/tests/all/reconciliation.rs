@@ -1,4 +1,6 @@
 //! Tests of reconciliation with a replica whose responses are invalid, or that cannot read its blocks.
+//!
+//! The sessions run in the model cluster of `world`.
 
 use crate::world::World;
 use crate::world::guest::{run, state, submit, write, written_world};

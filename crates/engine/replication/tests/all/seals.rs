@@ -2,6 +2,8 @@
 //! session finishes a seal. See `docs/internals/consistency.md#snapshots`.
 //!
 //! The file also covers credits, and writes and session recovery on full drives.
+//!
+//! The sessions run in the model cluster of `world`.
 
 use crate::world;
 use ::replication::*;

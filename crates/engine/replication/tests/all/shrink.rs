@@ -1,6 +1,8 @@
 //! Tests of the shrink job. Everything beyond the new end must durably read as zeroes on all replicas, and
 //! nothing else may change. The world checks the flushed contents of every replica when metad commits the
 //! size. See `docs/internals/consistency.md#resizing`.
+//!
+//! The sessions run in the model cluster of `world`.
 
 use crate::world;
 use ::replication::*;

@@ -1,4 +1,6 @@
 //! Tests of how a session spreads its reads over the replicas. The session runs on node 1.
+//!
+//! The sessions run in the model cluster of `world`.
 
 use crate::world::guest::*;
 use proto::message::Request;

@@ -1,4 +1,6 @@
 //! Tests of the shortcut for empty chunks. See `docs/internals/consistency.md#empty-chunks`.
+//!
+//! The sessions run in the model cluster of `world`.
 
 use crate::world::World;
 use crate::world::guest::*;
