@@ -3,18 +3,19 @@
 //! It holds the facts that every part reads (time, identity, phase, membership) and is the only way to
 //! produce effects. Effects leave in the order in which they were produced.
 //!
-//! The context also owns the watermarks, because every frame carries them. They never decrease. All required replicas
-//! have acknowledged the writes up to the *committed* watermark, and have flushed those up to the *durable* one. The drives
-//! store both, and the next session reconciles only the writes above them.
+//! The context also owns the watermarks, because every frame carries them. They never decrease. All required
+//! replicas have acknowledged the writes up to the *committed* watermark, and have flushed those up to the
+//! *durable* one. The drives store both, and the next session reconciles only the writes above them.
 //!
 //! # Terms
 //!
 //! - A *branch* is the replicated object behind a volume's name. The *epoch* is the number of its session.
 //! - A *generation* holds the writes between two snapshots. The *head* is the newest, and a *seal* ends it.
-//! - A *slot* identifies a replica within its chunk. The chunk's `intersection` has the replicas that are in-sync however
-//!   an undecided change of membership ends.
-//! - A replica is *in doubt* if its drive may have lost unflushed writes, *uncompared* if it has not been checked against
-//!   its peers since a crash, and *deficient* if it is known to lack data. A *leaving* one is being replaced.
+//! - A *slot* identifies a replica within its chunk. The chunk's `intersection` has the replicas that are
+//!   in-sync however an undecided change of membership ends.
+//! - A replica is *in doubt* if its drive may have lost unflushed writes, *uncompared* if it has not been
+//!   checked against its peers since a crash, and *deficient* if it is known to lack data. A *leaving* one is
+//!   being replaced.
 //! - A *lease* is a node's promise not to accept a newer session for a few seconds.
 
 use crate::event::{Effect, Leases, Notice};
@@ -166,8 +167,8 @@ impl Context {
     }
 
     /// Whether the chunk can do without its leaving replicas: `copies` nodes hold a replica that stays,
-    /// responds, satisfies `is_alive` and is neither in doubt nor uncompared. Otherwise a leaving replica may be the only
-    /// good copy.
+    /// responds, satisfies `is_alive` and is neither in doubt nor uncompared. Otherwise a leaving replica may
+    /// be the only good copy.
     pub fn can_remove_leaving(&self, chunk: ChunkIndex, is_alive: impl Fn(DriveIx) -> bool) -> bool {
         let chunk = &self.members[chunk];
         let sound = chunk.select(chunk.in_sync, |replica| {
@@ -217,7 +218,8 @@ impl Context {
         best.map(|replica| replica.slot)
     }
 
-    /// Like [`choose_readable`](Self::choose_readable), but avoids a drive with a queue if another is clearly faster.
+    /// Like [`choose_readable`](Self::choose_readable), but avoids a drive with a queue if another is clearly
+    /// faster.
     pub fn choose_for_data(&self, index: ChunkIndex, excluded: SlotSet) -> Option<Slot> {
         let chunk = &self.members[index];
         let preferred = self.choose_readable(index, excluded)?;
@@ -313,7 +315,8 @@ impl Context {
             return;
         }
 
-        // The next session would take the durable watermark as a sign that the drive has kept its flushed writes.
+        // The next session would take the durable watermark as a sign that the drive has kept its flushed
+        // writes.
         let mut watermarks = self.watermarks;
         let may_have_lost =
             !self.peers.is_reachable(drive) || self.members.census().has_in_doubt(&self.peers, drive);

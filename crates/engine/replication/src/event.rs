@@ -1,12 +1,12 @@
 //! The inputs and outputs of a [`Session`](crate::Session).
 //!
-//! A session replicates the writes of one volume, and does no I/O itself. The `node` crate turns guest requests, messages
-//! and timers into [`Event`]s, and carries out the [`Effect`]s.
+//! A session replicates the writes of one volume, and does no I/O itself. The `node` crate turns guest
+//! requests, messages and timers into [`Event`]s, and carries out the [`Effect`]s.
 //!
-//! A *branch* is the replicated object behind a volume's name. The *epoch* is the number of its session, and a replica that
-//! knows a higher one *fences* the session by refusing its requests. A *generation* holds the writes between two snapshots.
-//! A replica is *in-sync* if it has every acknowledged write, and *stale* otherwise. It is *in doubt* if its drive may have
-//! lost writes that were not flushed.
+//! A *branch* is the replicated object behind a volume's name. The *epoch* is the number of its session, and
+//! a replica that knows a higher one *fences* the session by refusing its requests. A *generation* holds the
+//! writes between two snapshots. A replica is *in-sync* if it has every acknowledged write, and *stale*
+//! otherwise. It is *in doubt* if its drive may have lost writes that were not flushed.
 
 use crate::recovery::flushed::FlushProof;
 use crate::request::{GuestError, GuestReply, GuestRequest};
@@ -21,11 +21,12 @@ use std::collections::BTreeSet;
 /// Access to the read leases that the local node holds from other nodes
 /// (`docs/internals/consistency.md#reads-and-leases`).
 pub trait Leases {
-    /// The time until which `node` will not let a newer session write `branch` on `drive`, or `Time::ZERO` if no lease
-    /// is held.
+    /// The time until which `node` will not let a newer session write `branch` on `drive`, or `Time::ZERO` if
+    /// no lease is held.
     ///
     /// The result already includes the holder's safety margin: it is 2.7 s after the lease was requested. For
-    /// a drive of the local shard it is `Time::NEVER`, as long as that shard serves the branch under this session's epoch.
+    /// a drive of the local shard it is `Time::NEVER`, as long as that shard serves the branch under this
+    /// session's epoch.
     fn until(&self, node: NodeId, drive: DriveId, branch: BranchId) -> Time;
 }
 
@@ -61,27 +62,28 @@ pub enum Event {
         /// The node at the other end.
         node: NodeId,
     },
-    /// A node's process appears to be dead: it has refused a connection, or has not answered a ping. A session with
-    /// work to do then suspects the node's replicas without waiting for its own timeouts.
+    /// A node's process appears to be dead: it has refused a connection, or has not answered a ping. A
+    /// session with work to do then suspects the node's replicas without waiting for its own timeouts.
     NodeGone {
         /// The node.
         node: NodeId,
     },
-    /// Revokes [`Event::NodeGone`], because input has arrived on the same connection. A new connection revokes it too.
+    /// Revokes [`Event::NodeGone`], because input has arrived on the same connection. A new connection
+    /// revokes it too.
     NodeBack {
         /// The node.
         node: NodeId,
     },
-    /// A request has just reached a node after a long time in the link's queue and in the network. That time does
-    /// not count towards the timeouts of the node's drives.
+    /// A request has just reached a node after a long time in the link's queue and in the network. That time
+    /// does not count towards the timeouts of the node's drives.
     LinkDelayed {
         /// The node at the other end.
         node: NodeId,
         /// The time from the session's [`Effect::Send`] to the node's receipt.
         delay: Span,
     },
-    /// The links to all of [`Session::next_write_targets`](crate::Session::next_write_targets) have room, so that
-    /// write may be sent.
+    /// The links to all of [`Session::next_write_targets`](crate::Session::next_write_targets) have room, so
+    /// that write may be sent.
     SendWrite,
     /// A message from a node, received on the newest connection to it.
     Reply {
@@ -155,7 +157,8 @@ pub enum Event {
 }
 
 impl Event {
-    /// Returns whether this is a guest's request or the data of a read, of which many usually arrive together.
+    /// Returns whether this is a guest's request or the data of a read, of which many usually arrive
+    /// together.
     pub fn is_guest_io(&self) -> bool {
         matches!(
             self,
@@ -262,7 +265,8 @@ pub enum Notice {
         /// The drive that receives the copy.
         target: DriveId,
     },
-    /// Stale replicas are about to join the in-sync set, because their chunks are empty. They get no further notice.
+    /// Stale replicas are about to join the in-sync set, because their chunks are empty. They get no further
+    /// notice.
     PromotingEmpty {
         /// The drive that holds the replicas.
         target: DriveId,

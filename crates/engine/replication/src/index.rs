@@ -1,8 +1,9 @@
 //! Typed indexes into the session's tables, and the containers that accept only the matching index.
 //!
-//! The parts of a session refer to drives, replicas and operations by small integers, which are cheap to copy and borrow
-//! nothing. Each kind has its own type, so that one cannot be used for another. An [`Arena`] holds entries that come and go,
-//! a [`Table`] has a value for every key, and a [`SlotSet`] is a bit set of the replicas of one chunk.
+//! The parts of a session refer to drives, replicas and operations by small integers, which are cheap to copy
+//! and borrow nothing. Each kind has its own type, so that one cannot be used for another. An [`Arena`] holds
+//! entries that come and go, a [`Table`] has a value for every key, and a [`SlotSet`] is a bit set of the
+//! replicas of one chunk.
 
 use proto::ChunkIndex;
 use slab::Slab;

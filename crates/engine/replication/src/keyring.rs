@@ -1,11 +1,12 @@
 //! The keys with which a session or a snapshot reader encrypts and decrypts blocks.
 //!
-//! A *branch* is the replicated object behind a volume's name, and each encrypted branch has a data key. The node obtains
-//! the keys and passes them in. Until all have arrived, the keyring is *locked*.
+//! A *branch* is the replicated object behind a volume's name, and each encrypted branch has a data key. The
+//! node obtains the keys and passes them in. Until all have arrived, the keyring is *locked*.
 //!
-//! A block is encrypted with the key of the branch that stores it, so a clone reads inherited blocks with its parents'
-//! keys and writes with its own. Checksums cover the ciphertext. Reconciliation, resync, repair and verification
-//! therefore copy and compare blocks without any key. Absent and zeroed blocks have no ciphertext.
+//! A block is encrypted with the key of the branch that stores it, so a clone reads inherited blocks with its
+//! parents' keys and writes with its own. Checksums cover the ciphertext. Reconciliation, resync, repair and
+//! verification therefore copy and compare blocks without any key. Absent and zeroed blocks have no
+//! ciphertext.
 //!
 //! Invariant: no data of a guest or a job is read or written while the keyring is locked.
 
@@ -92,7 +93,8 @@ impl Keyring {
     /// Panics if the branch's key is missing.
     pub fn encrypt(&self, branch: BranchId, offset: u64, plaintext: &Payload) -> Payload {
         let Some(cipher) = self.cipher(branch) else { return plaintext.clone() };
-        // The plaintext must stay intact, because the next session resubmits the request if this one is fenced.
+        // The plaintext must stay intact, because the next session resubmits the request if this one is
+        // fenced.
         let mut ciphertext = PageBuf::for_overwrite(plaintext.blocks());
         cipher.encrypt(offset / BLOCK as u64, plaintext.bytes(), ciphertext.bytes_mut());
         ciphertext.freeze()

@@ -1,7 +1,7 @@
 //! A queue in which small requests overtake bulk data, without starving it.
 //!
-//! A session uses it for the writes that wait for room on the network. Without it, a program's small write would wait
-//! behind all the queued pieces of a large copy.
+//! A session uses it for the writes that wait for room on the network. Without it, a program's small write
+//! would wait behind all the queued pieces of a large copy.
 
 use proto::limits::EXTENT;
 use std::collections::VecDeque;
@@ -24,9 +24,9 @@ impl Lane {
 
 /// Two first-come, first-served queues.
 ///
-/// Small items go first, until as many bytes have overtaken the oldest bulk item as that item has. While both lanes are
-/// full, each therefore gets about half of the bytes. The items must be independent, because either lane can overtake
-/// the other.
+/// Small items go first, until as many bytes have overtaken the oldest bulk item as that item has. While both
+/// lanes are full, each therefore gets about half of the bytes. The items must be independent, because either
+/// lane can overtake the other.
 #[derive(Clone, Debug)]
 pub struct Lanes<T> {
     /// The items with their bytes, oldest first.
@@ -97,7 +97,8 @@ impl<T> Lanes<T> {
 mod tests {
     use super::*;
 
-    /// Queues a bulk item of 64 KiB for each capital, and a small one for each other letter. Returns their order.
+    /// Queues a bulk item of 64 KiB for each capital, and a small one for each other letter. Returns their
+    /// order.
     fn order(items: &str, small_bytes: usize) -> String {
         let mut lanes = Lanes::default();
         for item in items.chars() {

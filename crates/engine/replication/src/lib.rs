@@ -7,21 +7,24 @@
 //! writes. A *maintenance session* is the same code without a guest, and runs resyncs, repairs and jobs for
 //! volumes that are not in use.
 //!
-//! The unit that a session writes is a *branch*: one line of a volume's history. A volume is a name that points to a
-//! branch, and a rollback creates a new one.
+//! The unit that a session writes is a *branch*: one line of a volume's history. A volume is a name that
+//! points to a branch, and a rollback creates a new one.
 //!
 //! A [`SnapshotReader`] serves a snapshot. Snapshots never change, so it needs no session.
 //!
 //! # Where a write is replicated
 //!
-//! **`WriteWindow::send` in `io/window.rs`** gives a write its version and sends it to every replica of its chunk.
-//! `WriteWindow::settle`, in the same file, decides when enough replicas have acknowledged it. The whole path is:
+//! **`WriteWindow::send` in `io/window.rs`** gives a write its version and sends it to every replica of its
+//! chunk. `WriteWindow::settle`, in the same file, decides when enough replicas have acknowledged it. The
+//! whole path is:
 //!
-//! 1. `Requests::accept` (`io/requests.rs`) splits the guest's request, and locks its blocks against overlapping writes.
+//! 1. `Requests::accept` (`io/requests.rs`) splits the guest's request, and locks its blocks against
+//!    overlapping writes.
 //! 2. `Session::send_op_now` (`session/operations.rs`) reserves space on the drives, and encrypts the data.
-//! 3. `WriteWindow::send` emits one [`Effect::Send`] for each replica. The `node` crate delivers it, and the `store`
-//!    crate writes it to the drive.
-//! 4. `Session::writes_acknowledged` (`session/writes.rs`) passes each acknowledgement to `WriteWindow::settle`.
+//! 3. `WriteWindow::send` emits one [`Effect::Send`] for each replica. The `node` crate delivers it, and the
+//!    `store` crate writes it to the drive.
+//! 4. `Session::writes_acknowledged` (`session/writes.rs`) passes each acknowledgement to
+//!    `WriteWindow::settle`.
 //! 5. `Requests::end_op` completes the guest's request after its last piece.
 //!
 //! Apart from a guest's writes, these modules overwrite or give up data:
@@ -48,8 +51,8 @@
 //! > the session requires.
 //!
 //! So every replica that a later session may read has every acknowledged write.
-//! `docs/internals/consistency.md` lists the rules that follow from this, and [`proto::bugs`] can disable many of
-//! them to show that the simulator notices.
+//! `docs/internals/consistency.md` lists the rules that follow from this, and [`proto::bugs`] can disable
+//! many of them to show that the simulator notices.
 //!
 //! # Where to start reading
 //!

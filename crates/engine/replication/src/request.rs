@@ -1,10 +1,12 @@
 //! Guest requests and their results.
 //!
 //! An export, such as an NBD connection, turns each command of its guest into a [`GuestRequest`]. A
-//! [`Session`](crate::Session) serves it for a volume, and a [`SnapshotReader`](crate::SnapshotReader) for a snapshot.
+//! [`Session`](crate::Session) serves it for a volume, and a [`SnapshotReader`](crate::SnapshotReader) for a
+//! snapshot.
 //!
-//! A *block* has 4 KiB, and an *extent* 64 KiB. The *block status* says whether a block holds data, was zeroed, was never
-//! written (is *absent*) or is corrupt (*bad*). A *generation* is the number that identifies a snapshot within its volume.
+//! A *block* has 4 KiB, and an *extent* 64 KiB. The *block status* says whether a block holds data, was
+//! zeroed, was never written (is *absent*) or is corrupt (*bad*). A *generation* is the number that
+//! identifies a snapshot within its volume.
 
 use proto::message::Run;
 use proto::{DriveId, Generation, Payload, Ticket};
@@ -159,8 +161,8 @@ pub enum GuestReply {
     Verified {
         /// The faults by offset. Empty if all replicas are intact and match.
         findings: Vec<Finding>,
-        /// The number of bytes that the result covers, from the request's offset on. It exceeds the request's length
-        /// if no replica stores anything in the extents that follow.
+        /// The number of bytes that the result covers, from the request's offset on. It exceeds the request's
+        /// length if no replica stores anything in the extents that follow.
         bytes: u64,
     },
 }

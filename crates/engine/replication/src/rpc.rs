@@ -1,8 +1,9 @@
 //! The table of outstanding requests to drives and to metad.
 //!
-//! Every request that expects a response carries a token, and the table remembers the purpose of each token. A request to
-//! a drive is a *call*. `session/responses.rs` uses the purpose to route the response, and the failure detector searches the
-//! table for timeouts. Writes are not listed here: they are acknowledged by version (see [`crate::io::window`]).
+//! Every request that expects a response carries a token, and the table remembers the purpose of each token.
+//! A request to a drive is a *call*. `session/responses.rs` uses the purpose to route the response, and the
+//! failure detector searches the table for timeouts. Writes are not listed here: they are acknowledged by
+//! version (see [`crate::io::window`]).
 //!
 //! Invariants: tokens are never reused and grow with time, so comparing two tokens shows which request was
 //! sent first. A call leaves the table when its response arrives or can no longer arrive, so a late or

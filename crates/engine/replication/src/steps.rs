@@ -1,10 +1,10 @@
 //! Divides work that follows the size of a volume into short steps.
 //!
-//! A session shares its thread with other guests, and local drives respond within the same event. A loop over all
-//! chunks, or a chain of requests without I/O, would therefore stop those guests until it ends.
+//! A session shares its thread with other guests, and local drives respond within the same event. A loop over
+//! all chunks, or a chain of requests without I/O, would therefore stop those guests until it ends.
 //!
-//! Such a loop calls [`Steps::take`] for each item. When that refuses, the loop remembers its position and returns. The
-//! session is woken a millisecond later, and the loop continues.
+//! Such a loop calls [`Steps::take`] for each item. When that refuses, the loop remembers its position and
+//! returns. The session is woken a millisecond later, and the loop continues.
 
 use proto::{Span, Time};
 
@@ -23,8 +23,8 @@ pub(crate) struct Steps {
 }
 
 impl Steps {
-    /// Returns whether work of this many points may be done now. If not, the session advances all its parts again
-    /// when the next step begins.
+    /// Returns whether work of this many points may be done now. If not, the session advances all its parts
+    /// again when the next step begins.
     pub fn take(&mut self, now: Time, points: u32) -> bool {
         if now >= self.next_step {
             self.next_step = now + STEP_INTERVAL;

@@ -1,19 +1,21 @@
 //! Reads a snapshot and its ancestors, without a session.
 //!
-//! A clone's session uses a [`Chain`] to read its parents, and a snapshot reader uses one for everything. Like its owner, the
-//! chain does no I/O: it takes responses and the time, and queues [`Output`]s.
+//! A clone's session uses a [`Chain`] to read its parents, and a snapshot reader uses one for everything.
+//! Like its owner, the chain does no I/O: it takes responses and the time, and queues [`Output`]s.
 //!
-//! Each *level* of the chain is a *view*: a snapshot of one branch, which no longer changes. A block that is *absent* in one
-//! level is looked up in the next, and reads as zeroes if it is absent in the last. A lookup is a [`Search`]. It is divided
-//! into [`Segment`]s as its blocks turn out to be in different levels, or to be *bad* (corrupt) on a replica.
+//! Each *level* of the chain is a *view*: a snapshot of one branch, which no longer changes. A block that is
+//! *absent* in one level is looked up in the next, and reads as zeroes if it is absent in the last. A lookup
+//! is a [`Search`]. It is divided into [`Segment`]s as its blocks turn out to be in different levels, or to
+//! be *bad* (corrupt) on a replica.
 //!
 //! Replicas serve requests under `READER_EPOCH` only from views that they retain completely. So any replica's
-//! data is correct, even a stale one's, and no lease is needed. In one *round*, the local replica is tried first, then the
-//! in-sync ones, then the rest. When all have failed, the chain requests their locations from metad again and starts another
-//! round.
+//! data is correct, even a stale one's, and no lease is needed. In one *round*, the local replica is tried
+//! first, then the in-sync ones, then the rest. When all have failed, the chain requests their locations from
+//! metad again and starts another round.
 //!
-//! The exception is an *uncompared* replica, whose drive has crashed and may have lost flushed writes. It refuses the first
-//! request. It is asked again only if no other replica is left, under the rules of [`uncompared`](super::uncompared).
+//! The exception is an *uncompared* replica, whose drive has crashed and may have lost flushed writes. It
+//! refuses the first request. It is asked again only if no other replica is left, under the rules of
+//! [`uncompared`](super::uncompared).
 //!
 //! Invariant: a block that no replica could be queried for is never taken for zeroes. Its lookup waits.
 
@@ -78,14 +80,14 @@ pub(crate) enum Output {
         token: Token,
         request: MetaRequest,
     },
-    /// A lookup has ended. `parts` are in order. They are `None` if the view has been deleted, or if the lookup
-    /// was for a single level that [`Chain::relink`] has replaced.
+    /// A lookup has ended. `parts` are in order. They are `None` if the view has been deleted, or if the
+    /// lookup was for a single level that [`Chain::relink`] has replaced.
     Done {
         id: LookupId,
         parts: Option<Vec<Part>>,
     },
-    /// A replica or metad does not know the view, and no reachable replica has served it. The owner should ask
-    /// metad whether the levels have changed.
+    /// A replica or metad does not know the view, and no reachable replica has served it. The owner should
+    /// ask metad whether the levels have changed.
     ViewUnknown,
 }
 
@@ -94,8 +96,8 @@ pub(crate) enum Output {
 struct LevelState {
     level: Level,
     chunks: BTreeMap<ChunkIndex, Configuration>,
-    /// The replicas that were not in-sync when their chunk was first located, and that have not been read since.
-    /// `recovery accept-stale` can make such a replica serve a view that it has only in part.
+    /// The replicas that were not in-sync when their chunk was first located, and that have not been read
+    /// since. `recovery accept-stale` can make such a replica serve a view that it has only in part.
     unproven: Set<(ChunkIndex, ReplicaLocation)>,
     /// The chunks whose replica locations are to be requested.
     wanted: BTreeSet<ChunkIndex>,
@@ -222,8 +224,8 @@ pub(crate) struct Chain {
     connected: Set<NodeId>,
     searches: Arena<SearchId, Search>,
     pending: BTreeMap<Token, InFlight>,
-    /// The timeout of those requests. It grows while whole rounds end in timeouts, because requests to busy replicas
-    /// would otherwise be repeated faster than they are served.
+    /// The timeout of those requests. It grows while whole rounds end in timeouts, because requests to busy
+    /// replicas would otherwise be repeated faster than they are served.
     timeout: Span,
     /// Segments with the time of their next try. It is `Time::NEVER` while the replica locations are unknown.
     waiting: Vec<(Time, Segment)>,
@@ -308,7 +310,8 @@ impl Chain {
         }
     }
 
-    /// Returns whether a replica that may have been accepted as stale has delivered its first blocks since the last call.
+    /// Returns whether a replica that may have been accepted as stale has delivered its first blocks since
+    /// the last call.
     pub fn take_unproven_read(&mut self) -> bool {
         std::mem::take(&mut self.has_read_unproven)
     }
@@ -604,7 +607,8 @@ impl Chain {
         self.waiting.push((Time::NEVER, segment));
     }
 
-    /// Requests the segment from one replica. `configuration` is the number of the list in which that replica was found.
+    /// Requests the segment from one replica. `configuration` is the number of the list in which that replica
+    /// was found.
     fn send(&mut self, segment: Segment, location: ReplicaLocation, configuration: ConfigNumber) {
         let Search { want, chunk, .. } = self.searches[segment.search];
         let level = &self.levels[segment.level].level;
@@ -668,7 +672,8 @@ impl Chain {
         self.request_segment(segment);
     }
 
-    /// Returns whether the response of an uncompared replica may be used: another one agrees, or none is left to ask.
+    /// Returns whether the response of an uncompared replica may be used: another one agrees, or none is left
+    /// to ask.
     fn confirm(&self, segment: &mut Segment, location: ReplicaLocation, parts: Vec<Part>) -> bool {
         let search = &self.searches[segment.search];
         let Some(configuration) = self.levels[segment.level].chunks.get(&search.chunk) else { return false };
@@ -780,7 +785,8 @@ mod tests {
     use proto::record::Checksum;
     use proto::{BranchId, ClusterId, DriveId, Incarnation, Member, MemberState, Version};
 
-    /// Reads a block of which each replica has one of `fills`, and which no session compares. 0 is a bad block.
+    /// Reads a block of which each replica has one of `fills`, and which no session compares. 0 is a bad
+    /// block.
     fn read_uncompared(fills: &[u8]) -> Option<u8> {
         let level = Level { branch: BranchId(1), generation: Generation::FIRST, size: 1 << 24 };
         let mut chain = Chain::new(ClusterId(1), NodeId(1), 24, &[level], Time::ZERO);

@@ -1,15 +1,16 @@
 //! Reads the blocks that a clone does not have from its parents.
 //!
-//! A clone stores only the blocks that were written to it, and the others are *absent*. Its parents are a list of *views*,
-//! which are snapshots: the one that it was created from, and that one's ancestors. A position in this list is a *level*.
+//! A clone stores only the blocks that were written to it, and the others are *absent*. Its parents are a
+//! list of *views*, which are snapshots: the one that it was created from, and that one's ancestors. A
+//! position in this list is a *level*.
 //!
-//! [`Parents`] is the part of a clone's session that owns the [`Chain`], which does the reading, and the lookups in progress.
-//! A lookup gets data, or a *block status* that says which blocks hold data, or the *depths* for the [`Presence`] cache: the
-//! nearest level that has each extent.
+//! [`Parents`] is the part of a clone's session that owns the [`Chain`], which does the reading, and the
+//! lookups in progress. A lookup gets data, or a *block status* that says which blocks hold data, or the
+//! *depths* for the [`Presence`] cache: the nearest level that has each extent.
 //!
-//! A block that is absent in the clone comes from the nearest level that has it. It reads as zeroes only if every level has
-//! reported it absent or is too small to contain it. A lookup that no replica can serve waits, without blocking the rest of
-//! the session.
+//! A block that is absent in the clone comes from the nearest level that has it. It reads as zeroes only if
+//! every level has reported it absent or is too small to contain it. A lookup that no replica can serve
+//! waits, without blocking the rest of the session.
 //!
 //! Parent views never change, so reading them needs no lease. A combined read is as current as its read of
 //! the clone itself, which the clone's leases cover. Reconciliation, resync, repair and seals never involve
@@ -244,8 +245,8 @@ impl Parents {
         }
     }
 
-    /// Handles the end of a lookup, where `None` means that it has failed. Returns the result for the session, unless another
-    /// level must be queried first.
+    /// Handles the end of a lookup, where `None` means that it has failed. Returns the result for the
+    /// session, unless another level must be queried first.
     fn lookup_ended(&mut self, cx: &Context, id: LookupId, parts: Option<Vec<Part>>) -> Option<Inherited> {
         let Started { lookup, relinks, .. } = self.lookups.remove(id);
         // The result for a single level means nothing if that level's number has changed.
@@ -329,7 +330,8 @@ impl Parents {
 
     /// Handles the response to a presence request. `None` means that it will not arrive.
     pub fn presence_received(&mut self, cx: &Context, drive: DriveIx, id: SectionId, runs: Option<&[Run]>) {
-        // A drive in doubt may have lost writes. Reads would then skip the clone, and return the parent's older data.
+        // A drive in doubt may have lost writes. Reads would then skip the clone, and return the parent's
+        // older data.
         match runs {
             Some(runs) if covers(runs, id.range()) && !cx.peers[drive].in_doubt => {
                 self.presence.own_received(id, runs)
@@ -387,7 +389,8 @@ impl Parents {
         )
     }
 
-    /// Queries the map's current level for the blocks that are still absent. Returns the map if it is complete.
+    /// Queries the map's current level for the blocks that are still absent. Returns the map if it is
+    /// complete.
     fn continue_map(&mut self, cx: &Context, map: Box<LayeredMap>) -> Option<Inherited> {
         let level = map.level;
         let chunk = map.chunk;

@@ -1,16 +1,17 @@
 //! A cache of where a clone's blocks are, so that a read goes directly to the level that has them.
 //!
-//! A clone reads the blocks that were never written to it from its parents, a stack of snapshots whose positions are called
-//! *levels*. Without the cache, each such read would ask the clone and then every level in turn.
+//! A clone reads the blocks that were never written to it from its parents, a stack of snapshots whose
+//! positions are called *levels*. Without the cache, each such read would ask the clone and then every level
+//! in turn.
 //!
 //! The cache is filled in sections of 16 MiB as they are read. For each extent it holds a *presence* bit,
 //! which is set if the clone itself has blocks there, and a *depth*, which is the nearest parent that has
 //! any. [`Parents`](super::parents::Parents) sends the requests.
 //!
-//! Invariant: a clear presence bit is always correct. Otherwise a read would skip the clone's own data, and return the
-//! parent's. The bits cover everything that the clone had at the time of the request and everything that this session, the
-//! only writer, has sent since. Depths describe snapshots, which never change. When the cache is full, the oldest section is
-//! evicted.
+//! Invariant: a clear presence bit is always correct. Otherwise a read would skip the clone's own data, and
+//! return the parent's. The bits cover everything that the clone had at the time of the request and
+//! everything that this session, the only writer, has sent since. Depths describe snapshots, which never
+//! change. When the cache is full, the oldest section is evicted.
 
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::{BlockState, Run};
@@ -120,7 +121,8 @@ impl Presence {
         Wanted { own, depths }
     }
 
-    /// Makes room for one section. Those with an outstanding request stay, because they track the writes since.
+    /// Makes room for one section. Those with an outstanding request stay, because they track the writes
+    /// since.
     fn evict(&mut self) {
         for _ in 0..self.order.len() {
             if self.sections.len() < self.capacity {

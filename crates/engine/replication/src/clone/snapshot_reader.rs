@@ -1,14 +1,16 @@
 //! Serves guest reads of a snapshot (`volume@snapshot`) on any node, without a session.
 //!
-//! The reader owns the guest's requests, and gets the blocks from a [`Chain`], which reads the snapshot and its ancestors
-//! (the *levels*) from their replicas. It never writes. If the replicas do not know the snapshot, the reader *checks* with
-//! metad whether it still exists. Reads of a deleted snapshot fail, and never return zeroes.
+//! The reader owns the guest's requests, and gets the blocks from a [`Chain`], which reads the snapshot and
+//! its ancestors (the *levels*) from their replicas. It never writes. If the replicas do not know the
+//! snapshot, the reader *checks* with metad whether it still exists. Reads of a deleted snapshot fail, and
+//! never return zeroes.
 //!
-//! Only `recovery accept-stale` changes a snapshot's contents: an operator declares a replica that has missed writes to be
-//! the valid one. The snapshot then gets a new ID. A running backup must not store the outdated blocks under the old one.
-//! When a replica that was not in-sync delivers its first blocks, the reader therefore *withholds* its results and checks the
-//! ID. If metad is unavailable, the reads complete nevertheless, and the check is repeated. Once metad has reported an
-//! unfinished acceptance, however, they wait for its outcome.
+//! Only `recovery accept-stale` changes a snapshot's contents: an operator declares a replica that has missed
+//! writes to be the valid one. The snapshot then gets a new ID. A running backup must not store the outdated
+//! blocks under the old one. When a replica that was not in-sync delivers its first blocks, the reader
+//! therefore *withholds* its results and checks the ID. If metad is unavailable, the reads complete
+//! nevertheless, and the check is repeated. Once metad has reported an unfinished acceptance, however, they
+//! wait for its outcome.
 
 use super::chain::{Chain, Output, Want, is_chain_token};
 use crate::index::{Arena, LookupId, RequestId};
@@ -85,7 +87,8 @@ pub enum ReaderEffect {
         /// The request.
         request: MetaRequest,
     },
-    /// A read has failed because the snapshot was deleted, or the snapshot has lost data. This is reported once.
+    /// A read has failed because the snapshot was deleted, or the snapshot has lost data. This is reported
+    /// once.
     SnapshotDeleted,
 }
 
@@ -243,8 +246,8 @@ impl SnapshotReader {
         match response {
             MetaResponse::Snapshot(current) => {
                 self.check_wanted = false;
-                // Only the first level identifies the snapshot, because its ancestors may have been flattened or
-                // consolidated.
+                // Only the first level identifies the snapshot, because its ancestors may have been flattened
+                // or consolidated.
                 let deleted = current.levels.first() != self.found.levels.first();
                 self.changed |= !deleted && current.id != self.found.id;
                 self.deleted |= self.changed;

@@ -1,12 +1,14 @@
 //! Chooses among replicas that have not been compared since an unclean mount, when no other one can be read.
 //!
-//! Such an *uncompared* replica may have lost flushed writes, so it refuses a snapshot's reader at first. The reader, which
-//! has no session, cannot find out which of them has lost any. metad starts a session that compares them, so the reader waits
-//! for that. The wait is limited, because an absent peer or a metad without a quorum can prevent the comparison, and a large
-//! volume takes longer. After the wait, the reader accepts only blocks on which two replicas [agree].
+//! Such an *uncompared* replica may have lost flushed writes, so it refuses a snapshot's reader at first. The
+//! reader, which has no session, cannot find out which of them has lost any. metad starts a session that
+//! compares them, so the reader waits for that. The wait is limited, because an absent peer or a metad
+//! without a quorum can prevent the comparison, and a large volume takes longer. After the wait, the reader
+//! accepts only blocks on which two replicas [agree].
 //!
-//! If the replicas are *in doubt*, because they have lost power, the reader waits without a limit, as their own volume does.
-//! The comparison is then minutes away whenever a host boots late, and a power loss is when drives lose flushed writes.
+//! If the replicas are *in doubt*, because they have lost power, the reader waits without a limit, as their
+//! own volume does. The comparison is then minutes away whenever a host boots late, and a power loss is when
+//! drives lose flushed writes.
 
 use crate::io::parts::Part;
 use proto::message::BlockState;
@@ -32,7 +34,8 @@ pub(super) struct UncomparedChoice {
 }
 
 impl UncomparedChoice {
-    /// Takes the replica to read from out of `candidates`. Returns `None` if there is none, or if the read must wait.
+    /// Takes the replica to read from out of `candidates`. Returns `None` if there is none, or if the read
+    /// must wait.
     pub fn choose(
         &mut self,
         now: Time,
@@ -67,7 +70,8 @@ impl UncomparedChoice {
         Some(candidates.remove(position).location)
     }
 
-    /// Records that a read has found several in-sync candidates. Returns when the wait for their comparison began.
+    /// Records that a read has found several in-sync candidates. Returns when the wait for their comparison
+    /// began.
     fn note_ambiguity(&mut self, now: Time) -> Time {
         let first = match self.ambiguous {
             Some((first, last)) if now.since(last) < FORGET_AFTER => first,

@@ -1,14 +1,14 @@
 //! The writes that wait for room on the links to their replicas (`docs/internals/protocol.md#flow-control`).
 //!
 //! Only the node knows the state of its links, so it releases these writes one at a time with
-//! [`Event::SendWrite`](crate::Event::SendWrite). A write in the backlog holds its *range lock*, which keeps overlapping
-//! writes waiting. It does not yet have a *version*, the number that orders it among the volume's writes. No timeout runs
-//! for it, or a guest that is faster than the network would make healthy replicas look overdue. Neither a flush nor a
-//! snapshot waits for it.
+//! [`Event::SendWrite`](crate::Event::SendWrite). A write in the backlog holds its *range lock*, which keeps
+//! overlapping writes waiting. It does not yet have a *version*, the number that orders it among the volume's
+//! writes. No timeout runs for it, or a guest that is faster than the network would make healthy replicas
+//! look overdue. Neither a flush nor a snapshot waits for it.
 //!
-//! The writes of small requests overtake the others. Any order is safe here, because no two writes in the backlog overlap,
-//! and none has been acknowledged. Versions are assigned at the exit, so each link still carries a session's writes and
-//! flush requests in the order of their versions.
+//! The writes of small requests overtake the others. Any order is safe here, because no two writes in the
+//! backlog overlap, and none has been acknowledged. Versions are assigned at the exit, so each link still
+//! carries a session's writes and flush requests in the order of their versions.
 
 use super::requests::Requests;
 use crate::index::OpId;

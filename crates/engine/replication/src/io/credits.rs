@@ -1,12 +1,14 @@
 //! Reserves space on the drives before a write is sent (`docs/internals/consistency.md#full-drives`).
 //!
-//! If one replica applied a write and another had no space for it, the full one would have to be dropped. So the session
-//! calls [`Credits::reserve`] just before it sends a write, and a full drive fails the write before any replica has it.
+//! If one replica applied a write and another had no space for it, the full one would have to be dropped. So
+//! the session calls [`Credits::reserve`] just before it sends a write, and a full drive fails the write
+//! before any replica has it.
 //!
-//! A *credit* is a drive's promise of one free extent (64 KiB). The session keeps a stock of credits per drive, and
-//! each write carries one for each of its replicas. When a stock is empty, the session *probes* the drive: it
-//! asks whether this particular range can be written. An overwrite may need no new space, but only within the same
-//! *generation*, the interval between two snapshots. If the probe fails, metad may still be able to free some space.
+//! A *credit* is a drive's promise of one free extent (64 KiB). The session keeps a stock of credits per
+//! drive, and each write carries one for each of its replicas. When a stock is empty, the session *probes*
+//! the drive: it asks whether this particular range can be written. An overwrite may need no new space, but
+//! only within the same *generation*, the interval between two snapshots. If the probe fails, metad may still
+//! be able to free some space.
 //!
 //! Zero writes carry no credits. They need space only where they hide data of a snapshot or a parent. If that
 //! is possible, they are always probed, and the drive reserves the space until the write arrives.
@@ -233,7 +235,8 @@ impl Credits {
         if space.outstanding > 0 { ProbeOutcome::Waiting } else { self.end_probe(cx, id, op) }
     }
 
-    /// Decides whether the write is sent, is probed again or fails, once all drives have responded to its probe.
+    /// Decides whether the write is sent, is probed again or fails, once all drives have responded to its
+    /// probe.
     fn end_probe(&mut self, cx: &mut Context, id: OpId, op: &mut Op) -> ProbeOutcome {
         let is_freeing = std::mem::take(&mut op.space.space_pending);
         if is_freeing {
@@ -264,7 +267,8 @@ impl Credits {
         ProbeOutcome::Cleared
     }
 
-    /// Counts a probe that found a drive still freeing space. Sets `no_space` if the write cannot wait any longer.
+    /// Counts a probe that found a drive still freeing space. Sets `no_space` if the write cannot wait any
+    /// longer.
     fn count_deferral(&mut self, cx: &Context, op: &mut Op) {
         op.space.deferrals = op.space.deferrals.saturating_add(1);
         if op.space.deferrals >= MAX_PROBES || cx.now < self.fail_fast_until {
@@ -278,7 +282,8 @@ impl Credits {
         }
     }
 
-    /// Has a guest's write probed again, instead of failing, while metad may free space on the `full` replicas' drives.
+    /// Has a guest's write probed again, instead of failing, while metad may free space on the `full`
+    /// replicas' drives.
     fn ask_metad_for_space(&mut self, cx: &mut Context, op: &mut Op, full: SlotSet) {
         let may_wait =
             op.request().is_some() && !op.is_discard && !op.cancelled && cx.phase == Phase::Serving;
@@ -307,7 +312,8 @@ impl Credits {
         }
     }
 
-    /// Handles metad's decision whether writes should wait for these drives. `None` means that it was unavailable.
+    /// Handles metad's decision whether writes should wait for these drives. `None` means that it was
+    /// unavailable.
     pub fn shortage_decided(&mut self, now: Time, drives: &[DriveId], wait: Option<bool>) {
         self.shortages.decided(now, drives, wait);
     }

@@ -1,14 +1,15 @@
 //! Tracks how far each drive has flushed, and requests the flushes that are needed.
 //!
-//! An acknowledged write may still be in a drive's volatile cache. A guest's flush, a snapshot and a close therefore wait
-//! until each drive's flushed *position* has passed the *sequence numbers* of their writes. The lowest position becomes the
-//! *durable watermark*, below which the recovery after a power loss does not look for differences. A position must
-//! therefore never pass a write that the drive could still lose.
+//! An acknowledged write may still be in a drive's volatile cache. A guest's flush, a snapshot and a close
+//! therefore wait until each drive's flushed *position* has passed the *sequence numbers* of their writes.
+//! The lowest position becomes the *durable watermark*, below which the recovery after a power loss does not
+//! look for differences. A position must therefore never pass a write that the drive could still lose.
 //!
 //! A drive announces every flush, including those it starts by itself, with a `FlushBegun` and a `FlushDone`
 //! message. A flush covers the writes that the drive had acknowledged when `FlushBegun` arrived. The flushed
-//! position of a drive rises through such a pair of messages on one connection. It also rises through a *durable*
-//! acknowledgement, which a write-through drive sends, and which means the same as the pair right behind it.
+//! position of a drive rises through such a pair of messages on one connection. It also rises through a
+//! *durable* acknowledgement, which a write-through drive sends, and which means the same as the pair right
+//! behind it.
 //!
 //! Flushing is driven by demand. In each round the session calls [`Flusher::begin_round`], declares
 //! everything that waits for a flush, and then calls [`Flusher::end_round`]. In addition, an *early*
@@ -141,7 +142,8 @@ impl Flusher {
         for drive in drives_to_flush(cx, chunks).collect::<Vec<_>>() {
             let state = &self.drives[drive];
             let requested = state.requests.last().is_some_and(|sent| sent.covers == newest);
-            // A write-through drive will probably acknowledge durably again. If not, the ordinary demand follows.
+            // A write-through drive will probably acknowledge durably again. If not, the ordinary demand
+            // follows.
             if !state.write_through && !requested && !self.has_flushed(window, drive, newest) {
                 self.request(cx, window, drive, Reason::Early);
             }
@@ -160,7 +162,8 @@ impl Flusher {
         let allowed = cx.now >= state.retry_after && state.requests.len() < limit;
         if allowed && cx.peers.is_reachable(drive) && !flushes_are_ignored(cx, drive) {
             let token = cx.call_drive(drive, Purpose::Flush, Request::Flush);
-            // `covers` only prevents duplicate requests. The drive's own messages decide what counts as flushed.
+            // `covers` only prevents duplicate requests. The drive's own messages decide what counts as
+            // flushed.
             state.requests.push(SentFlush { token, covers: window.last_seq().max(1), reason });
         }
     }
@@ -177,8 +180,8 @@ impl Flusher {
 
     /// Handles `FlushBegun`.
     pub fn begun(&mut self, cx: &Context, window: &WriteWindow, drive: DriveIx, number: u64) -> BegunFlush {
-        // The coverage is fixed now. A write that is acknowledged during the flush may still be in the cache after
-        // it.
+        // The coverage is fixed now. A write that is acknowledged during the flush may still be in the cache
+        // after it.
         let flush = BegunFlush { number, covers: acknowledged_prefix(cx, window, drive) };
         self.drives[drive].begun.push_back(flush);
         flush
@@ -202,7 +205,8 @@ impl Flusher {
         state.write_through = durable;
 
         if durable && !flushes_are_ignored(cx, drive) {
-            // Acknowledgements can overtake each other. The position must not pass a write that the drive lacks.
+            // Acknowledgements can overtake each other. The position must not pass a write that the drive
+            // lacks.
             state.flushed = state.flushed.max(window.version(acknowledged_prefix(cx, window, drive)));
             // The durable watermark can wait for the next round.
             cx.flush_dirty |= state.demand > 0;
@@ -269,14 +273,15 @@ pub(crate) fn drives_to_flush(cx: &Context, chunks: Option<&[ChunkIndex]>) -> im
     let listed = chunks.unwrap_or_default().iter().map(|&chunk| &cx.members[chunk]);
     let of_listed = listed.flat_map(|chunk| chunk.replicas(chunk.required)).map(|replica| replica.drive);
 
-    // At most one of the two iterators yields drives. Chaining them gives both cases one type without allocating.
+    // At most one of the two iterators yields drives. Chaining them gives both cases one type without
+    // allocating.
     let drives = of_all.into_iter().flatten().chain(of_listed);
     drives.filter(|&drive| !Bug::FlushMissesTarget.fires_if(|| cx.members.in_sync_on(drive).next().is_none()))
 }
 
-/// Whether the drive's flushes do not count, because it has an in-sync replica *in doubt*: one that may have lost unflushed
-/// writes. That replica is about to be dropped. If its flushes raised the durable watermark, no later recovery would look
-/// for the writes it lost.
+/// Whether the drive's flushes do not count, because it has an in-sync replica *in doubt*: one that may have
+/// lost unflushed writes. That replica is about to be dropped. If its flushes raised the durable watermark,
+/// no later recovery would look for the writes it lost.
 pub(crate) fn flushes_are_ignored(cx: &Context, drive: DriveIx) -> bool {
     cx.is_serving()
         && cx.members.census().has_in_doubt(&cx.peers, drive)

@@ -1,8 +1,8 @@
 //! Predicts which write the guest will follow with a flush.
 //!
-//! A database commits by writing its log, waiting for the write, and then flushing. That takes two round trips,
-//! unless the session sends the flush right behind the write. The prediction only affects speed. A wrong one costs
-//! one needless flush, and there is at most one for each flush of the guest.
+//! A database commits by writing its log, waiting for the write, and then flushing. That takes two round
+//! trips, unless the session sends the flush right behind the write. The prediction only affects speed. A
+//! wrong one costs one needless flush, and there is at most one for each flush of the guest.
 
 /// The guest must have repeated its number of writes per flush this often.
 const REPEATS_NEEDED: u8 = 2;

@@ -6,12 +6,14 @@
 //! 2. [`range_lock`] makes each operation wait for earlier ones that overlap it.
 //! 3. [`backlog`] holds it until the links to its replicas have room, and lets small requests go first.
 //! 4. [`credits`] makes sure that every drive has space for it.
-//! 5. [`window`] replicates it: it gives the write a version, sends it to all replicas and collects their acknowledgements.
+//! 5. [`window`] replicates it: it gives the write a version, sends it to all replicas and collects their
+//!    acknowledgements.
 //! 6. [`flush`] makes it durable, if the guest requests that or [`flush_pattern`] expects it to.
 //!
-//! [`reads`] fetches blocks from one replica, which [`read_load`] helps to choose. [`verify`] compares all replicas.
-//! [`partial_blocks`] spares an unaligned write the read of a block that was just written. [`zeroes`] finds the zero writes
-//! that would change nothing. `shortage` asks metad for space when a drive is full.
+//! [`reads`] fetches blocks from one replica, which [`read_load`] helps to choose. [`verify`] compares all
+//! replicas. [`partial_blocks`] spares an unaligned write the read of a block that was just written.
+//! [`zeroes`] finds the zero writes that would change nothing. `shortage` asks metad for space when a drive
+//! is full.
 
 pub(crate) mod backlog;
 pub(crate) mod credits;

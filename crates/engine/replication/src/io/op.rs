@@ -4,8 +4,9 @@
 //! and orders. The part that currently works on an operation keeps its progress in [`Op::kind`] or
 //! [`Op::space`].
 //!
-//! Replicas store whole blocks of 4 KiB, but guests write sectors. The first and the last block of a write are its *edges*
-//! if it covers them only in part. [`Op::merge_edge`] completes them with their old contents before the write is sent.
+//! Replicas store whole blocks of 4 KiB, but guests write sectors. The first and the last block of a write
+//! are its *edges* if it covers them only in part. [`Op::merge_edge`] completes them with their old contents
+//! before the write is sent.
 
 use super::credits::Reservation;
 use super::split::{Piece, PieceKind};
@@ -141,8 +142,9 @@ impl Op {
         [first, last]
     }
 
-    /// Returns the [partial blocks](Self::partial_blocks) of this write, and expects [`merge_edge`](Self::merge_edge)
-    /// for each. Replicas store whole blocks, so such a write is a read-modify-write under the range lock.
+    /// Returns the [partial blocks](Self::partial_blocks) of this write, and expects
+    /// [`merge_edge`](Self::merge_edge) for each. Replicas store whole blocks, so such a write is a
+    /// read-modify-write under the range lock.
     pub fn begin_merge(&mut self) -> [Option<(Edge, u32)>; 2] {
         let blocks = self.partial_blocks();
         self.outstanding = blocks.iter().flatten().count();
@@ -181,7 +183,8 @@ impl Op {
     }
 }
 
-/// Fills `into` with the bytes of the `old` block from offset `from` on. A block without data reads as zeroes.
+/// Fills `into` with the bytes of the `old` block from offset `from` on. A block without data reads as
+/// zeroes.
 fn restore(old: Option<&Part>, from: usize, into: &mut [u8]) {
     match old.and_then(|part| part.payload.as_ref()) {
         Some(payload) => into.copy_from_slice(&payload.bytes()[from..from + into.len()]),

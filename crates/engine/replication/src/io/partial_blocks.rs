@@ -1,18 +1,18 @@
 //! The blocks that the guest has just written in part, so that the next partial write need not read them.
 //!
-//! A log on a disk with 512-byte sectors appends to the same block several times. Each append would otherwise wait for
-//! a read, which may cross the network (`docs/design/write-path.md#partial-blocks`).
+//! A log on a disk with 512-byte sectors appends to the same block several times. Each append would otherwise
+//! wait for a read, which may cross the network (`docs/design/write-path.md#partial-blocks`).
 //!
-//! Replicas store whole blocks, so a partial write is merged with the block's old contents. An outdated copy of those would
-//! bring back sectors that have since been overwritten or discarded.
+//! Replicas store whole blocks, so a partial write is merged with the block's old contents. An outdated copy
+//! of those would bring back sectors that have since been overwritten or discarded.
 //!
-//! Invariant: a kept block equals the last write to it that was sent, and all required replicas have acknowledged that
-//! write. Every write forgets its blocks when it is sent, so one that fails leaves nothing behind. A block is kept and
-//! used only under the range lock, which excludes other writes to it. The session is the only writer, and the blocks end
-//! with it.
+//! Invariant: a kept block equals the last write to it that was sent, and all required replicas have
+//! acknowledged that write. Every write forgets its blocks when it is sent, so one that fails leaves nothing
+//! behind. A block is kept and used only under the range lock, which excludes other writes to it. The session
+//! is the only writer, and the blocks end with it.
 //!
-//! The blocks are plaintext. They never serve a guest's read, which must prove that no newer session has written, and
-//! must report bad blocks.
+//! The blocks are plaintext. They never serve a guest's read, which must prove that no newer session has
+//! written, and must report bad blocks.
 
 use super::op::{Op, OpKind};
 use super::parts::Part;
@@ -50,8 +50,8 @@ impl PartialBlocks {
         });
     }
 
-    /// Keeps the blocks that a guest's write has covered only in part. The write must have been acknowledged, and must
-    /// still hold its lock.
+    /// Keeps the blocks that a guest's write has covered only in part. The write must have been acknowledged,
+    /// and must still hold its lock.
     pub fn keep(&mut self, op: &Op) {
         let OpKind::Write(payload) = &op.kind else { return };
         if op.request().is_none() {

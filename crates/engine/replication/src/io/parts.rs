@@ -1,9 +1,10 @@
 //! The data that a read returns, as runs of blocks.
 //!
-//! A replica responds to a read with *runs*, each a number of consecutive blocks in one state, and with one payload for all
-//! runs that hold data. The other states are *zero*, *absent* (never written on this branch) and *bad* (corrupt). This module
-//! validates such a response, cuts it into [`Part`]s that each have their own range and data, and trims those to the bytes
-//! that the guest has requested. Sessions and snapshot readers both use it.
+//! A replica responds to a read with *runs*, each a number of consecutive blocks in one state, and with one
+//! payload for all runs that hold data. The other states are *zero*, *absent* (never written on this branch)
+//! and *bad* (corrupt). This module validates such a response, cuts it into [`Part`]s that each have their
+//! own range and data, and trims those to the bytes that the guest has requested. Sessions and snapshot
+//! readers both use it.
 
 use crate::index::Slot;
 use crate::io::split::{Piece, to_usize};
@@ -21,7 +22,8 @@ pub(crate) struct Part {
     /// `None` unless the blocks hold data.
     pub payload: Option<Payload>,
     pub version: Version,
-    /// The branch that stores the data, if it was read from a snapshot or a clone's parent. It determines the key.
+    /// The branch that stores the data, if it was read from a snapshot or a clone's parent. It determines the
+    /// key.
     pub level: Option<BranchId>,
 }
 

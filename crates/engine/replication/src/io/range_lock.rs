@@ -1,9 +1,10 @@
 //! A lock on block ranges, which orders overlapping operations.
 //!
 //! Replicas may apply concurrent writes in different orders, so overlapping writes must never be in flight
-//! together. Whatever writes or compares the replicas therefore takes an exclusive lock. There is one queue for each
-//! extent (64 KiB) in use. An operation queues on all its extents at once, and each queue is in order of arrival, so
-//! operations cannot deadlock. Entries in one queue conflict only if they have a block in common.
+//! together. Whatever writes or compares the replicas therefore takes an exclusive lock. There is one queue
+//! for each extent (64 KiB) in use. An operation queues on all its extents at once, and each queue is in
+//! order of arrival, so operations cannot deadlock. Entries in one queue conflict only if they have a block
+//! in common.
 //!
 //! A read waits for the exclusive locks ahead of it, but holds nothing once it runs. Instead, its completion
 //! waits for the [holders](RangeLock::holders) at the time its data arrives.

@@ -1,13 +1,13 @@
 //! Reads blocks from the replicas.
 //!
-//! A *fetch* reads one range for a guest's read, an unaligned write, a repair or a flatten. It starts as one *segment*,
-//! which goes to the best readable replica. Blocks that are *bad* (corrupt) there become new segments for the next replica.
-//! Blocks that are *absent* in a clone are looked up in its parents. A segment that no replica can serve at present
-//! *stalls*, and the session retries it after the next change.
+//! A *fetch* reads one range for a guest's read, an unaligned write, a repair or a flatten. It starts as one
+//! *segment*, which goes to the best readable replica. Blocks that are *bad* (corrupt) there become new
+//! segments for the next replica. Blocks that are *absent* in a clone are looked up in its parents. A segment
+//! that no replica can serve at present *stalls*, and the session retries it after the next change.
 //!
 //! Invariants: a fetch ends exactly once, with parts that cover its range. A block is reported as bad only
-//! after every in-sync replica has been tried twice, because the first one may be repaired while the others are tried
-//! (`docs/internals/consistency.md#corruption-and-repair`).
+//! after every in-sync replica has been tried twice, because the first one may be repaired while the others
+//! are tried (`docs/internals/consistency.md#corruption-and-repair`).
 //!
 //! [`Requests`](super::requests::Requests) decides when the data may be returned to the guest.
 

@@ -1,12 +1,12 @@
 //! Guest requests, the operations in progress, and the order in which they run and complete.
 //!
-//! [`Requests`] splits each request into *operations*, each within one chunk, and passes them through the range lock, which
-//! makes overlapping ones wait for each other. The session takes the operations that may start from
-//! [`Requests::next_ready`], and returns each result with [`Requests::end_op`]. A *ticket* identifies a request to the guest.
-//! A *FUA* request completes only after its writes are flushed.
+//! [`Requests`] splits each request into *operations*, each within one chunk, and passes them through the
+//! range lock, which makes overlapping ones wait for each other. The session takes the operations that may
+//! start from [`Requests::next_ready`], and returns each result with [`Requests::end_op`]. A *ticket*
+//! identifies a request to the guest. A *FUA* request completes only after its writes are flushed.
 //!
-//! If a session ends, the node submits its unfinished requests to the next one, each as a whole. Several of the rules below
-//! keep such a repeated write from undoing a newer one.
+//! If a session ends, the node submits its unfinished requests to the next one, each as a whole. Several of
+//! the rules below keep such a repeated write from undoing a newer one.
 //!
 //! Invariants:
 //!
@@ -14,13 +14,14 @@
 //! - An exclusive operation keeps its lock from its start until every required replica has acknowledged it.
 //! - A write that cannot be acknowledged, because its chunk has fewer than `min_in_sync` replicas, is
 //!   *parked* without a lock, so that reads continue. Later writes of the same bytes are parked behind it.
-//! - A write is *deferred* while an earlier *long* write (over 1 MiB) of the same bytes is unfinished. The next session would
-//!   repeat the whole long write, and so undo the newer one. Short writes keep their locks for the same reason.
-//! - A read completes only after all writes that overlapped it when its data arrived. It could otherwise return a write that
-//!   is never acknowledged, and a later read would return older data.
-//! - A read completes only under the *leases* of all required replicas, with which their nodes promise not to accept a newer
-//!   session. A session that is cut off could otherwise return data that its successor has overwritten
-//!   (`docs/internals/consistency.md#reads-and-leases`).
+//! - A write is *deferred* while an earlier *long* write (over 1 MiB) of the same bytes is unfinished. The
+//!   next session would repeat the whole long write, and so undo the newer one. Short writes keep their locks
+//!   for the same reason.
+//! - A read completes only after all writes that overlapped it when its data arrived. It could otherwise
+//!   return a write that is never acknowledged, and a later read would return older data.
+//! - A read completes only under the *leases* of all required replicas, with which their nodes promise not to
+//!   accept a newer session. A session that is cut off could otherwise return data that its successor has
+//!   overwritten (`docs/internals/consistency.md#reads-and-leases`).
 
 use super::flush_pattern::FlushPattern;
 use super::op::{Op, OpKind, OpResult, Output, Owner};
@@ -77,7 +78,8 @@ enum WriteData {
 }
 
 impl WriteData {
-    /// Takes the data that a request writes to `bytes`, if any. Fails if the payload does not cover exactly their blocks.
+    /// Takes the data that a request writes to `bytes`, if any. Fails if the payload does not cover exactly
+    /// their blocks.
     fn of(op: GuestOp, bytes: Range<u64>) -> Result<Option<WriteData>, GuestError> {
         match op {
             GuestOp::Write { data, .. } => {
@@ -171,7 +173,8 @@ impl Request {
         self.bytes.end - self.bytes.start <= SHORT_REQUEST_MAX
     }
 
-    /// Whether the request keeps the lock of a write that is ending, because it still waits for other writes or a flush.
+    /// Whether the request keeps the lock of a write that is ending, because it still waits for other writes
+    /// or a flush.
     ///
     /// Only a short request may do so. It has queued for all its locks at once, so it cannot deadlock.
     fn takes_over_locks(&self) -> bool {
@@ -180,7 +183,8 @@ impl Request {
 
     /// Creates the next operation, unless the request has failed or enough operations are in progress.
     fn next_op(&mut self, cx: &Context, id: RequestId) -> Option<Op> {
-        // No limit is below the number of operations of a short write, which must queue for all its locks at once.
+        // No limit is below the number of operations of a short write, which must queue for all its locks at
+        // once.
         let limit = match self.response {
             Response::Written { .. } if self.data.is_some() => 256,
             Response::Written { .. } | Response::Read(_) => 16,
@@ -302,7 +306,8 @@ pub(crate) struct Requests {
     lock: RangeLock,
     /// The writes in progress that are not short, with their bytes.
     long_writes: Vec<(Ticket, Range<u64>)>,
-    /// Writes that overlap a long write or an earlier entry, in order of arrival. They have no operations yet.
+    /// Writes that overlap a long write or an earlier entry, in order of arrival. They have no operations
+    /// yet.
     deferred: Vec<Request>,
     /// Whether a deferred write may have become free to start.
     recheck_deferred: bool,
@@ -518,15 +523,17 @@ impl Requests {
         Ok(())
     }
 
-    /// Whether a write must wait for more replicas, or behind another write that does. Fails as [`submit`](Self::submit) does.
+    /// Whether a write must wait for more replicas, or behind another write that does. Fails as
+    /// [`submit`](Self::submit) does.
     fn must_park(&self, cx: &Context, id: OpId) -> Result<bool, GuestError> {
         // A close does not wait for a parked fill, whose write would then follow the final flush.
         if cx.phase >= Phase::Detaching {
             return Err(GuestError::Cancelled);
         }
 
-        // All operations of a short request wait together, so that the request locks all its blocks or none. Otherwise a
-        // newer write could complete over its first half, and the next session would repeat the whole request.
+        // All operations of a short request wait together, so that the request locks all its blocks or none.
+        // Otherwise a newer write could complete over its first half, and the next session would repeat the
+        // whole request.
         let op = &self.ops[id];
         let bytes = match op.request().map(|request| &self.requests[request]) {
             Some(request) if request.is_short() => request.bytes.clone(),
@@ -788,7 +795,8 @@ impl Requests {
         }
     }
 
-    /// Lets the writes start that have waited for a request: those behind its locks on `bytes`, and the deferred ones.
+    /// Lets the writes start that have waited for a request: those behind its locks on `bytes`, and the
+    /// deferred ones.
     fn unlock_request(&mut self, cx: &Context, ticket: Ticket, mut bytes: Range<u64>) {
         if let Some(index) = self.long_writes.iter().position(|(long, _)| *long == ticket) {
             self.long_writes.swap_remove(index);

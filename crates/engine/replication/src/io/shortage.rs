@@ -1,10 +1,12 @@
 //! Asks metad whether space can be freed, before a client's write fails for lack of it.
 //!
-//! metad may be able to make room, for example by erasing rewind history or volumes in the trash. A *shortage* is a set of
-//! drives that a write has found full. For as long as [`Shortages::should_wait`] says so, the write *probes* them again
-//! instead of failing, which means that it asks whether they have space for it now.
+//! metad may be able to make room, for example by erasing rewind history or volumes in the trash. A
+//! *shortage* is a set of drives that a write has found full. For as long as [`Shortages::should_wait`] says
+//! so, the write *probes* them again instead of failing, which means that it asks whether they have space for
+//! it now.
 //!
-//! All writes that need the same drives share one request. This module allocates, but runs only while a drive is full.
+//! All writes that need the same drives share one request. This module allocates, but runs only while a drive
+//! is full.
 
 use crate::context::Context;
 use crate::rpc::MetaPurpose;

@@ -1,8 +1,9 @@
 //! Splits a byte range into pieces, each of which becomes one operation.
 //!
-//! A guest addresses bytes of the volume. Replicas store *blocks* of 4 KiB, allocate them in *extents* of 64 KiB, and each
-//! hold one *chunk*, 256 MiB by default. Every piece lies within one chunk, and a piece that writes data lies within one
-//! extent. A [`Splitter`] produces the pieces on demand, because a discard can cover a whole volume.
+//! A guest addresses bytes of the volume. Replicas store *blocks* of 4 KiB, allocate them in *extents* of
+//! 64 KiB, and each hold one *chunk*, 256 MiB by default. Every piece lies within one chunk, and a piece that
+//! writes data lies within one extent. A [`Splitter`] produces the pieces on demand, because a discard can
+//! cover a whole volume.
 
 use proto::limits::{BLOCK, CHUNK_SHIFT_MIN, EXTENT};
 use proto::{BlockRange, ChunkIndex, Generation, Geometry};
@@ -90,8 +91,8 @@ const ZERO_MAX: u64 = 1 << 24;
 const VERIFY_MAX: u64 = 1 << 20;
 const _: () = assert!(READ_MAX <= proto::limits::FRAME_PAYLOAD_MAX as u64);
 const _: () = assert!(ZERO_MAX <= 1 << CHUNK_SHIFT_MIN);
-/// The largest piece of a block status request in bytes, unless the chunks are smaller. Backups and exports ask for
-/// the status of whole volumes, and each piece costs a message.
+/// The largest piece of a block status request in bytes, unless the chunks are smaller. Backups and exports
+/// ask for the status of whole volumes, and each piece costs a message.
 const MAP_MAX: u64 = 1 << 28;
 
 /// Yields the pieces of a range in order, on demand.
@@ -135,8 +136,8 @@ impl Splitter {
         let next_boundary = |unit: u64| ((start / unit + 1) * unit).min(self.end);
 
         let (kind, stop) = match self.kind {
-            // A zero write is divided into a partial block, blocks up to an extent's boundary, whole extents, and the same
-            // in reverse.
+            // A zero write is divided into a partial block, blocks up to an extent's boundary, whole extents,
+            // and the same in reverse.
             PieceKind::Zero if !start.is_multiple_of(block) || self.end - start < block => {
                 (PieceKind::ZeroEdge, next_boundary(block))
             }

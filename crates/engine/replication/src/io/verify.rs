@@ -1,12 +1,12 @@
 //! Compares the replicas of a range, for `volume verify`.
 //!
 //! Every in-sync replica reads the range from its medium and returns one hash per extent. The operation holds
-//! an exclusive range lock, so no write can make the replicas differ during the comparison. Each replica also names
-//! the next extent that it stores, so that the caller can skip the extents that none of them has.
+//! an exclusive range lock, so no write can make the replicas differ during the comparison. Each replica also
+//! names the next extent that it stores, so that the caller can skip the extents that none of them has.
 //!
-//! An extent (64 KiB) of a replica is faulty if it has a *bad* block, which is corrupt, or if it differs from the best
-//! replica's. The *version* of an extent is that of its newest write. With `repair`, replicas that differ are dropped from
-//! the in-sync set, and a resync overwrites them. A bad block alone drops no replica.
+//! An extent (64 KiB) of a replica is faulty if it has a *bad* block, which is corrupt, or if it differs from
+//! the best replica's. The *version* of an extent is that of its newest write. With `repair`, replicas that
+//! differ are dropped from the in-sync set, and a resync overwrites them. A bad block alone drops no replica.
 
 use super::split::Piece;
 use crate::context::Context;
@@ -113,7 +113,8 @@ impl Verification {
         Verdict::Done(Compared { findings, empty_until: empty_until(cx.geometry, piece, &responses) })
     }
 
-    /// Adds the piece's faults to the findings. Returns the replicas that differ, each with its number of such extents.
+    /// Adds the piece's faults to the findings. Returns the replicas that differ, each with its number of
+    /// such extents.
     fn record_faults(
         &mut self,
         geometry: Geometry,
@@ -137,7 +138,8 @@ impl Verification {
     }
 }
 
-/// Returns the byte offset of the first extent after `piece` that any replica stores, or else of the chunk's end.
+/// Returns the byte offset of the first extent after `piece` that any replica stores, or else of the chunk's
+/// end.
 fn empty_until(geometry: Geometry, piece: Piece, responses: &[Hashes]) -> u64 {
     let chunk_start = geometry.offset(piece.chunk, 0);
     let chunk_end = geometry.size.min(chunk_start + geometry.chunk_bytes());
@@ -179,7 +181,8 @@ fn faults_in(responses: &[Hashes], extent: u32) -> Vec<(Slot, Option<u32>)> {
     faults
 }
 
-/// Has the replicas dropped that differ, beginning with the one that differs in most extents. Returns true if any is dropped.
+/// Has the replicas dropped that differ, beginning with the one that differs in most extents. Returns true if
+/// any is dropped.
 ///
 /// Each replica may be the faulty one in some extent, so the last sound one always stays.
 fn drop_differing(cx: &mut Context, Piece { chunk, .. }: Piece, losses: BTreeMap<Slot, u32>) -> bool {

@@ -1,17 +1,18 @@
 //! Replicates writes: sends each to all replicas of its chunk, and collects their acknowledgements
 //! (`docs/internals/consistency.md#writes`). Start with [`WriteWindow::send`] and [`WriteWindow::settle`].
 //!
-//! A write gets the next *sequence number* at the moment it is sent. Together with the session's *epoch*, that is its
-//! *version*. It goes at once to the chunk's `fanout` set: the *required* replicas, which include all in-sync ones, and the
-//! *target* of a resync. Overlapping writes never get here together, so the replicas may apply them in any order.
+//! A write gets the next *sequence number* at the moment it is sent. Together with the session's *epoch*,
+//! that is its *version*. It goes at once to the chunk's `fanout` set: the *required* replicas, which include
+//! all in-sync ones, and the *target* of a resync. Overlapping writes never get here together, so the
+//! replicas may apply them in any order.
 //!
-//! A write is *done* when all required replicas, on at least `min_in_sync` nodes, have acknowledged it. The guest then gets
-//! its completion. The write stays *live*, with its payload, until every replica it was sent to has acknowledged it, and is
-//! sent again under the same version after a reconnect.
+//! A write is *done* when all required replicas, on at least `min_in_sync` nodes, have acknowledged it. The
+//! guest then gets its completion. The write stays *live*, with its payload, until every replica it was sent
+//! to has acknowledged it, and is sent again under the same version after a reconnect.
 //!
-//! The *committed watermark* is the version up to which all writes are done. The drives store it, and the next session
-//! *reconciles* the writes above it by writing them again, also through this window. A replica is *in doubt* if its drive may
-//! have lost unflushed writes, and *deficient* if it is known to lack data.
+//! The *committed watermark* is the version up to which all writes are done. The drives store it, and the
+//! next session *reconciles* the writes above it by writing them again, also through this window. A replica
+//! is *in doubt* if its drive may have lost unflushed writes, and *deficient* if it is known to lack data.
 //!
 //! Invariants: sequence numbers have no gaps. Every write up to `committed` is done. Neither `committed` nor
 //! `last_done` exceeds `last_seq`.
@@ -112,8 +113,8 @@ impl Write {
             return;
         }
 
-        // The replicas share one record. But each has its own incarnation, which tells it from an earlier replica of the
-        // chunk on the same drive.
+        // The replicas share one record. But each has its own incarnation, which tells it from an earlier
+        // replica of the chunk on the same drive.
         let record = Record { incarnation: replica.location.incarnation, ..self.record.clone() };
         let payload = self.payload.clone().unwrap_or_else(Payload::empty);
         cx.send_configuration(self.chunk(), slot);
@@ -173,7 +174,8 @@ impl WriteWindow {
         WriteWindow { epoch, newest_written, ..WriteWindow::default() }
     }
 
-    /// Whether any session may have sent a write or a discard in a later generation, whatever its outcome was.
+    /// Whether any session may have sent a write or a discard in a later generation, whatever its outcome
+    /// was.
     pub fn may_have_changed_since(&self, sealed: Generation) -> bool {
         self.newest_written > sealed
     }
@@ -258,8 +260,8 @@ impl WriteWindow {
 
     /// Assigns the next version to a write and sends it to all replicas.
     ///
-    /// `op` is the operation that waits for the write, or `None` for reconciliation. `credited` has the replicas on which
-    /// space is reserved for it.
+    /// `op` is the operation that waits for the write, or `None` for reconciliation. `credited` has the
+    /// replicas on which space is reserved for it.
     pub fn send(&mut self, cx: &mut Context, op: Option<OpId>, new: NewWrite, credited: SlotSet) {
         assert!(op.is_some() || !cx.is_serving(), "a write without an operation would bypass `min_in_sync`");
 
@@ -303,8 +305,8 @@ impl WriteWindow {
             // Only the response to this transmission counts. The drive may have space by now.
             write.refused.remove(slot);
 
-            // A damaged payload would make the receiver close the connection, which other volumes share, after
-            // every retransmission.
+            // A damaged payload would make the receiver close the connection, which other volumes share,
+            // after every retransmission.
             let intact =
                 write.payload.as_ref().is_none_or(|payload| write.record.matches(cx.cluster, payload));
             assert!(intact, "a write's payload changed while it was in flight; test this machine's memory");
@@ -349,8 +351,8 @@ impl WriteWindow {
         let index = write.chunk();
         let chunk = &cx.members[write.chunk()];
 
-        // The current set decides, not the one at the time of sending. That is how a committed drop releases the
-        // writes that were waiting for the dropped replica.
+        // The current set decides, not the one at the time of sending. That is how a committed drop releases
+        // the writes that were waiting for the dropped replica.
         let all_required = write.live && !write.done && write.acked.is_superset(chunk.required);
         if all_required && write.op.is_some() && fails_writes(cx, index) {
             return Settled::TooFewReplicas(index);
@@ -363,8 +365,8 @@ impl WriteWindow {
         // A write is settled many times, but its operation must end only once.
         let op = if now_done { write.op } else { None };
 
-        // The guest does not wait for a resync target that is still copying. The write stays live until that target
-        // has it too, because the promotion must know which writes the target lacks.
+        // The guest does not wait for a resync target that is still copying. The write stays live until that
+        // target has it too, because the promotion must know which writes the target lacks.
         let bytes = write.bytes();
         let latency = cx.now.since(write.sent_at);
         let retired = write.live && write.done && write.acked.is_superset(write.sent);
@@ -392,8 +394,8 @@ impl WriteWindow {
 
     /// Advances `committed` and its watermark, and drops the writes that are no longer needed.
     pub fn advance(&mut self, cx: &mut Context) {
-        // Writes finish in any order. The watermark must stop at the first gap, because the next session takes the
-        // replicas to be identical below it.
+        // Writes finish in any order. The watermark must stop at the first gap, because the next session
+        // takes the replicas to be identical below it.
         while self.get_mut(self.committed + 1).is_some_and(|write| write.done) {
             self.committed += 1;
         }
@@ -406,8 +408,8 @@ impl WriteWindow {
     }
 
     fn raise_committed(&self, cx: &mut Context) {
-        // A watermark of this epoch covers all older epochs. During recovery, it would hide the extents that are
-        // not reconciled yet from the next session.
+        // A watermark of this epoch covers all older epochs. During recovery, it would hide the extents that
+        // are not reconciled yet from the next session.
         if cx.is_serving() {
             cx.raise_watermarks(Watermarks {
                 committed: self.version(self.committed),
@@ -423,8 +425,8 @@ impl WriteWindow {
             return None;
         }
 
-        // A write fails only once the remaining replicas all have it, so that they stay identical. Without its
-        // operation it is exempt from `min_in_sync`, and the next `settle` finishes it.
+        // A write fails only once the remaining replicas all have it, so that they stay identical. Without
+        // its operation it is exempt from `min_in_sync`, and the next `settle` finishes it.
         let required = cx.members[chunk].required;
         let mut failed = Vec::new();
         for (_, write) in self.live_mut(chunk) {
@@ -470,12 +472,14 @@ impl WriteWindow {
         }
 
         let sound = chunk.select(chunk.intersection, |replica| !replica.deficient);
-        // A replica in doubt could not justify dropping the full ones, which may have writes that it has lost.
+        // A replica in doubt could not justify dropping the full ones, which may have writes that it has
+        // lost.
         let can_justify_drop = chunk
             .replicas(sound - refused)
             .any(|replica| cx.attached.loss_accepted || !cx.peers.is_in_doubt(replica));
 
-        // A rewrite may carry acknowledged data, so it can neither fail nor leave too few copies of that data.
+        // A rewrite may carry acknowledged data, so it can neither fail nor leave too few copies of that
+        // data.
         let reconciling = cx.phase == Phase::Reconciling;
         if reconciling && !(cx.meets_minimum(index, sound - refused) && can_justify_drop) {
             back_off(cx, index, refused);
@@ -494,7 +498,8 @@ impl WriteWindow {
             return Refused::Waiting;
         }
 
-        // A replica has applied the write, which cannot be undone. The full ones must either leave or catch up.
+        // A replica has applied the write, which cannot be undone. The full ones must either leave or catch
+        // up.
         if reconciling || cx.meets_minimum(index, sound & write.acked) {
             for slot in refused.iter() {
                 cx.members.mark_out_of_space(index, slot);
@@ -515,8 +520,8 @@ impl WriteWindow {
         // The loop below sets the flag again if a write still waits.
         self.waits_for_space = false;
 
-        // This is decided in advance, because the first retry renews the drive's backoff and would hold back its
-        // other writes.
+        // This is decided in advance, because the first retry renews the drive's backoff and would hold back
+        // its other writes.
         let due: Vec<DriveIx> =
             cx.peers.drives().filter(|&drive| cx.peers[drive].retry_after <= cx.now).collect();
         for write in self.writes.iter_mut().filter(|write| write.waits_for_space()) {
@@ -551,8 +556,8 @@ impl WriteWindow {
     /// missed it.
     pub fn send_zeroes_to(&mut self, cx: &mut Context, chunk: ChunkIndex, target: Slot) {
         for (_, write) in self.live_mut(chunk) {
-            // Without an operation, the write has no lock, and could land on top of a newer one. The resync waits for such
-            // a write instead.
+            // Without an operation, the write has no lock, and could land on top of a newer one. The resync
+            // waits for such a write instead.
             if write.is_zero() && !write.done && write.op.is_some() {
                 write.sent.insert(target);
                 write.transmit(cx, target);
@@ -563,8 +568,8 @@ impl WriteWindow {
     /// Counts a target's finished copy as its acknowledgement of the writes before `first_seq` that it was
     /// not sent.
     pub fn acknowledge_copied(&mut self, chunk: ChunkIndex, target: Slot, first_seq: u64) {
-        // The source had acknowledged these writes before it was listed, so the copy contains them. The target is
-        // about to be required, and they would otherwise wait for it forever.
+        // The source had acknowledged these writes before it was listed, so the copy contains them. The
+        // target is about to be required, and they would otherwise wait for it forever.
         for (seq, write) in self.live_mut(chunk) {
             if seq < first_seq && !write.sent.contains(target) {
                 write.sent.insert(target);
@@ -620,8 +625,9 @@ fn back_off(cx: &mut Context, chunk: ChunkIndex, full: SlotSet) {
 
 /// Whether an in-sync replica is in doubt, and no sound one responds that would justify dropping it.
 ///
-/// The next session may then reconcile from this replica. A write would give it the newest version of an extent, although
-/// its drive may have lost flushed blocks there. The write waits until the replica is dropped or the session ends.
+/// The next session may then reconcile from this replica. A write would give it the newest version of an
+/// extent, although its drive may have lost flushed blocks there. The write waits until the replica is
+/// dropped or the session ends.
 fn must_not_be_written(cx: &Context, index: ChunkIndex, replica: &Replica) -> bool {
     if !cx.peers.is_in_doubt(replica) || !cx.is_serving() {
         return false;

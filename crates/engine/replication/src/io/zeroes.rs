@@ -1,11 +1,13 @@
 //! Decides which of a guest's zero writes need not be sent.
 //!
-//! A zero that may hide the data of a snapshot, or of a clone's parent, has to be stored, and so takes space. A drive cannot
-//! see a clone's parents, so it would store every zero of a clone, even in space that was never written.
+//! A zero that may hide the data of a snapshot, or of a clone's parent, has to be stored, and so takes space.
+//! A drive cannot see a clone's parents, so it would store every zero of a clone, even in space that was
+//! never written.
 //!
-//! The session therefore first queries the *block status*, which says which blocks hold data, while the range is locked
-//! against other writes. If the blocks already read as zeroes, nothing is sent. The operation then completes like a read:
-//! only while the replicas' leases prove that no newer session has written those blocks.
+//! The session therefore first queries the *block status*, which says which blocks hold data, while the range
+//! is locked against other writes. If the blocks already read as zeroes, nothing is sent. The operation then
+//! completes like a read: only while the replicas' leases prove that no newer session has written those
+//! blocks.
 //!
 //! See `docs/internals/consistency.md#zeroes`.
 
@@ -56,7 +58,8 @@ pub(crate) fn checks_status(cx: &Context, window: &WriteWindow, op: &Op) -> bool
     if cx.is_below_minimum(op.piece.chunk) {
         return false;
     }
-    // A write that has failed may still be in flight without a lock. It could land after the status was taken.
+    // A write that has failed may still be in flight without a lock. It could land after the status was
+    // taken.
     !window.live(op.piece.chunk).any(|(_, write)| write.record.range.overlaps(op.piece.range))
 }
 

@@ -1,31 +1,34 @@
-//! Flattens a clone: copies the data that it still reads from its parents, and then has metad detach it from them
-//! (`docs/internals/consistency.md#clones`). The parents' data can then be erased, so a block that is missed here is lost.
+//! Flattens a clone: copies the data that it still reads from its parents, and then has metad detach it from
+//! them (`docs/internals/consistency.md#clones`). The parents' data can then be erased, so a block that is
+//! missed here is lost.
 //!
-//! A clone stores only the blocks that were written to it. The others are *absent*, and are read from the snapshots of
-//! its *parents*, nearest first. A *view* is a readable state of the clone: its *head*, which the guest writes, or one
-//! of its own snapshots. A *consolidation* is a flatten of the nearest parents only, which links the clone to the next
-//! ancestor. metad assigns either job to the clone's session, which runs it while the guest continues.
+//! A clone stores only the blocks that were written to it. The others are *absent*, and are read from the
+//! snapshots of its *parents*, nearest first. A *view* is a readable state of the clone: its *head*, which
+//! the guest writes, or one of its own snapshots. A *consolidation* is a flatten of the nearest parents only,
+//! which links the clone to the next ancestor. metad assigns either job to the clone's session, which runs it
+//! while the guest continues.
 //!
 //! The job goes through the stages of [`Step`]:
 //!
-//! 1. It measures the space that it needs, and reserves that with metad. It renews the reservation while it fills, and
-//!    pauses when that is refused.
+//! 1. It measures the space that it needs, and reserves that with metad. It renews the reservation while it
+//!    fills, and pauses when that is refused.
 //! 2. It fills the head. Blocks for which no parent has data stay absent.
 //! 3. It flushes, and has every in-sync replica check that no view lacks a block.
 //! 4. It has the drives record the new link, and then asks metad to change it.
 //!
-//! Measuring, filling and checking are each a *pass* over the volume, section by section. A pass first asks the parents
-//! which blocks of the section are *needed*: those that would read differently under the new link if they stayed absent.
+//! Measuring, filling and checking are each a *pass* over the volume, section by section. A pass first asks
+//! the parents which blocks of the section are *needed*: those that would read differently under the new link
+//! if they stayed absent.
 //!
-//! A *fill* operation copies up to 1 MiB. It reads the parents first, without a lock, because their views never
-//! change. It then locks the range, checks which blocks are still absent, and writes only those, as ordinary
-//! writes. An unreachable parent therefore never blocks the guest. No progress needs to be stored: the
-//! remaining work is whatever is still absent.
+//! A *fill* operation copies up to 1 MiB. It reads the parents first, without a lock, because their views
+//! never change. It then locks the range, checks which blocks are still absent, and writes only those, as
+//! ordinary writes. An unreachable parent therefore never blocks the guest. No progress needs to be stored:
+//! the remaining work is whatever is still absent.
 //!
-//! Invariant: the link changes only after all required drives have flushed, and every in-sync replica of every
-//! chunk has then confirmed that no needed block is absent in the head or in a snapshot. A snapshot from before the
-//! fill would otherwise read zeroes once the parent is gone. A block never becomes absent again, so the check also
-//! holds for later snapshots, and for replicas that are resynced later.
+//! Invariant: the link changes only after all required drives have flushed, and every in-sync replica of
+//! every chunk has then confirmed that no needed block is absent in the head or in a snapshot. A snapshot
+//! from before the fill would otherwise read zeroes once the parent is gone. A block never becomes absent
+//! again, so the check also holds for later snapshots, and for replicas that are resynced later.
 
 use super::{JobInputs, REQUEST_RETRY, SCAN_POINTS, WIDE_SCAN_BLOCKS, WRITE_RETRY};
 use crate::clone::parents::{Inherited, Parents, Waiter};
@@ -273,8 +276,8 @@ impl Flatten {
         cx.dirty = true;
     }
 
-    /// Moves on to the next chunk if the current one is finished. Returns the current section, or `None` at the end of
-    /// the pass.
+    /// Moves on to the next chunk if the current one is finished. Returns the current section, or `None` at
+    /// the end of the pass.
     fn seek_section(&mut self, cx: &Context) -> Option<BlockRange> {
         // At block 0, this means that the whole chunk lies beyond the parent's end, and so do all later ones.
         if self.block >= inherited_blocks(cx, self.chunk) && self.block > 0 {
@@ -308,7 +311,8 @@ impl Flatten {
         while let Some(section) = self.seek_section(cx) {
             let chunk = self.chunk;
 
-            // Each section begins with a query to the parents. The result is immediate if no parent needs to be asked.
+            // Each section begins with a query to the parents. The result is immediate if no parent needs to
+            // be asked.
             let Some(needed) = self.needed(section) else {
                 if !cx.steps.take(cx.now, SCAN_POINTS) {
                     return;
@@ -467,7 +471,8 @@ impl Flatten {
         self.trouble = Some(JobBlocker::BadBlock { offset });
     }
 
-    /// Handles the end of a fill operation. After a failure, filling is repeated from the first chunk that had one.
+    /// Handles the end of a fill operation. After a failure, filling is repeated from the first chunk that
+    /// had one.
     pub(super) fn fill_ended(&mut self, JobOpEnded { chunk, error }: JobOpEnded) {
         self.fills -= 1;
         if error.is_some() {
@@ -484,7 +489,8 @@ impl Flatten {
     /// Asks all replicas of the current chunk whether any of the `needed` blocks is absent.
     fn check_absence(&mut self, cx: &mut Context, needed: &[BlockRange]) {
         let chunk = self.chunk;
-        // Any replica that a later session may read must have the blocks, including one that is being promoted.
+        // Any replica that a later session may read must have the blocks, including one that is being
+        // promoted.
         let slots = cx.members[chunk].in_sync | cx.members[chunk].required;
         if !cx.members[chunk].is_created() || !cx.can_query_all(chunk, slots) {
             // An unavailable replica will soon be dropped, and then need not respond.
@@ -530,7 +536,8 @@ impl Flatten {
         }
 
         self.end_round();
-        // Filling again can complete the head, but not a snapshot. So the search narrows down which view lacks the block.
+        // Filling again can complete the head, but not a snapshot. So the search narrows down which view
+        // lacks the block.
         match (self.step, self.any_absent) {
             (Step::CheckingAll, false) => self.next_section(),
             (Step::CheckingAll, true) => self.step = Step::CheckingHead,
@@ -590,8 +597,9 @@ impl Flatten {
 
     /// Asks metad to change the link, once no read can need the old parents.
     ///
-    /// A read that began before the last fill may find a block absent. If that response arrived after the link is gone,
-    /// the guest would get zeroes. Later reads find only those blocks absent that read the same under the new link.
+    /// A read that began before the last fill may find a block absent. If that response arrived after the
+    /// link is gone, the guest would get zeroes. Later reads find only those blocks absent that read the same
+    /// under the new link.
     fn request_detach(&mut self, cx: &mut Context, job: JobId, parents: Option<&Parents>) {
         if !has_reads_up_to(cx, self.filled_at) {
             self.old_reads_ended.get_or_insert(cx.now);

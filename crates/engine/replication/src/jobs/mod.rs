@@ -1,13 +1,14 @@
 //! The background job that metad has assigned to the session, if any.
 //!
-//! A [`flatten`] copies into a clone the data that it still reads from its parents. A *consolidation* does that for the
-//! nearest parents only. A [`shrink`] zeroes the end of a volume, so that its size can be reduced. [`Jobs`] starts,
-//! replaces and cancels them, and the session advances it whenever something has changed.
+//! A [`flatten`] copies into a clone the data that it still reads from its parents. A *consolidation* does
+//! that for the nearest parents only. A [`shrink`] zeroes the end of a volume, so that its size can be
+//! reduced. [`Jobs`] starts, replaces and cancels them, and the session advances it whenever something has
+//! changed.
 //!
-//! Each *order* from metad carries the index of metad's log at which it held. Orders older than the session's attach, or
-//! than the last order applied, are ignored. A cancelled shrink could otherwise reach a newer session, and zero data that
-//! a guest has written since. Acting on a job that metad has just ended is safe: any later guest has a newer session,
-//! and every in-sync replica refuses this one by then.
+//! Each *order* from metad carries the index of metad's log at which it held. Orders older than the session's
+//! attach, or than the last order applied, are ignored. A cancelled shrink could otherwise reach a newer
+//! session, and zero data that a guest has written since. Acting on a job that metad has just ended is safe:
+//! any later guest has a newer session, and every in-sync replica refuses this one by then.
 //!
 //! Invariant: a job's operations end before the next job begins.
 
@@ -98,7 +99,8 @@ impl Jobs {
         }
         self.as_of = at;
 
-        // A shrink zeroes data, so it never runs beside a guest. In a clone, its scan would not see the parents' data.
+        // A shrink zeroes data, so it never runs beside a guest. In a clone, its scan would not see the
+        // parents' data.
         let order = order.filter(|order| match order.work {
             JobWork::Flatten | JobWork::Consolidate { .. } => clone,
             JobWork::Shrink { .. } => !clone && cx.is_maintenance(),

@@ -3,10 +3,11 @@
 //!
 //! Growing the volume again must not expose the old data, which is why a smaller size alone is not enough.
 //!
-//! The job runs in a maintenance session, which has no guest. It queries the *block status* (data, zero, absent or
-//! bad) section by section, from the old end down to the new one. Without `discard`, the first data found ends the job
-//! with nothing changed. With `discard`, the data is zeroed and the section is scanned again. The zeroes are ordinary
-//! writes, so snapshots keep their data, and a replica that has missed them gets them by resync.
+//! The job runs in a maintenance session, which has no guest. It queries the *block status* (data, zero,
+//! absent or bad) section by section, from the old end down to the new one. Without `discard`, the first data
+//! found ends the job with nothing changed. With `discard`, the data is zeroed and the section is scanned
+//! again. The zeroes are ordinary writes, so snapshots keep their data, and a replica that has missed them
+//! gets them by resync.
 //!
 //! If the new end lies within a block, that block comes last. Block status cannot tell which part of it holds
 //! data, so the job starts a read-modify-write of the tail, and looks at the old contents before it writes.
@@ -113,7 +114,8 @@ impl Shrink {
 
         match self.step {
             Step::Scanning => self.advance_scan(cx, inputs),
-            // The size changes only after the flush, or a power loss could bring the data back beyond the end.
+            // The size changes only after the flush, or a power loss could bring the data back beyond the
+            // end.
             Step::Flushing(up_to) if inputs.flusher.all_flushed(cx, inputs.window, up_to) => {
                 self.step = Step::Reporting(None);
                 cx.dirty = true;
@@ -180,7 +182,8 @@ impl Shrink {
                 self.zero_from = self.section_start(cx);
                 self.trouble = None;
             }
-            // A wide section that has data is scanned again in ordinary ones, which bounds the writes in flight.
+            // A wide section that has data is scanned again in ordinary ones, which bounds the writes in
+            // flight.
             Some(_) if u64::from(range.count) * BLOCK as u64 > SECTION => {}
             // This piece reads the block first. `tail_read` then decides whether it is written.
             Some(_) if self.is_at_tail() => {
@@ -248,7 +251,8 @@ impl Shrink {
         true
     }
 
-    /// Handles the end of a zero write. The section is scanned again after the last one, whatever their results are.
+    /// Handles the end of a zero write. The section is scanned again after the last one, whatever their
+    /// results are.
     pub(super) fn zero_write_ended(&mut self, JobOpEnded { error, .. }: JobOpEnded) {
         self.writes -= 1;
         self.failed |= error.is_some();

@@ -1,13 +1,13 @@
 //! Ends a session cleanly: drain, flush, detach.
 //!
-//! A session closes when its node requests that, or when it has no guest (a *maintenance* session) and no work left. It
-//! *drains*, which means that it refuses new requests and waits for the others. It then flushes, and asks metad to
-//! *detach* it from the volume. [`Closer`] leads it through these phases.
+//! A session closes when its node requests that, or when it has no guest (a *maintenance* session) and no
+//! work left. It *drains*, which means that it refuses new requests and waits for the others. It then
+//! flushes, and asks metad to *detach* it from the volume. [`Closer`] leads it through these phases.
 //!
 //! Invariant: the session requests a *clean* detach only after every write is acknowledged and flushed on all
-//! required drives. The next session then skips reconciliation, the search for writes that only some replicas have. With
-//! an unflushed write, a power loss could make the replicas differ unnoticed. A close that takes too long becomes an
-//! unclean detach, which loses nothing that was acknowledged.
+//! required drives. The next session then skips reconciliation, the search for writes that only some replicas
+//! have. With an unflushed write, a power loss could make the replicas differ unnoticed. A close that takes
+//! too long becomes an unclean detach, which loses nothing that was acknowledged.
 
 use crate::context::{Context, Phase};
 use crate::io::flush::Flusher;
@@ -136,7 +136,8 @@ impl Closer {
             flusher.assume_flushed(cx, window.version(window.last_seq()));
         }
 
-        // The required drives cover both outcomes of an undecided membership change, so there is no need to wait for it.
+        // The required drives cover both outcomes of an undecided membership change, so there is no need to
+        // wait for it.
         if !flusher.all_flushed(cx, window, window.last_seq()) {
             return;
         }

@@ -1,17 +1,19 @@
 //! Creates the replicas of a new or growing volume, and tracks the volume's size
 //! (`docs/internals/consistency.md#resizing`).
 //!
-//! A replica exists once its drive has a *record* of it. A new volume gets its records in the first phase of its first
-//! session, and a growing one while the guest continues. A drive is *in doubt* after it has lost power.
+//! A replica exists once its drive has a *record* of it. A new volume gets its records in the first phase of
+//! its first session, and a growing one while the guest continues. A drive is *in doubt* after it has lost
+//! power.
 //!
-//! metad chooses a *placement* for the new chunks, which the session creates in *windows* of [`CREATION_WINDOW`]
-//! chunks. It has every drive create and flush its replica records of the window, and then reports which drives
-//! failed. metad either commits these chunks, or responds with another placement that avoids those drives. If there is
-//! no other, it commits the failed replicas as stale, and a resync creates them later.
+//! metad chooses a *placement* for the new chunks, which the session creates in *windows* of
+//! [`CREATION_WINDOW`] chunks. It has every drive create and flush its replica records of the window, and
+//! then reports which drives failed. metad either commits these chunks, or responds with another placement
+//! that avoids those drives. If there is no other, it commits the failed replicas as stale, and a resync
+//! creates them later.
 //!
-//! A drive has at most one request of the session, which is repeated only after its connection has ended. The session
-//! waits for as long as the drive reports that the request is queued. It does not wait for an unreachable drive that
-//! metad considers down.
+//! A drive has at most one request of the session, which is repeated only after its connection has ended. The
+//! session waits for as long as the drive reports that the request is queued. It does not wait for an
+//! unreachable drive that metad considers down.
 //!
 //! Invariant: the guest sees a larger size only after every new chunk is committed and every required drive
 //! has recorded that size. If metad's data were lost, the drives of the old chunks would otherwise restore
@@ -30,7 +32,8 @@ use proto::{ChunkIndex, CommitIndex, DriveId, Geometry, Span, Time, VolumeLabel}
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// How many connections may end before a drive has confirmed a window. A network path may lose all large frames.
+/// How many connections may end before a drive has confirmed a window. A network path may lose all large
+/// frames.
 const LOSSES_MAX: u8 = 3;
 /// The minimum interval between two size updates to a drive.
 const SIZE_RETRY: Span = Span::millis(200);
@@ -53,7 +56,8 @@ struct DriveRecords {
     in_flight: bool,
     /// The number of requests that were lost with their connection.
     losses: u8,
-    /// When the session tried to end the drive's doubt. The drive counts as failed if that does not succeed in time.
+    /// When the session tried to end the drive's doubt. The drive counts as failed if that does not succeed
+    /// in time.
     doubt_examined_at: Option<Time>,
     /// The drive has refused the records, or has stopped responding.
     given_up: bool,
@@ -127,8 +131,8 @@ impl Provisioner {
         }
     }
 
-    /// Called once the session knows the chunks of its attach. If only some of them exist, it opens with those, and
-    /// creates the rest as a growth while it serves.
+    /// Called once the session knows the chunks of its attach. If only some of them exist, it opens with
+    /// those, and creates the rest as a growth while it serves.
     pub fn open(&mut self, cx: &mut Context) {
         if cx.attached.placement.is_some() && self.created_end.0 > 0 {
             self.growing = Some(cx.geometry);
@@ -301,8 +305,8 @@ impl Provisioner {
         self.report_after = Time::ZERO;
     }
 
-    /// Handles metad's response to the report, once its configurations are adopted. `placement` is `None` if all
-    /// chunks are committed.
+    /// Handles metad's response to the report, once its configurations are adopted. `placement` is `None` if
+    /// all chunks are committed.
     pub fn decided(&mut self, cx: &mut Context, placement: Option<u32>) {
         let unchanged = cx.attached.placement == placement;
         cx.attached.placement = placement;
@@ -384,7 +388,8 @@ impl Provisioner {
             return;
         }
 
-        // The guest must not write beyond the size that the drives would restore. All of them are updated at once.
+        // The guest must not write beyond the size that the drives would restore. All of them are updated at
+        // once.
         let mut all_recorded = true;
         for drive in cx.peers.drives() {
             if cx.members.is_required(drive) && !Bug::GrowBeforeSizeRecorded.fires() {

@@ -1,9 +1,9 @@
 //! Seals a generation for a snapshot (`docs/internals/consistency.md#snapshots`).
 //!
-//! Every write carries the number of a *generation*, and a snapshot consists of all generations up to one. To *seal* that
-//! generation is to make sure that it has every completed write, and will get no further one. It is *drained* once none of
-//! its writes is in flight. metad requests a seal through the volume's *views*: its list of the current generation, the
-//! snapshots and the seal in progress.
+//! Every write carries the number of a *generation*, and a snapshot consists of all generations up to one. To
+//! *seal* that generation is to make sure that it has every completed write, and will get no further one. It
+//! is *drained* once none of its writes is in flight. metad requests a seal through the volume's *views*: its
+//! list of the current generation, the snapshots and the seal in progress.
 //!
 //! The session pauses writes, waits until everything sent is acknowledged and flushed, continues in the next
 //! generation, and reports the seal to metad. In a *group* snapshot of several volumes, each session stays
@@ -209,7 +209,8 @@ impl Seal {
         );
 
         cx.generation = cx.expected_generation();
-        // After an abort, writes of the old generation may still be in flight. `check_undrained` waits for them.
+        // After an abort, writes of the old generation may still be in flight. `check_undrained` waits for
+        // them.
         self.undrained_up_to = Some(window.last_seq());
         cx.dirty = true;
         cx.flush_dirty = true;
@@ -246,7 +247,8 @@ impl Seal {
             // Recovery has already drained and flushed the generation.
             if sealing.group { Step::AwaitingGroup(cx.now) } else { Step::Confirming }
         } else {
-            // The session has left the generation without draining it. `check_undrained` must finish that first.
+            // The session has left the generation without draining it. `check_undrained` must finish that
+            // first.
             return;
         };
 
@@ -317,12 +319,14 @@ impl Seal {
         self.request_after = cx.now;
 
         if self.group {
-            // If this volume resumed, a write that depends on its next one could enter another volume's snapshot.
+            // If this volume resumed, a write that depends on its next one could enter another volume's
+            // snapshot.
             self.step = Step::AwaitingGroup(cx.now);
             self.paused_seq = window.last_seq();
             cx.dirty = true;
         } else {
-            // The guest need not wait for the report: metad has known the next generation since it began the seal.
+            // The guest need not wait for the report: metad has known the next generation since it began the
+            // seal.
             cx.generation.0 += 1;
             self.resume(cx, Step::Confirming);
         }

@@ -1,16 +1,18 @@
 //! Counts of the chunks' replica sets, which answer questions about a whole volume without a scan.
 //!
 //! The session asks these questions on every event or tick, and a volume has up to a million chunks.
-//! [`Membership`](super::Membership) removes a chunk from the census before it changes the chunk, and adds it again
-//! afterwards.
+//! [`Membership`](super::Membership) removes a chunk from the census before it changes the chunk, and adds it
+//! again afterwards.
 //!
 //! # Terms
 //!
-//! - A replica is *in-sync* if it has every acknowledged write, and *stale* otherwise. A *leaving* replica is in-sync,
-//!   but will be removed. A chunk's *staying copies* are the nodes that have an in-sync replica which is not leaving.
-//! - A drive is *in doubt* if it may have lost unflushed writes, and *uncompared* if it may have lost flushed ones. Each
-//!   report of either state begins a numbered *episode*. A replica remembers the episode in which it was last resynced or
-//!   compared, so a new report affects all replicas of the drive without visiting them.
+//! - A replica is *in-sync* if it has every acknowledged write, and *stale* otherwise. A *leaving* replica is
+//!   in-sync, but will be removed. A chunk's *staying copies* are the nodes that have an in-sync replica
+//!   which is not leaving.
+//! - A drive is *in doubt* if it may have lost unflushed writes, and *uncompared* if it may have lost flushed
+//!   ones. Each report of either state begins a numbered *episode*. A replica remembers the episode in which
+//!   it was last resynced or compared, so a new report affects all replicas of the drive without visiting
+//!   them.
 
 use super::chunk::Chunk;
 use super::peers::Peers;
@@ -63,8 +65,8 @@ pub(crate) struct Census {
     with_stale: i32,
     /// The chunks with a leaving replica, by their staying copies.
     with_leaving: ByCopies,
-    /// The chunks, by the drive and `resynced_episode` of each in-sync replica. Chunks on the same drives share an
-    /// entry. No key is empty, and no count is zero.
+    /// The chunks, by the drive and `resynced_episode` of each in-sync replica. Chunks on the same drives
+    /// share an entry. No key is empty, and no count is zero.
     in_sync_sets: ItemMap<Vec<(DriveIx, u64)>, i32>,
 }
 

@@ -1,9 +1,10 @@
 //! The replicas of one chunk, and the sets of them that writes and reads depend on.
 //!
-//! A chunk is a piece of a volume, 256 MiB by default. Its *configuration* lists its replicas, each *in-sync* (it has
-//! every acknowledged write), *leaving* (in-sync, but to be removed) or *stale*. metad stores the configuration in Raft,
-//! and raises its number with each change. While a change that the session has proposed is undecided, either the old or
-//! the new configuration may be in force, which is why [`Chunk`] has several sets.
+//! A chunk is a piece of a volume, 256 MiB by default. Its *configuration* lists its replicas, each *in-sync*
+//! (it has every acknowledged write), *leaving* (in-sync, but to be removed) or *stale*. metad stores the
+//! configuration in Raft, and raises its number with each change. While a change that the session has
+//! proposed is undecided, either the old or the new configuration may be in force, which is why [`Chunk`] has
+//! several sets.
 //!
 //! A replica keeps its *slot*, a small index within its chunk, for as long as it is in the configuration.
 //!
@@ -36,8 +37,8 @@ pub(crate) struct Replica {
     pub deficient: bool,
     /// The only data missing are writes that the drive had no space for.
     pub(super) only_out_of_space: bool,
-    /// The replica lost writes that other replicas know to be flushed. It may be dropped even if those replicas are in
-    /// doubt.
+    /// The replica lost writes that other replicas know to be flushed. It may be dropped even if those
+    /// replicas are in doubt.
     pub lost_durable: bool,
     /// No resync attempt begins before this time.
     pub resync_after: Time,
@@ -145,8 +146,8 @@ impl Chunk {
         }
     }
 
-    /// The number of distinct nodes that hold these replicas. Copies are counted by node, because the drives of one node
-    /// fail and become unreachable together.
+    /// The number of distinct nodes that hold these replicas. Copies are counted by node, because the drives
+    /// of one node fail and become unreachable together.
     pub fn node_count(&self, slots: SlotSet) -> u32 {
         if !self.shares_node {
             return slots.len();

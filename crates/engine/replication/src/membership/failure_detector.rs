@@ -1,32 +1,37 @@
 //! Decides when a replica has failed and may be dropped from the in-sync set.
 //!
-//! On each tick, the session has the detector examine the replicas, and proposes the resulting drops to metad. A dropped
-//! replica is *stale*: writes no longer wait for it, and a resync later overwrites it where it differs. A wrong drop
-//! can therefore cost the only good copy, so a drop takes both a *cause* and *evidence*
-//! (`docs/internals/consistency.md#membership`).
+//! On each tick, the session has the detector examine the replicas, and proposes the resulting drops to
+//! metad. A dropped replica is *stale*: writes no longer wait for it, and a resync later overwrites it where
+//! it differs. A wrong drop can therefore cost the only good copy, so a drop takes both a *cause* and
+//! *evidence* (`docs/internals/consistency.md#membership`).
 //!
-//! The cause is the symptom ([`FailureDetector::cause`]). The drive is disconnected, slow or *overdue* (a response has
-//! timed out), or has reported a failure. Or it is *in doubt*, which means that it may have lost unflushed writes. Or
-//! the replica is *deficient*: it is known to lack data.
+//! The cause is the symptom ([`FailureDetector::cause`]). The drive is disconnected, slow or *overdue* (a
+//! response has timed out), or has reported a failure. Or it is *in doubt*, which means that it may have lost
+//! unflushed writes. Or the replica is *deficient*: it is known to lack data.
 //!
-//! The evidence shows that the fault is not the session's own ([`evidence`]). Without it, a session that is cut off
-//! together with replica A would drop B and C, and acknowledge writes alone. Evidence rests on *witness replicas*: other
-//! in-sync replicas of the chunk that respond and lack no data. Any of the following is enough:
+//! The evidence shows that the fault is not the session's own ([`evidence`]). Without it, a session that is
+//! cut off together with replica A would drop B and C, and acknowledge writes alone. Evidence rests on
+//! *witness replicas*: other in-sync replicas of the chunk that respond and lack no data. Any of the
+//! following is enough:
 //!
 //! - The witness replicas are a majority of the copies.
-//! - There is one, and the cause comes from the drive's own response, or metad considers the drive down as well.
-//! - There are `min_in_sync` of them, and the suspect's node is connected but does not serve the drive, as during a mount.
-//! - They are exactly half of the copies, the suspect has long been silent, and a further node breaks the tie.
+//! - There is one, and the cause comes from the drive's own response, or metad considers the drive down as
+//!   well.
+//! - There are `min_in_sync` of them, and the suspect's node is connected but does not serve the drive, as
+//!   during a mount.
+//! - They are exactly half of the copies, the suspect has long been silent, and a further node breaks the
+//!   tie.
 //!
-//! Replicas in doubt normally count only once they have been compared as [`survivors`](crate::recovery::survivors).
+//! Replicas in doubt normally count only once they have been compared as
+//! [`survivors`](crate::recovery::survivors).
 //!
 //! # Timeouts
 //!
 //! The detector owns the timeouts and latency statistics, and is the only part that marks a drive as overdue.
-//! Time during which the session's own process was suspended is never held against a drive. Neither is a
-//! busy network: slowness is judged by the service times that the replicas measure themselves, and timeouts are
-//! extended by the delay of the link. A node is *gone* if it has refused a connection or missed a ping. A session with
-//! work to do then skips the timeouts, but needs the same evidence.
+//! Time during which the session's own process was suspended is never held against a drive. Neither is a busy
+//! network: slowness is judged by the service times that the replicas measure themselves, and timeouts are
+//! extended by the delay of the link. A node is *gone* if it has refused a connection or missed a ping. A
+//! session with work to do then skips the timeouts, but needs the same evidence.
 
 use super::chunk::{Chunk, Replica};
 use super::{Change, METAD_BATCH};
@@ -45,12 +50,14 @@ use std::collections::{BTreeSet, VecDeque};
 
 /// How long a node may be disconnected during recovery, when connections are still being established.
 const RECOVERY_GRACE: Span = Span::secs(1);
-/// How long the recovery of a guest's session waits for a drive to be mounted, if the other replicas suffice. A quick
-/// mount thus needs no resync. The restart of blockd, this wait and the drop together must fit in half a second.
+/// How long the recovery of a guest's session waits for a drive to be mounted, if the other replicas suffice.
+/// A quick mount thus needs no resync. The restart of blockd, this wait and the drop together must fit in
+/// half a second.
 const MOUNT_GRACE: Span = Span::millis(150);
 /// The timeout for creating replicas, for verifying a range, for a survey, and for beginning a resync.
 const LONG_TIMEOUT: Span = Span::secs(10);
-/// The timeout for a fingerprint, for which a drive may have to read many checksums while it serves other requests.
+/// The timeout for a fingerprint, for which a drive may have to read many checksums while it serves other
+/// requests.
 const FINGERPRINT_TIMEOUT: Span = Span::secs(30);
 /// A drive is slow if its mean service time exceeds that of the fastest drive by this factor, and also
 /// exceeds `SLOW_LATENCY`.
@@ -111,7 +118,8 @@ pub(crate) enum Verdict {
     Withdraw,
 }
 
-/// A pass over the chunks that have a suspect replica. In a large volume, it takes several rounds of suspicion.
+/// A pass over the chunks that have a suspect replica. In a large volume, it takes several rounds of
+/// suspicion.
 #[derive(Clone, Debug, Default)]
 struct Sweep {
     /// Where the next round continues, or `None` if the pass is complete.
@@ -155,7 +163,8 @@ impl FailureDetector {
         delays.push_back((cx.now, delay));
     }
 
-    /// How long the drive has had a request that was sent at `sent_at`, assuming the link's longest recent delay.
+    /// How long the drive has had a request that was sent at `sent_at`, assuming the link's longest recent
+    /// delay.
     fn time_at_drive(&self, cx: &Context, drive: DriveIx, sent_at: Time) -> Span {
         let delays = self.link_delays[cx.peers[drive].node].iter();
         let recent = delays.filter(|&&(ended, _)| cx.now.since(ended) <= RESPONSE_TIMEOUT);
@@ -206,13 +215,14 @@ impl FailureDetector {
         }
     }
 
-    /// Whether the session has work to do, and the drive's node is gone. An idle session can afford to wait for the
-    /// node, which may save a resync.
+    /// Whether the session has work to do, and the drive's node is gone. An idle session can afford to wait
+    /// for the node, which may save a resync.
     fn is_gone_while_busy(&self, cx: &Context, drive: DriveIx) -> bool {
         cx.peers.node_of(drive).gone && cx.is_serving() && !self.is_idle
     }
 
-    /// Whether the drive's replicas are dropped before their grace period ends, provided that the others suffice.
+    /// Whether the drive's replicas are dropped before their grace period ends, provided that the others
+    /// suffice.
     fn skips_grace(&self, cx: &Context, drive: DriveIx) -> bool {
         mount_delays_guest(cx, drive)
             || (cx.peers.node_of(drive).connection.is_none() && self.is_gone_while_busy(cx, drive))
@@ -224,8 +234,8 @@ impl FailureDetector {
             cx.peers.drives().filter(|&drive| self.is_gone_while_busy(cx, drive) && can_spare(cx, drive)),
         );
 
-        // The first pass overwrites every drive's flag, so a drive that has caught up is no longer overdue. The passes
-        // over calls and writes then only set flags.
+        // The first pass overwrites every drive's flag, so a drive that has caught up is no longer overdue.
+        // The passes over calls and writes then only set flags.
         self.reset_overdue(cx, &gone);
         let mut timeouts = self.find_call_timeouts(cx, &gone);
         timeouts.attempts.extend(self.find_write_timeouts(cx, window, resync));
@@ -235,7 +245,8 @@ impl FailureDetector {
         timeouts
     }
 
-    /// Marks as overdue exactly those drives whose node is silent, is `gone`, or does not renew a lease that reads need.
+    /// Marks as overdue exactly those drives whose node is silent, is `gone`, or does not renew a lease that
+    /// reads need.
     fn reset_overdue(&mut self, cx: &mut Context, gone: &[DriveIx]) {
         for drive in cx.peers.drives() {
             let is_gone = gone.contains(&drive);
@@ -272,7 +283,8 @@ impl FailureDetector {
                 _ => RESPONSE_TIMEOUT,
             };
 
-            // The drive is not to blame for the time before it was connected, or while this process was suspended.
+            // The drive is not to blame for the time before it was connected, or while this process was
+            // suspended.
             let sent_at = call.since.max(cx.peers.node_of(call.drive).since).max(self.resumed_at);
             if self.time_at_drive(cx, call.drive, sent_at) <= limit {
                 continue;
@@ -283,7 +295,8 @@ impl FailureDetector {
                     timeouts.attempts.push(attempt);
                     continue;
                 }
-                // New records yield to guests, so their delay says nothing about the drive's existing replicas.
+                // New records yield to guests, so their delay says nothing about the drive's existing
+                // replicas.
                 Purpose::Create => {
                     timeouts.creations.push(call.drive);
                     continue;
@@ -313,8 +326,8 @@ impl FailureDetector {
                     continue;
                 }
 
-                // A late target only loses its attempt. Its timeout runs from `ready_at` at the earliest, because
-                // it may have been sent zero writes that are older.
+                // A late target only loses its attempt. Its timeout runs from `ready_at` at the earliest,
+                // because it may have been sent zero writes that are older.
                 if chunk.in_sync.contains(slot) {
                     cx.peers.set_overdue(drive, true);
                 } else if let Some(attempt) = resync.attempt(write.chunk())
@@ -412,7 +425,8 @@ impl FailureDetector {
         }
 
         if !drive.serving {
-            // The drive is probably being mounted. An idle session can afford to wait, which may save a resync.
+            // The drive is probably being mounted. An idle session can afford to wait, which may save a
+            // resync.
             let expired = if cx.is_recovering() || self.is_idle {
                 cx.now.since(drive.since.max(node.since)) >= RESPONSE_TIMEOUT
             } else {
@@ -441,7 +455,8 @@ impl FailureDetector {
             return Some(ChangeCause::Reported);
         }
 
-        // Recovery normally reconciles a replica in doubt. Once the session serves, only a resync can restore it.
+        // Recovery normally reconciles a replica in doubt. Once the session serves, only a resync can restore
+        // it.
         if cx.peers.is_in_doubt(replica) && (cx.is_serving() || recovery.needs_resync(cx, chunk, replica)) {
             return Some(ChangeCause::InDoubt);
         }
@@ -482,7 +497,8 @@ impl FailureDetector {
                 || self.skips_grace(cx, drive))
     }
 
-    /// Returns the next batch of the chunks that have a deficient replica, or a replica on one of the `suspects`.
+    /// Returns the next batch of the chunks that have a deficient replica, or a replica on one of the
+    /// `suspects`.
     pub fn continue_sweep(&mut self, cx: &Context, suspects: &[DriveIx]) -> BTreeSet<ChunkIndex> {
         let from = self.sweep.next.unwrap_or_default();
         let sets = suspects.iter().map(|&drive| cx.members.chunks_on(drive)).chain([cx.members.deficient()]);
@@ -582,16 +598,16 @@ impl FailureDetector {
             return Some(evidence);
         }
 
-        // After a power failure, all replicas that respond are in doubt. Their agreement then takes the place of a
-        // witness replica, or a host that stays off would keep the volume unavailable forever.
+        // After a power failure, all replicas that respond are in doubt. Their agreement then takes the place
+        // of a witness replica, or a host that stays off would keep the volume unavailable forever.
         if cx.peers.is_absent(suspect.drive) && recovery.survivors.agree(cx, index) {
             return Some(Evidence::SurvivorsAgree(suspect.location.drive));
         }
         None
     }
 
-    /// Adopts the findings of a complete sweep. Returns true once some chunk has had only replicas in doubt reachable
-    /// for `ALL_IN_DOUBT_TIMEOUT`.
+    /// Adopts the findings of a complete sweep. Returns true once some chunk has had only replicas in doubt
+    /// reachable for `ALL_IN_DOUBT_TIMEOUT`.
     pub fn end_sweep(&mut self, cx: &Context) -> bool {
         assert!(!self.is_sweeping(), "the chunks that the sweep has not reached would be skipped");
 
@@ -636,7 +652,8 @@ impl FailureDetector {
     }
 }
 
-/// Whether a healthy drive may need more than `RESPONSE_TIMEOUT` for the request, or the session does not wait for it.
+/// Whether a healthy drive may need more than `RESPONSE_TIMEOUT` for the request, or the session does not
+/// wait for it.
 fn may_take_long(purpose: Purpose) -> bool {
     matches!(
         purpose,
@@ -675,8 +692,9 @@ fn mount_delays_guest(cx: &Context, drive: DriveIx) -> bool {
         && unavailable_for(cx, drive) >= MOUNT_GRACE
 }
 
-/// Whether the chunk has `min_in_sync` replicas besides `slot` that respond and are certain to be complete. After all
-/// nodes have crashed together it has none, and the drive that mounts last may hold the only good copy.
+/// Whether the chunk has `min_in_sync` replicas besides `slot` that respond and are certain to be complete.
+/// After all nodes have crashed together it has none, and the drive that mounts last may hold the only good
+/// copy.
 fn others_suffice(cx: &Context, recovery: &Recovery, chunk: &Chunk, slot: Slot) -> bool {
     let complete = chunk.select(chunk.intersection - SlotSet::of(slot), |replica| {
         can_testify(cx, recovery, replica)
@@ -687,15 +705,16 @@ fn others_suffice(cx: &Context, recovery: &Recovery, chunk: &Chunk, slot: Slot) 
     chunk.node_count(complete) >= u32::from(cx.attached.settings.min_in_sync)
 }
 
-/// Whether each chunk on the drive has `min_in_sync` replicas elsewhere. If not, an early drop only prolongs the pause.
+/// Whether each chunk on the drive has `min_in_sync` replicas elsewhere. If not, an early drop only prolongs
+/// the pause.
 fn can_spare(cx: &Context, drive: DriveIx) -> bool {
     cx.members.census().has_copies_elsewhere(drive, cx.attached.settings.min_in_sync)
 }
 
 /// Whether the replica can be a witness replica, apart from any doubt.
 ///
-/// An overdue one cannot, because the session itself may be the one that is cut off. During recovery, only the fence
-/// report shows that the drive still has the replica.
+/// An overdue one cannot, because the session itself may be the one that is cut off. During recovery, only
+/// the fence report shows that the drive still has the replica.
 fn can_testify(cx: &Context, recovery: &Recovery, replica: &Replica) -> bool {
     cx.peers.is_responsive(replica.drive)
         && !replica.deficient
@@ -743,8 +762,9 @@ fn evidence(
         return Some(Evidence::Observed);
     }
 
-    // A replica in doubt normally does not count, because the suspect may hold the only copy of the writes that it
-    // lost. That does not matter if the loss has been accepted, or if the suspect has lost even flushed writes.
+    // A replica in doubt normally does not count, because the suspect may hold the only copy of the writes
+    // that it lost. That does not matter if the loss has been accepted, or if the suspect has lost even
+    // flushed writes.
     let accept_doubt = cx.is_recovering() && (cx.attached.loss_accepted || suspect.lost_durable);
     let witness_replicas = chunk.node_count(chunk.select(others, |replica| {
         can_testify(cx, recovery, replica)
@@ -786,7 +806,8 @@ fn evidence(
 /// Whether the session's half of the copies may continue without the other half. That takes a connection to a
 /// node without an in-sync replica, and that metad considers none of the `remaining` replicas down.
 ///
-/// Otherwise a node that is cut off would keep the only in-sync copy, and its guest could not restart elsewhere.
+/// Otherwise a node that is cut off would keep the only in-sync copy, and its guest could not restart
+/// elsewhere.
 fn wins_tie(cx: &Context, chunk: &Chunk, remaining: SlotSet) -> bool {
     let is_neutral = |node: &NodeIx| chunk.replicas(chunk.in_sync).all(|r| cx.peers[r.drive].node != *node);
     cx.peers.nodes().filter(is_neutral).any(|node| cx.peers[node].connection.is_some())

@@ -1,9 +1,10 @@
 //! Which replicas hold each chunk, and how that changes.
 //!
-//! Each chunk of a volume has a *configuration*, which metad stores in Raft under a number that rises with every change.
-//! It lists the replicas as *in-sync* (they have every acknowledged write), *leaving* (in-sync, but to be removed) or
-//! *stale*. The *required* replicas are those whose acknowledgement the session awaits for each write. A *deficient*
-//! replica is still in-sync in Raft, but the session knows that it lacks data, and is about to drop it.
+//! Each chunk of a volume has a *configuration*, which metad stores in Raft under a number that rises with
+//! every change. It lists the replicas as *in-sync* (they have every acknowledged write), *leaving* (in-sync,
+//! but to be removed) or *stale*. The *required* replicas are those whose acknowledgement the session awaits
+//! for each write. A *deficient* replica is still in-sync in Raft, but the session knows that it lacks data,
+//! and is about to drop it.
 //!
 //! [`Membership`] is the only writer of the replica sets, and so upholds the central invariant
 //! (`docs/internals/consistency.md#the-invariant`):
@@ -14,9 +15,9 @@
 //! *undecided*: metad may commit it at any moment, so the session obeys both the old and the new set. Writes
 //! need their union, and reads use their intersection. A chunk has at most one proposal at a time.
 //!
-//! Only a higher configuration number ends this state. An error, a timeout, or a response that shows the old number does
-//! not. Suppose the promotion of B times out, and the session goes back to writing without B. The proposal then reaches
-//! metad after all, and a later session reads from B, which lacks those writes.
+//! Only a higher configuration number ends this state. An error, a timeout, or a response that shows the old
+//! number does not. Suppose the promotion of B times out, and the session goes back to writing without B. The
+//! proposal then reaches metad after all, and a later session reads from B, which lacks those writes.
 //!
 //! [`peers`] tracks connections and drive states, and [`failure_detector`] decides when to drop a replica.
 
@@ -38,8 +39,8 @@ use proto::{ChunkIndex, Configuration, ConnectionNumber, DriveId, Member, Member
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Index;
 
-/// The most chunks in one request to metad, and so in one Raft command. It also bounds the chunks whose membership
-/// one event examines or changes.
+/// The most chunks in one request to metad, and so in one Raft command. It also bounds the chunks whose
+/// membership one event examines or changes.
 pub(crate) const METAD_BATCH: usize = 512;
 /// No further replica is dropped while this many changes are undecided.
 pub(crate) const MAX_UNDECIDED: usize = 4 * METAD_BATCH;
@@ -79,8 +80,9 @@ pub(crate) struct Membership {
     undecided: BTreeSet<ChunkIndex>,
     /// Chunks that may have a deficient in-sync replica.
     deficient: BTreeSet<ChunkIndex>,
-    /// Those of them in which such a replica may only have run out of space. The refused write stays in the window until
-    /// the replica is dropped or accepts a retry, so this set follows the writes and not the volume's size.
+    /// Those of them in which such a replica may only have run out of space. The refused write stays in the
+    /// window until the replica is dropped or accepts a retry, so this set follows the writes and not the
+    /// volume's size.
     out_of_space: BTreeSet<ChunkIndex>,
     /// Chunks whose configuration is to be requested from metad, and the earliest time for that.
     to_look_up: BTreeSet<ChunkIndex>,
@@ -112,8 +114,9 @@ impl Membership {
         (0..).map(ChunkIndex).zip(&self.chunks).inspect(|_| Unit::Chunk.count(1))
     }
 
-    /// The chunks whose invariants are checked at `now`: all chunks of a small volume, and a changing sample of a large
-    /// one. Checking them all after each event would make a debug build unusable with large volumes.
+    /// The chunks whose invariants are checked at `now`: all chunks of a small volume, and a changing sample
+    /// of a large one. Checking them all after each event would make a debug build unusable with large
+    /// volumes.
     pub fn sample(&self, now: Time) -> impl Iterator<Item = (ChunkIndex, &Chunk)> {
         const SAMPLE: u32 = 16;
         let end = self.end().0;
@@ -178,8 +181,8 @@ impl Membership {
             self.chunks.push(Chunk::default());
         }
 
-        // The per-drive counts and the census spare other events a scan of all chunks. The old members must be
-        // subtracted while their slots still name their drives.
+        // The per-drive counts and the census spare other events a scan of all chunks. The old members must
+        // be subtracted while their slots still name their drives.
         let chunk = &mut self.chunks[index.get()];
         for replica in chunk.members() {
             self.drives[replica.drive].chunks.remove(&index);
@@ -191,7 +194,8 @@ impl Membership {
         self.census.add(chunk);
         // The counts no longer include this chunk, so `recompute` must see every required replica as added.
         chunk.required = SlotSet::EMPTY;
-        // metad refuses a proposal that is based on an older number, so no copy of it can be committed any more.
+        // metad refuses a proposal that is based on an older number, so no copy of it can be committed any
+        // more.
         chunk.proposal = None;
         for replica in chunk.members() {
             self.drives[replica.drive].chunks.insert(index);
@@ -233,8 +237,8 @@ impl Membership {
             "a target would be required before it is ready for writes"
         );
 
-        // Raft may hold any of these sets by now. A write must reach every replica that may be in sync, and a read
-        // may use only one that certainly is.
+        // Raft may hold any of these sets by now. A write must reach every replica that may be in sync, and a
+        // read may use only one that certainly is.
         let chunk = &mut self.chunks[chunk.get()];
         let proposed = chunk.proposal.as_ref().map_or(&[][..], |proposal| &proposal.sets);
         let union = match proposed.last() {
@@ -423,8 +427,8 @@ impl Membership {
     }
 
     /// Clears the marks of replicas that only ran out of space, when recovery restarts. No write completed
-    /// without them, and the refused writes will be sent again. The other replicas may be in doubt by now, and could then
-    /// no longer justify the drop.
+    /// without them, and the refused writes will be sent again. The other replicas may be in doubt by now,
+    /// and could then no longer justify the drop.
     pub fn forgive_out_of_space(&mut self) {
         Unit::Chunk.count(self.out_of_space.len());
         self.out_of_space.retain(|index| {

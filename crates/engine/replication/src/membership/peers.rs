@@ -1,7 +1,7 @@
 //! The nodes and drives that the session knows, and the last known state of each.
 //!
-//! The session updates this state from handshakes, from the drives' responses and from metad's notifications. All
-//! decisions about reading from, waiting for or dropping a replica start from the predicates here:
+//! The session updates this state from handshakes, from the drives' responses and from metad's notifications.
+//! All decisions about reading from, waiting for or dropping a replica start from the predicates here:
 //!
 //! | a drive is | if |
 //! | --- | --- |
@@ -12,11 +12,12 @@
 //! | *in doubt* | it may have lost acknowledged writes that were not flushed, as after a power loss |
 //! | *uncompared* | it was mounted after a crash, and may have lost even flushed writes |
 //!
-//! The last two hold for each replica on the drive until that replica has been resynced or compared. Each report of such
-//! a state begins a numbered *episode*, so that a resync from before a second power loss does not count after it.
+//! The last two hold for each replica on the drive until that replica has been resynced or compared. Each
+//! report of such a state begins a numbered *episode*, so that a resync from before a second power loss does
+//! not count after it.
 //!
-//! Other parts read [`Node`] and [`Drive`] by indexing [`Peers`], which hands out no mutable references to them.
-//! Entries are never removed, so an index stays valid for the life of the session.
+//! Other parts read [`Node`] and [`Drive`] by indexing [`Peers`], which hands out no mutable references to
+//! them. Entries are never removed, so an index stays valid for the life of the session.
 
 use super::chunk::Replica;
 use crate::index::{DriveIx, NodeIx, Table};
@@ -68,8 +69,8 @@ pub(crate) struct Drive {
     pub uncompared: bool,
     /// Counts the reports of that mark. A comparison holds only for the episode in which it was made.
     pub uncompared_episode: u64,
-    /// The drive is not sent the durable watermark, the version up to which all replicas have flushed, because it may lack
-    /// older writes.
+    /// The drive is not sent the durable watermark, the version up to which all replicas have flushed,
+    /// because it may lack older writes.
     pub watermark_withheld: bool,
     /// A response from the drive has timed out.
     pub overdue: bool,

@@ -1,26 +1,29 @@
 //! Compares the replicas on a drive with their peers after an unclean mount, because the drive may have lost
 //! writes that it had reported as flushed (`docs/internals/consistency.md#lost-flushed-writes`).
 //!
-//! Such replicas are *uncompared*, and their drive stores a *mark* that says so. The session serves meanwhile. It
-//! compares one chunk after another in the background, and a chunk that a request waits for at once.
+//! Such replicas are *uncompared*, and their drive stores a *mark* that says so. The session serves
+//! meanwhile. It compares one chunk after another in the background, and a chunk that a request waits for at
+//! once.
 //!
-//! In a *round*, every sound replica of the chunk returns a [`Fingerprint`]: a hash of its contents in the volume and in
-//! all snapshots. A replica is *sound* if it is in-sync, and neither in doubt about unflushed writes nor known to lack
-//! data. Replicas that differ from the best one are *outdated*. They are dropped from the in-sync set, and an ordinary
-//! resync overwrites them. [`judge`] and [`best_hash`] make that choice.
+//! In a *round*, every sound replica of the chunk returns a [`Fingerprint`]: a hash of its contents in the
+//! volume and in all snapshots. A replica is *sound* if it is in-sync, and neither in doubt about unflushed
+//! writes nor known to lack data. Replicas that differ from the best one are *outdated*. They are dropped
+//! from the in-sync set, and an ordinary resync overwrites them. [`judge`] and [`best_hash`] make that
+//! choice.
 //!
 //! Invariants:
 //!
 //! - A round begins only when its replicas have acknowledged the same writes.
-//! - A round counts only if no write was sent during it. A drive may compute its fingerprint long after the request
-//!   has arrived, so some replicas would include the write and others would not.
+//! - A round counts only if no write was sent during it. A drive may compute its fingerprint long after the
+//!   request has arrived, so some replicas would include the write and others would not.
 //! - A write waits until its chunk has been compared and the outdated replicas have been dropped. Otherwise
 //!   it would give outdated blocks of its extent a new version.
-//! - A drive is sent no *durable watermark*, the version up to which all replicas have flushed, until its in-sync
-//!   replicas have been compared. After a second crash, it would otherwise claim the writes that it has lost.
+//! - A drive is sent no *durable watermark*, the version up to which all replicas have flushed, until its
+//!   in-sync replicas have been compared. After a second crash, it would otherwise claim the writes that it
+//!   has lost.
 //! - A drive's mark is cleared only when all its replicas are in-sync and compared.
-//! - A drive's chunks are queued in steps, but count as pending from the start. Another mount restarts the steps, and a
-//!   chunk that moves to the drive meanwhile is queued by its change of configuration.
+//! - A drive's chunks are queued in steps, but count as pending from the start. Another mount restarts the
+//!   steps, and a chunk that moves to the drive meanwhile is queued by its change of configuration.
 
 use super::survey::Surveyor;
 use crate::context::{Context, Phase};
@@ -244,7 +247,8 @@ impl Comparer {
             self.examine(cx, window, chunk);
         }
 
-        // A close does not wait for the rest. The drives keep their marks, and the next session compares them.
+        // A close does not wait for the rest. The drives keep their marks, and the next session compares
+        // them.
         if cx.phase != Phase::Serving {
             return;
         }
@@ -259,7 +263,8 @@ impl Comparer {
     /// Examines the pending chunks in turn, until a round has begun.
     fn scan_in_background(&mut self, cx: &mut Context, window: &WriteWindow, surveyor: &Surveyor) {
         for _ in 0..SCAN_LIMIT.min(self.pending.len()) {
-            // Hashing delays the drives' guests, so background rounds run one at a time and within the budget.
+            // Hashing delays the drives' guests, so background rounds run one at a time and within the
+            // budget.
             if !self.rounds.is_empty() || self.hashed >= EXTENTS_PER_TICK {
                 break;
             }
@@ -329,8 +334,8 @@ pub(super) fn fingerprint_request(cx: &Context, unflushed: Vec<Range<u32>>) -> R
 fn judge(cx: &mut Context, chunk: ChunkIndex, fingerprints: &BTreeMap<Slot, Fingerprint>) -> bool {
     assert!(fingerprints.len() >= 2, "a replica would count as compared with itself");
 
-    // A compared replica is known to be complete. Uncompared ones cannot outvote it, because several drives may
-    // have lost the same write.
+    // A compared replica is known to be complete. Uncompared ones cannot outvote it, because several drives
+    // may have lost the same write.
     let is_compared = |slot: Slot| !cx.peers.is_uncompared(&cx.members[chunk][slot]);
     let any_compared = fingerprints.keys().any(|&slot| is_compared(slot));
     let candidates = fingerprints.iter().filter(|&(&slot, _)| is_compared(slot) || !any_compared);
@@ -353,13 +358,14 @@ fn judge(cx: &mut Context, chunk: ChunkIndex, fingerprints: &BTreeMap<Slot, Fing
 
 /// Chooses the contents that win.
 ///
-/// A drive that loses flushed writes normally loses its newest ones. Suppose A has flushed up to version 90, while B and
-/// C agree with each other but know of nothing after version 70. Both have lost the same writes, so A wins although it
-/// is outnumbered. The majority decides only if the versions do not, as when a drive has lost a page of its table.
+/// A drive that loses flushed writes normally loses its newest ones. Suppose A has flushed up to version 90,
+/// while B and C agree with each other but know of nothing after version 70. Both have lost the same writes,
+/// so A wins although it is outnumbered. The majority decides only if the versions do not, as when a drive
+/// has lost a page of its table.
 ///
-/// The target of a resync receives watermarks before it has the data. It therefore claims no version until its drive has
-/// recorded the promotion. A second crash can erase that distinction, so a tie goes to the replica that was placed
-/// first, which has the lower *incarnation*.
+/// The target of a resync receives watermarks before it has the data. It therefore claims no version until
+/// its drive has recorded the promotion. A second crash can erase that distinction, so a tie goes to the
+/// replica that was placed first, which has the lower *incarnation*.
 fn best_hash(candidates: &[(Incarnation, Fingerprint)]) -> Option<u64> {
     let fingerprints = || candidates.iter().map(|(_, fingerprint)| fingerprint);
     let flushed = fingerprints().map(|candidate| candidate.flushed).max()?;

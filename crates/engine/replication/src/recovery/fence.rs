@@ -1,13 +1,14 @@
 //! Session recovery: fencing the replicas, and ending their doubt once they have been reconciled
 //! (`docs/internals/consistency.md#session-recovery`).
 //!
-//! Every session begins here. A *fence* makes a drive refuse all older *epochs*, which are the numbers of the sessions.
-//! The drive responds with a *report*: the *watermarks* up to which it knows writes to be acknowledged and flushed
-//! everywhere, and the runs of extents written above them. [`reconcile`](super::reconcile) works from these reports.
+//! Every session begins here. A *fence* makes a drive refuse all older *epochs*, which are the numbers of the
+//! sessions. The drive responds with a *report*: the *watermarks* up to which it knows writes to be
+//! acknowledged and flushed everywhere, and the runs of extents written above them.
+//! [`reconcile`](super::reconcile) works from these reports.
 //!
-//! A drive is *in doubt* if it may have lost acknowledged writes that were not flushed, as after a power loss. It stores
-//! that flag until [`Recovery::end_doubt`] clears it. The *required* replicas are those that a write must reach, which
-//! includes all that metad lists as in-sync.
+//! A drive is *in doubt* if it may have lost acknowledged writes that were not flushed, as after a power
+//! loss. It stores that flag until [`Recovery::end_doubt`] clears it. The *required* replicas are those that
+//! a write must reach, which includes all that metad lists as in-sync.
 //!
 //! Invariant: the session serves nothing until every in-sync replica has either responded to the current
 //! fence or been committed as stale under the new epoch. If a drive restarts or falls into doubt before then,
@@ -76,11 +77,13 @@ pub(crate) struct Recovery {
     pub survivors: Survivors,
     /// According to the current reports, no replica of an earlier chunk is outvoted.
     outvoted_from: ChunkIndex,
-    /// For each drive, the chunks in which a bad block keeps reconciliation from making its replica equal to the others.
+    /// For each drive, the chunks in which a bad block keeps reconciliation from making its replica equal to
+    /// the others.
     unverifiable: Table<DriveIx, BTreeSet<ChunkIndex>>,
     /// The guests had the volume open under the previous session.
     guests_continue: bool,
-    /// Present if the previous session has left no unflushed write, and nothing has called that into question.
+    /// Present if the previous session has left no unflushed write, and nothing has called that into
+    /// question.
     pub proof: Option<FlushProof>,
     /// The guests continue only because of the proof.
     pub has_spared_guests: bool,
@@ -120,7 +123,8 @@ impl Recovery {
         let needed = cx.members.is_required(drive) && self.report(drive).is_none();
         let possible = cx.peers.is_reachable(drive) && cx.now >= cx.peers[drive].retry_after;
         if needed && possible && !cx.rpc.is_pending(drive, |purpose| matches!(purpose, Purpose::Fence)) {
-            // A lost connection may have left the first part of a report here. The drive sends all of it again.
+            // A lost connection may have left the first part of a report here. The drive sends all of it
+            // again.
             self.drives[drive].runs.clear();
             self.drives[drive].listed.clear();
             self.drives[drive].unpromoted.clear();
@@ -148,7 +152,8 @@ impl Recovery {
             return false;
         }
 
-        // A drive that lacks the proof's watermark has ignored a flush, so the running guest could read old data.
+        // A drive that lacks the proof's watermark has ignored a flush, so the running guest could read old
+        // data.
         if let Some(proof) = &self.proof
             && !proof.holds_for(&report)
         {
@@ -183,14 +188,16 @@ impl Recovery {
         cx.peers.back_off(drive, cx.now + REFUSED_RETRY);
     }
 
-    /// Schedules [`find_missing_replicas`](Self::find_missing_replicas) for a drive that has the replicas `present`.
+    /// Schedules [`find_missing_replicas`](Self::find_missing_replicas) for a drive that has the replicas
+    /// `present`.
     fn check_replicas(&mut self, drive: DriveIx, present: BTreeSet<(ChunkIndex, Incarnation)>) {
         self.drives[drive].present = present;
         self.drives[drive].check_from = Some(ChunkIndex(0));
     }
 
-    /// Marks the in-sync replicas that their drives have not reported as lost. Their creation was flushed, so the drive
-    /// has lost durable data, and waiting for it would not help the other replicas out of their doubt.
+    /// Marks the in-sync replicas that their drives have not reported as lost. Their creation was flushed, so
+    /// the drive has lost durable data, and waiting for it would not help the other replicas out of their
+    /// doubt.
     ///
     /// Returns false if this needs another step.
     pub fn find_missing_replicas(&mut self, cx: &mut Context) -> bool {
@@ -231,7 +238,8 @@ impl Recovery {
             "a replica that its drive has lost would take part in reconciliation"
         );
 
-        // A majority is not enough: a skipped replica may hold a write that the others lack, and be read later.
+        // A majority is not enough: a skipped replica may hold a write that the others lack, and be read
+        // later.
         for drive in cx.peers.drives() {
             self.send_fence(cx, drive);
         }
@@ -245,8 +253,8 @@ impl Recovery {
             return false;
         }
 
-        // Reconciliation reads and writes all required replicas, so metad must first commit the drop of those that
-        // are missing data.
+        // Reconciliation reads and writes all required replicas, so metad must first commit the drop of those
+        // that are missing data.
         let mut deficient = cx.members.deficient().iter().map(|&chunk| &cx.members[chunk]);
         if deficient.any(|chunk| chunk.replicas(chunk.required).any(|replica| replica.deficient)) {
             return false;
@@ -259,8 +267,8 @@ impl Recovery {
         self.scan_for_outvoted(cx)
     }
 
-    /// Returns true once no chunk has an [outvoted](Self::is_outvoted) replica. The scan stops at a chunk that has one,
-    /// until the failure detector has dropped it.
+    /// Returns true once no chunk has an [outvoted](Self::is_outvoted) replica. The scan stops at a chunk
+    /// that has one, until the failure detector has dropped it.
     fn scan_for_outvoted(&mut self, cx: &mut Context) -> bool {
         // All reports are in, so a chunk can only lose sound replicas, and need not be examined twice.
         while let Some(chunk) = cx.members.get(self.outvoted_from) {
@@ -292,7 +300,8 @@ impl Recovery {
 
     /// Has the failure detector drop a replica that cannot be reconciled.
     ///
-    /// The mark ends with the current reports. If the others lose power before the drop, the replica is needed again.
+    /// The mark ends with the current reports. If the others lose power before the drop, the replica is
+    /// needed again.
     pub fn mark_unverifiable(&mut self, chunk: ChunkIndex, drive: DriveIx) {
         self.unverifiable[drive].insert(chunk);
     }
@@ -319,8 +328,8 @@ impl Recovery {
             return false;
         }
 
-        // Reconciliation works from all reports together, so one outdated report invalidates it. Late responses must not
-        // advance the next reconciliation.
+        // Reconciliation works from all reports together, so one outdated report invalidates it. Late
+        // responses must not advance the next reconciliation.
         self.restarts += 1;
         self.discard_reports();
         use Purpose::{Compare, ConfirmReport, EndDoubt, Fence, Flush, Reconcile};
@@ -358,8 +367,8 @@ impl Recovery {
 
     /// Clears the in-doubt flags of the reconciled drives.
     ///
-    /// If all in-sync replicas of some chunk are in doubt, acknowledged writes may be lost, unless all were flushed.
-    /// metad must record that first, because no trace of it remains once the flags are cleared.
+    /// If all in-sync replicas of some chunk are in doubt, acknowledged writes may be lost, unless all were
+    /// flushed. metad must record that first, because no trace of it remains once the flags are cleared.
     pub fn end_doubt(&mut self, cx: &mut Context) -> DoubtOutcome {
         assert!(cx.phase == Phase::EndingDoubt, "doubt would be cleared on replicas that may still differ");
 
@@ -375,8 +384,8 @@ impl Recovery {
         let may_have_lost = needs_proof && !is_proven && !Bug::LossUnrecorded.fires();
         self.has_spared_guests |= needs_proof && is_proven;
 
-        // A running guest believes that its writes exist, and its next flush would confirm that. A new guest merely
-        // sees a disk after a power loss.
+        // A running guest believes that its writes exist, and its next flush would confirm that. A new guest
+        // merely sees a disk after a power loss.
         if may_have_lost && self.guests_continue {
             return DoubtOutcome::GuestLostWrites;
         }
@@ -385,7 +394,8 @@ impl Recovery {
             return DoubtOutcome::Waiting;
         }
 
-        // Either every chunk was reconciled with a replica that has all acknowledged writes, or metad knows of the loss.
+        // Either every chunk was reconciled with a replica that has all acknowledged writes, or metad knows
+        // of the loss.
         for drive in in_doubt {
             let pending = cx.rpc.is_pending(drive, |purpose| matches!(purpose, Purpose::EndDoubt));
             if cx.peers.is_reachable(drive) && !pending {
@@ -395,7 +405,8 @@ impl Recovery {
         DoubtOutcome::Waiting
     }
 
-    /// Asks metad to record that acknowledged writes may be lost, unless such a request is outstanding or has just ended.
+    /// Asks metad to record that acknowledged writes may be lost, unless such a request is outstanding or has
+    /// just ended.
     fn report_loss(&self, cx: &mut Context) {
         let reporting = cx.rpc.metad_calls().any(|purpose| matches!(purpose, MetaPurpose::DataLoss));
         if !reporting && cx.now >= self.report_loss_after {
@@ -404,10 +415,11 @@ impl Recovery {
         }
     }
 
-    /// Waits for a response from each drive that has an old report and holds the only in-sync replica of a chunk.
+    /// Waits for a response from each drive that has an old report and holds the only in-sync replica of a
+    /// chunk.
     ///
-    /// The drive may have lost power while recovery was waiting for the other replicas. A guest that started now would
-    /// be fenced as soon as the drive returned.
+    /// The drive may have lost power while recovery was waiting for the other replicas. A guest that started
+    /// now would be fenced as soon as the drive returned.
     fn confirm_reports(&self, cx: &mut Context) -> DoubtOutcome {
         let mut outcome = DoubtOutcome::Ended;
         for drive in cx.peers.drives() {
@@ -426,8 +438,8 @@ impl Recovery {
         outcome
     }
 
-    /// Handles any response to the request of [`confirm_reports`](Self::confirm_reports). A new process would have
-    /// restarted recovery with its handshake.
+    /// Handles any response to the request of [`confirm_reports`](Self::confirm_reports). A new process would
+    /// have restarted recovery with its handshake.
     pub fn report_confirmed(&mut self, cx: &mut Context, drive: DriveIx) {
         self.drives[drive].confirm_at = None;
         cx.dirty = true;

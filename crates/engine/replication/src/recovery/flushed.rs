@@ -1,9 +1,11 @@
-//! The proof that replicas in doubt have lost nothing (`docs/internals/consistency.md#guests-that-have-lost-nothing`).
+//! The proof that replicas in doubt have lost nothing
+//! (`docs/internals/consistency.md#guests-that-have-lost-nothing`).
 //!
-//! After a power loss, replicas are *in doubt*: their drives may have lost writes that were acknowledged but not flushed.
-//! If that is true of all replicas of a chunk, a running guest normally gets errors. It may continue, however, if it had
-//! no unflushed write. A session that ends in that state gives its node a [`FlushProof`], which the node keeps in memory
-//! and passes to the next session. That session's recovery checks the proof against each drive's fence report.
+//! After a power loss, replicas are *in doubt*: their drives may have lost writes that were acknowledged but
+//! not flushed. If that is true of all replicas of a chunk, a running guest normally gets errors. It may
+//! continue, however, if it had no unflushed write. A session that ends in that state gives its node a
+//! [`FlushProof`], which the node keeps in memory and passes to the next session. That session's recovery
+//! checks the proof against each drive's fence report.
 //!
 //! The proof is a *durable watermark*: a version up to which all in-sync replicas have flushed every write.
 
@@ -19,7 +21,8 @@ use proto::{BranchId, Epoch, Version};
 pub struct FlushProof {
     branch: BranchId,
     epoch: Epoch,
-    /// No drive was sent a durable watermark this high before it had flushed all its writes and resynced data.
+    /// No drive was sent a durable watermark this high before it had flushed all its writes and resynced
+    /// data.
     watermark: Version,
 }
 
@@ -42,7 +45,8 @@ impl FlushProof {
             return None;
         }
 
-        // A resync target receives the watermark before its data, so only a higher one says anything about it.
+        // A resync target receives the watermark before its data, so only a higher one says anything about
+        // it.
         let last_done = window.version(window.last_done());
         let promoted_at = resync.promoted_at();
         let watermark = if last_done > promoted_at { last_done } else { promoted_at.next() };
@@ -65,7 +69,8 @@ impl FlushProof {
 
     /// Whether the drive that sent this report has kept its data, even if it confirms flushes falsely.
     ///
-    /// The versions of the reported extents would not show that, because writes reach the journal in any order.
+    /// The versions of the reported extents would not show that, because writes reach the journal in any
+    /// order.
     pub(crate) fn holds_for(&self, report: &FenceReport) -> bool {
         !report.in_doubt || report.watermarks.durable >= self.watermark
     }

@@ -1,7 +1,8 @@
 //! Everything that makes replicas identical again.
 //!
-//! Replicas can differ because a session ended with writes in flight, a drive lost power, a node was away, or a block
-//! went bad. A replica is *in doubt* if it may have lost unflushed writes, and *stale* if it has left the in-sync set.
+//! Replicas can differ because a session ended with writes in flight, a drive lost power, a node was away, or
+//! a block went bad. A replica is *in doubt* if it may have lost unflushed writes, and *stale* if it has left
+//! the in-sync set.
 //!
 //! - [`fence`] and [`reconcile`] run once, before a new session serves. They lock out the previous session
 //!   and resolve the writes that it left unfinished.

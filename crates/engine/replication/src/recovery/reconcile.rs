@@ -1,48 +1,51 @@
 //! Reconciliation: makes the in-sync replicas identical where the previous session may have left them
-//! different (`docs/internals/consistency.md#session-recovery`). This module picks the data that survives a crash or
-//! a power failure, and overwrites the other versions.
+//! different (`docs/internals/consistency.md#session-recovery`). This module picks the data that survives a
+//! crash or a power failure, and overwrites the other versions.
 //!
-//! A new session runs it once, after every in-sync drive has responded to the [fence](super::fence) with a report of
-//! its recent writes, and before the guest is served.
+//! A new session runs it once, after every in-sync drive has responded to the [fence](super::fence) with a
+//! report of its recent writes, and before the guest is served.
 //!
 //! # Terms
 //!
 //! - An *extent* is 64 KiB of a chunk, and a *version* numbers the writes of a volume in order.
-//! - All replicas have acknowledged the writes up to the *committed watermark*, and have flushed those up to the
-//!   *durable watermark*. Each drive stores the last watermarks that it received.
-//! - A replica is *in doubt* if its drive may have lost unflushed writes, as in a power loss. Otherwise it is *sound*.
+//! - All replicas have acknowledged the writes up to the *committed watermark*, and have flushed those up to
+//!   the *durable watermark*. Each drive stores the last watermarks that it received.
+//! - A replica is *in doubt* if its drive may have lost unflushed writes, as in a power loss. Otherwise it is
+//!   *sound*.
 //! - A replica is *uncompared* from an unclean mount until it has been compared with its peers.
 //! - A *generation* holds the writes between two snapshots. It is *sealed* once it can no longer change.
 //!
 //! # Choosing the data
 //!
-//! The replicas can differ in the extents that one of them reports above the committed watermark, or above the durable
-//! one if any replica is in doubt. We read each such extent from one replica after another, and write it to all of them
-//! under a new version. Every block comes from the first replica that has it. Sound replicas are read first, and among
-//! equals the one with the highest version.
+//! The replicas can differ in the extents that one of them reports above the committed watermark, or above
+//! the durable one if any replica is in doubt. We read each such extent from one replica after another, and
+//! write it to all of them under a new version. Every block comes from the first replica that has it. Sound
+//! replicas are read first, and among equals the one with the highest version.
 //!
-//! A drive that ignores flushes can come back with old data. Suppose replica A has flushed up to version 90, and the
-//! uncompared replica B has an older watermark and only version 70 in some extent. B may have lost the later writes, so
-//! we do not copy that extent from B. We use B only for blocks that are corrupt on the others.
+//! A drive that ignores flushes can come back with old data. Suppose replica A has flushed up to version 90,
+//! and the uncompared replica B has an older watermark and only version 70 in some extent. B may have lost
+//! the later writes, so we do not copy that extent from B. We use B only for blocks that are corrupt on the
+//! others.
 //!
-//! We treat an *unpromoted* replica in the same way: one that lost power before it had recorded the end of its resync.
-//! If only that replica has a write, we roll the write back.
+//! We treat an *unpromoted* replica in the same way: one that lost power before it had recorded the end of
+//! its resync. If only that replica has a write, we roll the write back.
 //!
 //! # Unreadable blocks
 //!
-//! Suppose a block is bad on A, which kept power, and readable on B, which is in doubt. B may have lost the last write
-//! to that block, which the guest saw acknowledged, so we do not copy from B. B is dropped and resynced instead.
+//! Suppose a block is bad on A, which kept power, and readable on B, which is in doubt. B may have lost the
+//! last write to that block, which the guest saw acknowledged, so we do not copy from B. B is dropped and
+//! resynced instead.
 //!
-//! If two replicas have different versions of a block and neither can be read, they would differ once the read error
-//! has passed, so one of them is dropped too. A drop needs a sound replica that stays. Without one, we wait for the
-//! block for [`UNREADABLE_WAIT`], and then leave it to the [comparison](super::compare).
+//! If two replicas have different versions of a block and neither can be read, they would differ once the
+//! read error has passed, so one of them is dropped too. A drop needs a sound replica that stays. Without
+//! one, we wait for the block for [`UNREADABLE_WAIT`], and then leave it to the [comparison](super::compare).
 //!
 //! # Generations
 //!
-//! An extent is rewritten in its own generation, or the replicas would differ in a snapshot. Generations are finished
-//! from the oldest to the newest, because a read of one shows the older ones through its gaps. Sealed generations are
-//! already identical. A generation whose seal was aborted cannot be read by itself, so its extents are rewritten in the
-//! next generation, as seen from there.
+//! An extent is rewritten in its own generation, or the replicas would differ in a snapshot. Generations are
+//! finished from the oldest to the newest, because a read of one shows the older ones through its gaps.
+//! Sealed generations are already identical. A generation whose seal was aborted cannot be read by itself, so
+//! its extents are rewritten in the next generation, as seen from there.
 
 use super::fence::Recovery;
 use crate::context::{Context, Phase, TICK};
@@ -66,7 +69,8 @@ const EXAMINED_PER_STEP: usize = 2048;
 const MAX_READING: usize = 32;
 /// A replica is given up once this many of its responses for one extent were malformed or damaged in transit.
 const MAX_INVALID: u8 = 3;
-/// How long replicas that are all in doubt may fail to read a block in which they differ. The guest waits meanwhile.
+/// How long replicas that are all in doubt may fail to read a block in which they differ. The guest waits
+/// meanwhile.
 const UNREADABLE_WAIT: Span = Span::secs(60);
 const BLOCKS: usize = BLOCKS_PER_EXTENT as usize;
 
@@ -89,7 +93,8 @@ struct Block {
     bad_on_sound: bool,
     /// The first replica that has the bad block, with the generation and version of its extent.
     first_bad: Option<(Slot, (Generation, Version))>,
-    /// The replica to drop if nothing can be written over the bad block, because it may differ from the others.
+    /// The replica to drop if nothing can be written over the bad block, because it may differ from the
+    /// others.
     diverged: Option<Slot>,
     /// The number of replicas that do not have the block in this generation.
     absent: u8,
@@ -124,7 +129,8 @@ struct Found {
 }
 
 impl Block {
-    /// Adds one replica's copy. Replicas are read from the best to the worst, so the first content that is found stays.
+    /// Adds one replica's copy. Replicas are read from the best to the worst, so the first content that is
+    /// found stays.
     fn record(&mut self, source: Source, found: Found) {
         if !found.in_this_generation {
             self.absent += 1;
@@ -144,7 +150,8 @@ impl Block {
             return;
         }
 
-        // The replica has no write to the block in this generation. Its content can undo the write of another replica.
+        // The replica has no write to the block in this generation. Its content can undo the write of another
+        // replica.
         if !found.in_this_generation {
             if source.proves_absence && self.older.is_none() {
                 self.older = found.content;
@@ -178,8 +185,9 @@ impl Block {
             return self.older;
         }
 
-        // A flushed discard leaves no trace on the replicas that have it. The rewrite gives the whole extent a new
-        // version, so the next session would take the discarded data of an outdated replica for a recent write.
+        // A flushed discard leaves no trace on the replicas that have it. The rewrite gives the whole extent
+        // a new version, so the next session would take the discarded data of an outdated replica for a
+        // recent write.
         let outdated_are_outnumbered = self.outdated > 0 && self.outdated <= self.absent;
         if outdated_are_outnumbered && matches!(self.older, Some(Content::Zero)) {
             return self.older;
@@ -197,8 +205,8 @@ impl Block {
         if self.content.is_some() || self.older.is_some() { None } else { self.diverged }
     }
 
-    /// Whether only an unpromoted replica has the block, and no write can undo that. In a clone, for example, no write
-    /// makes a block read from the parent again.
+    /// Whether only an unpromoted replica has the block, and no write can undo that. In a clone, for example,
+    /// no write makes a block read from the parent again.
     fn cannot_be_undone(&self) -> bool {
         self.on_unpromoted && self.content.is_none() && self.older.is_none()
     }
@@ -239,7 +247,8 @@ pub(crate) struct Reconciler {
     versions: BTreeMap<(ExtentKey, Slot), Version>,
     /// The durable watermark that each drive reported. The drive has all writes up to it.
     durable: Table<DriveIx, Version>,
-    /// For each drive in doubt, the chunks whose replicas it has no promotion for. Its watermark does not cover them.
+    /// For each drive in doubt, the chunks whose replicas it has no promotion for. Its watermark does not
+    /// cover them.
     unpromoted: Table<DriveIx, BTreeSet<ChunkIndex>>,
     /// No extent is started before this time, because a replica was unreachable or refused a read.
     paused_until: Time,
@@ -267,8 +276,8 @@ impl Reconciler {
             "the writes on a drive without a report would never be reconciled"
         );
 
-        // A committed watermark is a statement about all replicas, so the highest one holds. But a drive in doubt
-        // may have lost writes that it had acknowledged, and then only the flushed ones are certain.
+        // A committed watermark is a statement about all replicas, so the highest one holds. But a drive in
+        // doubt may have lost writes that it had acknowledged, and then only the flushed ones are certain.
         let reported =
             || drives.iter().filter_map(|&drive| recovery.report(drive)).map(|report| report.watermarks);
         let committed = reported().map(|watermarks| watermarks.committed).max().unwrap_or(Version::ZERO);
@@ -309,11 +318,12 @@ impl Reconciler {
         self.unexamined.push((drive, recovery.take_runs(drive)));
     }
 
-    /// Records the versions in the reports, and queues the extents with recent writes. Returns false if this needs
-    /// another step.
+    /// Records the versions in the reports, and queues the extents with recent writes. Returns false if this
+    /// needs another step.
     ///
-    /// The replicas can change between two steps without harm. An outdated report restarts the whole recovery, and no
-    /// replica becomes required during it. A dropped replica is never read, and the others report their own differences.
+    /// The replicas can change between two steps without harm. An outdated report restarts the whole
+    /// recovery, and no replica becomes required during it. A dropped replica is never read, and the others
+    /// report their own differences.
     fn examine_reports(&mut self, cx: &mut Context) -> bool {
         while let Some((drive, runs)) = self.unexamined.last_mut() {
             let drive = *drive;
@@ -359,7 +369,8 @@ impl Reconciler {
         true
     }
 
-    /// Records the version of the run's first extent, and queues that extent if the replicas may differ in it.
+    /// Records the version of the run's first extent, and queues that extent if the replicas may differ in
+    /// it.
     fn examine_first_extent(&mut self, cx: &Context, drive: DriveIx, run: ReportedRun) {
         // A drive also reports its stale and leftover replicas, which must not become sources.
         let Some(chunk) = cx.members.get(run.chunk) else { return };
@@ -395,8 +406,8 @@ impl Reconciler {
         self.versions.get(&(key, slot)).copied().unwrap_or(Version::ZERO)
     }
 
-    /// The required replicas of the chunk that may have lost the data of their resync. If that is true of all, none
-    /// is worse than another, and the set is empty.
+    /// The required replicas of the chunk that may have lost the data of their resync. If that is true of
+    /// all, none is worse than another, and the set is empty.
     fn unpromoted(&self, cx: &Context, chunk: ChunkIndex) -> SlotSet {
         let members = &cx.members[chunk];
         let found =
@@ -404,7 +415,8 @@ impl Reconciler {
         if found == members.required { SlotSet::EMPTY } else { found }
     }
 
-    /// The highest durable watermark that covers one of the chunk's replicas. All of those report the extents above it.
+    /// The highest durable watermark that covers one of the chunk's replicas. All of those report the extents
+    /// above it.
     fn highest_durable(&self, cx: &Context, chunk: ChunkIndex) -> Version {
         let members = &cx.members[chunk];
         let covered = members.replicas(members.required - self.unpromoted(cx, chunk));
@@ -427,7 +439,8 @@ impl Reconciler {
             return true;
         }
 
-        // A watermark or a write that is as new as the flushed ones of the others shows that the drive has kept up.
+        // A watermark or a write that is as new as the flushed ones of the others shows that the drive has
+        // kept up.
         let replica = &cx.members[key.chunk][slot];
         let durable = self.highest_durable(cx, key.chunk);
         cx.peers.is_uncompared(replica)
@@ -451,8 +464,8 @@ impl Reconciler {
         if cx.now < self.paused_until {
             return false;
         }
-        // Nothing is read before all reports are examined. The rest could name the best replica of an extent, or an
-        // older generation.
+        // Nothing is read before all reports are examined. The rest could name the best replica of an extent,
+        // or an older generation.
         if !self.examine_reports(cx) || !self.queue_disputed(cx) {
             return false;
         }
@@ -467,8 +480,8 @@ impl Reconciler {
         let next =
             self.queued.range(first..).take_while(|key| key.generation == self.current).take(MAX_READING);
         for key in next.copied().collect::<Vec<_>>() {
-            // Rewrites keep their payloads, so reading must not run ahead of a slow replica. One extent can take as
-            // many writes as it has blocks.
+            // Rewrites keep their payloads, so reading must not run ahead of a slow replica. One extent can
+            // take as many writes as it has blocks.
             if self.reading.len() >= MAX_READING || window.len() >= MAX_READING * BLOCKS {
                 break;
             }
@@ -487,7 +500,8 @@ impl Reconciler {
     fn read_next(&mut self, cx: &mut Context, window: &mut WriteWindow, key: ExtentKey, reading: Reading) {
         assert!(key.generation == self.current, "generations would be rewritten out of order");
 
-        // The best replica may lack blocks that another one has, because each may have missed different writes.
+        // The best replica may lack blocks that another one has, because each may have missed different
+        // writes.
         let has_gaps = reading.blocks.iter().any(|block| block.content.is_none());
         let source = match self.best_untried(cx, key, reading.tried) {
             Some(source) if has_gaps => source,
@@ -523,9 +537,11 @@ impl Reconciler {
 
         candidates().max_by_key(|replica| {
             let current = !self.may_be_outdated(cx, key, replica.slot);
-            // A sound replica has every acknowledged write. One in doubt may have a higher version and still lack some.
+            // A sound replica has every acknowledged write. One in doubt may have a higher version and still
+            // lack some.
             let sound = !cx.peers[replica.drive].in_doubt;
-            // An interrupted rewrite leaves equal versions. Only the watermark then shows which drive is behind.
+            // An interrupted rewrite leaves equal versions. Only the watermark then shows which drive is
+            // behind.
             let compared = !cx.peers.is_uncompared(replica);
             (current, sound, version(replica.slot), compared, self.durable[replica.drive])
         })
@@ -555,8 +571,8 @@ impl Reconciler {
 
     /// Reads the extent from the same replica again, or gives that replica up.
     ///
-    /// The next replica is no substitute, because it may lack an acknowledged write. This one must first leave the
-    /// in-sync set, which is allowed only if a replica with all such writes stays.
+    /// The next replica is no substitute, because it may lack an acknowledged write. This one must first
+    /// leave the in-sync set, which is allowed only if a replica with all such writes stays.
     fn received_invalid(&mut self, cx: &mut Context, window: &mut WriteWindow, key: ExtentKey, slot: Slot) {
         let Some(mut reading) = self.reading.remove(&key) else { return };
         reading.invalid += 1;
@@ -583,8 +599,8 @@ impl Reconciler {
         slot: Slot,
         data: &ReadData,
     ) {
-        // The rewrite computes new checksums, which would make damaged data look intact everywhere. Even local data
-        // is therefore verified.
+        // The rewrite computes new checksums, which would make damaged data look intact everywhere. Even
+        // local data is therefore verified.
         let skip_checksums = false;
         if !data.is_valid(cx.cluster, key.range(), skip_checksums) {
             self.received_invalid(cx, window, key, slot);
@@ -601,8 +617,9 @@ impl Reconciler {
         let proves_absence = !in_doubt(slot) || chunk.required.iter().all(in_doubt);
         let is_sound = !in_doubt(slot);
 
-        // This replica's version of the block could undo the write, and leaving the block alone could leave the
-        // replicas different. The extent is read again until the drop is committed or the block is readable.
+        // This replica's version of the block could undo the write, and leaving the block alone could leave
+        // the replicas different. The extent is read again until the drop is committed or the block is
+        // readable.
         if !is_sound && reading.blocks.iter().any(Block::hides_acknowledged_write) {
             recovery.mark_unverifiable(key.chunk, chunk[slot].drive);
             cx.dirty = true;
@@ -652,8 +669,8 @@ impl Reconciler {
         }
     }
 
-    /// Deals with a block in which the replicas may differ, and for which none of them has supplied any content. Left
-    /// alone, it would read differently from them as soon as it is readable again.
+    /// Deals with a block in which the replicas may differ, and for which none of them has supplied any
+    /// content. Left alone, it would read differently from them as soon as it is readable again.
     fn resolve_divergence(
         &mut self,
         cx: &mut Context,

@@ -1,14 +1,17 @@
 //! Repairs corrupt blocks (`docs/internals/consistency.md#corruption-and-repair`).
 //!
-//! A replica reports its *bad* blocks, which fail their checksums or cannot be read, and repeats the report until they
-//! are repaired. [`Repairs`] queues them. For each, the session reads the block from another in-sync replica, and
-//! [`Repair::send`] writes it to the affected one. A repair that fails is simply dropped.
+//! A replica reports its *bad* blocks, which fail their checksums or cannot be read, and repeats the report
+//! until they are repaired. [`Repairs`] queues them. For each, the session reads the block from another
+//! in-sync replica, and [`Repair::send`] writes it to the affected one. A repair that fails is simply
+//! dropped.
 //!
-//! Repairs do not block guest writes, so the good copy can arrive after the guest has overwritten the block. The replica
-//! therefore accepts a repair only if the block is still the one that failed, and the data has its checksum.
+//! Repairs do not block guest writes, so the good copy can arrive after the guest has overwritten the block.
+//! The replica therefore accepts a repair only if the block is still the one that failed, and the data has
+//! its checksum.
 //!
-//! A bad block may belong to a snapshot. The report names the *generation* (the interval between two snapshots) that
-//! stores the block, and a *view* (the volume or a snapshot) through which other replicas can read it.
+//! A bad block may belong to a snapshot. The report names the *generation* (the interval between two
+//! snapshots) that stores the block, and a *view* (the volume or a snapshot) through which other replicas can
+//! read it.
 
 use crate::context::{Context, Phase};
 use crate::event::Notice;

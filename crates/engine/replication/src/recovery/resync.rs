@@ -1,23 +1,26 @@
 //! Brings a stale or new replica into the in-sync set while the guest keeps writing
 //! (`docs/internals/consistency.md#resync`).
 //!
-//! A *stale* replica may lack acknowledged writes. This is the session's side of an *attempt* to resync one. The *target*
-//! replica does the comparing and copying itself: it gets a listing of the extents of an in-sync *source*, and overwrites
-//! its own where they differ. The session sends the target all writes from a certain point on, and leads the attempt
-//! through the stages of [`Step`]. The last is the *promotion*, in which metad records the target as in-sync.
+//! A *stale* replica may lack acknowledged writes. This is the session's side of an *attempt* to resync one.
+//! The *target* replica does the comparing and copying itself: it gets a listing of the extents of an in-sync
+//! *source*, and overwrites its own where they differ. The session sends the target all writes from a certain
+//! point on, and leads the attempt through the stages of [`Step`]. The last is the *promotion*, in which
+//! metad records the target as in-sync.
 //!
-//! A replica is *required* if no write completes without its acknowledgement. A *leaving* replica is in-sync, but is
-//! removed once its replacement is. A drive is *in doubt* if it may have lost unflushed writes, and *uncompared* if it
-//! may have lost flushed ones. A *lease* is a node's promise not to accept a newer session for a few seconds.
+//! A replica is *required* if no write completes without its acknowledgement. A *leaving* replica is in-sync,
+//! but is removed once its replacement is. A drive is *in doubt* if it may have lost unflushed writes, and
+//! *uncompared* if it may have lost flushed ones. A *lease* is a node's promise not to accept a newer session
+//! for a few seconds.
 //!
 //! Invariants:
 //!
-//! - A chunk has at most one attempt. It is aborted if the chunk's configuration changes, if a snapshot is taken before
-//!   the copy is complete, or if either side restarts or falls into doubt. The target decides where the next attempt
-//!   continues.
+//! - A chunk has at most one attempt. It is aborted if the chunk's configuration changes, if a snapshot is
+//!   taken before the copy is complete, or if either side restarts or falls into doubt. The target decides
+//!   where the next attempt continues.
 //! - Every write reaches the target, either directly or through the source's listing.
-//! - The target is required, leased and flushed before the session proposes it as in-sync. Otherwise Raft could list a
-//!   replica that lacks acknowledged writes. After the proposal, only metad's decision ends the attempt.
+//! - The target is required, leased and flushed before the session proposes it as in-sync. Otherwise Raft
+//!   could list a replica that lacks acknowledged writes. After the proposal, only metad's decision ends the
+//!   attempt.
 //!
 //! Methods that change [`Resync::target_sets`] return that fact, and the session then recomputes the chunk's
 //! sets.
@@ -41,7 +44,8 @@ use proto::{
 };
 use std::collections::BTreeMap;
 
-/// The most attempts that compare or copy at once. Their targets pace the copying, so guest requests do not lower this.
+/// The most attempts that compare or copy at once. Their targets pace the copying, so guest requests do not
+/// lower this.
 const MAX_COPYING: usize = 8;
 /// Finished attempts wait this long for others, so that one Raft command promotes them all.
 const GATHER_FOR: Span = Span::millis(250);
@@ -58,11 +62,11 @@ const RETRY_FULL: Span = Span::secs(5);
 /// attempt copies the block as bad. Otherwise one lost block would keep the whole chunk from getting another
 /// copy.
 const MAX_BAD_BLOCK_FAILURES: u8 = 5;
-/// A chunk that is only being moved has all its copies, so it also waits this long for a read error to pass. Guests
-/// cannot read a block that was copied as bad until it has been repaired from the old replica.
+/// A chunk that is only being moved has all its copies, so it also waits this long for a read error to pass.
+/// Guests cannot read a block that was copied as bad until it has been repaired from the old replica.
 const MOVE_READ_ERROR_WAIT: Span = Span::secs(20);
-/// An attempt fails if its target sends nothing for this long. Its first report follows the digests and a manifest,
-/// for each of which a drive may have to read many checksums.
+/// An attempt fails if its target sends nothing for this long. Its first report follows the digests and a
+/// manifest, for each of which a drive may have to read many checksums.
 const TARGET_TIMEOUT: Span = Span::secs(60);
 
 /// The stages of an attempt, in order.
@@ -90,7 +94,8 @@ pub(crate) struct Attempt {
     pub step: Step,
     pub target: Slot,
     pub source: Slot,
-    /// A survey has found both replicas empty. The attempt began at [`Step::Copied`], and its target does not know of it.
+    /// A survey has found both replicas empty. The attempt began at [`Step::Copied`], and its target does not
+    /// know of it.
     is_empty: bool,
     /// When the target began to receive writes.
     pub ready_at: Time,
@@ -100,7 +105,8 @@ pub(crate) struct Attempt {
     configuration: ConfigNumber,
     /// The target's episode of doubt when the attempt began. Each power loss begins another.
     doubt_episode: u64,
-    /// The target's episode of being uncompared, which the promotion ends. `None` if the source is uncompared too.
+    /// The target's episode of being uncompared, which the promotion ends. `None` if the source is uncompared
+    /// too.
     uncompared_episode: Option<u64>,
     /// The first write that is sent to the target directly.
     first_seq: u64,
@@ -138,12 +144,14 @@ impl Attempt {
 
     /// Whether the other replicas have flushed far enough for the promotion.
     ///
-    /// Suppose they have applied a discard but not flushed it. The target holds no trace of the discarded range. If a power
-    /// loss brought the old data back on the others, nothing would show which side is right.
+    /// Suppose they have applied a discard but not flushed it. The target holds no trace of the discarded
+    /// range. If a power loss brought the old data back on the others, nothing would show which side is
+    /// right.
     ///
-    /// Once one of them has flushed, two kinds of drive are not waited for, because they may in turn wait for this
-    /// promotion. One is an unresponsive drive, which only the target may be able to outvote. The other is a full drive
-    /// that a write waits for. A full drive may stay in the set, so the replica that has flushed must be one that stays too.
+    /// Once one of them has flushed, two kinds of drive are not waited for, because they may in turn wait for
+    /// this promotion. One is an unresponsive drive, which only the target may be able to outvote. The other
+    /// is a full drive that a write waits for. A full drive may stay in the set, so the replica that has
+    /// flushed must be one that stays too.
     fn others_have_flushed(&self, cx: &Context, window: &WriteWindow, flusher: &Flusher) -> bool {
         let flushed = |drive| flusher.has_flushed(window, drive, self.flush_up_to);
         let staying_flushed =
@@ -175,8 +183,8 @@ impl Attempt {
     fn flush_if_caught_up(&mut self, cx: &mut Context, window: &WriteWindow) {
         debug_assert!(self.step == Step::Copied, "the flush would not cover the copied data");
 
-        // Unfinished writes now wait for the target by themselves. Only those that completed before it was required can
-        // be missing there.
+        // Unfinished writes now wait for the target by themselves. Only those that completed before it was
+        // required can be missing there.
         if window.live(self.id.chunk).all(|(_, write)| !write.done || write.acked.contains(self.target)) {
             self.step = Step::Flushing;
             self.flush_up_to = window.last_seq();
@@ -363,13 +371,15 @@ impl Resync {
             }
 
             Step::Flushing => {
-                // A chunk below its minimum does not wait for other attempts, because a guest may be waiting for it.
+                // A chunk below its minimum does not wait for other attempts, because a guest may be waiting
+                // for it.
                 if !self.is_promoting && !cx.is_below_minimum(chunk) {
                     return None;
                 }
 
-                // metad may commit the proposal at any moment, so the target must already be as good as an in-sync
-                // replica. That includes the volume's size, which a restore of lost metadata takes from the drives.
+                // metad may commit the proposal at any moment, so the target must already be as good as an
+                // in-sync replica. That includes the volume's size, which a restore of lost metadata takes
+                // from the drives.
                 if !attempt.is_target_safe(cx, drive, window, flusher, leases) {
                     return None;
                 }
@@ -388,7 +398,8 @@ impl Resync {
         }
     }
 
-    /// Begins a scan. Returns the degraded chunks to examine with their numbers of in-sync copies, the fewest first.
+    /// Begins a scan. Returns the degraded chunks to examine with their numbers of in-sync copies, the fewest
+    /// first.
     pub fn begin_scan(&mut self, cx: &Context) -> Vec<(u32, ChunkIndex)> {
         self.attempt_limit = GATHER_MAX.min(self.attempts.len() + MAX_COPYING.saturating_sub(self.copying()));
         let has_room = self.attempts.len() < self.attempt_limit && cx.members.undecided().len() < METAD_BATCH;
@@ -400,7 +411,8 @@ impl Resync {
         // A chunk that is only being moved has all its copies, and so comes after those that have lost one.
         let mut to_examine = Vec::new();
         for (&copies, chunks) in cx.members.degraded_by_copies() {
-            // Each group is scanned round-robin, so that chunks without a usable target cannot hide the others.
+            // Each group is scanned round-robin, so that chunks without a usable target cannot hide the
+            // others.
             let from = self.scan_from.get(&copies).copied().unwrap_or_default();
             let chunks = chunks.range(from..).chain(chunks.range(..from));
             to_examine.extend(chunks.take(SCAN_LIMIT).map(|&chunk| (copies, chunk)));
@@ -408,8 +420,8 @@ impl Resync {
         to_examine
     }
 
-    /// Moves the scan past one of its chunks. Returns false if the scan must stop before that chunk, because no further
-    /// attempt may begin.
+    /// Moves the scan past one of its chunks. Returns false if the scan must stop before that chunk, because
+    /// no further attempt may begin.
     pub fn scan_to(&mut self, copies: u32, chunk: ChunkIndex) -> bool {
         let has_room = self.attempts.len() < self.attempt_limit;
         if has_room {
@@ -418,8 +430,8 @@ impl Resync {
         has_room
     }
 
-    /// Notes that the number of copies may have changed. No replica is removed until those that stay have renewed their
-    /// leases, because a node that has just lost power still looks connected.
+    /// Notes that the number of copies may have changed. No replica is removed until those that stay have
+    /// renewed their leases, because a node that has just lost power still looks connected.
     pub fn settings_changed(&mut self, now: Time) {
         self.old_leases_end = now + LEASE_HOLDER_VALIDITY;
     }
@@ -521,7 +533,8 @@ impl Resync {
             location: target.location,
             source_process,
             configuration: cx.members[chunk].number,
-            // The promotion resolves only this episode. A later power loss may cost the target the copied data.
+            // The promotion resolves only this episode. A later power loss may cost the target the copied
+            // data.
             doubt_episode: cx.peers[target.drive].doubt_episode,
             uncompared_episode,
             first_seq: 0,
@@ -573,8 +586,8 @@ impl Resync {
         cx.call_replica(chunk, attempt.target, Purpose::BeginResync(id), request);
     }
 
-    /// Whether the chunk's next attempt copies the source's bad blocks as bad, instead of failing on them. That loses
-    /// nothing, because metad erases no replica that may still have such a block.
+    /// Whether the chunk's next attempt copies the source's bad blocks as bad, instead of failing on them.
+    /// That loses nothing, because metad erases no replica that may still have such a block.
     fn accepts_bad_blocks(&self, cx: &Context, chunk: ChunkIndex) -> bool {
         let Some(&(failures, since)) = self.bad_block_failures.get(&chunk) else { return false };
         let members = &cx.members[chunk];
@@ -690,14 +703,16 @@ impl Resync {
     /// does not account for the copied data.
     pub fn flush_begun(&mut self, cx: &Context, drive: DriveIx, flush: BegunFlush) {
         for attempt in self.attempts.values_mut() {
-            // The oldest flush is kept. On a busy drive, each newer one could be replaced before it completes.
+            // The oldest flush is kept. On a busy drive, each newer one could be replaced before it
+            // completes.
             if attempt.awaits_flush() && attempt.target_drive(cx) == drive && attempt.flush.is_none() {
                 attempt.flush = Some(flush);
             }
         }
     }
 
-    /// Handles the end of a drive's flush. An older flush whose end was never announced proves nothing, and is forgotten.
+    /// Handles the end of a drive's flush. An older flush whose end was never announced proves nothing, and
+    /// is forgotten.
     pub fn flush_done(&mut self, cx: &Context, drive: DriveIx, number: u64) {
         for attempt in self.attempts.values_mut().filter(|attempt| attempt.target_drive(cx) == drive) {
             if let Some(flush) = attempt.flush.take_if(|flush| flush.number <= number)
@@ -831,8 +846,8 @@ fn is_starved(cx: &Context, window: &WriteWindow, chunk: ChunkIndex, drive: Driv
     window.starved_chunks(cx, drive).any(|starved| starved == chunk)
 }
 
-/// Clears a drive's in-doubt flag once all its replicas have been resynced. A chunk that is still being created has no
-/// writes to lose, and needs no resync.
+/// Clears a drive's in-doubt flag once all its replicas have been resynced. A chunk that is still being
+/// created has no writes to lose, and needs no resync.
 pub(crate) fn end_doubt_if_resynced(cx: &mut Context, drive: DriveIx) {
     let census = cx.members.census();
     let all_resynced = !census.has_stale(drive) && !census.has_in_doubt(&cx.peers, drive);

@@ -1,23 +1,24 @@
 //! Finds the empty chunks among those that need a resync or a comparison
 //! (`docs/internals/consistency.md#empty-chunks`).
 //!
-//! Most chunks of a large volume have never been written. A *survey* asks each drive about a whole batch of replicas
-//! with one request. If all surveyed replicas of a chunk are empty, they are equal: the in-sync ones count as compared,
-//! and a stale one skips the copying steps of its [resync](super::resync). Any other chunk is *excluded*, and is then
-//! compared or resynced by itself.
+//! Most chunks of a large volume have never been written. A *survey* asks each drive about a whole batch of
+//! replicas with one request. If all surveyed replicas of a chunk are empty, they are equal: the in-sync ones
+//! count as compared, and a stale one skips the copying steps of its [resync](super::resync). Any other chunk
+//! is *excluded*, and is then compared or resynced by itself.
 //!
-//! A replica needs a resync if it is *stale*, which means that it may lack acknowledged writes. It needs a comparison if
-//! it is *uncompared*, because its drive was mounted after a crash. A stale replica that was newly placed may have no
-//! *record* on its drive yet, and the survey then creates one. A serving session runs one survey at a time.
+//! A replica needs a resync if it is *stale*, which means that it may lack acknowledged writes. It needs a
+//! comparison if it is *uncompared*, because its drive was mounted after a crash. A stale replica that was
+//! newly placed may have no *record* on its drive yet, and the survey then creates one. A serving session
+//! runs one survey at a time.
 //!
 //! Invariants:
 //!
-//! - A chunk is in the survey only while it has no write in flight, and its configuration is unchanged. Its first write
-//!   could otherwise reach the source just after the response, and never reach the stale replica.
-//! - A survey ends without a result if one of its drives disconnects, fails or loses power. Such a drive can return with
-//!   data that had been discarded.
-//! - A missing record is created only for a stale replica, and only after metad has confirmed its location again. The
-//!   record of a deleted volume would never be erased.
+//! - A chunk is in the survey only while it has no write in flight, and its configuration is unchanged. Its
+//!   first write could otherwise reach the source just after the response, and never reach the stale replica.
+//! - A survey ends without a result if one of its drives disconnects, fails or loses power. Such a drive can
+//!   return with data that had been discarded.
+//! - A missing record is created only for a stale replica, and only after metad has confirmed its location
+//!   again. The record of a deleted volume would never be erased.
 
 use super::resync::{Resync, choose_target, empty_record};
 use crate::context::{Context, TICK};
@@ -35,7 +36,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The delay after a survey has ended without a result.
 const RETRY: Span = Span::millis(200);
-/// A search that examines this many chunks without a result is repeated only at the next tick, and not after every event.
+/// A search that examines this many chunks without a result is repeated only at the next tick, and not after
+/// every event.
 const LONG_SEARCH: usize = 32;
 
 /// The replicas of one chunk that are surveyed.
@@ -174,7 +176,8 @@ impl Surveyor {
         if self.survey.as_ref().is_some_and(|survey| survey.ignores_writes) {
             return;
         }
-        // A later survey would only delay the resync. Zeroes prove nothing, because guests discard whole disks.
+        // A later survey would only delay the resync. Zeroes prove nothing, because guests discard whole
+        // disks.
         self.excluded[chunk] |= has_data;
         self.exclude(chunk);
     }
@@ -251,8 +254,9 @@ impl Surveyor {
         self.survey.as_mut().and_then(|survey| survey.requests.remove(&token)).unwrap_or_default()
     }
 
-    /// Handles the end of a request to metad, after its configurations have been adopted. If it is the survey's lookup,
-    /// the chunks that are left have `confirmed` locations. [`Resync::refused`] explains why that is needed.
+    /// Handles the end of a request to metad, after its configurations have been adopted. If it is the
+    /// survey's lookup, the chunks that are left have `confirmed` locations. [`Resync::refused`] explains why
+    /// that is needed.
     pub fn lookup_ended(
         &mut self,
         cx: &mut Context,
@@ -281,8 +285,8 @@ impl Surveyor {
         }
     }
 
-    /// Takes the survey to its next step. If that completes it, returns the chunks that have got a resync attempt.
-    /// The caller must recompute their sets before it sends another write.
+    /// Takes the survey to its next step. If that completes it, returns the chunks that have got a resync
+    /// attempt. The caller must recompute their sets before it sends another write.
     pub fn advance(&mut self, cx: &mut Context, resync: &mut Resync) -> Vec<ChunkIndex> {
         let Some(survey) = &mut self.survey else { return Vec::new() };
         if !survey.drives.iter().all(|&drive| cx.peers.is_responsive(drive)) {
@@ -293,8 +297,8 @@ impl Surveyor {
             return Vec::new();
         }
 
-        // All drives have responded. Targets without a record need two more steps: metad's confirmation, and then
-        // the creation.
+        // All drives have responded. Targets without a record need two more steps: metad's confirmation, and
+        // then the creation.
         survey.missing.retain(|chunk, _| survey.chunks.contains_key(chunk));
         if !survey.missing.is_empty() {
             cx.look_up_chunks(survey.missing.keys().copied().collect());
@@ -353,7 +357,8 @@ fn by_drive(
     lists
 }
 
-/// The replicas whose emptiness would spare the chunk a comparison, if it needs one and all of them are reachable.
+/// The replicas whose emptiness would spare the chunk a comparison, if it needs one and all of them are
+/// reachable.
 fn comparison_subject(cx: &Context, chunk: ChunkIndex) -> Option<Subject> {
     let sound = cx.sound_replicas(chunk);
     let is_reachable = cx.members[chunk].replicas(sound).all(|replica| cx.peers.is_reachable(replica.drive));
@@ -385,8 +390,8 @@ fn accept_empty(
     for (chunk, subject) in chunks {
         match subject {
             Subject::Comparison(slots) => {
-                // The result says nothing about a replica that has become sound since, and must not rest on one
-                // that no longer is.
+                // The result says nothing about a replica that has become sound since, and must not rest on
+                // one that no longer is.
                 if slots == cx.sound_replicas(chunk) {
                     for slot in slots.iter() {
                         cx.members.mark_compared(&cx.peers, chunk, slot);

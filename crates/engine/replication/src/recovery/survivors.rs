@@ -1,20 +1,22 @@
 //! Lets recovery go on without a replica that stays absent after all others have lost power
 //! (`docs/internals/consistency.md#a-host-that-stays-off`).
 //!
-//! Suppose A and B return from a power failure, and C stays off. A and B are *in doubt*, because they may have lost
-//! unflushed writes, so their word is normally not enough to drop C from the in-sync set. The volume would wait forever.
+//! Suppose A and B return from a power failure, and C stays off. A and B are *in doubt*, because they may
+//! have lost unflushed writes, so their word is normally not enough to drop C from the in-sync set. The
+//! volume would wait forever.
 //!
-//! The *survivors* of a chunk are its in-sync replicas that respond. A replica is *absent* if it does not, and metad
-//! considers its drive down too. While a new session fences the replicas, it asks metad whether C has been awaited for
-//! long enough. It then compares *fingerprints*, which are hashes of the survivors' flushed data. If they agree, the
-//! failure detector may drop C, which gives up only unflushed writes.
+//! The *survivors* of a chunk are its in-sync replicas that respond. A replica is *absent* if it does not,
+//! and metad considers its drive down too. While a new session fences the replicas, it asks metad whether C
+//! has been awaited for long enough. It then compares *fingerprints*, which are hashes of the survivors'
+//! flushed data. If they agree, the failure detector may drop C, which gives up only unflushed writes.
 //!
 //! Invariants:
 //!
-//! - Nothing is written before the drop, so a replica that returns finds the survivors as the power failure left them.
+//! - Nothing is written before the drop, so a replica that returns finds the survivors as the power failure
+//!   left them.
 //! - The findings rest on the current fence reports, and are discarded with them.
-//! - After the first difference, no agreement counts. A drive has then lost flushed data, and the absent replica may be
-//!   the only complete one.
+//! - After the first difference, no agreement counts. A drive has then lost flushed data, and the absent
+//!   replica may be the only complete one.
 
 use super::compare::fingerprint_request;
 use super::fence::Fenced;
@@ -29,8 +31,8 @@ use proto::{ChunkIndex, Span, Time};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// The most chunks that are compared at once. The drops of each batch are committed right away, and so outlast the session,
-/// which ends after a few seconds if its client gives up.
+/// The most chunks that are compared at once. The drops of each batch are committed right away, and so
+/// outlast the session, which ends after a few seconds if its client gives up.
 const BATCH: usize = 32;
 /// The most comparisons that one step begins.
 const BEGUN_PER_STEP: usize = 64;
@@ -148,8 +150,8 @@ impl Survivors {
         true
     }
 
-    /// Requests the survivors' fingerprints without the extents that any of them has written above the durable watermark.
-    /// Even correct drives may differ in those.
+    /// Requests the survivors' fingerprints without the extents that any of them has written above the
+    /// durable watermark. Even correct drives may differ in those.
     fn compare(
         &mut self,
         cx: &mut Context,
@@ -218,8 +220,8 @@ fn survivors_of(cx: &Context, chunk: &Chunk) -> SlotSet {
     chunk.select(chunk.intersection, |replica| cx.peers.is_responsive(replica.drive) && !replica.deficient)
 }
 
-/// Whether the survivors are on at least two nodes, on `min_in_sync` nodes, and on a majority of the in-sync nodes. A
-/// single survivor could have lost flushed writes unnoticed.
+/// Whether the survivors are on at least two nodes, on `min_in_sync` nodes, and on a majority of the in-sync
+/// nodes. A single survivor could have lost flushed writes unnoticed.
 fn suffice(cx: &Context, chunk: &Chunk, survivors: SlotSet) -> bool {
     let nodes = |slots: SlotSet| chunk.node_count(slots) as usize;
     cx.attached.settings.survivors_suffice(nodes(survivors), nodes(chunk.in_sync))

@@ -4,9 +4,10 @@
 //! every outstanding request on it is treated as lost, and unacknowledged writes are sent again on the next
 //! connection.
 //!
-//! A drive that comes back may have lost data. It is then *in doubt*: acknowledged writes that it had not flushed may be
-//! gone. Whatever relied on its earlier state must start again. That is the session's *recovery*, if the drive has
-//! already reported its recent writes in response to the fence, and any resync *attempt* that copies from or to it.
+//! A drive that comes back may have lost data. It is then *in doubt*: acknowledged writes that it had not
+//! flushed may be gone. Whatever relied on its earlier state must start again. That is the session's
+//! *recovery*, if the drive has already reported its recent writes in response to the fence, and any resync
+//! *attempt* that copies from or to it.
 
 use super::Session;
 use crate::clone::chain::Chain;
@@ -17,7 +18,8 @@ use proto::message::DriveHello;
 use proto::{ConnectionNumber, NodeId, ProcessNumber, Time};
 
 impl Session {
-    /// Handles a new connection, whose handshake has named the node's `process` and the `drives` that it has open.
+    /// Handles a new connection, whose handshake has named the node's `process` and the `drives` that it has
+    /// open.
     pub(super) fn connected(
         &mut self,
         id: NodeId,
@@ -50,8 +52,8 @@ impl Session {
                 self.detector.process_restarted(drive);
             }
 
-            // Even a drive that has reported its doubt may have failed and been mounted again since, within one
-            // process. It has then lost the writes of the reconciliation.
+            // Even a drive that has reported its doubt may have failed and been mounted again since, within
+            // one process. It has then lost the writes of the reconciliation.
             let new_doubt = self.cx.peers[drive].in_doubt && self.recovery.report(drive).is_some();
             report_outdated |= self.cx.members.is_required(drive) && (restarted || new_doubt);
         }
@@ -69,8 +71,8 @@ impl Session {
         }
     }
 
-    /// Aborts the resyncs whose source on a reconnected node may have lost writes that it has already listed. Those with a
-    /// target on the node have ended with the old connection.
+    /// Aborts the resyncs whose source on a reconnected node may have lost writes that it has already listed.
+    /// Those with a target on the node have ended with the old connection.
     fn abort_attempts_from(&mut self, node: NodeIx, process: ProcessNumber, restarted: bool) {
         if restarted {
             self.abort_attempts(|cx, attempt| {

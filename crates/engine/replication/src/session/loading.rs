@@ -1,11 +1,11 @@
 //! Decodes the chunk configurations with which a session starts.
 //!
-//! metad's response to the *attach*, which grants the session, lists the replicas of every chunk in compact *pages*. A
-//! volume has up to a million chunks, so they are decoded in short [steps](crate::steps), between which the thread serves
-//! other guests.
+//! metad's response to the *attach*, which grants the session, lists the replicas of every chunk in compact
+//! *pages*. A volume has up to a million chunks, so they are decoded in short [steps](crate::steps), between
+//! which the thread serves other guests.
 //!
-//! Invariant: until it knows every chunk, the session sends nothing and handles no event. It then behaves as if
-//! metad's response had only just arrived.
+//! Invariant: until it knows every chunk, the session sends nothing and handles no event. It then behaves as
+//! if metad's response had only just arrived.
 
 use super::Session;
 use crate::event::{CloseReason, Event};

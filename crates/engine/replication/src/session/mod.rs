@@ -1,11 +1,12 @@
 //! The [`Session`], which coordinates the parts of this crate.
 //!
-//! A session is the only writer of a *branch*, the replicated object behind a volume's name. Its number, the *epoch*, lets
-//! the replicas refuse its predecessors. The node that runs the guest passes it every event through [`Session::handle`].
-//! That gives the event to the part that it concerns, and then lets the parts act until none can make progress.
+//! A session is the only writer of a *branch*, the replicated object behind a volume's name. Its number, the
+//! *epoch*, lets the replicas refuse its predecessors. The node that runs the guest passes it every event
+//! through [`Session::handle`]. That gives the event to the part that it concerns, and then lets the parts
+//! act until none can make progress.
 //!
-//! Ordinary guest I/O advances only the data path. Any other change sets [`Context::dirty`], which makes the session
-//! advance all parts. It also does so on every *tick*, when it checks its timeouts.
+//! Ordinary guest I/O advances only the data path. Any other change sets [`Context::dirty`], which makes the
+//! session advance all parts. It also does so on every *tick*, when it checks its timeouts.
 //!
 //! Each part owns its state, and borrows the [`Context`] and other parts as needed. The session holds only
 //! the steps that change several parts. This module has the event loop, and its submodules have the rest:
@@ -147,14 +148,15 @@ impl Session {
         self.recovery.mark_guests_continuing();
     }
 
-    /// Takes the proof from an earlier session's [`Effect::Closed`], so that guests can continue on replicas in doubt.
-    /// Call this before the first event. The proof is ignored if another session may have run in between.
+    /// Takes the proof from an earlier session's [`Effect::Closed`], so that guests can continue on replicas
+    /// in doubt. Call this before the first event. The proof is ignored if another session may have run in
+    /// between.
     pub fn inherit(&mut self, proof: FlushProof) {
         self.recovery.proof = if proof.directly_precedes(&self.cx) { Some(proof) } else { None };
     }
 
-    /// Takes the keys that the session needs from `keys`. Until it has all of them, it serves no guest's data and runs
-    /// no job.
+    /// Takes the keys that the session needs from `keys`. Until it has all of them, it serves no guest's data
+    /// and runs no job.
     pub fn unlock(&mut self, keys: &Keyring) {
         if self.cx.keys.is_locked() {
             self.cx.keys = keys.for_branches(self.cx.attached.keys.as_ref());
@@ -190,7 +192,8 @@ impl Session {
         }
     }
 
-    /// Processes a batch of [guest I/O](Event::is_guest_io), and advances the session's parts only after the last event.
+    /// Processes a batch of [guest I/O](Event::is_guest_io), and advances the session's parts only after the
+    /// last event.
     ///
     /// # Panics
     ///
@@ -280,8 +283,9 @@ impl Session {
         self.backlog.first().map(|(lane, _)| lane)
     }
 
-    /// Returns the bytes of the writes of whole extents that all required replicas have acknowledged since the last
-    /// call, and the shortest time that one of them took from its sending. Returns `None` if there were none.
+    /// Returns the bytes of the writes of whole extents that all required replicas have acknowledged since
+    /// the last call, and the shortest time that one of them took from its sending. Returns `None` if there
+    /// were none.
     pub fn take_finished_extents(&mut self) -> Option<(usize, Span)> {
         self.window.take_finished_extents()
     }
@@ -291,8 +295,8 @@ impl Session {
         self.window.unfinished_bytes()
     }
 
-    /// Whether a drive's `FlushBegun` and `FlushDone` can matter. They need not be delivered otherwise: a session that
-    /// later needs a flush requests one.
+    /// Whether a drive's `FlushBegun` and `FlushDone` can matter. They need not be delivered otherwise: a
+    /// session that later needs a flush requests one.
     pub fn follows_flushes(&self) -> bool {
         let all_durable = self.cx.watermarks().durable >= self.window.version(self.window.last_seq());
         !all_durable || self.cx.phase != Phase::Serving || self.has_work()
@@ -316,7 +320,8 @@ impl Session {
     fn run(&mut self, leases: &dyn Leases, may_tick: bool) {
         let now = self.cx.now;
         let mut tick = may_tick && now >= self.next_tick;
-        // A late tick means that the session itself was not running. The drives must not be blamed for that time.
+        // A late tick means that the session itself was not running. The drives must not be blamed for that
+        // time.
         if tick {
             if now.since(self.next_tick) >= SUSPENDED {
                 self.detector.resumed(now);
@@ -354,7 +359,8 @@ impl Session {
 
     /// Advances everything that ordinary guest I/O does not affect.
     fn advance_all(&mut self, leases: &dyn Leases, tick: bool) {
-        // A replica that its drive has lost must not justify the drop of another, so every decision waits for this.
+        // A replica that its drive has lost must not justify the drop of another, so every decision waits for
+        // this.
         if self.cx.phase == Phase::Fencing && !self.recovery.find_missing_replicas(&mut self.cx) {
             return;
         }

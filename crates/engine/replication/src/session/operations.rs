@@ -1,12 +1,12 @@
 //! Starts each kind of operation, and routes intermediate results to its next stage.
 //!
-//! An *operation* is the part of a guest's request, a repair or a job that concerns one range of blocks in one chunk. It
-//! starts here once the *range lock* has ordered it after overlapping writes. [`Session::send_op_now`] is the last stop of
-//! a write before it goes to the replicas.
+//! An *operation* is the part of a guest's request, a repair or a job that concerns one range of blocks in
+//! one chunk. It starts here once the *range lock* has ordered it after overlapping writes.
+//! [`Session::send_op_now`] is the last stop of a write before it goes to the replicas.
 //!
-//! A *map* queries the block status: data, zero, absent or bad. A *fetch* reads blocks. The *edges* of an unaligned write
-//! are the blocks that it covers only in part. A *fill* copies a parent's blocks into a clone. A *seal* pauses writes for a
-//! snapshot, and *leases* prove that no newer session has written.
+//! A *map* queries the block status: data, zero, absent or bad. A *fetch* reads blocks. The *edges* of an
+//! unaligned write are the blocks that it covers only in part. A *fill* copies a parent's blocks into a
+//! clone. A *seal* pauses writes for a snapshot, and *leases* prove that no newer session has written.
 //!
 //! | operation | stages after the range lock |
 //! | --- | --- |
@@ -58,7 +58,8 @@ impl Session {
         self.unpark();
     }
 
-    /// Submits the writes again that wait for more replicas, after the membership has changed or some were cancelled.
+    /// Submits the writes again that wait for more replicas, after the membership has changed or some were
+    /// cancelled.
     pub(super) fn unpark(&mut self) {
         for id in self.requests.take_parked(|_| true) {
             self.submit(id);
@@ -168,7 +169,8 @@ impl Session {
         }
         self.partial_blocks.forget(chunk, range);
 
-        // The generation is chosen only now, so that a write that waited for a seal stays out of its snapshot.
+        // The generation is chosen only now, so that a write that waited for a seal stays out of its
+        // snapshot.
         let write = NewWrite { chunk, range, generation: self.cx.generation, payload };
         self.comparer.write_sent(chunk);
         self.surveyor.write_sent(chunk, write.payload.is_some());
@@ -236,7 +238,8 @@ impl Session {
         }
     }
 
-    /// Lets a shrink look at the block that contains the new end, and zeroes its tail only if the shrink says so.
+    /// Lets a shrink look at the block that contains the new end, and zeroes its tail only if the shrink says
+    /// so.
     fn shrink_tail_read(&mut self, id: OpId, edge: Edge, mut parts: Vec<Part>) {
         let must_zero = match self.jobs.shrink() {
             Some(shrink) => shrink.tail_read(&parts[0]),
@@ -304,8 +307,8 @@ impl Session {
             return;
         }
 
-        // A clone reads its absent blocks from its parents. In a map of changes, however, an absent block is an
-        // unchanged one, so the parents do not matter.
+        // A clone reads its absent blocks from its parents. In a map of changes, however, an absent block is
+        // an unchanged one, so the parents do not matter.
         let needs_parents = (is_zero || piece.kind == PieceKind::Map)
             && runs.iter().any(|run| run.state == BlockState::Absent);
         let result = match &mut self.parents {

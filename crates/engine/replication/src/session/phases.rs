@@ -1,8 +1,9 @@
 //! Leads the session through its phases, from creation and recovery to the close, and through seals.
 //!
-//! A session first *recovers*. It fences the replicas, so that they refuse older sessions, *reconciles* the writes that
-//! only some of them have, and flushes the result. It then clears the flag of the drives that were *in doubt* after a power
-//! loss, and serves the guest. A close drains the writes, flushes them and detaches. [`Phase`] lists these stages.
+//! A session first *recovers*. It fences the replicas, so that they refuse older sessions, *reconciles* the
+//! writes that only some of them have, and flushes the result. It then clears the flag of the drives that
+//! were *in doubt* after a power loss, and serves the guest. A close drains the writes, flushes them and
+//! detaches. [`Phase`] lists these stages.
 //!
 //! Each write belongs to a *generation*. A *seal* ends the current one for a snapshot.
 //!
@@ -34,7 +35,8 @@ impl Session {
         }
     }
 
-    /// Lets the part that is responsible for the current phase work, and enters the next phase if it has finished.
+    /// Lets the part that is responsible for the current phase work, and enters the next phase if it has
+    /// finished.
     fn advance_current_phase(&mut self) {
         let Session { cx, window, flusher, recovery, .. } = self;
         match cx.phase {
@@ -74,8 +76,8 @@ impl Session {
     fn end_reconciliation(&mut self) {
         self.recovery.set_out_of_space(false);
 
-        // Without the flush, the guest could read the chosen data, and the next session choose differently after a power
-        // loss.
+        // Without the flush, the guest could read the chosen data, and the next session choose differently
+        // after a power loss.
         let must_flush = self.reconciler.rewritten() > 0 || self.reconciler.is_sealing();
         if must_flush && !Bug::ServeBeforeFlush.fires() {
             self.cx.flush_dirty = true;
@@ -140,7 +142,8 @@ impl Session {
 
     /// Moves to the generation that metad expects, and ends a seal that metad has completed or aborted.
     fn follow_generation(&mut self) {
-        // The generation changes before a pause ends, so that the paused writes stay out of a group's snapshot.
+        // The generation changes before a pause ends, so that the paused writes stay out of a group's
+        // snapshot.
         if self.cx.expected_generation() > self.cx.generation {
             self.abort_attempts_for_seal();
             self.seal.catch_up(&mut self.cx, &self.window);
@@ -169,8 +172,8 @@ impl Session {
         self.send_resumed_writes();
     }
 
-    /// No attempt may copy across a change of generation, because it would put blocks into the wrong one. A target
-    /// whose copy is complete is required, so it takes part in the seal like an in-sync replica.
+    /// No attempt may copy across a change of generation, because it would put blocks into the wrong one. A
+    /// target whose copy is complete is required, so it takes part in the seal like an in-sync replica.
     fn abort_attempts_for_seal(&mut self) {
         self.abort_attempts(|_, attempt| attempt.step < Step::Copied && !Bug::SealLeavesAttempt.fires());
     }

@@ -1,11 +1,12 @@
 //! Coordinates changes to a chunk's replica sets: dropping failed replicas, resync attempts, proposals, and
 //! the configurations that metad commits.
 //!
-//! A chunk's *configuration* lists its replicas, and says which are *in-sync*. Only metad changes it, when the session
-//! *proposes* that. A proposal *drops* a replica that the failure detector has given up, *promotes* the target of a resync
-//! *attempt*, or removes a *leaving* replica whose replacement is in-sync. The detector searches the chunks in a *sweep*,
-//! one batch per tick. After a crash of a drive, a *comparison* finds its outdated replicas, and a *survey* finds the empty
-//! chunks, which need neither that nor any copying.
+//! A chunk's *configuration* lists its replicas, and says which are *in-sync*. Only metad changes it, when
+//! the session *proposes* that. A proposal *drops* a replica that the failure detector has given up,
+//! *promotes* the target of a resync *attempt*, or removes a *leaving* replica whose replacement is in-sync.
+//! The detector searches the chunks in a *sweep*, one batch per tick. After a crash of a drive, a
+//! *comparison* finds its outdated replicas, and a *survey* finds the empty chunks, which need neither that
+//! nor any copying.
 //!
 //! The other parts decide, and this module carries their decisions out in a safe order. Every change ends in
 //! [`Session::recompute`], which lets the writes in flight see the new sets.
@@ -24,11 +25,12 @@ use proto::control::{ChangeCause, ChunkChange, MetaRequest, MetaResponse, Sessio
 use proto::{ChunkIndex, Configuration, Refusal, Span};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The pause between two rounds of one sweep. The guest waits for the sweep, and other guests need the thread.
+/// The pause between two rounds of one sweep. The guest waits for the sweep, and other guests need the
+/// thread.
 const SWEEP_PAUSE: Span = Span::millis(1);
 
-/// The most promotions in one proposal. One event applies the whole response, and a promotion takes about twice as much
-/// work there as a drop.
+/// The most promotions in one proposal. One event applies the whole response, and a promotion takes about
+/// twice as much work there as a drop.
 const PROMOTIONS_MAX: usize = METAD_BATCH / 2;
 
 /// The number of replicas dropped in one round, by drive and by the rank of the cause.
@@ -48,8 +50,8 @@ impl Session {
             self.resync.settings_changed(self.cx.now);
         }
 
-        // Responses can be late or repeated. Adopting a known number again would forget a proposal that is still
-        // undecided.
+        // Responses can be late or repeated. Adopting a known number again would forget a proposal that is
+        // still undecided.
         for (chunk, configuration) in chunks {
             let is_new = match self.cx.members.get(chunk) {
                 Some(known) => configuration.number > known.number,
@@ -116,7 +118,8 @@ impl Session {
         self.settle_chunk(chunk);
     }
 
-    /// Records a change for the next request to metad. The session obeys both the old and the new set from now on.
+    /// Records a change for the next request to metad. The session obeys both the old and the new set from
+    /// now on.
     fn propose(&mut self, chunk: ChunkIndex, change: Change) {
         self.cx.members.propose(self.cx.now, chunk, change);
         self.recompute(chunk);
@@ -142,7 +145,8 @@ impl Session {
         }
     }
 
-    /// Returns the changes for the next request, after withdrawing the proposals that are no longer justified.
+    /// Returns the changes for the next request, after withdrawing the proposals that are no longer
+    /// justified.
     fn revalidate_due_proposals(&mut self) -> Vec<ChunkChange> {
         let members = &self.cx.members;
         let is_due = |&chunk: &ChunkIndex| {
@@ -176,7 +180,8 @@ impl Session {
             self.next_tick = self.next_tick.min(self.cx.now + SWEEP_PAUSE);
         }
         for chunk in chunks {
-            // An error does not mean that the proposal has failed. metad may still commit it, so it stays in force.
+            // An error does not mean that the proposal has failed. metad may still commit it, so it stays in
+            // force.
             let is_undecided = self.cx.members.retry_proposal(self.cx.now, chunk, token);
             if is_undecided && Bug::TakeErrorAsUnchanged.fires() {
                 self.cx.members.forget_proposal(chunk);
@@ -222,8 +227,8 @@ impl Session {
     /// Proposes to drop the replicas against which there is cause and evidence, in the next batch of chunks.
     pub(super) fn drop_failed_replicas(&mut self) {
         let is_idle = self.cx.phase == Phase::Serving && !self.has_work();
-        // All sessions lose a node at the same moment. Those for which no guest waits take one batch at a time, so that
-        // the announcements of their drops do not crowd the links to the remaining nodes.
+        // All sessions lose a node at the same moment. Those for which no guest waits take one batch at a
+        // time, so that the announcements of their drops do not crowd the links to the remaining nodes.
         let is_awaited = self.cx.phase != Phase::Serving || !self.requests.is_idle() || self.seal.is_active();
         let limit = if is_awaited { MAX_UNDECIDED } else { METAD_BATCH };
         let may_drop = self.detector.begin_round(&self.cx, is_idle);
@@ -257,22 +262,24 @@ impl Session {
 
     /// Acts on the cases in which a complete sweep has found that no drop can help.
     fn end_sweep(&mut self) {
-        // A chunk has only replicas left that may have lost writes. The next session's recovery determines whether
-        // anything is lost. More replicas may be back by then.
+        // A chunk has only replicas left that may have lost writes. The next session's recovery determines
+        // whether anything is lost. More replicas may be back by then.
         let only_doubt_remains = self.detector.end_sweep(&self.cx);
         if only_doubt_remains {
             self.end(CloseReason::Aborted);
             return;
         }
 
-        // A drive has gone down since its report. The others can be compared without it only from new reports.
+        // A drive has gone down since its report. The others can be compared without it only from new
+        // reports.
         let is_past_fencing = (Phase::Reconciling..Phase::Serving).contains(&self.cx.phase);
         if is_past_fencing && self.detector.lacks_evidence() && has_absent_and_doubt(&self.cx) {
             self.restart_recovery();
         }
     }
 
-    /// Proposes to drop the drive's replica of the chunk if the detector allows it, and counts that in `dropped`.
+    /// Proposes to drop the drive's replica of the chunk if the detector allows it, and counts that in
+    /// `dropped`.
     fn drop_if_failed(&mut self, chunk: ChunkIndex, drive: DriveIx, dropped: &mut Dropped) {
         use ChangeCause::{Absent, Disconnected, InDoubt, LostFlushed, Reported, Timeout, TooSlow};
         let Some(change) = self.detector.evaluate(&mut self.cx, &self.recovery, chunk, drive) else { return };
@@ -409,7 +416,8 @@ impl Session {
         }
     }
 
-    /// Ends the chunk's resync attempt, unless its promotion has been proposed. Writes stop waiting for its target.
+    /// Ends the chunk's resync attempt, unless its promotion has been proposed. Writes stop waiting for its
+    /// target.
     pub(super) fn abort_attempt(&mut self, chunk: ChunkIndex) {
         let has_ended = self.resync.abort(&mut self.cx, chunk);
         if has_ended {

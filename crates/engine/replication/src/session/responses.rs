@@ -1,11 +1,12 @@
 //! Routes messages from nodes and from metad to the parts that wait for them.
 //!
-//! Each request of the session carries a *token*, under which the table of outstanding *calls* remembers its [`Purpose`].
-//! A call to a drive ends in one of three ways: it succeeds, it is refused, or it is lost. Each has one function here that
-//! dispatches on the purpose. Writes are no calls: they are acknowledged or refused by their version.
+//! Each request of the session carries a *token*, under which the table of outstanding *calls* remembers its
+//! [`Purpose`]. A call to a drive ends in one of three ways: it succeeds, it is refused, or it is lost. Each
+//! has one function here that dispatches on the purpose. Writes are no calls: they are acknowledged or
+//! refused by their version.
 //!
-//! A clone reads its parents through a *chain*, which has tokens of its own. Any message that reveals a higher *epoch*, the
-//! number of a newer session, ends this session as *fenced*.
+//! A clone reads its parents through a *chain*, which has tokens of its own. Any message that reveals a
+//! higher *epoch*, the number of a newer session, ends this session as *fenced*.
 
 use super::Session;
 use crate::clone::chain::is_chain_token;
@@ -104,7 +105,8 @@ impl Session {
         }
     }
 
-    /// Returns whether `frame` responds to a request or a resync attempt that was given to another node than `node`.
+    /// Returns whether `frame` responds to a request or a resync attempt that was given to another node than
+    /// `node`.
     fn is_expected_from_another(&self, node: NodeId, frame: &ReplyFrame) -> bool {
         let callee = self.cx.rpc.drive_of(Token(frame.token)).map(|drive| self.cx.peers.node_of(drive).id);
         let target = match frame.reply {
@@ -423,7 +425,8 @@ impl Session {
         self.metad_request_ended(purpose, token, kind);
     }
 
-    /// Notifies the part that has sent a request to metad. The contents of the response have already been applied.
+    /// Notifies the part that has sent a request to metad. The contents of the response have already been
+    /// applied.
     fn metad_request_ended(&mut self, purpose: MetaPurpose, token: Token, kind: ResponseKind) {
         let now = self.cx.now;
         let is_ok = kind == ResponseKind::Ok;

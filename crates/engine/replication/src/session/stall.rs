@@ -1,8 +1,8 @@
 //! Diagnoses why a session's I/O is stalled, for the cluster's health. It only reads the session's state.
 //!
-//! The node calls [`Session::diagnose_stall`] for a guest's request that has waited for too long. If the session knows what
-//! it waits for, such as space or metad, that is the cause. Otherwise the diagnosis looks for the drives that owe a
-//! response, and judges them by the state of their connections.
+//! The node calls [`Session::diagnose_stall`] for a guest's request that has waited for too long. If the
+//! session knows what it waits for, such as space or metad, that is the cause. Otherwise the diagnosis looks
+//! for the drives that owe a response, and judges them by the state of their connections.
 
 use super::Session;
 use crate::event::WaitReason;

@@ -1,12 +1,13 @@
 //! The session's read-only interface: status reports for metad and operators, and the details that the
 //! simulator and the tests check.
 //!
-//! Nothing here affects the data. The only state is [`Waits`], which the session updates on every tick, so that the start
-//! and the end of each wait are logged once.
+//! Nothing here affects the data. The only state is [`Waits`], which the session updates on every tick, so
+//! that the start and the end of each wait are logged once.
 //!
-//! A *branch* is the replicated object behind a volume's name, and the *epoch* is the number of its session. A *generation*
-//! holds the writes between two snapshots. The *committed* and *durable watermarks* are the versions up to which all
-//! replicas have acknowledged and flushed every write. A drive is *in doubt* if it may have lost unflushed writes.
+//! A *branch* is the replicated object behind a volume's name, and the *epoch* is the number of its session.
+//! A *generation* holds the writes between two snapshots. The *committed* and *durable watermarks* are the
+//! versions up to which all replicas have acknowledged and flushed every write. A drive is *in doubt* if it
+//! may have lost unflushed writes.
 
 use super::Session;
 use crate::clone::parents::Waiter;
@@ -59,7 +60,8 @@ impl Session {
             return;
         }
 
-        // A read needs a lease from each required node. A wait for one ends when it is held, or no read needs it.
+        // A read needs a lease from each required node. A wait for one ends when it is held, or no read needs
+        // it.
         for node in cx.peers.nodes() {
             let leased = |&drive: &DriveIx| !cx.members.is_required(drive) || cx.holds_lease(drive, leases);
             let held = cx.peers[node].drives.iter().all(leased);
@@ -229,8 +231,8 @@ impl Session {
         self.cx.peers.drives().any(|index| self.cx.peers[index].id == drive && self.cx.peers[index].in_doubt)
     }
 
-    /// Whether the drive's replica of the chunk is reachable and not in doubt, so that it can justify the drop of other
-    /// replicas.
+    /// Whether the drive's replica of the chunk is reachable and not in doubt, so that it can justify the
+    /// drop of other replicas.
     pub fn is_witness_replica(&self, chunk: u32, drive: DriveId) -> bool {
         let peers = &self.cx.peers;
         self.replica(chunk, drive)

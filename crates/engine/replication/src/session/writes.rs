@@ -1,12 +1,14 @@
 //! Carries the replicas' responses to writes and flushes through to the operations that wait for them.
 //!
-//! The [write window](crate::io::window) holds the writes in flight, by sequence number. To *settle* a write is to check
-//! whether it is *done*: all *required* replicas have acknowledged it, and they are at least `min_in_sync`. Its operation
-//! then ends, which completes the guest's request. A write is settled after each acknowledgement, and whenever its chunk's
-//! replicas change, because the drop of a failed replica releases the writes that were waiting for it.
+//! The [write window](crate::io::window) holds the writes in flight, by sequence number. To *settle* a write
+//! is to check whether it is *done*: all *required* replicas have acknowledged it, and they are at least
+//! `min_in_sync`. Its operation then ends, which completes the guest's request. A write is settled after each
+//! acknowledgement, and whenever its chunk's replicas change, because the drop of a failed replica releases
+//! the writes that were waiting for it.
 //!
-//! A replica that refuses a write must not stay in-sync without it. [`Session::write_refused`] decides whether the write is
-//! sent again, the replica is dropped, or only the resync of which that replica is the *target* is given up.
+//! A replica that refuses a write must not stay in-sync without it. [`Session::write_refused`] decides
+//! whether the write is sent again, the replica is dropped, or only the resync of which that replica is the
+//! *target* is given up.
 
 use super::Session;
 use crate::context::Phase;
@@ -35,7 +37,8 @@ impl Session {
             self.write_acknowledged(node, ack);
         }
 
-        // The flusher reads the drive's position from the window, so it comes second, and once per frame is enough.
+        // The flusher reads the drive's position from the window, so it comes second, and once per frame is
+        // enough.
         let Some(last) = acks.last() else { return };
         if let Some(drive) = self.cx.peers.find_drive(node, last.drive) {
             self.flusher.acknowledged(&mut self.cx, &self.window, drive, last.durable);
@@ -155,7 +158,8 @@ impl Session {
         match refusal {
             // The handshake of the newer connection makes the session send the write again.
             Refusal::OldConnection => {}
-            // A drive that is closing or closed has not failed. The write is sent again when the drive is back.
+            // A drive that is closing or closed has not failed. The write is sent again when the drive is
+            // back.
             Refusal::DriveNotConfirmed | Refusal::ShuttingDown | Refusal::NoDrive => {
                 self.cx.peers.set_serving(self.cx.now, drive, false);
             }
