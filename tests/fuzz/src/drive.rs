@@ -172,7 +172,7 @@ fn with_tampered_log(mut data: &[u8]) -> Medium {
     let mut point = superblock.log_tail;
     while point != superblock.log_end {
         let page = medium.get(superblock.layout.log_page(point.index, 0).0, 1);
-        let (body, next) = point.open(DRIVE, page.bytes(), true).unwrap();
+        let (body, next) = point.open(DRIVE, page.bytes()).unwrap();
         pages.push((body.to_vec(), next));
         point = next;
     }

@@ -39,7 +39,7 @@ impl Mirrored {
                 let offsets = |point: LogPoint| [0, 1].map(|copy| layout.log_page(point.index, copy).0);
                 let next = |point: &LogPoint| {
                     let page = medium.get(offsets(*point)[0], 1);
-                    point.open(found.drive, page.bytes(), true).map(|(_, next)| next)
+                    point.open(found.drive, page.bytes()).map(|(_, next)| next)
                 };
                 let points = std::iter::successors(Some(found.log_tail), next);
                 points.take_while(|point| point.position < found.log_end.position).map(offsets).collect()

@@ -1,14 +1,15 @@
-//! The scrub, which periodically reads all stored data to find corruption before a guest does.
+//! The scrub, which periodically reads all stored data to find corruption before a guest does. The read path
+//! verifies the checksums and reports the bad blocks; this module only chooses what to read, and when.
 //!
-//! The scrubber reads the layers in order, one slice at a time and with one slice in flight. On a
-//! busy drive it falls behind and does not catch up. Its position is saved whenever the superblock is written
-//! for another reason.
+//! A *pass* reads all *layers* (each up to 64 KiB of a replica) in the order of their numbers, in *slices* of
+//! 16 and with one slice in flight. On a busy drive it falls behind and does not catch up. Its position is
+//! saved whenever the superblock is written for another reason.
 //!
 //! An administrator can request a *fast* pass. It starts from the first layer, and pauses after each slice for as long as
 //! the slice took, so it slows down when the guests keep the drive busy.
 //!
-//! The scrub also checks both copies of the checksum pages and of the table log, so that damage to one copy is repaired
-//! before the other is needed.
+//! The scrub also checks both copies of the metadata: the *checksum pages* with the checksums of the data, and the
+//! *table log* with its locations. Damage to one copy is thus repaired before the other is needed.
 
 use crate::background::bad_blocks::BadBlockReporter;
 use crate::context::{Context, Job, Phase};
@@ -128,6 +129,7 @@ impl Scrubber {
         if cx.phase != Phase::Running {
             return false;
         }
+
         self.end_pass_if_read(cx, reporter);
         if cx.now < self.deadline() {
             return false;
@@ -136,6 +138,7 @@ impl Scrubber {
             self.next_slice_at = cx.now + BACKLOG_PAUSE;
             return false;
         }
+
         if self.position == 0 {
             reporter.untracked.on_pass_begun();
         }
@@ -143,29 +146,48 @@ impl Scrubber {
         self.schedule_next_slice(cx);
         let slice = self.next_slice(cx);
         self.read_log_page(cx);
-        let disk = cx.disk();
-        let in_use = |layer: &LayerId| {
-            let entry = disk.table.get(*layer);
-            entry.allocation == Allocation::Owned && disk.records.is_live(entry.replica)
-        };
-        let resolve = |layer, block| disk.lookup_in(layer, block).unwrap_or(ResolvedBlock::ABSENT);
-        let slice = slice.into_iter().filter(in_use);
-        let blocks: Vec<_> =
-            slice.flat_map(|layer| (0..BLOCKS_PER_EXTENT).map(move |block| resolve(layer, block))).collect();
-        let count =
-            blocks.iter().filter(|block| matches!(block.state, BlockState::Data | BlockState::Bad)).count();
-        if count > 0 {
-            self.bytes_read += (count * BLOCK) as u64;
-            self.in_flight += 1;
-            if let Some(job) = reader.start(cx, reporter, ReadJob::new(Purpose::Scrub, 0, blocks)) {
-                self.on_slice_read(cx, &job);
-            }
-        }
-        self.is_last_slice = self.position == 0;
+        self.read_slice(cx, reader, reporter, slice);
+
+        // `next_slice` has moved the position back to 0 if this slice is the last.
+        let is_last_slice = self.position == 0;
+        self.is_last_slice = is_last_slice;
         self.end_pass_if_read(cx, reporter);
-        self.position == 0
+        is_last_slice
     }
 
+    /// Starts reading the data of these layers, if they have any.
+    fn read_slice(
+        &mut self,
+        cx: &mut Context,
+        reader: &mut Reader,
+        reporter: &mut BadBlockReporter,
+        slice: Vec<LayerId>,
+    ) {
+        let disk = cx.disk();
+        let mut blocks = Vec::new();
+        for layer in slice {
+            let entry = disk.table.get(layer);
+            let is_in_use = entry.allocation == Allocation::Owned && disk.records.is_live(entry.replica);
+            if is_in_use {
+                let resolve = |block| disk.lookup_in(layer, block).unwrap_or(ResolvedBlock::ABSENT);
+                blocks.extend((0..BLOCKS_PER_EXTENT).map(resolve));
+            }
+        }
+
+        let count =
+            blocks.iter().filter(|block| matches!(block.state, BlockState::Data | BlockState::Bad)).count();
+        if count == 0 {
+            return;
+        }
+
+        self.bytes_read += (count * BLOCK) as u64;
+        self.in_flight += 1;
+        if let Some(job) = reader.start(cx, reporter, ReadJob::new(Purpose::Scrub, 0, blocks)) {
+            self.on_slice_read(cx, &job);
+        }
+    }
+
+    /// Ends the pass if all reads of its last slice have completed.
     fn end_pass_if_read(&mut self, cx: &mut Context, reporter: &mut BadBlockReporter) {
         if !self.is_last_slice || self.in_flight > 0 {
             return;
@@ -181,10 +203,13 @@ impl Scrubber {
 
     /// Counts the bad blocks of a slice. The reader has already reported them.
     pub fn on_slice_read(&mut self, cx: &mut Context, job: &ReadJob) {
+        // A placeholder was already bad on the source of a resync, so this drive is not at fault.
         let is_finding = |block: &&ResolvedBlock| block.state == BlockState::Bad && !block.is_placeholder();
         let bad_blocks = job.blocks().iter().filter(is_finding).count() as u64;
         cx.counts.scrub_findings += bad_blocks;
-        if let Some(requested) = self.requested.as_mut().filter(|requested| !requested.has_ended) {
+        if let Some(requested) = &mut self.requested
+            && !requested.has_ended
+        {
             requested.bad_blocks += bad_blocks;
         }
         self.on_read(cx.now);
@@ -197,13 +222,14 @@ impl Scrubber {
         }
     }
 
-    /// Returns the next layers: first those with a home, and then the sparse ones.
+    /// Returns the next layers and advances the position. It also starts the check of their checksum pages.
     fn next_slice(&mut self, cx: &mut Context) -> Vec<LayerId> {
         let first = self.position;
         if first == 0 {
             self.slices_left = log_slices(cx);
         }
         self.slices_left = self.slices_left.saturating_sub(1);
+
         let table = &cx.disk().table;
         let slice = Vec::from_iter(table.layers(LayerId(first)).take(SLICE_EXTENTS as usize));
         let next =
@@ -213,6 +239,7 @@ impl Scrubber {
             None if self.slices_left > 0 => LayerId::NONE.0,
             None => 0,
         };
+
         // The previous slice has checked the page in which it ended.
         let pages = slice.iter().filter(|layer| layer.has_home()).map(|layer| page_of(*layer));
         for page in pages.filter(|page| page * ROWS_PER_PAGE >= first) {
@@ -221,6 +248,7 @@ impl Scrubber {
         slice
     }
 
+    /// Starts reading both copies of the next page of the table log that a checkpoint has written.
     fn read_log_page(&mut self, cx: &mut Context) {
         let disk = cx.disk();
         let committed = |position| {
@@ -241,7 +269,7 @@ impl Scrubber {
     pub fn on_log_read(&mut self, cx: &mut Context, page: LogPoint, result: &IoResult) {
         self.on_read(cx.now);
         let is_intact =
-            matches!(result, IoResult::Read(bytes) if page.open(cx.drive(), bytes.bytes(), true).is_some());
+            matches!(result, IoResult::Read(bytes) if page.open(cx.drive(), bytes.bytes()).is_some());
         if !is_intact && cx.disk_mut().log.mark_damaged(page) {
             cx.notice(Notice::BadPage { kind: MetadataKind::Log, page: page.position });
         }

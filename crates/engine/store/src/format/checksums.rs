@@ -1,4 +1,8 @@
-//! The checksum pages, which hold one *row* of 16 block checksums for each home.
+//! The *checksum pages*, which store the checksums of the data apart from it. A lost or misdirected write
+//! therefore cannot take its checksum along.
+//!
+//! A *home* is the place of up to 64 KiB of a replica on the drive. Each home has one *row* of 16 block
+//! checksums, and a page has 64 rows.
 //!
 //! A page has no header. Each row is verified by its [`digest`] in the table, which also detects an outdated page.
 
@@ -23,7 +27,8 @@ pub(crate) fn data_word(checksum: u32) -> u64 {
     1 << 32 | u64::from(checksum)
 }
 
-/// Returns the digest of a row. For an extent that is full of data, it is also the hash in a manifest.
+/// Returns the digest of a row. For an extent that is full of data, it is also the hash that replicas
+/// compare.
 pub fn digest(row: &Row) -> u64 {
     row.iter().fold(0, |hash, checksum| mix(hash, data_word(*checksum)))
 }

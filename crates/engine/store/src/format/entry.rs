@@ -1,4 +1,10 @@
-//! Journal entries.
+//! Builds and decodes journal *entries*, each of which describes one change. A batch header contains them,
+//! and a mount replays them.
+//!
+//! Most entries change a *layer*: the blocks that one *generation* (a volume's writes between two snapshots)
+//! has in one 64 KiB extent of a replica. They name it by an [`ExtentKey`], and never by its place on the
+//! drive, because background work moves layers without an entry. The exception is a *large write* of a whole
+//! extent, which names the physical extent that is its new *home*. A layer without a home is *sparse*.
 //!
 //! An entry consists of one or four 128-byte *units*. Its first unit has the layout of a write record on the
 //! wire ([`RawRecord`]), so writes and discards are journaled almost as they arrive. The other kinds of entry
@@ -23,7 +29,7 @@ pub const KIND_WATERMARKS: u8 = KIND_JOURNAL + 2;
 pub const KIND_SLOT: u8 = KIND_JOURNAL + 3;
 /// Entry kind: moves the blocks of some layers into those of a newer generation, and frees the older layers.
 pub const KIND_MERGE: u8 = KIND_JOURNAL + 4;
-/// Entry flag: the data was written to a new home before the entry was queued.
+/// Entry flag: a large write. Its data is written to a new home at the same time as its batch.
 pub const FLAG_LARGE: u8 = 1;
 /// Entry flag: the entry creates a sparse layer if its generation has no layer in the extent.
 pub const FLAG_LAYER: u8 = 2;
@@ -59,19 +65,23 @@ pub struct FetchMasks {
     /// Blocks that are corrupt on the source. Only their expected checksums are known.
     pub bad: u16,
 }
+
 impl FetchMasks {
     /// Extracts the masks from an entry that this store built, without validating them.
     pub fn of(raw: &RawRecord) -> FetchMasks {
         FetchMasks::split(raw.reserved2.get())
     }
+
     fn split(bits: u64) -> FetchMasks {
-        let part = |n: u32| u16::try_from(bits >> (16 * n) & 0xffff).expect("16 bits");
+        let part = |index: u32| u16::try_from(bits >> (16 * index) & 0xffff).expect("16 bits");
         FetchMasks { data: part(0), zero: part(1), absent: part(2), bad: part(3) }
     }
+
     fn pack(self) -> u64 {
-        let part = |mask: u16, n: u32| u64::from(mask) << (16 * n);
+        let part = |mask: u16, index: u32| u64::from(mask) << (16 * index);
         part(self.data, 0) | part(self.zero, 1) | part(self.absent, 2) | part(self.bad, 3)
     }
+
     fn unpack(bits: u64) -> Option<FetchMasks> {
         let masks = FetchMasks::split(bits);
         let blocks =
@@ -79,12 +89,14 @@ impl FetchMasks {
         // Reject overlapping masks.
         (blocks == masks.all().count_ones()).then_some(masks)
     }
+
     /// Returns true if the entry sets all 16 blocks. The layer then takes the entry's version. Otherwise it
     /// keeps the higher of the two versions, so that a fence report still covers the newer blocks that were
     /// left out.
     pub fn covers_extent(self) -> bool {
         self.all() == u16::MAX
     }
+
     /// Returns the union of the masks.
     pub fn all(self) -> u16 {
         self.data | self.zero | self.absent | self.bad
@@ -100,9 +112,10 @@ pub fn fetch(key: &ExtentKey, version: Version, masks: FetchMasks, checksums: &[
     raw.epoch = version.epoch.0.into();
     raw.seq = version.seq.into();
     raw.reserved2 = masks.pack().into();
-    raw.checksums = checksums.map(|s| U32::new(s.0));
+    raw.checksums = checksums.map(|checksum| U32::new(checksum.0));
     raw
 }
+
 /// Builds an entry that frees extent `key.extent + i` of `key.generation` for each bit `i` that is set.
 pub fn drop_extents(key: &ExtentKey, bits: &[u32; 16]) -> RawRecord {
     let mut raw = head(KIND_DROP, key.branch, key.chunk, key.incarnation);
@@ -112,6 +125,7 @@ pub fn drop_extents(key: &ExtentKey, bits: &[u32; 16]) -> RawRecord {
     raw.checksums = bits.map(U32::new);
     raw
 }
+
 /// Builds an entry that merges generation `source` into `key.generation`. It selects extents like [`drop_extents`].
 pub fn merge(key: &ExtentKey, source: Generation, bits: &[u32; 16]) -> RawRecord {
     RawRecord { kind: KIND_MERGE, epoch: source.0.into(), ..drop_extents(key, bits) }
@@ -123,18 +137,22 @@ pub fn watermarks(branch: BranchId, slot: u32, watermarks: Watermarks) -> RawRec
     raw.physical_extent = U32::new(slot + 1);
     raw.epoch = watermarks.committed.epoch.0.into();
     raw.seq = watermarks.committed.seq.into();
+
+    // The record has fields for only one version, so the second one takes the place of the first checksums.
     let durable = watermarks.durable.seq.to_le_bytes();
     raw.checksums[0] = watermarks.durable.epoch.0.into();
     raw.checksums[1] = U32::from_bytes(durable[..4].try_into().expect("4 bytes"));
     raw.checksums[2] = U32::from_bytes(durable[4..].try_into().expect("4 bytes"));
     raw
 }
+
 /// Builds the head unit of a slot entry. The slot's bytes must follow it.
 pub fn slot(branch: BranchId, slot: u32) -> RawRecord {
     let mut raw = head(KIND_SLOT, branch, ChunkIndex(0), Incarnation(0));
     raw.physical_extent = U32::new(slot + 1);
     raw
 }
+
 fn head(kind: u8, branch: BranchId, chunk: ChunkIndex, incarnation: Incarnation) -> RawRecord {
     let mut raw = RawRecord::new_zeroed();
     raw.kind = kind;
@@ -154,6 +172,7 @@ pub fn key_of(raw: &RawRecord) -> ExtentKey {
         generation: Generation(raw.generation.get()),
     }
 }
+
 /// Returns the version stored in an entry.
 pub fn version_of(raw: &RawRecord) -> Version {
     Version::new(Epoch(raw.epoch.get()), raw.seq.get())
@@ -170,8 +189,8 @@ pub fn durable_of(raw: &RawRecord) -> Version {
 /// Returns the logical extents that a drop or merge entry selects.
 pub fn selected_extents(raw: &RawRecord) -> impl Iterator<Item = u32> {
     (0..DROP_EXTENTS)
-        .filter(|i| raw.checksums[(i / 32) as usize].get() >> (i % 32) & 1 == 1)
-        .map(|i| raw.first.get() + i)
+        .filter(|offset| raw.checksums[(offset / 32) as usize].get() >> (offset % 32) & 1 == 1)
+        .map(|offset| raw.first.get() + offset)
 }
 
 /// Returns the number of blocks that an entry stores in the pages of its batch.
@@ -232,14 +251,18 @@ pub fn parse(mut units: &[u8], layout: &Layout) -> Option<Vec<Entry>> {
     Some(entries)
 }
 
+/// Returns true if the kind and flags are known, and the fields lie within a chunk and within the drive.
 fn is_valid(raw: &RawRecord, layout: &Layout) -> bool {
     let range = range_of(raw);
     let key = key_of(raw);
+
+    // The largest chunk has 2^20 blocks.
     let in_chunk = range.count > 0
         && u64::from(range.first) + u64::from(range.count) <= 1 << 20
         && key.generation >= Generation::FIRST;
     let in_extent = in_chunk && range.in_one_extent();
     let is_whole = in_extent && range.count == BLOCKS_PER_EXTENT;
+
     match (raw.kind, raw.flags) {
         (KIND_WRITE, FLAG_LARGE) => is_whole && target_of(raw) < layout.extents,
         (KIND_WRITE | KIND_ZERO, FLAG_LAYER) => in_extent,

@@ -1,4 +1,6 @@
-//! The header of a journal batch.
+//! The header of a journal *batch*. A batch is one group commit: a header in the journal's ring, whose
+//! *entries* describe the changes in *units* of 128 bytes, and data in free pages. The write path encodes
+//! headers, and a mount decodes them.
 //!
 //! A header has 128 bytes of fields, followed by the batch's entries and by the list of the pages that hold their
 //! data. It is padded to whole pages. Each header contains the checksum of its predecessor, so recovery can verify that the
@@ -92,6 +94,7 @@ impl Header {
         fill: impl FnOnce(&mut [u8]),
     ) -> (Payload, u32) {
         assert!(units <= UNITS_MAX, "a batch has at most UNITS_MAX units");
+
         let pages = header_pages(units, payload.len());
         let mut out = PageBuf::zeroed(pages);
         let bytes = out.bytes_mut();
@@ -110,15 +113,15 @@ impl Header {
             payload_extents: U32::new(u32::try_from(payload.len()).expect("at most PAYLOAD_BLOCKS_MAX")),
             rest: [0; 60],
         };
+
         bytes[..RECORD_BYTES].copy_from_slice(raw.as_bytes());
         fill(&mut bytes[RECORD_BYTES..(units + 1) * RECORD_BYTES]);
-        for (to, pages) in
-            bytes[(units + 1) * RECORD_BYTES..].chunks_exact_mut(size_of::<RawPages>()).zip(payload)
-        {
-            to.copy_from_slice(
-                RawPages { physical: pages.physical.into(), mask: pages.mask.into() }.as_bytes(),
-            );
+        let page_list = &mut bytes[(units + 1) * RECORD_BYTES..];
+        for (item, pages) in page_list.chunks_exact_mut(size_of::<RawPages>()).zip(payload) {
+            let raw = RawPages { physical: pages.physical.into(), mask: pages.mask.into() };
+            item.copy_from_slice(raw.as_bytes());
         }
+
         let crc = crc_without(bytes, CRC_AT);
         bytes[CRC_AT..CRC_AT + 4].copy_from_slice(&crc.to_le_bytes());
         (out.freeze(), crc)
@@ -137,6 +140,8 @@ impl Header {
     pub fn decode(bytes: &[u8], drive: DriveId) -> Option<Decoded<'_>> {
         let pages = Header::claimed_pages(bytes, drive)?;
         let (raw, _) = Raw::read_from_prefix(bytes).ok()?;
+
+        // The lengths come from the drive, so they must agree with each other before they index anything.
         let units = raw.units.get() as usize;
         let extents = raw.payload_extents.get() as usize;
         if bytes.len() != pages * BLOCK || units > UNITS_MAX || header_pages(units, extents) != pages {
@@ -145,6 +150,7 @@ impl Header {
         if crc_without(bytes, CRC_AT) != raw.crc.get() {
             return None;
         }
+
         let header = Header {
             seq: raw.seq.get(),
             mount_count: raw.mount_count.get(),

@@ -1,4 +1,8 @@
 //! Read-only decoding of a drive's metadata without mounting it. The caller supplies the function that reads.
+//!
+//! A drive's metadata is its *superblock*, the *table log* with the state at the last checkpoint, and the
+//! *journal* with the *batches* of changes since. These functions use the same decoders as a mount, so tools
+//! see what a mount would find.
 
 use crate::event::Failure;
 use crate::format::layout::Layout;
@@ -45,6 +49,8 @@ pub struct JournalInfo {
 pub fn superblock<E>(read: ReadFn<'_, E>) -> Result<(u8, Superblock), InspectError<E>> {
     let copies = [0, 1].map(|copy| read(Layout::superblock(copy), 1));
     let found = newest(copies.each_ref().map(|copy| copy.as_ref().map_or(&[][..], Payload::bytes)));
+
+    // An unreadable drive must not look like a blank one, which an operator might format.
     found.map_err(|failure| match copies.into_iter().find_map(Result::err) {
         Some(error) if failure == Failure::NoSuperblock => InspectError::Read(error),
         _ => InspectError::Format(failure),
@@ -57,11 +63,11 @@ pub fn log<E>(superblock: &Superblock, read: ReadFn<'_, E>, mut each: impl FnMut
         LogReader::new(&superblock.layout, superblock.drive, superblock.log_tail, superblock.log_end);
     let mut lost = Vec::new();
     while let Some((offset, pages)) = reader.next_read() {
-        lost.extend(
-            reader
-                .supply(&read(offset, pages).unwrap_or_else(|_| Payload::empty()), |_, record| each(record))
-                .err(),
-        );
+        // The reader takes empty bytes for a failed read, and then tries the other copy.
+        let bytes = read(offset, pages).unwrap_or_else(|_| Payload::empty());
+        if let Err(position) = reader.supply(&bytes, |_, record| each(record)) {
+            lost.push(position);
+        }
     }
     lost
 }
@@ -72,6 +78,7 @@ pub fn log<E>(superblock: &Superblock, read: ReadFn<'_, E>, mut each: impl FnMut
 ///
 /// Fails if a read fails.
 pub fn journal<E>(superblock: &Superblock, read: ReadFn<'_, E>) -> Result<JournalInfo, InspectError<E>> {
+    // How the last mount ended is unknown here, and a lost cache is the worst case.
     let mut walk = Walk::new(superblock, Crash::CacheLost);
     let lost = loop {
         match walk.step() {

@@ -7,6 +7,12 @@
 //!
 //! Formatting creates the first region, and each growth appends one. The physical extents and the pages of the table
 //! log are numbered consecutively through all regions.
+//!
+//! The *superblock* identifies the drive and its last checkpoint. The *table log* has the metadata as of that
+//! checkpoint, including the *record slots* of branches and replicas, and the *journal* has the changes
+//! since. The *data* zone consists of *physical extents* of 16 pages. A *home* holds up to 64 KiB of a
+//! replica: a *plain* one in a whole extent, and a *packed* one compressed in fewer pages. Each home has its
+//! checksums in the *checksum pages*. Blocks outside a home are *loose*, and are listed in the *map*.
 
 use super::checksums::ROWS_PER_PAGE;
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT, DRIVE_MIN, EXTENT, JOURNAL_DIVISOR, JOURNAL_MAX, JOURNAL_MIN};
@@ -187,6 +193,7 @@ impl Layout {
         if self.regions.len() >= REGIONS_MAX || self.log.len() >= REGIONS_MAX {
             return Err(LayoutError::TooManyRegions);
         }
+
         let end =
             offset.checked_add(length).filter(|end| *end <= SIZE_MAX).ok_or(LayoutError::TooLarge)? / PAGE;
         let start = offset.div_ceil(PAGE);
@@ -197,10 +204,13 @@ impl Layout {
         let total = u64::from(self.extents) + added;
         let slots = narrow(total / 2)?.min(SLOTS_MAX).max(self.slots);
         let size = total * EXTENT as u64;
+
         // This lets the map take about 1/256 of the drive's size. A short log needs a larger portion for its slack.
         let for_map = (size / 48).min(1 << 30).max(size / 128);
         let log_bytes = total * LOG_BYTES_PER_EXTENT + u64::from(slots) * LOG_BYTES_PER_SLOT + for_map;
         let log_pages = log_bytes.div_ceil(PAGE).max(LOG_PAGES_MIN).saturating_sub(self.log_pages().into());
+
+        // Both copies of the log and of the checksums come first, and the extents fill the rest.
         let copy_pages = log_pages + checksum_pages(added);
         let data_start = (start + 2 * copy_pages).next_multiple_of(EXTENT_PAGES);
         let extents = narrow(end.saturating_sub(data_start) / EXTENT_PAGES)?;
@@ -296,9 +306,11 @@ impl Layout {
 
     /// Returns each region with the number of its first extent.
     fn numbered_regions(&self) -> impl Iterator<Item = (u32, &Region)> {
-        self.regions
-            .iter()
-            .scan(0, |next, region| Some((std::mem::replace(next, *next + region.extents), region)))
+        self.regions.iter().scan(0, |next, region| {
+            let first = *next;
+            *next += region.extents;
+            Some((first, region))
+        })
     }
 
     fn region_of(&self, physical: u32) -> (u32, &Region) {
@@ -318,6 +330,7 @@ impl Layout {
         let plain = packed.map_or(page, |packed| packed / PACKED_PER_EXTENT);
         let (first, region) = self.region_of(plain * ROWS_PER_PAGE);
         let first = first.div_ceil(ROWS_PER_PAGE);
+
         let index = match packed {
             Some(packed) => region.extents.div_ceil(ROWS_PER_PAGE) + packed - first * PACKED_PER_EXTENT,
             None => plain - first,
@@ -351,7 +364,13 @@ impl Layout {
 
     /// Returns true if the zones are disjoint, fit the drive and respect the bounds that [`Layout::for_size`] uses.
     pub fn is_valid(&self) -> bool {
-        let Some(last) = self.regions.last().filter(|last| last.end <= SIZE_MAX / PAGE) else { return false };
+        let Some(last) = self.regions.last() else { return false };
+        if last.end > SIZE_MAX / PAGE {
+            return false;
+        }
+
+        // Each zone is its first page and its length. The page after the last region stands for the end of
+        // the drive.
         let mut zones =
             vec![(0, 2 * SUPERBLOCK_PAGES), (self.journal_start, self.journal_pages), (last.end, 1)];
         for region in &self.regions {
@@ -360,9 +379,15 @@ impl Layout {
         }
         zones.extend(self.log.iter().flat_map(|area| area.starts.map(|start| (start, area.pages.into()))));
         zones.sort_unstable();
+        let are_disjoint = zones.windows(2).all(|pair| {
+            let ((start, length), (next_start, _)) = (pair[0], pair[1]);
+            start.saturating_add(length) <= next_start
+        });
+        let are_on_drive = zones.last() == Some(&(last.end, 1));
+
         let log_pages: u64 = self.log.iter().map(|area| u64::from(area.pages)).sum();
-        zones.windows(2).all(|pair| pair[0].0.saturating_add(pair[0].1) <= pair[1].0)
-            && zones.last() == Some(&(last.end, 1))
+        are_disjoint
+            && are_on_drive
             && self.pages <= last.end
             && self.regions.iter().all(|region| region.extents >= EXTENTS_MIN)
             && self.regions.iter().map(|region| region.extents).sum::<u32>() == self.extents

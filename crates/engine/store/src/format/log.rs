@@ -1,4 +1,11 @@
-//! The pages and records of the table log, which stores the layers and the record slots.
+//! The pages and records of the *table log*, which stores a drive's metadata as of the last checkpoint.
+//! Checkpoints append to it, and a mount reads it from its *tail* to its end.
+//!
+//! A record describes a *slot* (a branch, a replica or one of their bitmaps) or a *layer*: the blocks that
+//! one generation has in one 64 KiB extent. A layer's data is in its *home*, which is plain or *packed*
+//! (compressed), except for *loose* blocks in single pages. A *sparse* layer has no home. A home's *row* is
+//! its 16 checksums, and the *digest* is a hash of that row. The *sweep* repeats all current records in a
+//! cycle, so that the tail can pass the old pages.
 //!
 //! A record is the complete state of one layer or slot, and replaces all earlier records of it. Each page names the
 //! location of its successor and the checksum of its predecessor, and is stored twice. Numbers in records are
@@ -97,40 +104,7 @@ impl LogRecord {
         match self {
             LogRecord::Slot(number, slot) => LogRecord::encode_slot(*number, &slot.encode(), out),
             LogRecord::Layer(number, None) => put(out, (KIND_FREED, number)),
-            LogRecord::Layer(number, Some(layer)) => {
-                let LayerRecord { slot, extent, generation, version, states, .. } = layer;
-                let loose = layer.loose.iter().fold(0u16, |mask, loose| mask | 1 << loose.block);
-                put(out, (if layer.row.is_some() { KIND_LAYER_WITH_ROW } else { KIND_LAYER }, number));
-                // The most common states take one byte.
-                put(
-                    out,
-                    (
-                        slot,
-                        extent,
-                        generation.0,
-                        version.epoch.0,
-                        version.seq,
-                        states.0 ^ States::ALL_DATA.0,
-                        loose,
-                    ),
-                );
-                if *number < FIRST_SPARSE {
-                    out.extend(layer.digest.to_le_bytes());
-                }
-                out.extend(layer.row.iter().flatten().flat_map(|checksum| checksum.to_le_bytes()));
-                if let Some(packing) = &layer.packing {
-                    out.extend(packing.lengths.0);
-                    put(out, packing.pages.len());
-                    packing.pages.iter().for_each(|pages| put(out, (pages.physical, pages.mask)));
-                }
-                for LooseBlock { checksum, page, .. } in &layer.loose {
-                    out.extend(checksum.to_le_bytes());
-                    put(
-                        out,
-                        page.map_or(0, |page| 1 + (u64::from(page.physical) << 4 | u64::from(page.index))),
-                    );
-                }
-            }
+            LogRecord::Layer(number, Some(layer)) => encode_layer(*number, layer, out),
         }
     }
 
@@ -161,6 +135,54 @@ impl LogRecord {
     }
 }
 
+fn encode_layer(number: u32, layer: &LayerRecord, out: &mut Vec<u8>) {
+    let LayerRecord { slot, extent, generation, version, states, .. } = layer;
+    let kind = if layer.row.is_some() { KIND_LAYER_WITH_ROW } else { KIND_LAYER };
+    put(out, (kind, number));
+
+    // Most layers have data in every block, and their states then take one byte.
+    let states = states.0 ^ States::ALL_DATA.0;
+    let loose = layer.loose.iter().fold(0u16, |mask, loose| mask | 1 << loose.block);
+    put(out, (slot, extent, generation.0, version.epoch.0, version.seq, states, loose));
+
+    let has_home = number < FIRST_SPARSE;
+    if has_home {
+        out.extend(layer.digest.to_le_bytes());
+    }
+    if let Some(row) = &layer.row {
+        out.extend(row.iter().flat_map(|checksum| checksum.to_le_bytes()));
+    }
+    if let Some(packing) = &layer.packing {
+        out.extend(packing.lengths.0);
+        put(out, packing.pages.len());
+        for pages in &packing.pages {
+            put(out, (pages.physical, pages.mask));
+        }
+    }
+
+    for LooseBlock { checksum, page, .. } in &layer.loose {
+        // 0 stands for a block without a page.
+        let location = page.map_or(0, |page| 1 + (u64::from(page.physical) << 4 | u64::from(page.index)));
+        out.extend(checksum.to_le_bytes());
+        put(out, location);
+    }
+}
+
+/// Takes the checksum and the location of a loose block from the front of `bytes`.
+fn decode_loose(bytes: &mut &[u8], layout: &Layout, block: u32) -> Option<LooseBlock> {
+    let (checksum, location): ([u8; 4], u64) = take(bytes)?;
+    let checksum = u32::from_le_bytes(checksum);
+    let Some(location) = location.checked_sub(1) else {
+        return Some(LooseBlock { block, checksum, page: None });
+    };
+
+    let physical = u32::try_from(location >> 4).ok()?;
+    if physical >= layout.extents {
+        return None;
+    }
+    Some(LooseBlock { block, checksum, page: Some(Page { physical, index: (location % 16) as u8 }) })
+}
+
 fn decode_packing(bytes: &mut &[u8], layout: &Layout) -> Option<Box<Packing>> {
     let (lengths, count): ([u8; 16], usize) = take(bytes)?;
     let mut packing = Box::new(Packing { lengths: Lengths(lengths), ..Packing::default() });
@@ -182,16 +204,10 @@ fn decode_layer(bytes: &mut &[u8], layout: &Layout, number: u32, has_row: bool) 
         if has_home && number >= FIRST_PACKED { Some(decode_packing(bytes, layout)?) } else { None };
     let mut loose = Vec::new();
     for block in blocks_in(mask) {
-        let (checksum, page): ([u8; 4], u64) = take(bytes)?;
-        let page = match page.checked_sub(1) {
-            Some(page) => Some(Page {
-                physical: u32::try_from(page >> 4).ok().filter(|physical| *physical < layout.extents)?,
-                index: (page % 16) as u8,
-            }),
-            None => None,
-        };
-        loose.push(LooseBlock { block, checksum: u32::from_le_bytes(checksum), page });
+        loose.push(decode_loose(bytes, layout, block)?);
     }
+
+    // Reads rely on every data block having a place: a loose page, a page of a plain home, or a frame.
     let is_located =
         if has_home { mask & !states.data_mask() == 0 } else { mask == states.data_mask() && !has_row };
     let is_valid = slot < layout.slots
@@ -266,14 +282,24 @@ impl LogPoint {
         (page.freeze(), LogPoint { position: self.position + 1, index: next_index, prev: crc, sweep })
     }
 
-    /// Verifies the page at this point, and returns its body and the next point. `is_linked` also requires that it
-    /// follows the expected predecessor.
-    pub fn open(self, drive: DriveId, page: &[u8], is_linked: bool) -> Option<(&[u8], LogPoint)> {
+    /// Verifies the page at this point, and returns its body and the next point.
+    pub fn open(self, drive: DriveId, page: &[u8]) -> Option<(&[u8], LogPoint)> {
+        let (header, _) = RawHeader::read_from_prefix(page).ok()?;
+
+        // An intact page with this position may be left over from a checkpoint that a crash has interrupted.
+        if header.prev.get() != self.prev {
+            return None;
+        }
+        self.open_after_gap(drive, page)
+    }
+
+    /// Like [`LogPoint::open`], for a page whose predecessor is lost, so that the link to it cannot be
+    /// checked.
+    fn open_after_gap(self, drive: DriveId, page: &[u8]) -> Option<(&[u8], LogPoint)> {
         let (header, body) = RawHeader::read_from_prefix(page).ok()?;
         let is_intact = header.magic == MAGIC
             && header.drive.get() == drive.0
             && header.position.get() == self.position
-            && (header.prev.get() == self.prev || !is_linked)
             && crc_without(page, CRC_AT) == header.crc.get();
         let next = LogPoint {
             position: self.position + 1,
@@ -294,6 +320,7 @@ pub struct LogReader {
     /// The reads that have not yielded the next page. The first two try a run of pages in each copy. The other two try
     /// that page alone, because a bad sector fails a whole read.
     failures: u8,
+    /// True if the previous page was lost.
     follows_gap: bool,
     /// The pages read so far.
     pub pages: Vec<LogPoint>,
@@ -332,25 +359,25 @@ impl LogReader {
         let is_retry = self.failures > 0;
         self.failures += 1;
         for (index, page) in (self.at.index..).zip(bytes.bytes().chunks_exact(BLOCK)) {
-            let fits = |next: &LogPoint| {
-                next.index < self.layout.log_pages()
-                    && (next.position < self.end.position || *next == self.end)
-            };
-            let opened = self
-                .at
-                .open(self.drive, page, !self.follows_gap)
-                .filter(|(_, next)| index == self.at.index && fits(next));
-            let Some((mut body, next)) = opened else { break };
+            // The log may continue at another location than the next one of this read.
+            if index != self.at.index {
+                break;
+            }
+            let Some((mut body, next)) = self.open_next(page) else { break };
+
             let position = self.at.position;
             if is_retry {
                 // The bad sector may be anywhere in the run that has failed.
                 self.damaged = Some(position);
             }
-            self.move_to(next, false);
+            self.move_to(next);
+            self.follows_gap = false;
             while !body.is_empty() {
                 each(position, LogRecord::decode(&mut body, &self.layout).ok_or(position)?);
             }
         }
+
+        // Each accepted page resets the count, so it is still positive only if this read has yielded none.
         let LogPoint { position, index, .. } = self.at;
         if self.failures > 0 {
             self.damaged = Some(position);
@@ -358,17 +385,34 @@ impl LogReader {
         if self.failures < 4 {
             return Ok(());
         }
-        self.move_to(
-            LogPoint { position: position + 1, index: (index + 1) % self.layout.log_pages(), ..self.at },
-            true,
-        );
+
+        // Both copies are unusable, and with them the location of the successor. Salvage tries the adjacent
+        // one.
+        self.move_to(LogPoint {
+            position: position + 1,
+            index: (index + 1) % self.layout.log_pages(),
+            ..self.at
+        });
+        self.follows_gap = true;
         Err(position)
     }
 
-    fn move_to(&mut self, next: LogPoint, follows_gap: bool) {
-        self.pages.push(std::mem::replace(&mut self.at, next));
+    /// Verifies the next page, and that the point behind it lies within the log.
+    fn open_next<'a>(&self, page: &'a [u8]) -> Option<(&'a [u8], LogPoint)> {
+        let (body, next) = if self.follows_gap {
+            self.at.open_after_gap(self.drive, page)?
+        } else {
+            self.at.open(self.drive, page)?
+        };
+        let is_in_log =
+            next.index < self.layout.log_pages() && (next.position < self.end.position || next == self.end);
+        if is_in_log { Some((body, next)) } else { None }
+    }
+
+    fn move_to(&mut self, next: LogPoint) {
+        self.pages.push(self.at);
+        self.at = next;
         self.failures = 0;
-        self.follows_gap = follows_gap;
     }
 }
 
@@ -510,10 +554,10 @@ mod tests {
     fn a_page_is_accepted_only_in_its_own_place() {
         let point = LogPoint { position: 5, index: 6, prev: 7, sweep: 8 };
         let (page, next) = point.seal(DriveId(1), &[3; BODY_BYTES], 9, 10);
-        assert_eq!(point.open(DriveId(1), page.bytes(), true), Some((&[3; BODY_BYTES][..], next)));
-        assert_eq!(point.open(DriveId(2), page.bytes(), true), None);
+        assert_eq!(point.open(DriveId(1), page.bytes()), Some((&[3; BODY_BYTES][..], next)));
+        assert_eq!(point.open(DriveId(2), page.bytes()), None);
         for other in [LogPoint { position: 4, ..point }, LogPoint { prev: 6, ..point }] {
-            assert_eq!(other.open(DriveId(1), page.bytes(), true), None);
+            assert_eq!(other.open(DriveId(1), page.bytes()), None);
         }
     }
 }

@@ -1,4 +1,9 @@
-//! Formatting: the sequence of writes that initializes an empty drive.
+//! Formatting: the sequence of writes that turns a device into an empty drive. This destroys whatever it
+//! held, so the caller must have checked that. The functions only return the steps, and the caller performs
+//! them.
+//!
+//! Only the superblocks and the journal are initialized. The store reads no other page that a checkpoint or a
+//! journal entry does not refer to. A device can be divided into *slices*, each of which is a complete store.
 
 use crate::format::layout::{Layout, LayoutError};
 use crate::format::log::LogPoint;
@@ -98,6 +103,7 @@ pub fn slice_layout(size: u64, count: u8) -> Result<Layout, LayoutError> {
 pub fn format_sliced(params: &FormatParams, count: u8) -> Result<Vec<FormatStep>, LayoutError> {
     assert!((2..=SLICES_MAX).contains(&count), "a device cannot have {count} slices");
     assert_eq!(params.drive, DriveId::for_sliced(params.drive.0), "the id has no room for a slice's index");
+
     let layout = slice_layout(params.size, count)?;
     let start = |index: u8| u64::from(index) * layout.pages * BLOCK as u64;
     let zero =
@@ -108,12 +114,20 @@ pub fn format_sliced(params: &FormatParams, count: u8) -> Result<Vec<FormatStep>
         let superblock = Superblock { drive, slice, ..first_superblock(params, &layout) };
         FormatStep::Write { offset: start(index) + Layout::superblock(0), bytes: superblock.encode() }
     };
+
+    // Erase the first slice, so that the device is no longer a drive, and then the others.
     let mut steps = vec![zero(0), FormatStep::Flush];
-    steps.extend((1..count).map(zero).chain([FormatStep::Flush]));
-    steps.extend((1..count).map(write).chain([FormatStep::Flush, write(0), FormatStep::Flush]));
+    steps.extend((1..count).map(zero));
+    steps.push(FormatStep::Flush);
+
+    // Write the superblocks of the others, and finally the one that makes the device a drive again.
+    steps.extend((1..count).map(write));
+    steps.push(FormatStep::Flush);
+    steps.extend([write(0), FormatStep::Flush]);
     Ok(steps)
 }
 
+/// Returns the superblock of an empty drive, which looks as if it had been shut down cleanly.
 fn first_superblock(params: &FormatParams, layout: &Layout) -> Superblock {
     Superblock {
         slice: None,

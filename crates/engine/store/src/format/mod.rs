@@ -1,6 +1,14 @@
 //! The on-disk format: the layout of a drive, the encoding of its structures, and the tools to create and
 //! inspect them.
 //!
+//! | Module | Structure |
+//! | --- | --- |
+//! | [`layout`], [`superblock`] | The zones of the drive, its identity, and the position of the last checkpoint |
+//! | [`header`], [`entry`] | The journal, which has the changes since that checkpoint |
+//! | [`log`], [`slot`], [`states`] | The table log, which has the checkpoint's metadata |
+//! | [`checksums`], [`packing`] | The checksums of the data, and its compressed form |
+//! | [`mkfs`], [`inspect`] | Formatting, and reading without a mount |
+//!
 //! All structures are little-endian, and are protected by a CRC-32C or a digest. Decoders treat the drive as
 //! untrusted input and reject invalid bytes without panicking. `docs/internals/disk-format.md` specifies
 //! every field.
@@ -26,8 +34,10 @@ pub(crate) fn crc_without(bytes: &[u8], at: usize) -> u32 {
     crc32c::crc32c_append(hole, &bytes[at + 4..])
 }
 
-/// The contents of a home's page whose block a resync has copied as bad. It has this meaning only if it fails the block's
-/// checksum, so a guest may write the same bytes. To version 0.3.0, it is a corrupt block.
+/// The page that stands for a block which was already bad on the source of a resync.
+///
+/// It has this meaning only if it fails the block's checksum, so a guest may write the same bytes. To version
+/// 0.3.0, it is a corrupt block.
 pub static PLACEHOLDER_PAGE: [u8; proto::limits::BLOCK] = {
     let mut page = [0; proto::limits::BLOCK];
     page.split_at_mut(8).0.copy_from_slice(b"BLOCKDPH");

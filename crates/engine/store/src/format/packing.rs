@@ -1,8 +1,10 @@
-//! Packed homes, which hold the compressed blocks of one layer end to end.
+//! The format of a *packed home*, which holds the compressed blocks of one *layer* (up to 64 KiB of a
+//! replica) end to end. Background work writes it for data that no longer changes, and the read path decodes
+//! it.
 //!
-//! Each block is a *frame* of its own, so a read takes at most two pages, and a bad page spoils only the frames in it.
-//! The pages have no header. The lengths of the frames are in the layer's record and their checksums are in its row, so
-//! both survive the loss of a page. A checksum covers the uncompressed block.
+//! Each block is a *frame* of its own, so a read takes at most two pages, and a bad page spoils only the
+//! frames in it. The pages have no header. The lengths of the frames and their checksums are in the drive's
+//! metadata, so both survive the loss of a page. A checksum covers the uncompressed block.
 
 use super::layout::{Page, Pages};
 use arrayvec::ArrayVec;
@@ -70,7 +72,12 @@ impl Packing {
 
     /// Returns the frame of a block (0 to 15), or `None` if the block has none.
     pub fn frame(&self, block: u32) -> Option<Frame> {
-        let length = Some(self.lengths.bytes(block)).filter(|length| *length > 0)?;
+        let length = self.lengths.bytes(block);
+        if length == 0 {
+            return None;
+        }
+
+        // The frame starts behind those of all lower blocks.
         let start = self.lengths.total(!(u16::MAX << block));
         let mut pages = self.iter().skip(start / BLOCK);
         let first = pages.next()?;
@@ -155,6 +162,8 @@ impl Codec {
         } else {
             head.get(..length)?
         };
+
+        // A block that did not shrink is stored as it is.
         if length == BLOCK {
             return Some(Payload::copy_of(stored));
         }
@@ -164,6 +173,7 @@ impl Codec {
         Some(block.freeze())
     }
 
+    /// Decompresses a padded frame into `block`. Returns `None` unless that yields exactly 4,096 bytes.
     fn decompress(&mut self, padded: &[u8], block: &mut [u8]) -> Option<()> {
         let length = zstd::zstd_safe::find_frame_compressed_size(padded).ok()?;
         let decompressor = self.decompressor.get_or_insert_with(zstd::bulk::Decompressor::default);

@@ -1,4 +1,15 @@
-//! Record slots, which describe branches, replicas, retained generations and zero markers.
+//! The encoding of *record slots*, the 384-byte records that describe branches and replicas. Journal entries
+//! and the table log store them.
+//!
+//! | Content | Describes |
+//! | --- | --- |
+//! | [`BranchRecord`] | A *branch*, the history of one volume: its newest session, its size, and metad's newest *retention list* of its snapshots |
+//! | [`ReplicaRecord`] | This drive's replica of one chunk of a branch |
+//! | [`RetentionWindow`] | Which *generations* (the writes between two snapshots) are *retained*, because their snapshot exists |
+//! | [`ZeroWindow`] | Which extents a generation has discarded entirely (its *zero markers*) |
+//!
+//! A generation is *sealed* once a snapshot has ended it, and the *head* is the one being written. Each
+//! public type has a `Raw` counterpart with the exact bytes.
 
 use proto::limits::NAME_MAX;
 use proto::{
@@ -147,7 +158,7 @@ struct RawBranch {
     kind: u8,
     chunk_shift: u8,
     name_length: u8,
-    /// Bit 0: in the trash. Bit 1: the head is a view.
+    /// [`FLAG_IN_TRASH`], [`FLAG_HAS_VOLUME`] and [`FLAG_COMPRESSION`].
     flags: u8,
     epoch: U32,
     branch: U64,
@@ -231,10 +242,15 @@ struct RawZeroes {
 const _: () = assert!(size_of::<RawZeroes>() <= RECORD_SLOT);
 const _: () = assert!(size_of::<RawBranch>() <= RECORD_SLOT && size_of::<RawReplica>() <= RECORD_SLOT);
 const _: () = assert!(size_of::<RawWindow>() <= RECORD_SLOT);
+
 const KIND_BRANCH: u8 = 1;
 const KIND_REPLICA: u8 = 2;
 const KIND_RETENTION: u8 = 3;
 const KIND_ZEROES: u8 = 4;
+
+const FLAG_IN_TRASH: u8 = 1;
+const FLAG_HAS_VOLUME: u8 = 2;
+const FLAG_COMPRESSION: u8 = 4;
 
 impl Slot {
     /// Encodes the slot. Unused bytes are zero.
@@ -250,6 +266,7 @@ impl Slot {
         }
         out
     }
+
     /// Raises the watermarks in an encoded slot to those of `branch`, if the slot holds that branch.
     pub(crate) fn raise_watermarks(image: &mut [u8; RECORD_SLOT], branch: &BranchRecord) {
         if let Ok((raw, _)) = RawBranch::mut_from_prefix(image)
@@ -260,6 +277,7 @@ impl Slot {
             raw.set_watermarks(watermarks);
         }
     }
+
     /// Decodes a slot, or returns `None` if its kind is unknown or its fields are invalid.
     pub fn decode(bytes: &[u8]) -> Option<Slot> {
         match bytes.first()? {
@@ -292,15 +310,17 @@ impl RawBranch {
         let mut raw = RawBranch::new_zeroed();
         let name = branch.label.name.as_bytes();
         let length = name.len().min(NAME_MAX);
+
         raw.kind = KIND_BRANCH;
         raw.chunk_shift = branch.geometry.chunk_shift;
         raw.name_length = u8::try_from(length).expect("at most NAME_MAX");
-        raw.flags = u8::from(branch.label.in_trash)
-            | (u8::from(branch.retention.has_volume) << 1)
-            | (u8::from(branch.label.compression) << 2);
+        raw.flags = (u8::from(branch.label.in_trash) * FLAG_IN_TRASH)
+            | (u8::from(branch.retention.has_volume) * FLAG_HAS_VOLUME)
+            | (u8::from(branch.label.compression) * FLAG_COMPRESSION);
         raw.label_index = branch.label.as_of.0.into();
         raw.key = branch.label.key.map_or(0, |key| key.0).into();
         raw.name[..length].copy_from_slice(&name[..length]);
+
         raw.epoch = branch.epoch.0.into();
         raw.branch = branch.branch.0.into();
         raw.holder = branch.holder.0.into();
@@ -309,6 +329,7 @@ impl RawBranch {
         raw.clear_seq = branch.clear_seq.into();
         raw.compared_seq = branch.compared_seq.into();
         raw.size = branch.geometry.size.into();
+
         if let Some((parent, generation)) = branch.parent {
             raw.parent = parent.0.into();
             raw.parent_generation = generation.0.into();
@@ -321,14 +342,18 @@ impl RawBranch {
                 raw.relink_size = level.size.into();
             }
         }
+
         raw.list_index = branch.retention.index.0.into();
         raw.list_first_unsealed = branch.retention.first_unsealed.0.into();
         raw.list_head = branch.retention.head.0.into();
         raw.list_last_incarnation = branch.retention.last_incarnation.0.into();
         raw
     }
+
     fn record(&self) -> Option<BranchRecord> {
         let name = self.name.get(..usize::from(self.name_length))?;
+
+        // Generations start at 1, so 0 stands for a missing parent or link.
         let parent = (self.parent_generation.get() != 0)
             .then(|| (BranchId(self.parent.get()), Generation(self.parent_generation.get())));
         let level = (self.relink_generation.get() != 0).then(|| Level {
@@ -337,6 +362,7 @@ impl RawBranch {
             size: self.relink_size.get(),
         });
         let from = Generation(self.relink_from.get());
+
         let record = BranchRecord {
             branch: BranchId(self.branch.get()),
             epoch: Epoch(self.epoch.get()),
@@ -350,17 +376,17 @@ impl RawBranch {
             geometry: Geometry { size: self.size.get(), chunk_shift: self.chunk_shift },
             label: VolumeLabel {
                 name: std::str::from_utf8(name).ok()?.to_owned(),
-                in_trash: self.flags & 1 != 0,
+                in_trash: self.flags & FLAG_IN_TRASH != 0,
                 as_of: CommitIndex(self.label_index.get()),
                 key: (self.key.get() != 0).then(|| proto::keys::DataKeyId(self.key.get())),
-                compression: self.flags & 4 != 0,
+                compression: self.flags & FLAG_COMPRESSION != 0,
             },
             retention: RetentionRecord {
                 index: CommitIndex(self.list_index.get()),
                 first_unsealed: Generation(self.list_first_unsealed.get()),
                 head: Generation(self.list_head.get()),
                 last_incarnation: Incarnation(self.list_last_incarnation.get()),
-                has_volume: self.flags & 2 != 0,
+                has_volume: self.flags & FLAG_HAS_VOLUME != 0,
             },
         };
         (record.geometry.is_valid() && record.retention.is_possible()).then_some(record)
@@ -390,6 +416,7 @@ impl RawReplica {
         }
         raw
     }
+
     fn record(&self) -> Option<ReplicaRecord> {
         let mut configuration =
             Configuration { number: ConfigNumber(self.number.get()), ..Default::default() };
@@ -425,18 +452,23 @@ impl RawWindow {
         raw.window = window.window.into();
         raw.branch = window.branch.0.into();
         raw.index = window.index.0.into();
-        for g in window.retained.iter() {
-            assert_eq!(g.0 / GENERATIONS_PER_WINDOW, window.window, "a generation lies outside its window");
-            let at = (g.0 % GENERATIONS_PER_WINDOW) as usize;
+        for Generation(generation) in window.retained.iter() {
+            assert_eq!(
+                generation / GENERATIONS_PER_WINDOW,
+                window.window,
+                "a generation lies outside its window"
+            );
+            let at = (generation % GENERATIONS_PER_WINDOW) as usize;
             raw.bits[at / 8] |= 1 << (at % 8);
         }
         raw
     }
+
     fn window(&self) -> Option<RetentionWindow> {
         let window = self.window.get();
         let first = window
             .checked_mul(GENERATIONS_PER_WINDOW)
-            .filter(|f| f.checked_add(GENERATIONS_PER_WINDOW).is_some())?;
+            .filter(|first| first.checked_add(GENERATIONS_PER_WINDOW).is_some())?;
         let set = |at: &u32| self.bits[(at / 8) as usize] >> (at % 8) & 1 == 1;
         let retained: Generations = (0..GENERATIONS_PER_WINDOW)
             .filter(set)
@@ -464,6 +496,7 @@ impl RawZeroes {
             bits: window.bits.map(U64::new),
         }
     }
+
     fn window(&self) -> Option<ZeroWindow> {
         let window = self.window.get();
         let generation = Generation(self.generation.get());

@@ -3,6 +3,10 @@
 //! There are two copies of one page each. An update writes and flushes one after the other, so that either suffices.
 //! If they differ after a crash, the valid copy with the higher [`Superblock::sequence`] is current.
 //!
+//! A mount reads the superblock first. It locates the *table log*, which has the metadata as of the last
+//! checkpoint, and the *tail* of the journal, where the later changes begin. A *branch* is the history of one
+//! volume.
+//!
 //! A *batch* is a journal header with its data, and *batch numbers* count them independently of `sequence`.
 //! `docs/internals/disk-format.md` is the specification.
 
@@ -222,10 +226,12 @@ impl Superblock {
         if raw.magic != MAGIC || !(1..=COPY_PAGES).contains(&pages) {
             return None;
         }
+
         let bytes = bytes.get(..pages * BLOCK)?;
         if crc_without(bytes, CRC_AT) != raw.crc.get() {
             return None;
         }
+
         let unknown = raw.incompatible.get() & !KNOWN_INCOMPATIBLE | raw.read_only.get() & !KNOWN_READ_ONLY;
         if raw.version.get() != VERSION {
             return Some(Err(Failure::UnsupportedVersion(raw.version.get())));
@@ -236,6 +242,7 @@ impl Superblock {
         raw.superblock().filter(Superblock::is_valid).map(Ok)
     }
 
+    /// Returns true if the positions lie within their zones, and the counters are far from overflowing.
     fn is_valid(&self) -> bool {
         let Superblock { layout, log_tail, log_end, .. } = self;
         let counters = [self.sequence, self.mount_count, self.tail, self.tail_seq, log_end.position];
@@ -284,7 +291,7 @@ impl Superblock {
     /// confirmed last.
     pub fn add_mount(&mut self, mount: MountId) {
         if self.mounts.is_full() {
-            let oldest = self.mounts.iter().position(|o| *o != self.confirmed).unwrap_or(0);
+            let oldest = self.mounts.iter().position(|known| *known != self.confirmed).unwrap_or(0);
             self.mounts.remove(oldest);
         }
         self.mounts.push(mount);
@@ -295,9 +302,10 @@ impl Raw {
     fn from_superblock(superblock: &Superblock) -> Raw {
         let layout = &superblock.layout;
         let mut mounts = [U64::ZERO; MOUNTS_MAX];
-        for (raw, o) in mounts.iter_mut().zip(&superblock.mounts) {
-            *raw = o.0.into();
+        for (raw, mount) in mounts.iter_mut().zip(&superblock.mounts) {
+            *raw = mount.0.into();
         }
+
         let count = |length: usize| u8::try_from(length).expect("the lists are short");
         let mut raw = Raw {
             magic: MAGIC,
@@ -339,6 +347,7 @@ impl Raw {
             mounts,
             ..Raw::new_zeroed()
         };
+
         for (to, region) in raw.regions.iter_mut().zip(&layout.regions) {
             let positions =
                 [region.start, region.end, region.checksums[0], region.checksums[1], region.data_start];
@@ -399,7 +408,7 @@ impl Raw {
             high_water: self.high_water.get(),
             scrub_position: self.scrub_position.get(),
             layout: self.layout()?,
-            mounts: mounts.iter().map(|o| MountId(o.get())).collect(),
+            mounts: mounts.iter().map(|mount| MountId(mount.get())).collect(),
         })
     }
 }
@@ -410,20 +419,13 @@ impl Raw {
 ///
 /// Fails if neither copy is valid, or if either has an unsupported version or feature.
 pub fn newest(copies: [&[u8]; 2]) -> Result<(u8, Superblock), Failure> {
-    let mut best: Option<(u8, Result<Superblock, Failure>)> = None;
-    for (slot, bytes) in (0u8..).zip(copies) {
-        let Some(found) = Superblock::decode(bytes) else { continue };
-        let newer = match (&found, &best) {
-            (Ok(superblock), Some((_, Ok(b)))) => superblock.sequence > b.sequence,
-            // An intact copy with an unsupported version (older or newer) or feature may be the current one,
-            // so the other copy must not be used in its place.
-            (Ok(_), Some((_, Err(_)))) => false,
-            _ => true,
-        };
-        if newer {
-            best = Some((slot, found));
-        }
+    match copies.map(Superblock::decode) {
+        // An intact copy with an unsupported version (older or newer) or feature may be the current one, so
+        // the other copy must not be used in its place.
+        [_, Some(Err(failure))] | [Some(Err(failure)), _] => Err(failure),
+        [Some(Ok(first)), Some(Ok(second))] if second.sequence > first.sequence => Ok((1, second)),
+        [Some(Ok(first)), _] => Ok((0, first)),
+        [None, Some(Ok(second))] => Ok((1, second)),
+        [None, None] => Err(Failure::NoSuperblock),
     }
-    let (slot, found) = best.ok_or(Failure::NoSuperblock)?;
-    Ok((slot, found?))
 }
