@@ -1,8 +1,14 @@
-//! The chains: the layers of each logical extent, linked from the newest generation to the oldest.
+//! The chains, in which reads and writes find the layers of an extent.
 //!
-//! A replica's [`ExtentIndex`] points at the start of each chain. Zero markers (see [`crate::space::markers`]) appear in
-//! the chains as layers of sixteen zero blocks. Chains that end in equal markers share one entry, so a discarded range
-//! of a clone takes four bytes per extent. A shared marker is the oldest entry of each of its chains, and never changes.
+//! A *layer* holds the blocks that one *generation* (a volume's writes between two snapshots) has in one
+//! logical extent of 64 KiB. The extent's *chain* links its layers from the newest generation to the oldest.
+//! A *view*, a snapshot or the live head, reads each block from the newest layer that it includes: the
+//! block's *provider*. A replica's [`ExtentIndex`] points at the start of each chain.
+//!
+//! A *zero marker* stands for an extent that a generation has discarded entirely, and appears in the chain
+//! like a layer of sixteen zero blocks. Chains that end in equal markers share one entry, so a discarded
+//! range of a clone takes four bytes per extent. A shared marker is the oldest entry of each of its chains,
+//! and never changes.
 //!
 //! A short chain is searched by walking it. A long one also has a [`Directory`], so that no search costs its length.
 
@@ -92,10 +98,12 @@ impl Table {
     pub fn marker_count(&self) -> usize {
         self.markers.len()
     }
+
     /// Returns all zero markers, each with the number of chains that contain it.
     pub fn markers(&self) -> impl Iterator<Item = (LayerId, u32)> + '_ {
         self.markers.iter().map(|(key, marker)| (marker_with_key(key), marker.chains))
     }
+
     pub fn marker_state(&self, marker: LayerId) -> MarkerState {
         let Marker { entry, seq, .. } = &self.markers[marker_key(marker)];
         MarkerState {
@@ -105,12 +113,18 @@ impl Table {
             seq: *seq,
         }
     }
+
     /// Iterates over the chain that starts at `newest`, from newer to older entries.
     pub fn walk(&self, newest: LayerId) -> impl Iterator<Item = (LayerId, TableEntry)> {
         let mut next = newest;
         std::iter::from_fn(move || {
-            let entry = next.is_some().then(|| self.get(next))?;
-            Some((std::mem::replace(&mut next, entry.older), entry))
+            if next.is_none() {
+                return None;
+            }
+            let layer = next;
+            let entry = self.get(layer);
+            next = entry.older;
+            Some((layer, entry))
         })
     }
 
@@ -121,7 +135,8 @@ impl Table {
         extent: u32,
         generation: Generation,
     ) -> impl Iterator<Item = (LayerId, TableEntry)> {
-        self.walk(self.around(index, extent, Rank::layer(generation)).1)
+        let (_, first) = self.around(index, extent, Rank::layer(generation));
+        self.walk(first)
     }
 
     /// Returns the oldest entry above `rank`, and the newest one at or below it. Either may be [`LayerId::NONE`].
@@ -157,7 +172,8 @@ impl Table {
     }
 
     fn find_rank(&self, index: &ExtentIndex, extent: u32, rank: Rank) -> Option<LayerId> {
-        Some(self.around(index, extent, rank).1).filter(|layer| self.has_rank(*layer, rank))
+        let (_, found) = self.around(index, extent, rank);
+        if self.has_rank(found, rank) { Some(found) } else { None }
     }
 
     /// Returns what one generation has in a logical extent, which may be nothing.
@@ -190,7 +206,9 @@ impl Table {
         let mut found = [LayerId::NONE; 16];
         for (layer, entry) in self.walk(index.get(extent)).filter(|(_, entry)| entry.generation <= view) {
             let provided = entry.states.present_mask() & wanted;
-            blocks_in(provided).for_each(|block| found[block as usize] = layer);
+            for block in blocks_in(provided) {
+                found[block as usize] = layer;
+            }
             wanted &= !provided;
             if wanted == 0 {
                 break;
@@ -208,7 +226,10 @@ impl Table {
         for (layer, entry) in
             self.walk(index.get(extent)).take_while(|(_, entry)| entry.generation > generation)
         {
-            blocks_in(entry.states.present_mask()).for_each(|block| found[block as usize] = layer);
+            // The walk runs towards older entries, so the oldest one is assigned last.
+            for block in blocks_in(entry.states.present_mask()) {
+                found[block as usize] = layer;
+            }
         }
         found
     }
@@ -249,6 +270,7 @@ impl Table {
     fn insert_below(&mut self, index: &mut ExtentIndex, extent: u32, newer: LayerId, layer: LayerId) {
         let entry = self.get(layer);
         self.redirect(index, extent, newer, layer);
+
         self.index_bytes -= bytes_for(index, extent);
         if !index.levels.has_generation(entry.generation) {
             self.holders.insert((index.branch, entry.generation, entry.replica));
@@ -257,6 +279,7 @@ impl Table {
         index.entry_count += 1;
         self.count_in_branch(index.branch, layer, 1);
         index.note_version(extent, entry.generation, entry.version);
+
         if let Some(directory) = index.directories.get_mut(&extent) {
             directory.insert(listed((layer, entry)));
         } else if self.walk(index.get(extent)).count() > SHORT_CHAIN {
@@ -282,15 +305,27 @@ impl Table {
         if let Some(old) = self.find_marker(index, extent, generation) {
             self.unlink(index, extent, old);
         }
+
+        // A marker has only one link to an older entry, so only the last one of a chain can be shared.
         let (newer, older) = self.around(index, extent, Rank::marker(generation));
-        let marker = shared.filter(|shared| older.is_none() && self.marker_state(*shared) == state);
-        let marker = marker.unwrap_or_else(|| {
-            let states = States::ALL_ZERO;
-            let allocation = Allocation::Marker;
-            let entry =
-                TableEntry { states, replica, generation, version, older, allocation, ..TableEntry::FREE };
-            marker_with_key(self.markers.insert(Marker { entry, seq, chains: 0 }))
-        });
+        let marker = match *shared {
+            Some(marker) if older.is_none() && self.marker_state(marker) == state => marker,
+            _ => {
+                let states = States::ALL_ZERO;
+                let allocation = Allocation::Marker;
+                let entry = TableEntry {
+                    states,
+                    replica,
+                    generation,
+                    version,
+                    older,
+                    allocation,
+                    ..TableEntry::FREE
+                };
+                marker_with_key(self.markers.insert(Marker { entry, seq, chains: 0 }))
+            }
+        };
+
         self.markers[marker_key(marker)].chains += 1;
         if older.is_none() {
             *shared = Some(marker);
@@ -311,7 +346,11 @@ impl Table {
         self.index_bytes -= bytes_for(index, extent);
         index.entry_count -= 1;
         self.count_in_branch(index.branch, layer, -1);
-        if !self.has_rank(newer, Rank::layer(generation)) && !self.has_rank(older, Rank::marker(generation)) {
+
+        // The generation may have both a layer and a marker in this extent.
+        let is_level_left =
+            self.has_rank(newer, Rank::layer(generation)) || self.has_rank(older, Rank::marker(generation));
+        if !is_level_left {
             index.levels.remove(generation, extent);
             if !index.levels.has_generation(generation) {
                 self.holders.remove(&(index.branch, generation, replica));
@@ -337,16 +376,17 @@ impl Table {
 
     /// Returns the entry directly above `layer` in the chain of a logical extent, or [`LayerId::NONE`].
     pub fn newer(&self, index: &ExtentIndex, extent: u32, layer: LayerId) -> LayerId {
-        self.around(index, extent, Rank::of(layer, self.get(layer).generation)).0
+        let (newer, _) = self.around(index, extent, Rank::of(layer, self.get(layer).generation));
+        newer
     }
 
     /// Makes `newer`, or the start of the chain if that is [`LayerId::NONE`], point at `to`. If `newer` is a shared
     /// marker, the chain gets a copy of its own.
     fn redirect(&mut self, index: &mut ExtentIndex, extent: u32, newer: LayerId, to: LayerId) {
         if newer.is_none() {
-            return index.set(extent, to);
-        }
-        if newer.is_marker() && self.markers[marker_key(newer)].chains > 1 {
+            index.set(extent, to);
+        } else if newer.is_marker() && self.markers[marker_key(newer)].chains > 1 {
+            // The other chains that end in this marker must not get the new entry.
             let original = &mut self.markers[marker_key(newer)];
             original.chains -= 1;
             let copy = Marker { entry: TableEntry { older: to, ..original.entry }, chains: 1, ..*original };

@@ -1,5 +1,10 @@
 //! The directory of a long chain, which finds its entries without walking it.
 //!
+//! A *chain* lists the *layers* of one 64 KiB extent, one for each generation (the writes between two
+//! snapshots) that wrote there. With a snapshot every minute it can be very long. A [`Rank`] is a position in
+//! it. A snapshot reads each block from the newest entry at or below its rank, and the *head*, the live
+//! volume, from the newest of all.
+//!
 //! A directory lists the chain's entries in *pages*, oldest first. Each page knows the blocks that its entries have, so a
 //! search for a rarely written block skips the pages of a frequently written one. The head needs no search at all.
 //!
@@ -59,7 +64,9 @@ impl Directory {
     /// Lists the entries, which may come in any order.
     pub fn new(entries: impl Iterator<Item = Listed>) -> Directory {
         let mut directory = Directory { pages: vec![Page::default()], head: [Listed::NONE; 16], len: 0 };
-        entries.for_each(|entry| directory.insert(entry));
+        for entry in entries {
+            directory.insert(entry);
+        }
         directory
     }
 
@@ -92,6 +99,8 @@ impl Directory {
     /// Returns the newest entry at or below `rank` for each block of `wanted`. The other elements are unspecified.
     pub fn providers(&self, rank: Rank, wanted: u16) -> Providers {
         Unit::Layer.count(1);
+
+        // The head's provider is right for every block that no entry above `rank` has overwritten.
         let mut found = self.head;
         let overwritten = blocks_in(wanted).filter(|block| self.head[*block as usize].rank() > rank);
         self.search_down(rank, overwritten.fold(0, |mask, block| mask | 1 << block), &mut found);
@@ -103,8 +112,12 @@ impl Directory {
         if wanted == 0 {
             return;
         }
-        blocks_in(wanted).for_each(|block| found[block as usize] = Listed::NONE);
-        for page in self.pages[..=self.locate(rank).0].iter().rev() {
+        for block in blocks_in(wanted) {
+            found[block as usize] = Listed::NONE;
+        }
+
+        let (last_page, _) = self.locate(rank);
+        for page in self.pages[..=last_page].iter().rev() {
             Unit::Layer.count(1);
             if page.blocks & wanted != 0 {
                 claim(page.entries.iter().rev().filter(|entry| entry.rank() <= rank), &mut wanted, found);
@@ -119,7 +132,8 @@ impl Directory {
     pub fn overwriters(&self, rank: Rank) -> Providers {
         let mut found = [Listed::NONE; 16];
         let mut wanted = u16::MAX;
-        for page in &self.pages[self.locate(rank).0..] {
+        let (first_page, _) = self.locate(rank);
+        for page in &self.pages[first_page..] {
             Unit::Layer.count(1);
             if page.blocks & wanted != 0 {
                 claim(page.entries.iter().filter(|entry| entry.rank() > rank), &mut wanted, &mut found);
@@ -138,6 +152,7 @@ impl Directory {
         }
         page.entries.insert(end, new);
         page.blocks |= new.blocks;
+
         if page.entries.len() > PAGE_ENTRIES {
             // A chain usually grows at its newest end, and then leaves full pages behind.
             let kept = if is_last_page && end == PAGE_ENTRIES { PAGE_ENTRIES } else { PAGE_ENTRIES / 2 };
@@ -147,6 +162,7 @@ impl Directory {
             page.entries.shrink_to_fit();
             self.pages.insert(number + 1, upper);
         }
+
         self.len += 1;
         self.raise_head(new);
     }
@@ -156,7 +172,9 @@ impl Directory {
         let (page, end) = self.locate(new.rank());
         let page = &mut self.pages[page];
         let Some(entry) = page.entries[..end].last_mut().filter(|entry| entry.layer == old) else { return };
-        let lost = std::mem::replace(entry, new).blocks & !new.blocks;
+
+        let lost = entry.blocks & !new.blocks;
+        *entry = new;
         page.blocks = page.union();
         self.raise_head(new);
         self.lower_head(Listed { layer: old, blocks: lost, ..new });
@@ -176,6 +194,7 @@ impl Directory {
         self.lower_head(removed);
     }
 
+    /// Joins page `number` with the one before it, if both exist and their entries fit into one.
     fn join_with_previous(&mut self, number: usize) {
         if let Some([.., lower, upper]) = self.pages.get_mut(..=number)
             && lower.entries.len() + upper.entries.len() <= PAGE_ENTRIES
@@ -187,6 +206,7 @@ impl Directory {
         }
     }
 
+    /// Makes `new` the head's provider of its blocks, unless a newer entry has them.
     fn raise_head(&mut self, new: Listed) {
         for block in blocks_in(new.blocks) {
             let head = &mut self.head[block as usize];
@@ -225,7 +245,9 @@ impl Directory {
 /// Assigns each block of `wanted` to the first of `entries` that has it, and removes it from `wanted`.
 fn claim<'a>(entries: impl Iterator<Item = &'a Listed>, wanted: &mut u16, found: &mut [Listed; 16]) {
     for entry in entries {
-        blocks_in(entry.blocks & *wanted).for_each(|block| found[block as usize] = *entry);
+        for block in blocks_in(entry.blocks & *wanted) {
+            found[block as usize] = *entry;
+        }
         *wanted &= !entry.blocks;
     }
 }

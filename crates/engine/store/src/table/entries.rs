@@ -1,4 +1,13 @@
-//! The compact storage of the layers: 32 bytes each, in segments that exist only while they are in use.
+//! The compact storage of the table's entries: 32 bytes each, in *segments* that exist only while they are in
+//! use.
+//!
+//! An entry describes a *layer*, the blocks that one generation (the writes between two snapshots) has in one
+//! 64 KiB extent of a replica. Its data is in its *home* on the drive, which is *plain* or *packed*
+//! (compressed), except for *loose* blocks in single pages. A *sparse* layer has only loose blocks.
+//!
+//! Callers see an unpacked [`TableEntry`]. In memory, the fields that many layers have in common are replaced
+//! by the key of an *owner*. Each segment also counts its matches for every [`Filter`], so that background
+//! work can skip the segments that have none.
 
 use crate::bitmap::Bitmap;
 use crate::format::states::States;
@@ -63,7 +72,8 @@ pub struct TableEntry {
     /// Their list in the block map.
     pub(super) list: u32,
     pub age: Age,
-    /// True if a scan has found the layer fragmented, and the cleaner has not examined it since.
+    /// True if a long read of a guest (a *scan*) has found the blocks scattered, and the cleaner has not
+    /// examined the layer since.
     pub is_scanned: bool,
 }
 
@@ -130,6 +140,7 @@ pub enum Filter {
     Loose,
     /// The layers whose 16 blocks are all loose, and those that a scan has found fragmented.
     Fragmented,
+    /// The layers that the packer is to examine.
     Due,
 }
 
@@ -216,44 +227,41 @@ impl Entries {
     }
 
     pub fn set(&mut self, layer: LayerId, entry: &TableEntry) {
-        let TableEntry {
-            states,
-            replica,
-            generation,
-            version,
-            older,
-            extent,
-            allocation,
-            digest,
-            loose,
-            list,
-            age,
-            is_scanned,
-        } = *entry;
         let old = *self.stored(layer);
-        let new = (allocation != Allocation::Free).then(|| {
-            let owner = self.add_to_owner(
-                (replica, generation, version.epoch, (version.seq >> 32) as u32),
-                old.map(|old| old.owner),
-            );
-            Stored {
-                digest,
-                owner,
-                seq: (version.seq & 0xffff_ffff) as u32,
-                states,
-                older,
-                list,
-                extent,
-                bits: loose | u8::from(is_scanned) << 5 | (age as u8) << 6,
-                allocation,
-            }
-        });
+        let new = if entry.allocation == Allocation::Free {
+            None
+        } else {
+            Some(self.pack(entry, old.map(|old| old.owner)))
+        };
+
+        // The old owner is released last, so that an unchanged one is not removed and added again.
         match old {
             Some(old) => self.remove_from_owner(old.owner),
             None if new.is_none() => return,
             None => {}
         }
+        self.store(layer, old, new);
+    }
 
+    /// Converts an entry to its stored form, and counts it for its owner, which is probably `previous_owner`.
+    fn pack(&mut self, entry: &TableEntry, previous_owner: Option<u32>) -> Stored {
+        let TableEntry { replica, generation, version, .. } = *entry;
+        let owner = (replica, generation, version.epoch, (version.seq >> 32) as u32);
+        Stored {
+            digest: entry.digest,
+            owner: self.add_to_owner(owner, previous_owner),
+            seq: (version.seq & 0xffff_ffff) as u32,
+            states: entry.states,
+            older: entry.older,
+            list: entry.list,
+            extent: entry.extent,
+            bits: entry.loose | u8::from(entry.is_scanned) << 5 | (entry.age as u8) << 6,
+            allocation: entry.allocation,
+        }
+    }
+
+    /// Replaces `old` with `new` in the layer's segment, and updates the counts of the filters.
+    fn store(&mut self, layer: LayerId, old: Option<Stored>, new: Option<Stored>) {
         let (part, index) = locate(layer);
         let Part { segments, matching, .. } = &mut self.parts[part];
         let number = index / SEGMENT;
@@ -272,32 +280,44 @@ impl Entries {
         }
         for (filter, (count, matching)) in segment.counts.iter_mut().zip(matching).enumerate() {
             *count = *count + u16::from(after >> filter & 1) - u16::from(before >> filter & 1);
-            match *count {
-                0 => _ = matching.remove(number),
-                1 => _ = matching.insert(number),
-                _ => {}
+            if *count == 0 {
+                matching.remove(number);
+            } else if *count == 1 {
+                matching.insert(number);
             }
         }
-        if segment.counts[0] == 0 {
+
+        if segment.counts[Filter::Any as usize] == 0 {
             *segment = Segment::default();
         }
     }
 
+    /// Counts one more layer for an owner, and returns the owner's key.
     fn add_to_owner(&mut self, owner: Owner, previous: Option<u32>) -> u32 {
-        let is_it = |key: &u32| self.owners.get(*key as usize).is_some_and(|(known, _)| *known == owner);
-        let key = previous.filter(is_it).or(Some(self.last_owner).filter(is_it)).unwrap_or_else(|| {
-            let insert = || u32::try_from(self.owners.insert((owner, 0))).expect("fewer owners than layers");
-            *self.owner_keys.entry(owner).or_insert_with(insert)
-        });
-        self.owners[key as usize].1 += 1;
+        // The layer's previous owner and the one that was used last mostly save the search.
+        let is_its_key = |key: u32| self.owners.get(key as usize).is_some_and(|(known, _)| *known == owner);
+        let key = match previous {
+            Some(key) if is_its_key(key) => key,
+            _ if is_its_key(self.last_owner) => self.last_owner,
+            _ => {
+                let insert =
+                    || u32::try_from(self.owners.insert((owner, 0))).expect("fewer owners than layers");
+                *self.owner_keys.entry(owner).or_insert_with(insert)
+            }
+        };
+
+        let (_, layers) = &mut self.owners[key as usize];
+        *layers += 1;
         self.last_owner = key;
         key
     }
 
     fn remove_from_owner(&mut self, key: u32) {
-        self.owners[key as usize].1 -= 1;
-        if self.owners[key as usize].1 == 0 {
-            self.owner_keys.remove(&self.owners.remove(key as usize).0);
+        let (_, layers) = &mut self.owners[key as usize];
+        *layers -= 1;
+        if *layers == 0 {
+            let (owner, _) = self.owners.remove(key as usize);
+            self.owner_keys.remove(&owner);
         }
     }
 
@@ -313,9 +333,11 @@ impl Entries {
                 from = Kind::ALL.get(part + 1)?.first();
                 continue;
             };
+
             let first = from.0 - index + number * SEGMENT;
             let mut layers = (first.max(from.0)..first + SEGMENT).map(LayerId);
             let found = layers.find(|layer| filter.matches(*layer, self.stored(*layer)));
+
             // Skipping 32 adjacent entries takes about as long as visiting a random one.
             let skipped = found.map_or(first + SEGMENT, |layer| layer.0) - first.max(from.0);
             Unit::Layer.count(1 + skipped as usize / 32);
@@ -332,7 +354,9 @@ impl Entries {
 
     /// Returns the memory that the layers with a plain home take, in bytes.
     pub fn home_bytes(&self) -> u64 {
-        u64::from(self.parts[0].matching[0].len()) * u64::from(SEGMENT) * ENTRY_BYTES
+        u64::from(self.parts[Kind::Plain as usize].matching[Filter::Any as usize].len())
+            * u64::from(SEGMENT)
+            * ENTRY_BYTES
     }
 
     pub fn mark_dirty(&mut self, layer: LayerId) {

@@ -1,4 +1,10 @@
 //! The index of one replica, which finds its entries by extent, by generation and by version.
+//!
+//! For each 64 KiB extent, a replica has a *chain* with one entry per *generation* (the writes between two
+//! snapshots) that wrote there. Reads and writes look up the start of a chain. The garbage collector asks for
+//! the *levels*, the pairs of generation and extent that have an entry. A new session's *fence* asks for the
+//! entries above some *version* of the writes. Upper bounds per generation and per *leaf* of 64 extents let
+//! that search skip almost everything.
 
 use super::directory::Directory;
 use super::levels::LevelSet;
@@ -9,7 +15,8 @@ use std::ops::RangeInclusive;
 
 /// The logical extents of one leaf.
 const LEAF: u32 = 64;
-/// The generations whose versions are bounded separately. A seal flushes, so older ones have no recent writes.
+/// The generations whose versions are bounded separately. A snapshot flushes, so older ones have no
+/// recent writes.
 const RECENT_GENERATIONS: usize = 3;
 
 struct Leaf {
@@ -17,6 +24,13 @@ struct Leaf {
     chains: [LayerId; LEAF as usize],
     /// An upper bound for the versions in these chains.
     newest: Version,
+}
+
+/// An upper bound for the versions of one generation.
+#[derive(Clone, Copy, Default)]
+struct Bound {
+    generation: Generation,
+    version: Version,
 }
 
 /// The chains of one replica. Only [`super::chain`] changes them.
@@ -29,7 +43,7 @@ pub struct ExtentIndex {
     pub(super) levels: LevelSet,
     pub(super) entry_count: usize,
     /// The newest generations in descending order, each with an upper bound for its versions.
-    recent: [(Generation, Version); RECENT_GENERATIONS],
+    recent: [Bound; RECENT_GENERATIONS],
     /// An upper bound for the versions of all older generations.
     earlier: Version,
 }
@@ -102,6 +116,8 @@ impl ExtentIndex {
         self.select(from, u32::MAX, move |leaf| leaf.newest > version)
     }
 
+    /// Like [`ExtentIndex::range`], but skips the leaves that are not wanted. Each visited leaf and chain
+    /// counts as work.
     fn select(
         &self,
         from: u32,
@@ -123,7 +139,7 @@ impl ExtentIndex {
 
     /// Returns the newest generation that has had an entry since the mount, or 0.
     pub fn newest_generation(&self) -> Generation {
-        self.recent[0].0
+        self.recent[0].generation
     }
 
     /// Returns a generation below which no entry has a version above `version`.
@@ -131,31 +147,34 @@ impl ExtentIndex {
         if self.earlier > version {
             return Generation(0);
         }
-        let oldest = self.recent.iter().rfind(|(_, newest)| *newest > version);
-        oldest.map_or(Generation(u32::MAX), |(generation, _)| *generation)
+        let oldest = self.recent.iter().rfind(|recent| recent.version > version);
+        oldest.map_or(Generation(u32::MAX), |recent| recent.generation)
     }
 
     /// Raises the upper bounds to include an entry's version.
     pub fn note_version(&mut self, extent: u32, generation: Generation, version: Version) {
         let leaf = self.leaf_mut(extent);
         leaf.newest = leaf.newest.max(version);
-        let mut displaced = (generation, version);
+
+        // This inserts into a sorted list. Whatever falls off its end joins the bound of the older
+        // generations.
+        let mut displaced = Bound { generation, version };
         for recent in &mut self.recent {
-            if recent.0 == displaced.0 {
-                recent.1 = recent.1.max(displaced.1);
+            if recent.generation == displaced.generation {
+                recent.version = recent.version.max(displaced.version);
                 return;
             }
-            if recent.0 < displaced.0 {
+            if recent.generation < displaced.generation {
                 std::mem::swap(recent, &mut displaced);
             }
         }
-        self.earlier = self.earlier.max(displaced.1);
+        self.earlier = self.earlier.max(displaced.version);
     }
 
     /// Returns true if the upper bounds include an entry's version.
     pub(super) fn bounds(&self, extent: u32, generation: Generation, version: Version) -> bool {
-        let recent = self.recent.iter().find(|recent| recent.0 == generation);
-        version <= recent.map_or(self.earlier, |recent| recent.1)
+        let recent = self.recent.iter().find(|recent| recent.generation == generation);
+        version <= recent.map_or(self.earlier, |recent| recent.version)
             && self.leaf(extent).is_some_and(|leaf| version <= leaf.newest)
     }
 }

@@ -1,4 +1,9 @@
-//! Sets of *levels*. A level is what one generation has in one logical extent: a layer, a zero marker, or both.
+//! Sets of *levels*. A level is whatever one generation (a volume's writes between two snapshots) has in one
+//! 64 KiB extent of a replica, and is named by that generation and extent.
+//!
+//! Each replica has the set of its existing levels, so that the deletion of a snapshot visits only the
+//! extents that were written then. The garbage collector has another set, of the levels that it has yet to
+//! examine.
 
 use proto::Generation;
 use proto::work::Unit;
@@ -51,6 +56,7 @@ impl LevelSet {
         Unit::Layer.count(1);
         let last = (generation, extent / 64);
         self.words.range(..=last).rev().find_map(|(&key, &bits)| {
+            // In the word of the given level, only the lower bits count.
             let bits = if key == last { bits & !(u64::MAX << (extent % 64)) } else { bits };
             Some((key.0, key.1 * 64 + bits.checked_ilog2()?))
         })

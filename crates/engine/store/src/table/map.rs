@@ -1,4 +1,11 @@
 //! The block map: the location and checksum of each loose block, in one sorted list per layer.
+//!
+//! A small write goes to any free page instead of overwriting older data. Its block is then *loose*, and only
+//! this map can find it. A *layer* has at most 16 blocks, so its list is short. The layer's table entry has
+//! the key of the first node.
+//!
+//! Each node also has the *round* in which it was added, the period between two checkpoints. The cleaner may
+//! overwrite the block's older data only after that round is durable.
 
 use crate::format::layout::Page;
 use crate::format::log::LooseBlock;
@@ -10,7 +17,7 @@ pub const END: u32 = u32::MAX;
 pub const BLOCK_BYTES: u64 = size_of::<Node>() as u64;
 /// Nodes per allocation. One large vector would stall the guests whenever it moves.
 const SEGMENT: usize = 4096;
-/// Stands for a block without a page.
+/// Stands for a block without a page, which the source of a resync had lost.
 const NO_PAGE: u8 = u8::MAX;
 
 #[derive(Clone, Copy)]
@@ -64,29 +71,48 @@ impl BlockMap {
         new: Option<(LooseBlock, Round)>,
     ) -> Option<LooseBlock> {
         let block = u8::try_from(block).expect("an extent has 16 blocks");
+
+        // Find the block's place: behind `previous`, and at `next`.
         let mut previous = None;
         let mut next = *list;
-        while let Some(node) = self.node(next).filter(|node| node.block < block) {
-            previous = Some(std::mem::replace(&mut next, node.next));
+        while let Some(node) = self.node(next)
+            && node.block < block
+        {
+            previous = Some(next);
+            next = node.next;
         }
+
         let old = self.node(next).filter(|node| node.block == block).copied();
         if let Some(old) = old {
-            self.node_mut(next).next = self.unused.replace(next).unwrap_or(END);
+            self.recycle(next);
             next = old.next;
         }
         if let Some((LooseBlock { checksum, page, .. }, round)) = new {
             let Page { physical, index } = page.unwrap_or(Page { physical: 0, index: NO_PAGE });
             next = self.create(Node { next, checksum, physical, index, block, round });
         }
-        *previous.map_or(list, |key| &mut self.node_mut(key).next) = next;
+
+        match previous {
+            Some(previous) => self.node_mut(previous).next = next,
+            None => *list = next,
+        }
         old.as_ref().map(Node::unpack)
     }
 
+    /// Puts a node at the front of the list of unused ones.
+    fn recycle(&mut self, key: u32) {
+        self.node_mut(key).next = self.unused.unwrap_or(END);
+        self.unused = Some(key);
+    }
+
+    /// Stores a node in an unused place or a new one, and returns its key.
     fn create(&mut self, node: Node) -> u32 {
         if let Some(key) = self.unused {
-            self.unused = Some(std::mem::replace(self.node_mut(key), node).next).filter(|next| *next != END);
+            let next_unused = std::mem::replace(self.node_mut(key), node).next;
+            self.unused = if next_unused == END { None } else { Some(next_unused) };
             return key;
         }
+
         if (self.created as usize).is_multiple_of(SEGMENT) {
             self.segments.push(Vec::with_capacity(SEGMENT));
         }

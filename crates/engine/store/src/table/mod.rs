@@ -1,4 +1,8 @@
-//! The in-memory table: the applied state of every layer.
+//! The in-memory table, which says where every block of every replica is. It shows a change once its journal
+//! entry has been written (*applied*). Reads search it, and checkpoints store its changed layers in the
+//! *table log*.
+//!
+//! A *generation* is a volume's writes between two snapshots, and a *logical extent* is 64 KiB of a replica.
 //!
 //! A *layer* holds the blocks that one generation has in one logical extent. Its data is in its *home*, a physical
 //! extent, except for its *loose* blocks, which the [`map`] locates. A *sparse* layer has no home, so all its data
@@ -7,7 +11,9 @@
 //! A home is either *plain* or *packed*. A packed home holds compressed blocks in fewer pages, and cannot be updated in
 //! place. The loose blocks above it are *overlays*: they take space until the whole layer is rewritten.
 //!
-//! The layers of one logical extent form a [`chain`], from the newest generation to the oldest.
+//! The layers of one logical extent form a [`chain`], from the newest generation to the oldest. A *zero
+//! marker* in a chain stands for an entirely discarded extent. A layer is *reserved* until its first write is
+//! applied, and then *owned*.
 
 pub mod chain;
 mod directory;
@@ -121,7 +127,7 @@ pub struct Table {
     /// The data blocks of each replica's packed layers, less their pages.
     replica_savings: Vec<i64>,
     branch_totals: Vec<BranchTotals>,
-    /// The replicas that each generation has written to. An expiry visits only these.
+    /// The replicas that each generation has written to. The deletion of a snapshot visits only these.
     holders: BTreeSet<Holder>,
     /// The memory of all replicas' directories and levels in bytes.
     index_bytes: usize,
@@ -170,22 +176,38 @@ impl Table {
         if counted(&old) == counted(&new) && !layer.is_packed() {
             return;
         }
-        for (entry, sign) in [(&old, -1), (&new, 1)] {
-            let pages = self.pages(layer, entry);
-            self.census.count(layer, entry, pages, sign);
-            if entry.replica != ReplicaIndex::NONE {
-                self.replica_pages.resize(self.replica_pages.len().max(entry.replica.index() + 1), 0);
-                let total = &mut self.replica_pages[entry.replica.index()];
-                *total = total.wrapping_add_signed(sign * i64::from(pages));
-                if layer.is_packed() && entry.allocation == Allocation::Owned {
-                    self.replica_savings.resize(self.replica_pages.len(), 0);
-                    let saved = i64::from(entry.states.data_blocks()) - i64::from(pages);
-                    self.replica_savings[entry.replica.index()] += sign * saved;
-                }
-            }
+
+        self.count_in_totals(layer, &old, -1);
+        self.count_in_totals(layer, &new, 1);
+        self.update_number(layer, new.allocation);
+    }
+
+    /// Adds a layer to the totals of the drive and of its replica if `sign` is 1, or removes it if `sign` is
+    /// -1.
+    fn count_in_totals(&mut self, layer: LayerId, entry: &TableEntry, sign: i64) {
+        let pages = self.pages(layer, entry);
+        self.census.count(layer, entry, pages, sign);
+        if entry.replica == ReplicaIndex::NONE {
+            return;
         }
+
+        let replica = entry.replica.index();
+        self.replica_pages.resize(self.replica_pages.len().max(replica + 1), 0);
+        self.replica_pages[replica] =
+            self.replica_pages[replica].wrapping_add_signed(sign * i64::from(pages));
+
+        if layer.is_packed() && entry.allocation == Allocation::Owned {
+            self.replica_savings.resize(self.replica_pages.len(), 0);
+            let saved = i64::from(entry.states.data_blocks()) - i64::from(pages);
+            self.replica_savings[replica] += sign * saved;
+        }
+    }
+
+    /// Marks the number of a packed or sparse layer as used or unused. That of a plain layer belongs to its
+    /// extent.
+    fn update_number(&mut self, layer: LayerId, allocation: Allocation) {
         let number = layer.0 - layer.kind().first().0;
-        let is_used = new.allocation != Allocation::Free;
+        let is_used = allocation != Allocation::Free;
         match layer.kind() {
             Kind::Plain => {}
             Kind::Packed => {
@@ -259,7 +281,10 @@ impl Table {
         extent: u32,
         generation: Generation,
     ) -> LayerId {
-        let number = home.unwrap_or_else(|| LayerId::FIRST_SPARSE.0 + self.sparse_numbers.choose());
+        let number = match home {
+            Some(physical) => physical,
+            None => LayerId::FIRST_SPARSE.0 + self.sparse_numbers.choose(),
+        };
         self.reserve_as(LayerId(number), replica, extent, generation)
     }
 
@@ -336,11 +361,13 @@ impl Table {
         while let Some((old, _)) = { self.map.iter(list).next() } {
             self.map.set(&mut list, old.block, None);
         }
+
         if let Some(packing) = record.and_then(|record| record.packing.as_ref()) {
             // The totals must lose the previous record while its lengths are still known.
             self.update_unlogged(layer, |entry| *entry = TableEntry::FREE);
             self.packings.set(layer, packing);
         }
+
         let mut new = TableEntry::FREE;
         if let Some(&LayerRecord { slot, extent, generation, version, states, digest, ref loose, .. }) =
             record

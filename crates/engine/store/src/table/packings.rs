@@ -1,4 +1,8 @@
-//! The frames and pages of the packed homes, in 28 bytes each.
+//! The compact storage of the descriptions of packed homes, in 28 bytes each.
+//!
+//! A *packed home* holds up to 64 KiB of a replica (a *layer*) as compressed *frames*, end to end. To find a
+//! block, a read needs the lengths of the 16 frames and the pages that they fill. Those pages usually lie in
+//! one or two physical extents, so only these are stored inline.
 
 use crate::format::layout::Pages;
 use crate::format::packing::{Lengths, Packing};
@@ -55,6 +59,7 @@ impl Packings {
             stored.physical[index] = pages.physical;
             stored.masks[index] = pages.mask;
         }
+
         let number = index_of(layer) / SEGMENT;
         self.segments.resize_with(self.segments.len().max(number + 1), Box::default);
         if self.segments[number].is_empty() {
