@@ -1,4 +1,5 @@
-//! A set of small integers, with one bit each.
+//! A set of small integers with one bit each, in which the next member is found quickly. The store uses it
+//! for free extents, for unused numbers and for changed entries.
 
 /// A set of `u32` values. Its memory grows with the largest member.
 #[derive(Default, Clone)]
@@ -9,13 +10,15 @@ pub(crate) struct Bitmap {
     len: u32,
 }
 
+/// Returns the index of the first set bit at or after bit `from`.
 fn first_bit(words: &[u64], from: usize) -> Option<usize> {
-    let first = words.get(from / 64)? & u64::MAX << (from % 64);
-    let rest = std::iter::once(first).chain(words[from / 64 + 1..].iter().copied());
-    (from / 64..)
-        .zip(rest)
-        .find(|(_, word)| *word != 0)
-        .map(|(index, word)| index * 64 + word.trailing_zeros() as usize)
+    let mut index = from / 64;
+    let mut word = words.get(index)? & (u64::MAX << (from % 64));
+    while word == 0 {
+        index += 1;
+        word = *words.get(index)?;
+    }
+    Some(index * 64 + word.trailing_zeros() as usize)
 }
 
 impl Bitmap {
@@ -34,7 +37,7 @@ impl Bitmap {
         self.words.get(value as usize / 64).is_some_and(|word| word >> (value % 64) & 1 == 1)
     }
 
-    /// Returns whether the value is new.
+    /// Adds a value, and returns whether it is new.
     pub fn insert(&mut self, value: u32) -> bool {
         let before = self.len;
         self.insert_word(value as usize / 64, 1 << (value % 64));
@@ -43,7 +46,9 @@ impl Bitmap {
 
     /// Adds all values of the range.
     pub fn insert_range(&mut self, range: std::ops::Range<u32>) {
+        // The highest word comes first, so that the vectors grow only once.
         for index in (range.start / 64..range.end.div_ceil(64)).rev() {
+            // The bits of this word that stand for `value` or more.
             let from = |value: u32| u64::MAX.checked_shl(value.saturating_sub(index * 64)).unwrap_or(0);
             self.insert_word(index as usize, from(range.start) & !from(range.end));
         }
@@ -65,26 +70,37 @@ impl Bitmap {
         }
         self.len += (bits & !self.words[index]).count_ones();
         self.words[index] |= bits;
-        self.summary[index / 64] |= u64::from(bits != 0) << (index % 64);
+        if bits != 0 {
+            self.summary[index / 64] |= 1 << (index % 64);
+        }
     }
 
-    /// Returns whether the value was a member.
+    /// Removes a value, and returns whether it was a member.
     pub fn remove(&mut self, value: u32) -> bool {
-        let is_member = self.contains(value);
-        if is_member {
-            let index = value as usize / 64;
-            self.len -= 1;
-            self.words[index] &= !(1 << (value % 64));
-            self.summary[index / 64] &= !(u64::from(self.words[index] == 0) << (index % 64));
+        if !self.contains(value) {
+            return false;
         }
-        is_member
+
+        let index = value as usize / 64;
+        self.len -= 1;
+        self.words[index] &= !(1 << (value % 64));
+        if self.words[index] == 0 {
+            self.summary[index / 64] &= !(1 << (index % 64));
+        }
+        true
     }
 
     /// Returns the least member that is at least `from`.
     pub fn next(&self, from: u32) -> Option<u32> {
         let index = from as usize / 64;
-        let later = || first_bit(&self.words, first_bit(&self.summary, index + 1)? * 64);
-        u32::try_from(first_bit(self.words.get(..=index)?, from as usize).or_else(later)?).ok()
+        let found = match first_bit(self.words.get(..=index)?, from as usize) {
+            Some(in_same_word) => in_same_word,
+            None => {
+                let next_word = first_bit(&self.summary, index + 1)?;
+                first_bit(&self.words, next_word * 64)?
+            }
+        };
+        u32::try_from(found).ok()
     }
 
     /// Returns the members, with the greatest first.

@@ -1,4 +1,10 @@
-//! The store's self-check, for tests. It verifies that the in-memory structures agree with each other.
+//! The store's self-check, which tests and the simulator run. It verifies that the in-memory structures agree
+//! with each other.
+//!
+//! The *table* has a *layer* for each 64 KiB extent and each generation (the writes between two snapshots)
+//! that wrote there, and links the layers of an extent into a *chain*. A layer's data is in its *home* or in
+//! *loose* pages, and a *zero marker* stands for an entirely discarded extent. The *census* has the table's
+//! totals. The *records* describe branches and replicas, including which *views* (snapshots) are retained.
 
 use crate::context::Context;
 use crate::format::entry::{self, KIND_DROP};
@@ -7,7 +13,7 @@ use crate::format::states::Presence;
 use crate::ids::LayerId;
 use crate::state::Disk;
 use crate::store::Store;
-use crate::table::{Allocation, Census};
+use crate::table::{Allocation, Census, Table, TableEntry};
 use crate::write::op::Completion;
 use proto::Map;
 use proto::bugs::Bug;
@@ -48,6 +54,7 @@ fn check_pages(store: &Store) {
         journal.used() <= journal.capacity() && journal.flushed() <= journal.applied(),
         "the ring is out of bounds"
     );
+
     let mut used: Map<u32, u16> = Map::default();
     let mut census = Census::default();
     let mut add = |Pages { physical, mask }| {
@@ -59,32 +66,26 @@ fn check_pages(store: &Store) {
         );
         *known |= mask;
     };
-    journal.in_flight().flat_map(|batch| &batch.payload).for_each(|pages| add(*pages));
+
+    for pages in journal.in_flight().flat_map(|batch| &batch.payload) {
+        add(*pages);
+    }
     for layer in table.layers(LayerId(0)) {
         let entry = table.get(layer);
         census.count(layer, &entry, table.pages(layer, &entry), 1);
         if matches!(entry.allocation, Allocation::Owned | Allocation::Reserved) {
-            store.cx.disk().home_pages(layer).into_iter().for_each(&mut add);
+            for pages in store.cx.disk().home_pages(layer) {
+                add(pages);
+            }
         }
-        table.loose(&entry).filter_map(|(loose, _)| loose.page).for_each(|page| add(page.into()));
-        let loose = table.loose_mask(&entry);
-        assert_eq!(
-            loose.count_ones(),
-            u32::from(entry.loose),
-            "the loose blocks of {layer:?} are miscounted"
-        );
-        assert_eq!(
-            loose,
-            entry.states.data_mask() & if layer.has_home() { loose } else { u16::MAX },
-            "the map and the states of {layer:?} differ"
-        );
-        if layer.is_packed() {
-            let packing = table.packing(layer);
-            let lacking = entry.states.data_mask() & !loose & !packing.lengths.mask();
-            assert!(packing.is_valid() && lacking == 0, "the frames of {layer:?} are incomplete");
+        for page in table.loose(&entry).filter_map(|(loose, _)| loose.page) {
+            add(page.into());
         }
+        check_places(table, layer, &entry);
     }
     assert_eq!(census, *table.census(), "the layers are miscounted");
+
+    // A job of the cleaner may hold pages that no layer has yet.
     let pages = used.values().map(|mask| u64::from(mask.count_ones())).sum::<u64>()
         + space.free_pages()
         + space.returning_pages();
@@ -92,6 +93,24 @@ fn check_pages(store: &Store) {
         pages == u64::from(layout.extents) * 16 || !store.cleaner.is_idle(&store.rewriter),
         "pages have leaked"
     );
+}
+
+/// Asserts that each data block of a layer has a place: a loose page, a page of the home, or a compressed
+/// frame.
+fn check_places(table: &Table, layer: LayerId, entry: &TableEntry) {
+    let loose = table.loose_mask(entry);
+    let data = entry.states.data_mask();
+    assert_eq!(loose.count_ones(), u32::from(entry.loose), "the loose blocks of {layer:?} are miscounted");
+
+    // Only data can be loose, and without a home all data must be.
+    let expected = if layer.has_home() { data & loose } else { data };
+    assert_eq!(loose, expected, "the map and the states of {layer:?} differ");
+
+    if layer.is_packed() {
+        let packing = table.packing(layer);
+        let lacking = data & !loose & !packing.lengths.mask();
+        assert!(packing.is_valid() && lacking == 0, "the frames of {layer:?} are incomplete");
+    }
 }
 
 /// Asserts that every owned layer is linked into the chain that its entry names.
@@ -112,6 +131,7 @@ fn check_extents(disk: &Disk) {
             }
         }
     }
+
     let owned =
         disk.table.layers(LayerId(0)).filter(|layer| disk.table.get(*layer).allocation == Allocation::Owned);
     assert_eq!(owned.count(), linked, "an owned layer is in no chain");
@@ -133,11 +153,13 @@ fn check_markers(Disk { records, table, .. }: &Disk) {
                 );
             }
         }
+
         let admitted: u32 =
             replica.markers.values().flat_map(|window| window.bits).map(u64::count_ones).sum();
         linked += in_table;
         assert!(in_transition || admitted == in_table, "an admitted marker is missing from the table");
     }
+
     let counted: u32 = table.markers().map(|(_, chains)| chains).sum();
     assert_eq!(linked, counted, "the chains of a marker are miscounted");
 }
@@ -152,6 +174,7 @@ fn check_retention(Disk { records, .. }: &Disk) {
             branch.flushed_list <= list.index && list.first_unsealed <= list.head,
             "the retention list went backwards"
         );
+
         let all = || branch.replicas.values().map(|replica| &records.replica(*replica).record);
         let incomplete = all().filter(|record| !record.is_complete).map(|record| &record.chunk);
         assert!(incomplete.eq(&branch.incomplete), "the set of incomplete replicas is wrong");

@@ -1,8 +1,14 @@
-//! Compares the manifests of a resync's source and target, and plans the fetches that make them equal.
+//! Compares the manifests of a resync's source and target, and lists the fetches that make them equal. The
+//! target's node calls these functions for one *page* of both manifests at a time.
 //!
-//! Both manifests are taken before anything is fetched, but a fetch also changes all later views of its extent. From the
-//! first view that differs, the plan therefore has every view in which either replica has written the extent. The
-//! other views equal their predecessors on both replicas.
+//! A *resync* copies an in-sync replica (the *source*) onto a stale or new one (the *target*). A *view* is a
+//! snapshot or the live *head*. A *manifest* has an entry with a hash and a version for each 64 KiB extent
+//! and each view in which that extent was written. Views up to the *base* are known to be equal, and have
+//! only one entry per extent.
+//!
+//! Both manifests are taken before anything is fetched, but a fetch also changes all later views of its
+//! extent. From the first view that differs, the fetches therefore cover every view in which either replica
+//! has written the extent. The other views equal their predecessors on both replicas.
 
 use crate::format::checksums::mix;
 use crate::replica::manifest::newest_generation;
@@ -56,40 +62,62 @@ pub fn fetches(
 ) -> BTreeMap<u32, VecDeque<Fetch>> {
     Unit::Item.count(source.len() + target.len());
     let place = |entry: &&ViewEntry| (entry.extent, newest_generation(entry.view));
-    let [mut source, mut target] =
-        [source, target].map(|page| page.iter().filter(|entry| entry.view != View::At(base)).peekable());
+    let is_above_base = |entry: &&ViewEntry| entry.view != View::At(base);
+    let mut source = source.iter().filter(is_above_base).peekable();
+    let mut target = target.iter().filter(is_above_base).peekable();
     let mut fetches: BTreeMap<u32, VecDeque<Fetch>> = BTreeMap::new();
+
     // The latest entry of each replica. It also describes the later views of its extent.
-    let mut latest: [Option<&ViewEntry>; 2] = [None; 2];
+    let mut latest_on_source = None;
+    let mut latest_on_target = None;
+
+    // Both pages are sorted by extent and view, so they are merged in that order.
     while let Some(next) = source.peek().into_iter().chain(target.peek()).copied().min_by_key(place) {
         let ViewEntry { extent, view, .. } = *next;
         let on_source = source.next_if(|entry| place(entry) == place(&next));
         let on_target = target.next_if(|entry| place(entry) == place(&next));
-        latest = [on_source.or(latest[0]), on_target.or(latest[1])];
-        let [wanted, stored] = latest.map(|entry| entry.filter(|entry| entry.extent == extent));
-        if fetches.contains_key(&extent) || !are_equal(wanted, stored) {
-            let blocks = blocks_to_fetch(on_source, on_target.is_some());
+        latest_on_source = on_source.or(latest_on_source);
+        latest_on_target = on_target.or(latest_on_target);
+
+        let wanted = latest_on_source.filter(|entry| entry.extent == extent);
+        let stored = latest_on_target.filter(|entry| entry.extent == extent);
+        let follows_a_fetch = fetches.contains_key(&extent);
+        if follows_a_fetch || !are_equal(wanted, stored) {
+            let blocks = blocks_to_fetch(on_source, on_target);
             fetches.entry(extent).or_default().push_back(Fetch { extent, view, blocks });
         }
     }
     fetches
 }
 
-/// Equal versions do not imply equal data, so the hash is needed. The hash is built from 32-bit checksums and can
-/// collide, so extents with different versions are always fetched.
+/// Returns true if an extent needs no fetch in a view. A replica without an entry has never written it.
 fn are_equal(source: Option<&ViewEntry>, target: Option<&ViewEntry>) -> bool {
-    let [source, target] =
-        [source, target].map(|entry| entry.map_or((0, Version::ZERO), |entry| (entry.hash, entry.version)));
-    source == target
-        || Bug::EqualVersions.fires_if(|| source.1 == target.1)
-        || Bug::KeepAbsent.fires_if(|| source.0 == 0)
+    let summary =
+        |entry: Option<&ViewEntry>| entry.map_or((0, Version::ZERO), |entry| (entry.hash, entry.version));
+    let (source_hash, source_version) = summary(source);
+    let (target_hash, target_version) = summary(target);
+
+    // After a discard or an unacknowledged write, equal versions can have different blocks, so the hash is
+    // needed. The hash is built from 32-bit checksums and can collide, so the versions must be equal too.
+    (source_hash == target_hash && source_version == target_version)
+        || Bug::EqualVersions.fires_if(|| source_version == target_version)
+        || Bug::KeepAbsent.fires_if(|| source_hash == 0)
 }
 
-/// The previous view is equal by the time of the fetch. The source's changes therefore suffice, unless the target has
-/// changes of its own to undo. In the head, it may have them by then.
-fn blocks_to_fetch(on_source: Option<&ViewEntry>, target_has_changes: bool) -> u16 {
-    match on_source.filter(|entry| entry.view != View::Head && entry.blocks != 0) {
-        Some(entry) if !target_has_changes || Bug::FetchOnlyChanged.fires() => entry.blocks,
-        _ => u16::MAX,
+/// Returns the blocks to fetch in one view, given each replica's entry for exactly that view.
+fn blocks_to_fetch(on_source: Option<&ViewEntry>, on_target: Option<&ViewEntry>) -> u16 {
+    let Some(on_source) = on_source else { return u16::MAX };
+
+    // The target may get changes in the head before the fetch, so the head is always fetched whole.
+    if on_source.view == View::Head || on_source.blocks == 0 {
+        return u16::MAX;
     }
+
+    // The target has changes of its own to undo, such as blocks that the source has discarded.
+    if on_target.is_some() && !Bug::FetchOnlyChanged.fires() {
+        return u16::MAX;
+    }
+
+    // The previous view is equal by the time of the fetch, so the source's changes suffice.
+    on_source.blocks
 }

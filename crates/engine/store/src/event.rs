@@ -1,4 +1,14 @@
 //! The store's interface: the [`Event`]s that it consumes and the [`Effect`]s that it produces.
+//!
+//! The store performs no I/O. The node that owns it passes in requests, metad's orders and completed I/O as
+//! events, and carries out the effects: reads, writes and responses.
+//!
+//! *metad* is the cluster's metadata service. A *branch* is the history of one volume, and a *replica* holds
+//! one *chunk* of it. The branch's *session* is the one process that may write it, and each new session has a
+//! higher *epoch*. A *generation* is the writes between two snapshots, a *layer* is its blocks in one 64 KiB
+//! extent, and a *view* is a snapshot or the live *head*. A *resync* copies an in-sync replica (its source)
+//! onto a stale one (its target). A *read-back* reads a whole replica, to prove that it is intact before
+//! another copy is erased.
 
 use crate::format::layout::LayoutError;
 use proto::control::damage::DamageQuery;

@@ -1,5 +1,18 @@
-//! Typed indexes into the store's tables. A plain `u32` named `extent` is always a logical extent, counted
-//! from the start of its chunk. One named `physical` is an extent of the data zone.
+//! Typed indexes into the store's tables, so that one kind of number cannot be passed for another.
+//!
+//! A *layer* holds the blocks that one generation (the writes between two snapshots) has in one 64 KiB extent
+//! of a replica. Its number shows where that data is, so a layer gets a new number whenever it gets another
+//! *home*:
+//!
+//! | Numbers from | Entry |
+//! | --- | --- |
+//! | 0 | A layer with a *plain* home, which is the physical extent of that number |
+//! | [`LayerId::FIRST_PACKED`] | A layer with a *packed* home of compressed blocks |
+//! | [`LayerId::FIRST_SPARSE`] | A *sparse* layer. It has no home, and all its blocks are *loose* in single pages |
+//! | [`LayerId::FIRST_MARKER`] | A *zero marker*, which stands for an entirely discarded extent |
+//!
+//! Throughout the crate, a plain `u32` named `extent` is a logical extent, counted from the start of its
+//! chunk. One named `physical` is an extent of the drive's data zone.
 
 use crate::format::layout::Page;
 
@@ -112,7 +125,11 @@ impl Kind {
 
     /// Returns the lowest number of this kind.
     pub fn first(self) -> LayerId {
-        [LayerId(0), LayerId::FIRST_PACKED, LayerId::FIRST_SPARSE][self as usize]
+        match self {
+            Kind::Plain => LayerId(0),
+            Kind::Packed => LayerId::FIRST_PACKED,
+            Kind::Sparse => LayerId::FIRST_SPARSE,
+        }
     }
 }
 

@@ -20,6 +20,23 @@
 //! every generation in which it was written. A **view** (a snapshot or the head) reads each block from the newest
 //! generation that it includes. Garbage collection frees the layers that no retained view needs.
 //!
+//! # Terms from the rest of blockd
+//!
+//! | Term | Meaning |
+//! | --- | --- |
+//! | metad | The cluster's metadata service, which places and deletes replicas |
+//! | Branch | The history of one volume. It is divided into *chunks*, and a *replica* is one drive's copy of a chunk |
+//! | Incarnation | A number that distinguishes a replica from earlier and later ones of the same chunk |
+//! | Session | The one process that may write a branch. Each new session has a higher *epoch* |
+//! | Fence | A new session's first request. The store then refuses older epochs, and reports the recent writes |
+//! | Version | The epoch and sequence number of a write |
+//! | Durable watermark | The version up to which all in-sync replicas have flushed the writes |
+//! | Sealed generation | A generation that a snapshot has ended, and that gets no more writes |
+//! | Retention list | metad's list of a branch's snapshots. A view that it no longer names is *withdrawn* |
+//! | Resync | The copying of the differences from an in-sync replica to a stale or new one |
+//! | In doubt | The drive may have lost acknowledged writes of the branch with its cache |
+//! | Uncompared | The drive has crashed since the branch's replicas were last compared with their peers |
+//!
 //! # Where to start reading
 //!
 //! | path | contents |

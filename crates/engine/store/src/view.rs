@@ -1,5 +1,11 @@
 //! Read-only access to a store's in-memory state, for metrics, salvage, tests and the simulator's checkers.
 //!
+//! A *branch* is the history of one volume, and a *generation* is its writes between two snapshots. A *view*
+//! is a snapshot or the live *head*. A *layer* holds one generation's blocks in one 64 KiB extent, and a
+//! *zero marker* stands for an entirely discarded extent. A layer's data is in its *home*, which is *plain*
+//! or *packed* into compressed *frames*, except for *loose* blocks in single pages. A loose block above a
+//! plain home is a *shadow*, and a *sparse* layer has no home. A *row* is the 16 checksums of a home.
+//!
 //! Methods that take a branch or chunk return `None`, `false` or an empty collection if the drive is not
 //! mounted or does not hold the replica. Block and extent indexes are relative to the chunk.
 
@@ -16,7 +22,6 @@ use crate::replica::records::{Branch, Replica};
 use crate::space::markers::extents_in_window;
 use crate::state::Disk;
 use crate::store::Store;
-
 use crate::table::rows::page_of;
 use crate::write::op::Op;
 use proto::control::damage::DamageReport;
@@ -176,18 +181,22 @@ impl Store {
     pub fn is_mounted(&self) -> bool {
         self.cx.phase.is_mounted()
     }
+
     /// Returns true if the store accepts requests: it is mounted, not closing, and trusted by metad.
     pub fn is_serving(&self) -> bool {
         self.cx.phase == Phase::Running && self.trusted
     }
+
     /// Returns true if the mount failed or the drive has stopped.
     pub fn has_failed(&self) -> bool {
         self.cx.phase == Phase::Failed
     }
+
     /// Returns the drive's id, or `None` until the mount has read the metadata.
     pub fn drive_id(&self) -> Option<DriveId> {
         self.cx.replayed().map(|disk| disk.drive)
     }
+
     /// Returns the acknowledged state of a block in a view, and the version of the layer that provides it.
     pub fn block(
         &self,
@@ -199,6 +208,7 @@ impl Store {
     ) -> Option<(BlockView, Version)> {
         self.blocks(branch, chunk, block..block + 1, view, drive)?.next()
     }
+
     /// Like [`Store::block`], for a range of blocks.
     pub fn blocks(
         &self,
@@ -208,25 +218,29 @@ impl Store {
         view: View,
         drive: &dyn ReadPage,
     ) -> Option<impl Iterator<Item = (BlockView, Version)>> {
-        let mut last = (LayerId::NONE, Row::default());
         let (disk, replica) = self.locate(branch, chunk)?;
+
+        // Neighboring blocks mostly have the same row, which may take a read.
+        let mut row_of = LayerId::NONE;
+        let mut row = Row::default();
         Some(blocks.map(move |block| {
             let resolved = disk.lookup(replica, block, view);
-            let state = match resolved.state {
-                BlockState::Data | BlockState::Bad => {
-                    BlockView::Data(resolved.checksum.unwrap_or_else(|| {
-                        if last.0 != resolved.layer {
-                            last = (resolved.layer, disk.read_row(resolved.layer, drive).unwrap_or_default());
-                        }
-                        Checksum(last.1[(block % BLOCKS_PER_EXTENT) as usize])
-                    }))
+            let state = match (resolved.state, resolved.checksum) {
+                (BlockState::Zero, _) => BlockView::Zero,
+                (BlockState::Absent, _) => BlockView::Absent,
+                (BlockState::Data | BlockState::Bad, Some(checksum)) => BlockView::Data(checksum),
+                (BlockState::Data | BlockState::Bad, None) => {
+                    if row_of != resolved.layer {
+                        row_of = resolved.layer;
+                        row = disk.read_row(row_of, drive).unwrap_or_default();
+                    }
+                    BlockView::Data(Checksum(row[(block % BLOCKS_PER_EXTENT) as usize]))
                 }
-                BlockState::Zero => BlockView::Zero,
-                BlockState::Absent => BlockView::Absent,
             };
             (state, resolved.version)
         }))
     }
+
     /// Returns the generation of the layer that provides a block in a view. Returns generation 0 if
     /// the block is absent or comes from a zero marker.
     pub fn generation(
@@ -240,10 +254,12 @@ impl Store {
         let resolved = disk.lookup(replica, block, view);
         Some(if resolved.layer.is_marker() { Generation(0) } else { resolved.generation })
     }
+
     /// Like [`Store::is_flushed_in`], for the head.
     pub fn is_flushed(&self, branch: BranchId, chunk: ChunkIndex, block: u32) -> bool {
         self.is_flushed_in(branch, chunk, block, View::Head)
     }
+
     /// Returns true if the block is present in the view and its current state would survive a power loss.
     pub fn is_flushed_in(&self, branch: BranchId, chunk: ChunkIndex, block: u32, view: View) -> bool {
         let Some((disk, replica)) = self.locate(branch, chunk) else { return false };
@@ -262,35 +278,27 @@ impl Store {
                     && change.mask >> (block % BLOCKS_PER_EXTENT) & 1 == 1
             })
     }
+
     /// Returns true if a copying merge has been applied but not flushed. After a power loss the merged blocks
     /// may be back in their old layer.
     pub fn has_unflushed_merge(&self) -> bool {
         self.cx.replayed().is_some_and(|disk| disk.journal.flushed() < self.collector.last_merge_seq())
     }
+
     /// Returns the block ranges changed by batches that are submitted but not applied. If the process dies
     /// now, each change may or may not survive.
     pub fn ranges_in_flight(&self) -> Vec<(BranchId, ChunkIndex, BlockRange)> {
         let Some(disk) = self.cx.replayed() else { return Vec::new() };
-        let batches = disk.journal.in_flight();
-        let range = |op: &Op| {
-            let branch = BranchId(op.raw.branch.get());
-            if let Some(change) = op.markers.as_ref().filter(|change| change.version.is_some()) {
-                let set: Vec<u32> = extents_in_window(change.window, &change.bits).collect();
-                let first = set.first()? * BLOCKS_PER_EXTENT;
-                let count = (set.last()? + 1) * BLOCKS_PER_EXTENT - first;
-                let chunk = disk.records.try_replica(change.replica)?.record.chunk;
-                return Some((branch, chunk, BlockRange { first, count }));
-            }
-            let range = BlockRange { first: op.raw.first.get(), count: op.raw.count.get() };
-            op.is_data().then_some((branch, ChunkIndex(op.raw.chunk.get()), range))
-        };
-        batches.flat_map(|b| b.ops.iter().filter_map(range)).collect()
+        let ops = disk.journal.in_flight().flat_map(|batch| &batch.ops);
+        ops.filter_map(|op| changed_range(disk, op)).collect()
     }
+
     /// Returns the byte offset of the page in which a block's data begins, or `None` if the view has no readable data
     /// there. The data may be compressed; [`Store::read_block`] decodes it.
     pub fn location(&self, branch: BranchId, chunk: ChunkIndex, block: u32, view: View) -> Option<u64> {
         self.locations(branch, chunk, block, view).next()
     }
+
     /// Returns the byte offsets of all pages that hold a block's data. Only a compressed block can have two.
     pub fn locations(
         &self,
@@ -303,6 +311,7 @@ impl Store {
             stored_pages(&disk.lookup(replica, block, view)).map(|page| disk.layout.data(page))
         })
     }
+
     /// Reads a block's data, and decompresses it if necessary. The caller must verify its checksum.
     ///
     /// Returns `None` if the view has no data there, if a page is unreadable, or if the frame is invalid.
@@ -321,6 +330,7 @@ impl Store {
             None => drive.read_page(disk.layout.data(resolved.page?)),
         }
     }
+
     /// Decodes all frames of a layer, including those of blocks that were overwritten since it was packed. Salvage
     /// computes a lost row of checksums from them. Returns `None` unless the layer has a packed home.
     pub fn read_frames(
@@ -336,10 +346,12 @@ impl Store {
             disk.table.packing(disk.find(replica, extent, generation).filter(|layer| layer.is_packed())?);
         Some((0..BLOCKS_PER_EXTENT).map(|block| disk.read_frame(packing.frame(block)?, drive)).collect())
     }
+
     /// Like [`Store::data_offset_in`], for the head.
     pub fn data_offset(&self, branch: BranchId, chunk: ChunkIndex, block: u32) -> Option<u64> {
         self.data_offset_in(branch, chunk, block, View::Head)
     }
+
     /// Returns the byte offset of a block on the drive, if a checkpoint has recorded it there. Used for fault
     /// injection.
     pub fn data_offset_in(&self, branch: BranchId, chunk: ChunkIndex, block: u32, view: View) -> Option<u64> {
@@ -347,6 +359,7 @@ impl Store {
         let layer = Some(disk.lookup(replica, block, view).layer).filter(|layer| layer.is_some())?;
         disk.committed_offset(layer, block % BLOCKS_PER_EXTENT)
     }
+
     /// Returns the blocks of a replica that are placeholders without a page, or that lie in a page whose byte offset
     /// `is_suspect`. Each comes with a view that contains it. Scans the replica; used to check injected faults.
     pub fn suspect_blocks(
@@ -370,6 +383,7 @@ impl Store {
         }
         found
     }
+
     /// Returns the replica that owns the data-zone block at a byte offset, if any view references the block.
     /// The flag is true if reads go to that offset, and false if they go to a shadow. Scans the whole table.
     pub fn owner_at_offset(&self, offset: u64) -> Option<(BranchId, ChunkIndex, bool)> {
@@ -377,11 +391,17 @@ impl Store {
         let is_there = |page: Page| disk.layout.data(page) == offset;
         disk.data_blocks().find_map(|(layer, block)| {
             let is_read = stored_pages(&disk.lookup_in(layer, block)?).any(is_there);
-            let owner = (is_read || (layer.is_plain() && is_there(layer.page(block))))
-                .then(|| disk.live_owner(layer))??;
-            disk.view_of(layer, block).map(|_| (owner.branch, owner.chunk, is_read))
+            let is_under_shadow = layer.is_plain() && is_there(layer.page(block));
+            if !is_read && !is_under_shadow {
+                return None;
+            }
+
+            let owner = disk.live_owner(layer)?;
+            let is_referenced = disk.view_of(layer, block).is_some();
+            if is_referenced { Some((owner.branch, owner.chunk, is_read)) } else { None }
         })
     }
+
     /// Returns the byte offsets of all referenced blocks that a checkpoint has recorded, in ascending
     /// order. Scans the whole table; used for fault injection.
     pub fn data_offsets(&self) -> Vec<u64> {
@@ -396,6 +416,7 @@ impl Store {
         offsets.dedup();
         offsets
     }
+
     /// Returns the state of a branch.
     pub fn branch(&self, branch: BranchId) -> Option<BranchView> {
         let &Branch { ref record, in_doubt, uncompared, credits, .. } =
@@ -410,33 +431,40 @@ impl Store {
             credits,
         })
     }
+
     /// Returns the newest session epoch of each branch, sorted by branch.
     pub fn epochs(&self) -> Vec<(BranchId, Epoch)> {
         let Some(disk) = self.cx.replayed() else { return Vec::new() };
         disk.records.sorted().iter().map(|branch| (branch.record.branch, branch.record.epoch)).collect()
     }
+
     /// Returns the branches that are in doubt, sorted by id. The node reports them in handshakes.
     pub fn in_doubt(&self) -> Vec<BranchId> {
         self.cx.replayed().map_or_else(Vec::new, |disk| disk.records.branches_in_doubt())
     }
+
     /// Returns the branches that have not been compared with their other replicas since an unclean mount,
     /// sorted by id.
     pub fn uncompared(&self) -> Vec<BranchId> {
         self.cx.replayed().map_or_else(Vec::new, |disk| disk.records.uncompared_branches())
     }
+
     /// Returns a replica's incarnation and the number of its stored chunk configuration.
     pub fn replica(&self, branch: BranchId, chunk: ChunkIndex) -> Option<(Incarnation, ConfigNumber)> {
         let record = &self.find_replica(branch, chunk)?.record;
         Some((record.incarnation, record.configuration.number))
     }
+
     /// Returns the newest chunk configuration that a session has sent.
     pub fn configuration(&self, branch: BranchId, chunk: ChunkIndex) -> Option<&Configuration> {
         Some(&self.find_replica(branch, chunk)?.record.configuration)
     }
+
     /// Returns all replicas, sorted by branch and chunk.
     pub fn replicas(&self) -> Vec<StoredReplica> {
         self.cx.replayed().map_or_else(Vec::new, |disk| disk.records.held_replicas())
     }
+
     /// Returns the drive's whole inventory at once, sorted by branch and chunk. A node uses [`InventoryScan`] instead.
     pub fn inventory(&self) -> Vec<BranchInventory> {
         let mut scan = InventoryScan::new(self, usize::MAX);
@@ -446,21 +474,25 @@ impl Store {
             }
         }
     }
+
     /// Returns the index of the branch's newest retention list, its first unsealed generation, and the
     /// retained generations.
     pub fn retention(&self, branch: BranchId) -> Option<(CommitIndex, Generation, Generations)> {
         let Branch { record, retained, .. } = self.cx.replayed()?.records.branch(branch)?;
         Some((record.retention.index, record.retention.first_unsealed, retained.clone()))
     }
+
     /// Returns true if a reader without a session may read this generation of the replica.
     pub fn serves_snapshot(&self, branch: BranchId, chunk: ChunkIndex, generation: Generation) -> bool {
         self.locate(branch, chunk).is_some_and(|(disk, replica)| disk.serves(replica, generation))
     }
+
     /// Returns the logical extent and generation of each layer of a replica. Layers freed by an
     /// applied entry are excluded.
     pub fn extents(&self, branch: BranchId, chunk: ChunkIndex) -> Vec<(u32, Generation)> {
         self.list_entries(branch, chunk, |_, _, layer| !layer.is_marker())
     }
+
     /// Returns true if the layer of this logical extent and generation has a plain home, and so takes a whole extent.
     pub fn has_home(&self, branch: BranchId, chunk: ChunkIndex, extent: u32, generation: Generation) -> bool {
         self.locate(branch, chunk)
@@ -507,15 +539,18 @@ impl Store {
     pub fn zero_extents(&self, branch: BranchId, chunk: ChunkIndex) -> Vec<(u32, Generation)> {
         self.list_entries(branch, chunk, |_, _, layer| layer.is_marker())
     }
+
     /// Returns the layers and zero markers that no view references and that garbage collection has
     /// not freed yet.
     pub fn unreferenced_extents(&self, branch: BranchId, chunk: ChunkIndex) -> Vec<(u32, Generation)> {
         self.list_entries(branch, chunk, Disk::is_garbage)
     }
+
     /// Returns the number of the resync attempt that targets the replica.
     pub fn attempt(&self, branch: BranchId, chunk: ChunkIndex) -> Option<u64> {
         Some(self.find_replica(branch, chunk)?.attempt.as_ref()?.number)
     }
+
     /// Returns the drive's statistics, which are all zero before the mount.
     pub fn usage(&self) -> Usage {
         let Some(disk) = self.cx.replayed() else { return Usage::default() };
@@ -581,14 +616,17 @@ impl Store {
     pub fn damage(&self) -> Vec<BadBlockCount> {
         self.cx.replayed().map_or_else(Vec::new, |disk| self.reporter.damage(disk))
     }
+
     /// Returns the positions of the known bad blocks, and the answers to metad's queries.
     pub fn damage_reports(&self) -> BTreeMap<BranchId, DamageReport> {
         self.cx.replayed().map(|disk| self.survey.reports(disk, &self.reporter.untracked)).unwrap_or_default()
     }
+
     /// Returns true if garbage collection is about to free layers.
     pub fn is_freeing(&self) -> bool {
         self.collector.is_freeing()
     }
+
     /// Returns true if no work is in flight or pending, and a checkpoint has emptied the journal.
     pub fn is_idle(&self) -> bool {
         self.cx.replayed().is_some_and(|disk| {
@@ -609,6 +647,27 @@ impl Store {
     }
 }
 
+/// Returns a range that includes all blocks which an operation writes or discards, or `None` if there are
+/// none.
+fn changed_range(disk: &Disk, op: &Op) -> Option<(BranchId, ChunkIndex, BlockRange)> {
+    // A change with a version sets zero markers.
+    if let Some(change) = &op.markers
+        && change.version.is_some()
+    {
+        let marked: Vec<u32> = extents_in_window(change.window, &change.bits).collect();
+        let first = marked.first()? * BLOCKS_PER_EXTENT;
+        let count = (marked.last()? + 1) * BLOCKS_PER_EXTENT - first;
+        let chunk = disk.records.try_replica(change.replica)?.record.chunk;
+        return Some((op.branch(), chunk, BlockRange { first, count }));
+    }
+
+    if !op.is_data() {
+        return None;
+    }
+    let range = BlockRange { first: op.raw.first.get(), count: op.raw.count.get() };
+    Some((op.branch(), ChunkIndex(op.raw.chunk.get()), range))
+}
+
 /// Returns the pages that hold a block's data.
 fn stored_pages(block: &ResolvedBlock) -> impl Iterator<Item = Page> + use<> {
     block.page.into_iter().chain(block.frame.into_iter().flat_map(|frame| frame.pages()))
@@ -622,6 +681,7 @@ impl Disk {
         Codec::default().decode(frame, first.bytes(), second.bytes())
     }
 
+    /// Returns the pages that packing saves in the branches whose compression has been turned off.
     fn expanding_pages(&self) -> u64 {
         if self.table.census().packed_layers == 0 {
             return 0;
@@ -631,14 +691,16 @@ impl Disk {
         uncompressed.map(|(index, _)| self.table.branch_totals(index).spared_pages).sum()
     }
 
+    /// Returns the row of a home from memory, or from the first copy on the drive that matches its digest.
     fn read_row(&self, layer: LayerId, drive: &dyn ReadPage) -> Option<Row> {
+        if let Some(row) = self.rows.get(&self.table, layer) {
+            return Some(row);
+        }
+
         let copies =
             (0..2).filter_map(|copy| drive.read_page(self.layout.checksum_page(page_of(layer), copy)));
-        self.rows.get(&self.table, layer).or_else(|| {
-            copies
-                .map(|page| row_at(page.bytes(), layer.0))
-                .find(|row| digest(row) == self.table.get(layer).digest)
-        })
+        let mut rows = copies.map(|page| row_at(page.bytes(), layer.0));
+        rows.find(|row| digest(row) == self.table.get(layer).digest)
     }
 
     fn data_blocks(&self) -> impl Iterator<Item = (LayerId, u32)> {
@@ -647,11 +709,15 @@ impl Disk {
         })
     }
 
+    /// Returns the byte offset at which a block's data begins, if the last checkpoint has it there.
     fn committed_offset(&self, layer: LayerId, block: u32) -> Option<u64> {
         let loose = self.table.loose(&self.table.get(layer)).find(|(loose, _)| loose.block == block);
-        let is_committed =
-            loose.map_or(self.rows.new_row(layer).is_none(), |(_, round)| self.is_committed(round));
-        let page = stored_pages(&self.lookup_in(layer, block)?).next();
-        Some(self.layout.data(page.filter(|_| is_committed)?))
+        let is_committed = match loose {
+            Some((_, round)) => self.is_committed(round),
+            None => self.rows.new_row(layer).is_none(),
+        };
+
+        let page = stored_pages(&self.lookup_in(layer, block)?).next()?;
+        if is_committed { Some(self.layout.data(page)) } else { None }
     }
 }

@@ -1,8 +1,13 @@
-//! Tells metad which blocks are unreadable on this drive, and in which views.
-//!
-//! The store knows its bad blocks only in memory, so after a mount its silence proves nothing. metad therefore sends
-//! the lost blocks back as a query, and believes the drive only after it has read them. See
+//! Tells metad which blocks are unreadable on this drive, and in which views (snapshots or the live head).
+//! metad records a block as *lost* if it is bad on every in-sync replica. See
 //! `docs/internals/consistency.md#lost-data`.
+//!
+//! The store knows its bad blocks only in memory, so after a mount its silence proves nothing. metad
+//! therefore sends the lost blocks back as a *query*, and believes the drive only after it has read them.
+//!
+//! A *run* is a range of bad blocks, with the range of *generations* (the writes between two snapshots) whose
+//! views read them. A clone *inherits* the runs of its parent until it overwrites them. If a chunk has more
+//! bad blocks than the store can track, one enclosing run, a *region*, stands for the rest.
 
 use crate::background::bad_blocks::BadBlockReporter;
 use crate::context::{Context, Phase};
@@ -39,6 +44,7 @@ impl Untracked {
             from: entry.generation,
             until: overwrites(disk, entry.replica, entry.extent.into(), entry.generation)[block as usize],
         };
+
         run.add_to(&mut self.regions, (owner.branch, owner.chunk));
         if let Some(in_pass) = &mut self.in_pass {
             run.add_to(in_pass, (owner.branch, owner.chunk));
@@ -75,6 +81,8 @@ impl Untracked {
     }
 }
 
+/// metad's question about one branch. The answer repeats `digest`, so that metad knows which question it is
+/// for.
 struct Query {
     digest: u64,
     /// The branch's own blocks that remain to be read.
@@ -92,10 +100,12 @@ pub(crate) struct DamageSurvey {
 
 impl DamageSurvey {
     pub fn on_query(&mut self, query: DamageQuery) {
+        // A query without a digest withdraws the previous one.
         let Some(digest) = query.digest() else {
             self.queries.remove(&query.branch);
             return;
         };
+
         // A repetition must not restart the reads.
         if self.queries.get(&query.branch).is_none_or(|known| known.digest != digest) {
             let (inherited, unread) = query.runs.into_iter().partition(|run| run.from == BadRun::INHERITED);
@@ -111,7 +121,8 @@ impl DamageSurvey {
         for (branch, query) in &mut self.queries {
             while let Some(run) = query.unread.pop() {
                 let Some(job) = read_job(cx.disk(), *branch, &run) else { continue };
-                if reader.start(cx, reporter, job).is_none() {
+                let is_in_flight = reader.start(cx, reporter, job).is_none();
+                if is_in_flight {
                     self.reading = Some(*branch);
                     return;
                 }
@@ -125,25 +136,15 @@ impl DamageSurvey {
 
     /// Returns a report for each branch that has bad blocks or an answered query.
     pub fn reports(&self, disk: &Disk, untracked: &Untracked) -> BTreeMap<BranchId, DamageReport> {
-        let mut reports = BTreeMap::<BranchId, DamageReport>::new();
-        let bad_blocks = Vec::from_iter(disk.bad_blocks.keys().copied());
-        for in_layer in bad_blocks.chunk_by(|a, b| a.0 == b.0) {
-            let layer = in_layer[0].0;
-            let Some(owner) = disk.live_owner(layer) else { continue };
-            let entry = disk.table.get(layer);
-            let until = overwrites(disk, entry.replica, entry.extent.into(), entry.generation);
-            reports.entry(owner.branch).or_default().runs.extend(in_layer.iter().map(|&(_, block)| BadRun {
-                chunk: owner.chunk,
-                blocks: BlockRange::new(entry.chunk_block(block), 1),
-                from: entry.generation,
-                until: until[block as usize],
-            }));
-        }
+        let mut reports = tracked_blocks(disk);
         for (&(branch, chunk), region) in &untracked.regions {
             if disk.records.replica_index(branch, chunk).is_some() {
                 reports.entry(branch).or_default().regions.push(*region);
             }
         }
+
+        // A query is answered only when all its blocks have been read. An early answer would declare them
+        // intact.
         for (branch, query) in &self.queries {
             if query.unread.is_empty() && self.reading != Some(*branch) {
                 let report = reports.entry(*branch).or_default();
@@ -151,12 +152,36 @@ impl DamageSurvey {
                 report.runs.extend(inherited_runs(disk, *branch, &query.inherited));
             }
         }
+
         for report in reports.values_mut() {
             report.runs.sort();
             report.runs.dedup_by(|next, run| join(run, next));
         }
         reports
     }
+}
+
+/// Returns a report for each branch with tracked bad blocks, with one run per block.
+fn tracked_blocks(disk: &Disk) -> BTreeMap<BranchId, DamageReport> {
+    let mut reports = BTreeMap::<BranchId, DamageReport>::new();
+    let bad_blocks = Vec::from_iter(disk.bad_blocks.keys().copied());
+    for in_layer in bad_blocks.chunk_by(|(first, _), (second, _)| first == second) {
+        let (layer, _) = in_layer[0];
+        let Some(owner) = disk.live_owner(layer) else { continue };
+        let entry = disk.table.get(layer);
+        let until = overwrites(disk, entry.replica, entry.extent.into(), entry.generation);
+
+        let report = reports.entry(owner.branch).or_default();
+        for &(_, block) in in_layer {
+            report.runs.push(BadRun {
+                chunk: owner.chunk,
+                blocks: BlockRange::new(entry.chunk_block(block), 1),
+                from: entry.generation,
+                until: until[block as usize],
+            });
+        }
+    }
+    reports
 }
 
 /// Returns the replica that contains the run, if this drive has it and the run is valid.
@@ -166,6 +191,7 @@ fn replica_of(disk: &Disk, branch: BranchId, run: &BadRun) -> Option<ReplicaInde
     is_valid.then_some(replica)
 }
 
+/// Returns the read of those blocks of a run that are not already known to be bad.
 fn read_job(disk: &Disk, branch: BranchId, run: &BadRun) -> Option<ReadJob> {
     let replica = replica_of(disk, branch, run)?;
     // A merge may have moved the blocks to a later generation, but not beyond the next view.
@@ -204,14 +230,25 @@ fn inherited_runs(disk: &Disk, branch: BranchId, lost: &[BadRun]) -> Vec<BadRun>
                 let next = BadRun { blocks: BlockRange::new(block, 1), until, ..*run };
                 // No view precedes the first generation.
                 let is_read = until > Generation::FIRST && run.overlap(&next).is_some();
-                if is_read && !runs.last_mut().is_some_and(|last| join(last, &next)) {
-                    runs.push(next);
+                if is_read {
+                    append(&mut runs, next);
                 }
             }
         }
     }
     BadRun::truncate(&mut runs, INHERITED_RUNS_MAX);
     runs
+}
+
+/// Adds `next` to the last run if it continues that, and otherwise as a new run.
+fn append(runs: &mut Vec<BadRun>, next: BadRun) {
+    let is_joined = match runs.last_mut() {
+        Some(last) => join(last, &next),
+        None => false,
+    };
+    if !is_joined {
+        runs.push(next);
+    }
 }
 
 /// Extends `run` by `next`. Returns false if they cannot form one run.

@@ -1,4 +1,8 @@
 //! The levels of one replica that the garbage collector has yet to examine.
+//!
+//! A *generation* is a volume's writes between two snapshots, and a *level* is what one generation has in one
+//! 64 KiB extent. A write schedules a single level. The deletion of a snapshot schedules whole generations.
+//! The schedule is only in memory, so a mount schedules everything again.
 
 use crate::table::{ExtentIndex, LevelSet};
 use proto::{Generation, Generations};
@@ -34,6 +38,9 @@ impl GcSchedule {
     pub fn take(&mut self, index: &ExtentIndex) -> Option<(Generation, u32)> {
         let (generation, extent) = self.cursor.unwrap_or((Generation(u32::MAX), u32::MAX));
         self.cursor = self.levels.before(generation, extent);
+
+        // A whole generation that lies before the next single level is listed now, and may supply an earlier
+        // turn.
         while let Some(whole) = self.generations.before(generation)
             && self.cursor.is_none_or(|(next, _)| next <= whole)
         {
@@ -41,6 +48,9 @@ impl GcSchedule {
             self.levels.insert_from(index.levels(), whole);
             self.cursor = self.levels.before(generation, extent);
         }
-        self.cursor.inspect(|(generation, extent)| self.levels.remove(*generation, *extent))
+
+        let (generation, extent) = self.cursor?;
+        self.levels.remove(generation, extent);
+        Some((generation, extent))
     }
 }

@@ -1,4 +1,5 @@
-//! Decides when a store polls its background parts.
+//! Decides when a store polls its background parts, such as the cleaner and the checkpointer. Polling all of
+//! them once is a *pass*.
 //!
 //! Each part runs at its own deadline, and after its own I/O. Guest I/O also creates work for them, such as a
 //! checkpoint, but that work can wait. Polling all parts after each request would add to every guest's latency.
@@ -11,6 +12,7 @@ const BUSY_INTERVAL: Span = Span::millis(2);
 /// make each sleep reprogram the hardware timer.
 const TRAILING_DELAY: Span = Span::millis(20);
 
+/// The times of the last pass and of the next one.
 pub(crate) struct BackgroundTimer {
     last_pass: Time,
     deadline: Time,
@@ -26,7 +28,7 @@ impl BackgroundTimer {
         *self = BackgroundTimer { last_pass: now, deadline };
     }
 
-    /// Postpones the pass after some guest I/O. Returns false if it is due now.
+    /// Postpones the pass after some guest I/O. Returns false if it is due now, and the caller must run it.
     pub fn postpone(&mut self, now: Time) -> bool {
         self.deadline = self.deadline.min(now + TRAILING_DELAY);
         now < self.deadline.min(self.last_pass + BUSY_INTERVAL)

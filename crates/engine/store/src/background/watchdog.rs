@@ -1,4 +1,5 @@
-//! Detects a drive whose I/O never completes.
+//! Detects a drive whose I/O never completes, and fails it, so that its replicas are replaced. The store
+//! calls [`Watchdog::advance`] after it has handled an event.
 //!
 //! The watchdog samples the oldest I/O in flight a few times per timeout, so it needs no timestamp per I/O.
 //! It counts samples instead of measuring time. A process that was paused therefore loses only one sample,
@@ -46,17 +47,30 @@ impl Watchdog {
         if cx.now < self.deadline(cx) {
             return;
         }
+
         self.next_sample = cx.now + Span(self.timeout.0.div_ceil(SAMPLES));
-        let oldest = cx.oldest_io();
-        self.repeats = if oldest == self.oldest { self.repeats + 1 } else { 0 };
-        self.oldest = oldest;
-        let has_progressed = std::mem::replace(&mut self.completed, cx.completed_ios()) != self.completed;
-        self.silent_repeats = if has_progressed || self.repeats == 0 { 0 } else { self.silent_repeats + 1 };
-        if self.silent_repeats >= SAMPLES || self.repeats >= SAMPLES * BUSY_TIMEOUTS {
-            if let Some(io) = oldest {
+        self.sample(cx);
+
+        let is_silent = self.silent_repeats >= SAMPLES;
+        let has_lost_an_io = self.repeats >= SAMPLES * BUSY_TIMEOUTS;
+        if is_silent || has_lost_an_io {
+            if let Some(io) = self.oldest {
                 cx.count_error(io);
             }
             cx.fail(Failure::Hung { seconds: self.timeout.as_millis() / 1000 });
         }
+    }
+
+    /// Compares the oldest I/O and the number of completions with those of the last sample.
+    fn sample(&mut self, cx: &Context) {
+        let oldest = cx.oldest_io();
+        let completed = cx.completed_ios();
+        let is_same_io = oldest == self.oldest;
+        let has_progressed = completed != self.completed;
+
+        self.repeats = if is_same_io { self.repeats + 1 } else { 0 };
+        self.silent_repeats = if is_same_io && !has_progressed { self.silent_repeats + 1 } else { 0 };
+        self.oldest = oldest;
+        self.completed = completed;
     }
 }

@@ -1,4 +1,9 @@
-//! Collects a drive's inventory in steps (`docs/internals/consistency.md#metadata-loss`).
+//! Collects a drive's *inventory*: all its branches (volumes) and replicas, with their newest known state.
+//! metad uses it to rebuild metadata that was lost or restored from a backup, and to detect that its own was
+//! rolled back (`docs/internals/consistency.md#metadata-loss`).
+//!
+//! The node runs an [`InventoryScan`] in bounded steps, and sends the result in *parts*. An *epoch* counts
+//! the sessions that have written a branch, and a *generation* counts its snapshots.
 //!
 //! The node refuses the requests that would contradict an inventory from before the first step. Any change between two
 //! steps could therefore also have followed the report, and metad must be correct whether or not it sees that change.
@@ -26,6 +31,7 @@ const EFFORT_PER_STEP: usize = 1024;
 struct Findings {
     /// The chunks below this one are finished.
     next: ChunkIndex,
+    /// The newest generation and the newest epoch in which any of the replicas was written.
     written: Generation,
     served: Epoch,
     /// The replicas, by the number of their part.
@@ -70,6 +76,7 @@ impl InventoryScan {
                     }
                     effort -= 1;
                     let replica = records.replica(index);
+
                     // The records learn of a new generation late or never, so take it from the layers. Otherwise the
                     // restored head could be older than existing data.
                     self.findings.written = self.findings.written.max(replica.index.newest_generation());
@@ -79,6 +86,7 @@ impl InventoryScan {
                 self.list_branch(branch);
                 effort = effort.saturating_sub(1 + branch.retained.ranges().len());
             }
+
             self.findings = Findings::default();
             self.branches.pop_front();
         }
@@ -91,6 +99,7 @@ impl InventoryScan {
         if store.deleter.is_condemned(&StoredReplica { branch, chunk, incarnation }) {
             return;
         }
+
         let part = self.findings.replicas.entry(self.listed / self.replicas_per_part).or_default();
         part.push(ReplicaInventory { chunk, incarnation, configuration: configuration.clone() });
         self.listed += 1;

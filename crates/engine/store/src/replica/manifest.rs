@@ -1,5 +1,14 @@
-//! Manifests, which list each extent once for every view in which it was written. They read no data, and need checksum
-//! pages only for the extents that are not entirely in one home.
+//! Computes *manifests*, by which a resync finds the differences between two replicas without reading their
+//! data.
+//!
+//! A *generation* is a volume's writes between two snapshots, and a *layer* is its blocks in one 64 KiB
+//! extent. The layers of an extent form a *chain*. A *view*, a snapshot or the live head, reads each block
+//! from the newest layer that it includes. A manifest lists each extent once for every view in which it was
+//! written.
+//!
+//! The hashes are built from the block checksums. A layer's *home* on the drive has a *row* of 16 checksums,
+//! which may have to be loaded. If all blocks are in one home, the row's *digest* in memory is already the
+//! hash.
 //!
 //! An entry's hash covers the 16 blocks as the view *sees* them, regardless of how they are stored. Its version is the
 //! highest among the layers that contribute a block. Replicas with the same content therefore compare equal even if they
@@ -26,7 +35,7 @@ const ZERO_WORD: u64 = 2 << 32;
 pub(crate) fn newest_generation(view: View) -> Generation {
     match view {
         View::Head => Generation(u32::MAX),
-        View::At(g) => g,
+        View::At(generation) => generation,
     }
 }
 
@@ -35,6 +44,7 @@ impl Disk {
     pub(crate) fn present_mask(&self, layer: LayerId) -> u16 {
         self.table.get(layer).states.present_mask()
     }
+
     /// Returns true if any block of the layer holds data.
     pub(crate) fn has_data(&self, layer: LayerId) -> bool {
         self.table.get(layer).states.any_data()
@@ -43,7 +53,10 @@ impl Disk {
 
 /// The blocks of an extent as a view sees them, built up from the oldest layer to the newest.
 #[derive(Default)]
-struct Overlay<'a> {
+struct SeenBlocks<'a> {
+    /// True if a zero differs from an absent block, because it hides a parent or the base.
+    zeroes_hide: bool,
+    /// The layer from which the view reads each block.
     providers: [Option<&'a (LayerId, TableEntry)>; 16],
     /// The word of each block in the hash, except for the `unknown` ones.
     words: [u64; 16],
@@ -52,11 +65,12 @@ struct Overlay<'a> {
     data: u16,
 }
 
-impl<'a> Overlay<'a> {
-    fn add(&mut self, layer: &'a (LayerId, TableEntry), zeroes_hide: bool) {
-        let states = layer.1.states;
+impl<'a> SeenBlocks<'a> {
+    /// Lays a newer layer over the blocks so far.
+    fn add(&mut self, layer: &'a (LayerId, TableEntry)) {
+        let (_, TableEntry { states, .. }) = *layer;
         for block in blocks_in(states.present_mask()) {
-            let hides = zeroes_hide && states.get(block) == Presence::Zero;
+            let hides = self.zeroes_hide && states.get(block) == Presence::Zero;
             self.providers[block as usize] = Some(layer);
             self.words[block as usize] = if hides { ZERO_WORD } else { 0 };
         }
@@ -65,14 +79,19 @@ impl<'a> Overlay<'a> {
     }
 
     fn hash(&mut self, disk: &Disk, rows: &mut Collected) -> u64 {
-        let mut last = (LayerId::NONE, [0; 16]);
-        for block in blocks_in(std::mem::take(&mut self.unknown)).map(|block| block as usize) {
+        let mut row_of = LayerId::NONE;
+        let mut row = [0; 16];
+        for block in blocks_in(self.unknown).map(|block| block as usize) {
             let &(layer, _) = self.providers[block].expect("a data block has a layer");
-            if last.0 != layer {
-                last = (layer, rows.checksums(disk, layer));
+            if row_of != layer {
+                row_of = layer;
+                row = rows.checksums(disk, layer);
             }
-            self.words[block] = data_word(last.1[block]);
+            self.words[block] = data_word(row[block]);
         }
+        self.unknown = 0;
+
+        // An extent that only reads as zeroes must equal one that was never written, which has no entry.
         if self.words == [0; 16] { 0 } else { self.words.into_iter().fold(0, mix) }
     }
 
@@ -102,23 +121,31 @@ pub(crate) struct Lister<'a> {
 impl Lister<'_> {
     /// Appends the entries of the extent whose chain starts at `newest`, and returns the effort.
     pub fn list(&mut self, extent: u32, newest: LayerId, entries: &mut Vec<ViewEntry>) -> usize {
+        // Each visited layer costs one unit of effort.
         let mut effort = 0;
         let mut chain = self.disk.table.walk(newest).inspect(|_| effort += 1).peekable();
         self.layers.clear();
-        self.layers.extend(std::iter::from_fn(|| chain.next_if(|(_, entry)| entry.generation > self.base)));
+        while let Some(layer) = chain.next_if(|(_, entry)| entry.generation > self.base) {
+            self.layers.push(layer);
+        }
+
+        // The rest of the chain is the base. Its version lets the resync check that both replicas have the
+        // same one.
         if let Some(version) = version_of_data(chain) {
             entries.push(ViewEntry { extent, view: View::At(self.base), blocks: 0, hash: 0, version });
         }
 
         let head = self.include_head.then_some(View::Head);
         let zeroes_hide = self.has_parent || self.base > Generation(0);
-        let mut overlay = Overlay::default();
+        let mut seen = SeenBlocks { zeroes_hide, ..SeenBlocks::default() };
         let mut layers =
             self.layers.iter().rev().filter(|(_, entry)| entry.states.present_mask() != 0).peekable();
+
+        // The blocks that have changed since the previous entry.
         let mut blocks = 0;
         while let Some(layer @ (_, entry)) = layers.next() {
             let Some(view) = self.views.at_or_above(entry.generation).map(View::At).or(head) else { break };
-            overlay.add(layer, zeroes_hide);
+            seen.add(layer);
             blocks |= entry.states.present_mask();
 
             // A view gets one entry, after the last of its layers.
@@ -131,7 +158,7 @@ impl Lister<'_> {
                 (entry.digest, entry.version)
             } else {
                 effort += HASH_EFFORT;
-                (overlay.hash(self.disk, self.rows), overlay.version())
+                (seen.hash(self.disk, self.rows), seen.version())
             };
             entries.push(ViewEntry { extent, view, blocks: std::mem::take(&mut blocks), hash, version });
         }

@@ -1,5 +1,12 @@
-//! Fence reports, which list a branch's replicas and the extents changed above its durable watermark. Those are the only
-//! extents in which in-sync replicas can differ.
+//! Builds *fence reports*, from which a new session learns where a volume's replicas may differ.
+//!
+//! A *session* is the one process that may write a *branch* (volume). It begins with a *fence*, which makes
+//! the drive refuse older sessions. The report lists the branch's replicas, and the *runs* of extents whose
+//! version is above the *durable watermark*. All in-sync replicas have flushed the writes up to that version,
+//! so they can differ only in those extents. The session rewrites them before it serves its guest.
+//!
+//! Each generation (the writes between two snapshots) has its own *layer* in an extent, and those layers form
+//! a *chain*.
 //!
 //! A report begins once its fence is flushed. Each step sends one part, and all reports of a drive take turns. The parts
 //! describe different moments, which is safe for each event that can come between them:
@@ -103,13 +110,29 @@ impl Report {
                 part.more = true;
                 break;
             }
+
             part.chunks.push((chunk, replica.record.incarnation));
+
+            // The crash has found this replica stale by its own record, so the watermarks do not vouch for
+            // its data.
             if branch.uncompared && replica.is_unpromoted {
                 part.unpromoted.push(chunk);
             }
             *effort = effort.saturating_sub(1);
         }
         part
+    }
+}
+
+/// Adds `next` to the last run if it continues that, and otherwise as a new run.
+fn append_run(runs: &mut Vec<ReportedRun>, next: ReportedRun) {
+    if let Some(last) = runs.last_mut()
+        && (last.chunk, last.generation, last.version) == (next.chunk, next.generation, next.version)
+        && last.first + last.count == next.first
+    {
+        last.count += next.count;
+    } else {
+        runs.push(next);
     }
 }
 
@@ -124,6 +147,7 @@ fn add_runs(
     if *effort == 0 {
         return Some(from);
     }
+
     // A 1 TiB volume has 16 million extents, and few of its chunks were written since the last flush.
     let durable = part.watermarks.durable;
     if replica.newest <= durable {
@@ -140,15 +164,11 @@ fn add_runs(
         let recent = disk.table.walk(newest).take_while(|(_, entry)| entry.generation >= oldest);
         for (_, TableEntry { generation, version, .. }) in recent {
             *effort = effort.saturating_sub(1);
-            match part.runs.last_mut() {
-                _ if version <= durable => {}
-                Some(run)
-                    if (run.chunk, run.generation, run.version, run.first + run.count)
-                        == (chunk, generation, version, extent) =>
-                {
-                    run.count += 1
-                }
-                _ => part.runs.push(ReportedRun { chunk, first: extent, count: 1, generation, version }),
+            if version > durable {
+                append_run(
+                    &mut part.runs,
+                    ReportedRun { chunk, first: extent, count: 1, generation, version },
+                );
             }
         }
     }

@@ -1,5 +1,13 @@
-//! Space accounting per view: how much space of a replica each view references, and how much it
-//! references exclusively. The numbers are computed from memory on request.
+//! Space accounting: how much of a replica's space each snapshot references, and how much its deletion would
+//! free. The node asks for these numbers, which are computed from memory in bounded steps.
+//!
+//! A *generation* is a volume's writes between two snapshots, and a *layer* is its blocks in one 64 KiB
+//! extent. The layers of an extent form a *chain*. A *view*, a *retained* snapshot or the live *head*, reads
+//! each block from the newest layer that it includes. A block is thus read from its own generation up to the
+//! next one that overwrites (*hides*) it.
+//!
+//! A layer takes 16 pages in a *plain* home, fewer in a *packed* home of compressed *frames*, and one page
+//! per block if it is *sparse*. When the views between two layers are deleted, the layers are *merged*.
 
 use crate::background::rewrite::PAGES_SAVED_MIN;
 use crate::format::states::blocks_in;
@@ -37,7 +45,8 @@ impl UsageCounter {
     /// Starts a count for the `retained` generations, and for the head if `has_volume` is set.
     pub fn new(retained: &Generations, has_volume: bool) -> UsageCounter {
         let retained: Vec<Generation> = retained.iter().collect();
-        let views = retained.iter().map(|g| ViewUsage { generation: *g, ..ViewUsage::default() }).collect();
+        let views =
+            retained.iter().map(|&generation| ViewUsage { generation, ..ViewUsage::default() }).collect();
         UsageCounter {
             has_volume,
             usage: Usage { views, ..Usage::default() },
@@ -47,26 +56,32 @@ impl UsageCounter {
             savings: Savings::default(),
         }
     }
+
     /// Names the views that remain when the snapshots are deleted. Only the savings depend on them.
     #[must_use]
     pub fn with_survivors(self, survivors: Survivors) -> UsageCounter {
         UsageCounter { survivors, ..self }
     }
+
     /// Returns the savings of everything that has been counted.
     pub fn savings(&self) -> &Savings {
         &self.savings
     }
+
     /// Returns true if nothing has been counted, so that the counter is as good as a new one.
     pub fn is_empty(&self) -> bool {
         self.usage.total == 0 && self.savings.memory == 0
     }
+
     /// Counts pages of `generation` that are entirely hidden from generation `hidden` on. `None`
     /// means that the head still references them.
     fn add_pages(&mut self, pages: u32, generation: Generation, hidden: Option<Generation>) {
-        let first = self.retained.partition_point(|v| *v < generation);
-        let end =
-            hidden.map_or(self.retained.len(), |h| self.retained.partition_point(|v| *v < h)).max(first);
+        // The snapshots that read these pages are `retained[first..end]`.
+        let position = |generation| self.retained.partition_point(|view| *view < generation);
+        let first = position(generation);
+        let end = hidden.map_or(self.retained.len(), position).max(first);
         let head = self.has_volume && hidden.is_none();
+
         self.deltas[first] += i64::from(pages);
         self.deltas[end] -= i64::from(pages);
         let pages = u64::from(pages);
@@ -79,6 +94,7 @@ impl UsageCounter {
             _ => {}
         }
 
+        // The savings are the pages that only snapshots read, and that no view which must survive needs.
         let has_reader = |views: &Generations| {
             views.at_or_above(generation).is_some_and(|view| hidden.is_none_or(|hidden| view < hidden))
         };
@@ -93,6 +109,7 @@ impl UsageCounter {
             }
         }
     }
+
     /// Finishes the count and returns the result in pages.
     pub fn usage(mut self) -> Usage {
         let mut seen = 0;
@@ -122,10 +139,15 @@ impl Store {
             if bytes == 0 {
                 return None;
             }
-            let replica = disk.records.try_replica(index).filter(|_| disk.records.is_live(index))?;
+
+            let replica = disk.records.try_replica(index)?;
+            if !disk.records.is_live(index) {
+                return None;
+            }
             Some(ReplicaSize { branch: replica.record.branch, chunk: replica.record.chunk, bytes })
         };
         let mut sizes: Vec<ReplicaSize> = (first..end).step_by(stride).filter_map(size).collect();
+
         let rank = |size: &ReplicaSize| {
             // Multiplying by 2^64 divided by the golden ratio scatters consecutive numbers.
             let scatter = |number: u64| number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -191,6 +213,7 @@ impl Disk {
         }
         None
     }
+
     /// Returns the bytes of history memory that a chain gives up if the layers between neighboring views are merged.
     fn memory_saved_by_merges(&self, newest: LayerId, counter: &UsageCounter) -> u64 {
         let next_view = |generation| counter.retained.partition_point(|view| *view < generation);
@@ -209,6 +232,9 @@ impl Disk {
                     blocks |= entry.states.data_mask();
                 }
             }
+
+            // Merged into a home, or read by no view, the sparse layers vanish. Otherwise one of them
+            // remains.
             let is_read = view < counter.retained.len() || counter.has_volume;
             saved += if is_read && !has_home { bytes - sparse_layer_bytes(blocks) } else { bytes };
         }
