@@ -50,7 +50,7 @@ pub(crate) fn is_chain_token(token: Token) -> bool {
     token.0 & CHAIN_TOKEN_BIT != 0
 }
 
-/// What a lookup asks for.
+/// The information that a lookup asks for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Want {
     Data,

@@ -31,7 +31,7 @@ pub(crate) enum Owner {
     Shrink,
 }
 
-/// What an operation does, with the data that it has gathered so far.
+/// The task of an operation, with the data that it has gathered so far.
 #[derive(Clone, Debug)]
 pub(crate) enum OpKind {
     Write(Payload),

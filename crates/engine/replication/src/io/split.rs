@@ -12,7 +12,7 @@ use std::ops::Range;
 /// A range of blocks, and the chunk that it lies in.
 pub(crate) type ChunkRange = (ChunkIndex, BlockRange);
 
-/// What a piece does, which determines how large it may be.
+/// The purpose of a piece, which determines how large it may be.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum PieceKind {
     Read,

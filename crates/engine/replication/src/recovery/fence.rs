@@ -32,7 +32,7 @@ const REFUSED_RETRY: Span = Span::millis(200);
 /// The age at which the report of a chunk's only in-sync replica must be confirmed before the session serves.
 const CONFIRM_AFTER: Span = Span::millis(100);
 
-/// What one drive has reported for the current fence.
+/// One drive's response to the current fence, as far as it has arrived.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Fenced {
     /// The drive's complete response to the current fence. Its runs are kept in `runs`.

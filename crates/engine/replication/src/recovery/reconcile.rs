@@ -20,7 +20,7 @@
 //! The replicas can differ in the extents that one of them reports above the committed watermark, or above
 //! the durable one if any replica is in doubt. We read each such extent from one replica after another, and
 //! write it to all of them under a new version. Every block comes from the first replica that has it. Sound
-//! replicas are read first, and among equals the one with the highest version.
+//! replicas are read before those in doubt, and within each group the highest version comes first.
 //!
 //! A drive that ignores flushes can come back with old data. Suppose replica A has flushed up to version 90,
 //! and the uncompared replica B has an older watermark and only version 70 in some extent. B may have lost
@@ -80,7 +80,7 @@ enum Content {
     Data(Payload),
 }
 
-/// What the replicas that have been read so far have for one block.
+/// The findings for one block, from the replicas that have been read so far.
 #[derive(Clone, Debug, Default)]
 struct Block {
     /// The intact content in the generation being rewritten.

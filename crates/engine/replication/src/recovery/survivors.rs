@@ -196,7 +196,7 @@ impl Survivors {
             return;
         }
 
-        // Correct drives always agree on flushed data. metad is told at once, with the next question.
+        // Correct drives always agree on flushed data. The next question reports the difference to metad.
         let any_differ = batch.values().any(|hashes| hashes.values().min() != hashes.values().max());
         if any_differ && !Bug::IgnoreSurvivorsDiffer.fires() {
             self.differ = true;
