@@ -1,10 +1,14 @@
 //! The table of file descriptors that a ring owns.
 //!
+//! The ring, a safe wrapper around io_uring, calls `begin` and `end` around each operation. Its callers get only an
+//! [`Fd`].
+//!
 //! A descriptor is closed only after its last operation has completed. Otherwise the kernel could reuse the
 //! number for another file while an operation on it is still queued.
 //!
 //! Descriptors are not registered with io_uring. Before Linux 6.13, a registered file is released only after all older
-//! operations have ended. An idle listener would keep closed sockets open, and a removed drive locked, until blockd exits.
+//! operations have ended. An idle listener would keep closed sockets open, and a removed drive locked, until blockd
+//! exits.
 
 use io_uring::{squeue, types};
 use slab::Slab;
@@ -85,15 +89,13 @@ impl Fds {
         self.entry(fd).fd.as_raw_fd()
     }
 
-    /// Counts an operation as complete. Returns true if this closed the descriptor.
-    pub(super) fn end(&mut self, fd: Fd) -> bool {
+    /// Counts an operation as complete. If it was the last one on a descriptor that is being closed, that is closed now.
+    pub(super) fn end(&mut self, fd: Fd) {
         let entry = self.entry(fd);
         entry.in_flight -= 1;
-        let closed = entry.closing && entry.in_flight == 0;
-        if closed {
+        if entry.closing && entry.in_flight == 0 {
             self.entries.remove(fd.index as usize);
         }
-        closed
     }
 
     /// Forbids new operations. Returns true if the descriptor was closed now, and false if operations are

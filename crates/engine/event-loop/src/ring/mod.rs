@@ -1,5 +1,8 @@
 //! A safe, single-threaded wrapper around io_uring.
 //!
+//! Each event loop thread has one ring, for all its drives and sockets. As in io_uring itself, operations in flight have
+//! no order. A flush covers only the writes that have completed before it was queued.
+//!
 //! Callers queue operations, each with a tag of their choice. [`Ring::submit_and_wait`] submits them and
 //! waits in a single system call, and [`Ring::completion`] returns each result with its tag. Short reads,
 //! writes and sends are resubmitted internally, and adjacent writes of one iteration share a submission.
@@ -125,12 +128,15 @@ impl<T: Send> Ring<T> {
     /// Closes a descriptor once its operations have ended. Socket operations are cancelled, and drive
     /// operations may run to completion. Each still produces a completion.
     pub fn close(&mut self, fd: Fd) {
+        // A write that is held back must reach the submission queue before the cancellation does.
         self.push_open_write();
         let raw = self.fds.raw(fd);
         let target = self.fds.target_of(fd);
-        if self.fds.close(fd) {
+        let is_closed = self.fds.close(fd);
+        if is_closed {
             return;
         }
+
         // Shutting down a socket ends its receives and sends. On other files the call fails harmlessly.
         // SAFETY: the call takes no pointers, and `raw` is open because `fds` keeps it while operations are
         // in flight.
@@ -142,7 +148,8 @@ impl<T: Send> Ring<T> {
     /// [`Ring::close`], it leaves the socket intact for systemd, which may hold it too.
     pub fn close_listener(&mut self, fd: Fd) {
         let target = self.fds.target_of(fd);
-        if !self.fds.close(fd) {
+        let is_closed = self.fds.close(fd);
+        if !is_closed {
             self.cancel(target);
             self.enter_calls += 1;
             // After a failure, the next iteration submits the cancellation.
@@ -161,6 +168,7 @@ impl<T: Send> Ring<T> {
         Ok(duplicate)
     }
 
+    /// Queues the cancellation of all operations on a descriptor.
     fn cancel(&mut self, target: fds::Target) {
         let builder = types::CancelBuilder::fd(target.fd);
         self.push(&io_uring::opcode::AsyncCancel2::new(builder.all()).build().user_data(CANCEL));
@@ -181,18 +189,24 @@ impl<T: Send> Ring<T> {
     /// # Panics
     /// Panics if there are no bytes to write.
     pub fn write(&mut self, fd: Fd, offset: u64, mut pieces: Vec<Payload>, tag: T) {
-        assert!(pieces.iter().any(|pending| !pending.is_empty()), "a write must not be empty");
-        if self.sparse && pieces.iter().all(|pending| pending.bytes().iter().all(|b| *b == 0)) {
-            let len = pieces.iter().map(|pending| pending.len() as u64).sum();
+        assert!(pieces.iter().any(|piece| !piece.is_empty()), "a write must not be empty");
+        if self.sparse && pieces.iter().all(|piece| piece.bytes().iter().all(|byte| *byte == 0)) {
+            let len = pieces.iter().map(|piece| piece.len() as u64).sum();
             return self.begin(fd, tag, Operation::Punch { offset, len });
         }
+
+        // Try to extend the previous write, which the kernel has not seen yet.
         if let Some(key) = self.open_write
-            && let open = &mut self.ops[key]
-            && open.fd == fd
-            && open.operation.append(offset, &mut pieces)
+            && self.ops[key].fd == fd
         {
-            return self.appended.entry(key).or_default().push(tag);
+            let is_appended = self.ops[key].operation.append(offset, &mut pieces);
+            if is_appended {
+                self.appended.entry(key).or_default().push(tag);
+                return;
+            }
         }
+
+        // Hold this write back in its place, until the next write or submission.
         self.push_open_write();
         let operation = Operation::write(pieces, offset, 0);
         self.fds.begin(fd);
@@ -205,6 +219,7 @@ impl<T: Send> Ring<T> {
         self.begin(fd, tag, Operation::write(pieces, offset, libc::RWF_DSYNC));
     }
 
+    /// Puts the write that was held back into the submission queue, after which it cannot grow.
     fn push_open_write(&mut self) {
         if let Some(key) = self.open_write.take() {
             self.pairing.on_queued(&self.ops[key].operation);
@@ -284,7 +299,7 @@ impl<T: Send> Ring<T> {
         self.begin(fd, tag, Operation::Ublk(command));
     }
 
-    /// Returns whether the kernel may still access the memory of an operation.
+    /// Returns whether the kernel may still access the memory of an operation. A ublk command refers to no memory.
     fn must_wait(&self) -> bool {
         self.ops.iter().any(|(_, pending)| !matches!(pending.operation, Operation::Ublk(_)))
     }
@@ -300,6 +315,7 @@ impl<T: Send> Ring<T> {
         self.ops.len()
     }
 
+    /// Records a new operation, and puts it into the submission queue.
     fn begin(&mut self, fd: Fd, tag: T, mut operation: Operation) {
         self.pairing.on_queued(&operation);
         let entry = operation.entry(self.fds.begin(fd));
@@ -307,6 +323,7 @@ impl<T: Send> Ring<T> {
         self.push(&entry.user_data(key as u64));
     }
 
+    /// Puts an entry into the submission queue, making room if necessary.
     fn push(&mut self, entry: &squeue::Entry) {
         for _ in 0..3 {
             // SAFETY: all memory that the entry points to is owned by the operation with the same key in
@@ -331,34 +348,31 @@ impl<T: Send> Ring<T> {
     pub fn submit_and_wait(&mut self, wait: Option<Span>) -> io::Result<()> {
         self.push_open_write();
         let timeout = if self.done.is_empty() { wait } else { Some(Span(0)) };
-        let pair = self.pairing.take_limit().filter(|limit| timeout.is_none_or(|timeout| timeout > *limit));
-        let timeout = pair.or(timeout);
+        // After two small writes, sleep until both have completed, unless the caller must wake sooner than that may take.
+        let pair_limit =
+            self.pairing.take_limit().filter(|limit| timeout.is_none_or(|timeout| timeout > *limit));
+        let timeout = pair_limit.or(timeout);
+        let wanted_completions = if pair_limit.is_some() { 2 } else { 1 };
+
         self.enter_calls += 1;
         let result = match timeout {
             None => self.uring.submit_and_wait(1),
             Some(span) => {
                 let time = types::Timespec::from(Duration::from_nanos(span.0));
-                self.uring.submitter().submit_with_args(
-                    1 + usize::from(pair.is_some()),
-                    &types::SubmitArgs::new().timespec(&time),
-                )
+                self.uring
+                    .submitter()
+                    .submit_with_args(wanted_completions, &types::SubmitArgs::new().timespec(&time))
             }
         };
         self.reap();
-        if pair.is_some() && self.done.len() < 2 {
+        if pair_limit.is_some() && self.done.len() < wanted_completions {
             self.pairing.on_timeout();
         }
-        match result {
-            Ok(_) => Ok(()),
-            Err(e)
-                if matches!(
-                    e.raw_os_error(),
-                    Some(libc::ETIME | libc::EINTR | libc::EBUSY | libc::EAGAIN)
-                ) =>
-            {
-                Ok(())
-            }
-            Err(e) => Err(e),
+
+        let Err(error) = result else { return Ok(()) };
+        match error.raw_os_error() {
+            Some(libc::ETIME | libc::EINTR | libc::EBUSY | libc::EAGAIN) => Ok(()),
+            _ => Err(error),
         }
     }
 
@@ -379,6 +393,7 @@ impl<T: Send> Ring<T> {
             // The next call reports a lasting error.
             let _ = self.uring.submit();
         }
+
         let end = crate::sys::now() + window;
         // The kernel defers most completions until the next system call, and sets this flag when it has some.
         while !self.uring.submission().taskrun()
@@ -405,33 +420,39 @@ impl<T: Send> Ring<T> {
     fn reap(&mut self) {
         let mut resubmit = Vec::new();
         let mut completed = std::mem::take(&mut self.completed);
-        completed.extend(self.uring.completion().map(|c| (c.user_data(), c.result())));
-        {
-            let Ring { fds, ops, done, .. } = self;
-            for (key, result) in completed.drain(..) {
-                if key == CANCEL {
-                    continue;
-                }
-                let key = usize::try_from(key).expect("user_data is a slab key");
-                let pending = ops.get_mut(key).expect("a completion belongs to an operation in flight");
-                let retry = !self.dropping && !fds.is_closing(pending.fd);
-                match pending.operation.completed(result, retry) {
-                    Step::Resubmit => resubmit.push(key),
-                    Step::Finished(outcome) => {
-                        let pending = ops.remove(key);
-                        fds.end(pending.fd);
-                        let written = if let Outcome::Written(result) = outcome { result } else { Ok(()) };
-                        done.push_back(Completion { tag: pending.tag, outcome });
-                        let appended = self.appended.remove(&key).unwrap_or_default().into_iter();
-                        done.extend(
-                            appended.map(|tag| Completion { tag, outcome: Outcome::Written(written) }),
-                        );
-                    }
-                }
+        completed.extend(self.uring.completion().map(|entry| (entry.user_data(), entry.result())));
+
+        for (key, result) in completed.drain(..) {
+            if key == CANCEL {
+                continue;
+            }
+            let key = usize::try_from(key).expect("user_data is a slab key");
+            let pending = self.ops.get_mut(key).expect("a completion belongs to an operation in flight");
+            let retry = !self.dropping && !self.fds.is_closing(pending.fd);
+            match pending.operation.completed(result, retry) {
+                Step::Resubmit => resubmit.push(key),
+                Step::Finished(outcome) => self.finish(key, outcome),
             }
         }
         self.completed = completed;
-        resubmit.into_iter().for_each(|key| self.push_pending(key));
+
+        // This comes last, because `push` calls this function again if the submission queue is full.
+        for key in resubmit {
+            self.push_pending(key);
+        }
+    }
+
+    /// Removes an operation that the kernel has finished, and makes its completion available.
+    fn finish(&mut self, key: usize, outcome: Outcome) {
+        let pending = self.ops.remove(key);
+        self.fds.end(pending.fd);
+        let written = if let Outcome::Written(result) = outcome { result } else { Ok(()) };
+        self.done.push_back(Completion { tag: pending.tag, outcome });
+
+        // The writes that were combined with this one have the same result. After an error, none of them counts as written.
+        for tag in self.appended.remove(&key).unwrap_or_default() {
+            self.done.push_back(Completion { tag, outcome: Outcome::Written(written) });
+        }
     }
 }
 
@@ -444,6 +465,7 @@ impl<T: Send> Drop for Ring<T> {
         self.push(
             &io_uring::opcode::AsyncCancel2::new(types::CancelBuilder::any().all()).build().user_data(CANCEL),
         );
+
         let deadline = Instant::now() + TEARDOWN_TIMEOUT;
         while self.must_wait() && Instant::now() < deadline {
             if self.submit_and_wait(Some(Span::millis(100))).is_err() {

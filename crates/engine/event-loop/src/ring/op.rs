@@ -1,5 +1,9 @@
 //! Operations in flight, and the memory that the kernel accesses on their behalf.
 //!
+//! The ring, a safe wrapper around io_uring, keeps one [`Operation`] for each call that it has queued. It submits the
+//! result of [`Operation::entry`], and passes the kernel's result to [`Operation::completed`]. After a short or
+//! interrupted transfer, it repeats both for the remainder.
+//!
 //! # Invariants
 //!
 //! - All memory that a submission points to is on the heap and owned by its `Operation`. It does not move
@@ -45,11 +49,13 @@ impl Outgoing {
     pub fn len(&self) -> usize {
         self.len
     }
+
     /// Returns whether no bytes are queued.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
+
     /// Appends a buffer without copying it.
     pub fn push(&mut self, bytes: Vec<u8>) {
         if !bytes.is_empty() {
@@ -57,16 +63,19 @@ impl Outgoing {
             self.pieces.push(Piece::Bytes(bytes));
         }
     }
+
     /// Appends frames without copying them.
     pub fn push_frames(&mut self, frames: Frames) {
         self.len += frames.len();
         self.pieces.push(Piece::Frames(frames));
     }
+
     /// Appends a copy of `bytes`.
     pub fn write(&mut self, bytes: &[u8]) {
         self.tail().extend_from_slice(bytes);
         self.len += bytes.len();
     }
+
     /// Appends `len` bytes of `payload`, starting at offset `skip`.
     ///
     /// # Panics
@@ -80,29 +89,32 @@ impl Outgoing {
             self.len += len;
         }
     }
+
     /// Returns the last byte buffer, starting a new one if there is none or it has grown large.
     fn tail(&mut self) -> &mut Vec<u8> {
-        if !matches!(self.pieces.last(), Some(Piece::Bytes(b)) if b.len() < 256 << 10) {
+        if !matches!(self.pieces.last(), Some(Piece::Bytes(bytes)) if bytes.len() < 256 << 10) {
             self.pieces.push(Piece::Bytes(Vec::with_capacity(4096)));
         }
         match self.pieces.last_mut() {
-            Some(Piece::Bytes(b)) => b,
+            Some(Piece::Bytes(bytes)) => bytes,
             _ => unreachable!("a buffer was pushed if there was none"),
         }
     }
+
     /// Returns the byte buffers for reuse after they have been sent.
     pub fn into_buffers(self) -> impl Iterator<Item = Vec<u8>> {
-        self.pieces.into_iter().filter_map(|p| match p {
-            Piece::Bytes(b) => Some(b),
+        self.pieces.into_iter().filter_map(|piece| match piece {
+            Piece::Bytes(bytes) => Some(bytes),
             Piece::Frames(frames) => Some(frames.into_buffer()),
             Piece::Pages { .. } => None,
         })
     }
+
     /// Returns the queued bytes in order, except for the first `skip`.
     pub fn slices_from(&self, skip: usize) -> impl Iterator<Item = &[u8]> {
         let slices = self.pieces.iter().flat_map(|piece| {
             let (one, frames) = match piece {
-                Piece::Bytes(b) => (Some(b.as_slice()), None),
+                Piece::Bytes(bytes) => (Some(bytes.as_slice()), None),
                 Piece::Frames(frames) => (None, Some(frames.slices())),
                 Piece::Pages { payload, skip, len } => (Some(&payload.bytes()[*skip..skip + len]), None),
             };
@@ -262,17 +274,22 @@ impl Operation {
         let len = pieces.iter().map(Payload::len).sum();
         Operation::Write { pieces, vector: Vector::default(), offset, done: 0, len, flags }
     }
-    /// Moves `more` to the end of a write that has not been submitted, if it belongs there and fits.
+
+    /// Moves `more` to the end of a write that has not been submitted, if its offset `at` continues that write and it
+    /// fits. Returns whether it was moved.
     pub(super) fn append(&mut self, at: u64, more: &mut Vec<Payload>) -> bool {
         let Operation::Write { pieces, offset, len, .. } = self else { return false };
         let combined = *len + more.iter().map(Payload::len).sum::<usize>();
-        let fits = *offset + *len as u64 == at && combined <= COMBINED_WRITE_MAX;
-        if fits {
-            pieces.append(more);
-            *len = combined;
+        let is_adjacent = *offset + *len as u64 == at;
+        if !is_adjacent || combined > COMBINED_WRITE_MAX {
+            return false;
         }
-        fits
+
+        pieces.append(more);
+        *len = combined;
+        true
     }
+
     pub(super) fn send(out: Outgoing) -> Operation {
         // SAFETY: `msghdr` is plain data, and all zeroes is a valid message without address, data or control
         // buffers.
@@ -291,11 +308,12 @@ impl Operation {
         // SAFETY: the header points to this operation's iovec array, which points to this operation's
         // buffers. All are borrowed for the duration of the call, which does not block and retains no
         // pointer.
-        let n = unsafe { libc::sendmsg(fd, &raw const header.0, libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL) };
-        match usize::try_from(n) {
-            Ok(n) if n == out.len => Some(Ok(())),
-            Ok(n) => {
-                *done = n;
+        let result =
+            unsafe { libc::sendmsg(fd, &raw const header.0, libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL) };
+        match usize::try_from(result) {
+            Ok(sent) if sent == out.len => Some(Ok(())),
+            Ok(sent) => {
+                *done = sent;
                 None
             }
             Err(_) => match std::io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO) {
@@ -304,6 +322,7 @@ impl Operation {
             },
         }
     }
+
     /// Returns the memory of a finished send.
     pub(super) fn into_outgoing(self) -> Outgoing {
         let Operation::Send { out, .. } = self else { unreachable!("the operation is a send") };
@@ -377,6 +396,7 @@ impl Operation {
 
     /// Interprets a completion's `result`. `retry` is false if the descriptor or the ring is being closed.
     pub(super) fn completed(&mut self, result: i32, retry: bool) -> Step {
+        // A read of a non-blocking eventfd that finds nothing turns into a poll, and a finished poll into a read again.
         if let Operation::Event { polling, .. } = self
             && retry
             && (*polling || -result == libc::EAGAIN)
@@ -387,17 +407,18 @@ impl Operation {
         if retry && matches!(-result, libc::EINTR | libc::EAGAIN) {
             return Step::Resubmit;
         }
+
         let transferred = usize::try_from(result).map_err(|_| -result);
         match self {
             Operation::Read { buf, done, .. } => match advance(transferred, done, buf.bytes().len()) {
-                Err(e) => Step::Finished(Outcome::Read(Err(e))),
-                Ok(false) => Step::Resubmit,
-                Ok(true) => Step::Finished(Outcome::Read(Ok(std::mem::take(buf)))),
+                Err(errno) => Step::Finished(Outcome::Read(Err(errno))),
+                Ok(Progress::Partial) => Step::Resubmit,
+                Ok(Progress::Complete) => Step::Finished(Outcome::Read(Ok(std::mem::take(buf)))),
             },
             Operation::Write { done, len, .. } => match advance(transferred, done, *len) {
-                Err(e) => Step::Finished(Outcome::Written(Err(e))),
-                Ok(false) => Step::Resubmit,
-                Ok(true) => Step::Finished(Outcome::Written(Ok(()))),
+                Err(errno) => Step::Finished(Outcome::Written(Err(errno))),
+                Ok(Progress::Partial) => Step::Resubmit,
+                Ok(Progress::Complete) => Step::Finished(Outcome::Written(Ok(()))),
             },
             Operation::Punch { .. } => Step::Finished(Outcome::Written(transferred.map(drop))),
             Operation::Flush => Step::Finished(Outcome::Flushed(transferred.map(drop))),
@@ -408,9 +429,9 @@ impl Operation {
                 Step::Finished(Outcome::ReceivedPages(transferred, std::mem::take(buf)))
             }
             Operation::Send { out, done, .. } => {
-                if let Ok(n) = transferred {
-                    *done += n;
-                    if *done < out.len && retry && n > 0 {
+                if let Ok(sent) = transferred {
+                    *done += sent;
+                    if *done < out.len && retry && sent > 0 {
                         return Step::Resubmit;
                     }
                 }
@@ -429,20 +450,26 @@ impl Operation {
     }
 }
 
-/// Advances `done` after a drive read or write, and returns true if the operation is complete. The remainder
+/// How much of a drive read or write has been transferred.
+enum Progress {
+    Partial,
+    Complete,
+}
+
+/// Advances `done` after a part of a drive read or write of `len` bytes. The remainder
 /// restarts at a block boundary, as `O_DIRECT` requires. Progress of less than a block is an error, because a
 /// drive does not end within a valid request.
-fn advance(transferred: Result<usize, Errno>, done: &mut usize, len: usize) -> Result<bool, Errno> {
+fn advance(transferred: Result<usize, Errno>, done: &mut usize, len: usize) -> Result<Progress, Errno> {
     let transferred = transferred?;
     let at = *done + transferred;
     if at >= len {
-        return Ok(true);
+        return Ok(Progress::Complete);
     }
     if transferred < BLOCK {
         return Err(libc::EIO);
     }
     *done = at / BLOCK * BLOCK;
-    Ok(false)
+    Ok(Progress::Partial)
 }
 
 #[cfg(test)]

@@ -1,5 +1,7 @@
 //! Decides when the ring sleeps until two completions have arrived, instead of one.
 //!
+//! The ring, a wrapper around io_uring, reports each operation that it queues, and calls `take_limit` before it sleeps.
+//!
 //! A small journal batch is two drive writes, its data and its header, and neither is of use without the other. Waking
 //! up only for the second saves a system call and a context switch on each replica. Another event that arrives
 //! meanwhile waits for the first of the two writes, so this is done only while the drive is fast.
@@ -20,6 +22,7 @@ pub(super) struct Pairing {
     writes: usize,
     /// Whether any other drive operation was queued since then.
     has_others: bool,
+    /// The number of further pairs not to wait for, because the drive was slow recently.
     to_skip: u32,
 }
 
@@ -35,11 +38,20 @@ impl Pairing {
     /// Begins a sleep. Returns its time limit if it should last for two completions.
     pub fn take_limit(&mut self) -> Option<Span> {
         let is_pair = self.writes == 2 && !self.has_others;
-        let waits = is_pair && self.to_skip == 0;
-        *self = Pairing { to_skip: self.to_skip.saturating_sub(is_pair.into()), ..Pairing::default() };
-        waits.then_some(LIMIT)
+        self.writes = 0;
+        self.has_others = false;
+        if !is_pair {
+            return None;
+        }
+
+        if self.to_skip > 0 {
+            self.to_skip -= 1;
+            return None;
+        }
+        Some(LIMIT)
     }
 
+    /// Notes that a pair has not completed within the limit.
     pub fn on_timeout(&mut self) {
         self.to_skip = SKIPPED_AFTER_TIMEOUT;
     }

@@ -1,4 +1,8 @@
 //! Identifies the owner of each operation on a shard's ring.
+//!
+//! A shard is one event loop thread, and its ring is an io_uring instance. Each operation is queued with a [`Tag`],
+//! which returns with its completion. The event loop then passes the completion to the drive, link or client that the
+//! tag names.
 
 use crate::counters::Kind;
 use crate::net::SocketOp;
