@@ -1,5 +1,11 @@
 //! A shard's event loop.
 //!
+//! blockd starts one thread for each *shard*, which calls [`Shard::run`] until the shutdown. The shard's *state
+//! machine*, `node::Node`, makes all decisions and does no I/O. It takes *events*, such as a completed write, and
+//! returns *effects*, such as a write to start. This module connects it to the drives, to the *exports* (the guests'
+//! open volumes), to the *links* (connections to other nodes, or to *sibling* shards of this process), and to the
+//! control thread, which talks to metad.
+//!
 //! Each iteration submits the queued I/O and waits in one system call, delivers every completion to the state
 //! machine as an event, signals the end of the iteration, and sends the resulting output. Ending the
 //! iteration explicitly lets the state machine batch journal writes and acknowledgements. The loop sleeps
@@ -20,7 +26,7 @@ use crate::mailbox::Mailbox;
 use crate::net::{Handshaker, Links, Target};
 use crate::polling::Polling;
 use crate::ring::tag::{ConnId, Tag};
-use crate::ring::{Completion, Errno, Fd, Outcome, Ring};
+use crate::ring::{Completion, Fd, Outcome, Ring};
 use crate::shared_cache::SharedCache;
 use crate::siblings::{Input, Siblings};
 use crate::status::{ShardStatus, Status};
@@ -53,6 +59,21 @@ struct Listener {
     fd: Fd,
     /// When to retry, if the last accept failed.
     retry_at: Option<Time>,
+}
+
+/// The counters that show whether an iteration has moved data, which makes polling worthwhile.
+#[derive(Clone, Copy)]
+struct Traffic {
+    guest_requests: u64,
+    link_bytes: u64,
+}
+
+impl Traffic {
+    fn has_moved_data_since(self, earlier: Traffic) -> bool {
+        // Pings and lease renewals are smaller than a block.
+        self.guest_requests != earlier.guest_requests
+            || self.link_bytes >= earlier.link_bytes + proto::limits::BLOCK as u64
+    }
 }
 
 /// How the shard stopped.
@@ -197,35 +218,38 @@ impl<C: StateMachine> Shard<C> {
             let start = sys::now();
             let due = self.machine.next_wake();
             self.ring.submit_and_poll(self.polling.window(start), self.sleep_limit(start, due))?;
+
             // Process only the completions that arrived before the clock is read. The state machine uses this
             // time to check that a lease covered a read, so it must not be earlier than the read's
             // completion.
             let ready = self.ring.ready();
             let mut now = sys::now();
             self.polling.on_waited(start, now);
-            let requests = self.exports.hub.requests;
-            let link_bytes = self.links.bytes_in + self.links.bytes_out;
+            let traffic_before = self.traffic();
+
             self.exports.begin_iteration(&mut self.ring, now);
             for _ in 0..ready {
                 let Some(completion) = self.ring.completion() else { break };
                 self.completed(now, completion);
             }
-            if std::mem::take(&mut self.has_mail) {
+            if self.has_mail {
+                self.has_mail = false;
                 // A sibling's reply may be newer than `now`, so the same rule requires a new reading of the clock.
                 let messages = self.mailbox.take();
                 now = sys::now();
-                messages.into_iter().for_each(|message| self.handle_message(now, message));
+                for message in messages {
+                    self.handle_message(now, message);
+                }
             }
+
             // `due` dates from the end of the previous iteration. The end-of-iteration event covers any timer
             // that has become due since.
             if due <= now {
                 self.deliver(now, Event::Wake);
             }
             self.end_iteration(now);
-            // Pings and lease renewals are smaller than a block.
-            if self.exports.hub.requests != requests
-                || self.links.bytes_in + self.links.bytes_out >= link_bytes + proto::limits::BLOCK as u64
-            {
+
+            if self.traffic().has_moved_data_since(traffic_before) {
                 self.polling.on_activity(now);
             }
             if let Some(outcome) = self.stop_outcome(now) {
@@ -234,16 +258,22 @@ impl<C: StateMachine> Shard<C> {
         }
     }
 
+    fn traffic(&self) -> Traffic {
+        Traffic {
+            guest_requests: self.exports.hub.requests,
+            link_bytes: self.links.bytes_in + self.links.bytes_out,
+        }
+    }
+
     /// Returns how long the ring may sleep, given the state machine's next timer `due`. `None` means
     /// indefinitely.
     fn sleep_limit(&self, now: Time, due: Time) -> Option<Span> {
-        let due = [
-            Some(due.min(self.exports.next_wake())),
-            self.listeners.iter().filter_map(|d| d.retry_at).min(),
-            self.stop_deadline,
-        ];
-        let due = due.into_iter().flatten().min().expect("the first deadline is always present");
-        (due != Time::NEVER).then(|| due.since(now))
+        let accept_retry = self.listeners.iter().filter_map(|listener| listener.retry_at).min();
+        let earliest = due
+            .min(self.exports.next_wake())
+            .min(accept_retry.unwrap_or(Time::NEVER))
+            .min(self.stop_deadline.unwrap_or(Time::NEVER));
+        if earliest == Time::NEVER { None } else { Some(earliest.since(now)) }
     }
 
     /// Finishes an iteration after all completions were delivered. Repeats until sending output produces no
@@ -253,37 +283,57 @@ impl<C: StateMachine> Shard<C> {
         if let Some(wait) = self.cpu_waits.sample(now) {
             self.deliver(now, Event::CpuWait(wait));
         }
-        if self.trim_at <= now {
-            let measure = self.trim_measure_at <= now;
-            proto::payload::trim(measure);
-            self.trim_at = now + TRIM_INTERVAL;
-            self.trim_measure_at = if measure { now + TRIM_MEASURE_INTERVAL } else { self.trim_measure_at };
-        }
-        for i in 0..self.listeners.len() {
-            if self.listeners[i].retry_at.is_some_and(|t| t <= now) {
-                self.listeners[i].retry_at = None;
-                self.ring.accept(self.listeners[i].fd, Tag::Accept(i));
-            }
-        }
+        self.trim_buffer_pool(now);
+        self.retry_accepts(now);
+
         // Deliver buffered client input first, so that it joins this iteration's batch instead of forming a
         // second one.
         self.exports.resume(&mut self.ring);
         while self.deliver_pending(now) {
             self.exports.resume(&mut self.ring);
         }
+
+        // The state machine holds back its batches until `IterationEnd`, so that event must follow every other one.
+        // The loop could otherwise go to sleep on a write that was never started.
         loop {
             self.deliver(now, Event::IterationEnd);
             self.exports.resume(&mut self.ring);
-            if self.deliver_pending(now) {
+            let had_events = self.deliver_pending(now);
+            if had_events {
                 continue;
             }
+
             self.links.flush(&mut self.ring, &mut self.pending);
             while let Some(buffer) = self.links.sent_buffers.pop() {
                 self.machine.recycle(buffer);
             }
-            let resumed = self.exports.flush(&mut self.ring);
-            if !self.deliver_pending(now) && !resumed {
+            let has_resumed_client = self.exports.flush(&mut self.ring);
+            let had_events = self.deliver_pending(now);
+            if !had_events && !has_resumed_client {
                 break;
+            }
+        }
+    }
+
+    /// Releases a part of the buffer pool's unused memory, if that is due.
+    fn trim_buffer_pool(&mut self, now: Time) {
+        if self.trim_at > now {
+            return;
+        }
+        let measure = self.trim_measure_at <= now;
+        proto::payload::trim(measure);
+        self.trim_at = now + TRIM_INTERVAL;
+        if measure {
+            self.trim_measure_at = now + TRIM_MEASURE_INTERVAL;
+        }
+    }
+
+    /// Accepts again on the listeners whose delay after a failure has passed.
+    fn retry_accepts(&mut self, now: Time) {
+        for (index, listener) in self.listeners.iter_mut().enumerate() {
+            if listener.retry_at.is_some_and(|retry_at| retry_at <= now) {
+                listener.retry_at = None;
+                self.ring.accept(listener.fd, Tag::Accept(index));
             }
         }
     }
@@ -291,10 +341,12 @@ impl<C: StateMachine> Shard<C> {
     /// Returns the outcome if the event loop should exit.
     fn stop_outcome(&mut self, now: Time) -> Option<StopOutcome> {
         let deadline = self.stop_deadline?;
-        if self.stopped && (self.exports.is_flushed() || now >= deadline) {
+        let is_late = now >= deadline;
+        // Once the state machine has stopped, a client that does not take its last replies cannot make the stop unclean.
+        if self.stopped && (self.exports.is_flushed() || is_late) {
             return Some(StopOutcome::Clean);
         }
-        (now >= deadline).then_some(StopOutcome::TimedOut)
+        if is_late { Some(StopOutcome::TimedOut) } else { None }
     }
 
     /// Delivers one event and executes its effects.
@@ -306,11 +358,12 @@ impl<C: StateMachine> Shard<C> {
     /// Delivers the queued events and forwards the queued control messages. Returns true if there were
     /// events.
     fn deliver_pending(&mut self, now: Time) -> bool {
-        let mut any = false;
+        let mut had_events = false;
         while let Some(event) = self.pending.pop_front().or_else(|| self.exports.hub.events.pop_front()) {
-            any = true;
+            had_events = true;
             self.deliver(now, event);
         }
+
         for message in self.exports.hub.to_control.drain(..) {
             (self.control)(message);
         }
@@ -318,14 +371,15 @@ impl<C: StateMachine> Shard<C> {
             let siblings = self.siblings.as_ref().expect("only a shard in a group has siblings");
             siblings.shards.get(shard).send(ToShard::Exports(call));
         }
-        any
+        had_events
     }
 
+    /// Passes a completion of the ring to the owner of its operation.
     fn completed(&mut self, now: Time, completion: Completion<Tag>) {
         match completion.tag {
             Tag::Drive { handle, io, kind, bytes, since } => {
                 let result = io_result(completion.outcome);
-                let bytes = (!matches!(result, IoResult::Failed(_))).then_some(bytes);
+                let bytes = if matches!(result, IoResult::Failed(_)) { None } else { Some(bytes) };
                 self.drives.record(handle, kind, now.since(since), bytes);
                 self.deliver(now, Event::Io { handle, io, result });
             }
@@ -352,15 +406,15 @@ impl<C: StateMachine> Shard<C> {
 
     fn link_completed(&mut self, now: Time, link: LinkId, outcome: Outcome) {
         let event = match outcome {
-            Outcome::Received(Ok(n), buf) if n > 0 => {
-                self.links.received(link, buf, n);
-                self.read_link(now, link).err().and_then(|error| {
-                    if error.kind() != io::ErrorKind::UnexpectedEof {
-                        tracing::warn!(link = link.0, %error, "closing a peer connection: TLS has failed");
-                    }
-                    self.links.lost(&mut self.ring, link)
-                })
+            Outcome::Received(Ok(len), buf) if len > 0 => {
+                self.links.received(link, buf, len);
+                let Err(error) = self.read_link(now, link) else { return };
+                if error.kind() != io::ErrorKind::UnexpectedEof {
+                    tracing::warn!(link = link.0, %error, "closing a peer connection: TLS has failed");
+                }
+                self.links.lost(&mut self.ring, link)
             }
+            // An error, or the end of the stream.
             Outcome::Received(..) => self.links.lost(&mut self.ring, link),
             Outcome::Sent(result, out) => self.links.sent(&mut self.ring, link, result, out),
             _ => unreachable!("no other operation has a link's tag"),
@@ -397,6 +451,7 @@ impl<C: StateMachine> Shard<C> {
 
     fn accepted(&mut self, now: Time, index: usize, outcome: Outcome) {
         let Outcome::Accepted(result) = outcome else { unreachable!("only an accept has a listener's tag") };
+        // `stop` has closed the listeners and emptied their list.
         if self.stop_deadline.is_some() {
             return;
         }
@@ -414,6 +469,7 @@ impl<C: StateMachine> Shard<C> {
         }
     }
 
+    /// Handles a message from another thread.
     fn handle_message(&mut self, now: Time, message: ToShard) {
         match message {
             ToShard::Meta { token, response } => {
@@ -422,15 +478,7 @@ impl<C: StateMachine> Shard<C> {
             }
             ToShard::HeartbeatWanted { after } => self.deliver(now, Event::HeartbeatWanted { after }),
             ToShard::NodeName(name) => self.exports.hub.node = name,
-            ToShard::Watch(WatchUpdate::Access(list)) => {
-                self.handshaker.set_members(&list.nodes);
-                self.links.set_members(&mut self.ring, &list, &mut self.pending);
-                self.on_nbd(now, |nbd, cx| nbd.set_access(cx, list.users));
-                // Shard 0 gets the clients, and is the last to get the list.
-                if self.id.index == 0 {
-                    self.handshaker.admit_clients();
-                }
-            }
+            ToShard::Watch(WatchUpdate::Access(list)) => self.set_access(now, list),
             ToShard::Watch(WatchUpdate::Limits(update)) => self.exports.hub.set_limits(&update),
             ToShard::Watch(update) => self.deliver(now, Event::Watch(update)),
             ToShard::Volumes { query, response } => {
@@ -486,17 +534,33 @@ impl<C: StateMachine> Shard<C> {
         }
     }
 
+    /// Applies metad's list of the cluster's nodes and users, and disconnects those that have lost their access.
+    fn set_access(&mut self, now: Time, list: AccessList) {
+        self.handshaker.set_members(&list.nodes);
+        self.links.set_members(&mut self.ring, &list, &mut self.pending);
+        self.on_nbd(now, |nbd, cx| nbd.set_access(cx, list.users));
+
+        // Remote clients wait for the first list, because a shard without one would reject them. Shard 0 gets the
+        // clients, and is the last to get the list.
+        if self.id.index == 0 {
+            self.handshaker.admit_clients();
+        }
+    }
+
+    /// Begins a clean shutdown, unless one is in progress.
     fn stop(&mut self, now: Time) {
         if self.stop_deadline.is_some() {
             return;
         }
         self.stop_deadline = Some(now + SHUTDOWN_TIMEOUT);
+
         // This comes first, so that a guest that reconnects waits in the socket's backlog for the next process.
         for listener in &self.listeners {
             self.ring.close_listener(listener.fd);
         }
         self.listeners.clear();
         self.handshaker.stop_listening();
+
         self.exports.drain();
         self.deliver_pending(now);
         self.deliver(now, Event::Shutdown);
@@ -506,7 +570,9 @@ impl<C: StateMachine> Shard<C> {
         match self.siblings.as_mut().and_then(|siblings| siblings.receive(message)) {
             Some(Input::Event(event)) => self.deliver(now, event),
             Some(Input::Frames { link, frames, returned }) => {
-                returned.into_iter().for_each(|frames| self.machine.recycle(frames.into_buffer()));
+                for sent in returned {
+                    self.machine.recycle(sent.into_buffer());
+                }
                 for bytes in frames.slices().filter(|bytes| !bytes.is_empty()) {
                     // The previous slice may have made the state machine close the link.
                     if self.sibling_link(link).is_some() {
@@ -550,7 +616,7 @@ impl<C: StateMachine> Shard<C> {
                 }
                 Effect::CloseLink { link } => match self.sibling_link(link) {
                     Some(siblings) => siblings.close(link),
-                    None => _ = self.links.close(&mut self.ring, link),
+                    None => self.links.close(&mut self.ring, link),
                 },
                 Effect::Meta { token, request } => {
                     (self.control)(ToControl::Meta { token, request: *request })
@@ -574,16 +640,20 @@ impl<C: StateMachine> Shard<C> {
                     self.exports.complete(&mut self.ring, now, ticket, result)
                 }
                 Effect::DriveMounted { handle, drive } => {
-                    self.drives.mounted(handle, drive).into_iter().for_each(&self.control);
+                    if let Some(update) = self.drives.mounted(handle, drive) {
+                        (self.control)(update);
+                    }
                 }
                 Effect::DriveFailed { handle, failure } => {
-                    let update = self.drives.failed(&mut self.ring, handle, failure);
-                    update.into_iter().for_each(&self.control);
+                    if let Some(update) = self.drives.failed(&mut self.ring, handle, failure) {
+                        (self.control)(update);
+                    }
                 }
                 Effect::DriveGrown { handle, result } => self.drives.grown(handle, result),
                 Effect::Stopped => {
                     self.stopped = true;
-                    self.stop_deadline = self.stop_deadline.map(|t| t.min(now + FINAL_REPLY_TIMEOUT));
+                    self.stop_deadline =
+                        self.stop_deadline.map(|deadline| deadline.min(now + FINAL_REPLY_TIMEOUT));
                 }
                 Effect::Notice(notice) => {
                     self.links.on_notice(&notice);
@@ -599,9 +669,13 @@ impl<C: StateMachine> Shard<C> {
         let clients = nbd.clients();
         let rejected = nbd.rejected;
         let mut attaching = self.machine.attaching();
-        attaching.iter_mut().for_each(|pending| pending.volume = volume_name(&pending.volume).into());
+        // The name may end with a secret ticket.
+        for pending in &mut attaching {
+            pending.volume = volume_name(&pending.volume).into();
+        }
         let drives = self.drives.status(self.machine.drives());
         let exports = self.exports.hub.status();
+
         let shard = ShardStatus {
             cpu: sys::thread_cpu_time(),
             cpu_waits: self.cpu_waits.read(),
@@ -610,6 +684,7 @@ impl<C: StateMachine> Shard<C> {
             drives: drives.iter().map(|status| status.drive).filter(|drive| *drive != 0).collect(),
             volumes: exports.iter().map(|export| export.volume.clone()).collect(),
         };
+
         // The handshaker's count is that of the whole node.
         let failed_handshakes = if self.id.index == 0 { self.handshaker.failures() } else { 0 };
         Status {
@@ -639,12 +714,15 @@ impl<C: StateMachine> Shard<C> {
     }
 }
 
+/// Converts the ring's outcome of a drive operation into the store's.
 fn io_result(outcome: Outcome) -> IoResult {
-    let failed = |e: Errno| IoResult::Failed(e);
     match outcome {
-        Outcome::Read(r) => r.map_or_else(failed, |buf| IoResult::Read(buf.freeze())),
-        Outcome::Written(r) => r.map_or_else(failed, |()| IoResult::Written),
-        Outcome::Flushed(r) => r.map_or_else(failed, |()| IoResult::Flushed),
+        Outcome::Read(Ok(buf)) => IoResult::Read(buf.freeze()),
+        Outcome::Written(Ok(())) => IoResult::Written,
+        Outcome::Flushed(Ok(())) => IoResult::Flushed,
+        Outcome::Read(Err(errno)) | Outcome::Written(Err(errno)) | Outcome::Flushed(Err(errno)) => {
+            IoResult::Failed(errno)
+        }
         _ => unreachable!("no other operation has a drive's tag"),
     }
 }

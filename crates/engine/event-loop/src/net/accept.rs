@@ -1,4 +1,8 @@
 //! Runs the handshakes of a TCP port, within the limits of [`grpc::listener`], and accounts for those that fail.
+//!
+//! The handshake threads serve one [`Port`] for the links between nodes, and one for remote NBD clients. Anyone can
+//! connect, so the unauthenticated connections are limited in number, and their failures are logged at a limited rate.
+//! A *shard* is one of the event loop threads, to which the authenticated connections go.
 
 use crate::sys;
 use grpc::listener::{CONNECTIONS_MAX, Connection, Listener};
@@ -11,14 +15,21 @@ use tokio::task::JoinSet;
 /// Minimum interval between log messages about failed connections.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Counts failed connections, and logs them at a limited rate. Clones allowance the count.
+/// Counts failed connections, and logs them at a limited rate. Clones share the count.
 #[derive(Clone, Default)]
-pub struct Failures(Arc<(AtomicU64, Mutex<Option<Instant>>)>);
+pub struct Failures(Arc<FailureLog>);
+
+#[derive(Default)]
+struct FailureLog {
+    count: AtomicU64,
+    /// When a failure was last logged.
+    logged: Mutex<Option<Instant>>,
+}
 
 impl Failures {
     /// Records that a connection of the kind `port` with `peer` has failed.
     pub fn record(&self, port: &str, peer: impl std::fmt::Display, error: &io::Error) {
-        let (count, logged) = &*self.0;
+        let FailureLog { count, logged } = &*self.0;
         let total = count.fetch_add(1, Ordering::Relaxed) + 1;
         let mut logged = logged.lock().unwrap_or_else(PoisonError::into_inner);
         if logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
@@ -30,7 +41,7 @@ impl Failures {
     /// Returns the number of failures so far.
     #[must_use]
     pub fn count(&self) -> u64 {
-        self.0.0.load(Ordering::Relaxed)
+        self.0.count.load(Ordering::Relaxed)
     }
 }
 
@@ -82,6 +93,7 @@ impl Port {
         let mut tasks = JoinSet::new();
         loop {
             let connection = self.listener.accept().await;
+            // Free the handshakes that have ended.
             while tasks.try_join_next().is_some() {}
             // This fails only if the connection has been reset already.
             let Ok(peer) = connection.tcp().peer_addr() else { continue };

@@ -1,5 +1,8 @@
 //! The threads that establish and authenticate all TCP connections of the data path.
 //!
+//! These are the *links* between nodes, which use the *data port*, and the connections of remote NBD clients. Each one
+//! ends up in the mailbox of a *shard*, the event loop thread that does its I/O from then on.
+//!
 //! Handshakes cost far more CPU time than a guest request, and anyone can start one. On threads of their own they
 //! delay neither the shards nor the heartbeats. The threads check the kind of a peer's certificate. The shard then
 //! checks that the node or user still belongs to the cluster, because it also has to close established connections.
@@ -103,6 +106,7 @@ impl Handshaker {
         let runtime = builder.worker_threads(count.into()).thread_name("handshake").enable_all().build()?;
         let handle = runtime.handle().clone();
         let (stop, stopped) = oneshot::channel();
+
         let shared = Arc::new(Shared {
             tls,
             encrypt_links,
@@ -113,12 +117,14 @@ impl Handshaker {
             members: watch::Sender::default(),
             admits_clients: watch::Sender::default(),
         });
+
         let data = {
             let _context = handle.enter();
             Port::new("data", data_port, count, shared.failures.clone())?
         };
         let acceptor = shared.clone();
         let peers = handle.spawn(data.serve(move |socket| acceptor.clone().accept_peer(socket)));
+
         // Dropping the runtime waits for its name lookups, so a thread of its own does that.
         std::thread::Builder::new().name("handshake".into()).spawn(move || runtime.block_on(stopped))?;
         let ports = Arc::new(Mutex::new(Ports { peers: Some(peers.abort_handle()), clients: None }));
@@ -149,7 +155,12 @@ impl Handshaker {
         if let Some(task) = ports.clients.take() {
             task.abort();
         }
-        let Some(listener) = listener.filter(|_| ports.peers.is_some()) else { return Ok(()) };
+        let has_stopped_listening = ports.peers.is_none();
+        if has_stopped_listening {
+            return Ok(());
+        }
+        let Some(listener) = listener else { return Ok(()) };
+
         let _context = self.runtime.enter();
         let port = Port::new("nbd", listener, 1, self.shared.failures.clone())?;
         let shared = self.shared.clone();
@@ -164,7 +175,12 @@ impl Handshaker {
     /// Closes the ports, and the incoming connections that are not established yet.
     pub fn stop_listening(&self) {
         let mut ports = self.ports();
-        [ports.peers.take(), ports.clients.take()].into_iter().flatten().for_each(|task| task.abort());
+        if let Some(task) = ports.peers.take() {
+            task.abort();
+        }
+        if let Some(task) = ports.clients.take() {
+            task.abort();
+        }
     }
 
     /// Connects the local shard `from` to `target`. [`ToShard::Dialled`] follows unless the task is aborted, which is
@@ -201,21 +217,22 @@ impl Handshaker {
 }
 
 impl Shared {
+    /// Resolves `address` and connects to it. An outage of the name server does not affect a peer that was resolved before.
     async fn connect(self: Arc<Self>, address: &str) -> io::Result<TcpStream> {
         let previous = self.resolver.last(address);
         let name = address.to_owned();
         let lookup = async { tokio::task::spawn_blocking(move || self.resolver.resolve(&name)).await? };
         let resolved = match previous {
-            Some(previous) => tokio::time::timeout(LOOKUP_TIMEOUT, lookup)
-                .await
-                .ok()
-                .and_then(Result::ok)
-                .unwrap_or(previous),
+            Some(previous) => match tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await {
+                Ok(Ok(current)) => current,
+                Ok(Err(_)) | Err(_) => previous,
+            },
             None => lookup.await?,
         };
         TcpStream::connect(resolved).await
     }
 
+    /// Performs the handshake of an outgoing link to the `shard` of `node`.
     async fn connect_peer(&self, mut socket: TcpStream, node: NodeId, shard: u8) -> io::Result<Socket> {
         socket.set_nodelay(true)?;
         let protocol = shard_protocol(shard);
@@ -223,6 +240,8 @@ impl Shared {
         if session.protocol() != protocol.as_deref() {
             return Err(io::Error::other(format!("the peer has no shard {shard}")));
         }
+
+        // The address may belong to another node by now.
         match self.subject(&certificate)? {
             Subject::Node(found) if found == node => {
                 let session = self.agree_on_encryption(&mut socket, session).await?;
@@ -232,19 +251,23 @@ impl Shared {
         }
     }
 
+    /// Performs the handshake on the data port, and then serves a probe or passes the link to its shard.
     async fn accept_peer(self: Arc<Self>, mut socket: Connection) -> io::Result<()> {
         let (session, certificate) = Session::accept(&self.tls, &mut socket, &self.protocols).await?;
         let peer = match self.subject(&certificate)? {
             Subject::Node(node) => node,
             other => return Err(wrong_certificate(&other, "a host")),
         };
+
         if session.protocol() == Some(probe::PROTOCOL) {
+            // A probe never reaches a shard, so its membership must be checked here.
             if self.members.borrow().get(&peer) != Some(&certificate.key_id()) {
                 return Err(io::Error::other(format!("host {} is not a member of the cluster", peer.0)));
             }
             probe::serve(session, &mut socket.into_tcp()).await;
             return Ok(());
         }
+
         let shard =
             (0..self.shards.count()).find(|shard| shard_protocol(*shard).as_deref() == session.protocol());
         let shard = shard.ok_or_else(|| io::Error::other("the peer has asked for an unknown shard"))?;
@@ -263,9 +286,11 @@ impl Shared {
     ) -> io::Result<Option<Box<Session>>> {
         let ours = if self.encrypt_links { ENCRYPT } else { PLAINTEXT_ALLOWED };
         let theirs = session.exchange(socket, ours).await?;
-        Ok(([ours, theirs] != [PLAINTEXT_ALLOWED; 2]).then_some(session))
+        let both_allow_plaintext = ours == PLAINTEXT_ALLOWED && theirs == PLAINTEXT_ALLOWED;
+        Ok(if both_allow_plaintext { None } else { Some(session) })
     }
 
+    /// Performs the handshake on the NBD port, and passes the client to shard 0.
     async fn accept_client(self: Arc<Self>, mut socket: Connection) -> io::Result<()> {
         let prelude = await_starttls(&mut socket).await?;
         let (session, certificate) = Session::accept(&self.tls, &mut socket, &[]).await?;
@@ -273,6 +298,7 @@ impl Shared {
             Subject::User(name) => name,
             other => return Err(wrong_certificate(&other, "a user")),
         };
+
         let socket = socket.into_tcp();
         sys::enable_keepalive(&socket)?;
         let client = ClientId::User { name, address: socket.peer_addr()?.ip().to_canonical() };
@@ -281,6 +307,7 @@ impl Shared {
         Ok(())
     }
 
+    /// Returns the node or user that a certificate of this cluster names.
     fn subject(&self, certificate: &Certificate) -> io::Result<Subject> {
         let cluster = self.tls.credential().identity().cluster;
         let identity = certificate.identity().filter(|identity| identity.cluster == cluster);

@@ -1,6 +1,10 @@
 //! TCP connections between nodes. This module moves bytes and enforces membership. The [`Handshaker`] authenticates
 //! the peers, and the state machine handles framing.
 //!
+//! Each shard (event loop thread) has one [`Links`]. Its state machine asks it to dial, send and close, and the event
+//! loop passes it the completed receives and sends. A *member* is a node that metad lists, together with the id of its
+//! key.
+//!
 //! The state machine assigns the ids of outgoing links. Incoming links get ids with the top bit set, so the
 //! two ranges cannot collide.
 //!
@@ -80,12 +84,14 @@ impl Links {
     /// The links of nodes that a restored metad does not know yet stay open, so that guests continue meanwhile.
     pub fn set_members(&mut self, ring: &mut Ring<Tag>, list: &AccessList, events: &mut VecDeque<Event>) {
         let removed = self.links.iter().filter(|(_, Link { peer, stream, .. })| {
-            list.removed.contains(peer) || list.nodes.get(peer).is_some_and(|key| Some(*key) != stream.key())
+            let is_replaced = list.nodes.get(peer).is_some_and(|key| Some(*key) != stream.key());
+            list.removed.contains(peer) || is_replaced
         });
         for (link, node) in removed.map(|(link, entry)| (*link, entry.peer)).collect::<Vec<_>>() {
             tracing::info!(%node, "closing a peer connection: the host was removed or replaced");
             events.extend(self.lost(ring, link));
         }
+
         self.members.clone_from(&list.nodes);
         self.closed.retain(|node, _| list.nodes.contains_key(node));
     }
@@ -94,15 +100,27 @@ impl Links {
     pub fn accept(&mut self, ring: &mut Ring<Tag>, peer: NodeId, socket: Socket) -> Option<Event> {
         let link = LinkId(INCOMING_BIT | self.accepted);
         self.accepted += 1;
-        self.add(ring, link, peer, socket).then_some(Event::Accepted { link, peer })
+        if !self.admit(peer, &socket) {
+            return None;
+        }
+        self.add(ring, link, peer, socket);
+        Some(Event::Accepted { link, peer })
     }
 
-    fn add(&mut self, ring: &mut Ring<Tag>, link: LinkId, peer: NodeId, socket: Socket) -> bool {
-        if socket.key().is_none_or(|key| self.members.get(&peer) != Some(&key)) {
+    /// Returns whether `peer` is a member and has authenticated itself with its current key. A refusal is counted.
+    ///
+    /// The handshake has checked only the certificate, which a removed or replaced host still has.
+    fn admit(&mut self, peer: NodeId, socket: &Socket) -> bool {
+        let is_member = socket.key().is_some_and(|key| self.members.get(&peer) == Some(&key));
+        if !is_member {
             self.refused += 1;
             tracing::debug!(node = %peer, "refusing a peer connection: the host is not a member");
-            return false;
         }
+        is_member
+    }
+
+    /// Starts to serve the connection of a peer that was admitted.
+    fn add(&mut self, ring: &mut Ring<Tag>, link: LinkId, peer: NodeId, socket: Socket) {
         let mut stream = Stream::new(ring, socket);
         stream.receive(ring, Tag::Link(link, SocketOp::Receive));
         self.links.insert(
@@ -115,7 +133,6 @@ impl Links {
                 counted: sys::TcpInfo::default(),
             },
         );
-        true
     }
 
     /// Starts an outgoing connection to another node. `from` is the index of this shard.
@@ -130,8 +147,12 @@ impl Links {
     /// Handles the result of [`Links::dial`], which is `None` after a failure.
     pub fn dialled(&mut self, ring: &mut Ring<Tag>, link: LinkId, socket: Option<Socket>) -> Option<Event> {
         let (node, _) = self.dialling.remove(&link)?;
-        let is_up = socket.is_some_and(|socket| self.add(ring, link, node, socket));
-        Some(if is_up { Event::Dialled { link } } else { Event::LinkClosed { link } })
+        let Some(socket) = socket else { return Some(Event::LinkClosed { link }) };
+        if !self.admit(node, &socket) {
+            return Some(Event::LinkClosed { link });
+        }
+        self.add(ring, link, node, socket);
+        Some(Event::Dialled { link })
     }
 
     /// Handles a completed receive of `len` bytes. The caller must then call [`Links::read`] until it returns false.
@@ -161,6 +182,7 @@ impl Links {
         if result.as_ref().is_err_and(|error| error.kind() == std::io::ErrorKind::InvalidData) {
             entry.traffic.corrupt += 1;
         }
+
         let taken = result?;
         if taken == 0 {
             entry.stream.receive(ring, Tag::Link(link, SocketOp::Receive));
@@ -194,7 +216,8 @@ impl Links {
             );
             return self.lost(ring, link);
         }
-        if !std::mem::replace(&mut entry.dirty, true) {
+        if !entry.dirty {
+            entry.dirty = true;
             self.dirty.push(link);
         }
         None
@@ -226,6 +249,8 @@ impl Links {
             }
         }
     }
+
+    /// Sends a link's output, and closes the link if that fails at once.
     fn push(&mut self, ring: &mut Ring<Tag>, link: LinkId) -> Option<Event> {
         let entry = self.links.get_mut(&link)?;
         let recycle = |buffer| self.sent_buffers.push(buffer);
@@ -235,18 +260,24 @@ impl Links {
 
     /// Closes a failed link. Returns the event only the first time.
     pub fn lost(&mut self, ring: &mut Ring<Tag>, link: LinkId) -> Option<Event> {
-        self.close(ring, link).then_some(Event::LinkClosed { link })
+        let is_open = self.links.contains_key(&link) || self.dialling.contains_key(&link);
+        if !is_open {
+            return None;
+        }
+        self.close(ring, link);
+        Some(Event::LinkClosed { link })
     }
 
-    /// Closes a link without producing an event. Returns false if it was already closed.
-    pub fn close(&mut self, ring: &mut Ring<Tag>, link: LinkId) -> bool {
-        let dialling = self.dialling.remove(&link).map(|(_, task)| task.abort());
-        let established = self.links.remove(&link).map(|entry| {
+    /// Closes a link without producing an event. It may be closed already.
+    pub fn close(&mut self, ring: &mut Ring<Tag>, link: LinkId) {
+        if let Some((_, task)) = self.dialling.remove(&link) {
+            task.abort();
+        }
+        if let Some(entry) = self.links.remove(&link) {
             let totals = PeerTraffic { round_trip: None, smoothed_round_trip: None, ..entry.traffic };
             self.closed.entry(entry.peer).or_default().merge(&totals);
             entry.stream.close(ring, Tag::Link(link, SocketOp::Send));
-        });
-        dialling.or(established).is_some()
+        }
     }
 
     /// Returns the traffic with each node. This makes one system call per link.

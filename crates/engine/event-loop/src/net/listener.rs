@@ -1,4 +1,7 @@
 //! Binding Unix and TCP listening sockets, including right after the previous process was killed.
+//!
+//! blockd calls these functions at startup, and when it creates a vhost-user socket. A socket file is replaced only if no
+//! process listens on it, and any other kind of file is never replaced.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -52,31 +55,40 @@ fn is_still_listening(path: &Path) -> bool {
 /// Fails if the path is in use, is not a socket, or cannot be created.
 pub fn unix(path: &Path, mode: u32) -> Result<UnixListener, ListenError> {
     let failed = |source| ListenError::Socket { path: path.into(), source };
-    let parent = path.parent().filter(|f| !f.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     std::fs::create_dir_all(parent).map_err(failed)?;
-    match std::fs::symlink_metadata(path) {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-        Err(e) => return Err(failed(e)),
-        Ok(m) if !m.file_type().is_socket() => return Err(ListenError::NotSocket(path.into())),
-        Ok(_) if is_still_listening(path) => return Err(ListenError::InUse(path.into())),
-        Ok(_) => {}
-    }
+    check_replaceable(path)?;
+
     // Bind through the directory's descriptor, so that the longer temporary name cannot exceed the 107-byte
     // path limit.
     let name = path.file_name().ok_or_else(|| ListenError::NotSocket(path.into()))?;
     let dir = std::fs::File::open(parent).map_err(failed)?;
     let temporary = PathBuf::from(format!("/proc/self/fd/{}/.{}.new", dir.as_raw_fd(), name.display()));
-    let bind = || {
-        match std::fs::remove_file(&temporary) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
-            _ => {}
-        }
-        let listener = UnixListener::bind(&temporary)?;
-        std::fs::set_permissions(&temporary, std::fs::Permissions::from_mode(mode))?;
-        std::fs::rename(&temporary, path)?;
-        Ok(listener)
-    };
-    bind().map_err(failed)
+    bind_and_rename(&temporary, path, mode).map_err(failed)
+}
+
+/// Checks that `path` does not exist, or is a socket on which no process listens.
+fn check_replaceable(path: &Path) -> Result<(), ListenError> {
+    match std::fs::symlink_metadata(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(source) => Err(ListenError::Socket { path: path.into(), source }),
+        Ok(metadata) if !metadata.file_type().is_socket() => Err(ListenError::NotSocket(path.into())),
+        Ok(_) if is_still_listening(path) => Err(ListenError::InUse(path.into())),
+        Ok(_) => Ok(()),
+    }
+}
+
+/// Binds under a temporary name first, so that no client finds the socket at `path` with the wrong permissions.
+fn bind_and_rename(temporary: &Path, path: &Path, mode: u32) -> io::Result<UnixListener> {
+    if let Err(error) = std::fs::remove_file(temporary)
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        return Err(error);
+    }
+    let listener = UnixListener::bind(temporary)?;
+    std::fs::set_permissions(temporary, std::fs::Permissions::from_mode(mode))?;
+    std::fs::rename(temporary, path)?;
+    Ok(listener)
 }
 
 /// Returns the Unix socket at `path` from among the `sockets` that systemd has passed, or `None` if it has passed
@@ -109,8 +121,15 @@ pub fn tcp(
     address: SocketAddr,
     previous: Option<SocketAddr>,
 ) -> Result<(TcpListener, SocketAddr), ListenError> {
-    let preferred = previous.filter(|b| address.port() == 0 && b.ip() == address.ip());
-    let bound = preferred.and_then(|a| TcpListener::bind(a).ok()).map_or_else(|| bind_when_free(address), Ok);
+    let bound = if address.port() == 0
+        && let Some(previous) = previous
+        && previous.ip() == address.ip()
+        && let Ok(listener) = TcpListener::bind(previous)
+    {
+        Ok(listener)
+    } else {
+        bind_when_free(address)
+    };
     let listener = bound.map_err(|source| ListenError::Port { address, source })?;
     let actual = listener.local_addr().map_err(|source| ListenError::Port { address, source })?;
     Ok((listener, actual))
@@ -121,7 +140,7 @@ fn bind_when_free(address: SocketAddr) -> io::Result<TcpListener> {
     let deadline = Instant::now() + RELEASE_TIMEOUT;
     loop {
         match TcpListener::bind(address) {
-            Err(e) if e.kind() == io::ErrorKind::AddrInUse && Instant::now() < deadline => {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse && Instant::now() < deadline => {
                 std::thread::sleep(Duration::from_millis(20));
             }
             bound => return bound,

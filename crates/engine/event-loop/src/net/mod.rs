@@ -1,5 +1,8 @@
 //! Sockets of the data path: listeners, authentication, buffered streams, and the links between nodes.
 //!
+//! A *link* carries replication traffic between two nodes. A *shard* is one event loop thread, which does the I/O of
+//! its links and its NBD clients through a [`Stream`] each.
+//!
 //! The shard never sees a TCP connection before its peer is authenticated. The [`Handshaker`] accepts and dials on a
 //! thread of its own, and hands over each connection as a [`Socket`].
 

@@ -1,5 +1,9 @@
 //! Tests the network path to the data port of another node.
 //!
+//! blockd calls [`probe`] when the cluster is examined. It tries small and large packets separately, because a path
+//! with a wrong MTU carries heartbeats but loses the data of writes. The *data port* accepts the *links*, which carry
+//! replication traffic between the nodes' *shards* (event loop threads).
+//!
 //! A probe is a connection like a link, except that it negotiates `blockd-probe/1` with ALPN (RFC 7301). The client
 //! sends messages, each with its length as four big-endian bytes, and the server returns each one. The handshake thread
 //! is the server, so a probe never reaches the shard.
@@ -88,6 +92,8 @@ pub async fn probe(tls: &Tls, node: NodeId, address: SocketAddr, deadline: Insta
     };
     let mut with_small_packets = attempt(Some(SMALL_SEGMENT));
     let mut with_large_packets = attempt(None);
+
+    // The test with large packets starts when the other one drops `small_done`, or after `HEAD_START`.
     let (small_done, head_start) = oneshot::channel::<()>();
     let (small, large) = tokio::join!(
         async {
@@ -99,6 +105,7 @@ pub async fn probe(tls: &Tls, node: NodeId, address: SocketAddr, deadline: Insta
             with_large_packets.run(deadline).await
         },
     );
+
     let large_packets_lost =
         small.is_ok() && large.is_err() && loses_full_packets(address).await.unwrap_or(false);
     LinkProbe {
@@ -192,6 +199,7 @@ impl Attempt<'_> {
         let socket = self.connect().await?;
         let socket = self.socket.insert(socket);
         self.accepted = true;
+
         self.stage = "negotiating TLS";
         let (mut session, certificate) = Session::connect(self.tls, socket, Some(PROTOCOL)).await?;
         let cluster = self.tls.credential().identity().cluster;
@@ -201,6 +209,7 @@ impl Attempt<'_> {
         if session.protocol() != Some(PROTOCOL) {
             return Err(io::Error::other("the peer declined the probe"));
         }
+
         self.stage = "exchanging data";
         session.allow(BYTES_MAX);
         let sizes = match self.segment {
@@ -212,6 +221,7 @@ impl Attempt<'_> {
                 vec![full.min(MESSAGE_MAX), MESSAGE_MAX]
             }
         };
+
         let first = Instant::now();
         for size in sizes {
             send(&mut session, socket, &vec![0; size as usize]).await?;

@@ -1,4 +1,7 @@
 //! Buffering and encryption for one connected socket.
+//!
+//! The links between nodes and the NBD connections each own a [`Stream`]. It queues receives and sends on the *ring*, the
+//! event loop's io_uring, and its owner passes the completions back. To *seal* is to encrypt into TLS records.
 
 use super::records::{PLAINTEXT_MAX, Records, record_len};
 use crate::clients::ClientId;
@@ -73,8 +76,10 @@ pub struct Stream {
     sending: usize,
     /// Whether the ring has a send.
     in_flight: bool,
-    /// With TLS, the output that is being sent, until all of it is encrypted, and how many of its bytes are.
-    sealing: (Outgoing, usize),
+    /// With TLS, the output that is being sent, until all of it is encrypted.
+    sealing: Outgoing,
+    /// The number of bytes of `sealing` that have been encrypted.
+    sealed: usize,
 }
 
 impl Stream {
@@ -92,7 +97,8 @@ impl Stream {
             out: Outgoing::default(),
             sending: 0,
             in_flight: false,
-            sealing: (Outgoing::default(), 0),
+            sealing: Outgoing::default(),
+            sealed: 0,
         }
     }
 
@@ -125,12 +131,15 @@ impl Stream {
         if self.receiving || self.has_input() {
             return;
         }
+
+        // An incomplete TLS record moves to the front of the buffer, and the receive appends to it.
         let size = self.next_buffer_size();
         let mut buf = std::mem::take(&mut self.buf);
         let kept = self.encrypted.len();
         buf.copy_within(self.encrypted.clone(), 0);
         buf.resize(size, 0);
         buf.shrink_to_fit();
+
         self.receiving = true;
         self.unread = 0..0;
         self.encrypted = 0..kept;
@@ -213,6 +222,7 @@ impl Stream {
     /// # Errors
     /// Fails if the input is not authentic, or if the peer has ended the TLS session.
     pub fn read(&mut self, sink: impl FnOnce(&[u8]) -> usize) -> io::Result<usize> {
+        // A record may hold no application data, for example if it is a key update.
         while self.unread.is_empty() {
             let (Some(record), Some(tls)) = (self.next_record(), &mut self.tls) else { return Ok(0) };
             let data = tls.open(&mut self.buf[record.clone()])?;
@@ -267,21 +277,24 @@ impl Stream {
     fn next_send(&mut self, recycle: impl FnMut(Vec<u8>)) -> io::Result<Outgoing> {
         if self.sending == 0 {
             self.sending = self.out.len();
-            self.sealing = (std::mem::take(&mut self.out), 0);
+            self.sealing = std::mem::take(&mut self.out);
+            self.sealed = 0;
         }
-        let (plaintext, sealed) = &mut self.sealing;
-        let Some(tls) = &mut self.tls else { return Ok(std::mem::take(plaintext)) };
+        let Some(tls) = &mut self.tls else { return Ok(std::mem::take(&mut self.sealing)) };
+
+        // Only about one large write is encrypted at a time, which bounds the memory for the records.
         let mut records = SPARE_RECORDS.take();
-        for content in plaintext.slices_from(*sealed).flat_map(|slice| slice.chunks(PLAINTEXT_MAX)) {
+        for content in self.sealing.slices_from(self.sealed).flat_map(|slice| slice.chunks(PLAINTEXT_MAX)) {
             tls.seal(content, &mut records)?;
-            *sealed += content.len();
+            self.sealed += content.len();
             if records.len() >= LARGE_WRITE_BYTES {
                 break;
             }
         }
-        if *sealed == plaintext.len() {
-            std::mem::take(plaintext).into_buffers().for_each(recycle);
+        if self.sealed == self.sealing.len() {
+            recycle_buffers(std::mem::take(&mut self.sealing), recycle);
         }
+
         let mut out = Outgoing::default();
         out.push(records);
         Ok(out)
@@ -295,11 +308,11 @@ impl Stream {
     pub fn sent(&mut self, out: Outgoing, recycle: impl FnMut(Vec<u8>)) {
         assert!(self.in_flight, "no send is in flight");
         self.in_flight = false;
-        if self.sealing.0.is_empty() {
+        if self.sealing.is_empty() {
             self.sending = 0;
         }
         if self.tls.is_none() {
-            out.into_buffers().for_each(recycle);
+            recycle_buffers(out, recycle);
         } else if let Some(mut records) = out.into_buffers().next() {
             records.clear();
             SPARE_RECORDS.set(records);
@@ -310,7 +323,11 @@ impl Stream {
     pub fn close<T: Copy + Send>(mut self, ring: &mut Ring<T>, tag: T) {
         // The last output of a link may be the reason for refusing it.
         let _ = self.flush(ring, tag, drop);
-        if let Some(tls) = self.tls.as_mut().filter(|_| self.sending == 0) {
+
+        // TLS's closing alert can follow only if no send is unfinished. It could otherwise land inside a record.
+        if self.sending == 0
+            && let Some(tls) = &mut self.tls
+        {
             let mut last = Outgoing::default();
             last.push(tls.close());
             if !last.is_empty() {
@@ -318,6 +335,12 @@ impl Stream {
             }
         }
         ring.close(self.fd);
+    }
+}
+
+fn recycle_buffers(out: Outgoing, mut recycle: impl FnMut(Vec<u8>)) {
+    for buffer in out.into_buffers() {
+        recycle(buffer);
     }
 }
 

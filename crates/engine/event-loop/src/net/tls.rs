@@ -1,5 +1,8 @@
 //! The handshake of one TLS connection. No other module of blockd uses rustls's connection API.
 //!
+//! The handshake threads use a [`Session`] for the links between nodes, for remote NBD clients and for network probes.
+//! Both sides present a certificate. The *shard* is the event loop thread that does the connection's I/O afterwards.
+//!
 //! The handshake is asynchronous and reads whole records only. When it ends, the socket is therefore at a record
 //! boundary and nothing is buffered, so that the connection can move to the shard, or continue without encryption.
 
@@ -74,12 +77,16 @@ impl Session {
         loop {
             let mut output = Vec::new();
             let advanced = advance(&mut *connection, &mut input, &mut output);
-            advanced.and(socket.write_all(&output).await)?;
+            // The output is sent even after an error, because it then holds the alert for the peer.
+            let written = socket.write_all(&output).await;
+            advanced?;
+            written?;
             if !connection.state().is_handshaking() {
                 break;
             }
             input.extend(read_record(socket, &mut allowance).await?);
         }
+
         let peer = grpc::pki::peer(connection.state());
         let peer = peer.ok_or_else(|| io::Error::other("the peer has no certificate"))?;
         let protocol = connection.state().alpn_protocol().map(Vec::from);
@@ -190,6 +197,7 @@ fn advance(connection: &mut impl Side, input: &mut Vec<u8>, output: &mut Vec<u8>
 
 fn encode<Data>(mut data: EncodeTlsData<Data>, output: &mut Vec<u8>) -> io::Result<()> {
     let start = output.len();
+    // Encoding into an empty buffer is how rustls reports the size that it needs.
     if let Err(EncodeError::InsufficientSize(needed)) = data.encode(&mut []) {
         output.resize(start + needed.required_size, 0);
         data.encode(&mut output[start..]).map_err(io::Error::other)?;
@@ -202,9 +210,11 @@ async fn read_record(socket: &mut impl Transport, allowance: &mut usize) -> io::
     let mut record = vec![0; HEADER_LEN];
     socket.read_exact(&mut record).await?;
     let len = HEADER_LEN + usize::from(u16::from_be_bytes([record[3], record[4]]));
-    let left = allowance.checked_sub(len).filter(|_| CONTENT_TYPES.contains(&record[0]));
-    *allowance =
-        left.ok_or_else(|| io::Error::other("the peer does not use TLS, or its handshake is too long"))?;
+    if !CONTENT_TYPES.contains(&record[0]) || len > *allowance {
+        return Err(io::Error::other("the peer does not use TLS, or its handshake is too long"));
+    }
+    *allowance -= len;
+
     record.resize(len, 0);
     socket.read_exact(&mut record[HEADER_LEN..]).await?;
     Ok(record)

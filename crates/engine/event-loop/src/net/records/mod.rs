@@ -1,5 +1,8 @@
 //! The TLS 1.3 record layer of an established connection (RFC 8446, section 5).
 //!
+//! Each encrypted link between nodes and each remote NBD connection has one [`Records`]. To *seal* is to encrypt and
+//! authenticate a record, and to *open* is to check and decrypt one.
+//!
 //! rustls performs the handshake and derives all keys. This module encrypts from the caller's memory and decrypts in
 //! place, which saves the copies and allocations of rustls's own record layer (`docs/design/event-loop.md#tls`).
 //!
@@ -139,16 +142,36 @@ impl Records {
     pub fn seal(&mut self, plaintext: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
         for content in plaintext.chunks(PLAINTEXT_MAX) {
             // The key must have one record left for the update, or for the final alert.
-            if std::mem::take(&mut self.update_requested) || self.sending.sequence + 1 >= self.records_per_key
-            {
-                self.sending.seal(HANDSHAKE, &KEY_UPDATE, out)?;
-                self.sending = Direction::new(match &mut self.schedule {
-                    KeySchedule::Client(keys) => keys.update_tx_secret(),
-                    KeySchedule::Server(keys) => keys.update_tx_secret(),
-                })?;
+            let is_key_used_up = self.sending.sequence + 1 >= self.records_per_key;
+            if self.update_requested || is_key_used_up {
+                self.update_sending_key(out)?;
             }
             self.sending.seal(APPLICATION_DATA, content, out)?;
         }
+        Ok(())
+    }
+
+    /// Announces a new key in a last record under the old one, and switches to it.
+    fn update_sending_key(&mut self, out: &mut Vec<u8>) -> io::Result<()> {
+        self.update_requested = false;
+        self.sending.seal(HANDSHAKE, &KEY_UPDATE, out)?;
+        self.sending = Direction::new(match &mut self.schedule {
+            KeySchedule::Client(keys) => keys.update_tx_secret(),
+            KeySchedule::Server(keys) => keys.update_tx_secret(),
+        })?;
+        Ok(())
+    }
+
+    /// Switches to the key that the peer has announced. A failure ends the connection.
+    fn update_receiving_key(&mut self) -> io::Result<()> {
+        let next = Direction::new(match &mut self.schedule {
+            KeySchedule::Client(keys) => keys.update_rx_secret(),
+            KeySchedule::Server(keys) => keys.update_rx_secret(),
+        });
+        if next.is_err() {
+            self.ended = Some(AlertDescription::InternalError);
+        }
+        self.receiving = next?;
         Ok(())
     }
 
@@ -174,6 +197,7 @@ impl Records {
             self.idle_records = 0;
             return Ok(HEADER_LEN..HEADER_LEN + content.len());
         }
+
         self.idle_records += 1;
         match (content_type, content) {
             _ if self.idle_records > IDLE_RECORDS_MAX => {
@@ -184,11 +208,7 @@ impl Records {
             // No other handshake message can follow, because session tickets and late authentication are off.
             (HANDSHAKE, message) if message == KEY_UPDATE || message == KEY_UPDATE_REQUEST => {
                 self.update_requested |= message == KEY_UPDATE_REQUEST;
-                let next = Direction::new(match &mut self.schedule {
-                    KeySchedule::Client(keys) => keys.update_rx_secret(),
-                    KeySchedule::Server(keys) => keys.update_rx_secret(),
-                });
-                self.receiving = next.inspect_err(|_| self.ended = Some(AlertDescription::InternalError))?;
+                self.update_receiving_key()?;
             }
             _ => return Err(self.reject(AlertDescription::UnexpectedMessage)),
         }
@@ -205,12 +225,15 @@ impl Records {
         if usize::from(u16::from_be_bytes([header[3], header[4]])) > CIPHERTEXT_MAX {
             return Err(AlertDescription::RecordOverflow);
         }
+
         let nonce = self.receiving.next_nonce();
         let opened = self.receiving.key.open_in_place(nonce, Aad::from(*header), body);
         let padded = opened.map_err(|_| AlertDescription::BadRecordMac)?;
         if padded.len() > PLAINTEXT_MAX + 1 {
             return Err(AlertDescription::RecordOverflow);
         }
+
+        // The content is followed by its type, which is never zero, and then by any number of zeroes.
         let end = padded.iter().rposition(|byte| *byte != 0).ok_or(AlertDescription::UnexpectedMessage)?;
         Ok((padded[end], &padded[..end]))
     }
@@ -226,6 +249,7 @@ impl Records {
         Err(error)
     }
 
+    /// Ends the input for good, and returns the error for the caller.
     fn reject(&mut self, alert: AlertDescription) -> io::Error {
         self.ended = Some(alert);
         io::Error::new(
