@@ -1,5 +1,8 @@
 //! Counters and latency histograms of completed operations, for volumes and drives.
 //!
+//! Each event loop thread counts its guests' requests and its drives' operations. Its status snapshot has copies of the
+//! counters, from which blockd builds its metrics.
+//!
 //! Recording takes no lock and does not allocate. It does not read the clock either: an operation's start and end are
 //! the times of the event loop iterations that handled them.
 
@@ -77,7 +80,9 @@ impl Totals {
         self.bytes += other.bytes;
         self.errors += other.errors;
         self.latency_ns = self.latency_ns.wrapping_add(other.latency_ns);
-        self.buckets.iter_mut().zip(other.buckets).for_each(|(ours, theirs)| *ours += theirs);
+        for (ours, theirs) in self.buckets.iter_mut().zip(other.buckets) {
+            *ours += theirs;
+        }
     }
 
     /// Returns the number of operations, including failed ones.
@@ -88,6 +93,7 @@ impl Totals {
 
     /// Returns what was added after the copy `earlier` was taken, or `None` if nothing was.
     fn since(&self, earlier: &Totals) -> Option<OperationTotals> {
+        // The result omits the unchanged buckets at the end.
         let last = (0..BUCKETS).rfind(|&bucket| self.buckets[bucket] != earlier.buckets[bucket])?;
         Some(OperationTotals {
             count: self.count() - earlier.count(),
@@ -113,7 +119,9 @@ impl IoCounters {
 
     /// Adds the operations that `other` has counted.
     pub fn merge(&mut self, other: &IoCounters) {
-        self.0.iter_mut().zip(&other.0).for_each(|(own, other)| own.add(other));
+        for (ours, theirs) in self.0.iter_mut().zip(&other.0) {
+            ours.add(theirs);
+        }
     }
 
     /// Returns the totals of the reads, the writes and the flushes.

@@ -1,7 +1,11 @@
 //! Measures how long a shard's thread waits for a CPU while it has work.
 //!
+//! A shard is one event loop thread. It samples the waits at the end of an iteration, at most once per second, and passes
+//! each new mean to its state machine.
+//!
 //! The kernel's scheduler counts that time (`Documentation/scheduler/sched-stats.rst`). Unlike the delay of the event
-//! loop, it does not include the time for which a drive blocks the thread. A kernel without these counters reports no waits.
+//! loop, it does not include the time for which a drive blocks the thread. A kernel without these counters reports no
+//! waits.
 
 use proto::{Span, Time};
 use std::fs::File;
@@ -60,12 +64,17 @@ impl CpuWaitMeter {
         if now.since(self.sampled_at) < SAMPLE_INTERVAL {
             return None;
         }
+
         let current = self.read();
         let measured = current.mean_since(self.sampled);
         let mean = if measured < NEGLIGIBLE { Span(0) } else { measured };
         self.sampled_at = now;
         self.sampled = current;
-        (std::mem::replace(&mut self.mean, mean) != mean).then_some(mean)
+        if mean == self.mean {
+            return None;
+        }
+        self.mean = mean;
+        Some(mean)
     }
 }
 

@@ -331,7 +331,7 @@ impl Drives {
             return Some(ToControl::Removed { drive });
         }
 
-        // A mount that failed without a fault of the device has lost no writes, so there is nothing to record.
+        // A mount that failed without a fault of the device gives no reason to assume that its cache was lost.
         if !entry.was_mounted() && !io_error {
             return None;
         }

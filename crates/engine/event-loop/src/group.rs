@@ -1,4 +1,7 @@
 //! The mailboxes of all shards of the process.
+//!
+//! A *shard* is one event loop thread, and other threads reach it only through its mailbox. The control thread, the
+//! handshake threads and the shards themselves each hold a [`Group`].
 
 use super::mailbox::Sender;
 use crate::to_shard::ToShard;
@@ -38,7 +41,9 @@ impl Group {
     /// Sends a message to every shard. Shard 0 gets it last, so that a client that shard 0 passes on never reaches a
     /// shard that knows less.
     pub fn broadcast(&self, message: impl Fn() -> ToShard) {
-        self.0.iter().rev().for_each(|shard| shard.send(message()));
+        for shard in self.0.iter().rev() {
+            shard.send(message());
+        }
     }
 }
 

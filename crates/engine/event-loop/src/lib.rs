@@ -1,5 +1,9 @@
 //! A shard: a single-threaded event loop that runs the data path for some of a node's drives and volumes.
 //!
+//! A *node* is one blockd process. A *link* is a connection between two shards, which carries replication traffic. Work
+//! that can block, such as calls to the metadata service metad, runs on blockd's *control thread*, with which the
+//! shards exchange messages ([`to_control`], [`to_shard`]).
+//!
 //! All decisions are made by `node::Node`, a state machine without I/O. This crate turns its effects into system calls,
 //! and their completions into events. Each shard owns one io_uring ([`ring`]), through which it serves its guests
 //! ([`export`]), its links to other shards ([`net`]) and its [`drives`]. The shards of one node reach each other over

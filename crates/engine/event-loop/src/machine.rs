@@ -1,4 +1,8 @@
 //! The interface between the shard and the state machine that it drives.
+//!
+//! A *shard* is one event loop thread. Its state machine makes all decisions about volumes and drives, and does no I/O:
+//! it takes events, and returns effects for the shard to execute. A *session* is the only writer of a *branch*, which
+//! is a volume's line of history. metad, the metadata service, grants a session when a guest *attaches* the volume.
 
 use node::{CacheStats, DriveView, Effect, Event, LinkId, Node, PendingAttachment};
 use proto::{BranchId, DriveId, Time};

@@ -1,4 +1,4 @@
-//! A queue for messages from other threads to the shard.
+//! A queue for messages from other threads to a shard, which is one event loop thread.
 //!
 //! A sender signals an eventfd when it makes the queue non-empty, which wakes the shard's io_uring. The shard
 //! takes the queue's lock only after such a wakeup, so guest I/O touches it only if it involves another shard.
@@ -66,12 +66,7 @@ impl<T> Mailbox<T> {
     where
         T: Send,
     {
-        let mut messages = Vec::new();
-        // The queue continues with the list's pooled memory.
-        std::mem::swap::<Vec<T>>(
-            &mut messages,
-            &mut self.shared.queue.lock().unwrap_or_else(PoisonError::into_inner),
-        );
-        messages
+        let mut queue = self.shared.queue.lock().unwrap_or_else(PoisonError::into_inner);
+        std::mem::take(&mut *queue)
     }
 }

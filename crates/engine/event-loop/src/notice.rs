@@ -1,4 +1,9 @@
 //! Writes the state machine's notices to the log.
+//!
+//! The node's state machine does no I/O, so it reports what an operator should know as *notices*, and the event loop
+//! calls [`log`] for each. They come from the node itself, from a drive's store, or from a volume's *session*, which is
+//! its only writer. A *branch* is the volume's line of history. It is replicated in *chunks*, each with copies on
+//! several drives.
 
 use node::event::Notice;
 use proto::control::ChangeCause;

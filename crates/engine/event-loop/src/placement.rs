@@ -1,5 +1,8 @@
 //! Assigns the drives to the shards.
 //!
+//! A *shard* is one event loop thread. blockd asks [`Placement::assign`] before each mount. A device can be divided into
+//! *slices*, which count as drives and go to different shards where possible, so that several cores serve the device.
+//!
 //! A drive keeps its shard for the life of the process, because that shard remembers whether the drive has failed.
 
 use proto::DriveId;
@@ -20,10 +23,12 @@ impl Placement {
     /// Returns the shard, out of `count`, for the drive or slice on the device at `path`. A new one goes to the shard
     /// with the fewest slices of that device, and then the fewest drives.
     pub fn assign(&mut self, drive: DriveId, path: &Path, count: u8) -> u8 {
+        // The pairs are compared in order, so the number of drives only breaks a tie.
         let load = |shard: &u8| {
             let own = self.0.values().filter(|entry| entry.shard == *shard);
             let paths = own.filter_map(|entry| entry.path.as_deref());
-            (paths.clone().filter(|other| *other == path).count(), paths.count())
+            let slices_of_device = paths.clone().filter(|other| *other == path).count();
+            (slices_of_device, paths.count())
         };
         let shard = self.shard_of(drive).or_else(|| (0..count).min_by_key(load)).unwrap_or(0);
         self.0.insert(drive, Assignment { shard, path: Some(path.into()) });
@@ -38,7 +43,9 @@ impl Placement {
 
     /// Stops counting a drive that was removed from the cluster as load.
     pub fn release(&mut self, drive: DriveId) {
-        self.0.entry(drive).and_modify(|entry| entry.path = None);
+        if let Some(entry) = self.0.get_mut(&drive) {
+            entry.path = None;
+        }
     }
 }
 

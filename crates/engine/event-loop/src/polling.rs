@@ -1,5 +1,8 @@
 //! Decides for how long a shard polls for completions before it sleeps.
 //!
+//! A shard is one event loop thread. Before each wait for io_uring, it asks for the *window*, the time for which it
+//! spins.
+//!
 //! Waking a thread takes tens of microseconds, and a replicated write waits for four wake-ups in a row. Polling avoids
 //! them at the cost of CPU time, so a shard polls only just after it has moved data, and only while that succeeds.
 
@@ -22,6 +25,7 @@ impl Polling {
         Polling { limit, window: limit, active_until: Time::ZERO }
     }
 
+    /// Notes that the shard has moved data, so that more completions are likely to follow.
     pub fn on_activity(&mut self, now: Time) {
         self.active_until = now + ACTIVE_FOR;
     }
@@ -34,7 +38,9 @@ impl Polling {
     /// Adapts the window to a wait from `start` to `end`, which includes any sleep.
     pub fn on_waited(&mut self, start: Time, end: Time) {
         if start < self.active_until {
-            self.window = if end.since(start) <= self.limit { self.limit } else { Span(self.window.0 / 2) };
+            // If even the longest window would not have caught the completion, spinning was wasted.
+            let was_short = end.since(start) <= self.limit;
+            self.window = if was_short { self.limit } else { Span(self.window.0 / 2) };
         }
     }
 }

@@ -1,4 +1,7 @@
 //! Carries out the state machine's accesses to the shared cache. The Redis client has its own threads.
+//!
+//! The shared cache is an optional Redis server that several nodes use as a second level of their read caches. The
+//! event loop calls this module for the state machine's effects, and gets the result of a lookup through its mailbox.
 
 use super::mailbox::Sender;
 use crate::to_shard::ToShard;
@@ -14,6 +17,7 @@ pub(super) struct SharedCache {
 }
 
 impl SharedCache {
+    /// Switches to another client, or to none. The count of errors continues.
     pub fn replace(&mut self, redis: Option<Arc<Redis>>) {
         *self = SharedCache { earlier_errors: self.errors(), redis };
     }

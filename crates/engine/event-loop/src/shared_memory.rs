@@ -1,5 +1,8 @@
 //! Memory that another process shares, and that it can take away at any time.
 //!
+//! A hypervisor shares its guest's memory with a vhost-user-blk device in this way. A fault in it must stop only that
+//! device, and not the process that serves all other guests.
+//!
 //! An access to a mapped file raises SIGBUS if the file has shrunk, if its file system is full, or if the host has no
 //! huge page left. No check beforehand can rule that out. Every access therefore runs inside [`Guard::access`]. The
 //! signal handler puts private memory in place of the missing page, so that the access can finish, and marks the guard.
@@ -52,6 +55,7 @@ impl Mapping {
                  use memory-backend-memfd",
             ));
         }
+
         // Devices such as DAX report no length.
         let metadata = file.metadata()?;
         if offset.checked_add(len).is_none_or(|end| metadata.is_file() && end > metadata.len()) {
@@ -60,6 +64,7 @@ impl Mapping {
         if len > BYTES_MAX {
             return Err(io::Error::other("the shared memory is larger than 16 TiB"));
         }
+
         let len = usize::try_from(len).map_err(io::Error::other)?;
         let unit = if kind == HUGETLBFS {
             usize::try_from(file_system.f_bsize).map_err(io::Error::other)?
@@ -125,13 +130,14 @@ impl Guard {
         if self.has_faulted() {
             return None;
         }
+
         let access = Access { guard: self, mappings, outer: CURRENT.get() };
         CURRENT.set((&raw const access).cast());
         // The compiler does not know that the handler can run between these fences.
         compiler_fence(Ordering::SeqCst);
         let result = function();
         compiler_fence(Ordering::SeqCst);
-        (!self.has_faulted()).then_some(result)
+        if self.has_faulted() { None } else { Some(result) }
     }
 }
 
@@ -159,6 +165,7 @@ extern "C" fn on_bus_error(signal: libc::c_int, info: *mut libc::siginfo_t, _: *
         access.guard.0.store(true, Ordering::Relaxed);
         return;
     }
+    // The fault is not in guarded memory, so it ends the process as usual.
     // SAFETY: both calls are async-signal-safe, and take no pointers.
     unsafe {
         libc::signal(signal, libc::SIG_DFL);

@@ -1,6 +1,10 @@
 //! Links between the shards of one process, which pass frames through the shards' mailboxes.
 //!
-//! To the state machine they behave like TCP links: frames arrive in order, and each end learns when the other has
+//! A *shard* is one event loop thread with its own state machine, and the other shards of the process are its *siblings*.
+//! A volume's writer on one shard reaches a drive of another over a *link*, as if that were on another node. The event
+//! loop calls this module instead of opening a TCP connection.
+//!
+//! To the state machine these links behave like TCP links: frames arrive in order, and each end learns when the other has
 //! closed. The state machine's window limits the bytes that wait in a mailbox. The mailbox's lock is taken once per link
 //! and event loop iteration, not per request.
 //!
@@ -77,6 +81,7 @@ impl Siblings {
         Event::Dialled { link }
     }
 
+    /// Sends `frames`, and returns the processed frames of the other end with them.
     pub fn send(&mut self, link: LinkId, frames: Frames) {
         if let Some(peer) = self.links.get_mut(&link) {
             let returned = std::mem::take(&mut peer.processed);
@@ -99,9 +104,16 @@ impl Siblings {
                 Some(Input::Event(Event::Accepted { link, peer: self.node }))
             }
             Content::Frames { frames, returned } => {
-                self.has(link).then_some(Input::Frames { link, frames, returned })
+                if self.has(link) {
+                    Some(Input::Frames { link, frames, returned })
+                } else {
+                    None
+                }
             }
-            Content::Close => self.links.remove(&link).map(|_| Input::Event(Event::LinkClosed { link })),
+            Content::Close => {
+                self.links.remove(&link)?;
+                Some(Input::Event(Event::LinkClosed { link }))
+            }
         }
     }
 
@@ -115,7 +127,9 @@ impl Siblings {
 
 impl Drop for Siblings {
     fn drop(&mut self) {
-        self.links.values().for_each(|peer| post(&self.shards, peer, Content::Close));
+        for peer in self.links.values() {
+            post(&self.shards, peer, Content::Close);
+        }
     }
 }
 

@@ -1,4 +1,9 @@
-//! Combines the status snapshots of the shards into that of the node.
+//! The status snapshot of a shard, and how the snapshots of all shards combine into that of the node.
+//!
+//! A *shard* is one event loop thread. The control thread asks each for a [`Status`] and merges them, for the admin API
+//! and the metrics. An *export* is one client's use of a volume or snapshot. A *session* is the only writer of a
+//! *branch*, which is a volume's line of history. A guest is *fenced* if its volume has changed behind it, so that all
+//! its requests fail.
 
 use crate::counters::{IoCounters, Kind, Totals};
 use crate::cpu_waits::CpuWaits;
@@ -37,11 +42,15 @@ impl Status {
         self.fenced_volumes.extend(other.fenced_volumes);
         self.session_names.extend(other.session_names);
         self.attaching.extend(other.attaching);
+
         self.clients += other.clients;
         self.rejected += other.rejected;
-        self.completed.iter_mut().zip(&other.completed).for_each(|(ours, theirs)| ours.add(theirs));
+        for (ours, theirs) in self.completed.iter_mut().zip(&other.completed) {
+            ours.add(theirs);
+        }
         self.in_flight += other.in_flight;
         self.requests += other.requests;
+
         self.links += other.links;
         self.unencrypted_links += other.unencrypted_links;
         self.failed_handshakes += other.failed_handshakes;
@@ -50,8 +59,10 @@ impl Status {
         }
         self.link_bytes_in += other.link_bytes_in;
         self.link_bytes_out += other.link_bytes_out;
+
         self.iterations += other.iterations;
         self.enter_calls += other.enter_calls;
+
         let ours = &mut self.cache;
         let theirs = other.cache;
         ours.bytes += theirs.bytes;
@@ -80,15 +91,18 @@ fn merge_by_name<T>(ours: Vec<T>, theirs: Vec<T>, name: fn(&T) -> &String, combi
     all.into_values().collect()
 }
 
-fn add_exports(a: ExportStatus, b: ExportStatus) -> ExportStatus {
-    let clients = a.clients + b.clients;
-    let in_flight = a.in_flight + b.in_flight;
-    ExportStatus { volume: a.volume, branch: a.branch.or(b.branch), clients, in_flight }
+fn add_exports(ours: ExportStatus, theirs: ExportStatus) -> ExportStatus {
+    ExportStatus {
+        volume: ours.volume,
+        branch: ours.branch.or(theirs.branch),
+        clients: ours.clients + theirs.clients,
+        in_flight: ours.in_flight + theirs.in_flight,
+    }
 }
 
 /// Returns the series that is open, or else the newer one. A sum would decrease when one of its parts expires.
-fn current_series(a: Series, b: Series) -> Series {
-    std::cmp::max_by_key(a, b, |series| (series.exports > 0, series.created))
+fn current_series(ours: Series, theirs: Series) -> Series {
+    std::cmp::max_by_key(ours, theirs, |series| (series.exports > 0, series.created))
 }
 
 /// A snapshot of the state and counters of one shard, or of all of them, for the admin API and the metrics.

@@ -1,5 +1,8 @@
 //! Safe wrappers for the system calls that the standard library lacks.
 //!
+//! The event loop and blockd use them for clocks, socket options, block devices and resource limits. [`discard`] and
+//! [`punch_hole`] erase data, and leave it to their callers to check the range.
+//!
 //! # Errors
 //!
 //! The fallible functions return the operating system's error unchanged.
@@ -25,11 +28,11 @@ pub fn thread_cpu_time() -> Duration {
 }
 
 fn clock_nanos(clock: libc::clockid_t) -> u64 {
-    let mut t = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: the pointer refers to a local `timespec` that is valid for writes.
-    let r = unsafe { libc::clock_gettime(clock, &raw mut t) };
-    assert_eq!(r, 0, "the clock can be read");
-    t.tv_sec.cast_unsigned() * 1_000_000_000 + t.tv_nsec.cast_unsigned()
+    let result = unsafe { libc::clock_gettime(clock, &raw mut time) };
+    assert_eq!(result, 0, "the clock can be read");
+    time.tv_sec.cast_unsigned() * 1_000_000_000 + time.tv_nsec.cast_unsigned()
 }
 
 /// Returns whether the peer has closed a socket, which may still hold unread data.
@@ -72,28 +75,33 @@ pub fn inherited_sockets() -> io::Result<Vec<OwnedFd>> {
 /// kernel drop those of real peers.
 pub fn maximize_backlog(listener: &impl AsFd) -> io::Result<()> {
     // SAFETY: the call takes no pointers, and the borrow keeps the descriptor open.
-    let r = unsafe { libc::listen(listener.as_fd().as_raw_fd(), libc::c_int::MAX) };
-    if r == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    let result = unsafe { libc::listen(listener.as_fd().as_raw_fd(), libc::c_int::MAX) };
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 /// Enables TCP keepalive so that a dead client is detected after about 20 seconds. Until then, its connection
 /// keeps the volume attached and no other node can open it.
 pub fn enable_keepalive(fd: &impl AsFd) -> io::Result<()> {
-    set(fd, libc::SOL_SOCKET, libc::SO_KEEPALIVE, 1)?;
-    set(fd, libc::IPPROTO_TCP, libc::TCP_KEEPIDLE, 8)?;
-    set(fd, libc::IPPROTO_TCP, libc::TCP_KEEPINTVL, 3)?;
-    set(fd, libc::IPPROTO_TCP, libc::TCP_KEEPCNT, 4)?;
+    set_socket_option(fd, libc::SOL_SOCKET, libc::SO_KEEPALIVE, 1)?;
+    set_socket_option(fd, libc::IPPROTO_TCP, libc::TCP_KEEPIDLE, 8)?;
+    set_socket_option(fd, libc::IPPROTO_TCP, libc::TCP_KEEPINTVL, 3)?;
+    set_socket_option(fd, libc::IPPROTO_TCP, libc::TCP_KEEPCNT, 4)?;
     // Keepalive does not apply while sent data is unacknowledged. This timeout, in milliseconds, covers that
     // case.
-    set(fd, libc::IPPROTO_TCP, libc::TCP_USER_TIMEOUT, 20_000)
+    set_socket_option(fd, libc::IPPROTO_TCP, libc::TCP_USER_TIMEOUT, 20_000)
 }
 
-fn set(fd: &impl AsFd, level: libc::c_int, option: libc::c_int, value: libc::c_int) -> io::Result<()> {
+fn set_socket_option(
+    fd: &impl AsFd,
+    level: libc::c_int,
+    option: libc::c_int,
+    value: libc::c_int,
+) -> io::Result<()> {
     let len = libc::socklen_t::try_from(size_of::<libc::c_int>()).expect("a small constant");
     // SAFETY: `value` is valid for reads of `len` bytes, and the borrow keeps the descriptor open.
-    let r =
+    let result =
         unsafe { libc::setsockopt(fd.as_fd().as_raw_fd(), level, option, (&raw const value).cast(), len) };
-    if r == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 /// Reads a socket option.
@@ -109,8 +117,8 @@ unsafe fn socket_option<T>(
     let mut len = libc::socklen_t::try_from(size_of::<T>()).expect("a small constant");
     let fd = fd.as_fd().as_raw_fd();
     // SAFETY: `value` is valid for writes of `len` bytes, and the borrow keeps the descriptor open.
-    let r = unsafe { libc::getsockopt(fd, level, option, (&raw mut value).cast(), &raw mut len) };
-    if r == 0 { Ok(value) } else { Err(io::Error::last_os_error()) }
+    let result = unsafe { libc::getsockopt(fd, level, option, (&raw mut value).cast(), &raw mut len) };
+    if result == 0 { Ok(value) } else { Err(io::Error::last_os_error()) }
 }
 
 /// The kernel's measurements of a TCP connection.
@@ -165,7 +173,7 @@ pub fn tcp_info(socket: &impl AsFd) -> io::Result<TcpInfo> {
 
 /// Limits the payload of the packets in both directions of a TCP connection. Call it before connecting.
 pub fn limit_segment_size(socket: &impl AsFd, bytes: u16) -> io::Result<()> {
-    set(socket, libc::IPPROTO_TCP, libc::TCP_MAXSEG, bytes.into())
+    set_socket_option(socket, libc::IPPROTO_TCP, libc::TCP_MAXSEG, bytes.into())
 }
 
 /// Returns the MTU of the route that a connected socket uses, in bytes.
@@ -200,8 +208,8 @@ pub fn device_size(file: &File) -> io::Result<u64> {
     const BLKGETSIZE64: libc::c_ulong = 0x8008_1272;
     let mut size = 0_u64;
     // SAFETY: this request writes one `u64` through the pointer, which refers to a local `u64`.
-    let r = unsafe { libc::ioctl(file.as_raw_fd(), BLKGETSIZE64, &raw mut size) };
-    if r == 0 { Ok(size) } else { Err(io::Error::last_os_error()) }
+    let result = unsafe { libc::ioctl(file.as_raw_fd(), BLKGETSIZE64, &raw mut size) };
+    if result == 0 { Ok(size) } else { Err(io::Error::last_os_error()) }
 }
 
 /// Discards `len` bytes of a block device, starting at byte `offset`.
@@ -210,16 +218,16 @@ pub fn discard(device: &File, offset: u64, len: u64) -> io::Result<()> {
     const BLKDISCARD: libc::c_ulong = 0x1277;
     let range = [offset, len];
     // SAFETY: this request reads two `u64`s through the pointer, which refers to a local array of two.
-    let r = unsafe { libc::ioctl(device.as_raw_fd(), BLKDISCARD, range.as_ptr()) };
-    if r == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    let result = unsafe { libc::ioctl(device.as_raw_fd(), BLKDISCARD, range.as_ptr()) };
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 /// Deallocates `len` bytes of a file, starting at byte `offset`. The file keeps its size.
 pub fn punch_hole(file: &File, offset: u64, len: u64) -> io::Result<()> {
     let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
     // SAFETY: the call takes no pointers, and the borrow keeps the descriptor open.
-    let r = unsafe { libc::fallocate(file.as_raw_fd(), mode, offset.cast_signed(), len.cast_signed()) };
-    if r == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    let result = unsafe { libc::fallocate(file.as_raw_fd(), mode, offset.cast_signed(), len.cast_signed()) };
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 /// Returns whether the file is on a FUSE file system.
@@ -227,8 +235,8 @@ pub fn is_on_fuse(file: &File) -> io::Result<bool> {
     // SAFETY: `statfs` is plain data, for which all zeroes is a valid value.
     let mut stats: libc::statfs = unsafe { std::mem::zeroed() };
     // SAFETY: the pointer refers to a local `statfs` that is valid for writes.
-    let r = unsafe { libc::fstatfs(file.as_raw_fd(), &raw mut stats) };
-    if r == 0 { Ok(stats.f_type == libc::FUSE_SUPER_MAGIC) } else { Err(io::Error::last_os_error()) }
+    let result = unsafe { libc::fstatfs(file.as_raw_fd(), &raw mut stats) };
+    if result == 0 { Ok(stats.f_type == libc::FUSE_SUPER_MAGIC) } else { Err(io::Error::last_os_error()) }
 }
 
 /// Splits a device number into its major and minor number.
@@ -254,8 +262,8 @@ pub fn raise_limits() {
 pub fn descriptors() -> u64 {
     let mut files = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: the pointer refers to a local `rlimit` that is valid for writes.
-    let r = unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut files) };
-    assert_eq!(r, 0, "RLIMIT_NOFILE can be read");
+    let result = unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut files) };
+    assert_eq!(result, 0, "RLIMIT_NOFILE can be read");
     files.rlim_cur
 }
 
@@ -270,6 +278,6 @@ pub fn exit_now(code: i32) -> ! {
 pub fn allocate(file: &File, size: u64) -> io::Result<()> {
     let len = libc::off_t::try_from(size).map_err(|e| io::Error::new(io::ErrorKind::InvalidInput, e))?;
     // SAFETY: the call takes no pointers, and the borrow keeps the descriptor open.
-    let r = unsafe { libc::posix_fallocate(file.as_raw_fd(), 0, len) };
-    if r == 0 { Ok(()) } else { Err(io::Error::from_raw_os_error(r)) }
+    let result = unsafe { libc::posix_fallocate(file.as_raw_fd(), 0, len) };
+    if result == 0 { Ok(()) } else { Err(io::Error::from_raw_os_error(result)) }
 }

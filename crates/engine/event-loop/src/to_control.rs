@@ -1,4 +1,10 @@
 //! The messages that the shards send to the control thread.
+//!
+//! A *shard* is one event loop thread, and must not block. It leaves calls to metad, the metadata service, and writes
+//! to the state directory to blockd's *control thread*, which responds with a `ToShard` message where one is needed.
+//!
+//! A *branch* is a volume's line of history, and each snapshot ends one *generation* of it. A replica is *in doubt* if
+//! its drive may have lost writes that were acknowledged but not flushed.
 
 use crate::ring::tag::ConnId;
 use proto::control::MetaRequest;

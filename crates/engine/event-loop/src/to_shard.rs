@@ -1,4 +1,9 @@
 //! The messages that other threads send to a shard's mailbox.
+//!
+//! A *shard* is one event loop thread, which handles these messages between its I/O completions. They come from
+//! blockd's control thread, which talks to the metadata service metad, from the threads for handshakes, discards and
+//! vhost-user, and from other shards. A drive's *handle* identifies one mount of it within its shard. A *slice* is a
+//! part of a device that counts as a drive of its own.
 
 use crate::device::Drive;
 use crate::export::Call;

@@ -1,7 +1,7 @@
 //! The identity by which a client is recognized when it connects again.
 //!
-//! blockd keeps a record of the state in which each client has last seen its volume. A guest that returns to a volume that
-//! has changed behind it then gets errors, instead of corrupting the volume with its outdated caches.
+//! blockd keeps a record of the state in which each client has last seen its volume. A guest that returns to a volume
+//! that has changed behind it then gets errors, instead of corrupting the volume with its outdated caches.
 //!
 //! Each kind of export adds a variant to [`ClientId`] and a function that derives it from a new connection. An
 //! identity must survive a restart of blockd, and should change when the guest loses its caches. Sharing one identity

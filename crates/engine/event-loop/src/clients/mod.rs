@@ -1,13 +1,13 @@
 //! Remembers which client has used which volume, so that a client that reconnects is not taken for a new guest.
 //!
-//! A guest caches data, so it must not continue on a volume that has changed behind it. Suppose that blockd is down, a guest
-//! on another host writes to the volume, and the first guest's QEMU then reconnects. In NBD, that QEMU looks exactly like one
-//! that has just started. [`Clients`] therefore keeps a *record* for each [`ClientId`] and export name, with the state of
-//! the volume that the client has seen ([`ResumePoint`]). The node's state machine decides from that point whether the
-//! client may continue.
+//! A guest caches data, so it must not continue on a volume that has changed behind it. Suppose that blockd is down, a
+//! guest on another host writes to the volume, and the first guest's QEMU then reconnects. In NBD, that QEMU looks
+//! exactly like one that has just started. [`Clients`] therefore keeps a *record* for each [`ClientId`] and export
+//! name, with the state of the volume that the client has seen ([`ResumePoint`]). The node's state machine decides from
+//! that point whether the client may continue.
 //!
-//! The exports of all shards update the records when a client opens or closes a volume, and the control thread stores them
-//! in the state directory. See `docs/design/attaching.md#recognizing-a-guest`.
+//! The exports of all shards update the records when a client opens or closes a volume, and the control thread stores
+//! them in the state directory. See `docs/design/attaching.md#recognizing-a-guest`.
 //!
 //! # Terms
 //!
@@ -187,7 +187,8 @@ impl Clients {
     #[must_use]
     pub fn fenced_on(&self, key: &Key) -> Option<u8> {
         let record = self.records.get(key)?;
-        (record.connections > 0 && record.disk.point == ResumePoint::Fenced).then_some(record.shard)
+        let is_fenced = record.disk.point == ResumePoint::Fenced;
+        if is_fenced && record.connections > 0 { Some(record.shard) } else { None }
     }
 
     /// Counts a connection on `shard` that is about to be given `disk`. It must wait for [`Clients::is_durable`].

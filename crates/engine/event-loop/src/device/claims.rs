@@ -103,7 +103,8 @@ impl Claims {
     pub fn current_path(&self, drive: DriveId) -> Option<PathBuf> {
         let table = locked(&self.0).clone();
         let (identity, claimed) = table.into_iter().find(|(_, claimed)| claimed.drive == Some(drive))?;
-        (Identity::of(&claimed.path).ok()? == identity).then_some(claimed.path)
+        let current = Identity::of(&claimed.path).ok()?;
+        if current == identity { Some(claimed.path) } else { None }
     }
 
     /// Returns the drive on the device or file at `path`, if that is claimed. This can block.

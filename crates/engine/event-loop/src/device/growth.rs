@@ -1,9 +1,9 @@
 //! Divides the space that was added to a device among the slices of its drive.
 //!
-//! A *slice* is a part of a device with a complete store of its own, and an ordinary drive is its own only slice. Slices
-//! lie side by side, so they cannot simply be extended. Each instead gets a separate range of the new space, an
-//! [`Addition`]. blockd calls [`divide`] for `blockctl drive grow`, and each store then records its range in its superblock.
-//! This module only calculates.
+//! A *slice* is a part of a device with a complete store of its own, and an ordinary drive is its own only slice.
+//! Slices lie side by side, so they cannot simply be extended. Each instead gets a separate range of the new space, an
+//! [`Addition`]. blockd calls [`divide`] for `blockctl drive grow`, and each store then records its range in its
+//! superblock. This module only calculates.
 //!
 //! No byte may belong to two slices, or one store would overwrite the other's data. New ranges therefore begin beyond
 //! the last byte that any slice uses.
@@ -121,7 +121,7 @@ mod tests {
         (0..count).map(slice).collect()
     }
 
-    /// Adds the first `steps` additions of a plan, and checks that each lies in the unused part of the device.
+    /// Adds the first `steps` additions, and checks that each lies in the unused part of the device.
     fn grow(slices: &mut [Slice], size: u64, steps: u8) {
         for Addition { slice, offset, length } in divide(slices, size).into_iter().take(steps.into()) {
             let start = slices[slice].offset + offset;

@@ -1,7 +1,8 @@
 //! Opening and locking the block devices and files that serve as drives.
 //!
-//! blockd calls [`open`] before it mounts a drive, and its offline tools do so before they format or inspect one. A device
-//! can be divided into *slices*, each with a store of its own, so a [`Drive`] may also describe a part of a device.
+//! blockd calls [`open`] before it mounts a drive, and its offline tools do so before they format or inspect one. A
+//! device can be divided into *slices*, each with a store of its own, so a [`Drive`] may also describe a part of a
+//! device.
 //!
 //! Drives are opened with `O_DIRECT`. The lock (`O_EXCL` for a device, `flock` for a file) is taken on the
 //! same descriptor that io_uring uses. If the process is killed, the kernel therefore holds the lock until

@@ -1,8 +1,8 @@
 //! Drives with several slices: equal ranges of one device, each a complete store that any shard can serve.
 //!
-//! One NVMe drive is faster than one shard, which is one event loop thread. blockd therefore calls [`split`] when it mounts
-//! a device, and treats each slice as a drive. Slice *i* has the drive's id plus *i*. Reports for operators [`fold`] the
-//! slices into one drive again.
+//! One NVMe drive is faster than one shard, which is one event loop thread. blockd therefore calls [`split`] when it
+//! mounts a device, and treats each slice as a drive. Slice *i* has the drive's id plus *i*. Reports for operators
+//! [`fold`] the slices into one drive again.
 //!
 //! The slices share the device's lock and claim, which are released when the last one is closed. They are mounted
 //! together and fail together. See `docs/design/drives.md#slices`.

@@ -1,12 +1,12 @@
 //! The state that all front ends have in common: the open exports, the clients' records, the requests in flight, and the
 //! statistics.
 //!
-//! A *front end* speaks a guest's protocol, such as NBD. It calls the hub to open an *export*, which is one client's use of
-//! a volume or snapshot, and to submit requests. The hub queues events for the node's state machine, and the event loop
-//! passes the resulting effects back. Each shard, which is one event loop thread, has a hub of its own.
+//! A *front end* speaks a guest's protocol, such as NBD. It calls the hub to open an *export*, which is one client's
+//! use of a volume or snapshot, and to submit requests. The hub queues events for the node's state machine, and the
+//! event loop passes the resulting effects back. Each shard, which is one event loop thread, has a hub of its own.
 //!
 //! A client's *record* holds the state in which it has last seen the volume. A client with a record *resumes* instead of
-//! opening the volume anew. If the volume has changed behind it, its export is *broken* and the client is *fenced*: it
+//! starting as a new guest. If the volume has changed behind it, its export is *broken* and the client is *fenced*: it
 //! stays connected, but all its requests fail. A guest is *lost* if it may still be running without a connection.
 //!
 //! # Invariants
@@ -71,7 +71,7 @@ struct Export {
 /// How a client's use of an export has ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Ending {
-    /// The client has closed the volume deliberately. If it opens the volume again, it is a new guest.
+    /// The client has closed the volume deliberately. That normally ends its record, and it returns as a new guest.
     Closed,
     /// The export has ended in any other way, so the client may return with its caches.
     Interrupted,
@@ -578,7 +578,8 @@ impl Hub {
     pub(super) fn complete(&mut self, now: Time, ticket: Ticket, is_ok: bool) -> Pending {
         let pending = self.tickets.remove(usize::try_from(ticket.0).expect("a ticket is a slab key"));
         let latency = now.since(pending.since);
-        let mut bytes = is_ok.then_some(pending.bytes as u64);
+        // The counters take `None` for a failure.
+        let mut bytes = if is_ok { Some(pending.bytes as u64) } else { None };
         match self.exports.get_mut(&pending.export) {
             Some(entry) => {
                 entry.in_flight -= 1;
@@ -587,6 +588,7 @@ impl Hub {
             // The requests of a client that has disconnected are dropped, which is no error of the volume.
             None => bytes = bytes.or(Some(0)),
         }
+
         self.completed[pending.kind as usize].record(latency, bytes);
         if let Some(series) = pending.series {
             let series = &mut self.statistics[series];
@@ -637,7 +639,7 @@ impl Hub {
     /// Removes an export, and tells the state machine.
     fn close(&mut self, export: ExportId, ending: Ending) {
         let source = self.remove(export, ending).and_then(|entry| entry.limited);
-        // The close must precede the held requests. A dead client's write could otherwise undo one of its successor.
+        // The close must precede the held requests. A dead client's write could otherwise undo its successor's.
         self.events.push_back(Event::CloseExport { export });
         self.withdraw(source);
     }

@@ -1,8 +1,9 @@
 //! The node's exports: the glue between the guests' protocols and the node's state machine.
 //!
 //! An *export* is one client's use of a volume or snapshot. A *shard* is one event loop thread. Its loop calls
-//! [`Exports::begin_iteration`], [`Exports::resume`] and [`Exports::flush`] in every iteration. A client's *record* holds the
-//! state in which it has last seen its volume. If that has changed behind it, the export is *broken* and all requests fail.
+//! [`Exports::begin_iteration`], [`Exports::resume`] and [`Exports::flush`] in every iteration. A client's *record*
+//! holds the state in which it has last seen its volume. If that has changed behind it, the export is *broken* and all
+//! requests fail.
 //!
 //! Three front ends speak the protocols: [`nbd`], [`vhost_user`] for virtual machines, and [`mapping`] for kernel block
 //! devices. They make no decisions about volumes. Each opens volumes and submits requests through the [`Hub`], and

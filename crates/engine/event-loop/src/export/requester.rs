@@ -1,7 +1,7 @@
 //! Identifies the client that owns an export or has sent a request.
 //!
-//! An *export* is one client's use of a volume or snapshot. The hub stores these values when a front end (NBD, vhost-user-blk
-//! or kernel devices) opens an export or submits a request, and uses them to route the result back.
+//! An *export* is one client's use of a volume or snapshot. The hub stores these values when a front end (NBD,
+//! vhost-user-blk or kernel devices) opens an export or submits a request, and uses them to route the result back.
 
 use crate::ring::tag::ConnId;
 use nbd::RequestId;

@@ -1,8 +1,8 @@
 //! Reads a descriptor chain, and treats its buffers as two streams of bytes.
 //!
-//! A virtio request is a chain of *descriptors*, each of which names a buffer in guest memory. The buffers that the device
-//! reads come first, followed by those that it writes. A queue calls [`walk`] for each request, with the index of the first
-//! descriptor, the *head*. The guest is not trusted, so every index, length and address is checked.
+//! A virtio request is a chain of *descriptors*, each of which names a buffer in guest memory. The buffers that the
+//! device reads come first, followed by those that it writes. A queue calls [`walk`] for each request, with the index
+//! of the first descriptor, the *head*. The guest is not trusted, so every index, length and address is checked.
 //!
 //! A driver may split a request over descriptors in any way, so descriptor boundaries have no meaning. The chain is
 //! walked here because `virtio-queue` ends a malformed chain silently, and cannot start at a given head, which the

@@ -1,7 +1,7 @@
 //! The properties of a device that its driver sees: the feature bits and the configuration space.
 //!
-//! A vhost-user-blk device reports them to the hypervisor, which passes them to the guest's virtio-blk driver. The size, the
-//! read-only flag and the accepted features also decide how requests are decoded (virtio 1.2, section 5.2).
+//! A vhost-user-blk device reports them to the hypervisor, which passes them to the guest's virtio-blk driver. The
+//! size, the read-only flag and the accepted features also decide how requests are decoded (virtio 1.2, section 5.2).
 
 use proto::limits::{BLOCK, REQUEST_ADVERTISED, SECTOR};
 use virtio_bindings::virtio_blk::{

@@ -1,7 +1,7 @@
 //! The ways in which a guest can violate the virtio specification.
 //!
-//! A queue returns a [`Fault`] if it cannot even fail a request with an error status. The vhost-user-blk device then stops
-//! taking requests from that queue, and `blockctl volume attach --list` shows the reason.
+//! A queue returns a [`Fault`] if it cannot even fail a request with an error status. The vhost-user-blk device then
+//! stops taking requests from that queue, and `blockctl volume attach --list` shows the reason.
 
 /// A violation of the virtqueue format. The queue cannot continue until the guest resets the device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]

@@ -1,7 +1,8 @@
 //! Records the requests in flight in memory that the hypervisor keeps, so that they survive a crash of the device.
 //!
-//! A queue identifies a request by its *head*, the index of its first descriptor. It calls [`Tracker::begin`] when it takes a
-//! request, and *publishes* a finished one in the guest's used ring. After a restart, [`Tracker::recover`] returns the rest.
+//! A queue identifies a request by its *head*, the index of its first descriptor. It calls [`Tracker::begin`] when it
+//! takes a request, and *publishes* a finished one in the guest's used ring. After a restart, [`Tracker::recover`]
+//! returns the rest.
 //!
 //! Requests complete out of order, so the used ring alone does not show which of them are unfinished. The layout is that
 //! of "Inflight I/O tracking" in QEMU's vhost-user specification, with batches of one request. A later version of
@@ -55,14 +56,11 @@ impl Inflight {
 
     /// Returns the part for the queue `index`, unless that queue or its `size` is beyond the region.
     pub(crate) fn tracker(&self, guard: &Guard, index: u16, size: u16) -> Option<Tracker> {
+        if index >= self.queues || size > self.queue_size {
+            return None;
+        }
         let start = usize::from(index) * queue_bytes(self.queue_size);
-        (index < self.queues && size <= self.queue_size).then(|| Tracker {
-            mapping: self.mapping.clone(),
-            guard: guard.clone(),
-            start,
-            size,
-            sequence: 0,
-        })
+        Some(Tracker { mapping: self.mapping.clone(), guard: guard.clone(), start, size, sequence: 0 })
     }
 }
 

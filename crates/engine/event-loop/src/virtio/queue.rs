@@ -1,11 +1,11 @@
 //! One running virtqueue, from which a vhost-user-blk device takes a guest's requests.
 //!
-//! The guest's *driver* puts the *head* of each request, the index of its first descriptor, into the *available ring*. The
-//! device *publishes* a finished request by putting its head into the *used ring*.
+//! The guest's *driver* puts the *head* of each request, the index of its first descriptor, into the *available ring*.
+//! The device *publishes* a finished request by putting its head into the *used ring*.
 //!
-//! Unfinished requests must survive a restart of blockd. With *inflight tracking*, a tracker marks them in memory that the
-//! hypervisor keeps. Without it, the used index is all that survives. Such a queue therefore publishes its requests in their
-//! original order, so that exactly those from that index on are unfinished.
+//! Unfinished requests must survive a restart of blockd. With *inflight tracking*, a tracker marks them in memory that
+//! the hypervisor keeps. Without it, the used index is all that survives. Such a queue therefore publishes its requests
+//! in their original order, so that exactly those from that index on are unfinished.
 
 use crate::virtio::chain::{self, Buffers, QUEUE_SIZE_MAX, Table};
 use crate::virtio::fault::Fault;

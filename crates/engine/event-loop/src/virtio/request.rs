@@ -1,8 +1,8 @@
 //! Decodes a virtio-blk request into an operation on the volume, and copies the result of a read to the guest.
 //!
-//! A queue calls [`Request::decode`] for each request that it takes from the guest. A request consists of a header, its data
-//! and a status byte (virtio 1.2, section 5.2.6). All of it is untrusted, so an invalid request gets an error status. The
-//! ublk front end also uses [`write_data`] and [`read_slices`].
+//! A queue calls [`Request::decode`] for each request that it takes from the guest. A request consists of a header, its
+//! data and a status byte (virtio 1.2, section 5.2.6). All of it is untrusted, so an invalid request gets an error
+//! status. The ublk front end also uses [`write_data`] and [`read_slices`].
 
 use crate::virtio::chain::Buffers;
 use crate::virtio::disk::ZERO_SECTORS_MAX;
@@ -30,7 +30,7 @@ impl From<Fault> for Status {
     }
 }
 
-/// What a valid request needs.
+/// The result of decoding a valid request.
 pub(crate) enum Decoded {
     /// The volume must execute this operation.
     Submit(GuestOp),

@@ -1,7 +1,8 @@
 //! The front end for kernel block devices.
 //!
-//! blockd's control thread opens and closes mappings for `blockd-map`, on the *shard* (event loop thread) that serves the
-//! volume. A device is *fenced* if the volume has changed behind it. Its page cache is then outdated, and all requests fail.
+//! blockd's control thread opens and closes mappings for `blockd-map`, on the *shard* (event loop thread) that serves
+//! the volume. A device is *fenced* if the volume has changed behind it. Its page cache is then outdated, and all
+//! requests fail.
 //!
 //! A *mapping* keeps a volume open for one kernel device, and reports its size and whether it is fenced. The privileged
 //! `blockd-map` process creates the device. With ublk, the requests arrive here. With kernel NBD and FUSE, they arrive

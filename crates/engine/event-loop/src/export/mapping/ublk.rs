@@ -1,7 +1,8 @@
 //! Serves the requests of one ublk device. The constants are from `linux/ublk_cmd.h`.
 //!
-//! ublk is the kernel's interface for block devices that a process implements. The device's *mapping* keeps the volume open
-//! as an *export*. The event loop calls `start_request` when a command completes, and `complete` with the volume's result.
+//! ublk is the kernel's interface for block devices that a process implements. The device's *mapping* keeps the volume
+//! open as an *export*. The event loop calls `start_request` when a command completes, and `complete` with the volume's
+//! result.
 //!
 //! The device has one queue with a fixed number of *tags*. For each tag, a command waits in the ring until the kernel
 //! has a request. The next command commits the result and waits again. Data is copied by reading and writing the

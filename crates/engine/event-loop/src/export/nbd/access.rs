@@ -1,7 +1,7 @@
 //! Restricts remote clients to the volumes that are granted to their users. Local clients may use every volume.
 //!
-//! A remote client connects over TCP with a user's certificate. A *grant* lets that user read, or also write, one volume. The
-//! NBD front end calls these checks during the handshake, and whenever the grants change.
+//! A remote client connects over TCP with a user's certificate. A *grant* lets that user read, or also write, one
+//! volume. The NBD front end calls these checks during the handshake, and whenever the grants change.
 //!
 //! metad pushes all grants to the node. A name is checked before anything is looked up, so a refusal does not reveal
 //! whether a volume exists. The volume's id is checked afterwards, because the grants may be slightly out of date.

@@ -1,7 +1,7 @@
 //! Limits that keep one NBD client from monopolizing the event loop or the node's memory.
 //!
-//! The NBD front end asks here before it starts a request, and after each receive. A [`LookupKey`] stands for one volume, or
-//! for all its snapshots.
+//! The NBD front end asks here before it starts a request, and after each receive. A [`LookupKey`] stands for one
+//! volume, or for all its snapshots.
 //!
 //! **Extent lookups.** A block status request is a lookup in the in-memory tables of a replica, on this node
 //! or another. It reads no drive but costs CPU time, and one packet can contain thousands of them. Lookups

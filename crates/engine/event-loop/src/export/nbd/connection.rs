@@ -1,8 +1,9 @@
 //! One NBD client connection: the protocol state machine, the socket, and the buffering between them.
 //!
-//! The *protocol machine*, `nbd::Server`, parses requests and encodes replies without any I/O. The NBD front end owns the
-//! connections and decides when they receive, flush and close. A connection's *credit* is the number of requests and bytes
-//! that it may have in flight. During its handshake, it can move to the shard (event loop thread) that serves its volume.
+//! The *protocol machine*, `nbd::Server`, parses requests and encodes replies without any I/O. The NBD front end owns
+//! the connections and decides when they receive, flush and close. A connection's *credit* is the number of requests
+//! and bytes that it may have in flight. During its handshake, it can move to the shard (event loop thread) that serves
+//! its volume.
 //!
 //! The connection receives only while the protocol machine accepts input, which gives the client backpressure
 //! through the socket.

@@ -1,15 +1,16 @@
 //! The NBD front end: the glue between one `nbd::Server` per connection and the [`Hub`](super::Hub).
 //!
-//! `nbd::Server`, the *protocol machine*, parses a client's bytes into queries and encodes the replies, without any I/O.
-//! [`Nbd`] owns the connections of one shard (event loop thread). The event loop passes it each completed receive and send.
-//! `pump` then feeds the protocol machine, and `dispatch` handles its queries. Opens and I/O requests go to the hub, which
-//! passes them to the node's state machine. Listing and inspecting volumes goes to metad, through the control thread.
-//! `flush` sends the replies at the end of the iteration.
+//! `nbd::Server`, the *protocol machine*, parses a client's bytes into queries and encodes the replies, without any
+//! I/O. [`Nbd`] owns the connections of one shard (event loop thread). The event loop passes it each completed receive
+//! and send. `pump` then feeds the protocol machine, and `dispatch` handles its queries. Opens and I/O requests go to
+//! the hub, which passes them to the node's state machine. Listing and inspecting volumes goes to metad, through the
+//! control thread. `flush` sends the replies at the end of the iteration.
 //!
-//! A *local* client uses the Unix socket. A *remote* one uses TCP with a user's certificate, and needs a *grant* for its
-//! volume. An *export* is one client's use of a volume or snapshot. A connection's *credit* is the number of requests and
-//! bytes that it may have in flight. A *changed-block context* lets a client ask which blocks differ from an older snapshot.
-//! metad identifies that snapshot by its *generation*, an interval in the *branch*, which is the volume's line of history.
+//! A *local* client uses the Unix socket. A *remote* one uses TCP with a user's certificate, and needs a *grant* for
+//! its volume. An *export* is one client's use of a volume or snapshot. A connection's *credit* is the number of
+//! requests and bytes that it may have in flight. A *changed-block context* lets a client ask which blocks differ from
+//! an older snapshot. metad identifies that snapshot by its *generation*, an interval in the *branch*, which is the
+//! volume's line of history.
 //!
 //! # Invariants
 //!

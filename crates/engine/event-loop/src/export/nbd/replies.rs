@@ -1,6 +1,7 @@
 //! Bounds the memory that clients hold by not reading their replies.
 //!
-//! The NBD front end calls `admit_read` for each request, and `start_deferred_reads` at the end of each event loop iteration.
+//! The NBD front end calls `admit_read` for each request, and `start_deferred_reads` at the end of each event loop
+//! iteration.
 //!
 //! A read holds memory from its start until its reply is sent. When the total reaches
 //! [`Limits::reply_bytes`](super::Limits::reply_bytes), further reads wait, and the clients that have stopped reading

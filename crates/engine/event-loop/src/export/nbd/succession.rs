@@ -9,9 +9,9 @@
 //!
 //! A superseded connection is still read to its end, because it may hold an `NBD_CMD_DISC`.
 //!
-//! Over TCP, a dead client looks alive while the network stalls. Its connection is therefore *overtaken* as soon as another
-//! one begins to write. It may still read, but a write closes it without a reply. A client that is alive after all then
-//! reconnects and repeats the write, whereas an error would reach its guest.
+//! Over TCP, a dead client looks alive while the network stalls. Its connection is therefore *overtaken* as soon as
+//! another one begins to write. It may still read, but a write closes it without a reply. A client that is alive after
+//! all then reconnects and repeats the write, whereas an error would reach its guest.
 
 use super::Nbd;
 use crate::clients::{ClientId, Key};

@@ -1,6 +1,7 @@
 //! Moves a connection to the shard that serves the export that its client has named.
 //!
-//! A *shard* is one event loop thread. Every NBD client starts on shard 0, but each volume is served by one particular shard.
+//! A *shard* is one event loop thread. Every NBD client starts on shard 0, but each volume is served by one particular
+//! shard.
 //!
 //! A connection moves only during the handshake, while its client waits for the reply to an option. The whole state
 //! goes along, including the TLS session and any buffered input, and the other shard handles the option again.

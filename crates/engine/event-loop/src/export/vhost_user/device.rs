@@ -1,12 +1,13 @@
 //! One vhost-user-blk device on the shard: its export, its queues and their notifications.
 //!
-//! The *shard* is the event loop thread that serves the volume, and the *export* is the device's use of that volume. The
-//! thread of the hypervisor's connection creates and configures the device through the shard's mailbox. The guest announces
-//! requests on a queue's *kick* eventfd. In each iteration, the event loop calls `take_requests`, which submits them within
-//! the export's *credit* of requests and bytes, and `flush`, which interrupts the guest through the *call* eventfd.
+//! The *shard* is the event loop thread that serves the volume, and the *export* is the device's use of that volume.
+//! The thread of the hypervisor's connection creates and configures the device through the shard's mailbox. The guest
+//! announces requests on a queue's *kick* eventfd. In each iteration, the event loop calls `take_requests`, which
+//! submits them within the export's *credit* of requests and bytes, and `flush`, which interrupts the guest through the
+//! *call* eventfd.
 //!
-//! A guest that blockd has a record of is already running, and resumes. If the volume has changed behind it, the device is
-//! *fenced* and all its requests fail.
+//! A guest that blockd has a record of is already running, and resumes. If the volume has changed behind it, the device
+//! is *fenced* and all its requests fail.
 
 use crate::clients::{Disk, Key};
 use crate::export::front_end::Context;

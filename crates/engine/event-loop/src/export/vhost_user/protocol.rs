@@ -1,8 +1,8 @@
 //! The control protocol of one hypervisor connection, as QEMU's `docs/interop/vhost-user.rst` specifies it.
 //!
-//! blockd calls [`serve`] on a thread of its own for each connection, because the messages block and map memory. The `vhost`
-//! crate parses them and calls `Connection`, which collects the settings. It passes them to the device on the *shard*, the
-//! event loop thread that serves the volume's requests, and replies only when the shard has applied them.
+//! blockd calls [`serve`] on a thread of its own for each connection, because the messages block and map memory. The
+//! `vhost` crate parses them and calls `Connection`, which collects the settings. It passes them to the device on the
+//! *shard*, the event loop thread that serves the volume's requests, and replies only when the shard has applied them.
 
 use super::Options;
 use super::device::Device;
