@@ -1,4 +1,7 @@
 //! Counts the work of the store's operations at several sizes and ages. `--nocapture` shows the counts.
+//!
+//! The tests run a store on a simulated drive ([`Bench`]), and compare the counters of [`proto::work`]
+//! instead of times.
 
 use crate::views::bench::{BRANCH, Bench, extents, g, list, read, scope, scope_of};
 use proto::message::{Reply, Request, View};

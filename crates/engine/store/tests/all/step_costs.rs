@@ -1,4 +1,7 @@
 //! Bounds the largest step of the operations that visit all replicas, and interrupts them between two steps.
+//!
+//! The tests run a store on a simulated drive ([`Bench`]), and compare the counters of [`proto::work`]
+//! instead of times.
 
 use crate::views::bench::{Bench, g, list, scope_of};
 use proto::message::{FenceReport, Reply, Request, Scope};

@@ -1,4 +1,6 @@
 //! Tests of loose blocks: when the cleaner copies them, how it treats bad ones, and how reads pin their pages.
+//!
+//! The tests use [`Bench`](super::bench::Bench), a store on a simulated drive.
 
 use super::bench::{BRANCH, Bench, scope, write_record};
 use super::tools::{Damage, block_of, is_read, remount};

@@ -1,4 +1,6 @@
 //! Tests of the ways in which a session's write becomes durable: a flush, FUA, or a drive without a volatile cache.
+//!
+//! The tests use [`Bench`](super::bench::Bench), a store on a simulated drive.
 
 use super::bench::{BRANCH, Bench, SIZE, params, scope, write_record};
 use crate::common::formatted;

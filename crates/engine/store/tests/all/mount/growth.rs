@@ -1,4 +1,6 @@
 //! Tests of adding space to a mounted drive.
+//!
+//! The tests use [`Bench`](super::bench::Bench), a store on a simulated drive.
 
 use super::bench::{Bench, refusal};
 use super::tools::{block_of, remount};

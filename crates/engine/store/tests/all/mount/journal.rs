@@ -1,4 +1,6 @@
 //! Tests of the journal: how much a mount reads, and how it treats damaged headers and data.
+//!
+//! The tests use [`Bench`](super::bench::Bench), a store on a simulated drive.
 
 use super::bench::{Bench, SIZE, params, refusal, scope, write_record};
 use super::tools::{Damage, block_of, remount, superblock};

@@ -1,4 +1,6 @@
 //! Tests of the batches of large writes, and of the loss of their data in a crash.
+//!
+//! The tests use [`Bench`](super::bench::Bench), a store on a simulated drive.
 
 use super::bench::{BRANCH, Bench, params, scope, write_record};
 use super::tools::Damage;

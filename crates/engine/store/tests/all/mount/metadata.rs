@@ -1,4 +1,6 @@
 //! Tests of damage to the metadata that is stored twice: the superblock, the table log and the checksum pages.
+//!
+//! The tests use [`Bench`](super::bench::Bench), a store on a simulated drive.
 
 use super::bench::{Bench, scope};
 use super::tools::{Damage, remount, superblock};

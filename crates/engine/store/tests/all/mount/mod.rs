@@ -1,4 +1,6 @@
 //! Tests of mounting, shutdown, drive failures, credits and fencing. Each test checks one rule.
+//!
+//! The tests use [`Bench`](bench::Bench), a store on a simulated drive.
 
 mod bench;
 mod cleaning;

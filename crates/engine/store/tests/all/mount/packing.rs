@@ -1,4 +1,6 @@
 //! Tests of compression, of the thinning of discarded homes, and of the settling of scanned data.
+//!
+//! The tests use [`Bench`](super::bench::Bench), a store on a simulated drive.
 
 use super::bench::{BRANCH, Bench, refusal, scope, write_record};
 use super::tools::{Damage, is_read, remount};

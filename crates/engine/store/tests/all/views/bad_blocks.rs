@@ -1,4 +1,7 @@
 //! Tests of the detection, reporting and repair of corrupt blocks.
+//!
+//! The tests use [`Bench`](super::bench::Bench), a store with one replica on a simulated drive whose I/O
+//! completes immediately.
 
 use super::bench::{BRANCH, Bench, CHUNK, INCARNATION, g, list, page, read, record, refused, set};
 use proto::control::damage::{BadRun, DamageQuery};

@@ -1,4 +1,7 @@
 //! Tests of bulk work that a crash, a shutdown or another request interrupts.
+//!
+//! The tests use [`Bench`](super::bench::Bench), a store with one replica on a simulated drive whose I/O
+//! completes immediately.
 
 use super::bench::{BRANCH, Bench, CHUNK, g, list, record, scope, scope_of};
 use proto::message::{Reply, Request, Scope};

@@ -1,4 +1,7 @@
 //! Tests of reads, manifests and fetches whose checksums are not in memory.
+//!
+//! The tests use [`Bench`](super::bench::Bench), a store with one replica on a simulated drive whose I/O
+//! completes immediately.
 
 use super::bench::{Bench, checksum, g, list, read, refused, set};
 use crate::common::{manifest, pages};

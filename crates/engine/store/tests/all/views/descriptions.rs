@@ -1,4 +1,7 @@
 //! Descriptions that take many steps, and their costs.
+//!
+//! The tests use [`Bench`](super::bench::Bench), a store with one replica on a simulated drive whose I/O
+//! completes immediately.
 
 use super::bench::{BRANCH, Bench, CHUNK, INCARNATION, SESSION, g, list, refused, scope};
 use crate::common::manifest;

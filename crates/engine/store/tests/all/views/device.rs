@@ -1,4 +1,7 @@
 //! Discards of freed extents, and the I/O timeout.
+//!
+//! The tests use [`Bench`](super::bench::Bench), a store with one replica on a simulated drive whose I/O
+//! completes immediately.
 
 use super::bench::*;
 use proto::{Span, Time};

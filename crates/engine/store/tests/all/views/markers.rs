@@ -1,4 +1,7 @@
 //! Tests of zero markers, and of discards and overwrites on a full drive.
+//!
+//! The tests use [`Bench`](super::bench::Bench), a store with one replica on a simulated drive whose I/O
+//! completes immediately.
 
 use super::bench::{BRANCH, Bench, CHUNK, EXTENTS, checksum, extents, g, list, scope, set};
 use proto::message::*;

@@ -1,4 +1,7 @@
 //! Tests of extent merging: snapshots deleted in any order must release every extent that they alone needed.
+//!
+//! The tests use [`Bench`](super::bench::Bench), a store with one replica on a simulated drive whose I/O
+//! completes immediately.
 
 use super::bench::{BLOCKS, BRANCH, Bench, CHUNK, EXTENTS, SESSION, extents, g, list, page, record, scope};
 use proto::message::{Request, RequestFrame, View};

@@ -1,6 +1,9 @@
 //! Tests of generations and views: resync, retention lists, garbage collection, zero markers and repair.
 //!
 //! This file has the property test for resync, and the random histories that other modules share.
+//!
+//! The tests use [`Bench`](bench::Bench), a store with one replica on a simulated drive whose I/O completes
+//! immediately.
 
 mod bad_blocks;
 pub mod bench;

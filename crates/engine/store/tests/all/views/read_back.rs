@@ -1,4 +1,7 @@
 //! A read-back finds every bad block that a view contains, although blocks move while it runs.
+//!
+//! The tests use [`Bench`](super::bench::Bench), a store with one replica on a simulated drive whose I/O
+//! completes immediately.
 
 use super::bench::*;
 use proto::control::StoredReplica;

@@ -1,5 +1,8 @@
 //! Tests of retention lists that arrive late, twice, out of order or never. The store is compared with
 //! metad's true state, and with a model of the views that it should serve.
+//!
+//! The tests use [`Bench`](super::bench::Bench), a store with one replica on a simulated drive whose I/O
+//! completes immediately.
 
 use super::bench::{BRANCH, Bench, CHUNK, INCARNATION, g};
 use super::{History, Op, op, resync};

@@ -1,4 +1,7 @@
 //! Tests of individual rules for resync and for access to views.
+//!
+//! The tests use [`Bench`](super::bench::Bench), a store with one replica on a simulated drive whose I/O
+//! completes immediately.
 
 use super::bench::{BLOCKS, BRANCH, Bench, CHUNK, checksum, g, list, refused, set};
 use crate::common::manifest;
