@@ -53,6 +53,13 @@ pub(crate) enum Job {
     ScrubLog(LogPoint),
 }
 
+/// Whether a write has *force unit access*, and so is durable as soon as it completes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Fua {
+    Yes,
+    No,
+}
+
 /// The lifecycle of a store.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Phase {
@@ -151,6 +158,7 @@ impl Context {
         self.stamp
     }
 
+    /// Emits an I/O, whose completion will go to the part that `job` names.
     pub fn submit(&mut self, job: Job, op: IoOp) {
         if matches!(op, IoOp::Write { .. }) {
             self.flusher.on_write_submitted(self.now);
@@ -172,7 +180,7 @@ impl Context {
         &mut self,
         blocks: impl IntoIterator<Item = (Page, Payload)>,
         job: impl Fn() -> Job,
-        fua: bool,
+        fua: Fua,
     ) -> usize {
         let mut blocks = blocks.into_iter().peekable();
         let mut writes = 0;
@@ -185,7 +193,7 @@ impl Context {
                 end += next.len() as u64;
                 pieces.push(next);
             }
-            self.submit(job(), IoOp::Write { offset, pieces, fua });
+            self.submit(job(), IoOp::Write { offset, pieces, fua: fua == Fua::Yes });
             writes += 1;
         }
         writes
@@ -359,10 +367,12 @@ impl Context {
 
     /// Stops the store: it refuses the waiting writes, and neither serves nor writes anything afterwards.
     pub fn fail(&mut self, failure: Failure) {
-        let previous = std::mem::replace(&mut self.phase, Phase::Failed);
+        let previous = self.phase;
         if previous == Phase::Failed {
             return;
         }
+
+        self.phase = Phase::Failed;
         if previous.is_mounted() {
             for (to, version) in self.intake.abandon() {
                 self.refuse(to, Refusal::DriveFailed, version);

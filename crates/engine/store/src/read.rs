@@ -133,11 +133,13 @@ impl Disk {
             if position == range.first || block == 0 {
                 providers = self.table.providers(index, extent, view, mask_of(extent, range));
             }
+
             let layer = providers[block as usize];
             if layer.is_none() {
                 return ResolvedBlock::ABSENT;
             }
             let mut found = self.lookup_in(layer, block).expect("the provider has the block");
+
             // A marker shares its stored version with its whole window. Prefer the version of the layer
             // above it, which is newer than the marker's real one.
             if layer.is_marker()
@@ -372,6 +374,7 @@ impl Reader {
         let job = &mut self.jobs[key];
         let range = job.segments[segment].clone();
         job.in_flight -= 1;
+
         match result {
             IoResult::Read(bytes) if bytes.blocks() == range.len() => {
                 for (index, block) in job.blocks[range].iter_mut().enumerate() {
@@ -384,6 +387,8 @@ impl Reader {
                 cx.fail(Failure::from_io(offset, errno));
                 return None;
             }
+
+            // The sector is unreadable, or the read was short.
             _ if range.len() == 1 => {
                 job.blocks[range.start].state = BlockState::Bad;
                 job.unreadable.push(range.start);
@@ -645,8 +650,9 @@ impl ReadJob {
         }
     }
 
-    /// Builds the response to a `Read`. Only runs of absent blocks may cross an extent boundary.
-    pub fn read_reply(&self, resync: bool) -> Reply {
+    /// Builds the response to a `Read` or a `Salvage`. Only runs of absent blocks may cross an extent
+    /// boundary.
+    pub fn read_reply(&self) -> Reply {
         let mut runs: Vec<Run> = Vec::new();
         for (index, &ResolvedBlock { state, version, generation, .. }) in (self.first..).zip(&self.blocks) {
             let may_extend = !index.is_multiple_of(BLOCKS_PER_EXTENT) || state == BlockState::Absent;
@@ -666,7 +672,9 @@ impl ReadJob {
         };
         let mut checksums: Vec<Checksum> = checksums_of(BlockState::Data).collect();
         let payload = self.payload(checksums.len());
-        if resync {
+
+        // Another replica needs to know which data a bad block should have.
+        if matches!(self.purpose, Purpose::Read { resync: true, .. } | Purpose::Salvage(_)) {
             checksums.extend(checksums_of(BlockState::Bad));
         }
         Reply::ReadDone { runs, checksums, payload }

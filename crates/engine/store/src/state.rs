@@ -9,6 +9,7 @@
 //!   stands for an entirely discarded extent.
 //! - A layer's data is in its *home*, which is *plain* (16 pages) or *packed* (compressed). The home's *row*
 //!   has the checksums. *Loose* blocks lie in other pages and take precedence. A *sparse* layer has no home.
+//! - To *thin* a plain layer is to make it sparse, and to *settle* a loose block is to copy it into its home.
 //! - A layer is *reserved* until its first write is applied, and then *owned*.
 //!
 //! A *round* is the changes between two checkpoints. It is *cut* when its checkpoint begins, and *committed*
@@ -40,6 +41,13 @@ use std::collections::BTreeMap;
 /// The freed entries that are released per event.
 const RELEASES_PER_STEP: usize = 1024;
 
+/// The pages saved in the open round, and in the one that is being committed.
+#[derive(Default)]
+struct Savings {
+    open: u64,
+    committing: u64,
+}
+
 /// The in-memory counterpart of everything that is stored on the drive.
 pub(crate) struct Disk {
     pub layout: Layout,
@@ -60,9 +68,9 @@ pub(crate) struct Disk {
     /// The pages that admitted operations will add to sparse and packed layers.
     pub promised_pages: u64,
     pub limits: Limits,
-    /// The pages that packing and thinning have saved in the open round, and in the one that is being committed. They
-    /// still count as used, because a crash would undo the saving.
-    uncommitted_savings: [u64; 2],
+    /// The pages that packing and thinning have saved. They still count as used, because a crash would undo
+    /// the saving.
+    uncommitted_savings: Savings,
     /// The sparse layers that still have a home in the last checkpoint, each with the round in which it was thinned.
     thinned: Map<LayerId, Round>,
     /// True while changed layers are packed without waiting for them to age.
@@ -93,7 +101,7 @@ impl Disk {
             committing: None,
             promised_pages: 0,
             limits: Limits::default(),
-            uncommitted_savings: [0; 2],
+            uncommitted_savings: Savings::default(),
             thinned: Map::default(),
             is_short_of_space: false,
             wants_packing_lap: false,
@@ -110,12 +118,12 @@ impl Disk {
 
     /// Returns the pages that packing and thinning have saved, and that become free with the next checkpoints.
     pub fn uncommitted_savings(&self) -> u64 {
-        let pages = self.uncommitted_savings.iter().sum();
+        let pages = self.uncommitted_savings.open + self.uncommitted_savings.committing;
         if Bug::SpendUncommittedSavings.fires_if(|| pages > 0) { 0 } else { pages }
     }
 
     pub fn has_savings_in_open_round(&self) -> bool {
-        self.uncommitted_savings[0] > 0
+        self.uncommitted_savings.open > 0
     }
 
     /// Returns true if the branch of a live replica asks for compression.
@@ -422,8 +430,8 @@ impl Disk {
         let entry @ TableEntry { replica, extent, generation, states, .. } = self.table.get(home);
         let in_home = states.data_mask() & !self.table.loose_mask(&entry);
 
-        // At least one page must be freed with the home, because the release of its number waits for that
-        // page.
+        // A plain home has the number of its extent. At least one page must therefore stay unavailable until
+        // that number is released.
         assert_ne!(
             in_home,
             u16::MAX,
@@ -446,7 +454,7 @@ impl Disk {
     /// Records that `layer` has replaced one that took `before` pages.
     fn note_saving(&mut self, before: u8, layer: LayerId) {
         let saved = before.saturating_sub(self.table.pages(layer, &self.table.get(layer)));
-        self.uncommitted_savings[0] += u64::from(saved);
+        self.uncommitted_savings.open += u64::from(saved);
     }
 
     /// Moves the blocks of `mask` from a sparse layer into another layer without copying them, and frees the sparse one.
@@ -519,7 +527,7 @@ impl Disk {
         self.committing = Some(self.round);
         self.round = Round(self.round.0.wrapping_add(1));
         self.space.on_cut();
-        self.uncommitted_savings.swap(0, 1);
+        self.uncommitted_savings = Savings { open: 0, committing: self.uncommitted_savings.open };
     }
 
     /// Installs the superblock of that round, whose copies are both flushed.
@@ -529,7 +537,7 @@ impl Disk {
         // No mount can return to the previous checkpoint now, so the space that only it needed can be reused.
         self.committing = None;
         self.space.on_committed();
-        self.uncommitted_savings[1] = 0;
+        self.uncommitted_savings.committing = 0;
         self.thinned.retain(|_, round| *round == self.round);
         self.journal.advance_tail(superblock.tail);
         self.log.advance_tail(superblock.log_tail);

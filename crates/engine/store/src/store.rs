@@ -505,6 +505,13 @@ impl Store {
         }
     }
 
+    /// Starts a read, and finishes it at once if it needs no I/O.
+    pub(crate) fn start_read(&mut self, job: ReadJob) {
+        if let Some(finished) = self.reader.start(&mut self.cx, &mut self.reporter, job) {
+            self.finish_read(&finished);
+        }
+    }
+
     /// Passes the result of a finished read to the session or part that started it.
     pub(crate) fn finish_read(&mut self, job: &ReadJob) {
         match job.purpose() {
@@ -512,14 +519,14 @@ impl Store {
                 if *resync {
                     self.service_times.on_bulk_work(self.cx.now);
                 }
-                self.cx.reply(*to, job.read_reply(*resync));
+                self.cx.reply(*to, job.read_reply());
             }
             Purpose::Verify { to, first_extent, next_stored } => {
                 let branch = self.cx.disk().records.branch(to.branch);
                 let has_parent = branch.is_some_and(|branch| branch.record.parent.is_some());
                 self.cx.reply(*to, job.verify_reply(*first_extent, *next_stored, has_parent));
             }
-            Purpose::Salvage(to) => self.cx.reply(*to, job.read_reply(true)),
+            Purpose::Salvage(to) => self.cx.reply(*to, job.read_reply()),
             Purpose::ReadBack(step) => self.finish_read_back(step, job),
             Purpose::Merge(_) => self.collector.on_merge_read(&mut self.cx, job),
             Purpose::Clean(key) => self.cleaner.on_read(&mut self.cx, *key, job),

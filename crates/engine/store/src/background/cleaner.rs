@@ -29,7 +29,7 @@
 use crate::background::gc::Deps;
 use crate::background::rewrite::{Form, Requester, Rewriter, may_rewrite};
 use crate::background::wear::WearBudget;
-use crate::context::{Context, Job, Phase};
+use crate::context::{Context, Fua, Job, Phase};
 use crate::event::Failure;
 use crate::format::PLACEHOLDER_PAGE;
 use crate::format::checksums::Row;
@@ -213,9 +213,12 @@ fn assess(cx: &Context, allocator: &Allocator) -> (Needs, u64) {
     // Cleaning starts late, because a block that is overwritten first never needs a copy. The number of jobs
     // then grows with the shortage, so that guests slow down gradually.
     let for_map = jobs_between(table.map_bytes(), limits.map / 8 * 7, limits.map);
+
+    // The memory of the sparse layers is called the history, because snapshots create most of them.
     let history = table.sparse_bytes();
     let history_limit = cx.disk().history_limit();
     let for_history = jobs_between(history, cx.disk().padding_threshold(), limits.history);
+
     let for_space = if cx.intake.lacks_pages() {
         JOBS_MAX
     } else {
@@ -253,13 +256,20 @@ impl Cleaner {
         self.fruitless_laps >= STUCK_LAPS
     }
 
-    /// Returns true if writes must wait because the map is full. They do not wait for homes that cannot be had. The
-    /// drive is then full, and grants no more credits.
+    /// Returns true if small writes must wait until the cleaner has freed memory.
     pub fn holds_back_writes(&self, cx: &Context, allocator: &Allocator) -> bool {
         let Disk { table, limits, .. } = cx.disk();
+
+        // Shadows can be settled without any free space, so writes wait for many of them even if
+        // the cleaner seems stuck.
         let is_map_full = table.map_bytes() > limits.map;
-        (is_map_full && (table.shadow_bytes() > limits.map / 8 || !self.is_stuck()))
-            || (table.sparse_bytes() > limits.history && may_add_home(cx, allocator) && !self.is_stuck())
+        if is_map_full && (table.shadow_bytes() > limits.map / 8 || !self.is_stuck()) {
+            return true;
+        }
+
+        // Writes do not wait for homes that cannot be had. The drive is then full, and promises no more
+        // space.
+        table.sparse_bytes() > limits.history && may_add_home(cx, allocator) && !self.is_stuck()
     }
 
     /// Marks the layers whose loose blocks make a long read of a guest take more than one I/O per extent.
@@ -302,12 +312,11 @@ impl Cleaner {
 
         // A shutdown cleans only if its last writes cannot be journaled otherwise.
         let is_active = cx.phase == Phase::Running || cx.intake.is_stalled();
-        let (needs, jobs) = if is_active { assess(cx, deps.allocator) } else { Default::default() };
-
+        let (needs, jobs) = if is_active { assess(cx, deps.allocator) } else { (Needs::default(), 0) };
         self.update_backoff(cx, needs);
 
         // Cleaning adds records to the round, so it stops at the same limit as writes do.
-        if needs == Needs::default() || self.next_step.is_some() || cx.disk().round_percent() >= 200 {
+        if needs == Needs::default() || self.next_step.is_some() || cx.disk().is_round_full() {
             return Awaits::Nothing;
         }
         self.continue_lap(cx, deps, rewriter, jobs)
@@ -382,17 +391,22 @@ impl Cleaner {
         None
     }
 
+    /// Sets the pause before the next lap, which is longer the less the cleaner has achieved.
     fn end_lap(&mut self, cx: &mut Context) -> Awaits {
         assert!(self.jobs.is_empty(), "a running job's progress would count for the wrong lap");
 
         // A stuck cleaner lets writes exceed the map's limit, so waiting for a checkpoint must not count as
         // stuck.
-        let awaits_checkpoint = std::mem::take(&mut self.met_uncommitted) && !self.progressed;
-        self.fruitless_laps = match std::mem::take(&mut self.progressed) {
-            true => 0,
-            false if awaits_checkpoint => 1,
-            false => (self.fruitless_laps + 1).min(DOUBLINGS_MAX),
+        let awaits_checkpoint = self.met_uncommitted && !self.progressed;
+        self.fruitless_laps = if self.progressed {
+            0
+        } else if awaits_checkpoint {
+            1
+        } else {
+            (self.fruitless_laps + 1).min(DOUBLINGS_MAX)
         };
+        self.progressed = false;
+        self.met_uncommitted = false;
 
         // Only a cursor that has reached its end starts over.
         self.cursors = self.cursors.map(|cursor| cursor.filter(|cursor| cursor.is_some()));
@@ -669,7 +683,7 @@ impl Cleaner {
         cx.flusher.add_dirty_bytes((copies.len() * BLOCK) as u64);
 
         // The extra count, which is taken back at once, also finishes a job that has nothing to write.
-        job.writes_in_flight = 1 + cx.write_pages(copies, || Job::Clean(key), false);
+        job.writes_in_flight = 1 + cx.write_pages(copies, || Job::Clean(key), Fua::No);
         self.on_written(cx, key);
     }
 

@@ -23,7 +23,7 @@
 
 use crate::background::cleaner::is_replaceable;
 use crate::background::gc::Deps;
-use crate::context::{Context, Job, Phase};
+use crate::context::{Context, Fua, Job, Phase};
 use crate::format::checksums::Row;
 use crate::format::layout::Page;
 use crate::format::packing::{Codec, Lengths, Packing};
@@ -102,7 +102,7 @@ pub(crate) fn may_rewrite(cx: &Context, allocator: &Allocator, layer: LayerId) -
         return false;
     }
 
-    // A session was told that its write to this extent needs no credit. If the write needed space after all,
+    // The store has promised a session that its write to this extent needs no credit. If the write needed space after all,
     // a full drive would refuse it, and the replica would become stale.
     !allocator.has_cleared(cx.now, entry.replica, entry.extent.into()) || Bug::PackProbed.fires()
 }
@@ -244,7 +244,7 @@ impl Rewriter {
 
         self.written_bytes += (copies.len() * BLOCK) as u64;
         cx.flusher.add_dirty_bytes((copies.len() * BLOCK) as u64);
-        job.writes_in_flight = cx.write_pages(copies, || Job::Rewrite(key), false);
+        job.writes_in_flight = cx.write_pages(copies, || Job::Rewrite(key), Fua::No);
     }
 
     /// Finishes a job after its last write.

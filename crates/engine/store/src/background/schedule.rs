@@ -39,8 +39,8 @@ impl GcSchedule {
         let (generation, extent) = self.cursor.unwrap_or((Generation(u32::MAX), u32::MAX));
         self.cursor = self.levels.before(generation, extent);
 
-        // A whole generation that lies before the next single level is listed now, and may supply an earlier
-        // turn.
+        // A scheduled generation that is not older than the next single level has its turn first, so its
+        // levels are listed now.
         while let Some(whole) = self.generations.before(generation)
             && self.cursor.is_none_or(|(next, _)| next <= whole)
         {

@@ -191,7 +191,7 @@ impl Disk {
         self.table.dirty_count() + self.records.dirty_count()
     }
 
-    /// Returns the size of the open round as a percentage of its limit. It is 0 only if the round is empty.
+    /// Returns the size of the open round as a percentage of its intended size. It is 0 only if the round is empty.
     pub(crate) fn round_percent(&self) -> usize {
         let log = &self.log;
         let bytes = log.unwritten.len() * BLOCK
@@ -201,14 +201,20 @@ impl Disk {
         (bytes * 100).div_ceil(log.round_limit())
     }
 
-    /// Returns true if the ring or the round is halfway to the point at which changes must wait.
+    /// Returns true if the journal or the round is halfway to the point at which changes must wait.
     pub(crate) fn is_checkpoint_overdue(&self) -> bool {
         self.journal.used() * 2 > self.journal.capacity() || self.round_percent() >= 100
     }
 
-    /// Returns true if changes must wait for a checkpoint, so that the ring and the log do not overflow.
+    /// Returns true if changes must wait for a checkpoint, so that the journal and the log do not overflow.
     pub(crate) fn awaits_checkpoint(&self) -> bool {
-        !self.journal.has_room() || self.round_percent() >= 200
+        !self.journal.has_room() || self.is_round_full()
+    }
+
+    /// Returns true if the open round has reached twice its intended size, at which no more changes may join
+    /// it.
+    pub(crate) fn is_round_full(&self) -> bool {
+        self.round_percent() >= 200
     }
 
     fn log_slot(&mut self, slot: SlotIndex, if_full: IfFull) -> Option<usize> {

@@ -190,9 +190,14 @@ impl Walk {
     fn judge(&mut self, page: Option<&[u8]>) -> DataVerdict {
         let checks = self.checks.as_mut().expect("all headers are known");
         let check = checks.pop_front().expect("the block was requested");
-        let matches = page.is_some_and(|page| {
-            Checksum::of(self.superblock.cluster, page).0 == check.checksum || Bug::ReplayUnverified.fires()
-        });
+        let matches = match page {
+            Some(page) => {
+                Checksum::of(self.superblock.cluster, page).0 == check.checksum
+                    || Bug::ReplayUnverified.fires()
+            }
+            None => false,
+        };
+
         let verdict = decide(DATA, [page.is_some(), matches, check.is_in_doubt]);
         if verdict != DataVerdict::Take {
             // Later batches go too, even intact ones, because their entries may depend on this batch.

@@ -282,7 +282,8 @@ impl Recovery {
             || decide(DOUBT, [old.clean, self.params.is_same_boot(old.boot_id), !declared])
     }
 
-    /// Starts the checkpoint that records this mount.
+    /// Starts the checkpoint that records this mount, and marks the branches as in doubt or uncompared if
+    /// necessary.
     fn commit(&self, store: &mut Store) -> Stage {
         assert!(!store.cx.is_replayed, "a mount must be recorded only once");
 
@@ -305,6 +306,8 @@ impl Recovery {
         }
 
         next.clean = false;
+
+        // After a reboot, the drive may be an older image of itself, so metad must confirm it again.
         next.trusted &= self.params.is_same_boot(next.boot_id);
         next.boot_id = self.params.boot_id;
         next.write_through = !self.params.volatile_cache;

@@ -42,13 +42,23 @@ const SEARCH_EFFORT: usize = 3;
 /// The position of an entry: its batch, and its index there.
 type EntryId = (u64, usize);
 
+/// The effect of a journal entry on its slot.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SlotChange {
+    /// The slot still holds the same branch or replica.
+    SameOwner,
+    /// Its content was replaced entirely, so no older layer or entry belongs to what it holds now.
+    NewOwner,
+}
+
 /// The state of a replay.
 pub(crate) struct Replay {
     /// `None` once the records are complete.
     restore: Option<Box<Restore>>,
     /// The slots that the journal has changed.
     changed: Vec<SlotIndex>,
-    /// For each slot whose replica the journal has created, the entry that did so. Anything older belongs to another replica.
+    /// For each slot that the journal has given a new owner, the last entry that did so. Anything older
+    /// belongs to another replica.
     created_by: Map<SlotIndex, EntryId>,
     next_layer: LayerId,
     /// The replica, generation and number of each window of zero markers that is not in the table yet.
@@ -64,33 +74,15 @@ impl Replay {
         let mut created_by = Map::default();
         let mut changed = Vec::new();
         for link in &links {
-            for (index, Entry { raw, slot: content }) in
-                link.entries.iter().enumerate().filter(|(_, entry)| is_record(&entry.raw))
-            {
-                let slot = SlotIndex(entry::target_of(raw));
+            for (index, entry) in link.entries.iter().enumerate() {
+                if !is_record(&entry.raw) {
+                    continue;
+                }
+
+                let slot = SlotIndex(entry::target_of(&entry.raw));
                 changed.push(slot);
-                match (content.as_deref(), slots.entry(slot).or_default()) {
-                    // An entry without content has watermarks. They count only while the slot holds their
-                    // branch.
-                    (None, Slot::Branch(record)) if record.branch == entry::key_of(raw).branch => {
-                        record.watermarks.raise(Watermarks {
-                            committed: entry::version_of(raw),
-                            durable: entry::durable_of(raw),
-                        });
-                    }
-                    (None, _) => {}
-                    // A slot's image is taken when it is queued, but watermarks when a batch is sealed. A
-                    // later image may therefore have lower watermarks.
-                    (Some(Slot::Branch(new)), Slot::Branch(old)) if old.branch == new.branch => {
-                        let previous = std::mem::replace(old, new.clone());
-                        old.watermarks.raise(previous.watermarks);
-                    }
-                    // A slot is emptied before it passes to another replica.
-                    (Some(Slot::Replica(new)), Slot::Replica(old)) => old.clone_from(new),
-                    (Some(new), old) => {
-                        created_by.insert(slot, (link.header.seq, index));
-                        old.clone_from(new);
-                    }
+                if apply_to_slot(entry, slots.entry(slot).or_default()) == SlotChange::NewOwner {
+                    created_by.insert(slot, (link.header.seq, index));
                 }
             }
         }
@@ -262,6 +254,33 @@ impl Replay {
         store.apply(&mut op, id.0, &mut pages.iter().copied());
         Ok(())
     }
+}
+
+/// Applies a slot or watermarks entry to the content of its slot.
+fn apply_to_slot(Entry { raw, slot: new }: &Entry, content: &mut Slot) -> SlotChange {
+    match (new.as_deref(), content) {
+        // An entry without content has watermarks. They count only while the slot holds their branch.
+        (None, Slot::Branch(record)) if record.branch == entry::key_of(raw).branch => {
+            record
+                .watermarks
+                .raise(Watermarks { committed: entry::version_of(raw), durable: entry::durable_of(raw) });
+        }
+        (None, _) => {}
+        // A slot's image is taken when it is queued, but watermarks when a batch is sealed. A later image may
+        // therefore have lower watermarks.
+        (Some(Slot::Branch(new)), Slot::Branch(old)) if old.branch == new.branch => {
+            let watermarks = old.watermarks;
+            old.clone_from(new);
+            old.watermarks.raise(watermarks);
+        }
+        // A slot is emptied before it passes to another replica.
+        (Some(Slot::Replica(new)), Slot::Replica(old)) => old.clone_from(new),
+        (Some(new), old) => {
+            old.clone_from(new);
+            return SlotChange::NewOwner;
+        }
+    }
+    SlotChange::SameOwner
 }
 
 /// Removes a layer of the checkpoint that is not linked.

@@ -188,6 +188,9 @@ impl Step<'_> {
                 disk.check_range(replica, range)?;
                 self.map(replica, view, Generation(0), range)
             }
+
+            // A merge may have mixed the layers of a deleted base with newer ones, so it cannot serve for a
+            // comparison.
             Request::Changes { view, after, range } => {
                 let replica = disk.check_reader(scope, view, Access::Ordinary)?;
                 if after >= newest_generation(view) {

@@ -75,10 +75,7 @@ impl Store {
             }
         }
 
-        let job = ReadJob::new(Purpose::ReadBack(Box::new(step)), 0, blocks);
-        if let Some(job) = self.reader.start(&mut self.cx, &mut self.reporter, job) {
-            self.finish_read(&job);
-        }
+        self.start_read(ReadJob::new(Purpose::ReadBack(Box::new(step)), 0, blocks));
     }
 
     /// Reports a step whose blocks have been read.

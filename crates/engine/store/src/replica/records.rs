@@ -512,6 +512,7 @@ impl Records {
             windows: BTreeMap::new(),
             flushed_list,
         };
+
         let index = BranchIndex::new(self.branches.insert(branch));
         self.by_branch.insert(id, index);
         self.owners[slot.index()] = Owner::Branch(index);
@@ -541,26 +542,34 @@ impl Records {
             markers: BTreeMap::new(),
             pending_marker_changes: 0,
         };
+
         let index = ReplicaIndex::new(self.replicas.insert(replica));
         self.replica_index_end = self.replica_index_end.max(index.index() + 1);
         self.by_chunk.insert(key, index);
         self.branches[branch.index()].replicas.insert(key.1, index);
         self.owners[slot.index()] = Owner::Replica(index);
-        self.set_complete(index, is_complete);
+        if is_complete {
+            self.mark_complete(index);
+        } else {
+            self.mark_incomplete(index);
+        }
         index
     }
 
-    /// Sets whether a replica holds every retained view that is sealed.
-    pub fn set_complete(&mut self, index: ReplicaIndex, is_complete: bool) {
+    /// Records that a replica holds every retained view that is sealed.
+    pub fn mark_complete(&mut self, index: ReplicaIndex) {
         let Replica { branch, record, .. } = &mut self.replicas[index.index()];
         let branch = &mut self.branches[branch.index()];
-        record.is_complete = is_complete;
-        if is_complete {
-            branch.incomplete.remove(&record.chunk);
-            branch.newest_complete = branch.newest_complete.max(record.incarnation);
-        } else {
-            branch.incomplete.insert(record.chunk);
-        }
+        record.is_complete = true;
+        branch.incomplete.remove(&record.chunk);
+        branch.newest_complete = branch.newest_complete.max(record.incarnation);
+    }
+
+    /// Records that a replica may lack the views above its `complete_through`.
+    pub fn mark_incomplete(&mut self, index: ReplicaIndex) {
+        let Replica { branch, record, .. } = &mut self.replicas[index.index()];
+        record.is_complete = false;
+        self.branches[branch.index()].incomplete.insert(record.chunk);
     }
 
     /// Returns the number of additional slots that the branch needs to store this set of retained
@@ -887,6 +896,7 @@ impl Restore {
                 }
                 self.read(records, index, slot);
             } else if let Some(((_, index), replica)) = self.replicas.pop_first() {
+                // A replica whose branch is missing was being deleted. The sweep empties its slot.
                 let known = records.by_branch.contains_key(&replica.branch);
                 let key = (replica.branch, replica.chunk);
                 if known && !records.by_chunk.contains_key(&key) {

@@ -208,7 +208,7 @@ fn demote(records: &mut Records, replica: ReplicaIndex, changed: &mut BTreeSet<C
         let record = &mut records.replica_mut(replica).record;
         record.complete_through = complete_through;
         changed.insert(record.chunk);
-        records.set_complete(replica, false);
+        records.mark_incomplete(replica);
     }
 }
 
@@ -246,7 +246,7 @@ enum Stage {
 /// - A crash keeps the previous list, because the branch's record is journaled only after the review.
 pub(crate) struct Review {
     last_incarnation: Incarnation,
-    /// The named replicas that have been examined.
+    /// The replicas that the list names as incomplete, as far as they have been examined.
     behind: BTreeSet<(ChunkIndex, Incarnation)>,
     stage: Stage,
 }
@@ -267,6 +267,7 @@ impl Review {
                         self.stage = Stage::DemoteLater(Bound::Unbounded);
                         continue;
                     };
+
                     Unit::Item.count(1);
                     self.behind.insert((chunk, incarnation));
                     if let Some(replica) = records.find_replica(id, chunk, incarnation) {
@@ -274,6 +275,7 @@ impl Review {
                     }
                 }
                 Stage::DemoteLater(next) => {
+                    // The search is skipped unless a complete replica may be newer than the list.
                     let has_later = branch.newest_complete > self.last_incarnation;
                     let found = if has_later {
                         branch.replicas.range((*next, Bound::Unbounded)).next()
@@ -286,6 +288,7 @@ impl Review {
                         self.stage = Stage::Promote(Bound::Unbounded);
                         continue;
                     };
+
                     *next = Bound::Excluded(chunk);
                     if records.replica(replica).record.incarnation > self.last_incarnation {
                         demote(records, replica, changed);
@@ -295,6 +298,7 @@ impl Review {
                     let Some(&chunk) = branch.incomplete.range((*next, Bound::Unbounded)).next() else {
                         return true;
                     };
+
                     *next = Bound::Excluded(chunk);
                     let replica = branch.replicas[&chunk];
                     let incarnation = records.replica(replica).record.incarnation;
@@ -302,7 +306,7 @@ impl Review {
                     // The list knows nothing about a later replica, so its silence does not show that one to
                     // be complete.
                     if incarnation <= self.last_incarnation && !self.behind.contains(&(chunk, incarnation)) {
-                        records.set_complete(replica, true);
+                        records.mark_complete(replica);
                         changed.insert(chunk);
                     }
                 }

@@ -488,7 +488,10 @@ impl Allocator {
         }
 
         // The reclaimer frees discarded extents only after a flush.
-        cx.flusher.request_if(cx.disk().journal.applied() > cx.disk().journal.flushed());
+        if cx.disk().journal.applied() > cx.disk().journal.flushed() {
+            cx.flusher.request();
+        }
+
         for request in std::mem::take(&mut self.waiting) {
             if let Err(refusal) = self.request_credits(cx, request, is_freeing) {
                 cx.refuse(request.to, refusal, Version::ZERO);

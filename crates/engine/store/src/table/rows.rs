@@ -257,7 +257,10 @@ impl Rows {
         pages.sort_unstable_by_key(|(page, _)| *page);
         for (page, written) in pages {
             for physical in layers_of(page) {
-                if self.new.get(&physical).is_some_and(|new| new.round != open) {
+                // A row of the open round was not in this write, so memory still has its only copy.
+                if let Some(new) = self.new.get(&physical)
+                    && new.round != open
+                {
                     self.new.remove(&physical);
                 }
             }

@@ -79,6 +79,7 @@ impl Store {
         }
     }
 
+    /// Passes a request to its handler. The caller sends the refusal, if there is one.
     fn dispatch(&mut self, to: ReplyTo, frame: Box<RequestFrame>) -> Result<(), Refusal> {
         let scope = frame.scope;
         let cx = &mut self.cx;
@@ -88,25 +89,8 @@ impl Store {
         }
 
         match frame.request {
-            Request::Write { ref record, ref payload, has_credit } => {
-                let range = check_write(cx, &scope, record, payload)?;
-
-                // A correct session never writes into a retained snapshot. Repairs may, because they restore
-                // the existing content.
-                if cx.disk().records.branch_of(range.replica).is_immutable(record.generation) {
-                    return Err(Refusal::Invalid);
-                }
-
-                // A blocked request is validated again from the start, because the epoch may change while it
-                // waits.
-                if let Some(obstacle) = cx.obstacle(scope.branch, &range) {
-                    cx.intake.block(BlockedRequest::Write(to.source, frame), range, obstacle);
-                } else if record.kind == RecordKind::Zero {
-                    self.admit_zero(to.source, range, record)?;
-                } else {
-                    self.admit_write(to.source, range.replica, record, payload.clone(), has_credit)?;
-                }
-            }
+            Request::Write { .. } => self.on_write(to.source, frame)?,
+            // A repair may write into a snapshot, because it restores the existing content.
             Request::Repair { ref record, ref payload, expected_version } => {
                 let range = check_write(cx, &scope, record, payload)?;
                 if !record.matches(cx.cluster, payload) {
@@ -130,15 +114,11 @@ impl Store {
             Request::Read { .. } | Request::Verify { .. } => {
                 let job = ReadJob::for_request(cx, to, &scope, &frame.request)?;
                 self.cleaner.on_read_request(cx, &job);
-                if let Some(job) = self.reader.start(cx, &mut self.reporter, job) {
-                    self.finish_read(&job);
-                }
+                self.start_read(job);
             }
             Request::Salvage { view, range } => {
                 let job = ReadJob::for_salvage(cx.disk(), to, &scope, view, range)?;
-                if let Some(job) = self.reader.start(cx, &mut self.reporter, job) {
-                    self.finish_read(&job);
-                }
+                self.start_read(job);
             }
             Request::Manifest(_)
             | Request::Fingerprint { .. }
@@ -152,6 +132,32 @@ impl Store {
             _ => self.on_record_request(to, &scope, frame.request)?,
         }
         Ok(())
+    }
+
+    /// Admits, blocks or refuses a guest's write or discard.
+    fn on_write(&mut self, source: Source, frame: Box<RequestFrame>) -> Result<(), Refusal> {
+        let Request::Write { ref record, ref payload, has_credit } = frame.request else {
+            unreachable!("the request is a write")
+        };
+        let cx = &mut self.cx;
+        let range = check_write(cx, &frame.scope, record, payload)?;
+
+        // The write would change an existing snapshot, which a correct session never does.
+        if cx.disk().records.branch_of(range.replica).is_immutable(record.generation) {
+            return Err(Refusal::Invalid);
+        }
+
+        // A blocked request is validated again from the start, because the epoch may change while it waits.
+        if let Some(obstacle) = cx.obstacle(frame.scope.branch, &range) {
+            cx.intake.block(BlockedRequest::Write(source, frame), range, obstacle);
+            return Ok(());
+        }
+
+        if record.kind == RecordKind::Zero {
+            self.admit_zero(source, range, record)
+        } else {
+            self.admit_write(source, range.replica, record, payload.clone(), has_credit)
+        }
     }
 
     /// Admits a write within one extent. `has_credit` is true if the session spent a credit on it.

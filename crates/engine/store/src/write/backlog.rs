@@ -77,7 +77,8 @@ impl Backlog {
 
     /// Takes a replica's record out of the backlog. Returns false if it was not there.
     pub fn remove(&mut self, branch: BranchId, chunk: ChunkIndex) -> bool {
-        self.branches.get_mut(&branch).is_some_and(|pending| pending.chunks.remove(&chunk))
+        let Some(pending) = self.branches.get_mut(&branch) else { return false };
+        pending.chunks.remove(&chunk)
     }
 
     fn next_turn(&mut self) -> Option<BranchId> {

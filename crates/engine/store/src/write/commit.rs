@@ -22,7 +22,7 @@
 //! may be lost in a power failure until the drive has been flushed. A write-through drive is the exception, and
 //! marks its acknowledgements as durable.
 
-use crate::context::{Context, Job, Phase};
+use crate::context::{Context, Fua, Job, Phase};
 use crate::event::{Effect, IoOp, Notice, Source};
 use crate::format::entry::{self, ExtentKey, KIND_WATERMARKS, version_of};
 use crate::format::header::{Header, PAYLOAD_BLOCKS_MAX, UNITS_MAX};
@@ -34,11 +34,11 @@ use crate::state::Disk;
 use crate::store::Store;
 use crate::write::intake::Stall;
 use crate::write::op::{Completion, Deferred, Op, ReplyTo};
-use proto::BranchId;
 use proto::bugs::Bug;
 use proto::limits::{BLOCK, EXTENT};
 use proto::message::{Ack, Reply};
 use proto::record::{RECORD_BYTES, RawRecord};
+use proto::{BranchId, Time};
 
 /// A batch ends once its entries affect this many layers, which bounds the time to apply it.
 const AFFECTED_LAYERS_MAX: u64 = 128;
@@ -162,7 +162,7 @@ impl Store {
         assert!(cx.disk().journal.has_room(), "the header could overwrite one that a mount still needs");
 
         let mut ops = cx.intake.take_batch(size.ops, cx.now);
-        let fua = replaces_flush(cx, &ops);
+        let fua = if replaces_flush(cx, &ops) { Fua::Yes } else { Fua::No };
 
         // The data goes to free pages, so a torn batch damages no block that it was meant to replace.
         let Disk { journal, superblock, layout, drive, space, table, .. } =
@@ -188,14 +188,14 @@ impl Store {
         let data_bytes = size.blocks * BLOCK + ops.iter().filter(|op| op.is_large()).count() * EXTENT;
         self.data_bytes += data_bytes as u64;
         cx.flusher.add_dirty_bytes((header.len() + data_bytes) as u64);
-        if fua {
+        if fua == Fua::Yes {
             cx.durability.on_fua_submitted(cx.now, seq);
         }
 
         // The data and the header are written concurrently. If only the header survives a crash, its block
         // checksums show recovery that the batch is incomplete.
         let data_writes = write_loose_blocks(cx, seq, &mut ops, &payload, fua);
-        cx.submit(Job::Batch(seq), IoOp::Write { offset, pieces: [header].into(), fua });
+        cx.submit(Job::Batch(seq), IoOp::Write { offset, pieces: [header].into(), fua: fua == Fua::Yes });
 
         let large_writes = write_large_data(cx, seq, &mut ops, fua);
 
@@ -246,67 +246,82 @@ impl Store {
     /// Runs the completion actions of an applied batch. Each connection gets one frame of acknowledgements.
     fn complete_ops(&mut self, ops: &mut [Op], seq: u64) {
         let mut acks: Vec<(Source, Vec<Ack>)> = Vec::new();
-        let drive = self.cx.drive();
-        let durable = self.cx.durability.is_write_through();
         for op in ops {
-            let ExtentKey { branch, chunk, .. } = entry::key_of(&op.raw);
             match std::mem::replace(&mut op.completion, Completion::None) {
                 Completion::None => {}
                 Completion::Ack { extents, admitted_at } => {
-                    // This time excludes the network, so a session can tell a slow drive from a busy link.
-                    let service_micros = self.service_times.micros(self.cx.now, admitted_at);
-                    let ack = Ack {
-                        branch,
-                        drive,
-                        version: version_of(&op.raw),
-                        chunk,
-                        new_extents: extents,
-                        service_micros,
-                        durable: durable || Bug::DurableAckFromCache.fires(),
-                    };
+                    let ack = self.ack_for(op, extents, admitted_at);
                     match acks.iter_mut().find(|(source, _)| *source == op.source) {
                         Some((_, list)) => list.push(ack),
                         None => acks.push((op.source, [ack].into())),
                     }
                 }
                 Completion::Done { token } => self.cx.reply(op.reply_to(token), Reply::Done),
-                Completion::Repaired { token } => {
-                    self.reporter.on_repaired(self.cx.now);
-                    // A merge of this extent's generations may have been waiting for this block.
-                    self.recheck(op.layer);
-                    self.cx.notice(Notice::Repaired { branch, chunk, block: op.raw.first.get() });
-                    self.cx.reply(op.reply_to(token), Reply::Done);
-                }
-                Completion::Fetched { token, written } => {
-                    if let Some(replica) = self.cx.disk_mut().records.try_replica_mut(op.replica) {
-                        replica.applied_fetches += 1;
-                    }
-                    self.service_times.on_bulk_work(self.cx.now);
-                    // A rebuild must not need more space than its source, whose data is packed already.
-                    self.expedite(op);
-                    self.cx.emit(Effect::FetchApplied { token, result: Ok(written) })
-                }
-
+                Completion::Repaired { token } => self.complete_repair(op, token),
+                Completion::Fetched { token, written } => self.complete_fetch(op, token, written),
                 Completion::Collected => self.collector.on_drop_applied(),
                 Completion::Merged => {
                     self.expedite(op);
                     self.collector.on_merge_applied(seq)
                 }
-                Completion::AfterFlush(responses) => {
-                    for response in responses {
-                        if matches!(response, Deferred::Report { .. }) && Bug::EpochUnflushed.fires() {
-                            admin::respond(&mut self.cx, &mut self.fence_reports, response);
-                        } else {
-                            self.cx.flusher.defer(seq, response);
-                        }
-                    }
-                }
+                Completion::AfterFlush(responses) => self.respond_after_flush(seq, responses),
             }
         }
 
         // One frame may serve several branches, so each acknowledgement names its own.
         for (source, acks) in acks {
             self.cx.reply(ReplyTo { source, token: 0, branch: BranchId(0) }, Reply::Acks(acks));
+        }
+    }
+
+    /// Returns the acknowledgement of an applied write that has used `new_extents` of its session's credits.
+    fn ack_for(&self, op: &Op, new_extents: u32, admitted_at: Time) -> Ack {
+        let ExtentKey { branch, chunk, .. } = entry::key_of(&op.raw);
+        Ack {
+            branch,
+            drive: self.cx.drive(),
+            version: version_of(&op.raw),
+            chunk,
+            new_extents,
+            // This time excludes the network, so a session can tell a slow drive from a busy link.
+            service_micros: self.service_times.micros(self.cx.now, admitted_at),
+            // The session skips the flush for a durable write, so a write in a volatile cache must not claim
+            // this.
+            durable: self.cx.durability.is_write_through() || Bug::DurableAckFromCache.fires(),
+        }
+    }
+
+    fn complete_repair(&mut self, op: &Op, token: u64) {
+        self.reporter.on_repaired(self.cx.now);
+
+        // A merge of this extent's generations may have been waiting for this block.
+        self.recheck(op.layer);
+
+        let ExtentKey { branch, chunk, .. } = entry::key_of(&op.raw);
+        self.cx.notice(Notice::Repaired { branch, chunk, block: op.raw.first.get() });
+        self.cx.reply(op.reply_to(token), Reply::Done);
+    }
+
+    /// Reports that a resync has stored `written` blocks.
+    fn complete_fetch(&mut self, op: &Op, token: u64, written: u32) {
+        if let Some(replica) = self.cx.disk_mut().records.try_replica_mut(op.replica) {
+            replica.applied_fetches += 1;
+        }
+        self.service_times.on_bulk_work(self.cx.now);
+
+        // A rebuild must not need more space than its source, whose data is compressed already.
+        self.expedite(op);
+        self.cx.emit(Effect::FetchApplied { token, result: Ok(written) });
+    }
+
+    /// Holds these responses back until batch `seq` is flushed.
+    fn respond_after_flush(&mut self, seq: u64, responses: Vec<Deferred>) {
+        for response in responses {
+            if matches!(response, Deferred::Report { .. }) && Bug::EpochUnflushed.fires() {
+                admin::respond(&mut self.cx, &mut self.fence_reports, response);
+            } else {
+                self.cx.flusher.defer(seq, response);
+            }
         }
     }
 
@@ -333,7 +348,7 @@ impl Store {
 
 /// Takes the data of the small writes in batch `seq`, and writes it to `pages` in order. Returns the number
 /// of writes.
-fn write_loose_blocks(cx: &mut Context, seq: u64, ops: &mut [Op], pages: &[Pages], fua: bool) -> usize {
+fn write_loose_blocks(cx: &mut Context, seq: u64, ops: &mut [Op], pages: &[Pages], fua: Fua) -> usize {
     let payloads = ops.iter_mut().filter(|op| !op.is_large()).filter_map(|op| op.payload.take());
     let blocks = payloads.flat_map(|data| (0..data.blocks()).map(move |block| data.slice(block, 1)));
     let pages = pages.iter().flat_map(|pages| pages.iter());
@@ -342,9 +357,11 @@ fn write_loose_blocks(cx: &mut Context, seq: u64, ops: &mut [Op], pages: &[Pages
 
 /// Takes the remaining data of batch `seq`, which is that of its large writes, and writes it to their homes.
 /// Returns the number of writes.
-fn write_large_data(cx: &mut Context, seq: u64, ops: &mut [Op], fua: bool) -> usize {
+fn write_large_data(cx: &mut Context, seq: u64, ops: &mut [Op], mut fua: Fua) -> usize {
     // If only the header had FUA, a power loss could keep a durable entry without its data.
-    let fua = fua && !Bug::FuaForLargeWrite.fires_if(|| ops.iter().any(Op::is_large));
+    if fua == Fua::Yes && Bug::FuaForLargeWrite.fires_if(|| ops.iter().any(Op::is_large)) {
+        fua = Fua::No;
+    }
 
     // The extents of a stream are mostly adjacent on the drive, and then share one write.
     let extents = ops.iter_mut().filter_map(|op| op.payload.take().map(|data| (op.layer.page(0), data)));

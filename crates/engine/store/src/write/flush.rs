@@ -62,10 +62,6 @@ impl Flusher {
         self.requested |= self.in_flight.as_ref().map_or(self.durable_mark, |flush| flush.mark) < stamp;
     }
 
-    pub fn request_if(&mut self, needed: bool) {
-        self.requested |= needed;
-    }
-
     /// Queues a session's flush request, which must cover the operations of admission period `period`.
     pub fn request_for_session(&mut self, to: ReplyTo, period: u64) {
         assert!(!self.is_awaited(period), "requests are served from the front, so their periods must rise");
