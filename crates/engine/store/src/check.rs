@@ -47,7 +47,8 @@ impl Store {
     }
 }
 
-/// Asserts that each page is in at most one block or home, that none of these is free, and that no page is lost.
+/// Asserts that each page is in at most one block or home, that none of these is free, and that no page is
+/// lost.
 fn check_pages(store: &Store) {
     let Disk { table, space, journal, layout, .. } = store.cx.disk();
     assert!(

@@ -175,7 +175,8 @@ impl Context {
         self.emit(Effect::Io { io, op });
     }
 
-    /// Writes each piece of data from its page on, and returns the number of writes. Adjacent pieces share one.
+    /// Writes each piece of data from its page on, and returns the number of writes. Adjacent pieces share
+    /// one.
     pub fn write_pages(
         &mut self,
         blocks: impl IntoIterator<Item = (Page, Payload)>,
@@ -261,8 +262,8 @@ impl Context {
 
     /// Completes the sessions' flush requests without a flush, if all that they cover is durable already.
     ///
-    /// A session advances its flushed position only by a pair of `FlushBegun` and `FlushDone`. It gets a pair of its
-    /// own, because a broadcast would occupy all other sessions after each commit of a database.
+    /// A session advances its flushed position only by a pair of `FlushBegun` and `FlushDone`. It gets a pair
+    /// of its own, because a broadcast would occupy all other sessions after each commit of a database.
     pub fn complete_durable_requests(&mut self) {
         if !self.flusher.has_requests() || !self.durability.covers_applied(&self.disk().journal) {
             return;

@@ -53,8 +53,8 @@ pub fn have_same_base(source: &[ViewEntry], target: &[ViewEntry], base: Generati
     source.iter().filter(in_base).eq(target.iter().filter(in_base))
 }
 
-/// Returns the fetches for each extent that differs above `base` in two pages that cover the same extents. Each
-/// fetch must be applied before the next one of its extent.
+/// Returns the fetches for each extent that differs above `base` in two pages that cover the same extents.
+/// Each fetch must be applied before the next one of its extent.
 pub fn fetches(
     source: &[ViewEntry],
     target: &[ViewEntry],

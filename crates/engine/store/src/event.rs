@@ -73,14 +73,15 @@ pub struct DiscardPolicy {
 /// flushes make writes durable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct DeviceSettings {
-    /// The store fails if no I/O completes for this long, or if one takes four times as long. Zero disables the timeout.
+    /// The store fails if no I/O completes for this long, or if one takes four times as long. Zero disables
+    /// the timeout.
     pub io_timeout: Span,
     /// `None` disables discards.
     pub discard: Option<DiscardPolicy>,
     /// Whether the I/O layer and the device honor the `fua` flag of [`IoOp::Write`].
     pub fua: bool,
-    /// Whether the operator has declared that the drive's cache survives a power loss. Unless this is set before the
-    /// mount ends, even a drive without a volatile cache is in doubt after a power loss.
+    /// Whether the operator has declared that the drive's cache survives a power loss. Unless this is set
+    /// before the mount ends, even a drive without a volatile cache is in doubt after a power loss.
     pub power_loss_protected: bool,
 }
 
@@ -172,7 +173,8 @@ pub enum Event {
     Device(DeviceSettings),
     /// The drive had no volatile cache when it was mounted, and has one now. This holds until the next mount.
     CacheEnabled,
-    /// Sets the part of an operation's latency that the host's shortage of CPU time can explain. It is zero at first.
+    /// Sets the part of an operation's latency that the host's shortage of CPU time can explain. It is zero
+    /// at first.
     CpuDelay(Span),
     /// Asks about lost blocks. [`Store::damage_reports`](crate::Store::damage_reports) has the answer.
     Damage(DamageQuery),
@@ -181,22 +183,26 @@ pub enum Event {
         /// Time for one pass over all stored data. Zero disables the scrub.
         period: Span,
     },
-    /// Starts a fast scrub pass for this job, unless it has begun already. `None` returns to the configured pace.
+    /// Starts a fast scrub pass for this job, unless it has begun already. `None` returns to the configured
+    /// pace.
     ScrubJob(Option<proto::JobId>),
     /// Sets the memory for the block map and the cache of checksums. It may arrive at any time.
     MapLimit {
-        /// The limit. A small drive uses less; see [`Layout::map_bytes_max`](crate::layout::Layout::map_bytes_max).
+        /// The limit. A small drive uses less; see
+        /// [`Layout::map_bytes_max`](crate::layout::Layout::map_bytes_max).
         bytes: u64,
     },
     /// Sets the memory for sparse layers, which hold scattered history. It may arrive at any time.
     HistoryLimit {
-        /// The limit. The table log may allow less; see [`Usage::history_limit`](crate::view::Usage::history_limit).
+        /// The limit. The table log may allow less; see
+        /// [`Usage::history_limit`](crate::view::Usage::history_limit).
         bytes: u64,
     },
-    /// Sets how long a layer must be unchanged before it is compressed, or gives up the unused pages of its home. That
-    /// happens after one to two such periods. It may arrive at any time.
+    /// Sets how long a layer must be unchanged before it is compressed, or gives up the unused pages of its
+    /// home. That happens after one to two such periods. It may arrive at any time.
     SettleTime(Span),
-    /// Adds a range of the device to the store, with one update of the superblock. The result is [`Effect::Grown`].
+    /// Adds a range of the device to the store, with one update of the superblock. The result is
+    /// [`Effect::Grown`].
     Grow {
         /// The start of the range in bytes, at or beyond [`Layout::end`](crate::layout::Layout::end).
         offset: u64,
@@ -233,15 +239,16 @@ pub struct FetchedExtent {
     pub extent: u32,
     /// The generation to store into: the view's own, or for the head the generation that the session writes.
     pub generation: Generation,
-    /// The previous view, which is already equal, or 0 if there is none. Generations between that view and `generation`
-    /// hold only the target's own unacknowledged writes. Their blocks are removed wherever the source has no
-    /// block.
+    /// The previous view, which is already equal, or 0 if there is none. Generations between that view and
+    /// `generation` hold only the target's own unacknowledged writes. Their blocks are removed wherever the
+    /// source has no block.
     pub previous_view: Generation,
     /// The version of the extent on the source.
     pub version: Version,
     /// The blocks to store, as one bit each. The others stay as they are.
     pub blocks: u16,
-    /// The states from the first of `blocks` to the last, as runs. An `Absent` block is removed from the target.
+    /// The states from the first of `blocks` to the last, as runs. An `Absent` block is removed from the
+    /// target.
     pub runs: Vec<Run>,
     /// Checksums of the `Data` blocks in order, followed by the expected checksums of the `Bad` blocks.
     pub checksums: Vec<Checksum>,
@@ -264,8 +271,8 @@ pub struct ReadBackPosition {
 pub struct ReadBackStep {
     /// The blocks that could not be read, and that a view contains.
     pub bad: Vec<BadStoredBlock>,
-    /// Whether a bad block was moved or overwritten during the step. `bad` may then be incomplete, so the step proves
-    /// nothing and must be repeated.
+    /// Whether a bad block was moved or overwritten during the step. `bad` may then be incomplete, so the
+    /// step proves nothing and must be repeated.
     pub is_inconclusive: bool,
     /// The space that the examined layers take, in bytes.
     pub bytes: u64,

@@ -36,7 +36,8 @@ macro_rules! index_type {
 }
 
 index_type! {
-    /// An entry of the table: a layer or a zero marker. A layer with a plain home has the number of that physical extent.
+    /// An entry of the table: a layer or a zero marker. A layer with a plain home has the number of that
+    /// physical extent.
     LayerId
 }
 index_type! {
@@ -62,7 +63,8 @@ impl LayerId {
     /// Zero markers are numbered from here on.
     pub const FIRST_MARKER: LayerId = LayerId(7 << 29);
 
-    /// Returns true for a layer with a plain or a packed home. It has a row of checksums, and blocks that are not loose.
+    /// Returns true for a layer with a plain or a packed home. It has a row of checksums, and blocks that are
+    /// not loose.
     pub fn has_home(self) -> bool {
         self < LayerId::FIRST_SPARSE
     }
@@ -144,6 +146,7 @@ pub(crate) struct LockId(pub(crate) u64);
 
 /// Counts the checkpoints since the mount, and so names the changes that one of them commits.
 ///
-/// It wraps around. A very old change can then look uncommitted, which delays its cleaning by two checkpoints.
+/// It wraps around. A very old change can then look uncommitted, which delays its cleaning by two
+/// checkpoints.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Round(pub u16);

@@ -145,7 +145,8 @@ impl Journal {
         &mut self.in_flight[usize::try_from(seq - self.applied.seq).expect("the batch is in flight")]
     }
 
-    /// Marks the first batch in flight as applied and returns it with its number, if its writes have completed.
+    /// Marks the first batch in flight as applied and returns it with its number, if its writes have
+    /// completed.
     pub fn apply_next(&mut self) -> Option<(u64, Batch)> {
         let batch = self.in_flight.pop_front_if(|batch| batch.writes_in_flight == 0)?;
         self.applied = batch.end;

@@ -9,16 +9,18 @@
 //!
 //! # Design
 //!
-//! Data is written once, to free space of the **data zone**. Every change is also described in the **journal**, and is
-//! acknowledged when both writes have completed. A write of a whole extent gets a physical extent as its **home**. The
-//! blocks of smaller writes stay **loose**, and a bounded **map** locates them. The **cleaner** copies them home only
-//! when that is worthwhile or necessary. A **checkpoint** appends the changed parts of the **table** and of the branch and
-//! replica **records** to the **table log**. Mounting a drive reads that log, and replays the journal behind it.
-//! The **packer** compresses the data that no longer changes into **packed** homes, if its volume asks for that.
+//! Data is written once, to free space of the **data zone**. Every change is also described in the
+//! **journal**, and is acknowledged when both writes have completed. A write of a whole extent gets a
+//! physical extent as its **home**. The blocks of smaller writes stay **loose**, and a bounded **map**
+//! locates them. The **cleaner** copies them home only when that is worthwhile or necessary. A **checkpoint**
+//! appends the changed parts of the **table** and of the branch and replica **records** to the **table log**.
+//! Mounting a drive reads that log, and replays the journal behind it. The **packer** compresses the data
+//! that no longer changes into **packed** homes, if its volume asks for that.
 //!
-//! Snapshots are copy-free. Each write belongs to a **generation**, and a logical extent has a separate **layer** for
-//! every generation in which it was written. A **view** (a snapshot or the head) reads each block from the newest
-//! generation that it includes. Garbage collection frees the layers that no retained view needs.
+//! Snapshots are copy-free. Each write belongs to a **generation**, and a logical extent has a separate
+//! **layer** for every generation in which it was written. A **view** (a snapshot or the head) reads each
+//! block from the newest generation that it includes. Garbage collection frees the layers that no retained
+//! view needs.
 //!
 //! # Terms from the rest of blockd
 //!

@@ -87,8 +87,8 @@ impl ResolvedBlock {
         self.page == other.page && self.frame == other.frame
     }
 
-    /// Returns true for a block that a resync has copied as bad. The drive has its checksum, but has never had its data.
-    /// Once the cleaner has settled such a block, only a read can tell.
+    /// Returns true for a block that a resync has copied as bad. The drive has its checksum, but has never
+    /// had its data. Once the cleaner has settled such a block, only a read can tell.
     pub fn is_placeholder(&self) -> bool {
         self.state == BlockState::Bad && (!self.is_stored() || self.is_marked)
     }
@@ -107,7 +107,8 @@ impl ResolvedBlock {
 }
 
 impl Disk {
-    /// Returns the entry from which a view reads each block of an extent, or [`LayerId::NONE`] for an absent block.
+    /// Returns the entry from which a view reads each block of an extent, or [`LayerId::NONE`] for an absent
+    /// block.
     pub(crate) fn providers(&self, replica: ReplicaIndex, extent: u32, view: View) -> [LayerId; 16] {
         self.table.providers(&self.records.replica(replica).index, extent, newest_generation(view), u16::MAX)
     }
@@ -273,7 +274,8 @@ pub(crate) struct ReadJob {
     purpose: Purpose,
     /// The index within the chunk of the first block. Internal reads start at an extent boundary and use 0.
     first: u32,
-    /// The requested blocks. Until the job is finished, they are followed by an item for each page that holds frames.
+    /// The requested blocks. Until the job is finished, they are followed by an item for each page that holds
+    /// frames.
     blocks: Vec<ResolvedBlock>,
     /// The number of requested blocks.
     count: usize,
@@ -315,8 +317,8 @@ impl Reader {
         self.take_if_finished(cx, reporter, key)
     }
 
-    /// Completes a job's checksums from the rows in memory, and loads the pages of the others. A row may be newer than
-    /// the job, but the checksum of a pinned page does not change.
+    /// Completes a job's checksums from the rows in memory, and loads the pages of the others. A row may be
+    /// newer than the job, but the checksum of a pinned page does not change.
     fn find_checksums(&mut self, cx: &mut Context, key: usize) {
         let job = &mut self.jobs[key];
         let mut layer = LayerId::NONE;
@@ -523,7 +525,8 @@ impl ReadJob {
         &self.blocks
     }
 
-    /// Returns the parts of a guest's read that lie in one logical extent each, if the read is as long as an extent.
+    /// Returns the parts of a guest's read that lie in one logical extent each, if the read is as long as an
+    /// extent.
     pub fn scanned_extents(&self) -> impl Iterator<Item = &[ResolvedBlock]> {
         let extent = BLOCKS_PER_EXTENT as usize;
         let is_scan = self.count >= extent && matches!(self.purpose, Purpose::Read { resync: false, .. });
@@ -551,7 +554,8 @@ impl ReadJob {
         }
     }
 
-    /// Appends the pages that hold the frames, and pins the rows of their homes. Neighboring frames share a page.
+    /// Appends the pages that hold the frames, and pins the rows of their homes. Neighboring frames share a
+    /// page.
     fn add_frame_pages(&mut self, disk: &mut Disk) {
         for index in 0..self.count {
             let ResolvedBlock { frame: Some(frame), layer, .. } = self.blocks[index] else { continue };

@@ -71,7 +71,8 @@ pub(crate) struct Disk {
     /// The pages that packing and thinning have saved. They still count as used, because a crash would undo
     /// the saving.
     uncommitted_savings: Savings,
-    /// The sparse layers that still have a home in the last checkpoint, each with the round in which it was thinned.
+    /// The sparse layers that still have a home in the last checkpoint, each with the round in which it was
+    /// thinned.
     thinned: Map<LayerId, Round>,
     /// True while changed layers are packed without waiting for them to age.
     pub is_short_of_space: bool,
@@ -109,14 +110,15 @@ impl Disk {
         }
     }
 
-    /// Returns the number of extents that new data can still take. Shadows and freed pages count as free, because a write
-    /// only has to wait for them.
+    /// Returns the number of extents that new data can still take. Shadows and freed pages count as free,
+    /// because a write only has to wait for them.
     pub fn free_extents(&self) -> u64 {
         let used = self.table.census().used_pages() + self.promised_pages + self.uncommitted_savings();
         u64::from(self.layout.usable_extents()).saturating_sub(used.div_ceil(16))
     }
 
-    /// Returns the pages that packing and thinning have saved, and that become free with the next checkpoints.
+    /// Returns the pages that packing and thinning have saved, and that become free with the next
+    /// checkpoints.
     pub fn uncommitted_savings(&self) -> u64 {
         let pages = self.uncommitted_savings.open + self.uncommitted_savings.committing;
         if Bug::SpendUncommittedSavings.fires_if(|| pages > 0) { 0 } else { pages }
@@ -195,7 +197,8 @@ impl Disk {
         self.records.replica(replica).index.get(extent)
     }
 
-    /// Iterates over the entries of a logical extent that are not above `generation`, from newer to older ones.
+    /// Iterates over the entries of a logical extent that are not above `generation`, from newer to older
+    /// ones.
     pub fn walk_from(
         &self,
         replica: ReplicaIndex,
@@ -356,7 +359,8 @@ impl Disk {
         self.end_layer(layer, &self.home_pages(layer))
     }
 
-    /// Like [`Disk::free_layer`], but frees only these pages of the home. A layer with a home must free at least one.
+    /// Like [`Disk::free_layer`], but frees only these pages of the home. A layer with a home must free at
+    /// least one.
     fn end_layer(&mut self, layer: LayerId, home: &[Pages]) -> Option<LayerId> {
         self.clear_blocks(layer, u16::MAX, Presence::Absent);
         let newer = self.unlink(self.table.get(layer).extent.into(), layer);
@@ -379,8 +383,8 @@ impl Disk {
         newer
     }
 
-    /// Gives the reserved layer `new` the identity, the states and the loose blocks of `old`, except for the blocks of
-    /// `copied`. It does not link `new`.
+    /// Gives the reserved layer `new` the identity, the states and the loose blocks of `old`, except for the
+    /// blocks of `copied`. It does not link `new`.
     fn inherit(&mut self, old: LayerId, new: LayerId, copied: u16) {
         // A merge may have passed the old layer to another generation since the reservation.
         let entry @ TableEntry { replica, extent, generation, version, states, .. } = self.table.get(old);
@@ -405,7 +409,8 @@ impl Disk {
         }
     }
 
-    /// Replaces a layer with the reserved `home`, which holds copies of the blocks of `copied` and has this row.
+    /// Replaces a layer with the reserved `home`, which holds copies of the blocks of `copied` and has this
+    /// row.
     ///
     /// All other data of the layer must be loose.
     pub fn replace_home(&mut self, layer: LayerId, home: LayerId, copied: u16, row: Row) {
@@ -424,8 +429,8 @@ impl Disk {
         self.note_saving(before, home);
     }
 
-    /// Replaces a layer that has a plain home with a sparse one, and returns that. The data stays in its pages, and the
-    /// other pages of the home are freed. `row` is the home's row.
+    /// Replaces a layer that has a plain home with a sparse one, and returns that. The data stays in its
+    /// pages, and the other pages of the home are freed. `row` is the home's row.
     pub fn thin(&mut self, home: LayerId, row: &Row) -> LayerId {
         let entry @ TableEntry { replica, extent, generation, states, .. } = self.table.get(home);
         let in_home = states.data_mask() & !self.table.loose_mask(&entry);
@@ -457,7 +462,8 @@ impl Disk {
         self.uncommitted_savings.open += u64::from(saved);
     }
 
-    /// Moves the blocks of `mask` from a sparse layer into another layer without copying them, and frees the sparse one.
+    /// Moves the blocks of `mask` from a sparse layer into another layer without copying them, and frees the
+    /// sparse one.
     pub fn dissolve(&mut self, sparse: LayerId, into: LayerId, mask: u16) {
         assert!(!sparse.has_home(), "the blocks in a home cannot change layers without a copy");
 

@@ -236,8 +236,8 @@ impl Store {
         self.collector.is_freeing() || !self.deleter.is_idle() || self.is_packing()
     }
 
-    /// Returns whether one iteration of the event loop may have hundreds of such events. Those are the steps of reads
-    /// and writes, and the configurations that all chunks of a node get when it leaves or returns.
+    /// Returns whether one iteration of the event loop may have hundreds of such events. Those are the steps
+    /// of reads and writes, and the configurations that all chunks of a node get when it leaves or returns.
     fn comes_in_bursts(&self, event: &Event) -> bool {
         match event {
             Event::Request { frame, .. } => {
@@ -251,7 +251,8 @@ impl Store {
         }
     }
 
-    /// Frees the table and the block map if the store has failed. It then behaves like a store whose mount has failed.
+    /// Frees the table and the block map if the store has failed. It then behaves like a store whose mount
+    /// has failed.
     pub fn release_if_failed(&mut self) {
         if self.has_failed() {
             self.cx.disk = None;

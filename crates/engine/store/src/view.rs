@@ -43,8 +43,8 @@ const HISTORY_BRANCHES_MAX: usize = 8;
 /// The state of a block according to the store's metadata.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BlockView {
-    /// The block holds data with this checksum. The bytes on the drive may still be corrupt. The checksum is 0 if both
-    /// copies of it are lost.
+    /// The block holds data with this checksum. The bytes on the drive may still be corrupt. The checksum is
+    /// 0 if both copies of it are lost.
     Data(Checksum),
     /// The block was discarded or zeroed.
     Zero,
@@ -102,14 +102,15 @@ pub struct Usage {
     pub used_bytes: u64,
     /// The size of the data in packed layers, less the space that those layers take.
     pub saved_bytes: u64,
-    /// At most this much more space would the replicas need on another drive, because they have packed layers although
-    /// their compression is off.
+    /// At most this much more space would the replicas need on another drive, because they have packed layers
+    /// although their compression is off.
     pub expanding_bytes: u64,
     /// The layers with a packed home.
     pub packed_layers: u64,
     /// Bytes that packing and unpacking have written since the mount.
     pub rewritten_bytes: u64,
-    /// The writes and discards since the mount that needed space, although their sessions had not secured any.
+    /// The writes and discards since the mount that needed space, although their sessions had not secured
+    /// any.
     pub unpromised_writes: u64,
     /// The fetches of resyncs that were refused for lack of space since the mount.
     pub refused_fetches: u64,
@@ -123,8 +124,8 @@ pub struct Usage {
     pub map_limit: u64,
     /// The memory of the sparse layers in bytes.
     pub history_bytes: u64,
-    /// The limit for that memory: the configured one, or less if the table log is too short. From 7/8 of it on, the
-    /// sparse layers of the branches that have the most get whole extents.
+    /// The limit for that memory: the configured one, or less if the table log is too short. From 7/8 of it
+    /// on, the sparse layers of the branches that have the most get whole extents.
     pub history_limit: u64,
     /// The layers that got a mostly unused extent for that reason since the mount.
     pub padded_layers: u64,
@@ -162,7 +163,8 @@ impl Store {
         self.locate(branch, chunk).map(|(disk, replica)| disk.records.replica(replica))
     }
 
-    /// Returns the logical extent and generation of the entries that `select` picks from each of a replica's chains.
+    /// Returns the logical extent and generation of the entries that `select` picks from each of a replica's
+    /// chains.
     fn list_entries(
         &self,
         branch: BranchId,
@@ -293,8 +295,8 @@ impl Store {
         ops.filter_map(|op| changed_range(disk, op)).collect()
     }
 
-    /// Returns the byte offset of the page in which a block's data begins, or `None` if the view has no readable data
-    /// there. The data may be compressed; [`Store::read_block`] decodes it.
+    /// Returns the byte offset of the page in which a block's data begins, or `None` if the view has no
+    /// readable data there. The data may be compressed; [`Store::read_block`] decodes it.
     pub fn location(&self, branch: BranchId, chunk: ChunkIndex, block: u32, view: View) -> Option<u64> {
         self.locations(branch, chunk, block, view).next()
     }
@@ -331,8 +333,8 @@ impl Store {
         }
     }
 
-    /// Decodes all frames of a layer, including those of blocks that were overwritten since it was packed. Salvage
-    /// computes a lost row of checksums from them. Returns `None` unless the layer has a packed home.
+    /// Decodes all frames of a layer, including those of blocks that were overwritten since it was packed.
+    /// Salvage computes a lost row of checksums from them. Returns `None` unless the layer has a packed home.
     pub fn read_frames(
         &self,
         branch: BranchId,
@@ -360,8 +362,9 @@ impl Store {
         disk.committed_offset(layer, block % BLOCKS_PER_EXTENT)
     }
 
-    /// Returns the blocks of a replica that are placeholders without a page, or that lie in a page whose byte offset
-    /// `is_suspect`. Each comes with a view that contains it. Scans the replica; used to check injected faults.
+    /// Returns the blocks of a replica that are placeholders without a page, or that lie in a page whose byte
+    /// offset `is_suspect`. Each comes with a view that contains it. Scans the replica; used to check
+    /// injected faults.
     pub fn suspect_blocks(
         &self,
         branch: BranchId,
@@ -465,7 +468,8 @@ impl Store {
         self.cx.replayed().map_or_else(Vec::new, |disk| disk.records.held_replicas())
     }
 
-    /// Returns the drive's whole inventory at once, sorted by branch and chunk. A node uses [`InventoryScan`] instead.
+    /// Returns the drive's whole inventory at once, sorted by branch and chunk. A node uses [`InventoryScan`]
+    /// instead.
     pub fn inventory(&self) -> Vec<BranchInventory> {
         let mut scan = InventoryScan::new(self, usize::MAX);
         loop {
@@ -493,7 +497,8 @@ impl Store {
         self.list_entries(branch, chunk, |_, _, layer| !layer.is_marker())
     }
 
-    /// Returns true if the layer of this logical extent and generation has a plain home, and so takes a whole extent.
+    /// Returns true if the layer of this logical extent and generation has a plain home, and so takes a whole
+    /// extent.
     pub fn has_home(&self, branch: BranchId, chunk: ChunkIndex, extent: u32, generation: Generation) -> bool {
         self.locate(branch, chunk)
             .and_then(|(disk, replica)| disk.find(replica, extent, generation))
@@ -513,7 +518,8 @@ impl Store {
         Some(disk.table.pages(layer, &disk.table.get(layer)))
     }
 
-    /// Returns up to eight branches whose sparse layers take the most memory, each with its bytes, largest first.
+    /// Returns up to eight branches whose sparse layers take the most memory, each with its bytes, largest
+    /// first.
     ///
     /// The bytes are an estimate, which gives each layer the average size.
     pub fn history_by_branch(&self) -> Vec<(BranchId, u64)> {

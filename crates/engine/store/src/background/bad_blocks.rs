@@ -5,17 +5,17 @@
 //! snapshot or the live head of a *branch* (volume), and the branch's *session* is the process that writes it
 //! and can reach the other replicas.
 //!
-//! Every read compares a block with a checksum that is stored apart from it, which detects flipped bits, lost writes and
-//! misdirected writes alike. The store cannot repair a block itself. It reports the block to the branch's
-//! session, which rewrites it from another replica. The report is sent immediately and repeated with
+//! Every read compares a block with a checksum that is stored apart from it, which detects flipped bits, lost
+//! writes and misdirected writes alike. The store cannot repair a block itself. It reports the block to the
+//! branch's session, which rewrites it from another replica. The report is sent immediately and repeated with
 //! exponential backoff until the block is repaired, overwritten or freed, or until a read finds it intact.
 //!
 //! A *placeholder* is a block that was already bad on the source of a resync, so that only its checksum was
 //! copied. It is reported and repaired like any other bad block, but it is not counted against this drive.
 //!
-//! A repair never changes content: it is admitted only for a block that is known to be bad or whose replica has
-//! untracked bad blocks, and only with data that matches the stored checksum.
-//! See `docs/internals/consistency.md#corruption-and-repair`.
+//! A repair never changes content: it is admitted only for a block that is known to be bad or whose replica
+//! has untracked bad blocks, and only with data that matches the stored checksum. See
+//! `docs/internals/consistency.md#corruption-and-repair`.
 
 use crate::background::damage::Untracked;
 use crate::context::{Context, Phase};
@@ -31,10 +31,11 @@ use proto::record::Checksum;
 use proto::{BranchId, Span, Time};
 use std::collections::BTreeMap;
 
-/// Maximum bad blocks tracked. Of any others, only the regions are kept, until a read or a scrub finds them again.
+/// Maximum bad blocks tracked. Of any others, only the regions are kept, until a read or a scrub finds them
+/// again.
 const MAX_TRACKED: usize = 16_384;
-/// The blocks that each branch may add beyond that limit. Lost blocks stay tracked, so one ruined volume would
-/// otherwise keep the bad blocks of all others from being reported and repaired.
+/// The blocks that each branch may add beyond that limit. Lost blocks stay tracked, so one ruined volume
+/// would otherwise keep the bad blocks of all others from being reported and repaired.
 const RESERVED_PER_BRANCH: usize = 256;
 /// The number of tracked blocks from which a fast scrub waits for repairs.
 const BACKLOG: usize = MAX_TRACKED / 2;
@@ -121,14 +122,14 @@ impl BadBlockReporter {
         self.progress_at = now;
     }
 
-    /// Returns whether a fast scrub should wait for repairs. Blocks that it found beyond [`MAX_TRACKED`] would stay
-    /// bad until the next pass.
+    /// Returns whether a fast scrub should wait for repairs. Blocks that it found beyond [`MAX_TRACKED`]
+    /// would stay bad until the next pass.
     pub fn is_backlogged(&self, cx: &Context) -> bool {
         cx.disk().bad_blocks.len() >= BACKLOG && cx.now < self.progress_at + BACKLOG_TIMEOUT
     }
 
-    /// Records a block that failed a read, unless it was overwritten or moved while the read was in flight. Returns
-    /// true if the block is bad and was not being tracked.
+    /// Records a block that failed a read, unless it was overwritten or moved while the read was in flight.
+    /// Returns true if the block is bad and was not being tracked.
     pub fn on_bad_read(&mut self, cx: &mut Context, block: u32, read: &ResolvedBlock) -> bool {
         let Some(current) = cx.disk().lookup_in(read.layer, block) else { return false };
         if !current.is_same_as(read) {
@@ -139,7 +140,8 @@ impl BadBlockReporter {
         self.add(cx, read.layer, block, KnownBad { checksum, is_placeholder: read.is_placeholder() })
     }
 
-    /// Forgets a bad block that has been read intact. Read errors can pass, and the block would stay listed as lost.
+    /// Forgets a bad block that has been read intact. Read errors can pass, and the block would stay listed
+    /// as lost.
     pub fn on_intact_read(&self, cx: &mut Context, block: u32, read: &ResolvedBlock) {
         let disk = cx.disk_mut();
         let address = (read.layer, block);
@@ -151,7 +153,8 @@ impl BadBlockReporter {
         }
     }
 
-    /// Records a bad block and schedules its report. Returns false if it is already tracked, or its replica is deleted.
+    /// Records a bad block and schedules its report. Returns false if it is already tracked, or its replica
+    /// is deleted.
     pub fn add(&mut self, cx: &mut Context, layer: LayerId, block: u32, bad: KnownBad) -> bool {
         if cx.disk().bad_blocks.len() < BACKLOG {
             self.progress_at = cx.now;

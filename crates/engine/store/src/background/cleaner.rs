@@ -58,11 +58,12 @@ const RETRY_INTERVAL: Span = Span::millis(1);
 const DOUBLINGS_MAX: u32 = 16;
 /// After this many such laps, the cleaner counts as stuck.
 const STUCK_LAPS: u32 = 6;
-/// If writes wait and nothing could be cleaned for this long, corrupt shadows are settled without their data. They stay bad
-/// until another replica repairs them, which needs the pages that they occupy.
+/// If writes wait and nothing could be cleaned for this long, corrupt shadows are settled without their data.
+/// They stay bad until another replica repairs them, which needs the pages that they occupy.
 const GIVE_UP_AFTER: Span = Span::secs(5);
-/// An unreadable shadow is never given up, because read errors can pass and it may be the block's only copy. If writes have
-/// waited for it this long, the drive fails instead, so that its replicas are rebuilt elsewhere.
+/// An unreadable shadow is never given up, because read errors can pass and it may be the block's only copy.
+/// If writes have waited for it this long, the drive fails instead, so that its replicas are rebuilt
+/// elsewhere.
 const FAIL_AFTER: Span = Span::secs(120);
 
 /// The work that the state of the drive calls for.
@@ -155,8 +156,8 @@ struct Copying {
 #[derive(Default)]
 pub(crate) struct Cleaner {
     jobs: Slab<Copying>,
-    /// The next layer of each kind to examine. A cursor is [`LayerId::NONE`] at the end of its lap, and `None` before
-    /// the next.
+    /// The next layer of each kind to examine. A cursor is [`LayerId::NONE`] at the end of its lap, and
+    /// `None` before the next.
     cursors: [Option<LayerId>; 3],
     /// The kind of the layer that was examined last.
     last_kind: Kind,
@@ -198,7 +199,8 @@ fn are_contiguous(mut offsets: impl Iterator<Item = Option<u64>>) -> bool {
     true
 }
 
-/// Returns true if a sparse layer may get a home. Only a nearly full table log may take the space that guests cannot have.
+/// Returns true if a sparse layer may get a home. Only a nearly full table log may take the space that guests
+/// cannot have.
 fn may_add_home(cx: &Context, allocator: &Allocator) -> bool {
     allocator.available_to_guests(cx) > 0 || (cx.disk().is_log_nearly_full() && allocator.has_spare(cx))
 }
@@ -274,8 +276,8 @@ impl Cleaner {
 
     /// Marks the layers whose loose blocks make a long read of a guest take more than one I/O per extent.
     ///
-    /// Only the blocks within one layer can be brought together. An extent that snapshots have divided into several
-    /// layers stays fragmented until they are merged.
+    /// Only the blocks within one layer can be brought together. An extent that snapshots have divided into
+    /// several layers stays fragmented until they are merged.
     pub fn on_read_request(&self, cx: &mut Context, read: &ReadJob) {
         for blocks in read.scanned_extents() {
             // Only loose blocks have their checksums before the read.
@@ -422,7 +424,8 @@ impl Cleaner {
         }
     }
 
-    /// Returns the least number of blocks with which a sparse layer gets a home. The densest ones waste the least space.
+    /// Returns the least number of blocks with which a sparse layer gets a home. The densest ones waste the
+    /// least space.
     fn density_for_homes(&self, disk: &Disk) -> usize {
         // The last lap could not clean the densest layers, so any layer will do.
         if self.fruitless_laps > 0 {

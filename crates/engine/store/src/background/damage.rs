@@ -20,12 +20,14 @@ use proto::message::View;
 use proto::{BlockRange, BranchId, ChunkIndex, Generation};
 use std::collections::BTreeMap;
 
-/// The most inherited runs in one report. Each clone of a damaged template adds its report to every heartbeat.
+/// The most inherited runs in one report. Each clone of a damaged template adds its report to every
+/// heartbeat.
 const INHERITED_RUNS_MAX: usize = 32;
 
 /// The regions of the bad blocks that the store had no room to track.
 ///
-/// A write cannot shrink a region, because the blocks in it are unknown. Each whole scrub pass replaces the regions instead.
+/// A write cannot shrink a region, because the blocks in it are unknown. Each whole scrub pass replaces the
+/// regions instead.
 #[derive(Default)]
 pub(crate) struct Untracked {
     regions: BTreeMap<(BranchId, ChunkIndex), BadRun>,
@@ -206,8 +208,8 @@ fn read_job(disk: &Disk, branch: BranchId, run: &BadRun) -> Option<ReadJob> {
     Some(ReadJob::new(Purpose::Damage, run.blocks.first, blocks))
 }
 
-/// Returns for each block of an extent the oldest generation above `base` that has written it, or [`BadRun::CURRENT`].
-/// Generation 0 stands for the parent.
+/// Returns for each block of an extent the oldest generation above `base` that has written it, or
+/// [`BadRun::CURRENT`]. Generation 0 stands for the parent.
 fn overwrites(
     disk: &Disk,
     replica: ReplicaIndex,

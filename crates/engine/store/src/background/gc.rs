@@ -11,15 +11,16 @@
 //! *drop* entry in the journal, and merges the others into the next newer level (see [`super::merge`]). It
 //! then schedules the next older level, unless a view lies in between.
 //!
-//! When a view is withdrawn, it is therefore enough to schedule the generations between that view and the next. They
-//! lead to all older layers that they hide, and the rest of the volume is not visited. A write schedules its own level
-//! if it may hide older blocks. The schedule is not stored on the drive, so a mount schedules everything.
+//! When a view is withdrawn, it is therefore enough to schedule the generations between that view and the
+//! next. They lead to all older layers that they hide, and the rest of the volume is not visited. A write
+//! schedules its own level if it may hide older blocks. The schedule is not stored on the drive, so a mount
+//! schedules everything.
 //!
 //! # Invariants
 //!
 //! - Nothing in an unsealed generation (from the retention list's `first_unsealed` on) is freed.
-//! - Nothing is freed that a retained view references, or that the head of a volume referenced when the
-//!   list was issued. Generations newer than the list hide nothing, because a snapshot that the drive does not
+//! - Nothing is freed that a retained view references, or that the head of a volume referenced when the list
+//!   was issued. Generations newer than the list hide nothing, because a snapshot that the drive does not
 //!   know yet may lie below them.
 //! - A drop entry follows the retention list that justifies it in the journal.
 
@@ -226,7 +227,8 @@ impl GarbageCollector {
         self.enqueue(cx, replica, STEP_INTERVAL);
     }
 
-    /// Schedules the level of the entry `layer` if a change to it may have created garbage, or may allow a merge.
+    /// Schedules the level of the entry `layer` if a change to it may have created garbage, or may allow a
+    /// merge.
     pub fn on_changed(&mut self, cx: &mut Context, extent: u32, layer: LayerId) {
         let disk = cx.disk();
         let TableEntry { replica, generation, older, .. } = disk.table.get(layer);
@@ -398,7 +400,8 @@ impl GarbageCollector {
         self.queue_entries(cx, deps.allocator, replica, findings);
     }
 
-    /// Adds the garbage of one level to `findings`. If it has none, returns the merge that would turn it into garbage.
+    /// Adds the garbage of one level to `findings`. If it has none, returns the merge that would turn it into
+    /// garbage.
     fn examine(
         &mut self,
         cx: &mut Context,
@@ -549,7 +552,8 @@ fn can_free_now(cx: &Context, extent: u32, garbage: LayerId) -> bool {
 }
 
 impl Disk {
-    /// Returns the generation of the entry `older`, unless a retained view keeps generation `newer` from hiding it.
+    /// Returns the generation of the entry `older`, unless a retained view keeps generation `newer` from
+    /// hiding it.
     fn exposed_generation(&self, older: LayerId, newer: Generation) -> Option<Generation> {
         let (_, TableEntry { replica, generation, .. }) = self.table.walk(older).next()?;
         let is_protected = self.records.branch_of(replica).has_view_between(generation, newer);

@@ -183,8 +183,8 @@ impl MergeCandidate {
         self.source.layer.has_home() && self.target.layer.has_home()
     }
 
-    /// Returns true if the merge needs more space than the drive can spare. The blocks that are copied above a packed
-    /// home take a page each until it is packed again, which can be more than a packed source frees.
+    /// Returns true if the merge needs more space than the drive can spare. The blocks that are copied above
+    /// a packed home take a page each until it is packed again, which can be more than a packed source frees.
     pub fn lacks_space(&self, cx: &Context, allocator: &Allocator) -> bool {
         let table = &cx.disk().table;
         let freed = || table.pages(self.source.layer, &table.get(self.source.layer));
@@ -214,8 +214,8 @@ impl MergeCandidate {
     pub fn lock_and_prepare_read(self, cx: &mut Context) -> ReadJob {
         assert!(self.copies(), "a merge entry would combine these layers without any I/O");
 
-        // The candidate names the blocks that the target lacks now. If a guest could write one of them during the
-        // read, the merge would replace it with the source's older data.
+        // The candidate names the blocks that the target lacks now. If a guest could write one of them during
+        // the read, the merge would replace it with the source's older data.
         let lock = cx.intake.lock(ExtentRange::single(self.replica, self.extent));
         let disk = cx.disk();
         let blocks = (0..BLOCKS_PER_EXTENT).map(|block| match self.blocks >> block & 1 {

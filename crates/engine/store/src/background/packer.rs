@@ -16,8 +16,8 @@
 //! | A packed one with loose blocks or outdated frames | It is packed again |
 //! | A packed one whose branch is no longer compressed | It is *unpacked* into a plain home |
 //!
-//! The layers of a compressed branch are due without that wait while space is short, when compression has just been
-//! turned on, and after a resync or a merge has filled them. The [`Rewriter`] copies the data.
+//! The layers of a compressed branch are due without that wait while space is short, when compression has
+//! just been turned on, and after a resync or a merge has filled them. The [`Rewriter`] copies the data.
 
 use crate::background::gc::Deps;
 use crate::background::rewrite::{Form, PAGES_SAVED_MIN, Requester, Rewriter, may_rewrite};
@@ -37,7 +37,8 @@ const STEP_INTERVAL: Span = Span::millis(1);
 const DUE_PER_STEP: usize = 64;
 /// The delay before the due layers that were in use are examined again.
 const RETRY_INTERVAL: Span = Span::millis(100);
-/// The most rewrites of due layers at a time. They keep the compressor busy while others are read and written.
+/// The most rewrites of due layers at a time. They keep the compressor busy while others are read and
+/// written.
 const JOBS: usize = 4;
 
 /// What can be done to a layer.
@@ -196,7 +197,8 @@ impl Packer {
         }
     }
 
-    /// Returns the work that a layer calls for. It reads nothing, so packing may still turn out to save no space.
+    /// Returns the work that a layer calls for. It reads nothing, so packing may still turn out to save no
+    /// space.
     fn work_for(&self, cx: &Context, layer: LayerId, entry: &TableEntry) -> Option<Work> {
         let disk = cx.disk();
         let blocks = entry.states.data_mask().count_ones();
@@ -205,7 +207,8 @@ impl Packer {
         }
         let is_compressed = disk.is_compressed(entry.replica);
 
-        // Thinning takes memory that the history may need more. It stops well before the cleaner would undo it.
+        // Thinning takes memory that the history may need more. It stops well before the cleaner would undo
+        // it.
         let is_thin = blocks < DENSE_BLOCKS.into();
         let memory = disk.table.sparse_bytes() + sparse_layer_bytes(entry.states.data_mask());
         let has_memory = memory <= disk.history_limit() / 2;

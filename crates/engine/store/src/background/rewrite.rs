@@ -14,8 +14,8 @@
 //!
 //! # Invariants
 //!
-//! - A packed home is written once, to free pages, and has a new number. The old pages and the old number return only
-//!   after the next checkpoint.
+//! - A packed home is written once, to free pages, and has a new number. The old pages and the old number
+//!   return only after the next checkpoint.
 //! - A job pins its originals, so an unchanged place means an unchanged block. It keeps only those copies.
 //! - A block that fails its checksum is never copied.
 //! - Packing does not increase the used space, so it needs no credit and proceeds on a full drive.
@@ -102,8 +102,8 @@ pub(crate) fn may_rewrite(cx: &Context, allocator: &Allocator, layer: LayerId) -
         return false;
     }
 
-    // The store has promised a session that its write to this extent needs no credit. If the write needed space after all,
-    // a full drive would refuse it, and the replica would become stale.
+    // The store has promised a session that its write to this extent needs no credit. If the write needed
+    // space after all, a full drive would refuse it, and the replica would become stale.
     !allocator.has_cleared(cx.now, entry.replica, entry.extent.into()) || Bug::PackProbed.fires()
 }
 
@@ -269,7 +269,8 @@ impl Rewriter {
             return;
         }
 
-        // The copies need no flush yet. A mount uses the originals until the next checkpoint, which flushes first.
+        // The copies need no flush yet. A mount uses the originals until the next checkpoint, which flushes
+        // first.
         let row: Row = std::array::from_fn(|block| job.originals[block].checksum.map_or(0, |sum| sum.0));
         cx.disk_mut().replace_home(job.layer, job.home, current, row);
 
@@ -281,7 +282,8 @@ impl Rewriter {
         self.jobs.remove(key).unpin(cx);
     }
 
-    /// Ends a job that has no I/O in flight, and leaves its layer as it is. The layer gets `age` unless it has changed.
+    /// Ends a job that has no I/O in flight, and leaves its layer as it is. The layer gets `age` unless it
+    /// has changed.
     fn abandon(&mut self, cx: &mut Context, key: usize, age: Option<Age>) {
         let job = self.jobs.remove(key);
         if job.home.is_some() {
@@ -338,15 +340,16 @@ impl Rewrite {
         current
     }
 
-    /// Returns true if the new home can take over all other data. It cannot if the cleaner has settled a block meanwhile.
+    /// Returns true if the new home can take over all other data. It cannot if the cleaner has settled a
+    /// block meanwhile.
     fn is_rest_loose(&self, cx: &Context, current: u16) -> bool {
         let table = &cx.disk().table;
         let entry = table.get(self.layer);
         entry.states.data_mask() & !current & !table.loose_mask(&entry) == 0
     }
 
-    /// Returns true if a packed home, with the other blocks loose above it, would take more space than the layer has.
-    /// Writes during the job can cause that, and so can a version of zstd that compresses less.
+    /// Returns true if a packed home, with the other blocks loose above it, would take more space than the
+    /// layer has. Writes during the job can cause that, and so can a version of zstd that compresses less.
     fn would_grow(&self, cx: &Context, current: u16) -> bool {
         let table = &cx.disk().table;
         let entry = table.get(self.layer);

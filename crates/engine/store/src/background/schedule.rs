@@ -9,7 +9,8 @@ use proto::{Generation, Generations};
 
 /// A set of levels, which are taken in *laps* from the newest generation to the oldest.
 ///
-/// In that order, the garbage above a layer is freed before the layer is merged upwards, and no block is copied twice.
+/// In that order, the garbage above a layer is freed before the layer is merged upwards, and no block is
+/// copied twice.
 #[derive(Default)]
 pub struct GcSchedule {
     /// The generations of which all levels are scheduled. A lap lists their levels only when it reaches them.
@@ -34,7 +35,8 @@ impl GcSchedule {
         self.generations.insert(generation);
     }
 
-    /// Removes and returns the next generation and logical extent. Returns `None` once at the end of each lap.
+    /// Removes and returns the next generation and logical extent. Returns `None` once at the end of each
+    /// lap.
     pub fn take(&mut self, index: &ExtentIndex) -> Option<(Generation, u32)> {
         let (generation, extent) = self.cursor.unwrap_or((Generation(u32::MAX), u32::MAX));
         self.cursor = self.levels.before(generation, extent);

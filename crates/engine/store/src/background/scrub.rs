@@ -5,11 +5,11 @@
 //! 16 and with one slice in flight. On a busy drive it falls behind and does not catch up. Its position is
 //! saved whenever the superblock is written for another reason.
 //!
-//! An administrator can request a *fast* pass. It starts from the first layer, and pauses after each slice for as long as
-//! the slice took, so it slows down when the guests keep the drive busy.
+//! An administrator can request a *fast* pass. It starts from the first layer, and pauses after each slice
+//! for as long as the slice took, so it slows down when the guests keep the drive busy.
 //!
-//! The scrub also checks both copies of the metadata: the *checksum pages* with the checksums of the data, and the
-//! *table log* with its locations. Damage to one copy is thus repaired before the other is needed.
+//! The scrub also checks both copies of the metadata: the *checksum pages* with the checksums of the data,
+//! and the *table log* with its locations. Damage to one copy is thus repaired before the other is needed.
 
 use crate::background::bad_blocks::BadBlockReporter;
 use crate::context::{Context, Job, Phase};
@@ -39,13 +39,15 @@ const BACKLOG_PAUSE: Span = Span::millis(100);
 pub(crate) struct Scrubber {
     /// The time for one pass, or `None` if the scrub is disabled.
     period: Option<Span>,
-    /// The number of the layer from which the next slice is taken, or that of [`LayerId::NONE`] after the last one.
+    /// The number of the layer from which the next slice is taken, or that of [`LayerId::NONE`] after the
+    /// last one.
     position: u32,
     /// The number of slices for which the pass continues even without layers, to cover the table log.
     slices_left: u64,
     next_slice_at: Time,
     slice_began_at: Time,
-    /// The number of unfinished reads of the current slice: one for its data, and one for each copy of a log page.
+    /// The number of unfinished reads of the current slice: one for its data, and one for each copy of a log
+    /// page.
     in_flight: u8,
     /// True if the pass ends with the current slice.
     is_last_slice: bool,
@@ -119,7 +121,8 @@ impl Scrubber {
         if is_enabled && self.in_flight == 0 { self.next_slice_at } else { Time::NEVER }
     }
 
-    /// Starts reading the next slice and metadata page if they are due. Returns true for the last slice of a pass.
+    /// Starts reading the next slice and metadata page if they are due. Returns true for the last slice of a
+    /// pass.
     pub fn advance(
         &mut self,
         cx: &mut Context,

@@ -2,14 +2,15 @@
 //! them once is a *pass*.
 //!
 //! Each part runs at its own deadline, and after its own I/O. Guest I/O also creates work for them, such as a
-//! checkpoint, but that work can wait. Polling all parts after each request would add to every guest's latency.
+//! checkpoint, but that work can wait. Polling all parts after each request would add to every guest's
+//! latency.
 
 use proto::{Span, Time};
 
 /// The interval between two passes during guest I/O.
 const BUSY_INTERVAL: Span = Span::millis(2);
-/// The longest delay of a pass after the last guest I/O. A timer that expires before the kernel's next tick would
-/// make each sleep reprogram the hardware timer.
+/// The longest delay of a pass after the last guest I/O. A timer that expires before the kernel's next tick
+/// would make each sleep reprogram the hardware timer.
 const TRAILING_DELAY: Span = Span::millis(20);
 
 /// The times of the last pass and of the next one.

@@ -5,8 +5,8 @@
 //! It counts samples instead of measuring time. A process that was paused therefore loses only one sample,
 //! and does not blame the drive for the pause.
 //!
-//! A drive that completes other I/Os is busy, and may only be putting the oldest one off. It gets several timeouts, but
-//! not an unlimited number, because one lost write would hold up the journal for good.
+//! A drive that completes other I/Os is busy, and may only be putting the oldest one off. It gets several
+//! timeouts, but not an unlimited number, because one lost write would hold up the journal for good.
 
 use crate::context::{Context, Phase};
 use crate::event::{Failure, IoId};

@@ -25,7 +25,8 @@ use std::collections::VecDeque;
 
 /// A log below this many pages (128 MiB) and a quarter of its capacity is short.
 const SHORT_PAGES: usize = 32_768;
-/// The changes that one step appends, and the most records that it sweeps. A step takes a few hundred microseconds.
+/// The changes that one step appends, and the most records that it sweeps. A step takes a few hundred
+/// microseconds.
 pub const CHANGES_PER_STEP: usize = 256;
 const SWEPT_PER_STEP: usize = 4096;
 /// The most bytes that a round should append.
@@ -191,7 +192,8 @@ impl Disk {
         self.table.dirty_count() + self.records.dirty_count()
     }
 
-    /// Returns the size of the open round as a percentage of its intended size. It is 0 only if the round is empty.
+    /// Returns the size of the open round as a percentage of its intended size. It is 0 only if the round is
+    /// empty.
     pub(crate) fn round_percent(&self) -> usize {
         let log = &self.log;
         let bytes = log.unwritten.len() * BLOCK

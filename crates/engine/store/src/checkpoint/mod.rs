@@ -14,8 +14,9 @@
 //! 2. Write one copy of the superblock, and then the other. The round is now *committed*.
 //! 3. Write one copy of the checksum pages that have new rows, and then the other.
 //!
-//! Every update of the superblock is a checkpoint, including those that end a mount and a clean shutdown. While guests
-//! are writing and nothing is short, each stage waits for the next regular flush instead of requesting one.
+//! Every update of the superblock is a checkpoint, including those that end a mount and a clean shutdown.
+//! While guests are writing and nothing is short, each stage waits for the next regular flush instead of
+//! requesting one.
 
 pub mod log;
 
@@ -77,7 +78,8 @@ pub(crate) struct Checkpointer {
     stamp: u64,
     /// The copy of the superblock that is written first. At the mount, it was not the newest.
     first_copy: u8,
-    /// The checksum pages that are still to be started, those that wait for a load, and the second copies of the others.
+    /// The checksum pages that are still to be started, those that wait for a load, and the second copies of
+    /// the others.
     outdated: Vec<u32>,
     loading: Vec<u32>,
     second_copies: VecDeque<(u64, Payload)>,

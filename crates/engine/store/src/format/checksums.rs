@@ -4,7 +4,8 @@
 //! A *home* is the place of up to 64 KiB of a replica on the drive. Each home has one *row* of 16 block
 //! checksums, and a page has 64 rows.
 //!
-//! A page has no header. Each row is verified by its [`digest`] in the table, which also detects an outdated page.
+//! A page has no header. Each row is verified by its [`digest`] in the table, which also detects an outdated
+//! page.
 
 use proto::limits::BLOCK;
 

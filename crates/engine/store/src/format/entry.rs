@@ -126,7 +126,8 @@ pub fn drop_extents(key: &ExtentKey, bits: &[u32; 16]) -> RawRecord {
     raw
 }
 
-/// Builds an entry that merges generation `source` into `key.generation`. It selects extents like [`drop_extents`].
+/// Builds an entry that merges generation `source` into `key.generation`. It selects extents like
+/// [`drop_extents`].
 pub fn merge(key: &ExtentKey, source: Generation, bits: &[u32; 16]) -> RawRecord {
     RawRecord { kind: KIND_MERGE, epoch: source.0.into(), ..drop_extents(key, bits) }
 }

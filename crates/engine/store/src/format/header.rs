@@ -2,9 +2,9 @@
 //! *entries* describe the changes in *units* of 128 bytes, and data in free pages. The write path encodes
 //! headers, and a mount decodes them.
 //!
-//! A header has 128 bytes of fields, followed by the batch's entries and by the list of the pages that hold their
-//! data. It is padded to whole pages. Each header contains the checksum of its predecessor, so recovery can verify that the
-//! batches form an unbroken chain.
+//! A header has 128 bytes of fields, followed by the batch's entries and by the list of the pages that hold
+//! their data. It is padded to whole pages. Each header contains the checksum of its predecessor, so recovery
+//! can verify that the batches form an unbroken chain.
 
 use super::crc_without;
 use super::layout::{HEADER_PAGES_MAX, Pages};

@@ -57,7 +57,8 @@ pub fn superblock<E>(read: ReadFn<'_, E>) -> Result<(u8, Superblock), InspectErr
     })
 }
 
-/// Calls `each` for all records of the table log, oldest first. Returns the positions of the pages that have no usable copy.
+/// Calls `each` for all records of the table log, oldest first. Returns the positions of the pages that have
+/// no usable copy.
 pub fn log<E>(superblock: &Superblock, read: ReadFn<'_, E>, mut each: impl FnMut(LogRecord)) -> Vec<u64> {
     let mut reader =
         LogReader::new(&superblock.layout, superblock.drive, superblock.log_tail, superblock.log_end);

@@ -5,8 +5,8 @@
 //! region: | log A | checksums A | log B | checksums B | data |
 //! ```
 //!
-//! Formatting creates the first region, and each growth appends one. The physical extents and the pages of the table
-//! log are numbered consecutively through all regions.
+//! Formatting creates the first region, and each growth appends one. The physical extents and the pages of
+//! the table log are numbered consecutively through all regions.
 //!
 //! The *superblock* identifies the drive and its last checkpoint. The *table log* has the metadata as of that
 //! checkpoint, including the *record slots* of branches and replicas, and the *journal* has the changes
@@ -25,7 +25,8 @@ pub const HEADER_PAGES_MAX: usize = 4;
 pub const REGIONS_MAX: usize = 64;
 /// The most record slots. Below that, a drive has one for every two extents.
 pub const SLOTS_MAX: u32 = 262_160;
-/// A layer with a plain home has the number of that physical extent. Those with a packed home are numbered from here on.
+/// A layer with a plain home has the number of that physical extent. Those with a packed home are numbered
+/// from here on.
 pub const FIRST_PACKED: u32 = 4 << 29;
 /// Sparse layers are numbered from here on.
 pub const FIRST_SPARSE: u32 = 5 << 29;
@@ -34,10 +35,12 @@ const PACKED_PER_EXTENT: u32 = 3;
 /// The smallest journal that a test may request, in pages.
 const JOURNAL_PAGES_MIN: u64 = 32;
 const LOG_PAGES_MIN: u64 = 64;
-/// The log's bytes per extent and per slot: one and a half times the longest record, plus the pages' overhead.
+/// The log's bytes per extent and per slot: one and a half times the longest record, plus the pages'
+/// overhead.
 const LOG_BYTES_PER_EXTENT: u64 = 67;
 const LOG_BYTES_PER_SLOT: u64 = 448;
-/// The log's room for changes that no checkpoint has committed yet. A short log gives them half of its length.
+/// The log's room for changes that no checkpoint has committed yet. A short log gives them half of its
+/// length.
 const LOG_SLACK_BYTES: u64 = 64 << 20;
 const EXTENTS_MIN: u32 = 16;
 const SIZE_MAX: u64 = 128 << 40;
@@ -87,15 +90,16 @@ impl From<Page> for Pages {
     }
 }
 
-/// A contiguous part of the drive with extents and their checksums. Positions are in pages from the store's start.
+/// A contiguous part of the drive with extents and their checksums. Positions are in pages from the store's
+/// start.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Region {
     /// The region's first page.
     pub start: u64,
     /// The page after the region.
     pub end: u64,
-    /// The start of each copy of the checksum pages. A page that covers extents of two regions lies in the first. The
-    /// pages of the plain homes are followed by three times as many for packed homes.
+    /// The start of each copy of the checksum pages. A page that covers extents of two regions lies in the
+    /// first. The pages of the plain homes are followed by three times as many for packed homes.
     pub checksums: [u64; 2],
     /// The start of the extents.
     pub data_start: u64,
@@ -157,7 +161,8 @@ fn checksum_pages(extents: u64) -> u64 {
 }
 
 impl Layout {
-    /// Computes the zones for a drive of `size` bytes. `journal` overrides the size of the ring in bytes, for tests.
+    /// Computes the zones for a drive of `size` bytes. `journal` overrides the size of the ring in bytes, for
+    /// tests.
     ///
     /// # Errors
     ///
@@ -184,8 +189,8 @@ impl Layout {
     ///
     /// # Errors
     ///
-    /// Fails if the range is in use, ends beyond 128 TiB or has room for fewer than 16 extents, or if the drive has
-    /// too many regions.
+    /// Fails if the range is in use, ends beyond 128 TiB or has room for fewer than 16 extents, or if the
+    /// drive has too many regions.
     pub fn grown(&self, offset: u64, length: u64) -> Result<Layout, LayoutError> {
         if offset < self.end() {
             return Err(LayoutError::Overlap);
@@ -205,7 +210,8 @@ impl Layout {
         let slots = narrow(total / 2)?.min(SLOTS_MAX).max(self.slots);
         let size = total * EXTENT as u64;
 
-        // This lets the map take about 1/256 of the drive's size. A short log needs a larger portion for its slack.
+        // This lets the map take about 1/256 of the drive's size. A short log needs a larger portion for its
+        // slack.
         let for_map = (size / 48).min(1 << 30).max(size / 128);
         let log_bytes = total * LOG_BYTES_PER_EXTENT + u64::from(slots) * LOG_BYTES_PER_SLOT + for_map;
         let log_pages = log_bytes.div_ceil(PAGE).max(LOG_PAGES_MIN).saturating_sub(self.log_pages().into());
@@ -236,8 +242,8 @@ impl Layout {
         self.regions.last().map_or(self.journal_start + self.journal_pages, |region| region.end) * PAGE
     }
 
-    /// Returns the number of extents that may hold data. The rest lets a full drive accept overwrites, which need
-    /// new pages until the old ones are freed.
+    /// Returns the number of extents that may hold data. The rest lets a full drive accept overwrites, which
+    /// need new pages until the old ones are freed.
     pub fn usable_extents(&self) -> u32 {
         self.extents - (self.extents / 256).clamp(2, 1024)
     }
@@ -274,7 +280,8 @@ impl Layout {
         self.log.iter().map(|area| area.pages).sum()
     }
 
-    /// Returns the byte offset of copy 0 or 1 of a log page, and the number of pages from there to the end of its area.
+    /// Returns the byte offset of copy 0 or 1 of a log page, and the number of pages from there to the end of
+    /// its area.
     ///
     /// # Panics
     ///
@@ -294,13 +301,14 @@ impl Layout {
         self.extents.saturating_mul(PACKED_PER_EXTENT).min(FIRST_SPARSE - FIRST_PACKED)
     }
 
-    /// Returns the memory of the most loose blocks, sparse layers and packed layers that the table log can always
-    /// store, in bytes.
+    /// Returns the memory of the most loose blocks, sparse layers and packed layers that the table log can
+    /// always store, in bytes.
     pub fn map_bytes_max(&self) -> u64 {
         let bytes = u64::from(self.log_pages()) * PAGE;
         let fixed =
             u64::from(self.extents) * LOG_BYTES_PER_EXTENT + u64::from(self.slots) * LOG_BYTES_PER_SLOT;
-        // A sparse layer's longest record is a quarter longer than its entry, and the log holds it one and a half times.
+        // A sparse layer's longest record is a quarter longer than its entry, and the log holds it one and a
+        // half times.
         bytes.saturating_sub(fixed + LOG_SLACK_BYTES.min(bytes / 2)) / 2
     }
 
@@ -356,13 +364,15 @@ impl Layout {
         })
     }
 
-    /// Returns the number of extents from `physical` to the end of its region, which are adjacent on the drive.
+    /// Returns the number of extents from `physical` to the end of its region, which are adjacent on the
+    /// drive.
     pub(crate) fn adjacent_extents(&self, physical: u32) -> u32 {
         let (first, region) = self.region_of(physical);
         first + region.extents - physical
     }
 
-    /// Returns true if the zones are disjoint, fit the drive and respect the bounds that [`Layout::for_size`] uses.
+    /// Returns true if the zones are disjoint, fit the drive and respect the bounds that [`Layout::for_size`]
+    /// uses.
     pub fn is_valid(&self) -> bool {
         let Some(last) = self.regions.last() else { return false };
         if last.end > SIZE_MAX / PAGE {

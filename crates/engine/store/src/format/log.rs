@@ -7,9 +7,9 @@
 //! its 16 checksums, and the *digest* is a hash of that row. The *sweep* repeats all current records in a
 //! cycle, so that the tail can pass the old pages.
 //!
-//! A record is the complete state of one layer or slot, and replaces all earlier records of it. Each page names the
-//! location of its successor and the checksum of its predecessor, and is stored twice. Numbers in records are
-//! postcard's variable-length integers, except for checksums and digests.
+//! A record is the complete state of one layer or slot, and replaces all earlier records of it. Each page
+//! names the location of its successor and the checksum of its predecessor, and is stored twice. Numbers in
+//! records are postcard's variable-length integers, except for checksums and digests.
 
 use super::checksums::Row;
 use super::crc_without;
@@ -26,7 +26,8 @@ const MAGIC: [u8; 8] = *b"BLOCKDTL";
 const CRC_AT: usize = 8;
 /// The bytes of a page that can hold records.
 pub const BODY_BYTES: usize = BLOCK - size_of::<RawHeader>();
-/// The distance that the sweep covers in one lap. Slot `n` has position `n`, and layer `n` has [`SWEEP_LAYERS`] `+ n`.
+/// The distance that the sweep covers in one lap. Slot `n` has position `n`, and layer `n` has
+/// [`SWEEP_LAYERS`] `+ n`.
 pub const SWEEP_LAP: u64 = 1 << 33;
 /// The sweep's position of the first layer.
 pub const SWEEP_LAYERS: u64 = 1 << 32;
@@ -108,7 +109,8 @@ impl LogRecord {
         }
     }
 
-    /// Takes one record from the front of `bytes`. Returns `None` if it is invalid on a drive with this layout.
+    /// Takes one record from the front of `bytes`. Returns `None` if it is invalid on a drive with this
+    /// layout.
     fn decode(bytes: &mut &[u8], layout: &Layout) -> Option<LogRecord> {
         let (kind, number): (u8, u32) = take(bytes)?;
         // Each sparse layer has a record of more than 8 bytes in the log.
@@ -311,14 +313,15 @@ impl LogPoint {
     }
 }
 
-/// Reads the log from its tail to its end, and takes each page from an intact copy. It performs no I/O itself.
+/// Reads the log from its tail to its end, and takes each page from an intact copy. It performs no I/O
+/// itself.
 pub struct LogReader {
     layout: Layout,
     drive: DriveId,
     at: LogPoint,
     end: LogPoint,
-    /// The reads that have not yielded the next page. The first two try a run of pages in each copy. The other two try
-    /// that page alone, because a bad sector fails a whole read.
+    /// The reads that have not yielded the next page. The first two try a run of pages in each copy. The
+    /// other two try that page alone, because a bad sector fails a whole read.
     failures: u8,
     /// True if the previous page was lost.
     follows_gap: bool,
@@ -350,11 +353,13 @@ impl LogReader {
         (left > 0).then_some((offset, left.min(adjacent).min(if self.failures < 2 { READ_PAGES } else { 1 })))
     }
 
-    /// Takes the result of that read, which is empty if it failed. Calls `each` with every record and its page's position.
+    /// Takes the result of that read, which is empty if it failed. Calls `each` with every record and its
+    /// page's position.
     ///
     /// # Errors
     ///
-    /// Returns the position of a page that has no usable copy. Salvage may continue to read the pages behind it.
+    /// Returns the position of a page that has no usable copy. Salvage may continue to read the pages behind
+    /// it.
     pub fn supply(&mut self, bytes: &Payload, mut each: impl FnMut(u64, LogRecord)) -> Result<(), u64> {
         let is_retry = self.failures > 0;
         self.failures += 1;

@@ -54,8 +54,8 @@ pub enum FormatStep {
 
 /// Returns the steps that format a drive.
 ///
-/// The superblocks and the journal are zeroed and flushed before the superblock is written, so an interrupted format never
-/// leaves a valid superblock in front of stale metadata.
+/// The superblocks and the journal are zeroed and flushed before the superblock is written, so an interrupted
+/// format never leaves a valid superblock in front of stale metadata.
 ///
 /// # Errors
 ///
@@ -87,11 +87,11 @@ pub fn slice_layout(size: u64, count: u8) -> Result<Layout, LayoutError> {
     Layout::for_size(slice_bytes(size, count), None)
 }
 
-/// Returns the steps that format a device as `count` slices. `params.drive` must come from [`DriveId::for_sliced`], and
-/// `params.journal` is ignored.
+/// Returns the steps that format a device as `count` slices. `params.drive` must come from
+/// [`DriveId::for_sliced`], and `params.journal` is ignored.
 ///
-/// A device is recognized by the superblock of its first slice. That one is erased first and written last, so an
-/// interrupted format leaves a device that is not a drive, and that can simply be formatted again.
+/// A device is recognized by the superblock of its first slice. That one is erased first and written last, so
+/// an interrupted format leaves a device that is not a drive, and that can simply be formatted again.
 ///
 /// # Errors
 ///

@@ -18,7 +18,8 @@ const UNCOMPRESSED: u8 = u8::MAX;
 /// The zstd level. Higher levels gain about 3 % on blocks of 4 KiB.
 const LEVEL: i32 = 1;
 
-/// The length of each block's frame, in units of 16 bytes. 0 means no frame, and 255 means 4,096 uncompressed bytes.
+/// The length of each block's frame, in units of 16 bytes. 0 means no frame, and 255 means 4,096 uncompressed
+/// bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Lengths(pub [u8; 16]);
 
@@ -52,7 +53,8 @@ impl Lengths {
 pub struct Packing {
     /// The frames, which follow each other in the order of their blocks.
     pub lengths: Lengths,
-    /// The pages that the frames fill, in order. They lie in one or two extents unless the free space was fragmented.
+    /// The pages that the frames fill, in order. They lie in one or two extents unless the free space was
+    /// fragmented.
     pub pages: ArrayVec<Pages, 16>,
 }
 
@@ -147,9 +149,11 @@ impl Codec {
         }
     }
 
-    /// Returns the block of a frame, given the contents of its pages. `second` is ignored for a frame in one page.
+    /// Returns the block of a frame, given the contents of its pages. `second` is ignored for a frame in one
+    /// page.
     ///
-    /// Returns `None` unless the frame decodes to 4,096 bytes. The caller must still verify the block's checksum.
+    /// Returns `None` unless the frame decodes to 4,096 bytes. The caller must still verify the block's
+    /// checksum.
     pub fn decode(&mut self, frame: Frame, first: &[u8], second: &[u8]) -> Option<Payload> {
         let head = first.get(frame.offset.into()..)?;
         let length = usize::from(frame.length);

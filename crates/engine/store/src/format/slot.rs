@@ -88,7 +88,8 @@ pub struct ReplicaRecord {
     pub incarnation: Incarnation,
     /// The newest chunk configuration that a session has sent.
     pub configuration: Configuration,
-    /// The replica holds every retained generation up to this one (0 for none). Ignored while `is_complete` is set.
+    /// The replica holds every retained generation up to this one (0 for none). Ignored while `is_complete`
+    /// is set.
     pub complete_through: Generation,
     /// True if the newest retention list counts the replica as in-sync. It then holds every retained
     /// generation that is sealed.
@@ -116,8 +117,8 @@ pub const EXTENTS_PER_WINDOW: u32 = 1024;
 /// One bit for each extent of a [`ZeroWindow`].
 pub type ZeroBits = [u64; EXTENTS_PER_WINDOW as usize / 64];
 
-/// The zero markers of one generation of a replica, within one range of [`EXTENTS_PER_WINDOW`] extents. A marked extent
-/// reads as zeroes wherever the generation holds no other block.
+/// The zero markers of one generation of a replica, within one range of [`EXTENTS_PER_WINDOW`] extents. A
+/// marked extent reads as zeroes wherever the generation holds no other block.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ZeroWindow {
     /// The replica's branch.

@@ -1,7 +1,8 @@
 //! The superblock: the drive's identity and layout, the last checkpoint, and the outcome of the last mount.
 //!
-//! There are two copies of one page each. An update writes and flushes one after the other, so that either suffices.
-//! If they differ after a crash, the valid copy with the higher [`Superblock::sequence`] is current.
+//! There are two copies of one page each. An update writes and flushes one after the other, so that either
+//! suffices. If they differ after a crash, the valid copy with the higher [`Superblock::sequence`] is
+//! current.
 //!
 //! A mount reads the superblock first. It locates the *table log*, which has the metadata as of the last
 //! checkpoint, and the *tail* of the journal, where the later changes begin. A *branch* is the history of one
@@ -43,7 +44,8 @@ const FLAG_WRITE_THROUGH: u32 = 4;
 
 /// The position of a store on a device that is divided into equal slices.
 ///
-/// Slice `index` starts at `index` times [`Layout::pages`], and its id is [`DriveId::slice`] of the first one's.
+/// Slice `index` starts at `index` times [`Layout::pages`], and its id is [`DriveId::slice`] of the first
+/// one's.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Slice {
     /// The number of this slice, from 0.

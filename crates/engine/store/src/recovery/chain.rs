@@ -9,8 +9,9 @@
 //! would replace older data. But if a missing batch is known to have been complete, ending there would
 //! silently lose acknowledged writes, so the mount fails instead.
 //!
-//! [`Walk`] follows the chain of headers from the tail. It then verifies the data of every batch that is not recorded
-//! as flushed, and ends the chain before the first incomplete one. The data of flushed batches is not read.
+//! [`Walk`] follows the chain of headers from the tail. It then verifies the data of every batch that is not
+//! recorded as flushed, and ends the chain before the first incomplete one. The data of flushed batches is
+//! not read.
 //!
 //! The walk performs no I/O itself. [`Walk::step`] returns the next read that it needs.
 
@@ -90,7 +91,8 @@ pub struct Walk {
     pub flushed: u64,
     /// The batches found so far.
     pub links: Vec<Link>,
-    /// The pages of the ring from position `window_start` on. Unreadable ones are zero, which matches no header.
+    /// The pages of the ring from position `window_start` on. Unreadable ones are zero, which matches no
+    /// header.
     window: Vec<u8>,
     window_start: u64,
     /// The byte offsets of unreadable pages.
@@ -343,8 +345,8 @@ impl Walk {
                 checks.push_back(Check { link, offset, checksum, is_in_doubt: false });
             }
 
-            // Only the last batches can have been in flight. The large writes of an earlier one had completed,
-            // and can be missing only if the drive has lost its cache.
+            // Only the last batches can have been in flight. The large writes of an earlier one had
+            // completed, and can be missing only if the drive has lost its cache.
             let is_in_doubt = self.crash == Crash::CacheLost;
             let was_in_flight = batch.header.seq + MAX_BATCHES_IN_FLIGHT as u64 > last;
             if !is_in_doubt && !was_in_flight {

@@ -51,8 +51,8 @@ pub enum ChainVerdict {
 
 /// Decides whether a header continues the chain. The facts are:
 ///
-/// 1. It is an intact header of this drive and of its last mount, with the expected sequence number and position and
-///    the checksum of the previous header.
+/// 1. It is an intact header of this drive and of its last mount, with the expected sequence number and
+///    position and the checksum of the previous header.
 /// 2. Its entries can be decoded.
 /// 3. A later header shows that the expected batch was flushed, or was complete when only the process died.
 pub const CHAIN: &[Row<3, ChainVerdict>] = &[
@@ -93,7 +93,8 @@ pub const DATA: &[Row<3, DataVerdict>] = &[
 ///
 /// 1. The drive was shut down cleanly.
 /// 2. The machine has not rebooted since the last mount.
-/// 3. The drive may have a volatile cache: it reports one, did so at the last mount, or is not declared as protected.
+/// 3. The drive may have a volatile cache: it reports one, did so at the last mount, or is not declared as
+///    protected.
 pub const DOUBT: &[Row<3, bool>] = &[
     Row { when: [Yes, Any, Any], then: false, why: "everything was flushed" },
     Row { when: [No, Yes, Any], then: false, why: "the drive's cache kept its power" },

@@ -19,9 +19,9 @@
 //! 4. Apply the journal in memory ([`replay`]).
 //! 5. Flush, and run a checkpoint with the superblock for this mount.
 //!
-//! Nothing is written before the last step, so a failed mount leaves the drive unchanged. The flush makes everything
-//! that was read from the drive's cache durable before the checkpoint overwrites what that has replaced. The case
-//! analysis is in [`mod@decide`].
+//! Nothing is written before the last step, so a failed mount leaves the drive unchanged. The flush makes
+//! everything that was read from the drive's cache durable before the checkpoint overwrites what that has
+//! replaced. The case analysis is in [`mod@decide`].
 
 pub mod chain;
 pub mod decide;
@@ -275,8 +275,9 @@ impl Recovery {
         decide(DOUBT, [old.clean, self.params.is_same_boot(old.boot_id), cached])
     }
 
-    /// Returns true if the mount puts the drive's branches in doubt. A replica that is not in doubt overrules its
-    /// peers, so the drive's own claim to have no cache counts only if the operator has `declared` it as protected.
+    /// Returns true if the mount puts the drive's branches in doubt. A replica that is not in doubt overrules
+    /// its peers, so the drive's own claim to have no cache counts only if the operator has `declared` it as
+    /// protected.
     fn raises_doubt(&self, old: &Superblock, declared: bool) -> bool {
         self.may_have_lost_writes(old)
             || decide(DOUBT, [old.clean, self.params.is_same_boot(old.boot_id), !declared])

@@ -69,7 +69,8 @@ pub(crate) struct Replay {
 }
 
 impl Replay {
-    /// Applies the entries that change records to the checkpoint's `slots`, of which the drive has room for `count`.
+    /// Applies the entries that change records to the checkpoint's `slots`, of which the drive has room for
+    /// `count`.
     pub fn new(links: Vec<Link>, mut slots: BTreeMap<SlotIndex, Slot>, count: u32) -> (Replay, Records) {
         let mut created_by = Map::default();
         let mut changed = Vec::new();
@@ -117,7 +118,8 @@ impl Replay {
         Progress::Finished
     }
 
-    /// Performs one step. The last steps fill `replicas`, sorted by branch and chunk. Salvage may continue after a failure.
+    /// Performs one step. The last steps fill `replicas`, sorted by branch and chunk. Salvage may continue
+    /// after a failure.
     pub fn step(
         &mut self,
         store: &mut Store,
@@ -184,7 +186,8 @@ impl Replay {
         Progress::Unfinished
     }
 
-    /// Gives a layer of the checkpoint its replica and its pages, or removes it if the replica is gone. Returns the effort.
+    /// Gives a layer of the checkpoint its replica and its pages, or removes it if the replica is gone.
+    /// Returns the effort.
     fn link(&self, store: &mut Store, layer: LayerId) -> Result<usize, Failure> {
         let disk = store.cx.disk_mut();
         let entry = disk.table.get(layer);

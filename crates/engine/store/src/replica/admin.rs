@@ -286,8 +286,8 @@ impl Store {
         Ok(())
     }
 
-    /// Prepares replicas for a promotion without an attempt. A write that an earlier attempt has left behind must
-    /// not land after the replica was reported as empty.
+    /// Prepares replicas for a promotion without an attempt. A write that an earlier attempt has left behind
+    /// must not land after the replica was reported as empty.
     fn begin_survey(
         &mut self,
         scope: &Scope,
@@ -350,8 +350,8 @@ impl Store {
     }
 }
 
-/// Cancels the matching replicas' operations that have no position in the journal yet: waiting large writes, and
-/// blocked requests.
+/// Cancels the matching replicas' operations that have no position in the journal yet: waiting large writes,
+/// and blocked requests.
 fn cancel_unordered(cx: &mut Context, matches: impl Fn(BranchId, ReplicaIndex) -> bool) {
     cx.cancel_large(|large| matches(large.op.branch(), large.op.replica) && !Bug::ReportUndrained.fires());
     cx.cancel_blocked(|blocked| matches(blocked.branch(), blocked.range.replica));

@@ -13,9 +13,10 @@
 //!
 //! # Invariants
 //!
-//! - The slot is not reused before the last layer is freed. The table log names a layer's replica by its slot, so a
-//!   mount would give the remaining layers to the new replica.
-//! - An order deletes further replicas only while few layers await their purge. A mount must log their removal in one round.
+//! - The slot is not reused before the last layer is freed. The table log names a layer's replica by its
+//!   slot, so a mount would give the remaining layers to the new replica.
+//! - An order deletes further replicas only while few layers await their purge. A mount must log their
+//!   removal in one round.
 
 use crate::context::{Context, Phase};
 use crate::event::Effect;

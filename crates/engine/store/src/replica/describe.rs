@@ -11,9 +11,9 @@
 //! extent. A *view* is a snapshot or the live head. It is *withdrawn* when the snapshot is deleted. A *row*
 //! is 16 block checksums, which may have to be loaded from the drive.
 //!
-//! A chunk with a long history has millions of layers, so a description proceeds in *steps*, between which the store
-//! serves its guests. All descriptions of a drive take turns, and share one allowance of effort. A step that lacks
-//! checksums is repeated when they are loaded, but the earlier steps are not.
+//! A chunk with a long history has millions of layers, so a description proceeds in *steps*, between which
+//! the store serves its guests. All descriptions of a drive take turns, and share one allowance of effort. A
+//! step that lacks checksums is repeated when they are loaded, but the earlier steps are not.
 //!
 //! # Invariants
 //!
@@ -152,8 +152,8 @@ fn add_to_fingerprint(summary: &mut Fingerprint, extent: u32, entries: &[ViewEnt
     }
 }
 
-/// One step of a description. Its methods return the reply if the step was the last one, and leave `partial` unchanged
-/// if a row is missing.
+/// One step of a description. Its methods return the reply if the step was the last one, and leave `partial`
+/// unchanged if a row is missing.
 struct Step<'a> {
     disk: &'a Disk,
     rows: &'a mut Collected,
@@ -209,7 +209,8 @@ impl Step<'_> {
                     disk.check_range(replica, *range)?;
                 }
 
-                // A block present in the oldest view is present in all later ones, so checking that view is enough.
+                // A block present in the oldest view is present in all later ones, so checking that view is
+                // enough.
                 match views.iter().next() {
                     Some(oldest) => self.find_absent(replica, View::At(oldest), ranges),
                     None if include_head => self.find_absent(replica, View::Head, ranges),
@@ -227,7 +228,8 @@ impl Step<'_> {
         if sealed.is_subset(&branch.retained) { Ok(()) } else { Err(Refusal::UnknownView) }
     }
 
-    /// Returns true if the base of a comparison is withdrawn, so that its layers may be mixed with newer ones.
+    /// Returns true if the base of a comparison is withdrawn, so that its layers may be mixed with newer
+    /// ones.
     fn is_withdrawn(&self, replica: ReplicaIndex, base: Generation) -> bool {
         base > Generation(0) && self.disk.records.branch_of(replica).is_withdrawn(base)
     }
@@ -301,8 +303,8 @@ impl Step<'_> {
             add_to_fingerprint(&mut summary, extent, &entries);
             entries.clear();
 
-            // A snapshot flushes all replicas, even if no watermark has recorded that yet. Versions from after the
-            // mount prove nothing, because a drive that lost older writes has received them too.
+            // A snapshot flushes all replicas, even if no watermark has recorded that yet. Versions from
+            // after the mount prove nothing, because a drive that lost older writes has received them too.
             for (_, entry) in &lister.layers {
                 if entry.generation < first_unsealed && entry.version <= branch.newest_at_mount {
                     summary.flushed = summary.flushed.max(entry.version);
@@ -320,7 +322,8 @@ impl Step<'_> {
         }
 
         if disk.records.replica(replica).is_unpromoted {
-            // The drive may have kept the watermark and the newest versions, and lost the older data of a resync.
+            // The drive may have kept the watermark and the newest versions, and lost the older data of a
+            // resync.
             summary.flushed = Version::ZERO;
         } else {
             summary.flushed = summary.flushed.max(branch.record.watermarks.durable);
@@ -329,7 +332,8 @@ impl Step<'_> {
         Some(Reply::Fingerprint(summary))
     }
 
-    /// Returns the states of an extent's blocks in a view. Blocks that are not newer than `after` count as absent.
+    /// Returns the states of an extent's blocks in a view. Blocks that are not newer than `after` count as
+    /// absent.
     fn states(
         &mut self,
         replica: ReplicaIndex,

@@ -5,14 +5,17 @@
 //! The node runs an [`InventoryScan`] in bounded steps, and sends the result in *parts*. An *epoch* counts
 //! the sessions that have written a branch, and a *generation* counts its snapshots.
 //!
-//! The node refuses the requests that would contradict an inventory from before the first step. Any change between two
-//! steps could therefore also have followed the report, and metad must be correct whether or not it sees that change.
+//! The node refuses the requests that would contradict an inventory from before the first step. Any change
+//! between two steps could therefore also have followed the report, and metad must be correct whether or not
+//! it sees that change.
 //!
 //! # Invariants
 //!
-//! - A replica that exists throughout is listed once, unless an order to delete it was accepted before its turn.
+//! - A replica that exists throughout is listed once, unless an order to delete it was accepted before its
+//!   turn.
 //! - A branch's record is read after its replicas, so its epoch and size cover everything that they show.
-//! - Each number is at least as high as it was at the start, so the steps hide no evidence of a metadata rollback.
+//! - Each number is at least as high as it was at the start, so the steps hide no evidence of a metadata
+//!   rollback.
 
 use crate::format::slot::{ReplicaRecord, RetentionRecord};
 use crate::replica::records::Branch;
@@ -61,8 +64,8 @@ impl InventoryScan {
         }
     }
 
-    /// Performs one step. The last step returns the parts, sorted by branch and chunk. A branch may span several parts,
-    /// and even an empty drive has one.
+    /// Performs one step. The last step returns the parts, sorted by branch and chunk. A branch may span
+    /// several parts, and even an empty drive has one.
     pub fn step(&mut self, store: &Store) -> Option<Vec<Vec<BranchInventory>>> {
         let mut effort = step_size(EFFORT_PER_STEP);
         while let Some(&id) = self.branches.front() {
@@ -77,8 +80,8 @@ impl InventoryScan {
                     effort -= 1;
                     let replica = records.replica(index);
 
-                    // The records learn of a new generation late or never, so take it from the layers. Otherwise the
-                    // restored head could be older than existing data.
+                    // The records learn of a new generation late or never, so take it from the layers.
+                    // Otherwise the restored head could be older than existing data.
                     self.findings.written = self.findings.written.max(replica.index.newest_generation());
                     self.findings.served = self.findings.served.max(replica.newest.epoch);
                     self.list_replica(store, &replica.record);
@@ -105,7 +108,8 @@ impl InventoryScan {
         self.listed += 1;
     }
 
-    /// Adds the same record of the branch to each part that has its replicas, because metad keeps the first to arrive.
+    /// Adds the same record of the branch to each part that has its replicas, because metad keeps the first
+    /// to arrive.
     fn list_branch(&mut self, branch: &Branch) {
         let record = &branch.record;
         let RetentionRecord { index, first_unsealed, head, has_volume, .. } = record.retention;

@@ -10,12 +10,12 @@
 //! which may have to be loaded. If all blocks are in one home, the row's *digest* in memory is already the
 //! hash.
 //!
-//! An entry's hash covers the 16 blocks as the view *sees* them, regardless of how they are stored. Its version is the
-//! highest among the layers that contribute a block. Replicas with the same content therefore compare equal even if they
-//! have freed or merged different layers.
+//! An entry's hash covers the 16 blocks as the view *sees* them, regardless of how they are stored. Its
+//! version is the highest among the layers that contribute a block. Replicas with the same content therefore
+//! compare equal even if they have freed or merged different layers.
 //!
-//! A manifest may have a *base*: a view that both replicas hold. The blocks of the base then count as absent, so the
-//! work follows the layers above it.
+//! A manifest may have a *base*: a view that both replicas hold. The blocks of the base then count as absent,
+//! so the work follows the layers above it.
 
 use crate::format::checksums::{data_word, mix};
 use crate::format::states::{Presence, blocks_in};
@@ -60,7 +60,8 @@ struct SeenBlocks<'a> {
     providers: [Option<&'a (LayerId, TableEntry)>; 16],
     /// The word of each block in the hash, except for the `unknown` ones.
     words: [u64; 16],
-    /// The data blocks whose checksums have not been looked up. That may take a read, so it is left until they count.
+    /// The data blocks whose checksums have not been looked up. That may take a read, so it is left until
+    /// they count.
     unknown: u16,
     data: u16,
 }
@@ -166,8 +167,8 @@ impl Lister<'_> {
     }
 }
 
-/// Returns the version of the last write in a chain, or `None` if no data is visible. Replicas free zeroes at different
-/// times, so an extent without data has no version on which they agree.
+/// Returns the version of the last write in a chain, or `None` if no data is visible. Replicas free zeroes at
+/// different times, so an extent without data has no version on which they agree.
 fn version_of_data(chain: impl Iterator<Item = (LayerId, TableEntry)>) -> Option<Version> {
     let mut version = Version::ZERO;
     let mut hidden = 0;

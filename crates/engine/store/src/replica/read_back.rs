@@ -7,18 +7,18 @@
 //! that wrote there. A *view*, a snapshot or the live head, reads each block from the newest layer that it
 //! includes. A *fetch* is an extent that a resync has copied onto this replica.
 //!
-//! The node asks for one *step* at a time, and repairs the bad blocks that the step has found. The store keeps nothing
-//! between two steps.
+//! The node asks for one *step* at a time, and repairs the bad blocks that the step has found. The store
+//! keeps nothing between two steps.
 //!
 //! # Invariants
 //!
 //! A read-back takes no lock, so blocks move while it runs. It still misses no bad block:
 //!
-//! - The layers of an extent are read from the oldest generation to the newest. A merge only moves blocks into newer
-//!   generations, and the cleaner and the packer keep the generation. None of them can move an unread block behind the
-//!   position that the read-back has reached.
-//! - A bad block is ignored only if it is still where it was read, and every view reads another layer. If it is no
-//!   longer there, for whatever reason, the step is *inconclusive*.
+//! - The layers of an extent are read from the oldest generation to the newest. A merge only moves blocks
+//!   into newer generations, and the cleaner and the packer keep the generation. None of them can move an
+//!   unread block behind the position that the read-back has reached.
+//! - A bad block is ignored only if it is still where it was read, and every view reads another layer. If it
+//!   is no longer there, for whatever reason, the step is *inconclusive*.
 //! - Only a resync can put a bad block behind the position, so a fetch makes the read-back fail.
 
 use crate::event::{BadStoredBlock, Effect, ReadBackPosition, ReadBackStep};
@@ -127,7 +127,8 @@ impl Disk {
         self.records.find_replica(branch, chunk, incarnation).ok_or(Refusal::UnknownReplica)
     }
 
-    /// Returns the layers with data that a step reads, and the position of the next step unless this is the last one.
+    /// Returns the layers with data that a step reads, and the position of the next step unless this is the
+    /// last one.
     fn layers_of_step(
         &self,
         replica: ReplicaIndex,
@@ -159,14 +160,15 @@ impl Disk {
         (layers, None)
     }
 
-    /// Returns true if a block still has the generation, the layer and the place at which `read` has tried it.
+    /// Returns true if a block still has the generation, the layer and the place at which `read` has tried
+    /// it.
     fn is_in_place(&self, replica: ReplicaIndex, block: u32, read: &ResolvedBlock) -> bool {
         self.find(replica, block / BLOCKS_PER_EXTENT, read.generation) == Some(read.layer)
             && self.lookup_in(read.layer, block % BLOCKS_PER_EXTENT).is_some_and(|now| now.is_same_as(read))
     }
 
-    /// Describes a block that has failed its `read`, and is still in place. Returns `None` if newer layers hide it from
-    /// every view.
+    /// Describes a block that has failed its `read`, and is still in place. Returns `None` if newer layers
+    /// hide it from every view.
     fn describe_if_needed(
         &self,
         replica: ReplicaIndex,
@@ -180,8 +182,9 @@ impl Disk {
             None => branch.head_is_view().then_some(View::Head),
         };
 
-        // A snapshot of which this drive has not learned yet may need the block. As for the garbage collector, nothing
-        // hides an unsealed generation, and generations that are newer than the retention list hide nothing.
+        // A snapshot of which this drive has not learned yet may need the block. As for the garbage
+        // collector, nothing hides an unsealed generation, and generations that are newer than the retention
+        // list hide nothing.
         let is_unsealed = read.generation >= branch.record.retention.first_unsealed;
         let unlisted = if is_unsealed { Some(read.generation) } else { branch.oldest_view(read.generation) };
 

@@ -43,7 +43,8 @@ pub struct Branch {
     pub slot: SlotIndex,
     /// True if the drive may have lost acknowledged writes of the branch that were not flushed.
     pub in_doubt: bool,
-    /// True if the drive was mounted uncleanly since the branch's replicas were last compared with their peers.
+    /// True if the drive was mounted uncleanly since the branch's replicas were last compared with their
+    /// peers.
     pub uncompared: bool,
     /// The newest version of the branch that the mount found, in a layer or in the committed watermark.
     pub newest_at_mount: Version,
@@ -53,7 +54,8 @@ pub struct Branch {
     pub incomplete: BTreeSet<ChunkIndex>,
     /// An upper bound for the incarnations of the complete ones.
     pub newest_complete: Incarnation,
-    /// While the newest retention list may still demote replicas, the complete ones count only up to this generation.
+    /// While the newest retention list may still demote replicas, the complete ones count only up to this
+    /// generation.
     pub review_limit: Option<Generation>,
     /// Extents granted to the branch's session and not used yet.
     pub credits: u64,
@@ -140,8 +142,8 @@ pub struct Replica {
     pub attempt: Option<AttemptState>,
     /// The number of fetches that resyncs have applied since the mount. It lets a read-back notice them.
     pub applied_fetches: u64,
-    /// True if the mount found the replica stale, and no resync has begun since. The branch's watermark then says
-    /// nothing about this replica, even if metad has promoted it.
+    /// True if the mount found the replica stale, and no resync has begun since. The branch's watermark then
+    /// says nothing about this replica, even if metad has promoted it.
     pub is_unpromoted: bool,
     /// The levels that garbage collection still has to examine.
     pub gc_schedule: GcSchedule,
@@ -404,7 +406,8 @@ impl Records {
         }
     }
 
-    /// Completes the mount of a replica whose layers and journal entries are all replayed, and returns its identity.
+    /// Completes the mount of a replica whose layers and journal entries are all replayed, and returns its
+    /// identity.
     pub fn on_replica_replayed(&mut self, index: ReplicaIndex) -> StoredReplica {
         Unit::Chunk.count(1);
         let replica = &mut self.replicas[index.index()];
@@ -665,7 +668,8 @@ impl Records {
         Some(slot)
     }
 
-    /// Makes a replica invisible to requests. Its layers and its own slot remain allocated until it is purged.
+    /// Makes a replica invisible to requests. Its layers and its own slot remain allocated until it is
+    /// purged.
     ///
     /// Returns the slots that became empty: the replica's marker windows and its own slot, then the branch's
     /// windows and slot if this was its last replica. The caller must journal them in reverse order.
@@ -859,12 +863,13 @@ impl Records {
     }
 }
 
-/// Rebuilds the records of a drive from its replayed slots, in steps. It empties the slots whose branch or replica is
-/// missing, which a crash in the middle of a deletion can leave behind.
+/// Rebuilds the records of a drive from its replayed slots, in steps. It empties the slots whose branch or
+/// replica is missing, which a crash in the middle of a deletion can leave behind.
 #[derive(Default)]
 pub(crate) struct Restore {
     unread: BTreeMap<SlotIndex, Slot>,
-    /// Two replicas of one chunk should be impossible. If it happens, the newer incarnation comes first, and wins.
+    /// Two replicas of one chunk should be impossible. If it happens, the newer incarnation comes first, and
+    /// wins.
     replicas: BTreeMap<(Reverse<Incarnation>, SlotIndex), ReplicaRecord>,
     windows: BTreeMap<SlotIndex, RetentionWindow>,
     markers: BTreeMap<SlotIndex, ZeroWindow>,
@@ -916,8 +921,8 @@ impl Restore {
         false
     }
 
-    /// Extends the free list down to the next stored slot, and empties that slot if it has no owner. Returns true once
-    /// the list is complete.
+    /// Extends the free list down to the next stored slot, and empties that slot if it has no owner. Returns
+    /// true once the list is complete.
     fn sweep(&mut self, records: &mut Records) -> bool {
         if self.swept_from.is_none() {
             records.remove_empty_branches();

@@ -8,17 +8,20 @@
 //! Each generation (the writes between two snapshots) has its own *layer* in an extent, and those layers form
 //! a *chain*.
 //!
-//! A report begins once its fence is flushed. Each step sends one part, and all reports of a drive take turns. The parts
-//! describe different moments, which is safe for each event that can come between them:
+//! A report begins once its fence is flushed. Each step sends one part, and all reports of a drive take
+//! turns. The parts describe different moments, which is safe for each event that can come between them:
 //!
-//! - **Writes and creations.** Older sessions are fenced. The fencing session sends neither while it awaits the report.
-//! - **Another fence** gets its own report. If the session has repeated its fence, it ignores this report. A newer
-//!   session writes only after it has fenced all in-sync replicas, so this report's session can then change nothing.
+//! - **Writes and creations.** Older sessions are fenced. The fencing session sends neither while it awaits
+//!   the report.
+//! - **Another fence** gets its own report. If the session has repeated its fence, it ignores this report. A
+//!   newer session writes only after it has fenced all in-sync replicas, so this report's session can then
+//!   change nothing.
 //! - **A merge** stays within the chain of one extent, and a step never divides a chain.
-//! - **A higher watermark** lets the drive forget discards. The last part has the watermark that counts, and the earlier
-//!   parts omit nothing above it.
+//! - **A higher watermark** lets the drive forget discards. The last part has the watermark that counts, and
+//!   the earlier parts omit nothing above it.
 //! - **A deletion.** A replica is listed after its last run, so a listed replica is described completely.
-//! - **A failure or a disconnect** leaves the report without its last part, and the session discards the others.
+//! - **A failure or a disconnect** leaves the report without its last part, and the session discards the
+//!   others.
 
 use crate::context::Context;
 use crate::event::Source;
@@ -31,7 +34,8 @@ use proto::work::step_size;
 use proto::{ChunkIndex, Refusal, Span, Time, Version};
 use std::collections::VecDeque;
 
-/// The effort of all reports in one interval. Visiting a replica, a leaf of its index, an extent or a layer takes 1.
+/// The effort of all reports in one interval. Visiting a replica, a leaf of its index, an extent or a layer
+/// takes 1.
 const EFFORT_PER_STEP: usize = 4096;
 const STEP_INTERVAL: Span = Span::micros(500);
 

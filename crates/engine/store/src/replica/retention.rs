@@ -10,10 +10,10 @@
 //! - the replicas that are not *complete*, because they may have missed writes of a retained snapshot. It
 //!   names each by its chunk and its *incarnation*, a number that rises with every placement of a replica.
 //!
-//! A list is journaled in a fixed order: the bitmaps (*windows*) of retained generations, then the replica records, then
-//! the branch record with the list's index. A crash leaves a prefix with the old index, so metad sends the
-//! list again. This module frees nothing; it only schedules garbage collection, whose entries follow the list
-//! in the journal.
+//! A list is journaled in a fixed order: the bitmaps (*windows*) of retained generations, then the replica
+//! records, then the branch record with the list's index. A crash leaves a prefix with the old index, so
+//! metad sends the list again. This module frees nothing; it only schedules garbage collection, whose entries
+//! follow the list in the journal.
 //!
 //! # Invariants
 //!
@@ -21,7 +21,8 @@
 //! - A withdrawn view is never retained again.
 //! - The `first_unsealed` and `head` generations never decrease.
 //! - A list does not affect generations from its `head` on, or replicas placed after it was issued.
-//! - No replica gains a view from a list until the [`Review`] has demoted all those for which the list does not vouch.
+//! - No replica gains a view from a list until the [`Review`] has demoted all those for which the list does
+//!   not vouch.
 
 use crate::background::gc::GarbageCollector;
 use crate::context::{Context, Phase};
@@ -78,8 +79,8 @@ fn without(set: &Generations, removed: &Generations) -> Generations {
     Generations::from_ranges(rest).expect("a list has no more generations than a set can have ranges")
 }
 
-/// Returns the generations from which the garbage collector reaches all garbage and merges that a list has created.
-/// `branch` has the new list, which replaced `previous` and has `withdrawn` some views.
+/// Returns the generations from which the garbage collector reaches all garbage and merges that a list has
+/// created. `branch` has the new list, which replaced `previous` and has `withdrawn` some views.
 fn affected_generations(
     branch: &Branch,
     previous: RetentionRecord,
@@ -108,8 +109,8 @@ fn affected_generations(
     }
 
     if (previous.first_unsealed, previous.head) != (list.first_unsealed, list.head) {
-        // Newly sealed generations can be freed, and those up to the new head can hide others. Neither has an effect
-        // while each sealed generation is a view, as when a snapshot is taken every minute for rewind.
+        // Newly sealed generations can be freed, and those up to the new head can hide others. Neither has an
+        // effect while each sealed generation is a view, as when a snapshot is taken every minute for rewind.
         let first = previous.first_unsealed.max(Generation::FIRST);
         let mut sealed = ((first.0 - 1).max(1)..list.first_unsealed.0).map(Generation);
         if let Some(unretained) = sealed.find(|generation| !branch.retained.contains(*generation)) {
@@ -201,7 +202,8 @@ fn adopt_and_journal(
     cx.respond_after_records(id, Deferred::RetentionApplied { branch: id, index });
 }
 
-/// Marks a replica as incomplete, and adds its chunk to `changed` if it was complete. It keeps the views that it serves.
+/// Marks a replica as incomplete, and adds its chunk to `changed` if it was complete. It keeps the views that
+/// it serves.
 fn demote(records: &mut Records, replica: ReplicaIndex, changed: &mut BTreeSet<ChunkIndex>) {
     if records.replica(replica).record.is_complete {
         let complete_through = records.branch_of(replica).complete_through();
@@ -212,7 +214,8 @@ fn demote(records: &mut Records, replica: ReplicaIndex, changed: &mut BTreeSet<C
     }
 }
 
-/// Ends the review of a branch whose last replica is about to be deleted, however many replicas its list still names.
+/// Ends the review of a branch whose last replica is about to be deleted, however many replicas its list
+/// still names.
 pub(crate) fn abandon_review(cx: &mut Context, last: ReplicaIndex) {
     let branch = cx.disk().records.branch_of(last);
     if branch.review_limit.is_none() {
@@ -238,7 +241,8 @@ enum Stage {
     Promote(Bound<ChunkIndex>),
 }
 
-/// Marks a branch's replicas as complete or incomplete according to its newest list, in steps. Between two steps:
+/// Marks a branch's replicas as complete or incomplete according to its newest list, in steps. Between two
+/// steps:
 ///
 /// - A reader or a resync finds no view above [`Branch::review_limit`], as if the list had not arrived yet.
 /// - A newer list replaces the review but keeps that limit, because each list names all incomplete replicas.
@@ -252,7 +256,8 @@ pub(crate) struct Review {
 }
 
 impl Review {
-    /// Performs one step, and adds the chunks of the changed replicas to `changed`. Returns true after the last step.
+    /// Performs one step, and adds the chunks of the changed replicas to `changed`. Returns true after the
+    /// last step.
     pub fn advance(
         &mut self,
         Disk { records, .. }: &mut Disk,

@@ -6,8 +6,9 @@
 //! hashes a replica's contents. On a nearly full drive, a fetch also waits for the packer to compress earlier
 //! ones.
 //!
-//! A fetch, or one step of a description, is evaluated once to learn which rows it lacks, and again when it has them. It
-//! keeps copies, so it does not depend on the size of the cache. Its result describes the moment of the last evaluation.
+//! A fetch, or one step of a description, is evaluated once to learn which rows it lacks, and again when it
+//! has them. It keeps copies, so it does not depend on the size of the cache. Its result describes the moment
+//! of the last evaluation.
 
 use crate::context::Context;
 use crate::event::{FetchedExtent, Source};

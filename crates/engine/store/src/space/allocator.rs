@@ -11,10 +11,10 @@
 //! a small *emergency reserve* is withheld from resyncs too, for writes that must not fail.
 //!
 //! The first write after a snapshot needs new space even if the snapshot is already deleted, in which case
-//! the old data is freed as soon as the old and new *layers* of the extent are merged. On a full drive such a write may borrow from the
-//! headroom, so that creating and deleting a snapshot does not make overwrites fail. Other credit requests
-//! wait for borrowed extents to return. If extents are still being freed when that wait times out, the
-//! request is refused with `SpacePending` and the session retries.
+//! the old data is freed as soon as the old and new *layers* of the extent are merged. On a full drive such a
+//! write may borrow from the headroom, so that creating and deleting a snapshot does not make overwrites
+//! fail. Other credit requests wait for borrowed extents to return. If extents are still being freed when
+//! that wait times out, the request is refused with `SpacePending` and the session retries.
 //!
 //! An overwrite of *packed* (compressed) data needs new space too. It may borrow half of the headroom, so
 //! that a guest on a full drive can still delete files.
@@ -123,8 +123,9 @@ pub(crate) struct Allocator {
     /// The sum of all branches' credits.
     credits: u64,
     reservations: Vec<Reservation>,
-    /// The logical extents in which a probe has cleared a write without a credit: those of the period that ends at
-    /// `cleared_until`, and those of the period before. Each period is as long as a reservation lasts.
+    /// The logical extents in which a probe has cleared a write without a credit: those of the period that
+    /// ends at `cleared_until`, and those of the period before. Each period is as long as a reservation
+    /// lasts.
     cleared: [Set<(ReplicaIndex, u32)>; 2],
     cleared_until: Time,
     /// Credit requests that are waiting for extents to be freed.
@@ -232,8 +233,8 @@ impl Allocator {
         cx.disk().free_extents() <= 2 * self.headroom(cx.disk())
     }
 
-    /// Returns true if a write to this logical extent may be on its way without a credit, because a probe has found
-    /// that it needs no space. That must stay true until the write arrives.
+    /// Returns true if a write to this logical extent may be on its way without a credit, because a probe has
+    /// found that it needs no space. That must stay true until the write arrives.
     pub fn has_cleared(&self, now: Time, replica: ReplicaIndex, extent: u32) -> bool {
         let [current, previous] = self.cleared.each_ref().map(|set| set.contains(&(replica, extent)));
         (current && now < self.cleared_until + RESERVATION_TIMEOUT) || (previous && now < self.cleared_until)
@@ -260,7 +261,8 @@ impl Allocator {
 
     /// Takes back as many idle credits as one fetch needs, unless the drive is full for guests too.
     ///
-    /// On a small drive, credits can exceed the headroom. They would then stop a rebuild for which `df` has shown room.
+    /// On a small drive, credits can exceed the headroom. They would then stop a rebuild for which `df` has
+    /// shown room.
     pub fn make_room_for_fetch(&mut self, cx: &mut Context) {
         let free = cx.disk().free_extents();
         let mut lacking = (self.committed(cx.now) + emergency_reserve(cx.disk()) + 1).saturating_sub(free);
@@ -513,7 +515,8 @@ impl Allocator {
         self.reservations.retain(|reservation| !matches(reservation.replica));
     }
 
-    /// Revokes everything granted on a closed connection. Its session requests credits again after reconnecting.
+    /// Revokes everything granted on a closed connection. Its session requests credits again after
+    /// reconnecting.
     pub fn on_source_closed(&mut self, cx: &mut Context, source: Source) {
         self.revoke_credits(cx, |branch| branch.credit_holder.0 == source);
         self.reservations.retain(|reservation| reservation.source != source);
@@ -537,7 +540,8 @@ impl Allocator {
             && cx.disk().has_memory_for_markers(extents.len())
     }
 
-    /// Reserves the space for a discard, replacing overlapping reservations. Returns false if there is not enough.
+    /// Reserves the space for a discard, replacing overlapping reservations. Returns false if there is not
+    /// enough.
     fn reserve_for_discard(
         &mut self,
         cx: &Context,

@@ -13,8 +13,8 @@
 //!
 //! # Invariants
 //!
-//! - A freed page is reused or discarded only after a checkpoint that no longer refers to it. A mount therefore finds
-//!   every page intact that the checkpoint or the journal names.
+//! - A freed page is reused or discarded only after a checkpoint that no longer refers to it. A mount
+//!   therefore finds every page intact that the checkpoint or the journal names.
 //! - A pinned page is not reused.
 
 use crate::bitmap::Bitmap;
@@ -30,7 +30,8 @@ const TOLERATED_HOLES: u64 = 16_384;
 /// The most extents that one lap of the cleaner vacates (256 MiB).
 const VACATED_MAX: usize = 4096;
 
-/// The kinds of data that share extents. Each fills extents of its own, because loose blocks are freed much sooner.
+/// The kinds of data that share extents. Each fills extents of its own, because loose blocks are freed much
+/// sooner.
 #[derive(Clone, Copy)]
 pub(crate) enum Stream {
     Loose,
@@ -67,14 +68,17 @@ pub(crate) struct FreeSpace {
     /// Pages that await their release, in the order in which they were freed.
     freed: VecDeque<Freed>,
     freed_pages: u64,
-    /// The number of leading entries of `freed` that the last checkpoint has covered, and that the running one covers.
+    /// The number of leading entries of `freed` that the last checkpoint has covered, and that the running
+    /// one covers.
     committed: usize,
     cut: usize,
     /// Pages that await only the end of their pins.
     draining: Vec<Freed>,
-    /// The number of I/Os and jobs that use each page. The row of a packed home is pinned as page 0 of its number.
+    /// The number of I/Os and jobs that use each page. The row of a packed home is pinned as page 0 of its
+    /// number.
     pins: Map<u32, [u32; 16]>,
-    /// The whole extents that the device still stores: those freed since [`FreeSpace::age_undiscarded`], and older ones.
+    /// The whole extents that the device still stores: those freed since [`FreeSpace::age_undiscarded`], and
+    /// older ones.
     undiscarded: [Bitmap; 2],
     discarding: u32,
 }
@@ -172,9 +176,9 @@ impl FreeSpace {
 
     /// Chooses a whole extent.
     ///
-    /// The search continues from the last choice, so that data written together is stored together. Extents above the
-    /// high-water mark stay untouched while a quarter of those below it are free. This leaves an SSD more spare area
-    /// and keeps a sparse file small.
+    /// The search continues from the last choice, so that data written together is stored together. Extents
+    /// above the high-water mark stay untouched while a quarter of those below it are free. This leaves an
+    /// SSD more spare area and keeps a sparse file small.
     fn next_whole(&mut self) -> Option<u32> {
         let free_below = self.whole.len().saturating_sub(self.extents - self.high_water);
         let next = self
@@ -250,8 +254,8 @@ impl FreeSpace {
         self.whole.len() <= self.extents / 32 && self.hole_pages >= 2 * elsewhere + 16
     }
 
-    /// Replaces the vacated extents. If the space is fragmented, it chooses some of the emptier ones, but only as many
-    /// as the other holes can take the blocks of.
+    /// Replaces the vacated extents. If the space is fragmented, it chooses some of the emptier ones, but
+    /// only as many as the other holes can take the blocks of.
     pub fn choose_vacated(&mut self) {
         for (physical, mask) in std::mem::take(&mut self.vacated) {
             self.holes.insert(physical, mask);
@@ -314,7 +318,8 @@ impl FreeSpace {
         self.committed > 0
     }
 
-    /// Releases up to `limit` further entries that a checkpoint has covered, and calls `each` for their homes.
+    /// Releases up to `limit` further entries that a checkpoint has covered, and calls `each` for their
+    /// homes.
     pub fn release_committed(&mut self, limit: usize, mut each: impl FnMut(LayerId)) {
         let count = self.committed.min(limit);
         self.committed -= count;
@@ -360,8 +365,8 @@ impl FreeSpace {
             .map_or(0, |pins| pins.iter().rev().fold(0, |mask, count| mask << 1 | u16::from(*count > 0)))
     }
 
-    /// Treats all free extents that were ever used as undiscarded. A mount calls it, because the drive does not
-    /// record which discards earlier mounts have completed.
+    /// Treats all free extents that were ever used as undiscarded. A mount calls it, because the drive does
+    /// not record which discards earlier mounts have completed.
     pub fn assume_undiscarded(&mut self, high_water: u32) {
         self.high_water = self.high_water.max(high_water.min(self.extents));
         self.undiscarded = [self.whole.prefix(self.high_water), Bitmap::default()];
@@ -371,7 +376,8 @@ impl FreeSpace {
         self.undiscarded.iter().any(|extents| !extents.is_empty())
     }
 
-    /// Makes the recently freed extents due for a discard. Does nothing and returns false while older ones remain.
+    /// Makes the recently freed extents due for a discard. Does nothing and returns false while older ones
+    /// remain.
     pub fn age_undiscarded(&mut self) -> bool {
         let is_exhausted = self.undiscarded[1].is_empty();
         if is_exhausted {

@@ -21,7 +21,8 @@
 use crate::state::Disk;
 use proto::limits::{BLOCK, HISTORY_BYTES_DEFAULT, MAP_BYTES_DEFAULT};
 
-/// Work that takes space but can wait fills a drive only up to this percentage. The rest is left to guests and rebuilds.
+/// Work that takes space but can wait fills a drive only up to this percentage. The rest is left to guests
+/// and rebuilds.
 const AMPLE_PERCENT: u64 = 70;
 
 /// The configured memory of one store, in bytes.
@@ -59,12 +60,14 @@ impl Disk {
         self.update_limits();
     }
 
-    /// Adapts the limits to the room in the log. Each checkpoint calls this, and the log has slack for one round.
+    /// Adapts the limits to the room in the log. Each checkpoint calls this, and the log has slack for one
+    /// round.
     pub(crate) fn update_limits(&mut self) {
         let room = self.layout.map_bytes_max();
         let rest = room.saturating_sub(self.layer_bytes()).max(room / 8);
 
-        // A lowered limit follows the memory downwards, or writes would wait until all of the excess is cleaned.
+        // A lowered limit follows the memory downwards, or writes would wait until all of the excess is
+        // cleaned.
         let map = self.limits.map.min(self.table.map_bytes() * 16 / 15);
         let history = self.limits.history.min(self.table.sparse_bytes() * 16 / 15);
         self.limits.map = (self.limits.memory.map / 4 * 3).max(map).min(rest);
@@ -100,13 +103,15 @@ impl Disk {
         self.table.packed_numbers() < self.layout.packed_homes()
     }
 
-    /// Returns true if a further layer may be packed. Some numbers are left for the layers that are packed again.
+    /// Returns true if a further layer may be packed. Some numbers are left for the layers that are packed
+    /// again.
     pub(crate) fn can_pack_more(&self) -> bool {
         self.table.census().packed_layers < u64::from(self.layout.packed_homes()) * 15 / 16
             && self.layer_bytes() < self.layout.map_bytes_max() / 8 * 5
     }
 
-    /// Returns true if a packed layer may be packed again, which lengthens its record if the free space is fragmented.
+    /// Returns true if a packed layer may be packed again, which lengthens its record if the free space is
+    /// fragmented.
     pub(crate) fn can_pack_again(&self) -> bool {
         self.table.packed_bytes() < self.layout.map_bytes_max() / 8 * 7
     }
@@ -121,9 +126,11 @@ impl Disk {
         self.has_ample_space() && self.space.has_whole()
     }
 
-    /// Returns the memory of the sparse layers above which they get homes even if that wastes space, in bytes.
+    /// Returns the memory of the sparse layers above which they get homes even if that wastes space, in
+    /// bytes.
     pub(crate) fn padding_threshold(&self) -> u64 {
-        // Getting below a limit that was lowered could fill the drive. It is enough that the memory stops growing.
+        // Getting below a limit that was lowered could fill the drive. It is enough that the memory stops
+        // growing.
         if self.limits.history > self.history_limit() && !self.has_ample_space() {
             return self.limits.history / 32 * 31;
         }

@@ -24,8 +24,8 @@ use proto::limits::BLOCKS_PER_EXTENT;
 use proto::{BlockRange, Generation};
 use std::collections::BTreeMap;
 
-/// A drive's table may have this many entries for markers, plus one per physical extent. That suffices to hide
-/// everything on the drive, and the markers that hide only a parent share their entries.
+/// A drive's table may have this many entries for markers, plus one per physical extent. That suffices to
+/// hide everything on the drive, and the markers that hide only a parent share their entries.
 const SPARE_MARKERS: usize = 65_536;
 
 /// The logical extents for which a discard has to store something new.

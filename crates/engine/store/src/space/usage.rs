@@ -21,8 +21,8 @@ use proto::message::{Usage, ViewUsage};
 use proto::space::{Savings, Survivors};
 use proto::{BranchId, ChunkIndex, Generation, Generations, Incarnation, Refusal};
 
-/// The number of replicas that one call of [`Store::largest_replicas`] examines, so that it takes only tens of
-/// microseconds on a drive of any size.
+/// The number of replicas that one call of [`Store::largest_replicas`] examines, so that it takes only tens
+/// of microseconds on a drive of any size.
 const SAMPLE_REPLICAS: usize = 2048;
 
 /// Accumulates the space usage of one replica for a given set of views. See [`Store::count_usage`].
@@ -122,8 +122,8 @@ impl UsageCounter {
 }
 
 impl Store {
-    /// Returns up to [`LARGEST_REPLICAS_MAX`] replicas that use the most space, largest first. Empty replicas are
-    /// omitted.
+    /// Returns up to [`LARGEST_REPLICAS_MAX`] replicas that use the most space, largest first. Empty replicas
+    /// are omitted.
     ///
     /// Successive values of `round` examine different parts of a drive with very many replicas, and choose
     /// differently among replicas of equal size.
@@ -214,7 +214,8 @@ impl Disk {
         None
     }
 
-    /// Returns the bytes of history memory that a chain gives up if the layers between neighboring views are merged.
+    /// Returns the bytes of history memory that a chain gives up if the layers between neighboring views are
+    /// merged.
     fn memory_saved_by_merges(&self, newest: LayerId, counter: &UsageCounter) -> u64 {
         let next_view = |generation| counter.retained.partition_point(|view| *view < generation);
         let mut layers = self.table.walk(newest).filter(|(layer, _)| !layer.is_marker()).peekable();
@@ -243,8 +244,8 @@ impl Disk {
 
     /// Counts the entries of the chain that starts at `newest`, and returns their number.
     ///
-    /// Each page is charged to the views whose deletion would free it. For a page with data, those are usually the views
-    /// that read it.
+    /// Each page is charged to the views whose deletion would free it. For a page with data, those are
+    /// usually the views that read it.
     fn count_chain(&self, newest: LayerId, counter: &mut UsageCounter) -> usize {
         let mut length = 0;
         let mut chain = ChainCount::default();
@@ -270,7 +271,8 @@ type Readers = (Generation, Option<Generation>);
 /// The state of the count of one chain, which runs from the newest layer to the oldest.
 #[derive(Default)]
 struct ChainCount {
-    /// For each block, the oldest generation visited so far that has it. That generation hides the block in older ones.
+    /// For each block, the oldest generation visited so far that has it. That generation hides the block in
+    /// older ones.
     hidden_by: [Option<Generation>; BLOCKS_PER_EXTENT as usize],
     /// The unused pages of the last plain home, which are not counted yet.
     padding: Option<(u32, Readers)>,
@@ -293,7 +295,8 @@ impl ChainCount {
             counter.add_pages(1, entry.generation, self.hidden_by[block as usize]);
         }
 
-        // Without the views between two homes, the blocks of the older one fill the unused pages of the newer one.
+        // Without the views between two homes, the blocks of the older one fill the unused pages of the newer
+        // one.
         let padding = (present.count_zeros(), self.readers(entry));
         if let Some((pages, (newer, _))) = self.padding.replace(padding) {
             counter.add_pages(pages, entry.generation, Some(newer));
@@ -318,7 +321,8 @@ impl ChainCount {
         let taken = u64::from(table.pages(layer, entry));
         counter.usage.saved += u64::from(entry.states.data_blocks()).saturating_sub(taken);
 
-        // A frame's portion of the pages is rounded to whole pages. The start varies, so that the errors of many layers cancel.
+        // A frame's portion of the pages is rounded to whole pages. The start varies, so that the errors of
+        // many layers cancel.
         let mut position = usize::try_from(entry.digest % total as u64).expect("below 64 KiB");
         let mut outdated = 0;
         for block in 0..BLOCKS_PER_EXTENT {
@@ -332,8 +336,8 @@ impl ChainCount {
             if (entry.states.data_mask() & !loose) >> block & 1 == 0 {
                 outdated += portion;
             } else if let Some(successor) = self.successors[block as usize].take() {
-                // The successor is compressed only once it has been merged into this layer. Deleting the frame's
-                // snapshots therefore frees a whole page.
+                // The successor is compressed only once it has been merged into this layer. Deleting the
+                // frame's snapshots therefore frees a whole page.
                 counter.add_pages(portion, successor, None);
                 counter.add_pages(1, entry.generation, hidden);
             } else {

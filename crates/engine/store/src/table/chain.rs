@@ -10,7 +10,8 @@
 //! range of a clone takes four bytes per extent. A shared marker is the oldest entry of each of its chains,
 //! and never changes.
 //!
-//! A short chain is searched by walking it. A long one also has a [`Directory`], so that no search costs its length.
+//! A short chain is searched by walking it. A long one also has a [`Directory`], so that no search costs its
+//! length.
 
 use super::directory::{Directory, Listed};
 use super::{Allocation, ExtentIndex, LevelSet, Table, TableEntry};
@@ -139,7 +140,8 @@ impl Table {
         self.walk(first)
     }
 
-    /// Returns the oldest entry above `rank`, and the newest one at or below it. Either may be [`LayerId::NONE`].
+    /// Returns the oldest entry above `rank`, and the newest one at or below it. Either may be
+    /// [`LayerId::NONE`].
     fn around(&self, index: &ExtentIndex, extent: u32, rank: Rank) -> (LayerId, LayerId) {
         let mut newer = LayerId::NONE;
         for (layer, entry) in self.walk(index.get(extent)) {
@@ -192,7 +194,8 @@ impl Table {
         level
     }
 
-    /// Returns the entry from which the view at `view` reads each block of `wanted`. The other elements are unspecified.
+    /// Returns the entry from which the view at `view` reads each block of `wanted`. The other elements are
+    /// unspecified.
     pub fn providers(
         &self,
         index: &ExtentIndex,
@@ -334,8 +337,8 @@ impl Table {
         marker
     }
 
-    /// Removes an entry from the chain of a logical extent, and returns the entry that was directly above it. A zero
-    /// marker ends with its last chain.
+    /// Removes an entry from the chain of a logical extent, and returns the entry that was directly above it.
+    /// A zero marker ends with its last chain.
     pub fn unlink(&mut self, index: &mut ExtentIndex, extent: u32, layer: LayerId) -> Option<LayerId> {
         let TableEntry { replica, generation, older, .. } = self.get(layer);
         let rank = Rank::of(layer, generation);
@@ -380,8 +383,8 @@ impl Table {
         newer
     }
 
-    /// Makes `newer`, or the start of the chain if that is [`LayerId::NONE`], point at `to`. If `newer` is a shared
-    /// marker, the chain gets a copy of its own.
+    /// Makes `newer`, or the start of the chain if that is [`LayerId::NONE`], point at `to`. If `newer` is a
+    /// shared marker, the chain gets a copy of its own.
     fn redirect(&mut self, index: &mut ExtentIndex, extent: u32, newer: LayerId, to: LayerId) {
         if newer.is_none() {
             index.set(extent, to);

@@ -5,10 +5,12 @@
 //! it. A snapshot reads each block from the newest entry at or below its rank, and the *head*, the live
 //! volume, from the newest of all.
 //!
-//! A directory lists the chain's entries in *pages*, oldest first. Each page knows the blocks that its entries have, so a
-//! search for a rarely written block skips the pages of a frequently written one. The head needs no search at all.
+//! A directory lists the chain's entries in *pages*, oldest first. Each page knows the blocks that its
+//! entries have, so a search for a rarely written block skips the pages of a frequently written one. The head
+//! needs no search at all.
 //!
-//! A page is contiguous and takes about as long to scan as one link of a chain takes to follow. Both count as one unit of work.
+//! A page is contiguous and takes about as long to scan as one link of a chain takes to follow. Both count as
+//! one unit of work.
 
 use super::chain::{Providers, Rank};
 use crate::format::states::blocks_in;
@@ -88,7 +90,8 @@ impl Directory {
         (page, self.pages[page].entries.partition_point(|entry| entry.rank() <= rank))
     }
 
-    /// Returns the oldest entry above `rank`, and the newest one at or below it. Either may be [`LayerId::NONE`].
+    /// Returns the oldest entry above `rank`, and the newest one at or below it. Either may be
+    /// [`LayerId::NONE`].
     pub fn around(&self, rank: Rank) -> (LayerId, LayerId) {
         let (page, end) = self.locate(rank);
         let (below, above) = self.pages[page].entries.split_at(end);
@@ -96,7 +99,8 @@ impl Directory {
         (above.unwrap_or(&Listed::NONE).layer, below.last().unwrap_or(&Listed::NONE).layer)
     }
 
-    /// Returns the newest entry at or below `rank` for each block of `wanted`. The other elements are unspecified.
+    /// Returns the newest entry at or below `rank` for each block of `wanted`. The other elements are
+    /// unspecified.
     pub fn providers(&self, rank: Rank, wanted: u16) -> Providers {
         Unit::Layer.count(1);
 

@@ -46,7 +46,8 @@ pub enum Allocation {
     /// Set aside for a write that has not been applied yet. The table log shows it as free.
     Reserved,
     Owned,
-    /// A home that awaits its release. Only its digest is still valid, for the last checkpoint and for reads in flight.
+    /// A home that awaits its release. Only its digest is still valid, for the last checkpoint and for reads
+    /// in flight.
     Freed,
     /// The entry is a zero marker.
     Marker,

@@ -4,12 +4,14 @@
 //!
 //! A *generation* is a volume's writes between two snapshots, and a *logical extent* is 64 KiB of a replica.
 //!
-//! A *layer* holds the blocks that one generation has in one logical extent. Its data is in its *home*, a physical
-//! extent, except for its *loose* blocks, which the [`map`] locates. A *sparse* layer has no home, so all its data
-//! blocks are loose. A loose block of a layer with a home is a *shadow*: it takes space only until it is settled.
+//! A *layer* holds the blocks that one generation has in one logical extent. Its data is in its *home*, a
+//! physical extent, except for its *loose* blocks, which the [`map`] locates. A *sparse* layer has no home,
+//! so all its data blocks are loose. A loose block of a layer with a home is a *shadow*: it takes space only
+//! until it is settled.
 //!
-//! A home is either *plain* or *packed*. A packed home holds compressed blocks in fewer pages, and cannot be updated in
-//! place. The loose blocks above it are *overlays*: they take space until the whole layer is rewritten.
+//! A home is either *plain* or *packed*. A packed home holds compressed blocks in fewer pages, and cannot be
+//! updated in place. The loose blocks above it are *overlays*: they take space until the whole layer is
+//! rewritten.
 //!
 //! The layers of one logical extent form a [`chain`], from the newest generation to the oldest. A *zero
 //! marker* in a chain stands for an entirely discarded extent. A layer is *reserved* until its first write is
@@ -145,7 +147,8 @@ impl Table {
         if layer.is_marker() { self.markers[chain::marker_key(layer)].entry } else { self.entries.get(layer) }
     }
 
-    /// Changes a layer, which the table log must then record. Only [`Table::set_states`] may change its states.
+    /// Changes a layer, which the table log must then record. Only [`Table::set_states`] may change its
+    /// states.
     pub fn update(&mut self, layer: LayerId, change: impl FnOnce(&mut TableEntry)) {
         self.entries.mark_dirty(layer);
         self.update_unlogged(layer, |entry| {
@@ -171,7 +174,8 @@ impl Table {
         change(&mut new);
         self.entries.set(layer, &new);
 
-        // A guest's write changes its layer several times, and most of those changes leave all totals as they are.
+        // A guest's write changes its layer several times, and most of those changes leave all totals as they
+        // are.
         let counted = |entry: &TableEntry| (entry.allocation, entry.replica, entry.loose, entry.is_scanned);
         if counted(&old) == counted(&new) && !layer.is_packed() {
             return;
@@ -222,8 +226,8 @@ impl Table {
 
     /// Returns the pages that count as the space of a layer.
     ///
-    /// A packed home that is only reserved does not count. It will replace a layer that is at least as large, so a write
-    /// only has to wait for its pages.
+    /// A packed home that is only reserved does not count. It will replace a layer that is at least as large,
+    /// so a write only has to wait for its pages.
     pub fn pages(&self, layer: LayerId, entry: &TableEntry) -> u8 {
         match (layer.kind(), entry.allocation) {
             (Kind::Plain, Allocation::Owned | Allocation::Reserved) => 16,
@@ -273,7 +277,8 @@ impl Table {
         self.branch_totals.iter().map(|totals| totals.sparse_layers).max().unwrap_or(0)
     }
 
-    /// Reserves a layer, either in the physical extent `home`, which the caller has allocated, or as a sparse one.
+    /// Reserves a layer, either in the physical extent `home`, which the caller has allocated, or as a sparse
+    /// one.
     pub fn reserve(
         &mut self,
         home: Option<u32>,
@@ -355,7 +360,8 @@ impl Table {
         old
     }
 
-    /// Replaces a layer with a record of the table log. Until the mount links it, its `replica` is the record's slot.
+    /// Replaces a layer with a record of the table log. Until the mount links it, its `replica` is the
+    /// record's slot.
     pub fn load(&mut self, layer: LayerId, record: Option<&LayerRecord>) {
         let mut list = self.get(layer).list;
         while let Some((old, _)) = { self.map.iter(list).next() } {
@@ -390,7 +396,8 @@ impl Table {
         self.update_unlogged(layer, |entry| *entry = new);
     }
 
-    /// Returns the first matching layer from `from` on, in any allocation state but free. Sparse layers come last.
+    /// Returns the first matching layer from `from` on, in any allocation state but free. Sparse layers come
+    /// last.
     pub fn next(&self, from: LayerId, filter: Filter) -> Option<LayerId> {
         self.entries.next(from, filter)
     }
@@ -400,7 +407,8 @@ impl Table {
         std::iter::successors(self.next(from, Filter::Any), |layer| self.next(layer.successor(), Filter::Any))
     }
 
-    /// Estimates the percentage of the layers that precede `layer`, given that all plain homes are below `homes_end`.
+    /// Estimates the percentage of the layers that precede `layer`, given that all plain homes are below
+    /// `homes_end`.
     pub fn percent_before(&self, layer: LayerId, homes_end: u32) -> u64 {
         let portion = |count: u64, position: u32, end: u32| {
             count * u64::from(position.min(end)) / u64::from(end.max(1))

@@ -26,8 +26,9 @@ impl Numbers {
         self.end - self.unused.len()
     }
 
-    /// Chooses an unused number, which the caller must then mark as used. The result is below [`Numbers::end`] unless
-    /// all those are in use. The search continues from the last choice, so that layers of similar age are neighbors.
+    /// Chooses an unused number, which the caller must then mark as used. The result is below
+    /// [`Numbers::end`] unless all those are in use. The search continues from the last choice, so that
+    /// layers of similar age are neighbors.
     pub fn choose(&mut self) -> u32 {
         self.cursor = if self.unused.is_empty() {
             self.end

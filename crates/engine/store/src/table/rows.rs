@@ -8,8 +8,9 @@
 //! Reads and background jobs load pages. The checkpointer writes a new row to its page after it has committed
 //! the row's *round*, the changes between two checkpoints.
 //!
-//! A row from a page is used only if it matches its layer's digest. A lookup that fails starts a read of the page's
-//! first copy. If the row is wrong there, both copies are read and combined, and the page is rewritten.
+//! A row from a page is used only if it matches its layer's digest. A lookup that fails starts a read of the
+//! page's first copy. If the row is wrong there, both copies are read and combined, and the page is
+//! rewritten.
 //!
 //! # Invariants
 //!
@@ -38,7 +39,8 @@ struct NewRow {
 #[derive(Clone)]
 struct CachedPage {
     bytes: Payload,
-    /// Set once both copies have been verified. It names the copy to write first: the damaged one, if there is one.
+    /// Set once both copies have been verified. It names the copy to write first: the damaged one, if there
+    /// is one.
     first_copy: Option<u8>,
 }
 
@@ -95,7 +97,8 @@ pub fn layers_of(page: u32) -> Range<u32> {
 }
 
 impl Rows {
-    /// Sets the size of the cache in pages. The newest page always stays, so that its readers can take their rows.
+    /// Sets the size of the cache in pages. The newest page always stays, so that its readers can take their
+    /// rows.
     pub fn set_capacity(&mut self, pages: usize) {
         self.capacity = pages;
     }
@@ -221,8 +224,8 @@ impl Rows {
         pages
     }
 
-    /// Builds a page with the rows of all rounds before `open`, and returns the copy to write first with it. Returns
-    /// `None` if both copies must be loaded before.
+    /// Builds a page with the rows of all rounds before `open`, and returns the copy to write first with it.
+    /// Returns `None` if both copies must be loaded before.
     pub fn start_write(&mut self, table: &Table, page: u32, open: Round) -> Option<(u8, Payload)> {
         if self.is_loading(page) {
             return None;

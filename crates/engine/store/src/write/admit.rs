@@ -31,8 +31,8 @@ use proto::{Generation, Payload, Record, RecordKind, Refusal, Version};
 
 /// Validates a write, discard or repair, and returns the extents that it affects.
 ///
-/// The checksums are not computed again here. Either a session of this shard has just computed them, or the deframer
-/// has just verified them.
+/// The checksums are not computed again here. Either a session of this shard has just computed them, or the
+/// deframer has just verified them.
 fn check_write(
     cx: &Context,
     scope: &Scope,
@@ -275,9 +275,9 @@ impl Store {
         Ok(())
     }
 
-    /// Admits the repair of one block, if it is still the block that was reported at version `expected_version` and no
-    /// write to its layer is pending. Repairs of other blocks change no content, so they do not count.
-    /// See `docs/internals/consistency.md#corruption-and-repair`.
+    /// Admits the repair of one block, if it is still the block that was reported at version
+    /// `expected_version` and no write to its layer is pending. Repairs of other blocks change no content, so
+    /// they do not count. See `docs/internals/consistency.md#corruption-and-repair`.
     fn admit_repair(
         &mut self,
         to: ReplyTo,
@@ -296,7 +296,8 @@ impl Store {
         let layer =
             cx.disk().find(range.replica, range.first, record.generation).ok_or(Refusal::BlockChanged)?;
 
-        // A resync would take the repair for a new write of the guest, and keep it in place of the source's block.
+        // A resync would take the repair for a new write of the guest, and keep it in place of the source's
+        // block.
         let is_resync_target = cx.disk().records.replica(range.replica).attempt.is_some();
         let block = record.range.first % BLOCKS_PER_EXTENT;
         let is_unchanged = !is_resync_target

@@ -230,8 +230,9 @@ impl Store {
         self.recheck(op.layer);
     }
 
-    /// Combines two layers, of which at most one has a home. That holds in a replay too: the journal lacks only the
-    /// homes that background work has added, because a thinned layer is not merged before its checkpoint.
+    /// Combines two layers, of which at most one has a home. That holds in a replay too: the journal lacks
+    /// only the homes that background work has added, because a thinned layer is not merged before its
+    /// checkpoint.
     fn apply_merge(&mut self, op: &Op, extent: u32) {
         let disk = self.cx.disk_mut();
         let source = disk.find(op.replica, extent, entry::source_of(&op.raw));

@@ -13,8 +13,9 @@
 //!
 //! - A replica's record precedes the replica's later writes and zero markers in the journal.
 //! - A new epoch precedes all later entries with new content.
-//! - An update of a branch's record follows all earlier changes to its replicas' records. Each response that waits for a
-//!   flush belongs to such an update, so it never reports a replica or confirms a list that a crash can take back.
+//! - An update of a branch's record follows all earlier changes to its replicas' records. Each response that
+//!   waits for a flush belongs to such an update, so it never reports a replica or confirms a list that a
+//!   crash can take back.
 
 use crate::context::{Context, Phase};
 use crate::format::slot::ReplicaRecord;
@@ -62,10 +63,11 @@ impl Backlog {
         self.branches.contains_key(&branch)
     }
 
-    /// Returns true if the branch's epoch has no place in the journal yet. Its writes and fetches are blocked meanwhile.
+    /// Returns true if the branch's epoch has no place in the journal yet. Its writes and fetches are blocked
+    /// meanwhile.
     ///
-    /// Repairs and background work proceed. They restore, move or free content that is in the journal already, and could
-    /// as well have run before the epoch arrived.
+    /// Repairs and background work proceed. They restore, move or free content that is in the journal
+    /// already, and could as well have run before the epoch arrived.
     pub fn has_new_epoch(&self, branch: BranchId) -> bool {
         self.branches.get(&branch).is_some_and(|pending| pending.has_new_epoch)
     }
@@ -92,8 +94,8 @@ impl Backlog {
 impl Context {
     /// Returns the number of records that bulk work may queue now.
     pub fn room_for_records(&self) -> usize {
-        // Bulk work leaves the rest of the ring and of the round to the guests. A shutdown has no guests, and runs a
-        // checkpoint only when the journal stalls.
+        // Bulk work leaves the rest of the ring and of the round to the guests. A shutdown has no guests, and
+        // runs a checkpoint only when the journal stalls.
         if self.phase == Phase::Running && self.disk().is_checkpoint_overdue() {
             return 0;
         }
@@ -103,7 +105,8 @@ impl Context {
     /// Journals a branch's record after the changed records of its replicas, and responds once it is flushed.
     pub fn respond_after_records(&mut self, branch: BranchId, response: Deferred) {
         self.backlog.of(branch).responses.push(response);
-        // The higher limit lets a small request pass while the bulk work of other branches keeps the intake filled.
+        // The higher limit lets a small request pass while the bulk work of other branches keeps the intake
+        // filled.
         self.queue_backlog(branch, (2 * QUEUED_RECORDS_MAX).saturating_sub(self.intake.queued_records()));
     }
 

@@ -6,21 +6,21 @@
 //! the table in memory. Each block of a small write then takes an entry of the *block map*, so sealing
 //! *stalls* when that map, the free pages or the journal run out.
 //!
-//! A *batch* is a header in the journal with one entry per operation, and their data in free pages of the data zone.
-//! Entries are measured in *units* of 128 bytes. Two kinds of entry matter here:
+//! A *batch* is a header in the journal with one entry per operation, and their data in free pages of the
+//! data zone. Entries are measured in *units* of 128 bytes. Two kinds of entry matter here:
 //!
 //! - A *watermark entry* records up to which version a branch's writes are acknowledged by, and flushed on,
 //!   all in-sync replicas. These entries come first in a batch and belong to no operation.
-//! - A *large write* covers a whole extent. Its entry names the new home that gets its data, so it takes none of
-//!   the batch's pages.
+//! - A *large write* covers a whole extent. Its entry names the new home that gets its data, so it takes none
+//!   of the batch's pages.
 //!
 //! Batch writes may complete in any order, but batches are applied and acknowledged strictly in sequence.
 //! Recovery stops at the first missing batch, so a batch that was acknowledged ahead of its predecessor could
 //! be lost when the process crashes.
 //!
 //! An acknowledgement does not mean that a write is durable. The write survives a crash of the process, but
-//! may be lost in a power failure until the drive has been flushed. A write-through drive is the exception, and
-//! marks its acknowledgements as durable.
+//! may be lost in a power failure until the drive has been flushed. A write-through drive is the exception,
+//! and marks its acknowledgements as durable.
 
 use crate::context::{Context, Fua, Job, Phase};
 use crate::event::{Effect, IoOp, Notice, Source};
@@ -325,7 +325,8 @@ impl Store {
         }
     }
 
-    /// Lets the packer examine the layer that an operation has written, if any, without waiting for it to age.
+    /// Lets the packer examine the layer that an operation has written, if any, without waiting for it to
+    /// age.
     fn expedite(&mut self, op: &Op) {
         if op.layer.is_some() {
             self.cx.disk_mut().expedite(op.layer);

@@ -5,19 +5,21 @@
 //! a flush when its guest does.
 //!
 //! There are two such cases. On a *write-through* drive, every completed write is durable. On other drives, a
-//! batch that a session is waiting to have flushed can be written with FUA (force unit access), which saves the
-//! flush. Recovery stops at the first missing batch, so FUA helps only if all earlier batches are durable too.
+//! batch that a session is waiting to have flushed can be written with FUA (force unit access), which saves
+//! the flush. Recovery stops at the first missing batch, so FUA helps only if all earlier batches are durable
+//! too.
 //!
 //! This knowledge only shortens the responses to sessions. Cleaning, checkpoints and the reuse of space still
-//! wait for real flushes. A drive that was wrongly declared as protected can therefore lose its newest writes,
-//! but its metadata stays consistent. See `docs/design/write-path.md#flushes`.
+//! wait for real flushes. A drive that was wrongly declared as protected can therefore lose its newest
+//! writes, but its metadata stays consistent. See `docs/design/write-path.md#flushes`.
 
 use crate::event::DeviceSettings;
 use crate::journal::Journal;
 use proto::{Span, Time};
 
 /// FUA is used only while a flush or FUA write takes at most this long. On a slower drive the saving is
-/// negligible, whereas later batches would wait for the slow one, and sessions would take the drive for faulty.
+/// negligible, whereas later batches would wait for the slow one, and sessions would take the drive for
+/// faulty.
 const FUA_LATENCY_MAX: Span = Span::millis(2);
 
 /// The drive's cache mode, and the batches that were written with FUA.

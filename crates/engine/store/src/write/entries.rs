@@ -147,8 +147,8 @@ impl Context {
         true
     }
 
-    /// Locks `extents` and queues an entry that merges their layers of generation `source` into those of `target`.
-    /// They must lie within `DROP_EXTENTS` of each other, and no other operation may involve them.
+    /// Locks `extents` and queues an entry that merges their layers of generation `source` into those of
+    /// `target`. They must lie within `DROP_EXTENTS` of each other, and no other operation may involve them.
     pub fn queue_merge(
         &mut self,
         replica: ReplicaIndex,

@@ -10,8 +10,8 @@
 //!
 //! A flush covers only the writes that completed before it was submitted, and at most one flush is in flight.
 //! A flush starts when a session requests one, when another part needs one, or when unflushed writes have
-//! exceeded [`SELF_FLUSH_BYTES`] or [`SELF_FLUSH_AFTER`]. A session's request needs no flush if the journal is
-//! [durable already](super::durability).
+//! exceeded [`SELF_FLUSH_BYTES`] or [`SELF_FLUSH_AFTER`]. A session's request needs no flush if the journal
+//! is [durable already](super::durability).
 
 use crate::event::Source;
 use crate::write::op::{Deferred, ReplyTo};

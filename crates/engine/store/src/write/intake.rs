@@ -35,8 +35,8 @@ use std::collections::VecDeque;
 const GUEST_PAUSE: Span = Span::millis(5);
 const IDLE_DELAY: Span = Span::secs(2);
 
-/// The most large writes in a batch (2 MiB). A small write may wait for the batches in flight and for its own, so this
-/// bounds its delay behind a stream or a rebuild.
+/// The most large writes in a batch (2 MiB). A small write may wait for the batches in flight and for its
+/// own, so this bounds its delay behind a stream or a rebuild.
 const LARGE_WRITES_MAX: usize = 32;
 
 /// The reason why the first queued entry cannot be sealed.

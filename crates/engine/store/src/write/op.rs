@@ -102,7 +102,8 @@ pub(crate) enum Deferred {
         to: ReplyTo,
         fence: u32,
     },
-    /// The findings for these replicas. They are determined when they are sent, so they include all earlier entries.
+    /// The findings for these replicas. They are determined when they are sent, so they include all earlier
+    /// entries.
     Surveyed {
         to: ReplyTo,
         replicas: Vec<(proto::ChunkIndex, proto::Incarnation)>,

@@ -32,7 +32,8 @@ use proto::{
     BlockRange, BranchId, ChunkIndex, Generation, KeyId, Payload, Record, RecordKind, Refusal, Span, Version,
 };
 
-/// The longest wait of a fetch for the packer. It is well below the time after which a session gives up on a drive.
+/// The longest wait of a fetch for the packer. It is well below the time after which a session gives up on a
+/// drive.
 const PACKING_WAIT: Span = Span::millis(250);
 
 /// One checksum per block of an extent.
@@ -62,7 +63,8 @@ impl Store {
 
     /// Admits a fetch that has just arrived, or lets it wait for the packer.
     ///
-    /// Fetched data arrives uncompressed. If it came faster than it is packed, a rebuild that fits would fill the drive.
+    /// Fetched data arrives uncompressed. If it came faster than it is packed, a rebuild that fits would fill
+    /// the drive.
     pub(crate) fn on_new_fetch(&mut self, fetched: FetchedExtent) {
         let is_compressed = |disk: &Disk| {
             disk.records.branch(fetched.branch).is_some_and(|branch| branch.record.label.compression)
@@ -328,8 +330,8 @@ fn already_present(
     blocks_in(mask).filter(matches).fold(0, |present, block| present | 1 << block)
 }
 
-/// Returns the blocks that both replicas read from the previous view. Storing them again would turn each small change
-/// after a snapshot into a whole extent.
+/// Returns the blocks that both replicas read from the previous view. Storing them again would turn each
+/// small change after a snapshot into a whole extent.
 fn inherited(
     cx: &Context,
     replica: ReplicaIndex,
@@ -340,8 +342,8 @@ fn inherited(
     let disk = cx.disk();
     let is_old = |run: &Run| run.generation <= fetched.previous_view;
 
-    // A partial fetch has only changed blocks. And without a block of its own, the generation could not carry the
-    // fetched version.
+    // A partial fetch has only changed blocks. And without a block of its own, the generation could not carry
+    // the fetched version.
     if fetched.blocks != u16::MAX || !fetched.runs.iter().any(is_old) || fetched.runs.iter().all(is_old) {
         return 0;
     }
@@ -380,7 +382,8 @@ fn inherited(
     inherited
 }
 
-/// Returns the extent's layers and markers that the fetched view has and the previous one lacks, newest first.
+/// Returns the extent's layers and markers that the fetched view has and the previous one lacks, newest
+/// first.
 fn layers_since_previous_view(
     disk: &Disk,
     replica: ReplicaIndex,

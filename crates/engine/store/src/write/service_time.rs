@@ -2,11 +2,13 @@
 //! its journal batch. The *session* that writes a volume compares these times, and drops a replica whose
 //! drive is far slower than its peers.
 //!
-//! Bulk work, such as a rebuild, loads some drives much more than others, and a guest's write may wait behind it. Dropping
-//! a drive for that would cost another replica just when one is missing. A busy drive differs from a slow one in that
-//! some of its batches still complete quickly. While they do, the store does not report the longer waits.
+//! Bulk work, such as a rebuild, loads some drives much more than others, and a guest's write may wait behind
+//! it. Dropping a drive for that would cost another replica just when one is missing. A busy drive differs
+//! from a slow one in that some of its batches still complete quickly. While they do, the store does not
+//! report the longer waits.
 //!
-//! The same holds on a host that is short of CPU time, where the store learns late that an operation has completed.
+//! The same holds on a host that is short of CPU time, where the store learns late that an operation has
+//! completed.
 
 use proto::{Span, Time};
 
