@@ -53,6 +53,9 @@ const GATHER_FOR: Span = Span::millis(250);
 const GATHER_MAX: usize = METAD_BATCH / 2;
 /// The most degraded chunks with the same number of copies that are examined per round.
 const SCAN_LIMIT: usize = 256;
+/// No further scan begins at an instant at which this many chunks have been examined. A local drive responds within the
+/// same event, so one event can have dozens of rounds, and their scans would stall the other guests of the thread.
+const SCANNED_PER_INSTANT: usize = 4 * SCAN_LIMIT;
 /// The delays before the next attempt on a target: after an abort, after a failure, and after running out of
 /// space.
 const RETRY_ABORTED: Span = Span::millis(200);
@@ -264,6 +267,9 @@ pub(crate) struct Resync {
     attempt_limit: usize,
     /// For each number of in-sync copies, where the round-robin scan of the degraded chunks continues.
     scan_from: BTreeMap<u32, ChunkIndex>,
+    /// The time of the last scan, and the number of chunks that the scans have examined at that time.
+    scanned_at: Time,
+    scanned: usize,
     /// The number of consecutive attempts per chunk that failed on a bad block, and when the first one did.
     bad_block_failures: BTreeMap<ChunkIndex, (u8, Time)>,
     /// Bytes moved by the attempts that have ended.
@@ -408,6 +414,14 @@ impl Resync {
             return Vec::new();
         }
 
+        if self.scanned_at != cx.now {
+            self.scanned_at = cx.now;
+            self.scanned = 0;
+        }
+        if self.scanned >= SCANNED_PER_INSTANT {
+            return Vec::new();
+        }
+
         // A chunk that is only being moved has all its copies, and so comes after those that have lost one.
         let mut to_examine = Vec::new();
         for (&copies, chunks) in cx.members.degraded_by_copies() {
@@ -426,6 +440,7 @@ impl Resync {
         let has_room = self.attempts.len() < self.attempt_limit;
         if has_room {
             self.scan_from.insert(copies, ChunkIndex(chunk.0.wrapping_add(1)));
+            self.scanned += 1;
         }
         has_room
     }
