@@ -294,16 +294,20 @@ impl Erasure {
         }
     }
 
-    /// Records that the chunk may need a removed replica of about `bytes` bytes. A clearance is not
-    /// withdrawn.
+    /// Records that the chunk may need a removed replica of about `bytes` bytes.
+    ///
+    /// This withdraws an earlier clearance. The erasure can be delayed, for example by a lost order, and the replicas that
+    /// stay may have got a bad block meanwhile.
     fn keep(&mut self, drive: DriveId, replica: StoredReplica, bytes: u64) {
         if let Some(dispensable) = self.dispensable.get_mut(&drive) {
             dispensable.remove(&replica);
         }
-        if !self.is_cleared(drive, &replica) {
-            let known = self.kept.entry(drive).or_default().entry(replica).or_default();
-            *known = bytes.max(*known);
+        if let Some(cleared) = self.cleared.get_mut(&drive) {
+            cleared.remove(&replica);
         }
+
+        let known = self.kept.entry(drive).or_default().entry(replica).or_default();
+        *known = bytes.max(*known);
     }
 
     /// Forgets the replicas that are gone and the rounds that cannot end, and counts the orders of the other rounds.

@@ -223,3 +223,15 @@ fn the_copies_cannot_be_lowered_before_the_nodes_know_read_backs() {
     fleet.raise_level();
     fleet.admin(copies_request("v", 2)).expect("the level has risen");
 }
+
+#[test]
+fn a_later_round_withdraws_a_clearance() {
+    let mut erasure = super::Erasure::default();
+    let replica =
+        StoredReplica { branch: BranchId(1), chunk: ChunkIndex(0), incarnation: proto::Incarnation(1) };
+    erasure.cleared.entry(drive(1)).or_default().insert(replica);
+
+    erasure.keep(drive(1), replica, 4096);
+    assert!(!erasure.is_cleared(drive(1), &replica));
+    assert_eq!(erasure.kept[&drive(1)][&replica], 4096);
+}
