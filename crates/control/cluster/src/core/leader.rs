@@ -40,7 +40,7 @@ use crate::state::MetaState;
 use proto::compat::FeatureLevel;
 use proto::control::{MetaRefusal, MetaResponse, WatchUpdate};
 use proto::space::MeasureResult;
-use proto::{BranchId, DriveId, Epoch, Generation, NodeId, Span, Time};
+use proto::{BranchId, DriveId, Epoch, Generation, NodeId, ProcessNumber, Span, Time};
 use schema::refusal::AdminRefusal;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -140,6 +140,8 @@ pub(crate) struct Core {
     /// Since when the heartbeats have shown fewer lost blocks in each branch than its record has.
     pub(super) healing_since: BTreeMap<BranchId, Time>,
     pub(super) erasure: Erasure,
+    /// The sequence number of the latest report of its clients that has been proposed for each node.
+    pub(super) proposed_client_reports: BTreeMap<NodeId, (ProcessNumber, u64)>,
     pub(crate) progress: Progress,
     pub(crate) inventory: InventoryRequests,
     pub(crate) backlog: BacklogTimer,

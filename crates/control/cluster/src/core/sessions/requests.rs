@@ -121,9 +121,14 @@ impl Core {
                     Some(known) => known.views == report.views,
                     None => report.views.is_empty(),
                 };
-                if is_unchanged {
+                // An earlier report may still commit. Only a stored later one keeps it from hiding a client.
+                let stored = state.client_report(node).map(|known| known.sequence);
+                let may_be_overwritten = self.proposed_client_reports.get(&node).copied() > stored;
+                if is_unchanged && !may_be_overwritten {
                     self.respond_to_node(token, MetaResponse::Ok);
                 } else {
+                    let proposed = self.proposed_client_reports.entry(node).or_insert(report.sequence);
+                    *proposed = report.sequence.max(*proposed);
                     self.propose_for_node(token, None, Clients { node, report }.into());
                 }
             }

@@ -252,3 +252,18 @@ fn the_disks_of_proxmox_and_kubernetes_inherit_no_expiry() {
     );
     assert_eq!(names, ["database-1-copy", "vm-102-disk-0"]);
 }
+
+#[test]
+fn a_report_that_commits_late_does_not_hide_a_client_that_has_returned() {
+    let (mut fleet, _, branch) = with_snapshot();
+    let views = [OpenView::Volume(branch, proto::Epoch(1))];
+    report(&mut fleet, 1, &views);
+
+    fleet.commits_stalled = true;
+    report(&mut fleet, 2, &[]);
+    report(&mut fleet, 3, &views);
+    fleet.commits_stalled = false;
+    fleet.commit_stalled();
+
+    assert_eq!(fleet.state.client_report(NodeId(1)).expect("the node has reported").views, views.into());
+}
