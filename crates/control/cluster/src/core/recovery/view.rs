@@ -99,8 +99,8 @@ impl MetaState {
 
         let Some(parent) = self.unreported_ancestor(branch) else { return String::new() };
         format!(
-            "no drive has reported its parent {parent}: start all hosts, or run `cluster \
-             adopt {branch}` if the volume was flattened"
+            "no drive has reported its parent {parent}: start all hosts, or if the volume was flattened, run: \
+             blockctl recovery adopt {branch}"
         )
     }
 }
