@@ -14,7 +14,7 @@ use crate::raft::network::ClusterCell;
 use crate::raft::state_machine::{Committed, MachineCall, to_index};
 use crate::raft::types::{EncodedCommand, Raft, Reply};
 use crate::rollback::Verdict;
-use cluster::features::protection::backups::affects_shared_schedules;
+use cluster::exports::backups::affects_shared_schedules;
 use cluster::{
     AdminRefusal, AdminResponse, Command, KeyChange, MetaState, Proposal, Response, Service, ServiceEffect,
     ServiceEvent, Token,

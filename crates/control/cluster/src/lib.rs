@@ -19,7 +19,8 @@
 //! 1. [`state`] applies the commands, and [`service`] is the leader's event loop.
 //! 2. [`crate::core`] has the mechanisms that all features share. `core/sessions/session.rs` has the rules on which
 //!    consistency depends. `core/jobs/` has the one table of jobs, and `core/schedules/` the one scheduler.
-//! 3. [`features`] has a folder for each feature, with its tables, its commands, the leader's decisions and its tests.
+//! 3. `features/` has a folder for each feature, with its tables, its commands, the leader's decisions and its tests.
+//!    [`exports`] lists what other crates use of them.
 //! 4. `registry.rs` has the interface of a feature, and `dispatcher.rs` takes an administrative call to its handler.
 //! 5. [`stored`] has the rows and the commands, which are generated from the `state.proto` of each folder.
 //!
@@ -35,10 +36,9 @@
 
 pub mod core;
 mod dispatcher;
-pub mod features;
+mod features;
 mod registry;
 pub mod service;
-pub mod state;
 pub mod stored;
 #[cfg(test)]
 mod testing;
@@ -51,7 +51,9 @@ pub use crate::core::commands::answer::{AdminResponse, Outcome, Response};
 pub use crate::core::commands::command::{Command, DecodeError};
 pub use crate::core::commands::op::Op;
 pub use crate::core::commands::total;
-pub use crate::features::health::reports::state_dir_check;
+pub use crate::core::state;
+pub use crate::features::exports;
+pub use crate::features::exports::health::state_dir_check;
 pub use crate::registry::View;
 pub use crate::service::{Service, ServiceEffect, ServiceEvent};
 pub use crate::state::MetaState;

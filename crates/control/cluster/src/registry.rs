@@ -212,7 +212,7 @@ impl<'a, F: 'static> Registry<'a, F> {
     pub fn action<A: Action<Owner = F>>(&mut self) {
         let part = self.part;
         let run: EncodedRun = Box::new(move |features, cx, slot| {
-            let action = cx.state.schedules[&slot.schedule].action.get::<A>();
+            let action = cx.state.schedules()[&slot.schedule].action.get::<A>();
             action.expect("the row was decoded strictly").run(part(features), cx, slot)
         });
         let action = ActionType { needs_trusted_clock: A::NEEDS_TRUSTED_CLOCK, run, proposed: A::proposed };

@@ -4,7 +4,7 @@
 //! for the driver nor misses a revocation that its caller has seen completed.
 
 use cluster::MetaState;
-use cluster::features::access;
+use cluster::exports::access;
 use cluster::stored::{IdRange, StoredAuthority};
 use grpc::pki::{Authority, Certificate, Identity, Key, Subject};
 use proto::{ClusterId, NodeId};

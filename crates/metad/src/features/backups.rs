@@ -3,7 +3,7 @@
 use crate::rpc::execute::ClusterRpc;
 use crate::rpc::routes::Routes;
 use cluster::MetaState;
-use cluster::features::protection::backups;
+use cluster::exports::backups;
 use schema::backups::state::Audience;
 use schema::request::malformed;
 use schema::rows::TaskWork;

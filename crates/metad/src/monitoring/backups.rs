@@ -4,7 +4,7 @@ use super::Observer;
 use crate::driver::shutting_down;
 use crate::rpc::members::Members;
 use cluster::MetaState;
-use cluster::features::protection::backups;
+use cluster::exports::backups;
 use grpc::v1;
 use os::locked;
 use schema::backups::health::Occupant;

@@ -3,7 +3,8 @@
 use crate::access::gate;
 use crate::rpc::convert::refused;
 use crate::rpc::execute::ClusterRpc;
-use cluster::features::projects::{self, Resolved};
+use cluster::exports::projects;
+use cluster::exports::projects::Resolved;
 use cluster::stored::Class;
 use cluster::{AdminRefusal, MetaState};
 use dashboard::monitor::capacity::{Totals, has_reported, summarize};

@@ -11,7 +11,7 @@ use crate::config::Config;
 use crate::rpc::RpcResult;
 use crate::server::{Metad, Running};
 use anyhow::{Context, bail};
-use cluster::features::access;
+use cluster::exports::access;
 use cluster::stored::{ClusterInit, EnrolledMetad, Requester};
 use cluster::{Command, MetaState};
 use errors::ErrorCode;

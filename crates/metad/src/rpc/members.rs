@@ -17,7 +17,7 @@ use crate::monitoring::Observer;
 use crate::raft::fitness::SLOW_MS;
 use crate::raft::network::{Transport, cluster_bytes};
 use crate::raft::types::{MetadId, Metrics, Raft};
-use cluster::features::access::find_host;
+use cluster::exports::access::find_host;
 use cluster::stored::{EventLog, HostRemove, MetadMove, MetadRemove};
 use errors::{ErrorCode, Failure};
 use grpc::v1::cluster_service_client::ClusterServiceClient;

@@ -11,7 +11,7 @@ use crate::monitoring::Observer;
 use crate::raft::network::encode;
 use crate::rpc::RpcResult;
 use crate::rpc::convert::refused;
-use cluster::features::{access, hosts};
+use cluster::exports::{access, hosts};
 use cluster::stored::{DriveMove, NodeAdded, NodeBuild, NodeRegister, NodeRejoin, SliceMounts};
 use cluster::{AdminRefusal, AdminResponse, Op};
 use grpc::v1::node_service_server::NodeService;

@@ -10,7 +10,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Returns all files below `dir`, except for build output, npm's packages and git's own files.
-pub(crate) fn files_below(dir: &Path) -> Result<Vec<PathBuf>> {
+fn files_below(dir: &Path) -> Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();

@@ -7,7 +7,7 @@ use crate::workload::driver::RequestKind;
 use crate::workload::guest::{ClientState, Volume};
 use crate::workload::layout::CHUNK_BLOCKS;
 use crate::world::{Failure, Scheduled, World};
-use cluster::features::protection::rewind;
+use cluster::exports::rewind;
 use cluster::stored::setting_set::Setting;
 use history_checker::VolumeNumber;
 use node::Event;

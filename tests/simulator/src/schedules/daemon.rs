@@ -3,7 +3,7 @@
 use super::cluster::Cluster;
 use super::truth::Event;
 use crate::rng::Rng;
-use cluster::features::protection::backups::backup_state;
+use cluster::exports::backups::backup_state;
 use cluster::stored::Volume;
 use proto::{BranchId, VolumeId};
 use schedule::calendar::DAY;

@@ -4,7 +4,7 @@ use super::cluster::{Cluster, MOUNT, NODES, drive_of};
 use super::truth::{Event, Intentions};
 use super::workload;
 use crate::rng::Rng;
-use cluster::features::protection::backups::backup_state;
+use cluster::exports::backups::backup_state;
 use cluster::{MetaState, Service, ServiceEvent};
 use proto::control::MetaRequest;
 use proto::inventory::{BranchInventory, ReplicaInventory, StoredRetention};

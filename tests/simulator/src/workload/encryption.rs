@@ -8,7 +8,7 @@ use crate::counts::{Fault, Operator};
 use crate::workload::cipher::Pad;
 use crate::world::{Phase, World};
 use cluster::Request;
-use cluster::features::keys::wrapped_keys;
+use cluster::exports::keys::wrapped_keys;
 use proto::control::{MetaRefusal, MetaResponse};
 use proto::keys::{Cipher, DataKey, DataKeyId, WrappedKey};
 use schema::{rpc, v1};

@@ -5,7 +5,7 @@
 
 use crate::cluster::net::index_of;
 use crate::world::{Phase, World};
-use cluster::features::projects::catalog_entry;
+use cluster::exports::projects::catalog_entry;
 use proto::Span;
 use schema::properties::Property;
 use std::collections::BTreeSet;

@@ -13,7 +13,7 @@ use crate::workload::guest::ClientState;
 use crate::workload::publications::Role;
 use crate::world::{Phase, Scheduled, World};
 use cluster::Request;
-use cluster::features::shares;
+use cluster::exports::shares;
 use node::{Event, ResumePoint};
 use proto::{ExportId, Span, Time, VolumeId};
 use schema::{rpc, v1};

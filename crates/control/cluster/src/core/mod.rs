@@ -28,6 +28,7 @@ pub mod placement;
 pub mod recovery;
 pub mod schedules;
 pub mod sessions;
+pub mod state;
 pub mod tables;
 
 use crate::registry::Registry;

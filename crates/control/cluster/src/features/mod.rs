@@ -1,33 +1,45 @@
 //! The features that administrators use, with one folder each.
+//!
+//! A feature uses the core, and the features to its left:
+//!
+//! ```text
+//! keys < projects < access < volumes < hosts, publications < shares < protection < health
+//! ```
+//!
+//! `alerts` uses no other feature. To reach a higher feature, code announces a fact (`core/hooks.rs`) or calls a
+//! forwarding method (`forwarding.rs`).
+//!
+//! The modules below are private, so the core cannot name them. The parts of `protection` are private in turn.
 
-pub mod access;
-pub mod alerts;
-pub(crate) mod health;
-pub mod hosts;
-pub mod keys;
-pub mod projects;
-pub mod protection;
-pub mod publications;
-pub mod shares;
-pub mod volumes;
+mod access;
+mod alerts;
+pub mod exports;
+mod forwarding;
+mod health;
+mod hosts;
+mod keys;
+mod projects;
+mod protection;
+mod publications;
+mod shares;
+mod volumes;
 
 use crate::registry::{Feature, Registered, Registry};
-use protection::{backups, clones, guests, plans, restore, rewind, snapshots, space, tiers};
 
 schema::tables! {
     /// The replicated state of every feature. The tables within each are private to its folder.
     pub(crate) struct Tables in "features" {
-        pub restore: restore::Tables,
-        pub projects: projects::Tables,
-        pub plans: plans::Tables,
-        pub snapshots: snapshots::Tables,
-        pub guests: guests::Tables,
-        pub backups: backups::Tables,
-        pub shares: shares::Tables,
-        pub publications: publications::Tables,
-        pub access: access::Tables,
-        pub keys: keys::Tables,
-        pub alerts: alerts::Tables,
+        restore: protection::RestoreTables,
+        projects: projects::Tables,
+        plans: protection::PlansTables,
+        snapshots: protection::SnapshotsTables,
+        guests: protection::GuestsTables,
+        backups: protection::BackupsTables,
+        shares: shares::Tables,
+        publications: publications::Tables,
+        access: access::Tables,
+        keys: keys::Tables,
+        alerts: alerts::Tables,
     }
 }
 
@@ -57,20 +69,21 @@ macro_rules! features {
     };
 }
 
-// Background work and hooks run in this order.
+// The parts of the leader. Background work, hooks and health checks run in this order, which is independent of the
+// layers.
 features! {
-    clones: clones::Leader,
+    clones: protection::ClonesLeader,
     volumes: volumes::Leader,
-    restore: restore::Leader,
-    space: space::Leader,
+    restore: protection::RestoreLeader,
+    space: protection::SpaceLeader,
     expiry: volumes::ExpiryTimer,
     projects: projects::Leader,
-    plans: plans::Leader,
-    snapshots: snapshots::Leader,
-    rewind: rewind::Leader,
-    guests: guests::Leader,
-    backups: backups::Leader,
-    tiers: tiers::Leader,
+    plans: protection::PlansLeader,
+    snapshots: protection::SnapshotsLeader,
+    rewind: protection::RewindLeader,
+    guests: protection::GuestsLeader,
+    backups: protection::BackupsLeader,
+    tiers: protection::TiersLeader,
     protection: protection::Leader,
     shares: shares::Leader,
     publications: publications::Leader,

@@ -1,7 +1,7 @@
 //! Builds and sets protection plans.
 
 use super::fleet::Fleet;
-use crate::features::protection::plans;
+use crate::exports::plans;
 use crate::stored::{PlanChange, TakeSnapshots};
 use crate::{MetaState, Request};
 use schedule::{Retention, Schedule};

@@ -4,7 +4,7 @@
 //! a set of lines. A higher level may add lines, but never change or remove one.
 
 use crate::MetaState;
-use crate::features::projects::level_of;
+use crate::exports::projects::level_of;
 use crate::registry::REGISTERED;
 use crate::stored::DECODER;
 use fixtures::{Format, samples};

@@ -3,7 +3,7 @@
 use super::revocation::Revoked;
 use crate::rpc::execute::ClusterRpc;
 use crate::rpc::routes::Routes;
-use cluster::features::access::grants_for;
+use cluster::exports::access::grants_for;
 use cluster::stored::{VolumeGrant, VolumeRevoke};
 use grpc::v1::{self, Done};
 use schema::rpc;

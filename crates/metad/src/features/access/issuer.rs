@@ -10,7 +10,7 @@ use crate::rpc::convert::{parse_id, refused, request_id, unexpected};
 use crate::rpc::execute::outcome;
 use crate::rpc::leadership::{Leadership, members_in};
 use crate::rpc::{RpcResult, dry_run, internal};
-use cluster::features::access::NO_KEY;
+use cluster::exports::access::NO_KEY;
 use cluster::stored::applicant::Daemon;
 use cluster::stored::authority_rotate::RotationStep;
 use cluster::stored::enrollment::Enrolled;

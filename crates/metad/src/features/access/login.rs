@@ -8,7 +8,7 @@ use crate::rpc::execute::ClusterRpc;
 use crate::rpc::internal;
 use crate::rpc::members::Members;
 use crate::rpc::routes::Routes;
-use cluster::features::access::INVITATION_TTL_MS;
+use cluster::exports::access::INVITATION_TTL_MS;
 use cluster::stored::{
     CertificateSet, InvitationAccept, PasswordLogin, PasswordSet, ProviderLogin, ProviderSet, TotpSet,
     UserDelete, UserInvite, UserRoleSet,

@@ -54,7 +54,7 @@ pub(super) fn of_web_certificate(metad: &EnrolledMetad, expires_ms: u64, now_ms:
 #[cfg(test)]
 mod tests {
     use super::*;
-    use cluster::features::access::NO_KEY;
+    use cluster::exports::access::NO_KEY;
     use schema::roles::Rights;
 
     fn voter(name: &str) -> EnrolledMetad {

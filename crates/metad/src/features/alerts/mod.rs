@@ -9,7 +9,7 @@ use crate::rpc::dry_run;
 use crate::rpc::execute::ClusterRpc;
 use crate::rpc::members::Members;
 use crate::rpc::routes::Routes;
-use cluster::features::alerts::{targets, unknown_target};
+use cluster::exports::alerts::{targets, unknown_target};
 use cluster::stored::{AlertTargetRemove, AlertTargetSet};
 use dashboard::monitor::alerts::{self, Kind, Message, incidents};
 use errors::{ErrorCode, health_codes};

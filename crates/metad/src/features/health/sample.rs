@@ -27,7 +27,7 @@ fn without_fenced_servers(state: &MetaState, mut checks: Vec<v1::HealthCheck>) -
     let is_share = |name: &str| {
         state
             .volume_named(name)
-            .is_some_and(|(volume, _)| cluster::features::shares::share(state, volume).is_some())
+            .is_some_and(|(volume, _)| cluster::exports::shares::share(state, volume).is_some())
     };
     checks.retain(|check| {
         let volume = check.subject.as_ref().and_then(|subject| subject.volume.as_deref());

@@ -5,7 +5,7 @@ use crate::rpc::convert::{refused, request_id};
 use crate::rpc::execute::ClusterRpc;
 use crate::rpc::internal;
 use cluster::AdminRefusal;
-use cluster::features::hosts::procedure::{Facts, check_alone};
+use cluster::exports::hosts::procedure::{Facts, check_alone};
 use cluster::stored::{JobStarted, ProcedureJob, ProcedureStart, ProcedureTarget};
 use errors::{ErrorCode, Failure};
 use grpc::error::refusal;

@@ -6,7 +6,7 @@ use crate::access::gate;
 use crate::rpc::convert::refused;
 use crate::rpc::dry_run;
 use crate::rpc::execute::ClusterRpc;
-use cluster::features::hosts::procedure::check_alone;
+use cluster::exports::hosts::procedure::check_alone;
 use cluster::stored::{DriveIdentified, ProcedureStart};
 use errors::{ErrorCode, Failure};
 use grpc::error::refusal;

@@ -1,4 +1,4 @@
-//! The leader's work on the nodes' hosts. [`cluster::features::hosts::procedure`] makes the decisions.
+//! The leader's work on the nodes' hosts. [`cluster::exports::hosts::procedure`] makes the decisions.
 //!
 //! - [`calls`] plans and starts a reboot, a shutdown or a fire drill.
 //! - [`drives`] lists devices, adds and replaces drives, and records their hardware.

@@ -3,8 +3,8 @@
 use super::orders::{self, order};
 use super::survey;
 use crate::rpc::execute::ClusterRpc;
-use cluster::features::hosts::procedure::Facts;
-use cluster::features::hosts::procedure::upgrade::HostFacts;
+use cluster::exports::hosts::procedure::Facts;
+use cluster::exports::hosts::procedure::upgrade::HostFacts;
 use grpc::v1::raft_service_client::RaftServiceClient;
 use grpc::v1::{self, HostAction, HostOrder, HostState};
 use os::locked;

@@ -2,7 +2,7 @@
 
 use super::orders::{self, order};
 use crate::rpc::execute::ClusterRpc;
-use cluster::features::hosts::procedure::{Facts, NodeFacts};
+use cluster::exports::hosts::procedure::{Facts, NodeFacts};
 use cluster::stored::ProcedureTarget;
 use grpc::v1::{self, HostAction, HostOrder, JobKind};
 use proto::NodeId;

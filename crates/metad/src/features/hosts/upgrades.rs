@@ -3,8 +3,8 @@
 use super::calls::{Draft, listing, not_now, submit_start};
 use super::{packages, survey};
 use crate::rpc::execute::ClusterRpc;
-use cluster::features::hosts::procedure::upgrade::{Unspared, halted_versions};
-use cluster::features::hosts::procedure::{Facts, Procedure, running};
+use cluster::exports::hosts::procedure::upgrade::{Unspared, halted_versions};
+use cluster::exports::hosts::procedure::{Facts, Procedure, running};
 use cluster::stored::ProcedureStart;
 use errors::health_codes;
 use grpc::v1::{self, HealthCheck, HostAction, JobKind};

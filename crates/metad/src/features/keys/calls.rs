@@ -7,7 +7,7 @@ use crate::rpc::dry_run;
 use crate::rpc::execute::ClusterRpc;
 use crate::rpc::members::Members;
 use crate::rpc::routes::Routes;
-use cluster::features::keys::{key_views, needing, wrapped_keys};
+use cluster::exports::keys::{key_views, needing, wrapped_keys};
 use cluster::stored::{KeyErase, KeysImport, KeysRewrap};
 use cluster::{MetaState, Op};
 use errors::ErrorCode;

@@ -3,7 +3,7 @@
 use crate::access::refuse;
 use crate::rpc::execute::ClusterRpc;
 use crate::rpc::internal;
-use cluster::features::protection::backups::kit::{contents, lacking};
+use cluster::exports::backups::kit::{contents, lacking};
 use errors::ErrorCode;
 use grpc::error::refusal;
 use grpc::v1;

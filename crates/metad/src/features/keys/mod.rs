@@ -10,7 +10,7 @@ mod kit;
 pub use calls::{new_keys, register, unlock};
 
 use crate::rpc::members::Members;
-use cluster::features::keys::wrapped_keys;
+use cluster::exports::keys::wrapped_keys;
 use grpc::v1::MetadKeys;
 use proto::keys::WrappedKey;
 use std::collections::BTreeMap;

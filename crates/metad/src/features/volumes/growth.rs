@@ -6,7 +6,7 @@
 use super::space::Space;
 use crate::rpc::members::Members;
 use cluster::MetaState;
-use cluster::features::projects::growth_ceiling;
+use cluster::exports::projects::growth_ceiling;
 use cluster::stored::Volume;
 use proto::VolumeId;
 use proto::limits::{VOLUME_SIZE_MAX, VOLUME_SIZE_STEP};

@@ -3,7 +3,7 @@
 use crate::driver::{Driver, ShuttingDown};
 use crate::rpc::members::Members;
 use cluster::MetaState;
-use cluster::features::volumes::gives_way;
+use cluster::exports::volumes::gives_way;
 use cluster::stored::Branch;
 use dashboard::monitor::capacity::Totals;
 use grpc::v1::{MeasureVolumeRequest, SpaceReport, VolumeSpace};

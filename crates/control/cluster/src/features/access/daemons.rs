@@ -54,7 +54,7 @@ pub fn found(state: &mut MetaState, id: u64, metad: EnrolledMetad, authority: St
 
 /// Returns whether an unknown node may have been added after the backup that was restored.
 pub fn may_rejoin(state: &MetaState, node: NodeId) -> bool {
-    !state.nodes.contains_key(&node) && state.is_lost_node_id(node) && !state.access().is_removed_node(node)
+    !state.nodes().contains_key(&node) && state.is_lost_node_id(node) && !state.access().is_removed_node(node)
 }
 
 impl Tables {
@@ -202,7 +202,7 @@ impl Apply for Enroll {
 }
 
 fn has_key(state: &MetaState, node: NodeId, key: PublicKeyId) -> bool {
-    state.nodes.get(&node).is_some_and(|row| row.identity == key)
+    state.nodes().get(&node).is_some_and(|row| row.identity == key)
 }
 
 fn enroll_node(

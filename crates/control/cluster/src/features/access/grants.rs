@@ -170,7 +170,7 @@ fn effective_grants(state: &MetaState, user: &User, mut grants: Openable) -> Ope
     let rights = &user.role;
     if let Some(project) = rights.project.as_deref().filter(|_| rights.role == Role::Provisioner) {
         // It received most of its grants by creating the volumes, so an administrator would not think of revoking them.
-        let project_of = |volume: &VolumeId| project_of(&state.volumes.get(volume)?.name);
+        let project_of = |volume: &VolumeId| project_of(&state.volumes().get(volume)?.name);
         grants.retain(|volume, _| project_of(volume) == Some(project));
     }
     if let Some(project) = rights.project.as_ref().filter(|_| rights.allow(OPEN_WITHOUT_GRANT)) {
@@ -198,7 +198,7 @@ pub fn access_list(state: &MetaState) -> AccessList {
     let grant = |(volume, read_only): (VolumeId, bool)| {
         // A storage host mounts the volume of a share, so no user may write to it, even with its ticket.
         let read_only = read_only || state.is_share(volume);
-        Some(access::Grant { volume, name: state.volumes.get(&volume)?.name.clone(), read_only })
+        Some(access::Grant { volume, name: state.volumes().get(&volume)?.name.clone(), read_only })
     };
     let user = |(name, user): (&String, &User)| {
         let stored = by_user.remove(name.as_str()).unwrap_or_default();
@@ -206,7 +206,7 @@ pub fn access_list(state: &MetaState) -> AccessList {
         UserAccess { name: name.clone(), key: user.key.0, grants }
     };
     AccessList {
-        nodes: state.nodes.iter().map(|(id, node)| (*id, node.identity.0)).collect(),
+        nodes: state.nodes().iter().map(|(id, node)| (*id, node.identity.0)).collect(),
         removed: tables.trust.removed_nodes.0.clone(),
         users: tables.users.iter().map(user).collect(),
     }

@@ -1,5 +1,7 @@
 //! Who has access to the cluster: its certificate authorities, join tokens, enrolled metads, users and API tokens.
 //!
+//! This feature builds on `projects`, because a role in a project gives access to its volumes.
+//!
 //! The leader has no handlers for the calls about access. They need cryptography or must wait for other daemons, so
 //! metad serves them and submits their commands. Keys, certificates and digests are opaque values here.
 //!

@@ -1,4 +1,6 @@
 //! Where alerts go, and which incidents each target has been notified of. metad sends them.
+//!
+//! This feature builds on no other.
 
 mod commands;
 #[cfg(test)]

@@ -1,4 +1,7 @@
 //! The cluster's status and its health checks. Other features add theirs through `Feature::health`.
+//!
+//! This feature is the highest, and has no tables. It builds on `keys`, `hosts` and `protection`, whose checks it
+//! places among its own.
 
 mod calls;
 mod overcommit;

@@ -65,7 +65,7 @@ pub(super) fn cluster_view(view: &View) -> Result<v1::ClusterStatus, AdminRefusa
     let totals = totals(core, state, &conditions, &placements);
     let mut checks = Vec::new();
     frozen_checks(state, &mut checks);
-    checks.extend(crate::features::protection::restore::lost_data::checks(view));
+    checks.extend(crate::features::protection::lost_data_checks(view));
     checks.extend(keys::missing_keys_check(state));
     core.absence_checks(state, &mut checks);
     stall_checks(core, state, &mut checks);

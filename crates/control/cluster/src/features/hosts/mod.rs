@@ -1,4 +1,7 @@
-//! The administration of nodes, drives and pools.
+//! The administration of nodes, drives and pools, and the procedures that run on hosts, such as an upgrade.
+//!
+//! This feature builds on `access` for the identities of hosts, and on `projects` and `volumes` for the scratch volumes
+//! of procedures. It has no tables, because the core stores the nodes, the drives, the pools and the jobs.
 
 mod calls;
 mod ok_to_stop;

@@ -74,8 +74,8 @@ pub(crate) fn log_key_destroyed(state: &mut MetaState, at: u64, key: Option<Data
 
 /// Returns the branches with this key that drives have reported after a restore, and that are not adopted yet.
 fn found_users(state: &MetaState, key: DataKeyId) -> impl Iterator<Item = BranchId> + '_ {
-    let using = state.found.iter().filter(move |(_, found)| found.label.key == Some(key));
-    using.map(|((branch, _), _)| *branch).filter(|branch| !state.branches.contains_key(branch))
+    let using = state.found_branches().iter().filter(move |(_, found)| found.label.key == Some(key));
+    using.map(|((branch, _), _)| *branch).filter(|branch| !state.branches().contains_key(branch))
 }
 
 /// Names the volumes that need a key: its owner, and the clones that inherit blocks from the owner.
@@ -84,10 +84,10 @@ pub fn needing(state: &MetaState, key: DataKeyId) -> Vec<String> {
     let mut names =
         BTreeSet::from_iter(found_users(state, key).map(|branch| format!("{branch} (not adopted)")));
     while let Some(branch) = branches.pop() {
-        let volume = state.any_volume(state.branches[&branch].volume);
+        let volume = state.any_volume(state.branches()[&branch].volume);
         names.extend(volume.map(|volume| state.branch_name(volume.branch)));
         let points = (branch, proto::Generation(0))..=(branch, proto::Generation(u32::MAX));
-        let forks = state.index.forks.range(points).flat_map(|(_, forks)| forks);
+        let forks = state.index().forks.range(points).flat_map(|(_, forks)| forks);
         branches.extend(forks.filter(|fork| key_of(state, **fork) != Some(key)));
     }
     names.into_iter().collect()

@@ -1,5 +1,7 @@
 //! The wrapped data keys of encrypted volumes, and which branch uses which key.
 //!
+//! This feature builds on no other.
+//!
 //! The state never holds an unwrapped key: metad's I/O layer wraps a key before it proposes it, and unwraps it for a
 //! node. See `docs/design/security.md#encryption`.
 //!
@@ -69,7 +71,8 @@ struct Reactions;
 
 impl Hooks for Reactions {
     fn verify(&self, state: &MetaState) -> Result<(), &'static str> {
-        let all_exist = state.features.keys.branches.keys().all(|branch| state.branches.contains_key(branch));
+        let all_exist =
+            state.features.keys.branches.keys().all(|branch| state.branches().contains_key(branch));
         if all_exist { Ok(()) } else { Err("an unknown branch has a data key") }
     }
 

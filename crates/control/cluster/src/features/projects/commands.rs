@@ -138,7 +138,7 @@ impl Apply for DefinitionDelete {
             _ if is_preset => Vec::new(),
             Owner::Project => {
                 let trashed =
-                    state.trash.iter().filter(|(_, row)| project_of(&row.volume.name) == Some(name));
+                    state.trash().iter().filter(|(_, row)| project_of(&row.volume.name) == Some(name));
                 volumes_of_project(state, name)
                     .chain(trashed.map(|(volume, _)| *volume))
                     .filter_map(describe)
@@ -271,7 +271,7 @@ pub(crate) fn catalog_edited(state: &mut MetaState, at: u64, set: &VolumeSet, en
     }
     set_entry(state, set.volume, entry);
     state.record_change(Change::Limits);
-    let name = state.volumes[&set.volume].name.clone();
+    let name = state.volumes()[&set.volume].name.clone();
     state.log_event(at, EventKind::Catalog(CatalogEvent::Configured { name, settings }));
 }
 
@@ -320,7 +320,7 @@ pub(crate) fn end_unintended_expiry(state: &mut MetaState, volume: VolumeId) {
 /// Ends the inherited expiry of a disk whose lifetime belongs to Proxmox VE or Kubernetes. A disk that an
 /// administrator creates for them has no labels, so only the name identifies it.
 fn end_expiry_of_managed_disk(state: &mut MetaState, volume: VolumeId) {
-    let name = &state.volumes[&volume].name;
+    let name = &state.volumes()[&volume].name;
     let is_inherited =
         catalog_entry(state, volume).and_then(|entry| entry.initial_value(Property::ExpiresAfter)).is_some();
     if is_inherited && (is_proxmox_disk(name) || schema::claim::is_volume_name(name)) {

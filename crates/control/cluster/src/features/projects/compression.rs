@@ -45,7 +45,7 @@ pub(super) fn update(state: &mut MetaState, volume: VolumeId) {
 /// Updates the volumes of a project or a class, including those in the trash.
 pub(super) fn update_members(state: &mut MetaState, owner: Owner, name: &str) {
     let volumes: Vec<VolumeId> = if owner == Owner::Project {
-        let trashed = state.trash.iter().filter(|(_, row)| project_of(&row.volume.name) == Some(name));
+        let trashed = state.trash().iter().filter(|(_, row)| project_of(&row.volume.name) == Some(name));
         super::volumes_of_project(state, name).chain(trashed.map(|(volume, _)| *volume)).collect()
     } else {
         volumes_of_class(state, name).collect()

@@ -47,7 +47,7 @@ pub(super) fn check_encrypted(state: &MetaState, name: &str, is_encrypted: bool)
 /// Refuses to make a project require encryption while it has unencrypted volumes.
 pub(super) fn check_all_encrypted(state: &MetaState, project: &str) -> Result<(), KeyRefusal> {
     let plain = volumes_of_project(state, project).filter(|volume| !is_fully_encrypted(state, *volume));
-    let names = Vec::from_iter(plain.map(|volume| state.volumes[&volume].name.clone()));
+    let names = Vec::from_iter(plain.map(|volume| state.volumes()[&volume].name.clone()));
     if names.is_empty() {
         return Ok(());
     }

@@ -17,7 +17,7 @@ fn is_fast(media: &Value) -> bool {
 
 /// Returns the pools that have a hard disk in service.
 fn slow_pools(state: &MetaState) -> BTreeSet<&str> {
-    let drives = state.drives.iter().filter(|(_, row)| state.is_in_service(row)).map(|(drive, _)| *drive);
+    let drives = state.drives().iter().filter(|(_, row)| state.is_in_service(row)).map(|(drive, _)| *drive);
     drives
         .filter(|drive| state.media_of(*drive) == Some(Media::Hdd))
         .map(|drive| state.pool_of(drive))
@@ -69,5 +69,5 @@ pub fn volumes_on_slow_media(state: &MetaState) -> Vec<VolumeId> {
             && layers.get(Property::Media).is_some_and(|(media, _)| is_fast(media))
             && pools.contains(state.placement(*volume).pool.as_str())
     };
-    state.volumes.keys().copied().filter(is_affected).collect()
+    state.volumes().keys().copied().filter(is_affected).collect()
 }

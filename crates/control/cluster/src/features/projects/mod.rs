@@ -1,5 +1,7 @@
 //! Projects, classes and labels, and the properties that volumes get from them.
 //!
+//! This feature builds on `keys`, because a project or a class can require encryption.
+//!
 //! A *project* owns the volumes whose names begin with `PROJECT/`, and has quotas and defaults. A *class* is a named set
 //! of properties. [`schema::properties`] lists the properties, and [`schema::catalog`] has the rules of inheritance. See
 //! `docs/guides/projects.md`.
@@ -39,8 +41,8 @@ pub(crate) use privileges::{changes_limits, default_class};
 pub(crate) use quota::{NewVolume, check_arrival, check_growth, check_joint_demand, check_rename};
 pub use quota::{check_new_name, check_new_size};
 pub use resolve::{
-    catalog_entry, class_named, class_of, definition_views, expiries, follow_after, followed_guest,
-    growth_ceiling, limits, pool_users, project, property_views, resolve_new, volumes_of_project,
+    catalog_entry, class_named, class_of, expiries, follow_after, followed_guest, growth_ceiling, limits,
+    pool_users, project, resolve_new, volumes_of_project,
 };
 pub(crate) use resolve::{layers, layers_of};
 pub(crate) use rows::level_of;

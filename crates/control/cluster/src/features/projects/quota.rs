@@ -83,7 +83,7 @@ fn check_change(
 ) -> Result<(), AdminRefusal> {
     let Some(row) = state.any_volume(volume) else { return Ok(()) };
     let name = name.unwrap_or(&row.name);
-    let copies = state.branches[&row.branch].class.copies();
+    let copies = state.branches()[&row.branch].class.copies();
     let layers = layers(state, name, own_properties(state, volume));
     check_demand(
         state,
@@ -144,18 +144,18 @@ fn check_demand_after(state: &MetaState, demand: &Demand, earlier: &[NewVolume])
     if let Some((limit, _)) = layers.number(Property::Overcommit) {
         let is_scratch = |id| state.hold(id).is_some_and(|hold| hold.kind() == HoldKind::Drill);
         let others = state
-            .volumes
+            .volumes()
             .iter()
             .filter(|(id, _)| is_other(id) && !is_scratch(**id) && state.placement(**id).pool == pool);
         let others = others
-            .map(|(_, row)| &state.branches[&row.branch])
+            .map(|(_, row)| &state.branches()[&row.branch])
             .map(|row| (row.geometry.size, row.class.copies()));
         let in_pool = earlier.iter().filter(|new| new.pool == pool);
         let others = others.chain(in_pool.map(|new| (new.create.geometry.size, new.create.class.copies())));
         let raw =
             others.chain([(size, demand.copies)]).map(|(size, copies)| u128::from(size) * u128::from(copies));
         let drives = state
-            .drives
+            .drives()
             .iter()
             .filter(|(id, drive)| state.is_in_service(drive) && state.pool_of(**id) == pool);
         let capacity: u128 = drives.map(|(_, drive)| u128::from(drive.capacity)).sum();

@@ -79,7 +79,7 @@ pub fn growth_ceiling(state: &MetaState, volume: VolumeId) -> Option<u64> {
 
 /// Returns the node of the volume's guest and the value of `follow_after`, if the volume has both.
 pub fn followed_guest(state: &MetaState, volume: VolumeId) -> Option<(NodeId, Span)> {
-    let node = state.branches.get(&state.volumes.get(&volume)?.branch)?.guest()?.node;
+    let node = state.branches().get(&state.volumes().get(&volume)?.branch)?.guest()?.node;
     Some((node, follow_after(state, volume)?))
 }
 
@@ -102,7 +102,7 @@ fn default_follow_after(state: &MetaState, volume: VolumeId) -> (&'static Value,
 pub fn expiries(state: &MetaState) -> impl Iterator<Item = (VolumeId, u64)> + '_ {
     let entries = state.features.projects.volumes.iter();
     let all = entries.filter_map(|(volume, entry)| Some((*volume, entry.expiry?.uptime_ms)));
-    all.filter(|(volume, _)| state.volumes.contains_key(volume))
+    all.filter(|(volume, _)| state.volumes().contains_key(volume))
 }
 
 /// Returns the projects and classes that name the pool, as `project NAME` or `class NAME`.
@@ -116,7 +116,7 @@ pub fn volumes_of_project<'a>(
     project: &str,
 ) -> impl Iterator<Item = VolumeId> + use<'a> {
     // `0` follows `/` in ASCII.
-    state.index.volume_names.range(format!("{project}/")..format!("{project}0")).map(|(_, volume)| *volume)
+    state.index().volume_names.range(format!("{project}/")..format!("{project}0")).map(|(_, volume)| *volume)
 }
 
 /// Determines the settings of the new volume `name`. `class` is `None` if the request leaves the replication
@@ -208,7 +208,7 @@ pub fn resolve_new(
 /// Refuses a clone's `own` chunk size unless it is that of its source.
 fn check_chunk_size(state: &MetaState, source: VolumeId, own: Option<&Value>) -> Result<(), AdminRefusal> {
     let branch = state.any_volume(source).expect("the caller looked it up").branch;
-    let size = Value::Number(state.branches[&branch].geometry.chunk_bytes());
+    let size = Value::Number(state.branches()[&branch].geometry.chunk_bytes());
     let Some(own) = own.filter(|own| **own != size) else { return Ok(()) };
     let property = Property::ChunkSize;
     let expected = format!("{}, as in the source of the clone", property.format(&size));
@@ -223,7 +223,7 @@ fn replication_with(
     placement: &Placement,
     mut get: impl FnMut(Property) -> Option<Value>,
 ) -> Result<Class, AdminRefusal> {
-    let inherited = || Some(state.branches[&state.any_volume(source?)?.branch].class);
+    let inherited = || Some(state.branches()[&state.any_volume(source?)?.branch].class);
     let mut class = requested.or_else(inherited).unwrap_or_default();
     let count = |value: Option<Value>| u32::try_from(value?.number()?).ok();
     let is_explicit = requested.is_some_and(|class| !class.automatic);
@@ -304,7 +304,7 @@ pub fn property_views(state: &MetaState, volume: VolumeId) -> Vec<v1::PropertyVa
         };
         property_view(property.key(), text, &source)
     });
-    let expiry = entry.expiry.map(|at| format_date(state.header.clock.date_of(at.uptime_ms, at.wall_ms)));
+    let expiry = entry.expiry.map(|at| format_date(state.header().clock.date_of(at.uptime_ms, at.wall_ms)));
     let source = entry.initial_value(Property::ExpiresAfter).map_or(Source::Local, InitialValue::source);
     let (value, source) = expiry.map_or(("none".into(), Source::Default), |date| (date, source));
     let shown = Property::all()
@@ -333,7 +333,7 @@ fn property_view(key: &str, value: String, source: &Source) -> v1::PropertyValue
 
 /// Returns the present values of the properties that a volume takes at its creation, and whether each is the default.
 fn initial_values(state: &MetaState, volume: VolumeId) -> [(Property, Value, bool); 10] {
-    let Branch { class, geometry, .. } = state.branches[&state.volumes[&volume].branch];
+    let Branch { class, geometry, .. } = state.branches()[&state.volumes()[&volume].branch];
     let placement = state.placement(volume);
     let domain = placement.domain();
     let Placement { pool, zones, .. } = placement;
@@ -390,7 +390,7 @@ pub fn definition_views(state: &MetaState, owner: Owner) -> Vec<v1::Definition> 
     }
     let names: BTreeSet<&str> = definitions.classes.keys().map(String::as_str).chain(PRESETS).collect();
     let class = |name| {
-        let mut volumes = volumes_of_class(state, name).filter(|volume| state.volumes.contains_key(volume));
+        let mut volumes = volumes_of_class(state, name).filter(|volume| state.volumes().contains_key(volume));
         Some(view(name, &*class_named(state, name)?, &mut volumes))
     };
     names.into_iter().filter_map(class).collect()

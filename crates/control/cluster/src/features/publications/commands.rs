@@ -23,7 +23,7 @@ fn split_ticket(export: &str) -> Option<(&str, u64)> {
 /// Returns the hosts that may use the volume, if any. A claim that a rollback has ended is omitted.
 pub fn publication(state: &MetaState, volume: VolumeId) -> Option<Publication> {
     let mut publication = state.features.publications.published.get(&volume)?.clone();
-    publication.end_claims_if(|branch| branch != state.volumes[&volume].branch);
+    publication.end_claims_if(|branch| branch != state.volumes()[&volume].branch);
     Some(publication)
 }
 
@@ -59,7 +59,7 @@ pub(crate) fn admit_target(
     node: NodeId,
     writes: bool,
 ) -> Option<MetaResponse> {
-    let volume = state.branches[&branch].volume;
+    let volume = state.branches()[&branch].volume;
     let (name, ticket) = split_ticket(export)?;
     let mut publication = publication(state, volume)?;
     let to = publication.target().filter(|target| target.claim.ticket == ticket)?.host.clone();
@@ -125,7 +125,7 @@ fn already_published(name: String, mut current: Publication) -> AdminRefusal {
 
 /// Prevents the writer's device from reconnecting, because the branch has changed behind it.
 pub(super) fn end_claim(state: &mut MetaState, branch: BranchId) {
-    let volume = state.branches[&branch].volume;
+    let volume = state.branches()[&branch].volume;
     if let Some(publication) = state.features.publications.published.get_mut(&volume) {
         publication.end_claims_if(|seen| seen == branch);
     }
@@ -170,9 +170,9 @@ pub(crate) fn check_host_name(host: &str) -> Result<(), AdminRefusal> {
 
 /// Ends the session of the live volume's guest, and makes the replicas reject it. A refusal changes nothing.
 fn fence_writer(state: &mut MetaState, at: u64, volume: VolumeId) -> Result<(), AdminRefusal> {
-    let branch = state.volumes[&volume].branch;
+    let branch = state.volumes()[&volume].branch;
     state.check_not_frozen(branch)?;
-    let row = &state.branches[&branch];
+    let row = &state.branches()[&branch];
     if row.guest().is_some() {
         state.apply_release(at, branch, row.epoch);
     }
@@ -322,7 +322,7 @@ impl Apply for VolumeClaim {
                     .fix("delete the pod, so that the volume is mounted again");
             return Err(failure.into());
         }
-        publication.set_claim(host, Claim { mapping, ticket, branch: state.volumes[&volume].branch });
+        publication.set_claim(host, Claim { mapping, ticket, branch: state.volumes()[&volume].branch });
         set_publication(state, volume, publication);
         Ok(AdminResponse::Done)
     }

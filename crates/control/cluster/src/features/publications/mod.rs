@@ -1,4 +1,6 @@
-//! Support for container orchestrators: publishing volumes to their hosts, and deleting objects in any order.
+//! Support for container orchestrators: publishing volumes to their hosts, and the marks of retired volumes.
+//!
+//! This feature builds on `projects`.
 //!
 //! **Publications.** A volume is published to one host that writes, or to several that read. The hosts need not be
 //! nodes, and a host may move its connection from one node to another. The writer is therefore identified by a
@@ -6,7 +8,7 @@
 //! volume over, and every other new guest is refused. `publications.proto` has the host's side.
 //!
 //! **Retired volumes.** A volume that is deleted while it has snapshots stays under another name, so that they remain
-//! usable. It goes to the trash with its last snapshot.
+//! usable. It goes to the trash with its last snapshot; see `features/protection/snapshots/retirement.rs`.
 //!
 //! See `docs/design/kubernetes.md#publications`, and [`Migration`](crate::stored::Migration) for the volumes that two hosts
 //! may have open.
@@ -74,7 +76,7 @@ impl Hooks for Reactions {
     fn verify(&self, state: &MetaState) -> Result<(), &'static str> {
         let Tables { published, retired } = &state.features.publications;
         let all_exist =
-            published.keys().chain(retired.keys()).all(|volume| state.volumes.contains_key(volume));
+            published.keys().chain(retired.keys()).all(|volume| state.volumes().contains_key(volume));
         if all_exist { Ok(()) } else { Err("an unknown volume is published or retired") }
     }
 

@@ -1,5 +1,8 @@
 //! Shares: volumes with a file system, which one node at a time serves over NFS.
 //!
+//! This feature builds on `publications`, on `access` for the certificates of clients, and on `hosts`, whose
+//! maintenance moves a share.
+//!
 //! Each node's share daemon reports every second, and gets the shares that it must serve in the response. The leader
 //! chooses a share's *server* among those nodes, and [publishes](super::publications) the volume to it. A move is
 //! therefore the same fence as that of a Kubernetes host. See `docs/design/shares.md#choosing-the-host`.

@@ -82,7 +82,7 @@ fn change_class(
 ) -> Result<(), AdminRefusal> {
     let volume = state.live_volume(id)?;
     let name = volume.name.clone();
-    let row = &state.branches[&volume.branch];
+    let row = &state.branches()[&volume.branch];
     let old = row.class;
     let class = row.class.with(change);
     let copies = class.copies();
@@ -90,7 +90,7 @@ fn change_class(
     check_copies(copies, min_in_sync)?;
     let mut branches: Vec<BranchId> = state.branches_of(id).collect();
     branches.iter().try_for_each(|branch| state.check_not_frozen(*branch))?;
-    branches.retain(|branch| state.branches[branch].class != class);
+    branches.retain(|branch| state.branches()[branch].class != class);
     if branches.is_empty() {
         return Ok(());
     }
@@ -121,7 +121,7 @@ impl Apply for CopiesRaise {
     fn apply(&self, state: &mut MetaState, at: u64) -> bool {
         let branch = self.branch;
         let Some(copies) = state.raised_copies(branch) else { return false };
-        let class = state.branches[&branch].class.adjusted_to(copies);
+        let class = state.branches()[&branch].class.adjusted_to(copies);
         state.set_class(branch, class);
         state.update_branch_health(at, branch);
         let name = state.branch_name(branch);
@@ -138,8 +138,9 @@ fn check_clones_allow(
     name: &str,
     copies: u8,
 ) -> Result<(), AdminRefusal> {
-    let depends = |b| state.levels_below(b).iter().any(|l| state.branches[&l.branch].volume == volume);
-    let clones = state.branches.iter().filter(|(_, row)| row.volume != volume && row.class.copies() > copies);
+    let depends = |b| state.levels_below(b).iter().any(|l| state.branches()[&l.branch].volume == volume);
+    let clones =
+        state.branches().iter().filter(|(_, row)| row.volume != volume && row.class.copies() > copies);
     let clones: Vec<_> = clones.filter(|(b, _)| depends(**b)).map(|(b, _)| state.relative(*b)).collect();
     if clones.is_empty() {
         return Ok(());
@@ -149,5 +150,5 @@ fn check_clones_allow(
 
 /// Returns the lowest number of copies among the branches that this one reads from, if there are any.
 pub fn inherited_copies(state: &MetaState, branch: BranchId) -> Option<u8> {
-    state.levels_below(branch).iter().map(|level| state.branches[&level.branch].class.copies()).min()
+    state.levels_below(branch).iter().map(|level| state.branches()[&level.branch].class.copies()).min()
 }

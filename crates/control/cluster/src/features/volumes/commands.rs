@@ -117,7 +117,7 @@ fn check_snapshots_allow_delete(
     with_snapshots: bool,
     allow_clones: bool,
 ) -> Result<(), AdminRefusal> {
-    let name = || state.volumes[&volume].name.clone();
+    let name = || state.volumes()[&volume].name.clone();
     if let Some((s, until_ms)) = state.longest_protection(at, volume) {
         let full_name = format!("{}@{}", name(), s.name);
         return Err(AdminRefusal::Protected { name: full_name, until_ms });
@@ -165,13 +165,13 @@ impl Apply for VolumeRename {
         if volume.name != *from {
             return Err(AdminRefusal::Changed { name: volume.name.clone() });
         }
-        if state.index.volume_names.contains_key(to) {
+        if state.index().volume_names.contains_key(to) {
             return Err(AdminRefusal::Exists { noun: ObjectKind::Volume, name: to.clone() });
         }
         let name = from.clone();
         let branch = volume.branch;
         state.check_not_frozen(branch)?;
-        let row = &state.branches[&branch];
+        let row = &state.branches()[&branch];
         // NBD clients reconnect by name, so a guest would lose its disk or get the name's next owner.
         state.check_unused(id, Part::Contents)?;
         // A holder knows the volume by its name.
@@ -206,7 +206,7 @@ impl Apply for VolumeResize {
         let volume = state.live_volume(id)?;
         let name = volume.name.clone();
         let branch = volume.branch;
-        let row = &state.branches[&branch];
+        let row = &state.branches()[&branch];
         if row.geometry.size != from {
             return Err(AdminRefusal::Changed { name });
         }
@@ -222,7 +222,7 @@ impl Apply for VolumeResize {
             return Ok(AdminResponse::Done);
         }
         // Chunks that remain from before a shrink are reused.
-        let old_chunks = state.chunks[&branch].count();
+        let old_chunks = state.chunks(branch).expect("every branch has its chunks").count();
         let geometry = Geometry { size: to, ..row.geometry };
         let added = geometry.chunks().saturating_sub(old_chunks);
         state.check_plan(plan, added, row.class.copies())?;

@@ -54,7 +54,7 @@ pub(crate) struct Checked {
 
 impl VolumeCreate {
     pub(crate) fn check(&self, state: &MetaState, sources: Sources) -> Result<Checked, AdminRefusal> {
-        if state.header.cluster.is_none() {
+        if state.header().cluster.is_none() {
             return Err(AdminRefusal::NoCluster);
         }
         projects::check_new_name(state, &self.name)?;
@@ -73,7 +73,7 @@ impl VolumeCreate {
             self.parent.map(|view| Parent::find(state, view, self.geometry.size, sources)).transpose()?;
         let mut geometry = self.geometry;
         if let Some(view) = self.parent {
-            geometry.chunk_shift = state.branches[&view.branch].geometry.chunk_shift;
+            geometry.chunk_shift = state.branches()[&view.branch].geometry.chunk_shift;
         }
         let inherited = || self.parent.map(|view| state.branch_placement(view.branch));
         let placement = self.placement.clone().or_else(inherited).unwrap_or_default();
@@ -148,9 +148,9 @@ pub(crate) fn sealed_point(
 ) -> Result<&Snapshot, AdminRefusal> {
     let full = || state.snapshot_name(point.0, point.1);
     let row = state
-        .snapshots
+        .snapshots()
         .get(&point)
-        .filter(|s| sources == Sources::LiveOrTrashed || state.volumes.contains_key(&s.volume));
+        .filter(|s| sources == Sources::LiveOrTrashed || state.volumes().contains_key(&s.volume));
     let row = row.ok_or_else(|| AdminRefusal::NotFound { noun: ObjectKind::Snapshot, name: full() })?;
     if row.state() == SnapshotState::Sealing {
         return Err(AdminRefusal::NotSealed { name: full() });

@@ -38,7 +38,7 @@ impl Apply for Flatten {
             }
             return Ok(AdminResponse::of(&JobStarted { job }));
         }
-        let row = &state.branches[&branch];
+        let row = &state.branches()[&branch];
         if row.parent_link().is_none() {
             let failure = Failure::new(ErrorCode::NOT_A_CLONE, format!("Volume {name} has no parent"))
                 .cause("it is not a clone, or it has been flattened")
@@ -65,7 +65,7 @@ impl Apply for DetachParent {
 
     fn apply(&self, state: &mut MetaState, at: u64) -> MetaResponse {
         let DetachParent { branch, epoch, job } = *self;
-        let Some(row) = state.branches.get(&branch) else { return state.current_views(branch) };
+        let Some(row) = state.branches().get(&branch) else { return state.current_views(branch) };
         let current = row.epoch == epoch && row.session.is_some();
         let wanted = state.running_job(branch) == Some(job);
         if current && wanted && row.parent_linked && !state.has_obsolete_consolidation(branch) {

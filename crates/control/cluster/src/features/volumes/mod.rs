@@ -1,4 +1,8 @@
-//! The life of a volume: creating, resizing and deleting it.
+//! The life of a volume: creating, configuring, resizing, renaming and flattening it, its expiry, its deletion and the
+//! trash.
+//!
+//! This feature builds on `keys`, `projects` and `access`. It has no tables, because the core stores the volumes and
+//! the trash. Snapshots, clones and rollbacks are in `features/protection/`.
 
 mod calls;
 mod class;
@@ -14,13 +18,14 @@ pub(crate) mod status;
 mod tests;
 mod trash;
 
-pub use class::inherited_copies;
 pub use commands::check_delete;
 pub(crate) use create::{Sources, sealed_point};
 pub(crate) use expiry::ExpiryTimer;
 pub(crate) use holds::set_hold;
 pub(crate) use trash::commands::move_to_trash;
-pub use trash::commands::{evictable_trash, gives_way, trash_views};
+#[cfg(test)]
+pub(crate) use trash::commands::trash_views;
+pub use trash::commands::{evictable_trash, gives_way};
 
 use crate::core::leader::Notice;
 use crate::registry::{Context, Feature, Phase, Registry};

@@ -40,7 +40,7 @@ impl Apply for VolumeShrink {
         check_size(to)?;
         let found = state.live_volume(volume)?;
         let name = found.name.clone();
-        let row = &state.branches[&found.branch];
+        let row = &state.branches()[&found.branch];
         if found.branch != branch || row.geometry.size != from || to >= from {
             return Err(AdminRefusal::Changed { name });
         }
@@ -89,7 +89,7 @@ impl Apply for Shrunk {
 
     fn apply(&self, state: &mut MetaState, at: u64) -> MetaResponse {
         let Shrunk { branch, epoch, job, written } = *self;
-        let row = state.branches.get(&branch);
+        let row = state.branches().get(&branch);
         let current = row.is_some_and(|b| b.epoch == epoch && b.session.is_some());
         let wanted = state.running_job(branch) == Some(job);
         if current
@@ -112,7 +112,7 @@ fn commit_shrink(state: &mut MetaState, at: u64, branch: BranchId, from: u64, to
 }
 
 fn current_job(state: &MetaState, branch: BranchId) -> MetaResponse {
-    let Some(row) = state.branches.get(&branch) else {
+    let Some(row) = state.branches().get(&branch) else {
         return MetaResponse::Refused(MetaRefusal::NoSuchVolume);
     };
     MetaResponse::Job {

@@ -3,7 +3,7 @@
 //! Each test applies commands to a [`World`] and checks the exact response, also for duplicate and delayed
 //! commands.
 
-use crate::features::access;
+use crate::exports::access;
 use crate::stored::{
     DriveAdd, DriveDown, DriveMounted, DriveRemove, DriveRetire, DriveUp, EnrolledMetad, JobStarted, NodeAdd,
     NodeAdded, NodeDown, NodeReadmit, NodeRegister, NodeRemove, NodeRename, NodeUp, StoredAuthority,

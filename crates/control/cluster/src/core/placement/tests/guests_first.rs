@@ -2,7 +2,7 @@
 //!
 //! The tests use a `Fleet`: one leader and fake nodes, on simulated time.
 
-use crate::features::volumes;
+use crate::exports::volumes;
 use crate::testing::fleet::{Fleet, Purpose, drive};
 use crate::testing::requests::{
     copies_request, create_request, delete_request, quota_request, snapshot_request_for,

@@ -2,8 +2,7 @@
 //!
 //! The tests run the leader against fake nodes, with `Fleet`.
 
-use crate::features::projects;
-use crate::features::protection::backups;
+use crate::exports::{backups, projects};
 use crate::stored::{Clients, Migrate};
 use crate::testing::fleet::{Fleet, Purpose, user};
 use crate::testing::requests::{

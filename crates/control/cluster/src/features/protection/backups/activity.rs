@@ -19,7 +19,7 @@ pub(crate) fn note_activity(state: &mut MetaState, volume: VolumeId, is_attach: 
     if state.hold(volume).is_some() || state.any_volume(volume).is_none() {
         return;
     }
-    let now = state.header.clock.wall_ms();
+    let now = state.header().clock.wall_ms();
     let Activity { last_used_ms, attaches_ms } = state.features.backups.activities.entry(volume).or_default();
     *last_used_ms = now;
     if is_attach && attaches_ms.last().is_none_or(|last| last.abs_diff(now) >= ATTACH_MERGE_MS) {
@@ -32,7 +32,7 @@ pub(crate) fn note_activity(state: &mut MetaState, volume: VolumeId, is_attach: 
 pub(crate) fn restart_age(state: &mut MetaState, volume: VolumeId) {
     if state.any_volume(volume).is_some() {
         state.features.backups.activities.entry(volume).or_default().last_used_ms =
-            state.header.clock.wall_ms();
+            state.header().clock.wall_ms();
     }
 }
 

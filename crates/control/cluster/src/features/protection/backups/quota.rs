@@ -7,10 +7,9 @@
 //! backup is deleted. The checks read whole catalogs, so they belong to calls, not to commands.
 
 use super::context::BackupContext;
-use crate::core::calls::call::{Call, Result};
+use crate::core::calls::call::Result;
 use crate::core::commands::total;
 use crate::features::projects;
-use crate::registry::Context;
 use errors::{ErrorCode, Failure};
 use proto::VolumeId;
 use proto::names::project_of;
@@ -83,13 +82,6 @@ pub(crate) fn check_leftovers(cx: &BackupContext, name: &str) -> Result<()> {
         }
     }
     Ok(())
-}
-
-impl Context<'_> {
-    /// Refuses to create or enlarge the volume `name` while its project keeps too many backups that never expire.
-    pub(crate) fn check_old_backups(&self, call: &Call, name: &str) -> Result<()> {
-        check_leftovers(&BackupContext::new(self.core, self.state, Some(call)), name)
-    }
 }
 
 /// Refuses a member's backup once the project's manual ones and leftovers fill its share. A full

@@ -51,8 +51,8 @@ impl Apply for ForkPoint {
         let item =
             SnapshotItem { volume, branch, name: name.clone().unwrap_or_else(|| hidden_name(id.0)), id };
         state.check_item(&item)?;
-        if state.branches[&branch].generation != generation {
-            return Err(AdminRefusal::Changed { name: state.volumes[&volume].name.clone() });
+        if state.branches()[&branch].generation != generation {
+            return Err(AdminRefusal::Changed { name: state.volumes()[&volume].name.clone() });
         }
         let owner = if name.is_none() { SnapshotOwner::ForkPoint } else { SnapshotOwner::Rollback };
         state.begin_seal(at, &[item], &BTreeMap::new(), 0, owner)
@@ -68,7 +68,7 @@ impl Apply for ForkPointDrop {
 
     fn apply(&self, state: &mut MetaState, _: u64) -> bool {
         let ForkPointDrop { branch, generation } = *self;
-        let row = state.snapshots.get(&(branch, generation));
+        let row = state.snapshots().get(&(branch, generation));
         if !row.is_some_and(|s| s.is_fork_point() && s.state() == SnapshotState::Sealed) {
             return false;
         }
@@ -98,7 +98,7 @@ pub fn check_rollback(
         return Err(AdminRefusal::NotFound { noun: ObjectKind::Snapshot, name });
     }
     state.check_not_frozen(expected)?;
-    let branch = &state.branches[&expected];
+    let branch = &state.branches()[&expected];
     state.check_replaceable(expected)?;
     if branch.phase() != Phase::Ready {
         return Err(AdminRefusal::NotReady { name: name() });
@@ -121,8 +121,8 @@ pub(crate) fn check_safety(
     safety: Option<Generation>,
 ) -> Result<(), AdminRefusal> {
     let Some(generation) = safety else { return Ok(()) };
-    let epoch = state.branches.get(&expected).map(|b| b.epoch);
-    let row = state.snapshots.get(&(expected, generation)).filter(|s| s.state() == SnapshotState::Sealed);
+    let epoch = state.branches().get(&expected).map(|b| b.epoch);
+    let row = state.snapshots().get(&(expected, generation)).filter(|s| s.state() == SnapshotState::Sealed);
     // A caller can give a manual snapshot the expected name and ID, and could delete that one afterwards.
     if row.is_some_and(|s| s.purpose() == SnapshotPurpose::Safety && Some(s.sealed_in) == epoch) {
         return Ok(());
@@ -137,8 +137,8 @@ pub(crate) fn check_rollback_plan(
     point: Point,
     plan: &Plan,
 ) -> Result<Geometry, AdminRefusal> {
-    let row = &state.branches[&old];
-    let geometry = Geometry { size: state.snapshots[&point].size, chunk_shift: row.geometry.chunk_shift };
+    let row = &state.branches()[&old];
+    let geometry = Geometry { size: state.snapshots()[&point].size, chunk_shift: row.geometry.chunk_shift };
     state.check_plan(plan, geometry.chunks(), row.class.copies())?;
     state.check_plan_in(plan, &state.placement(row.volume))?;
     Ok(geometry)
@@ -163,7 +163,7 @@ impl Apply for Rollback {
     fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
         let point = (self.branch, self.generation);
         // The volume may have been shrunk since the snapshot.
-        if let Some(snapshot) = state.snapshots.get(&point) {
+        if let Some(snapshot) = state.snapshots().get(&point) {
             projects::check_growth(state, self.volume, snapshot.size)?;
         }
         check_safety(state, self.volume, self.current_branch, self.safety)?;
@@ -188,7 +188,7 @@ pub(crate) fn apply_rollback(
 ) -> Decision {
     check_rollback(state, volume, old, point)?;
     let geometry = check_rollback_plan(state, old, point, plan)?;
-    let class = state.branches[&old].class;
+    let class = state.branches()[&old].class;
     let level = Level { branch: point.0, generation: point.1, size: geometry.size };
     let key = keys::key_of_volume(state, volume);
     let new = state.add_branch(at, volume, geometry, class, Some(level), plan);

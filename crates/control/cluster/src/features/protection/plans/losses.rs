@@ -119,7 +119,7 @@ impl Losses {
         let Some((policy, _)) = state.schedule_named::<TakeSnapshots>(&spec.name) else { return };
         let [old_runs, new_runs] = upcoming(Some(&old), &new, now_ms);
         let mut groups = BTreeMap::<_, Vec<VolumeId>>::new();
-        for &(disk, schedule) in state.schedule_runs.keys() {
+        for &(disk, schedule) in state.schedule_runs().keys() {
             if schedule == policy && !leaving.contains(&disk) {
                 // A disk that takes no part in the runs retains nothing for the others.
                 groups
@@ -139,7 +139,7 @@ impl Losses {
                 BTreeSet::from_iter(keys)
             };
             let keys = &expired(&new, &new_runs) - &expired(&old, &old_runs);
-            lost.extend(keys.iter().map(|key| (guest, state.snapshots[key].created_ms)));
+            lost.extend(keys.iter().map(|key| (guest, state.snapshots()[key].created_ms)));
         }
         for (guest, time_ms) in lost {
             self.at(guest, time_ms).snapshots += 1;

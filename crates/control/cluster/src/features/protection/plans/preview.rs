@@ -87,7 +87,7 @@ impl Effects {
     fn check_quotas(&self, state: &MetaState) -> Result<()> {
         let Some(new) = &self.snapshots else { return Ok(()) };
         for &disk in &self.disks {
-            let old = policy_of(state, disk).map(|id| &state.schedules[&id]);
+            let old = policy_of(state, disk).map(|id| &state.schedules()[&id]);
             if old.is_none_or(|old| old.name != new.name || max_snapshots(old) < max_snapshots(new)) {
                 check_room(state, disk, new)?;
             }

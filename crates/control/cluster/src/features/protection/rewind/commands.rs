@@ -68,7 +68,7 @@ fn may_drop_history(state: &MetaState, volume: VolumeId) -> bool {
 
 /// The newest command's clock decides, because the command that is being applied may have been delayed.
 fn is_start_of(state: &MetaState, minute_ms: u64) -> bool {
-    state.header.clock.wall_ms().checked_sub(minute_ms).is_some_and(|late| late < SEALED_WITHIN_MS)
+    state.header().clock.wall_ms().checked_sub(minute_ms).is_some_and(|late| late < SEALED_WITHIN_MS)
 }
 
 impl Apply for HistoryRecord {
@@ -82,7 +82,7 @@ impl Apply for HistoryRecord {
     fn apply(&self, state: &mut MetaState, at: u64) -> bool {
         let minute_ms = self.minute_ms;
         let item = |&ViewId { branch, generation: head }: &ViewId| {
-            let volume = state.branches.get(&branch).filter(|row| row.generation == head)?.volume;
+            let volume = state.branches().get(&branch).filter(|row| row.generation == head)?.volume;
             let is_due = is_start_of(state, minute_ms) && last_minute(state, volume) != Some(minute_ms);
             is_due.then(|| SnapshotItem {
                 volume,
@@ -104,12 +104,12 @@ pub(super) fn extensible_points(
     minute_ms: u64,
 ) -> Option<Vec<View>> {
     let newest = |branch| {
-        let row = state.branches.get(&branch)?;
+        let row = state.branches().get(&branch)?;
         let (view, point) = state.points_of(branch).next_back()?;
         let is_recorded = state.is_live(branch) && state.hold(row.volume).is_none();
         // A point never spans a minute that was not confirmed in its own time.
         let is_adjacent = point.last_ms + MINUTE == minute_ms;
-        let has_same_size = state.snapshots[&view].size == row.geometry.size;
+        let has_same_size = state.snapshots()[&view].size == row.geometry.size;
         (is_recorded && is_adjacent && has_same_size && has_same_configuration(state, row.volume, view))
             .then_some(view)
     };
@@ -127,8 +127,10 @@ fn has_same_configuration(state: &MetaState, volume: VolumeId, point: View) -> b
 /// Returns whether the confirmation is that of the branch's newest session. Without a confirmation, no session may
 /// have existed since the point's seal began.
 pub(super) fn is_idle(state: &MetaState, idle: IdlePoint) -> bool {
-    let Some(point) = state.snapshots.get(&idle.view.key()).and_then(|row| row.rewind) else { return false };
-    idle.confirmed_in.or(point.detached_in) == Some(state.branches[&idle.view.branch].epoch)
+    let Some(point) = state.snapshots().get(&idle.view.key()).and_then(|row| row.rewind) else {
+        return false;
+    };
+    idle.confirmed_in.or(point.detached_in) == Some(state.branches()[&idle.view.branch].epoch)
 }
 
 impl Apply for HistoryExtend {
@@ -163,13 +165,13 @@ impl Apply for HistoryExtend {
 
 /// Returns whether these snapshots were sealed together. A single one always was.
 pub fn are_one_instant(state: &MetaState, views: &[View]) -> bool {
-    let group = |view: &View| state.snapshots.get(view)?.group;
+    let group = |view: &View| state.snapshots().get(view)?.group;
     views.windows(2).all(|pair| group(&pair[0]).is_some() && group(&pair[0]) == group(&pair[1]))
 }
 
 /// Starts the age of a point that has just been sealed, or discards it if it is late. Ignores other snapshots.
 pub(super) fn on_point_sealed(state: &mut MetaState, view: View) {
-    let Some(point) = state.snapshots[&view].rewind else { return };
+    let Some(point) = state.snapshots()[&view].rewind else { return };
     if is_start_of(state, point.first_ms) {
         let uptime_ms = state.uptime_ms();
         state.change_point(view, |point| RewindPoint { uptime_ms, ..point });
@@ -188,7 +190,7 @@ impl Apply for HistoryDrop {
 
     fn apply(&self, state: &mut MetaState, at: u64) -> bool {
         let is_droppable = |view: &View| {
-            state.snapshots.get(view).is_some_and(|row| {
+            state.snapshots().get(view).is_some_and(|row| {
                 row.rewind.is_some()
                     && row.state() == SnapshotState::Sealed
                     && may_drop_history(state, row.volume)
@@ -200,7 +202,7 @@ impl Apply for HistoryDrop {
             return false;
         }
         if let Some(drive) = self.for_drive {
-            let volumes = BTreeSet::from_iter(views.iter().map(|view| state.branches[&view.0].volume));
+            let volumes = BTreeSet::from_iter(views.iter().map(|view| state.branches()[&view.0].volume));
             let names =
                 volumes.into_iter().filter_map(|id| Some(state.any_volume(id)?.name.clone())).collect();
             let drive = state.whole_drive(drive);

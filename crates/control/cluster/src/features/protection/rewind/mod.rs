@@ -11,8 +11,10 @@ mod status;
 #[cfg(test)]
 mod tests;
 
+#[cfg(test)]
+pub(crate) use commands::are_one_instant;
 pub(crate) use commands::drop_points;
-pub use commands::{are_one_instant, droppable_history, history, last_minute, rewind_window_ms};
+pub use commands::{droppable_history, history, last_minute, rewind_window_ms};
 pub(crate) use lookup::{find_source, histories_on};
 pub(crate) use status::{history_view, interruption_of};
 

@@ -77,7 +77,7 @@ impl Apply for SnapshotRename {
         let volume = state.sealed_snapshot(key, from)?.volume;
         let old = state.snapshot_name(key.0, key.1);
         if state.snapshot_named(volume, to).is_some() {
-            let name = format!("{}@{to}", state.volumes[&volume].name);
+            let name = format!("{}@{to}", state.volumes()[&volume].name);
             return Err(AdminRefusal::Exists { noun: ObjectKind::Snapshot, name });
         }
         state.rename_snapshot(key, to);

@@ -121,7 +121,7 @@ fn trash_retired(state: &mut MetaState, at: u64, volume: VolumeId) -> Result<()>
     let branch = volumes::check_delete(state, at, volume, None, true, true)?;
     let choice =
         projects::catalog_entry(state, volume).and_then(|entry| entry.local.get(&Property::ClaimTrash));
-    let retention_ms = if choice == Some(&Value::switch(false)) { 0 } else { state.settings.trash_ms };
+    let retention_ms = if choice == Some(&Value::switch(false)) { 0 } else { state.settings().trash_ms };
     volumes::move_to_trash(state, at, volume, branch, None, retention_ms);
     Ok(())
 }

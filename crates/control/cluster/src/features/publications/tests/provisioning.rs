@@ -230,9 +230,7 @@ fn volume_snapshot_and_clone_can_be_deleted_in_any_order() {
                 usize::from(remains('s')),
                 "{order}: {step}"
             );
-            for snapshot in
-                crate::features::protection::snapshots::status::snapshot_views(&world.state, Some(volume))
-            {
+            for snapshot in crate::features::protection::snapshot_views(&world.state, Some(volume)) {
                 assert_eq!(snapshot.retired_name, if remains('v') { "" } else { "v" }, "{order}: {step}");
             }
             let has_data =

@@ -33,7 +33,7 @@ impl Apply for VolumeTrash {
     fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
         let force = self.force.as_ref();
         let branch = check_delete(state, at, self.volume, force, self.with_snapshots, self.allow_clones)?;
-        let retention_ms = state.settings.trash_ms;
+        let retention_ms = state.settings().trash_ms;
         let trashed = move_to_trash(state, at, self.volume, branch, force, retention_ms);
         Ok(AdminResponse::of(&trashed))
     }
@@ -49,10 +49,10 @@ pub(crate) fn move_to_trash(
     retention_ms: u64,
 ) -> VolumeTrashed {
     state.end_job(at, branch, JobState::Aborted);
-    if state.branches[&branch].guest().is_some() {
+    if state.branches()[&branch].guest().is_some() {
         state.end_session(branch);
     }
-    let name = state.volumes[&id].name.clone();
+    let name = state.volumes()[&id].name.clone();
     let until_ms = state.trash_volume(at, id, retention_ms);
     state.log_event(at, EventKind::VolumeTrashed { name, until_ms, forced: force.cloned() });
     VolumeTrashed { until_ms }
@@ -70,8 +70,8 @@ impl Apply for VolumeRestore {
         let name = self.name.as_str();
         projects::check_arrival(state, id, name)?;
         check_volume_name(name)?;
-        let row = state.trash.get(&id).ok_or_else(|| not_trashed(id.to_string()))?;
-        if state.index.volume_names.contains_key(name) {
+        let row = state.trash().get(&id).ok_or_else(|| not_trashed(id.to_string()))?;
+        if state.index().volume_names.contains_key(name) {
             let message = format!("Cannot restore the volume: the name {name} is in use");
             let failure = Failure::new(ErrorCode::TRASHED_NAME_IN_USE, message)
                 .cause("another volume took the name after the deletion")
@@ -96,7 +96,7 @@ impl Apply for VolumePurge {
 
     fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
         let VolumePurge { volume: id, early } = *self;
-        let row = state.trash.get(&id).ok_or_else(|| not_trashed(id.to_string()))?;
+        let row = state.trash().get(&id).ok_or_else(|| not_trashed(id.to_string()))?;
         let name = row.volume.name.clone();
         let is_retained = row.until_uptime_ms > state.uptime_ms() || state.has_frozen(id);
         if !early && (is_retained || state.restore_sources().contains(&id)) {
@@ -151,12 +151,12 @@ pub fn evictable_trash(state: &MetaState, at: u64, drive: DriveId) -> BTreeSet<(
             && gives_way(state, at, id)
             && !sources.contains(&id)
     };
-    state.trash.iter().filter(|(id, _)| may_go(**id)).map(|(id, row)| (row.trashed_index, *id)).collect()
+    state.trash().iter().filter(|(id, _)| may_go(**id)).map(|(id, row)| (row.trashed_index, *id)).collect()
 }
 
 /// Returns whether a volume in the trash may be erased for a guest's write at the date `at`.
 pub fn gives_way(state: &MetaState, at: u64, id: VolumeId) -> bool {
-    state.settings.trash_gives_way
+    state.settings().trash_gives_way
         && !state.is_paused()
         && !state.has_frozen(id)
         && state.check_inventory_complete(id).is_ok()
@@ -169,7 +169,7 @@ pub fn gives_way(state: &MetaState, at: u64, id: VolumeId) -> bool {
 pub(crate) fn erase_volume(state: &mut MetaState, at: u64, id: VolumeId, branch: BranchId, name: &str) {
     let key = keys::key_of_volume(state, id);
     // A snapshot group is atomic, so the seals of the other members are aborted too.
-    if let Some(seal) = state.branches[&branch].sealing {
+    if let Some(seal) = state.branches()[&branch].sealing {
         state.apply_seal_abort(at, branch, seal.generation);
     }
     state.forget_volume(at, id);
@@ -180,7 +180,7 @@ pub(crate) fn erase_volume(state: &mut MetaState, at: u64, id: VolumeId, branch:
 /// Lists the trash, most recently deleted first.
 pub fn trash_views(state: &MetaState) -> Vec<v1::TrashedVolume> {
     let view = |(id, t): (&VolumeId, &Trashed)| {
-        let row = &state.branches[&t.volume.branch];
+        let row = &state.branches()[&t.volume.branch];
         let snapshots = state.snapshot_count(*id);
         v1::TrashedVolume {
             id: id.0,
@@ -191,11 +191,11 @@ pub fn trash_views(state: &MetaState) -> Vec<v1::TrashedVolume> {
             size: row.geometry.size,
             snapshots: u32::try_from(snapshots).unwrap_or(u32::MAX),
             trashed_ms: t.trashed_ms,
-            until_ms: state.header.clock.date_of(t.until_uptime_ms, t.until_ms),
+            until_ms: state.header().clock.date_of(t.until_uptime_ms, t.until_ms),
             clones: state.clones_of_volume(*id),
         }
     };
-    let mut all: Vec<v1::TrashedVolume> = state.trash.iter().map(view).collect();
-    all.sort_by_key(|t| std::cmp::Reverse(state.trash[&VolumeId(t.id)].trashed_index));
+    let mut all: Vec<v1::TrashedVolume> = state.trash().iter().map(view).collect();
+    all.sort_by_key(|t| std::cmp::Reverse(state.trash()[&VolumeId(t.id)].trashed_index));
     all
 }

@@ -70,7 +70,7 @@ pub(crate) fn check_room(
         return Ok(());
     }
     // The policy's own surplus must not count, because only its next run can delete that.
-    let is_attached = policy_of(state, volume).is_some_and(|id| state.schedules[&id].name == policy.name);
+    let is_attached = policy_of(state, volume).is_some_and(|id| state.schedules()[&id].name == policy.name);
     let others = charged_snapshots(state, volume).filter(|s| !is_attached || is_manual(state, s));
     let needs = others.count() as u64 + max_snapshots(policy);
     let name = state.live_name(volume)?;
@@ -112,7 +112,7 @@ impl Apply for QuotaSet {
             if needs > u64::from(q.max)
                 && let Some(policy) = policy_of(state, volume)
             {
-                let policy = state.schedules[&policy].name.clone();
+                let policy = state.schedules()[&policy].name.clone();
                 return Err(AdminRefusal::PolicyConflict { policy, name, needs, max: q.max });
             }
         }
@@ -220,7 +220,7 @@ fn charged_snapshots(state: &MetaState, volume: VolumeId) -> impl Iterator<Item 
 /// detached and attached again count as manual, because detaching promised to keep them.
 pub(crate) fn is_manual(state: &MetaState, s: &Snapshot) -> bool {
     let uses = |m: &RunOrigin| {
-        state.schedule_runs.get(&(s.volume, m.schedule)).is_some_and(|u| u.attached == m.binding)
+        state.schedule_runs().get(&(s.volume, m.schedule)).is_some_and(|u| u.attached == m.binding)
     };
     !s.policy.as_ref().is_some_and(uses)
 }
@@ -230,7 +230,7 @@ pub(crate) fn is_manual(state: &MetaState, s: &Snapshot) -> bool {
 fn quota_demand(state: &MetaState, volume: VolumeId) -> u64 {
     let (manual, scheduled): (Vec<_>, Vec<_>) =
         charged_snapshots(state, volume).partition(|s| is_manual(state, s));
-    let reserved = policy_of(state, volume).map_or(0, |id| max_snapshots(&state.schedules[&id]));
+    let reserved = policy_of(state, volume).map_or(0, |id| max_snapshots(&state.schedules()[&id]));
     manual.len() as u64 + reserved.max(scheduled.len() as u64)
 }
 
@@ -280,7 +280,7 @@ fn time_of(run: RunOrigin) -> Taken {
 /// Records a run whose snapshot has been sealed, and deletes the snapshots that this has made expire.
 pub(crate) fn on_run_sealed(state: &mut MetaState, at: u64, volume: VolumeId, origin: RunOrigin) {
     let is_attached = state.complete_slot(volume, origin);
-    if is_attached && !state.header.clock.jumped_recently() && !state.is_paused() {
+    if is_attached && !state.header().clock.jumped_recently() && !state.is_paused() {
         apply_retention(state, at, volume, origin);
     }
 }
@@ -316,12 +316,12 @@ pub(crate) fn expired_snapshots(
         for (index, key) in keys.into_iter().enumerate() {
             if !kept.contains(&index) && !is_spared(key) {
                 expired.push(key);
-            } else if let Some(group) = state.snapshots[&key].group {
+            } else if let Some(group) = state.snapshots()[&key].group {
                 retained_groups.insert(group);
             }
         }
     }
-    expired.retain(|key| state.snapshots[key].group.is_none_or(|group| !retained_groups.contains(&group)));
+    expired.retain(|key| state.snapshots()[key].group.is_none_or(|group| !retained_groups.contains(&group)));
     expired
 }
 
@@ -337,7 +337,7 @@ fn apply_retention(state: &mut MetaState, at: u64, volume: VolumeId, newest: Run
         return;
     }
     let is_spared = |key: (BranchId, Generation)| {
-        let snapshot = &state.snapshots[&key];
+        let snapshot = &state.snapshots()[&key];
         snapshot.protected_until(at, state.uptime_ms()).is_some()
             || !state.clones_of(key).is_empty()
             || state.check_unused(snapshot.volume, Part::Snapshot(key)).is_err()
@@ -371,7 +371,7 @@ pub(crate) fn forget_policies(state: &mut MetaState, volume: VolumeId) {
 
 /// Returns the schedule with this ID, if it is a snapshot policy.
 pub(super) fn policy_row(state: &MetaState, id: ScheduleId) -> Option<&ScheduleRow> {
-    state.schedules.get(&id).filter(|row| row.action.is::<TakeSnapshots>())
+    state.schedules().get(&id).filter(|row| row.action.is::<TakeSnapshots>())
 }
 
 /// Returns the number of snapshots per volume that a policy retains in the steady state.

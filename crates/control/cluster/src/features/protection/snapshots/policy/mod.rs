@@ -72,7 +72,7 @@ impl Action for TakeSnapshots {
                 reason: Some("a host is freezing its file system".into()),
             };
         }
-        let local_ms = stamp_slot(state, state.schedules[&policy].zone(), slot_ms).local_ms;
+        let local_ms = stamp_slot(state, state.schedules()[&policy].zone(), slot_ms).local_ms;
         Run::Propose { op: PolicyRun { policy, items, slot_ms, local_ms }.into(), retry: RETRY_INTERVAL }
     }
 
@@ -95,7 +95,7 @@ pub(super) fn run_checks(view: &View, checks: &mut Vec<HealthCheck>) {
     let state = view.state;
     let deadline_ms = view.core.wall_ms.saturating_sub(LATE_MS);
     for ((volume_id, id), due_ms) in overdue::<TakeSnapshots>(state, deadline_ms) {
-        let policy = &state.schedules[&id];
+        let policy = &state.schedules()[&id];
         let volume = &state.volumes()[&volume_id];
         checks.push(HealthCheck {
             health: Health::Warn.into(),
@@ -145,7 +145,7 @@ fn run_items(
     policy: ScheduleId,
     slot_ms: u64,
 ) -> Result<Vec<SnapshotItem>, String> {
-    let schedule = &state.schedules[&policy];
+    let schedule = &state.schedules()[&policy];
     let base = scheduled_snapshot_name(&schedule.name, slot_ms);
     // Another snapshot may already have this name, so try numeric suffixes too.
     let mut names = std::iter::once(base.clone()).chain((2..10).map(|n| format!("{base}.{n}")));
