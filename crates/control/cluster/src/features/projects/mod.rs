@@ -19,6 +19,7 @@ mod commands;
 mod compression;
 mod encryption;
 mod media;
+mod new_volume;
 mod old_data;
 mod privileges;
 mod quota;
@@ -34,6 +35,7 @@ pub(crate) use commands::{
 };
 pub use compression::ignores_compression;
 pub use media::volumes_on_slow_media;
+pub use new_volume::resolve_new;
 pub(crate) use old_data::{
     check_old_data, keeps_too_much, project_of_volume, quota as quota_of, surplus, with_quota,
 };
@@ -42,7 +44,7 @@ pub(crate) use quota::{NewVolume, check_arrival, check_growth, check_joint_deman
 pub use quota::{check_new_name, check_new_size};
 pub use resolve::{
     catalog_entry, class_named, class_of, expiries, follow_after, followed_guest, growth_ceiling, limits,
-    pool_users, project, resolve_new, volumes_of_project,
+    pool_users, project, volumes_of_project,
 };
 pub(crate) use resolve::{layers, layers_of};
 pub(crate) use rows::level_of;

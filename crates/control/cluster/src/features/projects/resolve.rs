@@ -1,31 +1,28 @@
-//! The settings of a new volume, and the read-only views of the catalog. [`Layers`] has the rules of inheritance.
+//! The read-only views of the catalog, and the lookups of properties. [`Layers`] has the rules of inheritance.
 
-use super::Resolved;
-use super::compression::{check_edits_of_encrypted, ignores_compression};
-use super::encryption::resolve_encryption;
-use super::media::{check_media, pool_for};
-use crate::core::commands::validate::{check_copies, check_labels};
+use super::compression::ignores_compression;
+use super::media::pool_for;
 use crate::features::keys;
 use crate::state::MetaState;
-use crate::stored::{Branch, Class, ClassChange, InitialValue, VolumeConfig};
+use crate::stored::{Branch, Class, InitialValue, VolumeConfig};
 use proto::limits::CHUNK_SHIFT_DEFAULT;
-use proto::names::project_of;
 use proto::qos::Limits;
 use proto::text::format_date;
 use proto::{NodeId, SortedSet, Span, VolumeId};
 use schema::catalog::property::PRESETS;
-use schema::catalog::{CatalogRefusal, Config, Layers, OFF, ON, Source};
+use schema::catalog::{CatalogRefusal, Layers, OFF, ON, Source};
 use schema::claim;
-use schema::properties::{Edits, Inheritance, Properties, Property, Value};
-use schema::refusal::{AdminRefusal, KeyRefusal};
+use schema::properties::{Edits, Properties, Property, Value};
+use schema::refusal::AdminRefusal;
 use schema::rows::{Definition, Owner, Placement};
 use schema::selector::PVE_GUEST;
 use schema::v1::{self, FailureDomain};
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 /// The properties that say when a write completes.
-const WRITE_RULES: [Property; 3] = [Property::MinInSync, Property::WriteThrough, Property::FailWhenDegraded];
+pub(super) const WRITE_RULES: [Property; 3] =
+    [Property::MinInSync, Property::WriteThrough, Property::FailWhenDegraded];
 
 /// The default of `follow_after` for Proxmox VE and Kubernetes, in milliseconds. It outlasts a reboot and most
 /// maintenance, because following may copy the whole volume.
@@ -117,135 +114,6 @@ pub fn volumes_of_project<'a>(
 ) -> impl Iterator<Item = VolumeId> + use<'a> {
     // `0` follows `/` in ASCII.
     state.index().volume_names.range(format!("{project}/")..format!("{project}0")).map(|(_, volume)| *volume)
-}
-
-/// Determines the settings of the new volume `name`. `class` is `None` if the request leaves the replication
-/// settings to `source`, which is the volume that it clones.
-///
-/// Within a project, a clone without a class of its own is configured like its source. Any clone there keeps the
-/// source's own limits, so that choosing a class does not lift them.
-pub fn resolve_new(
-    state: &MetaState,
-    name: &str,
-    config: &Config,
-    class: Option<Class>,
-    source: Option<VolumeId>,
-) -> Result<Resolved, AdminRefusal> {
-    check_labels(&config.labels)?;
-    check_references(state, &config.properties)?;
-    let given = config.properties.iter().filter_map(|(property, value)| Some((*property, value.clone()?)));
-    let mut local = Properties::from_iter(given);
-    let mut initial = BTreeMap::new();
-    let is_sibling = |source: &VolumeId| super::project_of_volume(state, *source) == project_of(name);
-    let model = source.filter(|source| !local.contains_key(&Property::Class) && is_sibling(source));
-    if let Some(entry) = model.and_then(|model| catalog_entry(state, model)) {
-        // The properties that only a volume can have describe its guest or its claim, and a clone has another.
-        let others = entry.local.iter().filter(|(property, _)| {
-            property.applies_to(Owner::Class) && !config.properties.contains_key(property)
-        });
-        local.extend(others.map(|(property, value)| (*property, value.clone())));
-    } else if let Some((class, source @ Source::Project(_))) =
-        layers(state, name, Some(&local)).get(Property::Class)
-        && model.is_none()
-    {
-        initial.insert(Property::Class, (class.clone(), source));
-    }
-    if let Some(source) = source.filter(|source| project_of(name).is_some() && is_sibling(source)) {
-        local.extend(own_limits(state, source).filter(|(limit, _)| !config.properties.contains_key(limit)));
-    }
-    local.extend(initial.iter().map(|(property, (value, _))| (*property, value.clone())));
-
-    let layers = layers(state, name, Some(&local));
-    // A clone that chooses its copies gives up the other replication settings of its source too.
-    let is_like_source = |property: Property| {
-        model.is_some()
-            && property.spec().inheritance == Inheritance::LikeSource
-            && !(class.is_some() && WRITE_RULES.contains(&property))
-    };
-    let mut take = |property| {
-        let is_kept = |source: &Source| is_like_source(property) && *source != Source::Local;
-        let (value, source) = layers.get(property).filter(|(_, source)| !is_kept(source))?;
-        if source != Source::Local {
-            initial.insert(property, (value.clone(), source));
-        }
-        Some(value.clone())
-    };
-    let placement =
-        placement_with(state, source.map(|source| state.placement(source)).unwrap_or_default(), &mut take);
-    let class = replication_with(state, class, source, &placement, &mut take)?;
-    match source {
-        None => drop(take(Property::ChunkSize)),
-        Some(source) => check_chunk_size(state, source, local.get(&Property::ChunkSize))?,
-    }
-    let expires_after_ms = take(Property::ExpiresAfter).and_then(|lifetime| lifetime.number());
-    let media = layers.get(Property::Media).filter(|(_, from)| model.is_none() || *from == Source::Local);
-    media.iter().try_for_each(|media| check_media(state, name, &placement.pool, media))?;
-    initial.extend(local.get(&Property::Media).map(|own| (Property::Media, (own.clone(), Source::Local))));
-    let encrypted_by = resolve_encryption(state, name, &layers, source)?;
-    let key = encrypted_by.as_ref().map(|_| config.key.clone().ok_or(KeyRefusal::KeyNeeded)).transpose()?;
-    let origin = encrypted_by.filter(|origin| *origin != Source::Local);
-    initial.extend(origin.map(|origin| (Property::Encryption, (Value::Name(ON.into()), origin))));
-    if key.is_some() {
-        check_edits_of_encrypted(name, &config.properties)?;
-        // An encrypted clone does not take the compression of its source.
-        local.retain(|property, value| *property != Property::Compression || *value != Value::switch(true));
-    }
-    local.retain(|property, value| {
-        !property.is_initial() || (*property == Property::Class && *value != Value::None)
-    });
-    let initial =
-        initial.into_iter().map(|(property, (value, source))| InitialValue::new(property, value, source));
-    let entry = VolumeConfig {
-        local,
-        initial: initial.collect(),
-        labels: config.labels.clone(),
-        expiry: None,
-        created_by_job: config.created_by_job.clone().filter(|tag| !tag.is_empty()),
-    };
-    Ok(Resolved { class, placement, expires_after_ms, entry, key })
-}
-
-/// Refuses a clone's `own` chunk size unless it is that of its source.
-fn check_chunk_size(state: &MetaState, source: VolumeId, own: Option<&Value>) -> Result<(), AdminRefusal> {
-    let branch = state.any_volume(source).expect("the caller looked it up").branch;
-    let size = Value::Number(state.branches()[&branch].geometry.chunk_bytes());
-    let Some(own) = own.filter(|own| **own != size) else { return Ok(()) };
-    let property = Property::ChunkSize;
-    let expected = format!("{}, as in the source of the clone", property.format(&size));
-    Err(CatalogRefusal::BadValue { property, value: property.format(own), expected }.into())
-}
-
-/// Returns the replication settings of the request, or else of `source`, with the properties that `get` yields.
-fn replication_with(
-    state: &MetaState,
-    requested: Option<Class>,
-    source: Option<VolumeId>,
-    placement: &Placement,
-    mut get: impl FnMut(Property) -> Option<Value>,
-) -> Result<Class, AdminRefusal> {
-    let inherited = || Some(state.branches()[&state.any_volume(source?)?.branch].class);
-    let mut class = requested.or_else(inherited).unwrap_or_default();
-    let count = |value: Option<Value>| u32::try_from(value?.number()?).ok();
-    let is_explicit = requested.is_some_and(|class| !class.automatic);
-    let copies = if is_explicit { None } else { count(get(Property::Copies)) };
-    let [min_in_sync, write_through, fails] = WRITE_RULES.map(get);
-    let min_in_sync = count(min_in_sync);
-    if copies.is_some() || min_in_sync.is_some() {
-        // A minimum asks for redundancy that fewer copies might not provide, so it also ends automatic copies.
-        class = class.with(ClassChange { copies: copies.or(Some(class.copies)), min_in_sync });
-        check_copies(class.copies(), class.min_in_sync())?;
-    } else if class.automatic && source.is_none_or(|source| state.placement(source) != *placement) {
-        class = class.adjusted_to(state.automatic_copies_in(placement));
-    }
-    class.write_through = write_through.map_or(class.write_through, |value| value == Value::switch(true));
-    class.wait_when_degraded = fails.map_or(class.wait_when_degraded, |value| value == Value::switch(false));
-    Ok(class)
-}
-
-/// Returns the limits that are set on the volume itself.
-fn own_limits(state: &MetaState, volume: VolumeId) -> impl Iterator<Item = (Property, Value)> {
-    let local = catalog_entry(state, volume).into_iter().flat_map(|entry| entry.local.clone());
-    local.filter(|(property, _)| property.is_limit())
 }
 
 /// Returns `base` with the placement properties that `get` yields.
