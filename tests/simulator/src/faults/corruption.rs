@@ -81,6 +81,30 @@ impl World {
         true
     }
 
+    /// Returns the offsets of the drive's blocks of which the peer of [`World::secure_peer`] has another version.
+    ///
+    /// A session that was cut off may have written to the peer alone. Until the next session has reconciled the replicas,
+    /// the drive has the only copy of the earlier version, and the fault itself would destroy that.
+    fn pages_that_the_peer_lacks(&self, host: HostIndex, drive: DriveId, key: ChunkKey) -> BTreeSet<u64> {
+        let (branch, chunk) = key;
+        let peer = self.healthy_peers(drive, key)[0];
+        let store = self.store(host, drive).expect("the fault has found data on the drive");
+        let own = ReplicaLocation { node: self.hosts[host].id, drive, ..peer };
+        let extents = BTreeSet::from_iter(store.extents(branch, chunk).into_iter().map(|(extent, _)| extent));
+
+        let mut pages = BTreeSet::new();
+        for extent in extents {
+            for block in extent * BLOCKS_PER_EXTENT..(extent + 1) * BLOCKS_PER_EXTENT {
+                if self.stored_block(own, branch, chunk, block)
+                    != self.stored_block(peer, branch, chunk, block)
+                {
+                    pages.extend(store.locations(branch, chunk, block, View::Head));
+                }
+            }
+        }
+        pages
+    }
+
     /// Makes all writes durable that the drive of a replica has completed.
     pub fn persist_drive(&mut self, location: ReplicaLocation) {
         let disk = self.disk_of(location.drive);
@@ -148,8 +172,9 @@ impl World {
         if !self.secure_peer(drive, chunk_key) {
             return false;
         }
+        let only_copies = self.pages_that_the_peer_lacks(host, drive, chunk_key);
         let mut remaining = 1 + self.rng.below(CORRUPT_BLOCKS_MAX);
-        for at in offsets.iter().copied().filter(|at| *at >= first) {
+        for at in offsets.iter().copied().filter(|at| *at >= first && !only_copies.contains(at)) {
             if remaining == 0 {
                 break;
             }
