@@ -1,4 +1,4 @@
-//! Typed access to the rows and the tasks of [`schema::backups::state`], for the backup daemons.
+//! Typed access to the rows and the tasks of [`protection_rules::backups::state`], for the backup daemons.
 //!
 //! Only root on a host of the cluster may use them. A change is a [`Commit`], which takes effect
 //! completely or not at all, and only if the rows that it expects are unchanged.
@@ -6,7 +6,7 @@
 use crate::control::{Control, ControlError, Rpc, request_id};
 use crate::v1;
 use errors::{ErrorCode, Failure, exit};
-use schema::backups::state::{BackupState, SharedRow, Stored};
+use protection_rules::backups::state::{BackupState, SharedRow, Stored};
 use schema::rows::task_work::Work;
 use schema::rows::{JobRow, NewEvent, TaskWork};
 use schema::strict::Unreadable;

@@ -43,8 +43,8 @@ pub use cluster::{
     Class, Cluster, Destination, Error, FailureDomain, JobId, Project, Result, Volume, VolumeMetrics, Watch,
 };
 pub use grpc::v1;
+pub use protection_rules::backups;
 pub use requests::READY_TIMEOUT;
-pub use schema::backups;
 pub use schema::rows;
 pub use schema::selector;
 

@@ -253,7 +253,7 @@ pub struct Move {
     /// The tier to move to: hot, warm or cold. To go cold, the volume must be detached, and have no clones and no
     /// protected snapshots. Its snapshots and contents are backed up and verified, and only then freed.
     #[arg(long)]
-    tier: Option<schema::tiers::Tier>,
+    tier: Option<protection_rules::tiers::Tier>,
     /// Bring a cold volume back into the pool that it has left.
     #[arg(long)]
     recall: bool,

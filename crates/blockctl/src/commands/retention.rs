@@ -1,7 +1,7 @@
 //! The retention rules of snapshots and of backups.
 
 use grpc::v1;
-use schema::backups::Retention;
+use protection_rules::backups::Retention;
 
 /// Each option skips the periods that the options above it already cover.
 #[derive(clap::Args, Clone, Copy, Debug)]

@@ -1,8 +1,8 @@
 //! `blockctl timeline`. See `docs/guides/protection.md`.
 
 use crate::prelude::*;
+use protection_rules::backups::retention::Expiry;
 use proto::text::format_minute;
-use schema::backups::retention::Expiry;
 
 /// List the guests, or every point to which one of them can return.
 ///

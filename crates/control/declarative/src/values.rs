@@ -38,5 +38,5 @@ pub fn parse_price(text: &str) -> Result<f64, &'static str> {
 /// Parses the name of a repository, a plan or a hook.
 pub fn name(text: &str) -> Result<String, &'static str> {
     let expected = "expected at most 64 letters, digits, '-', '_' or '.', not beginning with '-' or '.'";
-    schema::backups::is_valid_name(text).then(|| text.to_owned()).ok_or(expected)
+    protection_rules::backups::is_valid_name(text).then(|| text.to_owned()).ok_or(expected)
 }

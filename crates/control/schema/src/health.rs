@@ -22,6 +22,12 @@ impl HealthCheck {
         Self { subject: Some(subject), ..self }
     }
 
+    /// Sets the start of the problem, in Unix milliseconds.
+    #[must_use]
+    pub fn since(self, time_ms: u64) -> Self {
+        Self { since_ms: Some(time_ms), ..self }
+    }
+
     /// Returns the text, followed by the details if there are any.
     #[must_use]
     pub fn full_text(&self) -> String {

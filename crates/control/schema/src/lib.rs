@@ -16,7 +16,8 @@
 //! | `error.proto` | all | Structured errors |
 //!
 //! The files in `proto/rows/` define the [`rows`] of the metadata that programs other than metad read. Rules that
-//! several programs must agree on are here too, such as the [`roles`], the [`properties`] and those of [`backups`].
+//! several programs must agree on are here too, such as the [`roles`] and the [`properties`]. Those of backups and
+//! tiers are in the crate `protection-rules`.
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
@@ -30,6 +31,7 @@ pub mod backups;
 pub mod calls;
 pub mod catalog;
 pub mod claim;
+pub mod clock;
 pub mod event;
 pub mod guests;
 mod health;
@@ -39,6 +41,7 @@ mod layout;
 mod methods;
 pub mod placement;
 pub mod properties;
+pub mod read_cache;
 pub mod reflect;
 pub mod refusal;
 mod relative;
@@ -50,7 +53,7 @@ pub mod snapshots;
 pub mod strict;
 pub mod table;
 pub mod telemetry;
-pub mod tiers;
+mod tiers;
 mod values;
 
 pub use any::Any;

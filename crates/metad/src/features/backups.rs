@@ -4,7 +4,7 @@ use crate::rpc::execute::ClusterRpc;
 use crate::rpc::routes::Routes;
 use cluster::MetaState;
 use cluster::exports::backups;
-use schema::backups::state::Audience;
+use protection_rules::backups::state::Audience;
 use schema::request::malformed;
 use schema::rows::TaskWork;
 use schema::{rpc, v1};

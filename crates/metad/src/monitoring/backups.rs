@@ -7,8 +7,8 @@ use cluster::MetaState;
 use cluster::exports::backups;
 use grpc::v1;
 use os::locked;
-use schema::backups::health::Occupant;
-use schema::backups::state::Audience;
+use protection_rules::backups::health::Occupant;
+use protection_rules::backups::state::Audience;
 use schema::rows::TierConfig;
 use tonic::Status;
 

@@ -27,6 +27,7 @@ const PURE_CRATES: &[&str] = &[
     "node",
     "cluster",
     "schema",
+    "protection-rules",
     "history-checker",
     "schedule",
     "fake-drive",

@@ -9,7 +9,12 @@ use std::path::Path;
 const LAYERS: &[&[&str]] = &[
     &["crates/proto"],
     &["crates/engine"],
-    &["crates/control/errors", "crates/control/schedule", "crates/control/schema"],
+    &[
+        "crates/control/errors",
+        "crates/control/protection-rules",
+        "crates/control/schedule",
+        "crates/control/schema",
+    ],
     &["crates/control/cluster", "crates/control/grpc", "crates/client"],
     &["crates/support"],
     &["crates/engine/event-loop", "crates/control"],

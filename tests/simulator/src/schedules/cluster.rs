@@ -8,6 +8,7 @@ use cluster::stored::{ClusterInit, NodeAdd, Tick};
 use cluster::{
     AdminRefusal, AdminResponse, Inputs, MetaState, Op, Request, Service, ServiceEffect, ServiceEvent, Token,
 };
+use protection_rules::backups::state::SharedRow;
 use proto::compat::{Build, SUPPORTED};
 use proto::control::clients::{ClientReport, OpenView};
 use proto::control::{DriveStatus, MetaRequest, SessionKind, SessionState, SessionStatus, VolumeRef};
@@ -15,7 +16,6 @@ use proto::{
     BranchId, ClusterId, DriveId, Epoch, LogIndex, MountId, NodeId, ProcessNumber, PublicKeyId, RequestId,
     Span, Time,
 };
-use schema::backups::state::SharedRow;
 use schema::calls::Method;
 use schema::{rpc, v1};
 use std::collections::{BTreeMap, VecDeque};

@@ -1,7 +1,7 @@
 //! A second world, which runs schedules, retention and lifecycle rules for days of virtual time.
 //!
 //! The main world simulates every block and message, so it covers only seconds. This one has no data, and advances in
-//! steps of minutes. `cluster::MetaState`, `cluster::Service` and `schema::backups` make all decisions.
+//! steps of minutes. `cluster::MetaState`, `cluster::Service` and `protection_rules::backups` make all decisions.
 //!
 //! | module | role |
 //! | --- | --- |

@@ -7,7 +7,7 @@ use crate::{Daemon, Error, Result, hooks, repositories};
 use client::backup_rows;
 use errors::{ErrorCode, Failure};
 use grpc::v1::{ErrorDetail, HealthCheck, JobState};
-use schema::backups::state::BackupState;
+use protection_rules::backups::state::BackupState;
 use schema::rows::task_work::Work;
 use schema::rows::{DaemonStatus, HostCheck, Need, NeedKind, ReadCacheSecret, RepositoryConfig};
 use std::collections::BTreeMap;

@@ -44,7 +44,7 @@ pub fn locate(options: &Options, name: &str) -> Result<PathBuf> {
             .cause(cause)
             .fix(format!("on every host: install -o root -m 755 FILE {}", path.display()))
     };
-    if !schema::backups::is_valid_name(name) {
+    if !protection_rules::backups::is_valid_name(name) {
         return Err(refuse("the name is not that of a file in the hooks directory".into()));
     }
     let target = path.canonicalize().map_err(|error| refuse(format!("{}: {error}", path.display())))?;

@@ -5,9 +5,9 @@ use crate::format::task_tag;
 use crate::{Daemon, Error, Result};
 use client::backup_rows::{self, Commit};
 use grpc::v1::JobState;
+use protection_rules::backups::state::Task;
 use proto::JobId;
 use schema::Any;
-use schema::backups::state::Task;
 use schema::rows::Checkpoint;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 

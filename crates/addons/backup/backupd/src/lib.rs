@@ -1,7 +1,7 @@
 //! `blockd-backup`, the daemon that runs backups, restores, drills, standbys and lifecycle rules.
 //!
 //! One runs on each node, as a client of the local metad and of the local NBD socket. The daemons have no leader.
-//! They coordinate through rows in the metadata, which [`schema::backups::state`] lists:
+//! They coordinate through rows in the metadata, which [`protection_rules::backups::state`] lists:
 //!
 //! - Work is a *task* in the table of jobs. A daemon claims it by compare-and-swap and keeps rewriting its row with
 //!   the progress. If the row stops changing, another daemon takes the task over. **Every task must therefore be safe

@@ -5,7 +5,7 @@
 
 use crate::{Daemon, Error, Result};
 use errors::ErrorCode;
-use schema::backups::share::PROXMOX_SCHEME;
+use protection_rules::backups::share::PROXMOX_SCHEME;
 use schema::rows::{DaemonStatus, RepositoryConfig, RepositorySecret};
 use std::collections::BTreeMap;
 use std::io::ErrorKind;

@@ -6,9 +6,9 @@ use client::control::Rpc;
 use errors::ErrorCode;
 use grpc::v1;
 use prost::Message;
+use protection_rules::backups::state::BackupState;
+use protection_rules::backups::volume_record_name;
 use repository::{DamagedBackup, Key, Location, Manifest, Repository};
-use schema::backups::state::BackupState;
-use schema::backups::volume_record_name;
 use schema::rows::{
     Catalog, CatalogEntry, MetadataKey, RepositoryConfig, RepositorySecret, RepositoryStatus,
 };

@@ -9,9 +9,10 @@ use client::backup_rows::Commit;
 use client::control::Rpc;
 use errors::ErrorCode;
 use grpc::v1::{self, ErrorDetail, EventKind, JobState};
+use protection_rules::backups::Locks;
+use protection_rules::backups::state::{BackupState, Task};
 use proto::JobId;
 use proto::names::project_of;
-use schema::backups::state::{BackupState, Task};
 use schema::rows::task_work::Work;
 use schema::rows::{Attempts, DaemonStatus, Need, RepositoryConfig};
 use std::collections::{BTreeMap, BTreeSet};
@@ -97,8 +98,10 @@ fn claim_delay(task: &Task, node: &str) -> Duration {
 /// an earlier one after a rename, and the older data would become the newest backup.
 fn locks(task: &Task) -> Vec<String> {
     let by_name = task.work.locks();
-    let locked =
-        task.volume_ids.iter().filter(|(name, _)| by_name.contains(&schema::backups::volume_lock(name)));
+    let locked = task
+        .volume_ids
+        .iter()
+        .filter(|(name, _)| by_name.contains(&protection_rules::backups::volume_lock(name)));
     let by_id = Vec::from_iter(locked.map(|(_, id)| format!("id {id}")));
     [by_name, by_id].concat()
 }

@@ -4,7 +4,7 @@ use crate::{Result, cache};
 use backon::{ExponentialBuilder, Retryable};
 use client::backup_rows::{self, Watch};
 use client::control::Control;
-use schema::backups::state::BackupState;
+use protection_rules::backups::state::BackupState;
 use schema::rows::DaemonStatus;
 use std::collections::BTreeMap;
 use std::path::PathBuf;

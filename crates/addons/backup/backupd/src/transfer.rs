@@ -13,6 +13,7 @@ use client::control::Rpc;
 use errors::{ErrorCode, exit};
 use grpc::v1::{self, EventKind, SnapshotPurpose};
 use nbd::wire::{allocation, changed};
+use protection_rules::backups::retention::slot_of;
 use proto::compat::FeatureLevel;
 use proto::text::count;
 use repository::cluster::{
@@ -20,7 +21,6 @@ use repository::cluster::{
 };
 use repository::guest::{self, GUEST, INSTANT};
 use repository::{BackupRequest, BoxFuture, Control, Manifest, RestoreOptions, Sink, Source};
-use schema::backups::retention::slot_of;
 use schema::rows::{Position, Restored, Start, StartBackups};
 use std::collections::BTreeMap;
 use std::io;

@@ -11,8 +11,8 @@ use std::process::{Command, Output, Stdio};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use protection_rules::backups::share::{Protocol, Share};
 use rustix::fs::{Mode, OFlags};
-use schema::backups::share::{Protocol, Share};
 
 use crate::directory::Directory;
 use crate::folder::Folder;

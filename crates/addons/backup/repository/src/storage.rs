@@ -17,7 +17,7 @@ use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{ClientOptions, GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt, RetryConfig};
-use schema::backups::share::Share;
+use protection_rules::backups::share::Share;
 use serde::{Deserialize, Serialize};
 
 use crate::bucket::{Bucket, Version};

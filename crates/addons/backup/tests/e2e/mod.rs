@@ -152,7 +152,7 @@ fn one_percent_costs_under_three(cluster: &Cluster, mib: usize) -> Result<()> {
 }
 
 /// Changes a row as a backup daemon would. Tests shorten ages with it, because they cannot advance metad's clock.
-pub fn edit_row<T: schema::backups::state::SharedRow>(
+pub fn edit_row<T: protection_rules::backups::state::SharedRow>(
     cluster: &Cluster,
     name: &str,
     edit: impl Fn(&mut T),

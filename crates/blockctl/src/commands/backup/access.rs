@@ -3,8 +3,8 @@
 use crate::commands::{job, kit};
 use crate::prelude::*;
 pub use declarative::values::name;
+use protection_rules::backups::share::SMB_SCHEME;
 use repository::Repository;
-use schema::backups::share::SMB_SCHEME;
 use schema::rows::RepositoryConfig;
 
 const KEY_VARIABLE: &str = "BLOCKD_REPOSITORY_KEY";

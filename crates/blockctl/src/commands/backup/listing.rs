@@ -2,8 +2,8 @@
 
 use super::access::{Choice, Source};
 use crate::prelude::*;
-use schema::backups::plan_of_policy;
-use schema::backups::retention::Expiry;
+use protection_rules::backups::plan_of_policy;
+use protection_rules::backups::retention::Expiry;
 
 /// Returns the repository's name, and its newest backup with this name.
 async fn find(control: &Control, choice: &Choice, name: &str) -> Result<(String, v1::VolumeBackup)> {

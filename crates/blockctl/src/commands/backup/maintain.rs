@@ -4,8 +4,8 @@ use super::access::{Choice, Source};
 use super::{Keep, Limit, with_progress};
 use crate::commands::job::{self, Waiting};
 use crate::prelude::*;
-use schema::backups::Taken;
-use schema::backups::retention::{GroupBackup, pruned_backups};
+use protection_rules::backups::Taken;
+use protection_rules::backups::retention::{GroupBackup, pruned_backups};
 use schema::rows::Verification;
 
 /// Check that backups are complete and undamaged.

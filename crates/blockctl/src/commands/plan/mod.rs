@@ -96,7 +96,8 @@ fn or_none(text: String) -> String {
 }
 
 fn with_zone(schedule: &str) -> String {
-    let has_zone = schema::backups::Schedule::parse(schedule).is_ok_and(|schedule| schedule.has_zone());
+    let has_zone =
+        protection_rules::backups::Schedule::parse(schedule).is_ok_and(|schedule| schedule.has_zone());
     if has_zone { schedule.into() } else { format!("{schedule} (UTC)") }
 }
 

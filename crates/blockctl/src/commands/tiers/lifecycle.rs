@@ -4,7 +4,7 @@ use crate::commands::backup::access;
 use crate::commands::job::{self, Waiting};
 use crate::prelude::*;
 use declarative::values::{parse_age, parse_selector};
-use schema::tiers::{Action, Tier};
+use protection_rules::tiers::{Action, RuleMeaning, Tier};
 
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {

@@ -7,8 +7,8 @@ pub mod standby;
 use crate::commands::job::{self, Waiting};
 use crate::prelude::*;
 use declarative::values::parse_price;
+use protection_rules::tiers::Tier;
 use proto::names::project_of;
-use schema::tiers::Tier;
 use std::collections::BTreeMap;
 
 #[derive(clap::Subcommand, Debug)]

@@ -4,8 +4,8 @@ use crate::commands::backup::access::Choice;
 use crate::commands::job::{self, Waiting};
 use crate::commands::volume::select::describe;
 use crate::prelude::*;
-use schema::backups::matches_pattern;
-use schema::tiers::is_pattern;
+use protection_rules::backups::matches_pattern;
+use protection_rules::tiers::is_pattern;
 
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {

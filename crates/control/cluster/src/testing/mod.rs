@@ -17,6 +17,7 @@ use crate::stored::{
 };
 use crate::{AdminRefusal, AdminResponse, Command, KeyChange, MetaState, Op, Response, Row};
 use errors::ErrorCode;
+use protection_rules::backups::state::Task;
 use proto::control::{
     Attached, ChangeCause, ChunkChange, MetaRefusal, MetaResponse, SessionKind, StoredReplica, VolumeRef,
 };
@@ -24,7 +25,6 @@ use proto::{
     BranchId, ChunkIndex, ClusterId, Configuration, DriveId, Epoch, Generation, Geometry, Incarnation, JobId,
     LogIndex, MemberState, MountId, NodeId, ProcessNumber, PublicKeyId, RequestId, SnapshotId, VolumeId,
 };
-use schema::backups::state::Task;
 use schema::calls::Method;
 use schema::event::EventKind;
 use schema::refusal::ObjectKind;

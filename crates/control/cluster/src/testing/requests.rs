@@ -1,8 +1,8 @@
 //! Builds the requests that many tests send. Sizes are in bytes, and all other options have their defaults.
 
 use crate::Request;
+use protection_rules::backups::state::SharedRow;
 use proto::{DriveId, JobId, VolumeId};
-use schema::backups::state::SharedRow;
 use schema::{rpc, v1};
 use std::collections::BTreeMap;
 

@@ -7,8 +7,8 @@ use crate::stored::{
 };
 use crate::testing::{MIB, World, task_op};
 use errors::ErrorCode;
+use protection_rules::backups::state::SharedRow;
 use proto::JobId;
-use schema::backups::state::SharedRow;
 use schema::rows::task_work::Work;
 use schema::rows::{AgeReset, ConnectWork, JobRow, PruneWork, RecallWork, RestoreWork, ScanWork};
 use schema::v1::{self, JobKind, JobState};

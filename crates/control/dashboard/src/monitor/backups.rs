@@ -3,8 +3,9 @@
 use grpc::v1;
 use os::metrics::Value::{self, FloatGauge, Gauge};
 use os::metrics::{Labels, Page};
-use schema::backups::health::{Occupant, Overdue, TierUsage};
-use schema::backups::state::BackupState;
+use protection_rules::backups::health::{Occupant, Overdue, TierUsage};
+use protection_rules::backups::state::BackupState;
+use protection_rules::tiers::StandbyLag;
 use schema::rows::{BackupPolicy, DrillResult, RepositoryStatus, Standby, VolumeStatus};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -141,9 +142,9 @@ fn add_tiers(page: &mut Page, tiers: &[TierUsage]) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use protection_rules::backups::Schedule;
+    use protection_rules::backups::state::{Audience, SharedRow, Task};
     use proto::JobId;
-    use schema::backups::Schedule;
-    use schema::backups::state::{Audience, SharedRow, Task};
     use schema::rows::task_work::Work;
     use schema::rows::{
         BackupSchedule, CatalogEntry, Incident, PolicyStatus, RecoveryPoint, ScanWork, ScheduleRow,

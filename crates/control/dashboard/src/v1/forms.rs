@@ -61,7 +61,7 @@ pub fn describe() -> v1::Forms {
 }
 
 pub fn preview_schedule(request: v1::PreviewScheduleRequest) -> Result<v1::SchedulePreview> {
-    let schedule = schema::backups::Schedule::parse(&request.schedule)
+    let schedule = protection_rules::backups::Schedule::parse(&request.schedule)
         .map_err(|error| Error::malformed(error.to_string()).remedy("correct the schedule"))?;
     let runs = std::iter::successors(schedule.next_after(os::wall_ms()), |run| schedule.next_after(*run));
     Ok(v1::SchedulePreview { runs_ms: runs.take(RUNS_SHOWN).collect() })

@@ -8,9 +8,9 @@ use super::file::{File, Problem, Properties, Text, size_text};
 use super::state::{State, is_named, pool_of};
 use crate::values::{self, parse_age, parse_price, parse_selector};
 use grpc::v1::{self, ConfigKind as Kind};
+use protection_rules::tiers::{Action, RuleMeaning, Tier};
 use proto::text::{count, format_ms};
 use schema::rows::ReadCache;
-use schema::tiers::{Action, Tier};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 use serde_saphyr::Spanned;
@@ -309,7 +309,8 @@ fn check_rules(lifecycle: &Lifecycle, file: &File, state: &State, refused: &mut 
         let path = format!("lifecycle.rules.{}", entry.name.as_deref().unwrap_or_default());
         entry.refuse(&path, refused);
         if let Some(pattern) = &entry.pattern
-            && let Err(advice) = schema::backups::check_pattern(pattern, entry.snapshots.unwrap_or(false))
+            && let Err(advice) =
+                protection_rules::backups::check_pattern(pattern, entry.snapshots.unwrap_or(false))
         {
             refused.add(pattern.line, &path, "pattern", &advice);
         }

@@ -5,9 +5,9 @@ use crate::Result;
 use client::control::{Control, Rpc};
 use errors::{Failure, exit};
 use grpc::v1;
+use protection_rules::tiers::{RuleMeaning, Tier};
 use schema::properties::Property;
 use schema::rows::{Owner, ReadCache};
-use schema::tiers::Tier;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub const DEFAULT_POOL: &str = "default";

@@ -1,45 +1,7 @@
 //! Converts between the rows and the messages of the API, where both metad and its clients need that.
 
 use crate::rows::{CatalogEntry, DrillResult, RepositoryConfig, RepositorySecret};
-use crate::tiers::{Action, Tier};
-use crate::v1::{self, LifecycleAction, TierLevel};
-
-impl Tier {
-    /// Returns the tier in the API.
-    #[must_use]
-    pub fn to_api(self) -> TierLevel {
-        match self {
-            Tier::Hot => TierLevel::Hot,
-            Tier::Warm => TierLevel::Warm,
-            Tier::Cold => TierLevel::Cold,
-        }
-    }
-
-    /// Returns the tier, unless `level` is unspecified.
-    #[must_use]
-    pub fn from_api(level: TierLevel) -> Option<Tier> {
-        Tier::ALL.into_iter().find(|tier| tier.to_api() == level)
-    }
-}
-
-impl Action {
-    /// Returns the action in the API.
-    #[must_use]
-    pub fn to_api(self) -> LifecycleAction {
-        match self {
-            Action::Move(Tier::Hot) => LifecycleAction::MoveToHot,
-            Action::Move(Tier::Warm) => LifecycleAction::MoveToWarm,
-            Action::Move(Tier::Cold) => LifecycleAction::MoveToCold,
-            Action::Delete => LifecycleAction::Delete,
-        }
-    }
-
-    /// Returns the action, unless `action` is unspecified.
-    #[must_use]
-    pub fn from_api(action: LifecycleAction) -> Option<Action> {
-        Tier::ALL.into_iter().map(Action::Move).chain([Action::Delete]).find(|own| own.to_api() == action)
-    }
-}
+use crate::v1;
 
 impl RepositoryConfig {
     /// Returns whether the cluster must not change the repository.

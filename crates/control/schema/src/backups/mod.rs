@@ -1,29 +1,51 @@
-//! The rules for backups that the leader, the backup daemons and the metrics share.
-//!
-//! `proto/rows/` defines the rows, and [`state`] has their tables. The module `backups` of the crate `cluster` changes the
-//! settings and starts the work, and the backup daemons store its progress and its results.
+//! The accessors of the rows of backups. The crate `protection-rules` decides from these rows.
 
-pub mod guard;
-pub mod health;
+mod catalog;
 mod messages;
-mod needs;
-mod pattern;
-mod policy;
-mod repository;
-pub mod retention;
-mod schedules;
-pub mod share;
-mod sharing;
-pub mod state;
-mod status;
-mod task;
+mod work;
 
-pub use pattern::check_pattern;
-pub use policy::{is_valid_name, matches_pattern, plan_of_policy, policy_name};
-pub use schedule::{Retention, Schedule, Taken};
-pub use status::volume_record_name;
-pub use task::volume_lock;
+use crate::rows::{Need, NeedKind, Verification};
+use std::fmt;
 
 /// The name by which a user asks for the backups of any cluster's metadata. A repository holds them under this name,
 /// followed by the start of the cluster's ID. No volume can have such a name.
 pub const METADATA_NAME: &str = ".metadata";
+
+impl Need {
+    /// Returns the need for the repository with this name.
+    #[must_use]
+    pub fn repository(name: &str) -> Need {
+        Need { kind: NeedKind::Repository.into(), name: name.into() }
+    }
+
+    /// Returns the need for the hook with this name.
+    #[must_use]
+    pub fn hook(name: &str) -> Need {
+        Need { kind: NeedKind::Hook.into(), name: name.into() }
+    }
+
+    /// Returns the need for the Redis server at this address.
+    #[must_use]
+    pub fn redis(address: &str) -> Need {
+        Need { kind: NeedKind::Redis.into(), name: address.into() }
+    }
+}
+
+impl fmt::Display for Need {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let noun = match self.kind() {
+            NeedKind::Repository => "repository",
+            NeedKind::Hook => "hook",
+            NeedKind::Redis => "Redis server",
+        };
+        write!(f, "{noun} {}", self.name)
+    }
+}
+
+impl Verification {
+    /// Returns whether nothing is damaged.
+    #[must_use]
+    pub fn is_ok(&self) -> bool {
+        self.damaged_count == 0 && self.problems.is_empty()
+    }
+}

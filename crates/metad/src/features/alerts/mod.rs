@@ -100,7 +100,7 @@ async fn set(metad: ClusterRpc, request: v1::SetAlertTargetRequest) -> Result<v1
     let kind = request.kind();
     let v1::SetAlertTargetRequest { name, url, from, to, user, secret, ca_pem, proxy, request_id, .. } =
         request;
-    if !schema::backups::is_valid_name(&name) {
+    if !protection_rules::backups::is_valid_name(&name) {
         return Err(invalid("its name must have 1 to 64 letters, digits, '-', '_' or '.'"));
     }
     if kind == AlertKind::Unspecified {

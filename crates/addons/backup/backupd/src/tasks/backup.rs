@@ -8,9 +8,9 @@ use crate::{Daemon, Job, Outcome, Result, hooks, volumes};
 use client::backup_rows;
 use errors::{ErrorCode, Failure};
 use grpc::v1::{self, EventKind, Marks, SnapshotPurpose};
+use protection_rules::backups::retention::{GroupBackup, expired_snapshots};
+use protection_rules::backups::volume_record_name;
 use proto::text::format_size;
-use schema::backups::retention::{GroupBackup, expired_snapshots};
-use schema::backups::volume_record_name;
 use schema::rows::{
     BackupPolicy, BackupResult, BackupWork, CatalogEntry, Incident, RepositoryStatus, VolumeStatus,
 };

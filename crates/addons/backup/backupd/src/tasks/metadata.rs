@@ -7,10 +7,10 @@ use client::control::Rpc;
 use client::metadata_backup::Writer;
 use errors::{ErrorCode, Failure, exit};
 use grpc::v1;
+use protection_rules::backups::retention::pruned_backups;
 use repository::BackupRequest;
 use schedule::Retention;
 use schema::backups::METADATA_NAME;
-use schema::backups::retention::pruned_backups;
 use schema::rows::{BackupResult, Incident, RepositoryConfig, RepositoryStatus};
 
 /// Old metadata is only of use if the newer copies hold a mistake, so it thins out quickly.

@@ -12,9 +12,9 @@ use crate::{Error, Job, Outcome, Result, guests, volumes};
 use client::backup_rows::Commit;
 use errors::{ErrorCode, Failure};
 use grpc::v1::{EventKind, JobKind};
+use protection_rules::tiers::Tier;
 use schema::rows::task_work::Work;
 use schema::rows::{BackupWork, PromoteWork, SyncWork};
-use schema::tiers::Tier;
 
 /// Returns the work for the volumes that its names denoted at its submission. A backup follows a volume that was
 /// renamed, and a policy skips one that was deleted. Other work fails in both cases.

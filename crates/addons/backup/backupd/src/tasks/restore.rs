@@ -7,10 +7,10 @@ use crate::{Daemon, Error, Job, Outcome, Result, transfer};
 use client::backup_rows::Commit;
 use errors::{ErrorCode, exit};
 use grpc::v1::{self, EventKind};
+use protection_rules::backups::state::Task;
 use proto::names::project_of;
 use proto::text::{abbreviate, format_size};
 use repository::{Kind, Manifest};
-use schema::backups::state::Task;
 use schema::rows::{RestoreResult, RestoreWork, Start};
 
 /// An empty snapshot that exists while the volume is incomplete. The drives record its deletion, so it tells even after

@@ -8,10 +8,10 @@ use crate::{Daemon, Error, Job, Outcome, Result, volumes};
 use client::backup_rows::{self, Commit};
 use errors::ErrorCode;
 use grpc::v1::EventKind;
+use protection_rules::backups::retention::{GroupBackup, expired_in_group, pruned_backups};
 use proto::text::{count, format_size};
 use repository::cluster::lineage;
 use repository::{Manifest, PruneOptions, Repository};
-use schema::backups::retention::{GroupBackup, expired_in_group, pruned_backups};
 use schema::rows::{
     PruneResult, PruneWork, RepositoryConfig, RepositoryResult, RepositorySecret, RepositoryStatus,
     VerifyWork,
@@ -138,7 +138,7 @@ async fn expirable_backups(
 fn group_backup<'a>(repo: &Repo, backup: &'a Manifest) -> GroupBackup<'a> {
     // Only a job for several volumes gives its snapshots a unique name.
     let group = backup.group.as_ref().filter(|_| backup.properties.contains_key(GROUP_MEMBERS));
-    repo.entry(backup).for_retention(group.unwrap_or(&backup.id))
+    GroupBackup::of(&repo.entry(backup), group.unwrap_or(&backup.id))
 }
 
 /// Deletes the expired backups of a group of volumes, and returns their IDs. See [`expired_in_group`] for `select`. With a

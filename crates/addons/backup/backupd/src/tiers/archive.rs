@@ -13,15 +13,15 @@ use client::control::{ControlError, Rpc, request_id};
 use errors::ErrorCode;
 use grpc::dry_run;
 use grpc::v1::{self, EventKind, HoldKind, Marks, SnapshotPurpose};
+use protection_rules::backups::state::Stored;
+use protection_rules::backups::volume_record_name;
+use protection_rules::tiers::evaluation::{Inventory, Step};
+use protection_rules::tiers::{Action, Tier};
 use proto::text::format_size;
 use repository::Depth;
-use schema::backups::state::Stored;
-use schema::backups::volume_record_name;
 use schema::rows::{
     ArchiveResult, ColdState, ColdVolume, ListedSnapshot, RepositoryConfig, Rule, VolumeStatus,
 };
-use schema::tiers::plan::{Inventory, Step};
-use schema::tiers::{Action, Tier};
 
 /// Returns a volume, which must exist, and the row of its cold copy.
 pub async fn load(daemon: &Daemon, name: &str) -> Result<(v1::VolumeSummary, Option<Stored<ColdVolume>>)> {

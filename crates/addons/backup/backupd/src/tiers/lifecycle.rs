@@ -5,11 +5,11 @@ use crate::{Daemon, Job, Outcome, Result, volumes};
 use client::backup_rows::{self, Commit};
 use client::control::{Rpc, request_id};
 use grpc::v1::{self, EventKind};
+use protection_rules::tiers::evaluation::Step;
+use protection_rules::tiers::{Action, Tier};
 use proto::JobId;
 use schema::rows::task_work::Work;
 use schema::rows::{ArchiveSnapshotWork, ArchiveWork, LifecycleResult, TierConfig};
-use schema::tiers::plan::Step;
-use schema::tiers::{Action, Tier};
 
 /// The most steps that a task's result lists. It must fit into a row.
 const LISTED_MAX: usize = 500;

@@ -1,7 +1,7 @@
 //! The queued tasks of tiers, which the periodic checks must not disturb.
 
 use crate::Result;
-use schema::backups::state::BackupState;
+use protection_rules::backups::state::BackupState;
 use schema::rows::task_work::Work;
 use std::time::Duration;
 

@@ -12,8 +12,8 @@ use client::backup_rows::Commit;
 use client::control::{Rpc, request_id};
 use errors::ErrorCode;
 use grpc::v1::{self, EventKind, HoldKind, Marks};
+use protection_rules::tiers::Tier;
 use schema::rows::{ColdState, ColdVolume, RecallProgress, RecallResult, Start};
-use schema::tiers::Tier;
 
 pub fn missing_copy(name: &str, repo: &Repo) -> Error {
     Error::new(ErrorCode::COLD_COPY_MISSING, format!("repository {} has no complete cold copy of volume {name}", repo.name))

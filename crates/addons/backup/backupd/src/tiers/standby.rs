@@ -18,11 +18,12 @@ use crate::{Daemon, Error, Job, Outcome, Result, history, transfer};
 use client::backup_rows::{self, Commit};
 use errors::{ErrorCode, Failure, exit};
 use grpc::v1::{self, EventKind, HoldKind, Marks, SnapshotPurpose};
+use protection_rules::backups::state::Stored;
+use protection_rules::backups::volume_record_name;
+use protection_rules::tiers::StandbySelection;
 use proto::text::{format_date, format_size};
 use repository::Manifest;
 use repository::cluster::lineage;
-use schema::backups::state::Stored;
-use schema::backups::volume_record_name;
 use schema::rows::{
     Checkpoint, Incident, RecoveryPoint, Standby, StandbyFailures, StandbyReport, StandbySource,
     StandbysResult, Start, Update, VolumeStatus,

@@ -8,7 +8,7 @@
 use crate::core::commands::op::{Apply, HoldRule};
 use crate::state::MetaState;
 use crate::stored::Tick;
-use schema::backups::guard::JUMP_MIN_MS;
+use schema::clock::JUMP_MIN_MS;
 use schema::event::EventKind;
 use schema::rows::Timeline;
 

@@ -16,7 +16,7 @@ mod tests;
 use crate::registry::Registry;
 use crate::stored::{ClusterClock, Tick};
 use proto::limits::JUMP_HOLD_MS;
-use schema::backups::guard::JUMP_MIN_MS;
+use schema::clock::JUMP_MIN_MS;
 
 pub(super) fn register(registry: &mut Registry<()>) {
     registry.command::<Tick>();

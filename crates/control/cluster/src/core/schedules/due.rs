@@ -14,7 +14,7 @@ use crate::stored::ScheduleRun;
 use proto::VolumeId;
 use proto::checksum::xxh3;
 use schedule::jitter;
-use schema::backups::guard::is_in_future;
+use schema::clock::is_in_future;
 use schema::rows::ScheduleRow;
 use std::collections::BTreeMap;
 

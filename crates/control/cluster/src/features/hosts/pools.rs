@@ -9,12 +9,12 @@ use crate::registry::{Context, Registry, View};
 use crate::state::MetaState;
 use crate::stored::{DriveMediaSet, PoolAssign, PoolDelete};
 use errors::health_codes;
+use protection_rules::tiers::Tier;
 use proto::text::{abbreviate, count as counted};
 use proto::{DriveId, SortedSet};
 use schema::refusal::PoolRefusal;
 use schema::rows::TierConfig;
 use schema::rpc;
-use schema::tiers::Tier;
 use schema::v1::{self, Health, HealthCheck};
 
 pub(super) fn register(registry: &mut Registry<Leader>) {

@@ -7,8 +7,8 @@ use crate::core::calls::call::{Call, Result};
 use crate::registry::Context;
 use crate::state::MetaState;
 use crate::stored::RewindPoint;
+use protection_rules::backups::state::BackupTables;
 use proto::{BranchId, Generation, VolumeId};
-use schema::backups::state::BackupTables;
 use schema::guests::GuestKey;
 use std::collections::BTreeSet;
 

@@ -13,10 +13,11 @@ use crate::state::MetaState;
 use crate::stored::{BackupChange, Hold};
 use errors::{ErrorCode, Failure};
 use prost::Message;
+use protection_rules::backups::state::{BackupTables, SharedRow, Task};
+use protection_rules::tiers::RuleMeaning;
 use proto::compat::FeatureLevel;
 use proto::{JobId, VolumeId};
 use schema::Any;
-use schema::backups::state::{BackupTables, SharedRow, Task};
 use schema::refusal::{AdminRefusal, ObjectKind, RecordRefusal};
 use schema::rows::task_work::Work;
 use schema::rows::{

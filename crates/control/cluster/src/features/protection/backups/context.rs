@@ -7,16 +7,16 @@ use crate::features::protection::status::volume_line;
 use crate::features::volumes;
 use crate::state::MetaState;
 use errors::{ErrorCode, Failure, exit};
+use protection_rules::backups::retention::{Expiry, PlanRetention};
+use protection_rules::backups::state::{BackupState, BackupTables};
+use protection_rules::backups::{plan_of_policy, volume_record_name};
+use protection_rules::tiers::evaluation::Inventory;
 use proto::VolumeId;
-use schema::backups::retention::{Expiry, PlanRetention};
-use schema::backups::state::{BackupState, BackupTables};
-use schema::backups::{plan_of_policy, volume_record_name};
 use schema::refusal::AdminRefusal;
 use schema::roles::privileges::Privilege;
 use schema::rows::{
     Catalog, CatalogEntry, Lineage, RepositoryConfig, RepositoryStatus, StartBackups, VolumeStatus,
 };
-use schema::tiers::plan::Inventory;
 use schema::v1;
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,7 +43,7 @@ pub fn invalid(message: impl Into<String>, fix: &str) -> AdminRefusal {
 /// Checks the name of a repository, a rule or a hook.
 pub fn check_name(name: &str) -> Result<()> {
     let fix = "use at most 64 letters, digits, '-', '_' or '.', and do not begin with '-' or '.'";
-    if schema::backups::is_valid_name(name) {
+    if protection_rules::backups::is_valid_name(name) {
         Ok(())
     } else {
         Err(invalid(format!("{name:?} is not a valid name"), fix))

@@ -8,9 +8,9 @@ use super::{policies, upkeep};
 use crate::core::calls::ids::ProposalKey;
 use crate::core::leader::Core;
 use crate::state::MetaState;
+use protection_rules::backups::state::SharedRow;
 use proto::{Span, Time};
 use schedule::calendar::{DAY, HOUR};
-use schema::backups::state::SharedRow;
 use schema::rows::{DaemonStatus, DrillResult, Lineage, PolicyStatus, RepositoryConfig, VolumeStatus};
 
 const CHECK_INTERVAL: Span = Span::secs(1);
@@ -102,7 +102,7 @@ fn clean_up<'a>(cx: &'a BackupContext) -> Transaction<'a> {
     let renamed = cx.tables.values::<VolumeStatus>().filter_map(|status| {
         let last = status.last.as_ref()?;
         let volume = cx.origin(last).filter(|name| cx.is_of(last, name))?;
-        let name = schema::backups::volume_record_name(&status.repository, volume);
+        let name = protection_rules::backups::volume_record_name(&status.repository, volume);
         let is_free = cx.tables.find(&name).is_none_or(|other| cx.is_misplaced(other));
         is_free.then(|| (name, VolumeStatus { volume: volume.into(), ..status.clone() }))
     });

@@ -11,11 +11,11 @@ use crate::core::schedules::action::{Action, Run, Slot, WHOLE_CLUSTER};
 use crate::features::protection::plans;
 use crate::registry::Context;
 use errors::{ErrorCode, Failure};
+use protection_rules::backups::state::Task;
+use protection_rules::backups::{Schedule, policy_name, volume_record_name};
 use proto::compat::FeatureLevel;
 use schedule::calendar::{HOUR, MINUTE};
-use schema::backups::guard::is_in_future;
-use schema::backups::state::Task;
-use schema::backups::{Schedule, policy_name, volume_record_name};
+use schema::clock::is_in_future;
 use schema::rows::task_work::Work;
 use schema::rows::{
     BackupPolicy, BackupWork, DrillWork, Drills, Hooks, MetadataWork, PolicyStatus, RepositoryConfig,

@@ -5,15 +5,15 @@ use super::transaction::Transaction;
 use super::{kit, upkeep};
 use crate::core::calls::call::Result;
 use errors::{ErrorCode, Failure, exit};
-use schema::backups::share::{SMB_SCHEME, Share};
-use schema::backups::state::{BackupState, Task};
-use schema::backups::volume_record_name;
+use protection_rules::backups::share::{SMB_SCHEME, Share};
+use protection_rules::backups::state::{BackupState, Task};
+use protection_rules::backups::volume_record_name;
+use protection_rules::tiers::Tier;
 use schema::rows::task_work::Work;
 use schema::rows::{
     BackupPolicy, Catalog, ColdVolume, ConnectWork, Need, ProposedAccess, RepositoryConfig, RepositorySecret,
     RepositoryStatus, ScanWork, Standby, StandbySource, StartUpkeep, TierConfig,
 };
-use schema::tiers::Tier;
 use schema::v1::{self, EventKind};
 
 /// The durations of S3 Object Lock. A lock cannot be shortened, so a typing error must not last beyond ten years.
@@ -227,7 +227,7 @@ fn users(backups: &BackupState, name: &str) -> Vec<String> {
     let may_use =
         |task: &&Task| task.work.repository() == Some(name) || task.work.kind() == v1::JobKind::Archive;
     policies
-        .map(|(name, _)| format!("plan {}", schema::backups::plan_of_policy(name)))
+        .map(|(name, _)| format!("plan {}", protection_rules::backups::plan_of_policy(name)))
         .chain(standbys.map(|(name, _)| format!("standby {name}")))
         .chain(patterns.map(|pattern| format!("standby {pattern}")))
         .chain(cold.map(|cold| format!("cold volume {}", cold.volume)))

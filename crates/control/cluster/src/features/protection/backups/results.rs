@@ -2,7 +2,7 @@
 
 use super::context::BackupContext;
 use crate::core::calls::call::Result;
-use schema::backups::health::Overdue;
+use protection_rules::backups::health::Overdue;
 use schema::rows::{BackupPolicy, CatalogEntry, DaemonStatus, DrillResult, PolicyStatus, VolumeStatus};
 use schema::v1;
 use std::collections::BTreeMap;

@@ -7,6 +7,7 @@ use crate::core::calls::lookup::find_volume;
 use crate::features::projects;
 use crate::features::protection::{plans, rewind};
 use errors::health_codes;
+use protection_rules::tiers::RuleMeaning;
 use proto::VolumeId;
 use proto::text::format_ms;
 use schema::rows::task_work::Work;

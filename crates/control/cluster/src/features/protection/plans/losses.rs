@@ -6,10 +6,10 @@ use crate::features::protection::backups::context::BackupContext;
 use crate::features::protection::snapshots::policy::commands::{expired_snapshots, stamp_slot};
 use crate::state::MetaState;
 use crate::stored::TakeSnapshots;
+use protection_rules::backups::policy_name;
+use protection_rules::backups::retention::{GroupBackup, PlanRetention, expired_in_group};
 use proto::VolumeId;
 use schedule::calendar::MINUTE;
-use schema::backups::policy_name;
-use schema::backups::retention::{GroupBackup, PlanRetention, expired_in_group};
 use schema::guests::key_of;
 use schema::rows::CatalogEntry;
 use schema::v1::{PlanBackups, PlanLoss, PlanSpec};
@@ -51,7 +51,7 @@ impl<'a> Backups<'a> {
         let mut disks: Vec<Vec<GroupBackup<'a>>> = Vec::new();
         for mut backups in self.by_lineage.values().cloned() {
             backups.sort_by_key(|backup| (backup.sequence, backup.taken_ms));
-            let made = backups.into_iter().map(|backup| backup.for_retention(instant(backup)));
+            let made = backups.into_iter().map(|backup| GroupBackup::of(backup, instant(backup)));
             // The future runs share one instant, which the last of them retains.
             let future = upcoming.iter().map(|date| GroupBackup {
                 taken_ms: *date,

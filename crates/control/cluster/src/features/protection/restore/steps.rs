@@ -16,11 +16,11 @@ use crate::stored::{
     SnapshotItem, ViewId, VolumeCreate,
 };
 use errors::{ErrorCode, Failure};
+use protection_rules::backups::state::Task;
 use proto::compat::FeatureLevel;
 use proto::text::{abbreviate, text_if};
 use proto::{JobId, SnapshotId, VolumeId};
 use schema::Any;
-use schema::backups::state::Task;
 use schema::guests::key_of;
 use schema::refusal::AdminRefusal;
 use schema::rows::task_work::Work;

@@ -11,13 +11,13 @@ use crate::features::protection::backups::transaction::{Transaction, accepted};
 use crate::registry::{Context, Registry};
 use crate::stored::TierMove;
 use errors::{ErrorCode, Failure};
+use protection_rules::backups::state::Task;
+use protection_rules::tiers::Tier;
 use proto::VolumeId;
-use schema::backups::state::Task;
 use schema::roles::privileges::ERASE;
 use schema::rows::task_work::Work;
 use schema::rows::{AgeReset, ArchiveWork, ColdState, ColdVolume, RecallWork, RepositoryConfig, TierConfig};
 use schema::rpc;
-use schema::tiers::Tier;
 use schema::v1::{self, EventKind};
 
 /// For how long a provisioner cannot repeat a recall that has failed. Each attempt may download the whole volume.

@@ -12,14 +12,14 @@ use crate::features::protection::snapshots::status::snapshot_views;
 use crate::registry::Context;
 use crate::stored::{SnapshotDelete, StartLifecycle, VolumeTrash};
 use errors::{ErrorCode, Failure};
+use protection_rules::backups::state::Stored;
+use protection_rules::tiers::evaluation::{Inventory, Step};
+use protection_rules::tiers::{Action, RuleMeaning, Tier};
 use proto::{Span, VolumeId};
 use schedule::Schedule;
 use schedule::calendar::{HOUR, MINUTE};
-use schema::backups::state::Stored;
 use schema::rows::task_work::Work;
 use schema::rows::{LifecycleWork, Rule, ScheduleRow};
-use schema::tiers::plan::{Inventory, Step};
-use schema::tiers::{Action, Tier};
 use schema::v1::{self, EventKind};
 
 /// The name of the one schedule of all rules. It exists while there is a rule.

@@ -9,12 +9,12 @@ use crate::features::protection::backups::context::{BackupContext, invalid};
 use crate::features::protection::backups::transaction::Transaction;
 use crate::registry::Context;
 use errors::{ErrorCode, Failure};
+use protection_rules::backups::matches_pattern;
+use protection_rules::backups::state::{BackupTables, Stored, Task};
+use protection_rules::tiers::{StandbyLag, StandbySelection, is_pattern};
 use proto::protobuf::Sorted;
-use schema::backups::matches_pattern;
-use schema::backups::state::{BackupTables, Stored, Task};
 use schema::rows::task_work::Work;
 use schema::rows::{PromoteWork, RemoveStandbysWork, RepositoryConfig, Standby, StandbySource, SyncWork};
-use schema::tiers::is_pattern;
 use schema::v1::{self, EventKind};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -75,7 +75,7 @@ pub fn add_standbys(
 fn plan_standbys<'a>(cx: &'a BackupContext, request: v1::AddStandbysRequest) -> Result<Transaction<'a>> {
     check_names(&request.names)?;
     for pattern in &request.names {
-        schema::backups::check_pattern(pattern, false)
+        protection_rules::backups::check_pattern(pattern, false)
             .map_err(|problem| invalid(problem, "correct the pattern"))?;
     }
     let repository = cx.repository(request.repository.as_deref())?;

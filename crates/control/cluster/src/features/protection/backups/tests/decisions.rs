@@ -7,9 +7,9 @@ use crate::testing::requests::{backup_request, balance_request, cancel_request, 
 use crate::testing::{message_of, task_op};
 use crate::{AdminRefusal, Caller, MetaState, Request, Token};
 use errors::ErrorCode;
+use protection_rules::backups::volume_record_name;
 use proto::{JobId, Span};
 use schedule::calendar::DAY;
-use schema::backups::volume_record_name;
 use schema::roles::Role;
 use schema::rows::task_work::Work;
 use schema::rows::{CatalogEntry, DaemonStatus, PolicyStatus, RepositoryConfig, ScanWork, VolumeStatus};

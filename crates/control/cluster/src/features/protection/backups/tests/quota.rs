@@ -8,7 +8,7 @@ use crate::testing::fleet::{Fleet, user};
 use crate::testing::plans::backup_plan;
 use crate::testing::requests::{backup_request, delete_request, grow_request, row_request};
 use errors::ErrorCode;
-use schema::backups::volume_record_name;
+use protection_rules::backups::volume_record_name;
 use schema::roles::Role;
 use schema::rows::{Catalog, CatalogEntry, Owner};
 use schema::{rpc, v1};

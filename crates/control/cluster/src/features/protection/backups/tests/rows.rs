@@ -10,8 +10,8 @@ use crate::testing::requests::{
     restore_request, retire_request, row_request, snapshot_request,
 };
 use errors::ErrorCode;
+use protection_rules::backups::state::SharedRow;
 use proto::control::{MetaRefusal, VolumeRef};
-use schema::backups::state::SharedRow;
 use schema::rows::{AgeReset, ColdState, ColdVolume, ListedSnapshot, ListedSnapshots};
 use schema::{Any, v1};
 

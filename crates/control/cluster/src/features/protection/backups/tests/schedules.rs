@@ -7,10 +7,10 @@ use crate::stored::{BackupChange, StartLifecycle};
 use crate::testing::fleet::Fleet;
 use crate::testing::plans::{backup_plan, snapshot_plan};
 use crate::testing::requests::{cancel_request, commit_request, row_request};
+use protection_rules::backups::state::SharedRow;
+use protection_rules::backups::volume_record_name;
 use proto::Span;
 use schedule::calendar::{DAY, HOUR, MINUTE};
-use schema::backups::state::SharedRow;
-use schema::backups::volume_record_name;
 use schema::rows::{
     BackupPolicy, CatalogEntry, DaemonStatus, Owner, RepositoryConfig, RepositoryStatus, VolumeStatus,
 };

@@ -6,8 +6,8 @@ use crate::testing::fleet::Fleet;
 use crate::testing::plans::{backup_plan, empty_plan, plan_request, rewind_plan, snapshot_plan};
 use crate::testing::requests::{delete_request, rename_request, restore_request, row_request};
 use errors::ErrorCode;
+use protection_rules::backups::volume_record_name;
 use schedule::calendar::{DAY, MINUTE};
-use schema::backups::volume_record_name;
 use schema::rows::{Catalog, CatalogEntry, Owner};
 use schema::{rpc, v1};
 

@@ -13,12 +13,12 @@ use crate::testing::requests::{
 };
 use crate::{AdminResponse, MetaState, Request, ServiceEvent};
 use errors::{ErrorCode, Failure};
+use protection_rules::backups::state::Task;
 use proto::control::{MetaRefusal, MetaRequest, WatchUpdate};
 use proto::keys::{DataKeyId, WrappedKey};
 use proto::limits::NAME_MAX;
 use proto::verify::{FaultyDrive, VerifyStatus};
 use proto::{BranchId, JobId, NodeId, PublicKeyId, RequestId, Span, VolumeId};
-use schema::backups::state::Task;
 use schema::roles::{Rights, Role};
 use schema::rows::RestoreResult;
 use schema::rows::task_work::Work;

@@ -11,7 +11,7 @@ use crate::stored::RecoverJob;
 use crate::testing::MIB;
 use crate::testing::fleet::Fleet;
 use crate::testing::requests::{row_request, snapshot_request};
-use schema::backups::volume_record_name;
+use protection_rules::backups::volume_record_name;
 use schema::rows::{Catalog, CatalogEntry, DaemonStatus, Lineage, Owner, Position, RepositoryConfig};
 use schema::{rpc, v1};
 

@@ -9,8 +9,8 @@ use crate::testing::fleet::{Fleet, drive, user};
 use crate::testing::message_of;
 use crate::testing::requests::{cancel_request, commit_request, delete_request, snapshot_request};
 use errors::{ErrorCode, Failure};
+use protection_rules::backups::state::Task;
 use proto::{JobId, Span};
-use schema::backups::state::Task;
 use schema::roles::Role;
 use schema::rows::task_work::Work;
 use schema::rows::{

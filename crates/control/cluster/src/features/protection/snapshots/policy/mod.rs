@@ -18,7 +18,7 @@ use commands::{check_leftovers, check_room, policy_row, scheduled_snapshot_name,
 use errors::health_codes;
 use proto::text::count as counted;
 use proto::{BranchId, DriveId, ScheduleId, SnapshotId, Span, VolumeId};
-use schema::backups::guard::is_in_future;
+use schema::clock::is_in_future;
 use schema::rows::Fill;
 use schema::v1::{self, Health, HealthCheck};
 

@@ -3,7 +3,7 @@
 use crate::stored::{BackupChange, PoolAssign, TierMove, VolumeMove};
 use crate::testing::{MIB, World, drive_of};
 use errors::ErrorCode;
-use schema::backups::state::SharedRow;
+use protection_rules::backups::state::SharedRow;
 use schema::rows::{AgeReset, Placement};
 use schema::v1;
 

@@ -6,13 +6,14 @@
 use super::{Overdue, TierUsage};
 use crate::backups::plan_of_policy;
 use crate::backups::state::{BackupState, Task};
-use crate::rows::{
-    ColdState, ColdVolume, DaemonStatus, DrillResult, Need, NeedKind, RepositoryStatus, Standby,
-};
-use crate::v1::{ErrorDetail, HealthCheck, JobState, ProblemSubject};
+use crate::tiers::StandbyLag;
 use errors::health_codes;
 use proto::text::{abbreviate, format_date, format_ms, format_size};
 use schedule::calendar::MINUTE;
+use schema::rows::{
+    ColdState, ColdVolume, DaemonStatus, DrillResult, Need, NeedKind, RepositoryStatus, Standby,
+};
+use schema::v1::{ErrorDetail, HealthCheck, JobState, ProblemSubject};
 use std::collections::BTreeMap;
 
 /// A daemon rewrites a running task every few seconds, and claims a queued one at once.
@@ -25,12 +26,6 @@ const RETRY_STALLED_AFTER_MS: u64 = 12 * MINUTE;
 pub struct Progress {
     version: u64,
     seen_ms: u64,
-}
-
-impl HealthCheck {
-    fn since(self, time_ms: u64) -> HealthCheck {
-        HealthCheck { since_ms: Some(time_ms), ..self }
-    }
 }
 
 /// Returns the earliest of `cases`, with the number of the others added to its text.

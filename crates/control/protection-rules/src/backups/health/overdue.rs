@@ -3,14 +3,14 @@
 //! Work takes time and is retried, so it becomes overdue only after a grace period. That is one interval of its
 //! schedule, within limits.
 
-use crate::backups::guard::is_in_future;
 use crate::backups::state::BackupState;
 use crate::backups::volume_record_name;
-use crate::rows::task_work::Work;
-use crate::rows::{
+use schedule::calendar::{DAY, HOUR, MINUTE};
+use schema::clock::is_in_future;
+use schema::rows::task_work::Work;
+use schema::rows::{
     BackupPolicy, DrillResult, PolicyStatus, ScheduleRow, StartBackups, StartDrills, VolumeStatus,
 };
-use schedule::calendar::{DAY, HOUR, MINUTE};
 use std::collections::BTreeMap;
 
 const GRACE_MIN_MS: u64 = 10 * MINUTE;

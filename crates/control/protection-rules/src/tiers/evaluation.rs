@@ -3,11 +3,12 @@
 use super::{Action, Tier};
 use crate::backups::matches_pattern;
 use crate::backups::state::{BackupState, Stored};
-use crate::rows::{AgeReset, ColdVolume, Rule, TierConfig, Timeline};
-use crate::selector::Selector;
-use crate::snapshots::Keeper;
-use crate::v1;
+use crate::tiers::RuleMeaning;
 use proto::text::format_size;
+use schema::rows::{AgeReset, ColdVolume, Rule, TierConfig, Timeline};
+use schema::selector::Selector;
+use schema::snapshots::Keeper;
+use schema::v1;
 use std::collections::BTreeMap;
 
 const DAY_MS: u64 = 86_400_000;
@@ -278,7 +279,7 @@ fn snapshot_step(
 mod tests {
     use super::*;
     use crate::backups::state::SharedRow;
-    use crate::v1::SnapshotPurpose;
+    use schema::v1::SnapshotPurpose;
 
     fn rule(name: &str, days: u64, action: Action) -> Stored<Rule> {
         let spec = v1::LifecycleRule {

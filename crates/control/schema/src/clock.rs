@@ -1,10 +1,6 @@
-//! The two conditions for every automatic deletion: the clock must be credible, and the metadata must be current.
-//!
-//! `docs/design/protection.md#automatic-deletions` has the reasons.
+//! The record of the jumps of the cluster's wall clock, and the age of a date across them.
 
-use crate::backups::state::BackupState;
 use crate::rows::{Period, Timeline};
-use proto::limits::JUMP_HOLD_MS;
 
 /// The wall clock has jumped if it gains or loses more than this against the uptime between two commands. A
 /// restart of all metads loses up to a minute of uptime, which must stay below this limit.
@@ -42,23 +38,6 @@ impl Timeline {
     }
 }
 
-impl BackupState {
-    /// Returns whether backups, their snapshots and their pins may expire. They may not within an hour after a jump of the
-    /// clock. Nor may they during the pause after a restore of the metadata, whose policies may be outdated.
-    #[must_use]
-    pub fn may_expire(&self, now_ms: u64) -> bool {
-        let Timeline { past, start_ms } = &self.timeline;
-        let is_steady = past.is_empty() || now_ms.saturating_sub(*start_ms) >= JUMP_HOLD_MS;
-        is_steady && !self.is_paused
-    }
-
-    /// Returns [`Timeline::age_ms`] for the recorded jumps.
-    #[must_use]
-    pub fn age_ms(&self, date_ms: u64, now_ms: u64) -> u64 {
-        self.timeline.age_ms(date_ms, now_ms)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -73,19 +52,6 @@ mod tests {
         let age = |day| timeline.age_ms(day * DAY, 110 * DAY) / DAY;
         assert_eq!([107, 10, 501, 101].map(age), [3, 5, 6, 9]);
         assert_eq!([50, 900].map(age), [10, 0], "these dates are from no known period");
-    }
-
-    #[test]
-    fn nothing_expires_soon_after_a_jump_or_during_the_pause() {
-        let mut state = BackupState::default();
-        assert!(state.may_expire(0));
-        state.timeline.jump(DAY, 100 * DAY);
-        let steady_ms = 100 * DAY + JUMP_HOLD_MS;
-        assert!(!state.may_expire(steady_ms - 1));
-        assert!(state.may_expire(steady_ms));
-        assert_eq!(state.age_ms(0, steady_ms), DAY + JUMP_HOLD_MS);
-        state.is_paused = true;
-        assert!(!state.may_expire(steady_ms));
     }
 
     #[test]

@@ -1,41 +1,9 @@
 //! The things that every node needs, and the nodes that lack them.
 
 use crate::backups::state::BackupTables;
-use crate::rows::{BackupPolicy, DaemonStatus, Need, NeedKind, ReadCache, RepositoryConfig};
-use crate::v1::ErrorDetail;
+use schema::rows::{BackupPolicy, DaemonStatus, Need, ReadCache, RepositoryConfig};
+use schema::v1::ErrorDetail;
 use std::collections::BTreeMap;
-use std::fmt;
-
-impl Need {
-    /// Returns the need for the repository with this name.
-    #[must_use]
-    pub fn repository(name: &str) -> Need {
-        Need { kind: NeedKind::Repository.into(), name: name.into() }
-    }
-
-    /// Returns the need for the hook with this name.
-    #[must_use]
-    pub fn hook(name: &str) -> Need {
-        Need { kind: NeedKind::Hook.into(), name: name.into() }
-    }
-
-    /// Returns the need for the Redis server at this address.
-    #[must_use]
-    pub fn redis(address: &str) -> Need {
-        Need { kind: NeedKind::Redis.into(), name: address.into() }
-    }
-}
-
-impl fmt::Display for Need {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let noun = match self.kind() {
-            NeedKind::Repository => "repository",
-            NeedKind::Hook => "hook",
-            NeedKind::Redis => "Redis server",
-        };
-        write!(f, "{noun} {}", self.name)
-    }
-}
 
 impl BackupTables {
     /// Returns what every node needs, with the version of the newest row that names it.

@@ -1,10 +1,8 @@
 //! The names by which the backups in a repository are found.
 
 use crate::backups::METADATA_NAME;
-use crate::backups::retention::GroupBackup;
 use crate::rows::{Catalog, CatalogEntry, Lineage};
 use proto::compat::FeatureLevel;
-use schedule::Taken;
 
 impl Catalog {
     /// Returns whether it lists the backups of a cluster's metadata instead of a volume's.
@@ -15,13 +13,6 @@ impl Catalog {
 }
 
 impl CatalogEntry {
-    /// Describes the backup for a retention. See [`GroupBackup::instant`].
-    #[must_use]
-    pub fn for_retention<'a>(&self, instant: &'a str) -> GroupBackup<'a> {
-        let due = Taken { unix_ms: self.slot_ms.unwrap_or(self.taken_ms), local_ms: self.local_ms };
-        GroupBackup { taken_ms: self.taken_ms, due, is_extra: self.is_extra(), instant }
-    }
-
     /// Returns the lowest feature level at which the entry may be stored.
     #[must_use]
     pub fn level(&self) -> FeatureLevel {

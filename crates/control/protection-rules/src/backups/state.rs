@@ -2,14 +2,14 @@
 //!
 //! These rows have several writers. Each therefore has a version, which a commit can make its condition.
 
-use crate::rows::task_work::Work;
-use crate::rows::{self, BackupSchedule, JobRow, TaskWork, Timeline};
-use crate::strict::{Decoder, Unreadable};
-use crate::table::{Table, Value};
-use crate::{Any, v1};
 use prost::{Message, Name};
 use proto::JobId;
 use proto::compat::FeatureLevel;
+use schema::rows::task_work::Work;
+use schema::rows::{BackupSchedule, JobRow, TaskWork, Timeline};
+use schema::strict::{Decoder, Unreadable};
+use schema::table::{Table, Value};
+use schema::{Any, rows, v1};
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
 
@@ -81,7 +81,7 @@ pub enum Audience {
 
 macro_rules! backup_tables {
     ($($table:ident: $row:ident for $audience:ident,)+) => {
-        crate::tables! {
+        schema::tables! {
             /// The rows of backups, standbys, tiers and the read cache.
             pub struct BackupTables in "backups" {
                 $($table: Table<String, Stored<rows::$row>>,)+
@@ -322,8 +322,8 @@ impl BackupState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::reflect::{POOL, fields};
     use prost_reflect::MessageDescriptor;
+    use schema::reflect::{descriptor, fields};
 
     fn has_secret(message: &MessageDescriptor) -> bool {
         fields(message)
@@ -335,7 +335,7 @@ mod tests {
     fn viewers_and_daemons_get_no_row_with_a_secret() {
         let mut state = BackupState::default();
         let mut secret_tables = Vec::new();
-        for message in POOL.all_messages() {
+        for message in descriptor::<rows::Standby>().parent_pool().all_messages() {
             // An empty message of any type, so that a new table needs no change here.
             let url = format!("/{}", message.full_name());
             let value = Some(Any::decode(url.encode_to_vec().as_slice()).unwrap());

@@ -3,11 +3,11 @@
 //! An *extra run* is a run of a plan that was started by hand. It often follows an accident, so its backup must not take
 //! the place of the scheduled one from before. [`PlanRetention`] therefore gives it an expiry of its own.
 
-use crate::rows::{ScheduleRow, Timeline};
-use crate::snapshots::Keeper;
-use crate::v1;
 use proto::text::{count, format_date};
 use schedule::{Retention, Taken, Zone};
+use schema::rows::{CatalogEntry, ScheduleRow, Timeline};
+use schema::snapshots::Keeper;
+use schema::v1;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Returns those of a volume's snapshots, given oldest first, that were made for `repository` and are not retained.
@@ -92,6 +92,15 @@ pub struct GroupBackup<'a> {
     pub is_extra: bool,
     /// Identifies the snapshot. The backups that show one instant have the same value.
     pub instant: &'a str,
+}
+
+impl<'a> GroupBackup<'a> {
+    /// Describes a backup for a retention. See [`GroupBackup::instant`].
+    #[must_use]
+    pub fn of(backup: &CatalogEntry, instant: &'a str) -> GroupBackup<'a> {
+        let due = Taken { unix_ms: backup.slot_ms.unwrap_or(backup.taken_ms), local_ms: backup.local_ms };
+        GroupBackup { taken_ms: backup.taken_ms, due, is_extra: backup.is_extra(), instant }
+    }
 }
 
 /// Like [`expired_backups`], but leaves the backups of extra runs out of the count and out of the result.
@@ -219,8 +228,8 @@ pub fn expired_in_group(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rows::{CatalogEntry, StartBackups};
     use schedule::calendar::{DAY, HOUR, MINUTE};
+    use schema::rows::{CatalogEntry, StartBackups};
 
     fn expired_backups(dates: &[u64], keep: &Retention) -> Vec<usize> {
         super::expired_backups(
@@ -300,7 +309,7 @@ mod tests {
                 let slot_ms = slot_of(&row, taken_ms);
                 assert_eq!(slot_ms, Some(due_ms));
                 let local_ms = row.zone().stamp(due_ms).local_ms;
-                CatalogEntry { taken_ms, slot_ms, local_ms, ..Default::default() }.for_retention("")
+                GroupBackup::of(&CatalogEntry { taken_ms, slot_ms, local_ms, ..Default::default() }, "")
             });
             let retention = PlanRetention { zone: row.zone(), ..plan(keep, due_ms) };
             assert!(retention.expired(&backups).is_empty(), "{text}");

@@ -41,6 +41,12 @@ pub fn matches_pattern(pattern: &str, name: &str) -> bool {
     matched[name.len()]
 }
 
+/// Returns the name of a row that concerns one volume in one repository.
+#[must_use]
+pub fn volume_record_name(repository: &str, volume: &str) -> String {
+    format!("{repository}/{volume}")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

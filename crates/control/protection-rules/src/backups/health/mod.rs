@@ -12,8 +12,8 @@ pub use overdue::Overdue;
 pub use warnings::Progress;
 
 use crate::backups::state::BackupTables;
-use crate::rows::{ColdVolume, Standby, TierConfig, VolumeStatus};
 use crate::tiers::Tier;
+use schema::rows::{ColdVolume, Standby, TierConfig, VolumeStatus};
 use std::collections::BTreeSet;
 
 /// A volume, as far as the tiers are concerned.

@@ -2,7 +2,7 @@
 
 use crate::backups::retention::PlanRetention;
 use crate::backups::state::BackupState;
-use crate::rows::{BackupPolicy, BackupSchedule, RepositoryStatus, StartBackups, StartUpkeep};
+use schema::rows::{BackupPolicy, BackupSchedule, RepositoryStatus, StartBackups, StartUpkeep};
 
 impl BackupState {
     /// Returns the schedule with this name and the action `A`.
@@ -36,8 +36,8 @@ impl BackupState {
 mod tests {
     use super::*;
     use crate::backups::state::SharedRow;
-    use crate::rows::{ScheduleRow, StartDrills};
     use schedule::Retention;
+    use schema::rows::{ScheduleRow, StartDrills};
 
     #[test]
     fn backups_expire_only_by_the_schedule_of_their_own_policy() {

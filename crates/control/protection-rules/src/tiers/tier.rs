@@ -1,10 +1,9 @@
 //! The three tiers, and the volumes that are in the cold one.
 
 use crate::backups::state::BackupTables;
-use crate::rows::{ColdState, ColdVolume, ListedSnapshot, ListedSnapshots, TierConfig};
-use crate::v1;
-use prost::Message;
 use proto::VolumeId;
+use schema::rows::{ColdState, ColdVolume, ListedSnapshot};
+use schema::v1::TierLevel;
 use std::fmt;
 use std::str::FromStr;
 
@@ -33,7 +32,7 @@ impl Tier {
         }
     }
 
-    /// Returns what its [`TierConfig::location`] names: `pool` or `repository`.
+    /// Returns what its [`schema::rows::TierConfig::location`] names: `pool` or `repository`.
     #[must_use]
     pub fn location_kind(self) -> &'static str {
         if self == Tier::Cold { "repository" } else { "pool" }
@@ -55,47 +54,6 @@ impl FromStr for Tier {
     }
 }
 
-impl TierConfig {
-    /// Returns the price of storing `bytes` for one month.
-    #[must_use]
-    pub fn cost(&self, bytes: u64) -> f64 {
-        bytes as f64 / 1e9 * self.cost_per_gb
-    }
-}
-
-impl ColdState {
-    /// Returns the state as users see it.
-    #[must_use]
-    pub fn to_api(self) -> v1::ColdState {
-        match self {
-            ColdState::Archiving => v1::ColdState::Archiving,
-            ColdState::Freeing => v1::ColdState::Freeing,
-            ColdState::Cold => v1::ColdState::Cold,
-            ColdState::Recalling => v1::ColdState::Recalling,
-            ColdState::Recalled => v1::ColdState::Unspecified,
-            ColdState::Conflict => v1::ColdState::Conflict,
-        }
-    }
-
-    /// Returns whether the volume belongs to the cold tier in this state.
-    #[must_use]
-    pub fn is_cold(self) -> bool {
-        matches!(self, ColdState::Freeing | ColdState::Cold | ColdState::Recalling)
-    }
-}
-
-impl ListedSnapshot {
-    /// The longest list in bytes. A row can have 256 KiB.
-    const LIST_MAX: usize = 240 << 10;
-
-    /// Returns the value of [`ColdVolume::snapshots`], which is `None` if they would not fit into the row.
-    #[must_use]
-    pub fn list(snapshots: Vec<ListedSnapshot>) -> Option<ListedSnapshots> {
-        let list = ListedSnapshots { all: snapshots };
-        (list.encoded_len() <= Self::LIST_MAX).then_some(list)
-    }
-}
-
 impl BackupTables {
     /// Returns the manual snapshots that a recall of the volume would restore, or `None` if they are not known.
     #[must_use]
@@ -106,5 +64,23 @@ impl BackupTables {
             }
             _ => Some(&[]),
         }
+    }
+}
+
+impl Tier {
+    /// Returns the tier in the API.
+    #[must_use]
+    pub fn to_api(self) -> TierLevel {
+        match self {
+            Tier::Hot => TierLevel::Hot,
+            Tier::Warm => TierLevel::Warm,
+            Tier::Cold => TierLevel::Cold,
+        }
+    }
+
+    /// Returns the tier, unless `level` is unspecified.
+    #[must_use]
+    pub fn from_api(level: TierLevel) -> Option<Tier> {
+        Tier::ALL.into_iter().find(|tier| tier.to_api() == level)
     }
 }

@@ -1,9 +1,9 @@
-//! Lifecycle rules. [`super::plan`] evaluates them.
+//! Lifecycle rules. [`super::evaluation`] evaluates them.
 
 use super::Tier;
-use crate::selector::Selector;
-use crate::v1::{LifecycleRule, TierLevel};
 use proto::text::{format_ms, format_size};
+use schema::selector::Selector;
+use schema::v1::{LifecycleAction, LifecycleRule, TierLevel};
 use std::fmt;
 
 /// The action of a rule. If several rules select an object, the greatest action wins.
@@ -24,27 +24,51 @@ impl fmt::Display for Action {
     }
 }
 
-impl LifecycleRule {
+/// The meaning and the validity of a lifecycle rule.
+pub trait RuleMeaning {
     /// Returns what happens to the selected objects, or `None` if this release does not know the action or the tier.
     #[must_use]
-    pub fn effect(&self) -> Option<Action> {
-        // An unknown tier must not pass for a rule without that condition.
-        TierLevel::try_from(self.from).ok()?;
-        Action::from_api(self.action())
-    }
+    fn effect(&self) -> Option<Action>;
 
     /// Returns the tier in which a volume must be, if the rule has that condition.
     #[must_use]
-    pub fn source_tier(&self) -> Option<Tier> {
-        Tier::from_api(self.from())
-    }
+    fn source_tier(&self) -> Option<Tier>;
 
     /// Checks the combination of the settings.
     ///
     /// # Errors
     ///
     /// Returns a clause that describes the first problem.
-    pub fn validate(&self) -> Result<(), &'static str> {
+    fn validate(&self) -> Result<(), &'static str>;
+
+    /// Checks the pattern.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`crate::backups::check_pattern`].
+    fn check_pattern(&self) -> Result<(), String>;
+
+    /// Describes the rule in one line.
+    #[must_use]
+    fn describe(&self) -> String;
+
+    /// Describes each condition, as in `age >= 30d`.
+    #[must_use]
+    fn conditions(&self) -> Vec<String>;
+}
+
+impl RuleMeaning for LifecycleRule {
+    fn effect(&self) -> Option<Action> {
+        // An unknown tier must not pass for a rule without that condition.
+        TierLevel::try_from(self.from).ok()?;
+        Action::from_api(self.action())
+    }
+
+    fn source_tier(&self) -> Option<Tier> {
+        Tier::from_api(self.from())
+    }
+
+    fn validate(&self) -> Result<(), &'static str> {
         let action = self.effect().ok_or("its action or its tier is unknown")?;
         let is_pool_move = matches!(action, Action::Move(Tier::Hot | Tier::Warm));
         // In 0.2.0, a selector could spare snapshots by their marks. The same rule would now delete them.
@@ -74,27 +98,18 @@ impl LifecycleRule {
         }
     }
 
-    /// Checks the pattern.
-    ///
-    /// # Errors
-    ///
-    /// Fails like [`crate::backups::check_pattern`].
-    pub fn check_pattern(&self) -> Result<(), String> {
+    fn check_pattern(&self) -> Result<(), String> {
         self.pattern.iter().try_for_each(|pattern| crate::backups::check_pattern(pattern, self.snapshots))
     }
 
-    /// Describes the rule in one line.
-    #[must_use]
-    pub fn describe(&self) -> String {
+    fn describe(&self) -> String {
         let objects = if self.snapshots { "snapshots" } else { "volumes" };
         let disabled = if self.enabled { "" } else { " (disabled)" };
         let action = self.effect().map_or_else(|| "unknown".to_owned(), |action| action.to_string());
         format!("{objects} with {} -> {action}{disabled}", self.conditions().join(", "))
     }
 
-    /// Describes each condition, as in `age >= 30d`.
-    #[must_use]
-    pub fn conditions(&self) -> Vec<String> {
+    fn conditions(&self) -> Vec<String> {
         let all = [
             self.pattern.as_ref().map(|pattern| format!("name {pattern}")),
             self.selector.as_ref().map(|selector| format!("labels {selector}")),
@@ -104,5 +119,24 @@ impl LifecycleRule {
             self.max_accesses_per_day.map(|rate| format!("accesses < {rate}/day")),
         ];
         all.into_iter().flatten().collect()
+    }
+}
+
+impl Action {
+    /// Returns the action in the API.
+    #[must_use]
+    pub fn to_api(self) -> LifecycleAction {
+        match self {
+            Action::Move(Tier::Hot) => LifecycleAction::MoveToHot,
+            Action::Move(Tier::Warm) => LifecycleAction::MoveToWarm,
+            Action::Move(Tier::Cold) => LifecycleAction::MoveToCold,
+            Action::Delete => LifecycleAction::Delete,
+        }
+    }
+
+    /// Returns the action, unless `action` is unspecified.
+    #[must_use]
+    pub fn from_api(action: LifecycleAction) -> Option<Action> {
+        Tier::ALL.into_iter().map(Action::Move).chain([Action::Delete]).find(|own| own.to_api() == action)
     }
 }

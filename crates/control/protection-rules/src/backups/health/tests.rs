@@ -1,15 +1,15 @@
 use super::*;
 use crate::backups::Schedule;
 use crate::backups::state::{BackupState, SharedRow, Task};
-use crate::rows::task_work::Work;
-use crate::rows::{
+use proto::JobId;
+use schedule::calendar::{DAY, HOUR, MINUTE};
+use schema::rows::task_work::Work;
+use schema::rows::{
     BackupPolicy, BackupSchedule, BackupWork, CatalogEntry, ColdState, DaemonStatus, DrillResult, HostCheck,
     Incident, Need, PolicyStatus, RecoveryPoint, RepositoryConfig, RepositoryStatus, ScheduleRow,
     StartBackups, StartDrills,
 };
-use crate::v1::{HealthCheck, JobState, ProblemSubject};
-use proto::JobId;
-use schedule::calendar::{DAY, HOUR, MINUTE};
+use schema::v1::{HealthCheck, JobState, ProblemSubject};
 
 /// A midnight.
 const START: u64 = 20_000 * DAY;

@@ -3,10 +3,10 @@
 //! Every daemon computes the shares from its copy of the state, so the limit needs no further messages.
 
 use crate::backups::state::BackupState;
-use crate::rows::task_work::Work;
-use crate::rows::{ArchiveWork, ColdVolume, RecallWork, RepositoryConfig, TierConfig};
 use crate::tiers::Tier;
-use crate::v1::JobState;
+use schema::rows::task_work::Work;
+use schema::rows::{ArchiveWork, ColdVolume, RecallWork, RepositoryConfig, TierConfig};
+use schema::v1::JobState;
 
 impl BackupState {
     /// Returns the repository that `work` uses. Unlike [`Work::repository`], this covers standbys and the cold tier.
@@ -84,8 +84,8 @@ fn own_limit(work: &Work) -> u64 {
 mod tests {
     use super::*;
     use crate::backups::state::{SharedRow, Task};
-    use crate::rows::{BackupWork, ConnectWork, ScanWork};
     use proto::JobId;
+    use schema::rows::{BackupWork, ConnectWork, ScanWork};
 
     fn add_task(backups: &mut BackupState, id: u64, work: Work, state: JobState) {
         let mut task = Task::new(JobId(id), work, 0);
