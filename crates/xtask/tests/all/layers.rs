@@ -54,3 +54,26 @@ fn no_crate_depends_on_a_higher_layer() -> Result<()> {
     }
     Ok(())
 }
+
+/// A change to the program of an add-on must rebuild nothing else. What other programs need belongs in a library.
+#[test]
+fn no_crate_depends_on_the_program_of_an_add_on() -> Result<()> {
+    let metadata = cargo("metadata --no-deps --format-version 1").outcome()?.success()?.json()?;
+    let add_ons = workspace_root().join("crates/addons");
+    let mut programs = Vec::new();
+    for package in metadata.list("packages")? {
+        let is_program = package.list("targets")?.iter().any(|target| target["kind"][0] == "bin");
+        if is_program && Path::new(package.string("manifest_path")?).starts_with(&add_ons) {
+            programs.push(package.string("name")?);
+        }
+    }
+    ensure!(!programs.is_empty(), "{} has no programs", add_ons.display());
+
+    for package in metadata.list("packages")? {
+        for dependency in package.list("dependencies")? {
+            let name = dependency.string("name")?;
+            ensure!(!programs.contains(&name), "{} depends on the program {name}", package.string("name")?);
+        }
+    }
+    Ok(())
+}
