@@ -12,13 +12,22 @@
 //! | With a *packed* (compressed) home | *Overlays* | Has the [`Rewriter`] write a new home |
 //! | *Sparse*, without a home | All its data | Gives it a home, or *vacates* a nearly empty extent by moving its blocks to *holes*, the free pages of other extents |
 //!
-//! A *lap* visits the layers in their physical order, so that many changes fall into the same checksum page.
-//! That page has a *row* of 16 checksums for each home.
+//! The *table* in memory lists all layers. A *lap* is one pass over it, in the layers' physical order, so that
+//! many changes fall into the same checksum page. That page has a *row* of 16 checksums for each home.
 //!
-//! Cleaning changes no content, so it has no journal entries. Until the next checkpoint commits the current
-//! *round* of changes, a mount finds the blocks in their old pages.
+//! A *checkpoint* appends the table's changes to the *table log* on the drive, and so *commits* them. The changes
+//! between two checkpoints are a *round*. Cleaning changes no content, so it has no journal entries: until its
+//! round is committed, a mount finds the blocks in their old pages. Those pages can be reused only afterwards.
 //!
-//! A job takes no lock. When its copies are written, it keeps those whose originals are still current.
+//! A job takes no lock. It *pins* its pages, which keeps them from being reused even if a guest frees them. When
+//! its copies are written, it keeps those whose originals are still current.
+//!
+//! # When the cleaner works
+//!
+//! Shadows and overlays count towards the *map limit*, and sparse layers towards the *history limit*. Both limit
+//! memory, and keep the records within the table log. The cleaner starts shortly before either is reached, or when
+//! free pages run short. Giving a home to a layer with few blocks is called *padding*, because it wastes the home's
+//! other pages. Cleaning that only speeds up reads is limited by a daily *wear budget* or waits for an idle drive.
 //!
 //! # Invariants
 //!
@@ -56,7 +65,8 @@ const JOBS_MAX: u64 = 64;
 /// The delay after a lap that achieved nothing. It doubles with each further one, up to about a minute.
 const RETRY_INTERVAL: Span = Span::millis(1);
 const DOUBLINGS_MAX: u32 = 16;
-/// After this many such laps, the cleaner counts as stuck.
+/// After this many such laps, the cleaner counts as stuck. Writes then stop waiting for it, because they could wait
+/// forever. See [`Cleaner::holds_back_writes`].
 const STUCK_LAPS: u32 = 6;
 /// If writes wait and nothing could be cleaned for this long, corrupt shadows are settled without their data.
 /// They stay bad until another replica repairs them, which needs the pages that they occupy.
@@ -165,12 +175,13 @@ pub(crate) struct Cleaner {
     wear: WearBudget,
     /// When a read first failed since the last progress, and since writes began to wait.
     failing_since: Option<Time>,
-    /// New homes without data, for the reclaimer.
+    /// New homes whose blocks were all discarded while they were copied. The store's reclaimer frees them.
     pub empty_homes: Vec<LayerId>,
     needs: Needs,
     next_step: Option<Time>,
-    /// Whether this lap has changed anything, and whether it has skipped blocks that await a checkpoint.
+    /// Whether this lap has changed anything.
     progressed: bool,
+    /// Whether this lap has skipped blocks that await a checkpoint.
     met_uncommitted: bool,
     /// The consecutive laps that have achieved nothing.
     fruitless_laps: u32,
@@ -199,8 +210,10 @@ fn are_contiguous(mut offsets: impl Iterator<Item = Option<u64>>) -> bool {
     true
 }
 
-/// Returns true if a sparse layer may get a home. Only a nearly full table log may take the space that guests
-/// cannot have.
+/// Returns true if a sparse layer may get a home.
+///
+/// Homes normally come from the space that guests could fill. If the table log is nearly full, they may also use
+/// the part of the drive that is withheld from guests, because a log that overflows fails the drive.
 fn may_add_home(cx: &Context, allocator: &Allocator) -> bool {
     allocator.available_to_guests(cx) > 0 || (cx.disk().is_log_nearly_full() && allocator.has_spare(cx))
 }
@@ -210,6 +223,7 @@ fn assess(cx: &Context, allocator: &Allocator) -> (Needs, u64) {
     let Disk { table, space, limits, .. } = cx.disk();
     let census = table.census();
     let shadows = census.shadows;
+    // Settling frees a shadow's page, so shadows count as unused space. So do freed pages that cannot be reused yet.
     let unused = shadows + space.free_pages() + space.returning_pages();
 
     // Cleaning starts late, because a block that is overwritten first never needs a copy. The number of jobs
@@ -240,6 +254,7 @@ fn assess(cx: &Context, allocator: &Allocator) -> (Needs, u64) {
         vacating: space.is_fragmented(),
     };
 
+    // More jobs delay no guest while the guests pause.
     let least = if cx.intake.guests_paused(cx.now) { 4 * JOBS_MIN } else { JOBS_MIN };
     (needs, for_map.max(for_history).max(for_space).max(least))
 }
@@ -297,6 +312,7 @@ impl Cleaner {
         }
     }
 
+    /// Returns the time of the next step, or the time at which the drive becomes idle if work waits for that.
     pub fn deadline(&self, cx: &Context) -> Time {
         let awaits_idleness = cx.disk().table.any(Filter::Fragmented) && cx.now < cx.intake.idle_at();
         let idle_at = if awaits_idleness { cx.intake.idle_at() } else { Time::NEVER };
@@ -304,6 +320,8 @@ impl Cleaner {
     }
 
     /// Starts the jobs that are needed.
+    ///
+    /// `cx.intake` admits the guests' writes. It is *stalled* while a write waits for memory or pages.
     pub fn advance(&mut self, cx: &mut Context, deps: &mut Deps<'_>, rewriter: &mut Rewriter) -> Awaits {
         self.progressed |= std::mem::take(&mut rewriter.has_cleaned);
         self.met_uncommitted |= std::mem::take(&mut rewriter.has_lacked_pages);
@@ -410,7 +428,8 @@ impl Cleaner {
         self.progressed = false;
         self.met_uncommitted = false;
 
-        // Only a cursor that has reached its end starts over.
+        // Only a cursor that has reached its end starts over. The others belong to kinds of layer that this lap
+        // no longer needed, and would otherwise visit their first layers again and again.
         self.cursors = self.cursors.map(|cursor| cursor.filter(|cursor| cursor.is_some()));
         cx.disk_mut().space.choose_vacated();
         self.next_step = Some(cx.now + Span(RETRY_INTERVAL.0 << self.fruitless_laps));
@@ -470,6 +489,7 @@ impl Cleaner {
         let entry = disk.table.get(layer);
         let overlays = || disk.table.loose(&entry).filter_map(|(loose, _)| loose.page);
         let is_scanned = entry.is_scanned && !self.wear.is_exhausted(cx.now);
+        // A *hot* layer is one that guests keep overwriting, which shows in its overlays.
         let is_hot = self.needs.overlays || (self.needs.dense && entry.loose == 16);
         let vacates = self.needs.vacating
             && overlays().chain(disk.table.packing(layer).iter()).any(|page| disk.space.is_vacated(page));
@@ -528,6 +548,7 @@ impl Cleaner {
             is_scanned: entry.is_scanned && !self.wear.is_exhausted(cx.now),
             vacates: self.needs.vacating && blocks_to_vacate(disk, &entry).next().is_some(),
         };
+        // From `DENSE_BLOCKS` blocks on, a home wastes less than a third of its pages.
         let wants_home = if entry.loose >= DENSE_BLOCKS {
             reasons.is_dense || (reasons.is_scanned && entry.loose == 16) || self.needs.cheap_homes
         } else {
@@ -793,6 +814,9 @@ fn blocks_to_vacate<'a>(disk: &'a Disk, entry: &TableEntry) -> impl Iterator<Ite
 }
 
 /// Returns true if no operation refers to the layer, so that it can continue under another number.
+///
+/// A layer with a plain home is numbered after that physical extent, so a sparse layer that gets a home loses its
+/// number.
 pub(crate) fn is_replaceable(cx: &Context, layer: LayerId) -> bool {
     let TableEntry { allocation, replica, extent, .. } = cx.disk().table.get(layer);
     allocation == Allocation::Owned

@@ -4,7 +4,13 @@
 //! A *branch* is the history of one volume, and a *generation* is its writes between two snapshots. A *view*
 //! is a snapshot or the live *head*. A generation is *sealed* once a snapshot has ended it, and *retained*
 //! while metad's *retention list* names that snapshot. A replica holds one chunk of a branch, and its
-//! *incarnation* distinguishes it from earlier replicas of that chunk.
+//! *incarnation* distinguishes it from earlier replicas of that chunk. A replica is *complete* if it holds every
+//! retained view. One that has missed writes is *stale* until a *resync* has refilled it and metad has *promoted* it.
+//!
+//! A *session* is a branch's only writer, and gives each write a rising *version*. It tells the drives two
+//! *watermarks*: all in-sync replicas have acknowledged the writes up to the *committed* one, and have flushed those
+//! up to the *durable* one. A *layer* holds the blocks that one generation has in one 64 KiB extent. Layers are not
+//! kept here, but in the store's *table*.
 //!
 //! A slot has 384 bytes, and holds a branch, a replica or a *window*. A window is a bitmap of either a
 //! branch's retained generations or a replica's *zero markers*, the extents that one generation has discarded
@@ -13,7 +19,7 @@
 //! The records hold the *admitted* state: a change is made here immediately, and its journal entry is queued
 //! then or soon after. A second copy of each slot holds the *applied* state, which changes when that entry
 //! has been written. A checkpoint stores only the applied state, because it must describe the drive after a
-//! whole journal batch.
+//! whole journal *batch*, the entries that are written together. Batches are numbered in order.
 //!
 //! [`Restore`] rebuilds the records during a mount.
 
@@ -50,14 +56,15 @@ pub struct Branch {
     pub newest_at_mount: Version,
     /// The branch's replicas on this drive.
     pub replicas: BTreeMap<ChunkIndex, ReplicaIndex>,
-    /// The chunks of those that are not complete. A retention list visits no others, unless it names them.
+    /// The chunks of the replicas that are not complete. Applying a retention list visits only these and those
+    /// that the list names, so that a snapshot of a large volume does not walk all its chunks.
     pub incomplete: BTreeSet<ChunkIndex>,
-    /// An upper bound for the incarnations of the complete ones.
+    /// An upper bound for the incarnations of the complete replicas.
     pub newest_complete: Incarnation,
-    /// While the newest retention list may still demote replicas, the complete ones count only up to this
-    /// generation.
+    /// A retention list is applied in steps, and a later step may find a replica incomplete. Until the last step,
+    /// the complete replicas count as complete only up to this generation.
     pub review_limit: Option<Generation>,
-    /// Extents granted to the branch's session and not used yet.
+    /// Free extents that are reserved for the writes of the branch's session, and not used yet.
     pub credits: u64,
     /// The connection and session that hold the credits. The credits are revoked when that connection closes.
     pub credit_holder: (Source, Epoch),
@@ -67,7 +74,7 @@ pub struct Branch {
     pub watermarks_dirty: bool,
     /// The durable watermark as of the last flushed watermark entry.
     pub stored_durable: Version,
-    /// The generations that a retention list has retained and no later list has withdrawn.
+    /// The generations that a retention list has retained and no later list has *withdrawn* by omitting them.
     pub retained: Generations,
     /// The slot of each non-empty window of `retained`, by window number.
     pub windows: BTreeMap<u32, SlotIndex>,
@@ -136,16 +143,18 @@ pub struct Replica {
     pub slot: SlotIndex,
     /// The replica's extents.
     pub index: ExtentIndex,
-    /// An upper bound for the versions of the replica's layers. It lets a fence report skip replicas without
-    /// recent writes.
+    /// An upper bound for the versions of the replica's layers. A new session asks each drive for its recent
+    /// writes, and this bound lets that *fence report* skip the replicas that have none.
     pub newest: Version,
     pub attempt: Option<AttemptState>,
-    /// The number of fetches that resyncs have applied since the mount. It lets a read-back notice them.
+    /// The number of fetches that resyncs have applied since the mount. A *read-back* reads all blocks to prove
+    /// that the replica is intact, and notices by this count that a resync has changed blocks meanwhile.
     pub applied_fetches: u64,
     /// True if the mount found the replica stale, and no resync has begun since. The branch's watermark then
-    /// says nothing about this replica, even if metad has promoted it.
+    /// says nothing about this replica, even if metad has promoted it: the drive may have kept the watermark, and
+    /// lost the data of the resync.
     pub is_unpromoted: bool,
-    /// The levels that garbage collection still has to examine.
+    /// The generations and extents of this replica that garbage collection still has to examine.
     pub gc_schedule: GcSchedule,
     /// The admitted zero markers, by generation and window number.
     pub markers: BTreeMap<(Generation, u32), MarkerWindow>,
@@ -393,11 +402,11 @@ impl Records {
         self.sorted().iter().filter(|branch| branch.uncompared).map(|branch| branch.record.branch).collect()
     }
 
-    /// Marks the branches as in doubt or uncompared after a mount.
+    /// Sets [`Branch::in_doubt`] and [`Branch::uncompared`] after a mount.
     ///
     /// `doubt_at` is the first batch after the last possible loss of the drive's cache, and `unclean_at` the
     /// first after the last unclean mount. A mark applies unless a session has cleared it in that batch or a
-    /// later one.
+    /// later one. Both numbers come from the superblock, so a second restart does not lose the marks.
     pub fn on_mounted(&mut self, doubt_at: u64, unclean_at: u64) {
         for (_, branch) in &mut self.branches {
             branch.in_doubt = branch.record.clear_seq < doubt_at;
@@ -669,7 +678,7 @@ impl Records {
     }
 
     /// Makes a replica invisible to requests. Its layers and its own slot remain allocated until it is
-    /// purged.
+    /// *purged*: background work frees the layers in steps, and then calls [`Records::remove_purged`].
     ///
     /// Returns the slots that became empty: the replica's marker windows and its own slot, then the branch's
     /// windows and slot if this was its last replica. The caller must journal them in reverse order.
@@ -721,6 +730,7 @@ impl Records {
         self.mark_dirty(slot);
     }
 
+    /// Has the next checkpoint store the slot.
     pub fn mark_dirty(&mut self, slot: SlotIndex) {
         self.dirty.insert(slot.0);
     }
@@ -766,7 +776,7 @@ impl Records {
         }
     }
 
-    /// Returns the content of a slot for the table log, which is the applied content.
+    /// Returns the content of a slot that a checkpoint stores, which is the applied content.
     ///
     /// A branch's watermarks are the exception and are written as they are now. They only rise, and a
     /// watermark from a session is true whether or not this drive has flushed it.
