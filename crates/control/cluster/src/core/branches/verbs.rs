@@ -4,11 +4,18 @@
 //! A volume points at a *branch*, which is one line of its history. A branch consists of *chunks*, and each chunk's
 //! *configuration* lists its replicas with their states. Only the branch's *session* writes them. It serves a guest, or
 //! is a *maintenance session* that metad has *assigned* to a node in order to create or resync replicas. Each session
-//! has a higher *epoch* than its predecessor, and replicas refuse older epochs.
+//! has a higher *epoch* than its predecessor, and replicas refuse older epochs. This *fences* the earlier session.
+//!
+//! A branch's *class* holds its number of copies, and `min_in_sync`, the number of in-sync replicas that a write needs.
+//! A [`Plan`] is the leader's choice of drives for new chunks: it has *groups* of one drive per copy, and names a group
+//! for each chunk. Each placed replica gets a unique *incarnation*, so that it is never mistaken for an earlier replica
+//! of the same chunk. A *retention list* tells a drive which snapshots of a branch to keep.
 //!
 //! The operations run while a command is applied, after that command has checked its rules. They keep a branch's row,
-//! its pages of chunks, the index and the change log consistent. The leader reads the change log, and informs the
-//! nodes.
+//! its *pages* (stored groups of consecutive chunks), the index and the change log consistent. The *index* is derived
+//! data in memory. It counts chunks by *layout*, their drives and states, so that health checks need not visit each
+//! chunk. The leader reads the *change log*, and informs the nodes. The parameter `at` is the command's time in
+//! milliseconds.
 
 use crate::core::branches::chunks::Chunks;
 use crate::core::branches::layouts::LayoutRuns;
@@ -98,7 +105,8 @@ impl MetaState {
         }
     }
 
-    /// Returns the other volumes that depend on this one.
+    /// Returns the other volumes that depend on this one: the clones of its snapshots, including those that a
+    /// metadata restore has found on the drives.
     pub fn clones_of_volume(&self, id: VolumeId) -> Vec<Relative> {
         let found = self.branches_of(id).flat_map(|b| self.found_clones(b, None));
         let all: BTreeSet<Relative> =
@@ -152,12 +160,13 @@ impl MetaState {
         if let Some(level) = parent {
             self.index.forks.entry((level.branch, level.generation)).or_default().insert(branch);
         }
+        // Features keep their own rows about branches, and the core does not know the features.
         self.announce(Fact::BranchAdded(branch));
         branch
     }
 
     /// Checks that the plan covers `chunks` chunks, and that each group has `copies` usable drives on
-    /// distinct nodes.
+    /// distinct nodes. A drive that is *rolled back* was restored from an image, and is never trusted again.
     pub(crate) fn check_plan(&self, plan: &Plan, chunks: u32, copies: u8) -> Result<(), AdminRefusal> {
         let is_usable =
             |drive: &DriveId| self.drives.get(drive).is_some_and(|row| !row.retired && !row.rolled_back);
@@ -310,8 +319,8 @@ impl MetaState {
 
     /// Assigns the least loaded node among those that store the first chunk to create the replica records.
     ///
-    /// The session is opened in this same command and delivered through the watch stream, which saves two
-    /// Raft round trips. If no node qualifies, the planner assigns one later.
+    /// The session is opened in this same command and delivered through the node's stream of updates, which saves
+    /// two Raft round trips. If no node qualifies, the leader's periodic planner assigns one later.
     pub(crate) fn assign_creator(&mut self, at: u64, branch: BranchId, plan: &Plan) {
         let load = |node: &NodeId| self.index.assigned.get(node).map_or(0, BTreeSet::len);
         let drives = match plan.chunks.first() {
@@ -325,7 +334,8 @@ impl MetaState {
         let Some(node) = creator else { return };
 
         let process = self.nodes[&node].process;
-        // A node that has never run has no process number. It is only assigned, and attaches by itself.
+        // A session belongs to one run of a node's blockd, which the process number identifies. A node that has never
+        // run has none. It is only assigned, and attaches by itself.
         if process > ProcessNumber(0)
             && let Some(epoch) = self.next_epoch(branch)
         {
@@ -385,7 +395,7 @@ impl MetaState {
         let Some(session) = row.session else { return };
 
         // metad refuses the old session's proposals from now on. It may have had writes in flight, so the next session
-        // must reconcile the replicas.
+        // must *reconcile* the replicas: make them identical where those writes have reached only some.
         row.epoch = next;
         row.clean = false;
         self.set_session(branch, None);
@@ -410,6 +420,10 @@ impl MetaState {
     // Copies.
 
     /// Returns the branch's new number of copies if that is automatic and can be raised now.
+    ///
+    /// An *automatic* number follows the number of nodes with drives, up to the default, so that a cluster that starts
+    /// with one host becomes redundant as it grows. A *frozen* branch waits for the drives' reports after a metadata
+    /// restore, and its chunks must not change until then.
     pub fn raised_copies(&self, branch: BranchId) -> Option<u8> {
         let row = self.branches.get(&branch)?;
         if !row.class.awaits_nodes() || row.phase() != Phase::Ready || self.is_frozen(branch) {
@@ -442,6 +456,7 @@ impl MetaState {
     pub(crate) fn set_class(&mut self, branch: BranchId, class: Class) {
         let row = self.branches.get_mut(&branch).expect("the caller looked it up");
         if class.copies > row.class.copies && row.unhealthy_since.is_none() {
+            // The new replicas make the chunks unhealthy, although no redundancy was lost. This records the difference.
             row.raised_from = Some(row.class.copies);
         }
         row.class = class;
@@ -462,6 +477,7 @@ impl MetaState {
         let minimum = row.class.min_in_sync;
         let meets = |config: Configuration| {
             let nodes: BTreeSet<NodeId> = config.in_sync().map(|member| member.location.node).collect();
+            // With configuration number 0, the replicas do not exist yet.
             config.number.0 > 0 && nodes.len() >= minimum as usize
         };
         let is_raised = row.min_in_force < minimum;
