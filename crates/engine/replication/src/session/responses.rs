@@ -1,5 +1,9 @@
 //! Routes messages from nodes and from metad to the parts that wait for them.
 //!
+//! A *session* is the only writer of a volume, and runs on the guest's node. It consists of parts with their own state,
+//! such as the flusher and the reconciler, which share the context `cx`. A part sets `cx.dirty` to have the session
+//! advance all parts before it returns. A *slot* is a replica's position in its chunk's list of replicas.
+//!
 //! Each request of the session carries a *token*, under which the table of outstanding *calls* remembers its
 //! [`Purpose`]. A call to a drive ends in one of three ways: it succeeds, it is refused, or it is lost. Each
 //! has one function here that dispatches on the purpose. Writes are no calls: they are acknowledged or
@@ -7,6 +11,19 @@
 //!
 //! A clone reads its parents through a *chain*, which has tokens of its own. Any message that reveals a
 //! higher *epoch*, the number of a newer session, ends this session as *fenced*.
+//!
+//! # The work that the calls belong to
+//!
+//! | Work | Meaning |
+//! | --- | --- |
+//! | Recovery | A new session *fences* each drive against older sessions, and gets a report of its recent writes. It then *reconciles* the replicas, by making them identical where writes were unfinished |
+//! | Doubt | A drive is *in doubt* if it may have lost unflushed writes. It refuses reads until a session has repaired it |
+//! | Comparison | After a crash, the replicas' *fingerprints*, hashes of their contents, reveal a drive that has lost flushed writes |
+//! | Resync | An *attempt* copies the differences to a stale replica, its *target*. A *survey* first finds the empty replicas of many chunks at once |
+//! | Credits | A *credit* reserves space on a drive for one write. Without one, a *probe* asks whether the write needs space |
+//! | Presence | A clone remembers which extents it has itself, so that other reads go straight to its parent |
+//! | Flatten | A job copies the parent's data into a clone, and then *relinks* the clone's replicas, so that they no longer name that parent |
+//! | Views | The readable states of the volume: its snapshots and its current contents. A *seal* ends the writes to a new snapshot |
 
 use super::Session;
 use crate::clone::chain::is_chain_token;
@@ -76,6 +93,7 @@ impl Session {
             Reply::FlushBegun { .. } | Reply::FlushDone { .. } | Reply::DriveState { .. } => {}
             Reply::BadBlocks { .. } | Reply::Revoke { .. } | Reply::Leased { .. } => {}
 
+            // The drive is busy but alive, so the wait must not count as a timeout.
             Reply::Queued => cx.rpc.restart_timeout(now, token),
             Reply::ResyncProgress { number, bytes_left, bytes_moved, .. } => {
                 self.resync.progress(now, number, bytes_left, bytes_moved)
@@ -125,7 +143,8 @@ impl Session {
     fn call_succeeded(&mut self, call: Call, token: Token, reply: Reply) {
         let cx = &mut self.cx;
         let drive = call.drive;
-        // These small responses also get through on a path that loses large frames.
+        // These small responses also get through on a path that loses large frames. If they counted, the failure
+        // detector would never drop a replica behind such a path, and writes would hang.
         if !matches!(call.purpose, Purpose::Ping | Purpose::Credits | Purpose::Probe(_)) {
             self.detector.responded(drive);
         }
@@ -206,6 +225,7 @@ impl Session {
         self.cx.dirty |= self.cx.phase != Phase::Serving;
     }
 
+    /// Records the drive's latency, by which replicas are chosen for reads, and passes on the data.
     fn read_succeeded(&mut self, call: Call, segment: Segment, slot: Slot, data: &ReadData) {
         let load = self.cx.peers.reads_mut(call.drive);
         load.end();
@@ -298,6 +318,7 @@ impl Session {
         match refusal {
             Refusal::NoDrive => self.cx.peers.set_serving(self.cx.now, drive, false),
             Refusal::InDoubt => self.drive_fell_into_doubt(drive),
+            // The drive lacks a replica that it should have. The mark has the failure detector drop that replica.
             Refusal::UnknownReplica => self.cx.mark_deficient(segment.chunk, slot),
             _ if is_unavailable(refusal) => {}
             _ => {
@@ -320,7 +341,7 @@ impl Session {
             _ => {}
         }
         // An immediate retry would be refused again. With a local drive, that loop would starve everything
-        // else.
+        // else. The call therefore stays outstanding, and counts as lost at the next tick.
         self.cx.rpc.restore(token, Call { refused: true, ..call });
     }
 
@@ -360,6 +381,7 @@ impl Session {
         }
     }
 
+    /// Adds the credits that a drive has granted, and resumes the writes that wait for them.
     fn refilled(&mut self, drive: DriveIx, granted: u32) {
         self.credits.refilled(&mut self.cx, drive, granted);
         self.retry_credit_waiters();
@@ -381,6 +403,7 @@ impl Session {
         }
     }
 
+    /// Tells a flatten whether the clone still lacks blocks of its parent. `None` means that the call was lost.
     fn absence_checked(&mut self, round: u64, any_absent: Option<bool>) {
         self.cx.dirty = true;
         if let Some(flatten) = self.jobs.flatten() {
@@ -461,7 +484,7 @@ impl Session {
                 }
             }
             MetaPurpose::NeedSpace(drives) => self.credits.shortage_decided(now, &drives, granted),
-            // If the report was lost, metad requests a seal.
+            // The report says that the volume is unchanged since a rewind point. If it was lost, metad requests a seal.
             MetaPurpose::IdleReport => {}
             MetaPurpose::DetachParent(job) => self.jobs.detach_request_ended(job, has_views),
             MetaPurpose::Shrunk => {
@@ -474,7 +497,8 @@ impl Session {
         }
     }
 
-    /// Adopts the configurations of a window that metad has committed or relocated.
+    /// Adopts the configurations of new chunks, which a session creates some at a time. metad has either committed
+    /// them, or moved them to other drives because the creation failed.
     fn placement_decided(&mut self, chunks: Vec<(ChunkIndex, Configuration)>, placement: Option<u32>) {
         for (chunk, configuration) in chunks {
             // Adopting a committed configuration a second time would discard the chunk's attempt or proposal.
