@@ -218,7 +218,7 @@ pub const SUITES: &[Suite] = &[
         needs_root: true,
         needs: &[Need::Programs, Need::Tool("etcd"), Need::Tool("kube-apiserver")],
         queue: Queue::Platforms,
-        work: Work::Tests(&["csi::"]),
+        work: Work::Tests(&["kubernetes::"]),
     },
     Suite {
         name: "upgrade",
