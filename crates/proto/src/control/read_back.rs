@@ -5,6 +5,8 @@
 //! `docs/internals/consistency.md#erasing-replicas`.
 
 use super::StoredReplica;
+use crate::bugs::Bug;
+use crate::record::Checksum;
 use crate::{Incarnation, LogIndex, ReplicaLocation};
 use serde::{Deserialize, Serialize};
 
@@ -34,4 +36,50 @@ pub struct ReadBackResult {
     pub unneeded: Vec<Incarnation>,
     /// The space that the replica takes, in bytes.
     pub bytes: u64,
+}
+
+/// Returns whether a removed replica may be erased without a read-back. That is so if its chunk was never created, or
+/// if an administrator has given the replica up.
+pub fn is_erasable_unread(is_chunk_created: bool, is_given_up: bool) -> bool {
+    !is_chunk_created || is_given_up || Bug::EraseUnproven.fires()
+}
+
+impl ReadBackResult {
+    /// Returns the result of a read-back that has found no bad block so far. All donors are unneeded.
+    pub fn new(order: &ReadBackOrder) -> ReadBackResult {
+        let unneeded = order.donors.iter().map(|donor| donor.incarnation).collect();
+        ReadBackResult { replica: order.replica, index: order.index, is_intact: true, unneeded, bytes: 0 }
+    }
+
+    /// Records a block that stays bad, and the donors that have denied having it.
+    ///
+    /// Only a denial leaves a donor unneeded. A donor with read errors for a minute cannot supply the block now, but
+    /// erasing it would destroy the last intact version.
+    pub fn record_bad_block(&mut self, denied_by: &[Incarnation]) {
+        self.is_intact = false;
+        self.unneeded.retain(|donor| denied_by.contains(donor) || Bug::EraseUnreadableDonor.fires());
+    }
+}
+
+/// The meaning of a donor's response for one bad block.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Donation<D> {
+    /// This data repairs the block.
+    Supplied(D),
+    /// The donor cannot read its copy now, but read errors can pass.
+    Unreadable,
+    /// The donor has no such block, or another version of it.
+    Denied,
+}
+
+impl<D> Donation<D> {
+    /// Judges a response for a block with the checksum `wanted`. `stored` is the checksum of the donor's block if it has
+    /// one, with the data if the donor could read it.
+    pub fn of(wanted: Checksum, stored: Option<(Checksum, Option<D>)>) -> Donation<D> {
+        match stored {
+            Some((checksum, Some(data))) if checksum == wanted => Donation::Supplied(data),
+            Some((checksum, None)) if checksum == wanted => Donation::Unreadable,
+            _ => Donation::Denied,
+        }
+    }
 }

@@ -18,9 +18,8 @@
 //! - A result is reported only after a flush. Otherwise a power loss could undo a repair after the donor was erased.
 
 use crate::token;
-use proto::bugs::Bug;
 use proto::control::StoredReplica;
-use proto::control::read_back::{ReadBackOrder, ReadBackResult};
+use proto::control::read_back::{Donation, ReadBackOrder, ReadBackResult};
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::{BlockState, Reply, Request, RequestFrame, Run, Scope, View};
 use proto::record::Checksum;
@@ -386,15 +385,8 @@ impl ReadBacks {
 }
 
 impl Reading {
-    /// Starts with all donors unneeded. Each block that stays bad removes the donors that may have it.
     fn new(order: ReadBackOrder) -> Reading {
-        let result = ReadBackResult {
-            replica: order.replica,
-            index: order.index,
-            is_intact: true,
-            unneeded: order.donors.iter().map(|donor| donor.incarnation).collect(),
-            bytes: 0,
-        };
+        let result = ReadBackResult::new(&order);
         Reading {
             order,
             result,
@@ -427,12 +419,7 @@ impl Reading {
     /// Adds the blocks of the current step that are still bad to the result.
     fn record_unrepaired_blocks(&mut self) {
         for suspect in self.suspects.drain(..).filter(|suspect| !suspect.is_repaired) {
-            self.result.is_intact = false;
-            // Only a denial makes a donor unneeded. A donor with read errors for a minute cannot supply the block now,
-            // but erasing it would destroy the last intact version.
-            self.result
-                .unneeded
-                .retain(|donor| suspect.denied_by.contains(donor) || Bug::EraseUnreadableDonor.fires());
+            self.result.record_bad_block(&suspect.denied_by);
         }
     }
 
@@ -484,15 +471,14 @@ impl Reading {
             if suspect.is_repaired || bad.view != view || !(range.first..range.end()).contains(&bad.block) {
                 continue;
             }
-            match &offers[(bad.block - range.first) as usize] {
-                Some(Offer { checksum, data: Some(data) }) if *checksum == bad.checksum => {
+            let offer = offers[(bad.block - range.first) as usize].as_ref();
+            match Donation::of(bad.checksum, offer.map(|offer| (offer.checksum, offer.data.as_ref()))) {
+                Donation::Supplied(data) => {
                     calls.call_store(drive, replica, Purpose::Repair(index), repair(replica, bad, data));
                     self.outstanding += 1;
                 }
-                // The donor cannot read its copy now, but read errors can pass.
-                Some(Offer { checksum, data: None }) if *checksum == bad.checksum => {}
-                // The donor has no such block, or another version of it.
-                _ => suspect.denied_by.push(donor.incarnation),
+                Donation::Unreadable => {}
+                Donation::Denied => suspect.denied_by.push(donor.incarnation),
             }
         }
     }

@@ -29,10 +29,9 @@ use crate::core::branches::chunks::Cursor;
 use crate::core::leader::Core;
 use crate::core::recovery::damage::in_chunk;
 use crate::state::MetaState;
-use proto::bugs::Bug;
 use proto::compat::FeatureLevel;
 use proto::control::damage::BadRun;
-use proto::control::read_back::{ReadBackOrder, ReadBackResult};
+use proto::control::read_back::{ReadBackOrder, ReadBackResult, is_erasable_unread};
 use proto::control::{DriveStatus, StoredReplica, WatchUpdate};
 use proto::{BranchId, ChunkIndex, Configuration, DriveId, LogIndex, ReplicaLocation, Span, Time};
 use std::collections::{BTreeMap, BTreeSet};
@@ -385,11 +384,10 @@ impl Erasure {
                     continue;
                 }
 
-                // No read-back is needed if the chunk holds no data, or if an administrator has accepted the
-                // risk. A chunk has configuration number 0 until its replicas have been created.
+                // A chunk has configuration number 0 until its replicas have been created.
                 let config = pass.cursor.get(state, replica.branch, replica.chunk);
-                let was_never_written = config.is_none_or(|config| config.number.0 == 0);
-                if was_never_written || state.is_given_up(drive, &replica) || Bug::EraseUnproven.fires() {
+                let is_created = config.is_some_and(|config| config.number.0 != 0);
+                if is_erasable_unread(is_created, state.is_given_up(drive, &replica)) {
                     self.release(drive, replica, pass.serving.contains_key(&drive));
                 } else {
                     chunks.insert((replica.branch, replica.chunk));
