@@ -26,6 +26,7 @@ use crate::membership::chunk::Replica;
 use crate::membership::peers::Peers;
 use crate::request::{GuestError, GuestReply};
 use crate::rpc::{MetaPurpose, Purpose, Rpc, Token};
+use crate::rules::membership::{self as rules, Stage, Standing};
 use crate::steps::Steps;
 use proto::control::{Attached, MetaRequest, SessionKind};
 use proto::limits::WATERMARK_INTERVAL;
@@ -140,6 +141,15 @@ impl Context {
         self.phase < Phase::Serving
     }
 
+    /// The phase, as far as the rules for dropping a replica depend on it.
+    pub fn stage(&self) -> Stage {
+        if self.is_recovering() {
+            Stage::Recovering { loss_accepted: self.attached.loss_accepted }
+        } else {
+            Stage::Serving
+        }
+    }
+
     pub fn is_maintenance(&self) -> bool {
         self.attached.kind == SessionKind::Maintenance
     }
@@ -173,11 +183,8 @@ impl Context {
         let chunk = &self.members[chunk];
         let sound = chunk.select(chunk.in_sync, |replica| {
             replica.state == MemberState::InSync
-                && self.peers.is_responsive(replica.drive)
+                && self.peers.standing(replica).is_complete()
                 && is_alive(replica.drive)
-                && !replica.deficient
-                && !self.peers.is_in_doubt(replica)
-                && !self.peers.is_uncompared(replica)
         });
         chunk.node_count(sound) >= u32::from(self.attached.settings.copies)
     }
@@ -185,13 +192,18 @@ impl Context {
     /// The replicas that are certainly in sync, and neither in doubt nor known to be missing data.
     pub fn sound_replicas(&self, chunk: ChunkIndex) -> SlotSet {
         let chunk = &self.members[chunk];
-        chunk.select(chunk.intersection, |replica| !replica.deficient && !self.peers.is_in_doubt(replica))
+        chunk.select(chunk.intersection, |replica| self.peers.standing(replica).is_sound())
+    }
+
+    /// The states of the replicas that are certainly in sync.
+    pub fn standings(&self, chunk: ChunkIndex) -> impl Iterator<Item = Standing> + Clone {
+        let chunk = &self.members[chunk];
+        chunk.replicas(chunk.intersection).map(|replica| self.peers.standing(replica))
     }
 
     /// Whether a sound replica of the chunk is uncompared, and has a peer to be compared with.
     pub fn awaits_comparison(&self, chunk: ChunkIndex) -> bool {
-        let sound = self.sound_replicas(chunk);
-        sound.len() > 1 && self.members[chunk].replicas(sound).any(|r| self.peers.is_uncompared(r))
+        rules::awaits_comparison(self.standings(chunk))
     }
 
     /// Whether the chunk awaits neither a comparison nor the drop of a replica that lost flushed writes.
@@ -315,12 +327,15 @@ impl Context {
             return;
         }
 
-        // The next session would take the durable watermark as a sign that the drive has kept its flushed
-        // writes.
         let mut watermarks = self.watermarks;
-        let may_have_lost =
-            !self.peers.is_reachable(drive) || self.members.census().has_in_doubt(&self.peers, drive);
-        if self.peers[drive].watermark_withheld || may_have_lost {
+        let standing = Standing {
+            // An overdue drive has lost nothing, and still receives the frame.
+            is_responsive: self.peers.is_reachable(drive),
+            in_doubt: self.members.census().has_in_doubt(&self.peers, drive),
+            uncompared: self.peers[drive].watermark_withheld,
+            ..Standing::default()
+        };
+        if !rules::receives_durable_watermark(standing) {
             watermarks.durable = Version::ZERO;
         }
         self.sent[drive].watermarks = watermarks;

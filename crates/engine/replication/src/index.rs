@@ -190,7 +190,7 @@ impl SlotSet {
     }
 
     /// Iterates in ascending order.
-    pub fn iter(self) -> impl Iterator<Item = Slot> {
+    pub fn iter(self) -> impl Iterator<Item = Slot> + Clone {
         (0..8).map(Slot).filter(move |&slot| self.contains(slot))
     }
 }

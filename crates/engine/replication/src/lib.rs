@@ -31,9 +31,9 @@
 //!
 //! | module | when |
 //! | --- | --- |
-//! | `recovery/reconcile.rs` | picks the version that survives a crash or a power failure |
+//! | `rules/reconcile.rs` | picks the version that survives a crash or a power failure |
 //! | `membership/failure_detector.rs` | drops a failed replica from the in-sync set |
-//! | `recovery/compare.rs`, `io/verify.rs` | choose the replicas to drop when in-sync replicas differ |
+//! | `rules/compare.rs`, `io/verify.rs` | choose the replicas to drop when in-sync replicas differ |
 //! | `recovery/resync.rs` | overwrites a dropped replica from an in-sync one |
 //! | `recovery/repair.rs` | overwrites a corrupt block |
 //! | `jobs/shrink.rs` | zeroes the end of a volume |
@@ -67,6 +67,7 @@
 //! | `io` | the data path: requests, range lock, backlog, space credits, write window, reads, flushes |
 //! | `membership` | the replica sets of each chunk, peers, failure detection |
 //! | `recovery` | fencing and reconciliation at the start of a session; comparison; resync; repair of bad blocks |
+//! | [`rules`] | the decisions of `membership` and `recovery` as pure functions, which an exhaustive model checks |
 //! | `lifecycle` | creation and growth, snapshots, closing |
 //! | `clone` | reading from a clone's parents and from snapshots |
 //! | `keyring` | encryption and decryption of blocks |
@@ -87,6 +88,7 @@ mod membership;
 mod recovery;
 pub mod request;
 mod rpc;
+pub mod rules;
 mod session;
 mod steps;
 

@@ -473,6 +473,26 @@ pub struct Fingerprint {
     pub newest: Version,
 }
 
+impl Fingerprint {
+    /// Completes a fingerprint with the versions that the replica may claim. Its drive has stored the watermark
+    /// `durable`, and knew of the version `newest_at_mount` when it was mounted.
+    #[must_use]
+    pub fn with_versions(
+        self,
+        durable: Version,
+        newest_at_mount: Version,
+        is_unpromoted: bool,
+    ) -> Fingerprint {
+        // The drive may have kept the watermark and the newest versions, and lost the older data of a resync.
+        if is_unpromoted {
+            return Fingerprint { flushed: Version::ZERO, newest: Version::ZERO, ..self };
+        }
+
+        let flushed = self.flushed.max(durable);
+        Fingerprint { flushed, newest: newest_at_mount.max(flushed), ..self }
+    }
+}
+
 /// Consecutive extents with the same version that changed above the replica's durable watermark.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ReportedRun {

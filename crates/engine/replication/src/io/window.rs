@@ -20,6 +20,7 @@
 use crate::context::{Context, Phase};
 use crate::index::{DriveIx, OpId, Slot, SlotSet, Table};
 use crate::membership::chunk::Replica;
+use crate::rules::membership::may_write_despite_doubt;
 use proto::bugs::Bug;
 use proto::limits::{BLOCKS_PER_EXTENT, EXTENT};
 use proto::message::Request;
@@ -624,18 +625,13 @@ fn back_off(cx: &mut Context, chunk: ChunkIndex, full: SlotSet) {
 }
 
 /// Whether an in-sync replica is in doubt, and no sound one responds that would justify dropping it.
-///
-/// The next session may then reconcile from this replica. A write would give it the newest version of an
-/// extent, although its drive may have lost flushed blocks there. The write waits until the replica is
-/// dropped or the session ends.
+/// The write waits until the replica is dropped or the session ends.
 fn must_not_be_written(cx: &Context, index: ChunkIndex, replica: &Replica) -> bool {
     if !cx.peers.is_in_doubt(replica) || !cx.is_serving() {
         return false;
     }
 
-    let chunk = &cx.members[index];
-    chunk.in_sync.contains(replica.slot)
-        && !chunk.replicas(cx.sound_replicas(index)).any(|other| cx.peers.is_responsive(other.drive))
+    cx.members[index].in_sync.contains(replica.slot) && !may_write_despite_doubt(cx.standings(index))
 }
 
 /// Whether writes to the chunk fail, as opposed to waiting, because too few replicas are in sync.

@@ -119,7 +119,7 @@ impl Chunk {
         self.in_state(state).next().is_some()
     }
 
-    pub fn replicas(&self, slots: SlotSet) -> impl Iterator<Item = &Replica> {
+    pub fn replicas(&self, slots: SlotSet) -> impl Iterator<Item = &Replica> + Clone {
         slots.iter().map(|slot| &self[slot])
     }
 

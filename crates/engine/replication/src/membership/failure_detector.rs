@@ -41,6 +41,7 @@ use crate::io::window::WriteWindow;
 use crate::recovery::fence::Recovery;
 use crate::recovery::resync::Resync;
 use crate::rpc::{AttemptId, Call, Purpose, Token};
+use crate::rules::membership::{Grounds, Suspicion, known_cause};
 use proto::bugs::Bug;
 use proto::control::ChangeCause;
 use proto::limits::{LEASE_EXPIRY_WAIT, RECONNECT_GRACE, RESPONSE_TIMEOUT, TIE_BREAK_AFTER};
@@ -448,21 +449,11 @@ impl FailureDetector {
         let replica = &cx.members[chunk][slot];
 
         // Known damage comes before silence, because it needs fewer witness replicas.
-        if replica.lost_durable {
-            return Some(ChangeCause::LostFlushed);
-        }
-        if replica.deficient {
-            return Some(ChangeCause::Reported);
-        }
-
-        // Recovery normally reconciles a replica in doubt. Once the session serves, only a resync can restore
-        // it.
-        if cx.peers.is_in_doubt(replica) && (cx.is_serving() || recovery.needs_resync(cx, chunk, replica)) {
-            return Some(ChangeCause::InDoubt);
-        }
-        // A replica that kept power is marked only for a block that it could not read.
-        if recovery.is_unverifiable(chunk, replica) {
-            return Some(ChangeCause::Reported);
+        let is_unverifiable = recovery.is_unverifiable(chunk, replica);
+        let is_outvoted = || recovery.is_outvoted(cx, chunk, replica);
+        if let Some(cause) = known_cause(cx.peers.standing(replica), cx.stage(), is_unverifiable, is_outvoted)
+        {
+            return Some(cause);
         }
 
         if self.skips_grace(cx, replica.drive) && others_suffice(cx, recovery, &cx.members[chunk], slot) {
@@ -697,9 +688,8 @@ fn mount_delays_guest(cx: &Context, drive: DriveIx) -> bool {
 /// copy.
 fn others_suffice(cx: &Context, recovery: &Recovery, chunk: &Chunk, slot: Slot) -> bool {
     let complete = chunk.select(chunk.intersection - SlotSet::of(slot), |replica| {
-        can_testify(cx, recovery, replica)
-            && !cx.peers.is_in_doubt(replica)
-            && !cx.peers.is_uncompared(replica)
+        cx.peers.standing(replica).is_complete()
+            && has_reported(cx, recovery, replica)
             && !cx.peers.is_down(replica.drive)
     });
     chunk.node_count(complete) >= u32::from(cx.attached.settings.min_in_sync)
@@ -711,14 +701,9 @@ fn can_spare(cx: &Context, drive: DriveIx) -> bool {
     cx.members.census().has_copies_elsewhere(drive, cx.attached.settings.min_in_sync)
 }
 
-/// Whether the replica can be a witness replica, apart from any doubt.
-///
-/// An overdue one cannot, because the session itself may be the one that is cut off. During recovery, only
-/// the fence report shows that the drive still has the replica.
-fn can_testify(cx: &Context, recovery: &Recovery, replica: &Replica) -> bool {
-    cx.peers.is_responsive(replica.drive)
-        && !replica.deficient
-        && (cx.is_serving() || recovery.report(replica.drive).is_some())
+/// Whether the drive is known to still have the replica. During recovery, only its fence report shows that.
+fn has_reported(cx: &Context, recovery: &Recovery, replica: &Replica) -> bool {
+    cx.is_serving() || recovery.report(replica.drive).is_some()
 }
 
 /// The grounds on which a replica may be dropped.
@@ -762,44 +747,22 @@ fn evidence(
         return Some(Evidence::Observed);
     }
 
-    // A replica in doubt normally does not count, because the suspect may hold the only copy of the writes
-    // that it lost. That does not matter if the loss has been accepted, or if the suspect has lost even
-    // flushed writes.
-    let accept_doubt = cx.is_recovering() && (cx.attached.loss_accepted || suspect.lost_durable);
-    let witness_replicas = chunk.node_count(chunk.select(others, |replica| {
-        can_testify(cx, recovery, replica)
-            && (accept_doubt || !cx.peers.is_in_doubt(replica) || Bug::DoubtIsWitness.fires())
-    }));
-
-    // The session is on the majority's side of any partition.
-    let copies = u32::from(cx.attached.settings.copies);
-    if witness_replicas > copies / 2 {
-        return Some(Evidence::Observed);
-    }
-
+    let witness_replicas = chunk.select(others, |replica| {
+        has_reported(cx, recovery, replica)
+            && cx.peers.standing(replica).is_witness_against(cx.peers.standing(suspect), cx.stage())
+    });
     let is_connected = cx.peers.node_of(suspect.drive).connection.is_some();
-    match cause {
-        // These causes come from the drive's own responses, which a partition cannot produce.
-        ChangeCause::InDoubt | ChangeCause::Reported | ChangeCause::LostFlushed if witness_replicas >= 1 => {
-            Some(Evidence::Observed)
-        }
-        // metad has lost the drive too. The session's list may be outdated, so metad checks that again.
-        ChangeCause::Disconnected | ChangeCause::Timeout
-            if witness_replicas >= 1 && cx.peers.is_down(suspect.drive) =>
-        {
-            Some(Evidence::MarkedDown(suspect.location.drive))
-        }
-        // The node itself says that it does not serve the drive, so this is no partition.
-        ChangeCause::Disconnected if is_connected && others_suffice(cx, recovery, chunk, slot) => {
-            Some(Evidence::Observed)
-        }
-        // Neither half is a majority. The long silence has given metad time to mark one of them down.
-        ChangeCause::Disconnected | ChangeCause::Timeout
-            if witness_replicas * 2 == copies && long_silent && wins_tie(cx, chunk, others) =>
-        {
-            Some(Evidence::Observed)
-        }
-        _ => None,
+    let suspicion = Suspicion {
+        cause,
+        copies: cx.attached.settings.copies,
+        witness_nodes: chunk.node_count(witness_replicas),
+        is_down: cx.peers.is_down(suspect.drive),
+        is_connected_and_spare: is_connected && others_suffice(cx, recovery, chunk, slot),
+        wins_tie: long_silent && wins_tie(cx, chunk, others),
+    };
+    match suspicion.grounds()? {
+        Grounds::Observed => Some(Evidence::Observed),
+        Grounds::MarkedDown => Some(Evidence::MarkedDown(suspect.location.drive)),
     }
 }
 

@@ -22,6 +22,7 @@
 use super::chunk::Replica;
 use crate::index::{DriveIx, NodeIx, Table};
 use crate::io::read_load::ReadLoad;
+use crate::rules::membership::Standing;
 use proto::message::DriveHello;
 use proto::{BranchId, ConnectionNumber, DriveId, Map, NodeId, ProcessNumber, Span, Time};
 use std::collections::BTreeSet;
@@ -177,6 +178,17 @@ impl Peers {
     pub fn is_uncompared(&self, replica: &Replica) -> bool {
         let drive = &self[replica.drive];
         drive.uncompared && replica.compared_episode != drive.uncompared_episode
+    }
+
+    /// The replica's state, as the [rules](crate::rules::membership) take it.
+    pub fn standing(&self, replica: &Replica) -> Standing {
+        Standing {
+            is_responsive: self.is_responsive(replica.drive),
+            in_doubt: self.is_in_doubt(replica),
+            uncompared: self.is_uncompared(replica),
+            deficient: replica.deficient,
+            lost_durable: replica.lost_durable,
+        }
     }
 
     /// Records a new connection. Returns true if the node's process has restarted since the previous one.

@@ -8,8 +8,7 @@
 //! In a *round*, every sound replica of the chunk returns a [`Fingerprint`]: a hash of its contents in the
 //! volume and in all snapshots. A replica is *sound* if it is in-sync, and neither in doubt about unflushed
 //! writes nor known to lack data. Replicas that differ from the best one are *outdated*. They are dropped
-//! from the in-sync set, and an ordinary resync overwrites them. [`judge`] and [`best_hash`] make that
-//! choice.
+//! from the in-sync set, and an ordinary resync overwrites them. [`rules::judge`] makes that choice.
 //!
 //! Invariants:
 //!
@@ -31,10 +30,11 @@ use crate::event::Notice;
 use crate::index::{DriveIx, OpId, Slot, SlotSet};
 use crate::io::window::WriteWindow;
 use crate::rpc::{Purpose, RoundId};
+use crate::rules::compare::{self as rules, Candidate, Verdict};
+use crate::rules::level14;
+use proto::ChunkIndex;
 use proto::message::{Fingerprint, Request};
 use proto::work::Unit;
-use proto::{ChunkIndex, Incarnation};
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
@@ -334,15 +334,16 @@ pub(super) fn fingerprint_request(cx: &Context, unflushed: Vec<Range<u32>>) -> R
 fn judge(cx: &mut Context, chunk: ChunkIndex, fingerprints: &BTreeMap<Slot, Fingerprint>) -> bool {
     assert!(fingerprints.len() >= 2, "a replica would count as compared with itself");
 
-    // A compared replica is known to be complete. Uncompared ones cannot outvote it, because several drives
-    // may have lost the same write.
-    let is_compared = |slot: Slot| !cx.peers.is_uncompared(&cx.members[chunk][slot]);
-    let any_compared = fingerprints.keys().any(|&slot| is_compared(slot));
-    let candidates = fingerprints.iter().filter(|&(&slot, _)| is_compared(slot) || !any_compared);
-    let candidates: Vec<(Incarnation, Fingerprint)> = candidates
-        .map(|(&slot, fingerprint)| (cx.members[chunk][slot].location.incarnation, *fingerprint))
-        .collect();
-    let best = best_hash(&candidates);
+    let candidate = |(&slot, &fingerprint)| {
+        let replica = &cx.members[chunk][slot];
+        let is_compared = !cx.peers.is_uncompared(replica);
+        Candidate { incarnation: replica.location.incarnation, is_compared, fingerprint }
+    };
+    let candidates: Vec<Candidate> = fingerprints.iter().map(candidate).collect();
+    let best = match rules::judge(&candidates) {
+        Verdict::Winner(hash) => Some(hash),
+        Verdict::Undecided => level14::most_plausible(&candidates),
+    };
 
     let mut any_outdated = false;
     for (&slot, fingerprint) in fingerprints {
@@ -354,28 +355,6 @@ fn judge(cx: &mut Context, chunk: ChunkIndex, fingerprints: &BTreeMap<Slot, Fing
         }
     }
     any_outdated
-}
-
-/// Chooses the contents that win.
-///
-/// A drive that loses flushed writes normally loses its newest ones. Suppose A has flushed up to version 90,
-/// while B and C agree with each other but know of nothing after version 70. Both have lost the same writes,
-/// so A wins although it is outnumbered. The majority decides only if the versions do not, as when a drive
-/// has lost a page of its table.
-///
-/// The target of a resync receives watermarks before it has the data. It therefore claims no version until
-/// its drive has recorded the promotion. A second crash can erase that distinction, so a tie goes to the
-/// replica that was placed first, which has the lower *incarnation*.
-fn best_hash(candidates: &[(Incarnation, Fingerprint)]) -> Option<u64> {
-    let fingerprints = || candidates.iter().map(|(_, fingerprint)| fingerprint);
-    let flushed = fingerprints().map(|candidate| candidate.flushed).max()?;
-
-    let rank = |(incarnation, candidate): &&(Incarnation, Fingerprint)| {
-        let agreeing = || fingerprints().filter(|other| other.hash == candidate.hash);
-        let is_current = agreeing().any(|other| other.newest >= flushed);
-        (is_current, agreeing().count(), candidate.flushed, candidate.newest, Reverse(*incarnation))
-    };
-    candidates.iter().max_by_key(rank).map(|(_, candidate)| candidate.hash)
 }
 
 /// Stops reading from a replica that differs from a newer one, and has the failure detector drop it.
@@ -400,38 +379,5 @@ fn clear_marks(cx: &mut Context) {
         if due && cx.peers.is_reachable(drive) && !sent() {
             cx.call_drive(drive, Purpose::MarkCompared, Request::MarkCompared);
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use proto::{Epoch, Version};
-
-    /// Each candidate is a hash, the flushed sequence number and the newest one.
-    fn best(candidates: &[(u64, u64, u64)]) -> Option<u64> {
-        let version = |seq| Version::new(Epoch(1), seq);
-        let fingerprint = |&(hash, flushed, newest): &(u64, u64, u64)| Fingerprint {
-            hash,
-            extents: 1,
-            flushed: version(flushed),
-            newest: version(newest),
-        };
-        best_hash(&Vec::from_iter((1..).map(Incarnation).zip(candidates.iter().map(fingerprint))))
-    }
-
-    #[test]
-    fn the_newest_flushed_version_beats_the_majority() {
-        assert_eq!(best(&[(1, 3, 4), (2, 9, 9), (1, 3, 4)]), Some(2));
-    }
-
-    #[test]
-    fn a_drive_with_a_gap_does_not_win_by_a_later_watermark_or_an_unflushed_write() {
-        assert_eq!(best(&[(1, 7, 9), (2, 9, 12), (1, 7, 9)]), Some(1));
-    }
-
-    #[test]
-    fn the_later_watermark_decides_between_two_replicas() {
-        assert_eq!(best(&[(1, 9, 9), (2, 7, 12)]), Some(1));
     }
 }

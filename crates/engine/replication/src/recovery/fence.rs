@@ -20,6 +20,7 @@ use crate::context::{Context, Phase};
 use crate::index::{DriveIx, Table};
 use crate::membership::chunk::Replica;
 use crate::rpc::{MetaPurpose, Purpose, backoff};
+use crate::rules::membership as rules;
 use proto::bugs::Bug;
 use proto::control::MetaRequest;
 use proto::message::{FenceReport, ReportedRun, Request};
@@ -285,17 +286,15 @@ impl Recovery {
         true
     }
 
-    /// Whether the replica is in doubt while a majority of the copies is not. It is then dropped and
-    /// resynced, because reconciliation would not find writes that its drive falsely reported as flushed.
+    /// Whether the replica is in doubt while a majority of the copies is not. It is then dropped and resynced.
     ///
     /// This uses the current reports. If the others lose power before the drop, the replica is needed again.
-    fn is_outvoted(&self, cx: &Context, chunk: ChunkIndex, replica: &Replica) -> bool {
+    pub fn is_outvoted(&self, cx: &Context, chunk: ChunkIndex, replica: &Replica) -> bool {
         let chunk = &cx.members[chunk];
         let sound =
             chunk.select(chunk.required, |other| self.reported_sound(other.drive) && !other.deficient);
         self.report(replica.drive).is_some_and(|report| report.in_doubt)
-            && chunk.node_count(sound) > u32::from(cx.attached.settings.copies) / 2
-            && !Bug::TrustFlushesInDoubt.fires()
+            && rules::is_outvoted(chunk.node_count(sound), cx.attached.settings.copies)
     }
 
     /// Has the failure detector drop a replica that cannot be reconciled.
@@ -312,11 +311,6 @@ impl Recovery {
 
     pub fn is_unverifiable(&self, chunk: ChunkIndex, replica: &Replica) -> bool {
         self.unverifiable[replica.drive].contains(&chunk)
-    }
-
-    /// Whether a replica in doubt must be dropped and resynced instead of reconciled.
-    pub fn needs_resync(&self, cx: &Context, chunk: ChunkIndex, replica: &Replica) -> bool {
-        self.is_unverifiable(chunk, replica) || self.is_outvoted(cx, chunk, replica)
     }
 
     /// Discards all reports and returns to fencing. Returns false if there was no progress to discard.

@@ -12,7 +12,7 @@
 use super::resync::{Resync, Step};
 use crate::context::Context;
 use crate::io::window::WriteWindow;
-use proto::bugs::Bug;
+use crate::rules::flushed::{confirms_proof, proof_watermark};
 use proto::message::FenceReport;
 use proto::{BranchId, Epoch, Version};
 
@@ -45,20 +45,8 @@ impl FlushProof {
             return None;
         }
 
-        // A resync target receives the watermark before its data, so only a higher one says anything about
-        // it.
         let last_done = window.version(window.last_done());
-        let promoted_at = resync.promoted_at();
-        let watermark = if last_done > promoted_at { last_done } else { promoted_at.next() };
-        let durable = cx.watermarks().durable;
-        if Bug::ProofDespiteUnflushed.fires_if(|| durable < last_done) {
-            return Some(FlushProof { branch: cx.branch, epoch: cx.epoch, watermark: durable });
-        }
-
-        // The guest would continue without a write that was only in the drives' caches.
-        if durable < watermark {
-            return None;
-        }
+        let watermark = proof_watermark(last_done, resync.promoted_at(), cx.watermarks().durable)?;
         Some(FlushProof { branch: cx.branch, epoch: cx.epoch, watermark })
     }
 
@@ -68,10 +56,7 @@ impl FlushProof {
     }
 
     /// Whether the drive that sent this report has kept its data, even if it confirms flushes falsely.
-    ///
-    /// The versions of the reported extents would not show that, because writes reach the journal in any
-    /// order.
     pub(crate) fn holds_for(&self, report: &FenceReport) -> bool {
-        !report.in_doubt || report.watermarks.durable >= self.watermark
+        confirms_proof(self.watermark, report.in_doubt, report.watermarks.durable)
     }
 }

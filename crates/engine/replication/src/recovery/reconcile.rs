@@ -1,6 +1,6 @@
 //! Reconciliation: makes the in-sync replicas identical where the previous session may have left them
-//! different (`docs/internals/consistency.md#session-recovery`). This module picks the data that survives a
-//! crash or a power failure, and overwrites the other versions.
+//! different (`docs/internals/consistency.md#session-recovery`). This module reads the extents and rewrites
+//! them. [`rules::reconcile`](crate::rules::reconcile) picks the data that survives.
 //!
 //! A new session runs it once, after every in-sync drive has responded to the [fence](super::fence) with a
 //! report of its recent writes, and before the guest is served.
@@ -15,31 +15,6 @@
 //! - A replica is *uncompared* from an unclean mount until it has been compared with its peers.
 //! - A *generation* holds the writes between two snapshots. It is *sealed* once it can no longer change.
 //!
-//! # Choosing the data
-//!
-//! The replicas can differ in the extents that one of them reports above the committed watermark, or above
-//! the durable one if any replica is in doubt. We read each such extent from one replica after another, and
-//! write it to all of them under a new version. Every block comes from the first replica that has it. Sound
-//! replicas are read before those in doubt, and within each group the highest version comes first.
-//!
-//! A drive that ignores flushes can come back with old data. Suppose replica A has flushed up to version 90,
-//! and the uncompared replica B has an older watermark and only version 70 in some extent. B may have lost
-//! the later writes, so we do not copy that extent from B. We use B only for blocks that are corrupt on the
-//! others.
-//!
-//! We treat an *unpromoted* replica in the same way: one that lost power before it had recorded the end of
-//! its resync. If only that replica has a write, we roll the write back.
-//!
-//! # Unreadable blocks
-//!
-//! Suppose a block is bad on A, which kept power, and readable on B, which is in doubt. B may have lost the
-//! last write to that block, which the guest saw acknowledged, so we do not copy from B. B is dropped and
-//! resynced instead.
-//!
-//! If two replicas have different versions of a block and neither can be read, they would differ once the
-//! read error has passed, so one of them is dropped too. A drop needs a sound replica that stays. Without
-//! one, we wait for the block for [`UNREADABLE_WAIT`], and then leave it to the [comparison](super::compare).
-//!
 //! # Generations
 //!
 //! An extent is rewritten in its own generation, or the replicas would differ in a snapshot. Generations are
@@ -50,16 +25,17 @@
 use super::fence::Recovery;
 use crate::context::{Context, Phase, TICK};
 use crate::event::Notice;
-use crate::index::{DriveIx, Slot, SlotSet, Table};
+use crate::index::{DriveIx, Key, Slot, SlotSet, Table};
 use crate::io::parts::ReadData;
 use crate::io::window::{NewWrite, WriteWindow};
 use crate::membership::chunk::Replica;
 use crate::rpc::{ExtentKey, Purpose};
+use crate::rules::reconcile::{self as rules, Content, Found, Outcome, Report, Reports};
 use proto::bugs::Bug;
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
 use proto::message::{BlockState, ReportedRun, Request, View};
 use proto::work::Unit;
-use proto::{BlockRange, ChunkIndex, Generation, PageBuf, Payload, Span, Time, Version, Watermarks};
+use proto::{BlockRange, ChunkIndex, Generation, PageBuf, Payload, Span, Time, Version};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
@@ -74,159 +50,12 @@ const MAX_INVALID: u8 = 3;
 const UNREADABLE_WAIT: Span = Span::secs(60);
 const BLOCKS: usize = BLOCKS_PER_EXTENT as usize;
 
-#[derive(Clone, Debug)]
-enum Content {
-    Zero,
-    Data(Payload),
-}
-
-/// The findings for one block, from the replicas that have been read so far.
-#[derive(Clone, Debug, Default)]
-struct Block {
-    /// The intact content in the generation being rewritten.
-    content: Option<Content>,
-    /// The older content on a replica that provably never received the write.
-    older: Option<Content>,
-    /// A replica has the block in this generation, but it is corrupt there.
-    bad: bool,
-    /// A replica that is not in doubt has the bad block, so its write may have been acknowledged.
-    bad_on_sound: bool,
-    /// The first replica that has the bad block, with the generation and version of its extent.
-    first_bad: Option<(Slot, (Generation, Version))>,
-    /// The replica to drop if nothing can be written over the bad block, because it may differ from the
-    /// others.
-    diverged: Option<Slot>,
-    /// The number of replicas that do not have the block in this generation.
-    absent: u8,
-    /// The number of replicas that have data for it in this generation, but may be outdated.
-    outdated: u8,
-    /// A replica without a record of its promotion has the block in this generation.
-    on_unpromoted: bool,
-}
-
-/// How far the response of one replica can be trusted.
-#[derive(Clone, Copy)]
-struct Source {
-    slot: Slot,
-    /// The replica is not in doubt, so it has every acknowledged write.
-    is_sound: bool,
-    /// A write that this replica lacks may be undone.
-    proves_absence: bool,
-    /// The replica may have lost flushed writes to the extent, so it only replaces bad blocks.
-    may_be_outdated: bool,
-    is_unpromoted: bool,
-}
-
-/// One block of a replica's response.
-struct Found {
-    state: BlockState,
-    /// `None` if the block is bad, or if a clone would read it from its parent.
-    content: Option<Content>,
-    /// The generation and the version of the extent that holds the block.
-    age: (Generation, Version),
-    /// The block was written in the generation that is being rewritten.
-    in_this_generation: bool,
-}
-
-impl Block {
-    /// Adds one replica's copy. Replicas are read from the best to the worst, so the first content that is
-    /// found stays.
-    fn record(&mut self, source: Source, found: Found) {
-        if !found.in_this_generation {
-            self.absent += 1;
-        }
-
-        if let Some((holder, bad_age)) = self.first_bad
-            && found.age != bad_age
-        {
-            // A replica that kept power has all acknowledged writes, so the other one can go.
-            self.diverged.get_or_insert(if source.is_sound { holder } else { source.slot });
-        }
-
-        // Data from an outdated replica would replace flushed writes. It is counted, but not used.
-        if source.may_be_outdated && !self.bad {
-            self.outdated += u8::from(found.in_this_generation && found.state == BlockState::Data);
-            self.on_unpromoted |= source.is_unpromoted && found.in_this_generation;
-            return;
-        }
-
-        // The replica has no write to the block in this generation. Its content can undo the write of another
-        // replica.
-        if !found.in_this_generation {
-            if source.proves_absence && self.older.is_none() {
-                self.older = found.content;
-            }
-            return;
-        }
-
-        if found.state == BlockState::Bad {
-            self.bad = true;
-            self.bad_on_sound |= source.is_sound;
-            self.first_bad.get_or_insert((source.slot, found.age));
-            // The replicas that kept power were read first, and had no such write.
-            if !source.proves_absence {
-                self.diverged.get_or_insert(source.slot);
-            }
-        }
-        if self.content.is_none() {
-            self.content = found.content;
-        }
-    }
-
-    /// Returns what is written to all replicas, or `None` if the block is left as it is.
-    fn into_content(self) -> Option<Content> {
-        if self.content.is_some() {
-            return self.content;
-        }
-
-        // An unacknowledged write with no intact copy is undone. Otherwise the replicas would differ forever.
-        // A copy on an unpromoted replica does not count, because it may be data from before the resync.
-        if self.bad || self.on_unpromoted {
-            return self.older;
-        }
-
-        // A flushed discard leaves no trace on the replicas that have it. The rewrite gives the whole extent
-        // a new version, so the next session would take the discarded data of an outdated replica for a
-        // recent write.
-        let outdated_are_outnumbered = self.outdated > 0 && self.outdated <= self.absent;
-        if outdated_are_outnumbered && matches!(self.older, Some(Content::Zero)) {
-            return self.older;
-        }
-        None
-    }
-
-    /// Whether the block may hold an acknowledged write that no replica read so far could supply.
-    fn hides_acknowledged_write(&self) -> bool {
-        self.bad_on_sound && self.content.is_none() && self.older.is_none()
-    }
-
-    /// Returns the replica that may differ from the others, if there is nothing to write over the block.
-    fn diverged_replica(&self) -> Option<Slot> {
-        if self.content.is_some() || self.older.is_some() { None } else { self.diverged }
-    }
-
-    /// Whether only an unpromoted replica has the block, and no write can undo that. In a clone, for example,
-    /// no write makes a block read from the parent again.
-    fn cannot_be_undone(&self) -> bool {
-        self.on_unpromoted && self.content.is_none() && self.older.is_none()
-    }
-}
-
-/// How an extent goes on after a replica's response.
-enum Next {
-    /// Read the next replica, or rewrite the extent.
-    Continue,
-    /// Discard the findings, and read the first replica again after a pause.
-    StartAgain,
-}
-
 /// An extent that is being read from one replica after another.
 #[derive(Clone, Debug, Default)]
 struct Reading {
-    tried: SlotSet,
     /// The invalid responses of the replica that is being read.
     invalid: u8,
-    blocks: [Block; BLOCKS],
+    findings: rules::Reading<Payload, BLOCKS>,
 }
 
 /// The progress of one reconciliation. A restart of recovery replaces it.
@@ -247,7 +76,7 @@ pub(crate) struct Reconciler {
     versions: BTreeMap<(ExtentKey, Slot), Version>,
     /// The durable watermark that each drive reported. The drive has all writes up to it.
     durable: Table<DriveIx, Version>,
-    /// For each drive in doubt, the chunks whose replicas it has no promotion for. Its watermark does not
+    /// For each drive, the chunks whose replicas it has no promotion for. Its watermark does not
     /// cover them.
     unpromoted: Table<DriveIx, BTreeSet<ChunkIndex>>,
     /// No extent is started before this time, because a replica was unreachable or refused a read.
@@ -276,15 +105,11 @@ impl Reconciler {
             "the writes on a drive without a report would never be reconciled"
         );
 
-        // A committed watermark is a statement about all replicas, so the highest one holds. But a drive in
-        // doubt may have lost writes that it had acknowledged, and then only the flushed ones are certain.
         let reported =
-            || drives.iter().filter_map(|&drive| recovery.report(drive)).map(|report| report.watermarks);
-        let committed = reported().map(|watermarks| watermarks.committed).max().unwrap_or(Version::ZERO);
-        let durable = reported().map(|watermarks| watermarks.durable).min().unwrap_or(Version::ZERO);
-        let identical_up_to =
-            if drives.iter().any(|&drive| cx.peers[drive].in_doubt) { durable } else { committed };
-        cx.raise_watermarks(Watermarks { committed, durable });
+            drives.iter().filter_map(|&drive| recovery.report(drive)).map(|report| report.watermarks);
+        let any_in_doubt = drives.iter().any(|&drive| cx.peers[drive].in_doubt);
+        let identical_up_to = rules::identical_up_to(reported.clone(), any_in_doubt);
+        cx.raise_watermarks(rules::certain_watermarks(reported));
 
         let sealed = Generation(cx.attached.views.first_unsealed().0 - 1);
         let oldest = cx.expected_generation();
@@ -311,10 +136,7 @@ impl Reconciler {
         self.durable[drive] =
             recovery.report(drive).map_or(Version::ZERO, |report| report.watermarks.durable);
         self.uncompared[drive] = cx.peers[drive].uncompared;
-        // A drive that is not in doubt has lost nothing, and may be the only one with an acknowledged write.
-        if cx.peers[drive].in_doubt {
-            self.unpromoted[drive] = recovery.take_unpromoted(drive);
-        }
+        self.unpromoted[drive] = recovery.take_unpromoted(drive);
         self.unexamined.push((drive, recovery.take_runs(drive)));
     }
 
@@ -402,50 +224,30 @@ impl Reconciler {
         self.versions.is_empty()
     }
 
-    fn reported_version(&self, key: ExtentKey, slot: Slot) -> Version {
-        self.versions.get(&(key, slot)).copied().unwrap_or(Version::ZERO)
-    }
-
-    /// The required replicas of the chunk that may have lost the data of their resync. If that is true of
-    /// all, none is worse than another, and the set is empty.
-    fn unpromoted(&self, cx: &Context, chunk: ChunkIndex) -> SlotSet {
-        let members = &cx.members[chunk];
-        let found =
-            members.select(members.required, |replica| self.unpromoted[replica.drive].contains(&chunk));
-        if found == members.required { SlotSet::EMPTY } else { found }
-    }
-
-    /// The highest durable watermark that covers one of the chunk's replicas. All of those report the extents
-    /// above it.
-    fn highest_durable(&self, cx: &Context, chunk: ChunkIndex) -> Version {
-        let members = &cx.members[chunk];
-        let covered = members.replicas(members.required - self.unpromoted(cx, chunk));
-        covered.map(|replica| self.durable[replica.drive]).max().unwrap_or_default()
-    }
-
-    /// Whether replicas that are all uncompared report different versions of a recent write. No watermark
-    /// would show the comparison which of them is right.
-    fn is_disputed(&self, cx: &Context, key: ExtentKey) -> bool {
-        let chunk = &cx.members[key.chunk];
-        let versions = || chunk.required.iter().map(|slot| self.reported_version(key, slot));
-        chunk.replicas(chunk.required).all(|replica| self.uncompared[replica.drive])
-            && versions().max() > Some(self.highest_durable(cx, key.chunk))
-            && versions().max() != versions().min()
-    }
-
-    /// Whether the replica may have lost flushed writes to the extent, and has none that the others lack.
-    fn may_be_outdated(&self, cx: &Context, key: ExtentKey, slot: Slot) -> bool {
-        if self.unpromoted(cx, key.chunk).contains(slot) {
-            return true;
+    fn report(&self, cx: &Context, key: ExtentKey, replica: &Replica) -> Report {
+        Report {
+            slot: replica.slot.get(),
+            in_doubt: cx.peers[replica.drive].in_doubt,
+            uncompared: cx.peers.is_uncompared(replica),
+            unpromoted: self.unpromoted[replica.drive].contains(&key.chunk),
+            durable: self.durable[replica.drive],
+            version: self.versions.get(&(key, replica.slot)).copied().unwrap_or(Version::ZERO),
         }
+    }
 
-        // A watermark or a write that is as new as the flushed ones of the others shows that the drive has
-        // kept up.
-        let replica = &cx.members[key.chunk][slot];
-        let durable = self.highest_durable(cx, key.chunk);
-        cx.peers.is_uncompared(replica)
-            && self.durable[replica.drive] < durable
-            && self.reported_version(key, slot) <= durable
+    /// The reports of the chunk's required replicas.
+    fn reports(&self, cx: &Context, key: ExtentKey) -> Vec<Report> {
+        let chunk = &cx.members[key.chunk];
+        chunk.replicas(chunk.required).map(|replica| self.report(cx, key, replica)).collect()
+    }
+
+    /// Whether the extent is [disputed](Reports::is_disputed) among the drives that were uncompared at the start.
+    fn is_disputed(&self, cx: &Context, key: ExtentKey) -> bool {
+        let mut reports = self.reports(cx, key);
+        for report in &mut reports {
+            report.uncompared = self.uncompared[cx.members[key.chunk][Slot::new(report.slot)].drive];
+        }
+        Reports(&reports).is_disputed()
     }
 
     /// The number of extents rewritten.
@@ -500,17 +302,12 @@ impl Reconciler {
     fn read_next(&mut self, cx: &mut Context, window: &mut WriteWindow, key: ExtentKey, reading: Reading) {
         assert!(key.generation == self.current, "generations would be rewritten out of order");
 
-        // The best replica may lack blocks that another one has, because each may have missed different
-        // writes.
-        let has_gaps = reading.blocks.iter().any(|block| block.content.is_none());
-        let source = match self.best_untried(cx, key, reading.tried) {
-            Some(source) if has_gaps => source,
-            _ => {
-                self.rewritten += 1;
-                rewrite(cx, window, key, reading);
-                return;
-            }
+        let Some(slot) = reading.findings.next_source(Reports(&self.reports(cx, key))) else {
+            self.rewritten += 1;
+            rewrite(cx, window, key, reading);
+            return;
         };
+        let source = cx.members[key.chunk][Slot::new(slot)];
 
         self.reading.insert(key, reading);
         // The next best replica is no substitute while this one is required, because it may have older data.
@@ -522,29 +319,6 @@ impl Reconciler {
         let view = if key.generation >= cx.generation { View::Head } else { View::At(key.generation) };
         let request = Request::Read { view, range: key.range(), bypass_cache: false, source_process: None };
         cx.call_replica(key.chunk, source.slot, Purpose::Reconcile(key, source.slot), request);
-    }
-
-    /// Returns the required replica outside `tried` whose data for the extent takes precedence.
-    fn best_untried(&self, cx: &Context, key: ExtentKey, tried: SlotSet) -> Option<Replica> {
-        let chunk = &cx.members[key.chunk];
-        let version = |slot| self.reported_version(key, slot);
-        let candidates = || chunk.replicas(chunk.required - tried).copied();
-
-        let versions = || candidates().map(|replica| version(replica.slot));
-        if Bug::ReconcileLowest.fires_if(|| versions().min() != versions().max()) {
-            return candidates().min_by_key(|replica| version(replica.slot));
-        }
-
-        candidates().max_by_key(|replica| {
-            let current = !self.may_be_outdated(cx, key, replica.slot);
-            // A sound replica has every acknowledged write. One in doubt may have a higher version and still
-            // lack some.
-            let sound = !cx.peers[replica.drive].in_doubt;
-            // An interrupted rewrite leaves equal versions. Only the watermark then shows which drive is
-            // behind.
-            let compared = !cx.peers.is_uncompared(replica);
-            (current, sound, version(replica.slot), compared, self.durable[replica.drive])
-        })
     }
 
     /// Discards what has been read of an extent, and starts it again later.
@@ -607,54 +381,47 @@ impl Reconciler {
             return;
         }
         let Some(mut reading) = self.reading.remove(&key) else { return };
-        reading.tried.insert(slot);
         reading.invalid = 0;
 
-        // A write that a replica not in doubt lacks was never acknowledged. If all are in doubt, a write that
-        // one of them lacks was never flushed. A replica in doubt beside sound ones proves nothing.
         let chunk = &cx.members[key.chunk];
-        let in_doubt = |slot: Slot| cx.peers[chunk[slot].drive].in_doubt;
-        let proves_absence = !in_doubt(slot) || chunk.required.iter().all(in_doubt);
-        let is_sound = !in_doubt(slot);
+        let reports = self.reports(cx, key);
+        let report = self.report(cx, key, &chunk[slot]);
+        let may_continue =
+            match reading.findings.record(Reports(&reports), &report, self.blocks_of(key, data)) {
+                Outcome::Continue => true,
+                Outcome::Unverifiable(slot) => {
+                    let replica = &chunk[Slot::new(slot)];
+                    if chunk.required.contains(replica.slot) {
+                        recovery.mark_unverifiable(key.chunk, replica.drive);
+                        cx.dirty = true;
+                    }
+                    false
+                }
+                Outcome::CannotBeUndone => {
+                    cx.dirty |= cx.members.mark_lost_durable(key.chunk, slot);
+                    false
+                }
+                Outcome::Unreadable => {
+                    let since = *self.unreadable_since.get_or_insert(cx.now);
+                    cx.now.since(since) >= UNREADABLE_WAIT
+                }
+            };
 
-        // This replica's version of the block could undo the write, and leaving the block alone could leave
-        // the replicas different. The extent is read again until the drop is committed or the block is
-        // readable.
-        if !is_sound && reading.blocks.iter().any(Block::hides_acknowledged_write) {
-            recovery.mark_unverifiable(key.chunk, chunk[slot].drive);
+        if may_continue {
+            self.read_next(cx, window, key, reading);
             cx.dirty = true;
+        } else {
             self.queue_after_pause(cx.now, key);
-            return;
-        }
-
-        let may_be_outdated = self.may_be_outdated(cx, key, slot);
-        let is_unpromoted = self.unpromoted(cx, key.chunk).contains(slot);
-        let source = Source { slot, is_sound, proves_absence, may_be_outdated, is_unpromoted };
-        self.record_blocks(key, &mut reading, source, data);
-
-        // The replicas must not differ once the session serves, so this one is dropped and resynced instead.
-        if reading.blocks.iter().any(Block::cannot_be_undone) {
-            cx.dirty |= cx.members.mark_lost_durable(key.chunk, slot);
-            self.queue_after_pause(cx.now, key);
-            return;
-        }
-
-        match self.resolve_divergence(cx, recovery, key, &reading) {
-            Next::StartAgain => self.queue_after_pause(cx.now, key),
-            Next::Continue => {
-                self.read_next(cx, window, key, reading);
-                cx.dirty = true;
-            }
         }
     }
 
-    /// Adds each block of a valid response to the findings for its extent.
-    fn record_blocks(&self, key: ExtentKey, reading: &mut Reading, source: Source, data: &ReadData) {
+    /// Splits a valid response into its blocks.
+    fn blocks_of(&self, key: ExtentKey, data: &ReadData) -> impl Iterator<Item = Found<Payload>> {
         let includes_older = key.generation == self.oldest || Bug::ReconcileIntoNew.is_enabled();
         let run_of_each_block = data.runs.iter().flat_map(|run| (0..run.count).map(move |_| run));
         let mut payloads = (0..data.payload.blocks()).map(|index| data.payload.slice(index, 1));
 
-        for (block, run) in reading.blocks.iter_mut().zip(run_of_each_block) {
+        run_of_each_block.map(move |run| {
             let content = match run.state {
                 BlockState::Data => payloads.next().map(Content::Data),
                 // An absent block reads as zeroes, unless a parent may have data for it.
@@ -664,48 +431,15 @@ impl Reconciler {
             };
             let in_this_generation =
                 if includes_older { run.generation > self.sealed } else { run.generation == key.generation };
-            let age = (run.generation, run.version);
-            block.record(source, Found { state: run.state, content, age, in_this_generation });
-        }
-    }
-
-    /// Deals with a block in which the replicas may differ, and for which none of them has supplied any
-    /// content. Left alone, it would read differently from them as soon as it is readable again.
-    fn resolve_divergence(
-        &mut self,
-        cx: &mut Context,
-        recovery: &mut Recovery,
-        key: ExtentKey,
-        reading: &Reading,
-    ) -> Next {
-        // A replica that has not been read may still supply the block.
-        let chunk = &cx.members[key.chunk];
-        if !reading.tried.is_superset(chunk.required) {
-            return Next::Continue;
-        }
-        let Some(diverged) = reading.blocks.iter().find_map(Block::diverged_replica) else {
-            return Next::Continue;
-        };
-
-        let has_sound = chunk.replicas(chunk.required).any(|replica| !cx.peers[replica.drive].in_doubt);
-        if has_sound {
-            if chunk.required.contains(diverged) {
-                recovery.mark_unverifiable(key.chunk, chunk[diverged].drive);
-                cx.dirty = true;
-            }
-            return Next::StartAgain;
-        }
-
-        // A replica in doubt cannot justify the drop of another, so only a successful read can help.
-        let since = *self.unreadable_since.get_or_insert(cx.now);
-        if cx.now.since(since) < UNREADABLE_WAIT { Next::StartAgain } else { Next::Continue }
+            Found { state: run.state, content, age: (run.generation, run.version), in_this_generation }
+        })
     }
 }
 
 /// Writes the blocks that were found to all replicas, with one write per run of zeroes or of data.
 fn rewrite(cx: &mut Context, window: &mut WriteWindow, key: ExtentKey, reading: Reading) {
-    let blocks = reading.blocks.map(Block::into_content);
-    let kind = |block: &Option<Content>| block.as_ref().map(std::mem::discriminant);
+    let blocks = reading.findings.into_contents();
+    let kind = |block: &Option<Content<Payload>>| block.as_ref().map(std::mem::discriminant);
     let mut first = key.range().first;
     for run in blocks.chunk_by(|left, right| kind(left) == kind(right)) {
         let range = BlockRange::new(first, u32::try_from(run.len()).expect("an extent has 16 blocks"));
@@ -722,7 +456,7 @@ fn rewrite(cx: &mut Context, window: &mut WriteWindow, key: ExtentKey, reading: 
 }
 
 /// Joins the payloads of single blocks.
-fn concatenate(blocks: &[Option<Content>]) -> Payload {
+fn concatenate(blocks: &[Option<Content<Payload>>]) -> Payload {
     let mut buffer = PageBuf::zeroed(blocks.len());
     for (into, block) in buffer.bytes_mut().chunks_mut(BLOCK).zip(blocks) {
         if let Some(Content::Data(payload)) = block {

@@ -321,14 +321,9 @@ impl Step<'_> {
             return None;
         }
 
-        if disk.records.replica(replica).is_unpromoted {
-            // The drive may have kept the watermark and the newest versions, and lost the older data of a
-            // resync.
-            summary.flushed = Version::ZERO;
-        } else {
-            summary.flushed = summary.flushed.max(branch.record.watermarks.durable);
-            summary.newest = branch.newest_at_mount.max(summary.flushed);
-        }
+        let is_unpromoted = disk.records.replica(replica).is_unpromoted;
+        let summary =
+            summary.with_versions(branch.record.watermarks.durable, branch.newest_at_mount, is_unpromoted);
         Some(Reply::Fingerprint(summary))
     }
 
