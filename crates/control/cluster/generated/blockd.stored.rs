@@ -1398,6 +1398,9 @@ pub struct DriveHistory {
     /// The boot id that the host's kernel had at the drive's latest failure.
     #[prost(bytes = "vec", optional, tag = "6")]
     pub failed_in_boot: ::core::option::Option<::prost::alloc::vec::Vec<u8>>,
+    /// When the drive was first found to have lost flushed data, in Unix milliseconds. Only whole drives have it.
+    #[prost(uint64, optional, tag = "7")]
+    pub lost_flushes_ms: ::core::option::Option<u64>,
 }
 impl ::prost::Name for DriveHistory {
     const NAME: &'static str = "DriveHistory";
@@ -2154,6 +2157,22 @@ impl ::prost::Name for CorruptionReported {
         "/blockd.stored.CorruptionReported".into()
     }
 }
+/// Records that a stale replica has flushed writes which this drive or slice has lost.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct FlushesLost {
+    #[prost(message, required, tag = "1")]
+    pub drive: ::proto::DriveId,
+}
+impl ::prost::Name for FlushesLost {
+    const NAME: &'static str = "FlushesLost";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.FlushesLost".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.FlushesLost".into()
+    }
+}
 /// A named set of drives. The pool `default` has no row.
 #[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
 pub struct Pool {}
@@ -2803,6 +2822,88 @@ impl ::prost::Name for Staleness {
         "/blockd.stored.Staleness".into()
     }
 }
+/// The unexamined replicas of one drive among one page of chunks.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UnexaminedPage {
+    #[prost(message, repeated, tag = "1")]
+    pub replicas: ::prost::alloc::vec::Vec<UnexaminedReplica>,
+}
+impl ::prost::Name for UnexaminedPage {
+    const NAME: &'static str = "UnexaminedPage";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.UnexaminedPage".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.UnexaminedPage".into()
+    }
+}
+/// A replica that was left behind after a power failure, and must be neither refilled nor erased yet.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct UnexaminedReplica {
+    #[prost(message, required, tag = "1")]
+    pub incarnation: ::proto::Incarnation,
+    /// Its chunk, and the state of the replicas with which that went on.
+    #[prost(message, required, tag = "2")]
+    pub survivors: ::proto::control::examination::ChunkBaseline,
+    /// Whether the replica was in-sync until then.
+    #[prost(bool, required, tag = "3")]
+    pub was_in_sync: bool,
+}
+impl ::prost::Name for UnexaminedReplica {
+    const NAME: &'static str = "UnexaminedReplica";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.UnexaminedReplica".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.UnexaminedReplica".into()
+    }
+}
+/// The flushed writes of a branch that only the removed replicas on one drive have.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ProvenLoss {
+    /// When the first of them was found, in Unix milliseconds.
+    #[prost(uint64, required, tag = "1")]
+    pub since_ms: u64,
+    /// The replicas that are kept for them, in ascending order.
+    #[prost(message, repeated, tag = "2")]
+    pub replicas: ::prost::alloc::vec::Vec<ReplicaId>,
+    /// The size of the affected extents in bytes.
+    #[prost(uint64, required, tag = "3")]
+    pub bytes: u64,
+    /// A limited number of ascending ranges that enclose those extents.
+    #[prost(message, repeated, tag = "4")]
+    pub ranges: ::prost::alloc::vec::Vec<LostRange>,
+}
+impl ::prost::Name for ProvenLoss {
+    const NAME: &'static str = "ProvenLoss";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.ProvenLoss".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.ProvenLoss".into()
+    }
+}
+/// A range of a volume, in bytes.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct LostRange {
+    #[prost(uint64, required, tag = "1")]
+    pub offset: u64,
+    #[prost(uint64, required, tag = "2")]
+    pub length: u64,
+}
+impl ::prost::Name for LostRange {
+    const NAME: &'static str = "LostRange";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.LostRange".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.LostRange".into()
+    }
+}
 /// The remaining work of a `StaleAccept`. Both lists of views are worked off from their ends.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Acceptance {
@@ -3077,6 +3178,26 @@ impl ::prost::Name for DamageSet {
         "/blockd.stored.DamageSet".into()
     }
 }
+/// Delivers the results of examinations on one drive or slice.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Examined {
+    #[prost(message, required, tag = "1")]
+    pub drive: ::proto::DriveId,
+    #[prost(message, repeated, tag = "2")]
+    pub results: ::prost::alloc::vec::Vec<
+        ::proto::control::examination::ExaminationResult,
+    >,
+}
+impl ::prost::Name for Examined {
+    const NAME: &'static str = "Examined";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.Examined".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.Examined".into()
+    }
+}
 /// The reservation of a volume for the holder of a ticket.
 #[derive(Clone, PartialEq, Eq, ::prost::Message)]
 #[prost(skip_debug)]
@@ -3181,6 +3302,11 @@ pub struct Propose {
     pub epoch: ::proto::Epoch,
     #[prost(message, repeated, tag = "3")]
     pub changes: ::prost::alloc::vec::Vec<::proto::control::ChunkChange>,
+    /// The baselines of the changes that leave only replicas which may have lost flushed writes.
+    #[prost(message, repeated, tag = "4")]
+    pub baselines: ::prost::alloc::vec::Vec<
+        ::proto::control::examination::ChunkBaseline,
+    >,
 }
 impl ::prost::Name for Propose {
     const NAME: &'static str = "Propose";

@@ -324,6 +324,7 @@ impl Service {
             self.open_call(state, nested.token, nested.request, nested.dry_run, nested.inputs);
         }
         self.core.maintain_damage(state);
+        self.core.maintain_examinations(state);
         self.core.maintain_erasure(state);
         if !self.core.rollback.holds_timers(self.core.now, state) {
             self.core.maintain_consolidations(state);

@@ -19,7 +19,7 @@ health_codes! {
 
     /// All reachable copies of these volumes have lost power, and a copy that may have newer writes is down. After
     /// five minutes, or `down_out` if that is shorter, the volumes go on without it and keep every flushed write. They
-    /// keep waiting if the other copies are no majority, are fewer than `min_in_sync`, or differ in flushed data.
+    /// keep waiting if no current copy is reachable, or if the remaining drives have lost flushed data, now or earlier.
     /// They also wait if one of those drives has failed since its host booted, because their guests may still be running.
     /// Bring the host back then. If it is lost for good, run `blockctl recovery accept-loss --all`.
     AWAITING_ABSENT_HOST "Volumes are waiting for a host after a power failure"
@@ -163,6 +163,12 @@ health_codes! {
     /// `history_memory`. The limit never exceeds about 1/256 of the drive; beyond that, add drives.
     DRIVE_HISTORY_MEMORY_LOW "Drive is short of memory for snapshots and rewind"
 
+    /// After a crash or a power failure, the drive lacked data that it had reported as flushed. It probably ignores
+    /// flushes, and will lose data in the next power failure too. A volume never goes on from such drives alone while
+    /// another copy is absent. The warning stays until the drive is removed. Replace it with a drive that has power-loss
+    /// protection: `blockctl drive add`, `blockctl drive drain DRIVE` and `blockctl drive remove DRIVE`.
+    DRIVE_IGNORES_FLUSHES "Drive has lost flushed data"
+
     /// The device's count of unrecoverable media errors has risen in the last 24 hours. Affected blocks are
     /// repaired from other copies. If the count keeps rising, retire the drive with `blockctl drive drain DRIVE`.
     DRIVE_MEDIA_ERRORS "Drive has new media errors"
@@ -211,6 +217,12 @@ health_codes! {
     /// may be at the same risk. Run `blockctl doctor`, and report the failure. The error ends when you delete the
     /// drill's volume, or when `blockctl job list` no longer shows the drill.
     FIRE_DRILL_FAILED "A fire drill has found wrong data"
+
+    /// The volume went on after a power failure while a host stayed off, and the remaining drives had silently lost
+    /// flushed writes. The copy on that host has shown this, and is kept. The message names the affected ranges, each as
+    /// an offset and a length in bytes. Check the guest's data, or restore it from a backup. Then run
+    /// `blockctl recovery give-up DRIVE --reason REASON`. See `docs/guides/lost-copies.md#flushed-writes-were-lost`.
+    FLUSHED_WRITES_LOST "A volume has lost flushed writes"
 
     /// A plan protects the guest, but some of its disks are outside blockd or in another project, so its snapshots and
     /// backups lack them. Move them to the storage of its other disks. If a disk needs no protection, set `backup=0` on

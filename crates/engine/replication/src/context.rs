@@ -24,6 +24,7 @@ use crate::keyring::Keyring;
 use crate::membership::Membership;
 use crate::membership::chunk::Replica;
 use crate::membership::peers::Peers;
+use crate::membership::unexamined::Unexamined;
 use crate::request::{GuestError, GuestReply};
 use crate::rpc::{MetaPurpose, Purpose, Rpc, Token};
 use crate::rules::membership::{self as rules, Stage, Standing};
@@ -93,6 +94,7 @@ pub(crate) struct Context {
     pub flush_dirty: bool,
     pub peers: Peers,
     pub members: Membership,
+    pub unexamined: Unexamined,
     pub rpc: Rpc,
     pub steps: Steps,
     watermarks: Watermarks,
@@ -101,7 +103,7 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    pub fn new(attached: Attached, cluster: ClusterId, local_node: NodeId, now: Time) -> Context {
+    pub fn new(mut attached: Attached, cluster: ClusterId, local_node: NodeId, now: Time) -> Context {
         let mut peers = Peers::default();
         peers.set_down(now, &attached.down);
         Context {
@@ -118,6 +120,7 @@ impl Context {
             flush_dirty: false,
             peers,
             members: Membership::default(),
+            unexamined: Unexamined::new(attached.unexamined.take()),
             rpc: Rpc::default(),
             steps: Steps::default(),
             watermarks: Watermarks::default(),
@@ -336,6 +339,10 @@ impl Context {
             ..Standing::default()
         };
         if !rules::receives_durable_watermark(standing) {
+            watermarks.durable = Version::ZERO;
+        }
+        // The examination of a replica that was left behind needs the watermark from before the power failure.
+        if self.unexamined.has_drive(self.peers[drive].id) {
             watermarks.durable = Version::ZERO;
         }
         self.sent[drive].watermarks = watermarks;

@@ -51,6 +51,8 @@ pub(crate) enum Purpose {
     ConfirmReport,
     /// Get the fingerprint of one replica.
     Compare(RoundId, Slot),
+    /// Check a stale replica of this chunk for flushed writes that the survivors of a power failure lack.
+    Examine(ChunkIndex),
     /// Clear the drive's mark that its replicas of this branch are uncompared.
     MarkCompared,
     /// Find the empty replicas in a batch, and record this volume size, in bytes.

@@ -60,6 +60,7 @@ fn claim(request: &MetaRequest) -> Claim {
         | MetaRequest::Measured { node, .. } => Claim::Node(*node),
         MetaRequest::RetentionStored { drive, .. }
         | MetaRequest::Deleted { drive, .. }
+        | MetaRequest::Examined { drive, .. }
         | MetaRequest::ReadBack { drive, .. } => Claim::OwnerOf(*drive),
         MetaRequest::Detach { branch, epoch, .. }
         | MetaRequest::HandOver { branch, epoch, .. }

@@ -10,6 +10,7 @@ pub mod access;
 pub mod clients;
 pub mod damage;
 pub mod drive_health;
+pub mod examination;
 pub mod health;
 pub mod inventory;
 pub mod read_back;
@@ -20,7 +21,6 @@ mod watch;
 
 pub use watch::WatchUpdate;
 
-use crate::bugs::Bug;
 use crate::configuration::{Configuration, Member};
 use crate::control::health::{FileSystemSpace, Stall};
 use crate::ids::{
@@ -429,6 +429,8 @@ pub enum MetaRequest {
         epoch: Epoch,
         /// The proposals, one per chunk.
         changes: Vec<ChunkChange>,
+        /// The baselines of those drops that leave only replicas which may have lost flushed writes. Feature level 15.
+        baselines: Option<Vec<examination::ChunkBaseline>>,
     },
     /// Requests current chunk configurations. The response is [`MetaResponse::Configurations`].
     Chunks {
@@ -654,6 +656,8 @@ pub enum MetaRequest {
         epoch: Epoch,
         /// Whether the session has found that the remaining replicas differ in flushed data.
         survivors_differ: bool,
+        /// Any other finding that keeps the session from going on. Feature level 15.
+        obstacle: Option<examination::Obstacle>,
     },
     /// Reports the results of a [`WatchUpdate::ReadBack`]. The node sends it once, and metad repeats the orders if it is
     /// lost. The response is [`MetaResponse::Ok`].
@@ -662,6 +666,14 @@ pub enum MetaRequest {
         drive: DriveId,
         /// One result for each finished order.
         results: Vec<read_back::ReadBackResult>,
+    },
+    /// Reports the results of a [`WatchUpdate::Examine`]. The node sends it once, and metad repeats the orders if it is
+    /// lost. The response is [`MetaResponse::Ok`].
+    Examined {
+        /// The drive that stores the replicas.
+        drive: DriveId,
+        /// One result for each finished order.
+        results: Vec<examination::ExaminationResult>,
     },
 }
 
@@ -700,12 +712,10 @@ pub struct SessionSettings {
 }
 
 impl SessionSettings {
-    /// Returns whether replicas in doubt on `survivors` nodes may go on without the rest of a chunk's `in_sync` nodes.
-    /// One node never suffices, because no comparison would show that it has lost flushed writes.
-    pub fn survivors_suffice(self, survivors: usize, in_sync: usize) -> bool {
-        let is_majority = survivors >= 2 && 2 * survivors > in_sync;
-        survivors >= usize::from(self.min_in_sync)
-            && (is_majority || Bug::LoneSurvivor.fires_if(|| survivors == 1))
+    /// Returns whether replicas in doubt on `survivors` nodes may go on without the rest of a chunk's `in_sync` nodes at
+    /// feature level 14. That level overwrites the absent replica without an examination, so it needs a majority.
+    pub fn survivors_suffice_at_level_14(self, survivors: usize, in_sync: usize) -> bool {
+        survivors >= usize::from(self.min_in_sync).max(2) && 2 * survivors > in_sync
     }
 }
 
@@ -755,6 +765,9 @@ pub struct Attached {
     /// Whether the source of a live migration may still take the volume back. The node must then attach again, with
     /// `force`, before its guest writes.
     pub is_provisional: bool,
+    /// The drives whose replica of a chunk must not be refilled yet, because it awaits its
+    /// [examination](crate::holdings). It is `None` below feature level 15, and never from that level on.
+    pub unexamined: Option<Vec<(ChunkIndex, DriveId)>>,
 }
 
 impl Attached {
@@ -919,6 +932,9 @@ pub enum MetaResponse {
         /// The settings in force. They accompany the configurations, so that a session never applies an
         /// outdated `min_in_sync` to a newer configuration.
         settings: SessionSettings,
+        /// As in [`Attached`], for the requested chunks. Every change of a chunk's entries raises the number of its
+        /// configuration.
+        unexamined: Option<Vec<(ChunkIndex, DriveId)>>,
     },
     /// The response to [`MetaRequest::Created`].
     Created {

@@ -177,4 +177,11 @@ pub enum WatchUpdate {
         /// One order for each replica.
         orders: Vec<read_back::ReadBackOrder>,
     },
+    /// Orders a drive to examine replicas. metad repeats each order until [`MetaRequest::Examined`] has its result.
+    Examine {
+        /// The drive that stores the replicas.
+        drive: DriveId,
+        /// One order for each replica.
+        orders: Vec<super::examination::ExaminationOrder>,
+    },
 }

@@ -3,6 +3,7 @@
 use crate::compat::{self, Build, FeatureLevel};
 use crate::control::clients::ClientReport;
 use crate::control::damage::BadRun;
+use crate::control::examination::{ChunkBaseline, ExaminationResult};
 use crate::control::{ChunkChange, Corruption, MetaResponse, SessionKind, StoredReplica, VolumeRef};
 use crate::ids::*;
 use crate::inventory::{BranchInventory, ReplicaInventory};
@@ -85,6 +86,7 @@ macro_rules! control_values {
 
 control_values!(BadRun, BranchInventory, Build, ChunkChange, ClientReport);
 control_values!(Corruption, MetaResponse, ReplicaInventory, StoredReplica, VolumeRef);
+control_values!(ChunkBaseline, ExaminationResult);
 
 /// Names the values that are rows by themselves.
 macro_rules! names {

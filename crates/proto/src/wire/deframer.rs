@@ -352,6 +352,11 @@ fn query(header: &Header, body: &[u8]) -> Result<Request, FrameError> {
             require(header, range.is_valid() && range.in_one_extent())?;
             Request::Salvage { view, range }
         }
+        Kind::Examine => {
+            let (baseline, was_in_sync): (Box<crate::holdings::Baseline>, _) = decode_body(header, body)?;
+            require(header, baseline.holdings.is_valid())?;
+            Request::Examine { baseline, was_in_sync }
+        }
         Kind::Verify => {
             let (view, first_extent, extents): (_, u32, u32) = decode_body(header, body)?;
             require(header, first_extent.checked_add(extents).is_some_and(|end| end <= EXTENTS_MAX))?;
@@ -443,6 +448,7 @@ fn reply(cluster: ClusterId, header: &Header, body: &[u8], payload: Payload) -> 
             Reply::Manifest { entries, end }
         }
         Kind::FingerprintDone => Reply::Fingerprint(decode_body(header, body)?),
+        Kind::Examined => Reply::Examined(decode_body(header, body)?),
         Kind::Surveyed => Reply::Surveyed(decode_body(header, body)?),
         Kind::CreditGranted => {
             let (granted, allocated) = decode_body(header, body)?;

@@ -96,19 +96,20 @@ kinds! {
     ResyncBegin = 22; ResyncFetch = 23; ResyncEnd = 24; ClearDoubt = 25; Read = 26; Manifest = 27;
     Repair = 29; Credit = 30; Map = 31; Verify = 32; Lease = 33; LeaseReturn = 34; Ping = 35;
     Changes = 36; FindAbsent = 37; GuestRead = 39; HandOver = 40; HandOverWhenIdle = 41;
-    Fingerprint = 44; MarkCompared = 45; Survey = 46; Salvage = 47;
+    Fingerprint = 44; MarkCompared = 45; Survey = 46; Salvage = 47; Examine = 48;
     // Replies. See `Reply`. `FlushBegun` and `FlushDone` announce each flush of a drive, whatever caused it,
     // whereas `Flushed` completes one `Flush` request.
     Acks = 64; Refused = 65; FlushBegun = 66; FlushDone = 67; Flushed = 68; FenceReport = 69; Done = 70;
     ResyncProgress = 71; ResyncFetched = 72; ResyncFailed = 73; ReadDone = 74; ManifestPage = 75;
     CreditGranted = 77; MapDone = 78; Verified = 79; Leased = 80; Revoke = 81; DriveState = 82;
     AbsenceDone = 83; BadBlocks = 85; Busy = 86; Queued = 87; FingerprintDone = 89; Surveyed = 90;
+    Examined = 91;
 }
 impl Kind {
     /// Returns the feature level that introduced the kind.
     pub const fn level(self) -> FeatureLevel {
         match self {
-            Kind::Salvage => FeatureLevel::V0_4,
+            Kind::Salvage | Kind::Examine | Kind::Examined => FeatureLevel::V0_4,
             _ => FeatureLevel::FIRST,
         }
     }
@@ -551,6 +552,9 @@ pub(super) fn encode_request_head(out: &mut Vec<u8>, frame: &RequestFrame) {
         Request::Credit { wanted, probe } => builder.postcard(Kind::Credit, (wanted, probe)),
         Request::Map { view, range } => builder.postcard(Kind::Map, (view, range)),
         Request::Salvage { view, range } => builder.postcard(Kind::Salvage, (view, range)),
+        Request::Examine { baseline, was_in_sync } => {
+            builder.postcard(Kind::Examine, (baseline, was_in_sync))
+        }
         Request::Verify { view, first_extent, extents } => {
             builder.postcard(Kind::Verify, (view, first_extent, extents))
         }
@@ -622,6 +626,7 @@ pub(super) fn encode_reply_head(out: &mut Vec<u8>, frame: &ReplyFrame) {
         }
         Reply::Manifest { entries, end } => builder.postcard(Kind::ManifestPage, (entries, end)),
         Reply::Fingerprint(fingerprint) => builder.postcard(Kind::FingerprintDone, fingerprint),
+        Reply::Examined(lost) => builder.postcard(Kind::Examined, lost),
         Reply::Surveyed(findings) => builder.postcard(Kind::Surveyed, findings),
         Reply::Credit { granted, allocated } => builder.postcard(Kind::CreditGranted, (granted, allocated)),
         Reply::Absence { any } => builder.postcard(Kind::AbsenceDone, any),

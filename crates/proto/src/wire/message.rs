@@ -9,6 +9,7 @@
 
 use crate::configuration::{Configuration, ReplicaLocation};
 use crate::generations::Generations;
+use crate::holdings::{Baseline, LostExtents};
 use crate::ids::{
     BranchId, ChunkIndex, ConfigNumber, DriveId, Epoch, Generation, Incarnation, NodeId, ProcessNumber,
 };
@@ -364,6 +365,15 @@ pub enum Request {
         /// The blocks, relative to the start of the chunk. They lie in one extent.
         range: BlockRange,
     },
+    /// Lists the extents in which the replica has flushed writes that the survivors of a power failure lacked. The
+    /// replica may be stale or no longer a member of its chunk, and the epoch is not checked. The reply is
+    /// [`Reply::Examined`].
+    Examine {
+        /// The state of the survivors.
+        baseline: Box<Baseline>,
+        /// Whether the replica was in-sync together with them.
+        was_in_sync: bool,
+    },
 }
 
 /// The acknowledgement of one write.
@@ -711,6 +721,8 @@ pub enum Reply {
     ///
     /// It is also sent while a description of a replica takes many steps.
     Queued,
+    /// The reply to [`Request::Examine`].
+    Examined(LostExtents),
 }
 
 /// A request with its frame header.

@@ -52,7 +52,7 @@ impl World {
             }
             Effect::Meta { token, request } => {
                 let request = *request;
-                if let MetaRequest::Propose { branch, epoch, changes } = &request {
+                if let MetaRequest::Propose { branch, epoch, changes, .. } = &request {
                     self.check_evidence(host, *branch, *epoch, changes);
                 }
                 self.send_to_metad(host, run_id, token, request);

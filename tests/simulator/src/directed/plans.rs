@@ -194,7 +194,9 @@ impl Plan {
             Bug::SkipAbsenceWait | Bug::LossUnrecorded => {
                 warm(&[ShortWait]).then(&[Blackout { lying: false }])
             }
-            Bug::LoneSurvivor => warm(&[ShortWait, TwoCopies]).then(&[Blackout { lying: false }]),
+            Bug::RefillUnexamined | Bug::TrustKnownLiar | Bug::IgnoreStaleWitness => {
+                warm(&[ShortWait, TwoCopies]).then(&[Blackout { lying: true }])
+            }
             // The other survivor needs time to store a durable watermark above the lost writes.
             Bug::IgnoreSurvivorsDiffer => warm(&[ShortWait, Flushes])
                 .then(&[SETTLE, IgnoreFlushes, Wait(1000, 1500), StopWriting])

@@ -218,8 +218,8 @@ impl Quota {
 /// Give up the unflushed writes of a volume that is blocked after a power failure.
 ///
 /// If every reachable copy lost power with unflushed writes, the volume waits for its remaining copies,
-/// which may still have those writes. It goes on by itself after five minutes if a majority is left and agrees
-/// on the flushed data. Otherwise use this command, but only if the others will never return. Flushed writes
+/// which may still have those writes. It goes on by itself after five minutes unless `blockctl status` names
+/// an obstacle. Use this command then, but only if the other copies will never return. Flushed writes
 /// are kept, unless the drives of all reachable copies have lost them.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!("recovery accept-loss web --reason 'n3 was destroyed'", "recovery accept-loss --all"))]

@@ -178,7 +178,7 @@ pub fn run_all(cluster: &mut Cluster, span: Span) -> Vec<Rebuilt> {
     for session in sessions.values_mut().filter(|session| !session.proposed.is_empty()) {
         let SessionStatus { branch, epoch, .. } = session.status;
         let changes = std::mem::take(&mut session.proposed);
-        requests.push((session.node, MetaRequest::Propose { branch, epoch, changes }));
+        requests.push((session.node, MetaRequest::Propose { branch, epoch, changes, baselines: None }));
     }
     cluster.sessions = sessions;
     for (node, request) in requests {

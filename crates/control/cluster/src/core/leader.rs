@@ -31,6 +31,7 @@ use crate::core::placement::planner::Planner;
 use crate::core::placement::reservations::Reservations;
 use crate::core::recovery::absence::Differences;
 use crate::core::recovery::erasure::Erasure;
+use crate::core::recovery::examination::Examinations;
 use crate::core::recovery::requests::InventoryRequests;
 use crate::core::recovery::verify::Verifications;
 use crate::core::schedules::scheduler::Scheduler;
@@ -140,6 +141,7 @@ pub(crate) struct Core {
     /// Since when the heartbeats have shown fewer lost blocks in each branch than its record has.
     pub(super) healing_since: BTreeMap<BranchId, Time>,
     pub(super) erasure: Erasure,
+    pub(super) examinations: Examinations,
     /// The sequence number of the latest report of its clients that has been proposed for each node.
     pub(super) proposed_client_reports: BTreeMap<NodeId, (ProcessNumber, u64)>,
     pub(crate) progress: Progress,
@@ -176,6 +178,7 @@ impl Core {
         self.verifications = Verifications::default();
         self.differences = Differences::default();
         self.erasure = Erasure::default();
+        self.examinations = Examinations::default();
         self.progress = Progress::default();
         self.inventory = InventoryRequests::default();
 
@@ -234,6 +237,7 @@ impl Core {
             self.inventory.next_wake(),
             self.backlog.next_wake(),
             self.erasure.next_wake(),
+            self.examinations.next_wake(),
         ];
         timers.into_iter().fold(Time::NEVER, Time::min)
     }

@@ -25,8 +25,9 @@ use crate::core::tables::index::Index;
 use crate::features;
 use crate::stored::{
     Acceptance, AuditHead, Branch, CachedResponse, Damage, Demotion, Drive, DriveHistory, DrivePlacement,
-    FoundDrop, FoundPage, Frozen, GarbagePage, Header, Hold, Node, PageCursor, Pool, Recovery, RemovedDrive,
-    ScheduleRun, Settings, StalenessPage, Trashed, UnnamedSnapshots, Unswept, Volume, VolumePlacement,
+    FoundDrop, FoundPage, Frozen, GarbagePage, Header, Hold, Node, PageCursor, Pool, ProvenLoss, Recovery,
+    RemovedDrive, ScheduleRun, Settings, StalenessPage, Trashed, UnexaminedPage, UnnamedSnapshots, Unswept,
+    Volume, VolumePlacement,
 };
 use proto::control::clients::ClientReport;
 use proto::inventory::BranchInventory;
@@ -71,6 +72,9 @@ macro_rules! declare_state {
                 $core drive_histories: Table<DriveId, DriveHistory>,
                 /// Since when each stale replica has been stale, by branch and page of chunks.
                 $core staleness: Table<(BranchId, u32), StalenessPage>,
+                /// The replicas that were left behind after a power failure, by drive, branch and page of chunks.
+                $core unexamined_replicas: Table<(DriveId, BranchId, u32), UnexaminedPage>,
+                $core proven_losses: Table<(DriveId, BranchId), ProvenLoss>,
                 $core acceptances: Table<VolumeId, Acceptance>,
                 /// Replicas that drives still have to erase, by drive, branch and page of chunks.
                 $core garbage: ItemTable<(DriveId, BranchId, u32), GarbagePage>,

@@ -394,7 +394,7 @@ impl World {
 
     /// Proposes `changes` and returns the resulting configuration of the first chunk.
     pub fn propose(&mut self, branch: BranchId, epoch: Epoch, changes: Vec<ChunkChange>) -> Configuration {
-        match self.node(Propose { branch, epoch, changes }) {
+        match self.node(Propose { branch, epoch, changes, baselines: vec![] }) {
             MetaResponse::Configurations { chunks, .. } => chunks[0].1.clone(),
             other => panic!("expected configurations: {other:?}"),
         }

@@ -213,7 +213,7 @@ fn a_deleted_volume_leaves_its_replicas_to_be_erased() {
         assert_eq!(world.state.garbage(drive_of(n), 10).len(), 3);
         assert_eq!(world.state.replicas_on(drive_of(n)), 0);
     }
-    let c = Propose { branch, epoch, changes: vec![] };
+    let c = Propose { branch, epoch, changes: vec![], baselines: vec![] };
     assert_eq!(world.node(c), MetaResponse::Refused(MetaRefusal::NoSuchVolume));
     let (again, _) = world.volume("v", MIB, &[1, 2, 3]);
     assert_ne!(again, volume, "ids are never reused");

@@ -271,7 +271,7 @@ impl CommandBuilder<'_> {
             11 if self.n[1].is_multiple_of(3) => Release { branch, epoch }.into(),
             _ => {
                 let changes = [self.change(1), self.change(2)].into_iter().flatten().collect();
-                Propose { branch, epoch, changes }.into()
+                Propose { branch, epoch, changes, baselines: vec![] }.into()
             }
         })
     }

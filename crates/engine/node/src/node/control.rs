@@ -157,6 +157,13 @@ impl Node {
                     self.read_backs.add(drive, orders);
                 }
             }
+            WatchUpdate::Examine { drive, orders } => {
+                if drives.serving_store(drive).is_some() {
+                    for frame in self.examinations.begin(drive, orders) {
+                        self.serve(now, crate::peer::Endpoints::RESYNC, self.params.node, frame.into());
+                    }
+                }
+            }
             WatchUpdate::Scrub { period } => drives.set_scrub_period(period, outbox),
             WatchUpdate::ScrubJob { drive, job } => {
                 if let Some(drive) = drives.mounted(drive) {

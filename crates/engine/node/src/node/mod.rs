@@ -27,7 +27,7 @@ use crate::metad::MetadClient;
 use crate::outbox::{Outbox, Task};
 use crate::peer::{Endpoints, Leases, Links, StreamLimiter};
 use crate::read_cache::{self, ReadCache};
-use crate::replica::{CorruptionReporter, Drives, ReadBacks, Resyncs, UsageScans};
+use crate::replica::{CorruptionReporter, Drives, Examinations, ReadBacks, Resyncs, UsageScans};
 use crate::status::{CacheStats, DriveView, LeaseStatus, LinkStatus, PendingAttachment};
 use proto::control::{DriveStatus, SessionStatus};
 use proto::handshake::Identity;
@@ -58,6 +58,7 @@ pub struct Node {
     drives: Drives,
     resyncs: Resyncs,
     read_backs: ReadBacks,
+    examinations: Examinations,
     usage_scans: UsageScans,
     corruption: CorruptionReporter,
     attachments: Attachments,
@@ -85,6 +86,7 @@ impl Node {
             drives: Drives::new(params.host_memory),
             resyncs: Resyncs::default(),
             read_backs: ReadBacks::default(),
+            examinations: Examinations::default(),
             usage_scans: UsageScans::default(),
             corruption: CorruptionReporter::default(),
             attachments: Attachments::default(),

@@ -223,6 +223,11 @@ impl Node {
             {
                 self.on_reply(now, self.params.node, frame);
             }
+            Some(Endpoint::Resync) if frame.token >= token::EXAMINATION_BASE => {
+                if let Some(report) = self.examinations.on_reply(frame.token, frame.reply) {
+                    self.metad.notify(&mut self.outbox, report);
+                }
+            }
             Some(Endpoint::Resync) if frame.token >= token::READ_BACK_BASE => {
                 self.on_read_back_reply(now, frame.token, frame.reply)
             }
@@ -333,6 +338,7 @@ impl Node {
         let drive = self.drives[index].id().unwrap_or(DriveId(0));
         self.resyncs.forget_drive(drive);
         self.read_backs.forget_drive(drive);
+        self.examinations.forget_drive(drive);
     }
 
     fn on_store_notice(&mut self, now: Time, index: DriveIndex, notice: store::event::Notice) {

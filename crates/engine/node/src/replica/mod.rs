@@ -7,11 +7,13 @@
 //! - `drives` and `drive` mount the drives, admit requests to them, and report on them to metad, the metadata service.
 //! - `resync` fills a stale or new replica from an up-to-date one.
 //! - `read_back` proves that a replica is readable before metad erases another replica of its chunk.
+//! - `examination` checks whether a replica has flushed writes that its peers have lost in a power failure.
 //! - `corruption`, `usage` and `flush_timer` count bad blocks, measure space, and time flushes.
 
 mod corruption;
 mod drive;
 mod drives;
+mod examination;
 mod flush_timer;
 mod read_back;
 mod resync;
@@ -20,6 +22,7 @@ mod usage;
 pub(crate) use crate::ids::DriveIndex;
 pub(crate) use corruption::CorruptionReporter;
 pub(crate) use drives::Drives;
+pub(crate) use examination::Examinations;
 pub(crate) use read_back::{Output as ReadBackOutput, ReadBacks};
 pub(crate) use resync::{Output as ResyncOutput, Resyncs};
 pub(crate) use usage::UsageScans;

@@ -278,7 +278,7 @@ impl FailureDetector {
                 Purpose::Create | Purpose::Survey(_) => LONG_TIMEOUT,
                 // New records yield to guests. A drive that hangs is failed by its own node.
                 Purpose::CreateTargets => continue,
-                Purpose::Compare(..) => FINGERPRINT_TIMEOUT,
+                Purpose::Compare(..) | Purpose::Examine(_) => FINGERPRINT_TIMEOUT,
                 Purpose::Copy(_) | Purpose::Ping => continue,
                 Purpose::Fetch(..) if gone.contains(&call.drive) => Span(0),
                 _ => RESPONSE_TIMEOUT,
@@ -547,7 +547,8 @@ impl FailureDetector {
         let change = &proposal.change;
 
         // A new proposal has just been justified. Withdrawals and promotions need no evidence.
-        if proposal.tries == 0 || proposal.withdrawn || matches!(change.cause, ChangeCause::Promoted(_)) {
+        let drops_nothing = matches!(change.cause, ChangeCause::Promoted(_) | ChangeCause::Withdrawn);
+        if proposal.tries == 0 || proposal.withdrawn || drops_nothing {
             return Verdict::Send;
         }
         // If the number of copies has been raised since, metad would refuse the removal forever.
@@ -650,6 +651,7 @@ fn may_take_long(purpose: Purpose) -> bool {
         purpose,
         Purpose::Verify(..)
             | Purpose::Compare(..)
+            | Purpose::Examine(_)
             | Purpose::Survey(_)
             | Purpose::Create
             | Purpose::CreateTarget(_)
@@ -799,7 +801,7 @@ pub(crate) fn abandon_call(cx: &mut Context, token: Token) -> Option<Call> {
         Purpose::Verify(_, chunk, slot) | Purpose::Repair(_, chunk, slot) => dropped(chunk, slot),
         Purpose::Reconcile(key, slot) => dropped(key.chunk, slot),
         Purpose::Compare(round, slot) => dropped(round.chunk, slot),
-        Purpose::CheckAbsence(_) => true,
+        Purpose::CheckAbsence(_) | Purpose::Examine(_) => true,
         _ => false,
     };
 

@@ -25,6 +25,7 @@ mod census;
 pub(crate) mod chunk;
 pub(crate) mod failure_detector;
 pub(crate) mod peers;
+pub(crate) mod unexamined;
 
 use crate::context::TICK;
 use crate::index::{DriveIx, Key, Slot, SlotSet, Table};
@@ -86,7 +87,7 @@ pub(crate) struct Membership {
     out_of_space: BTreeSet<ChunkIndex>,
     /// Chunks whose configuration is to be requested from metad, and the earliest time for that.
     to_look_up: BTreeSet<ChunkIndex>,
-    look_up_after: Time,
+    pub look_up_after: Time,
     /// The first degraded chunk whose configuration a new session has yet to announce.
     announce_from: Option<ChunkIndex>,
 }

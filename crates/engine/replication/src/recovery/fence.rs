@@ -14,6 +14,7 @@
 //! fence or been committed as stale under the new epoch. If a drive restarts or falls into doubt before then,
 //! its report is outdated, and all drives are fenced again under a new fence number.
 
+use super::baselines::Baselines;
 use super::flushed::FlushProof;
 use super::survivors::Survivors;
 use crate::context::{Context, Phase};
@@ -76,6 +77,7 @@ pub(crate) struct Recovery {
     restarts: u32,
     drives: Table<DriveIx, Fenced>,
     pub survivors: Survivors,
+    pub baselines: Baselines,
     /// According to the current reports, no replica of an earlier chunk is outvoted.
     outvoted_from: ChunkIndex,
     /// For each drive, the chunks in which a bad block keeps reconciliation from making its replica equal to
@@ -129,6 +131,7 @@ impl Recovery {
             self.drives[drive].runs.clear();
             self.drives[drive].listed.clear();
             self.drives[drive].unpromoted.clear();
+            self.baselines.forget_report(drive);
 
             let number = self.restarts + 1;
             let holder = cx.local_node;
@@ -145,6 +148,7 @@ impl Recovery {
             return false;
         }
 
+        self.baselines.add_report(drive, &report);
         self.drives[drive].runs.append(&mut report.runs);
         Unit::Chunk.count(report.chunks.len());
         self.drives[drive].listed.extend(std::mem::take(&mut report.chunks));
@@ -244,7 +248,7 @@ impl Recovery {
         for drive in cx.peers.drives() {
             self.send_fence(cx, drive);
         }
-        self.survivors.advance(cx, &self.drives);
+        self.survivors.advance(cx, &self.drives, &self.baselines);
 
         // Giving up a replica that may be the only complete one always counts as a possible loss.
         if self.survivors.is_permitted() || cx.attached.loss_accepted {
@@ -326,9 +330,13 @@ impl Recovery {
         // responses must not advance the next reconciliation.
         self.restarts += 1;
         self.discard_reports();
-        use Purpose::{Compare, ConfirmReport, EndDoubt, Fence, Flush, Reconcile};
+        self.baselines = Baselines::default();
+        use Purpose::{Compare, ConfirmReport, EndDoubt, Examine, Fence, Flush, Reconcile};
         cx.rpc.cancel(|call| {
-            matches!(call.purpose, Fence | Compare(..) | Reconcile(..) | Flush | EndDoubt | ConfirmReport)
+            matches!(
+                call.purpose,
+                Fence | Compare(..) | Examine(_) | Reconcile(..) | Flush | EndDoubt | ConfirmReport
+            )
         });
 
         cx.members.forgive_out_of_space();

@@ -495,6 +495,16 @@ impl Resync {
         if members.in_state(MemberState::Stale).any(reachable_but_down) && cx.peers.expire_down_list(cx.now) {
             cx.members.queue_lookup([chunk]);
         }
+
+        // metad examines a replica as soon as its drive serves, and the notification of the result may be lost.
+        let awaits_result = |replica: &Replica| {
+            cx.peers.is_reachable(replica.drive) && cx.unexamined.contains(chunk, replica.location.drive)
+        };
+        if cx.members[chunk].in_state(MemberState::Stale).any(awaits_result)
+            && cx.now >= cx.members.look_up_after
+        {
+            cx.members.queue_lookup([chunk]);
+        }
     }
 
     /// Begins an attempt that has nothing to copy, so that its target is required at once.
@@ -848,8 +858,12 @@ pub(super) fn choose_target(cx: &Context, chunk: ChunkIndex, detector: &FailureD
     let stable = |drive: DriveIx| {
         !cx.peers[drive].overdue && detector.holdoff_until(drive) <= cx.now && !cx.peers.is_down(drive)
     };
-    let available =
-        |replica: &Replica| cx.peers.is_reachable(replica.drive) && replica.resync_after <= cx.now;
+    // An unexamined replica may have the only copy of a flushed write, so not even waiting writes justify its resync.
+    let available = |replica: &Replica| {
+        cx.peers.is_reachable(replica.drive)
+            && replica.resync_after <= cx.now
+            && !cx.unexamined.contains(chunk, replica.location.drive)
+    };
     members
         .resync_candidates()
         .copied()

@@ -7,8 +7,10 @@
 //!
 //! The *survivors* of a chunk are its in-sync replicas that respond. A replica is *absent* if it does not,
 //! and metad considers its drive down too. While a new session fences the replicas, it asks metad whether C
-//! has been awaited for long enough. It then compares *fingerprints*, which are hashes of the survivors'
-//! flushed data. If they agree, the failure detector may drop C, which gives up only unflushed writes.
+//! has been awaited for long enough. It then looks for a sign that a survivor has lost flushed data. Several
+//! survivors are compared by *fingerprints*, which are hashes of their flushed data, and each reachable stale
+//! replica is [examined](proto::holdings) for flushed writes that they lack. If nothing is found, the failure
+//! detector may drop C, even for a single survivor. C is examined in the same way when it returns.
 //!
 //! Invariants:
 //!
@@ -18,16 +20,19 @@
 //! - After the first difference, no agreement counts. A drive has then lost flushed data, and the absent
 //!   replica may be the only complete one.
 
+use super::baselines::Baselines;
 use super::compare::fingerprint_request;
 use super::fence::Fenced;
 use crate::context::{Context, Phase};
 use crate::index::{DriveIx, Slot, SlotSet, Table};
-use crate::membership::chunk::Chunk;
+use crate::membership::chunk::{Chunk, Replica};
 use crate::rpc::{MetaPurpose, Purpose, RoundId, Token};
 use proto::bugs::Bug;
 use proto::control::MetaRequest;
+use proto::control::examination::Obstacle;
+use proto::message::Request;
 use proto::work::Unit;
-use proto::{ChunkIndex, Span, Time};
+use proto::{ChunkIndex, DriveId, MemberState, Span, Time};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -39,6 +44,19 @@ const BEGUN_PER_STEP: usize = 64;
 /// The interval at which metad is asked whether the wait is over.
 const ASK_INTERVAL: Span = Span::secs(1);
 
+/// The requests about one chunk.
+#[derive(Clone, Debug, Default)]
+struct Inquiry {
+    survivors: SlotSet,
+    /// The hash of each survivor once it has arrived. A single survivor needs none.
+    hashes: BTreeMap<Slot, Option<u64>>,
+    /// The number of stale replicas that have yet to respond.
+    unanswered: u32,
+    /// The drives that a stale replica would show to have lost flushed data, and whether one has.
+    described: Vec<DriveId>,
+    is_disproved: bool,
+}
+
 /// The progress of the comparison, for the current fence.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Survivors {
@@ -49,12 +67,14 @@ pub(crate) struct Survivors {
     permitted: bool,
     /// The next chunk to examine.
     next: ChunkIndex,
-    /// For each chunk that is being compared, the hash of each survivor once it has arrived.
-    batch: BTreeMap<ChunkIndex, BTreeMap<Slot, Option<u64>>>,
+    /// The chunks that are being compared.
+    batch: BTreeMap<ChunkIndex, Inquiry>,
     /// The replicas that were found to have the same flushed data.
     agreed: BTreeMap<ChunkIndex, SlotSet>,
     /// The survivors of some chunk differ, so a drive has lost flushed data.
     differ: bool,
+    /// Any other finding that ends the drops.
+    obstacle: Option<Obstacle>,
 }
 
 impl Survivors {
@@ -69,12 +89,21 @@ impl Survivors {
         let chunk = &cx.members[index];
         cx.phase == Phase::Fencing
             && self.permitted
-            && !self.differ
+            && !self.has_objection()
             && suffice(cx, chunk, agreed & survivors_of(cx, chunk))
     }
 
+    fn has_objection(&self) -> bool {
+        self.differ || self.obstacle.is_some()
+    }
+
     /// Asks metad and compares, if recovery waits only for absent drives.
-    pub(super) fn advance(&mut self, cx: &mut Context, drives: &Table<DriveIx, Fenced>) {
+    pub(super) fn advance(
+        &mut self,
+        cx: &mut Context,
+        drives: &Table<DriveIx, Fenced>,
+        baselines: &Baselines,
+    ) {
         let has_reported = |drive: DriveIx| drives[drive].report.is_some() && cx.peers.is_responsive(drive);
         let is_blocked = has_absent_and_doubt(cx)
             && cx.members.required_drives().all(|drive| has_reported(drive) || cx.peers.is_absent(drive));
@@ -90,15 +119,17 @@ impl Survivors {
                 branch: cx.branch,
                 epoch: cx.epoch,
                 survivors_differ: self.differ,
+                obstacle: self.obstacle.clone(),
             };
             self.question = Some(cx.call_metad(MetaPurpose::AbsentReplicas, request));
         }
-        if !self.permitted || self.differ {
+        if !self.permitted || self.has_objection() {
             return;
         }
 
-        let all_requested = self.fill_batch(cx, drives);
-        if all_requested && !cx.rpc.calls().any(|(_, call)| matches!(call.purpose, Purpose::Compare(..))) {
+        let all_requested = self.fill_batch(cx, drives, baselines);
+        let is_inquiry = |purpose| matches!(purpose, Purpose::Compare(..) | Purpose::Examine(_));
+        if all_requested && !cx.rpc.calls().any(|(_, call)| is_inquiry(call.purpose)) {
             self.end_batch(cx);
         }
     }
@@ -120,13 +151,27 @@ impl Survivors {
 
     /// Records the hash of a survivor's fingerprint.
     pub fn received(&mut self, chunk: ChunkIndex, slot: Slot, hash: u64) {
-        if let Some(hashes) = self.batch.get_mut(&chunk) {
-            hashes.insert(slot, Some(hash));
+        if let Some(inquiry) = self.batch.get_mut(&chunk) {
+            inquiry.hashes.insert(slot, Some(hash));
+        }
+    }
+
+    /// Records whether a stale replica has flushed writes that the survivors lack.
+    pub fn examined(&mut self, cx: &mut Context, chunk: ChunkIndex, proves_loss: bool) {
+        if let Some(inquiry) = self.batch.get_mut(&chunk) {
+            inquiry.unanswered = inquiry.unanswered.saturating_sub(1);
+            inquiry.is_disproved |= proves_loss && !Bug::IgnoreStaleWitness.fires();
+            cx.dirty = true;
         }
     }
 
     /// Requests the fingerprints of further chunks. Returns false if this needs another step.
-    fn fill_batch(&mut self, cx: &mut Context, drives: &Table<DriveIx, Fenced>) -> bool {
+    fn fill_batch(
+        &mut self,
+        cx: &mut Context,
+        drives: &Table<DriveIx, Fenced>,
+        baselines: &Baselines,
+    ) -> bool {
         while self.batch.len() < BATCH && self.next < cx.members.end() {
             let index = self.next;
             if !cx.steps.take(cx.now, 4) {
@@ -140,10 +185,23 @@ impl Survivors {
                 && suffice(cx, chunk, survivors)
                 && !self.agree(cx, index);
             if is_due {
+                // The target of a resync stores watermarks before the copied data. If its drive has lost that data,
+                // neither a stale replica nor the absent one could show it.
+                let is_unpromoted = |replica: &Replica| baselines.is_unpromoted(replica.drive, index);
+                if cx.unexamined.is_supported() && chunk.replicas(survivors).all(is_unpromoted) {
+                    self.obstacle = Some(Obstacle::Unpromoted);
+                    self.ask_after = cx.now;
+                    return false;
+                }
                 if !cx.steps.take_one_of(cx.now, BEGUN_PER_STEP) {
                     return false;
                 }
-                self.compare(cx, drives, index, survivors);
+
+                self.batch.insert(index, Inquiry { survivors, ..Inquiry::default() });
+                if survivors.len() > 1 {
+                    self.compare(cx, drives, index, survivors);
+                }
+                self.examine_stale(cx, baselines, index, survivors);
             }
             self.next.0 += 1;
         }
@@ -181,7 +239,29 @@ impl Survivors {
         for slot in survivors.iter() {
             cx.call_replica(chunk, slot, Purpose::Compare(round, slot), request.clone());
         }
-        self.batch.insert(chunk, survivors.iter().map(|slot| (slot, None)).collect());
+        self.batch.entry(chunk).or_default().hashes = survivors.iter().map(|slot| (slot, None)).collect();
+    }
+
+    /// Asks each reachable stale replica for flushed writes that the survivors lack.
+    fn examine_stale(
+        &mut self,
+        cx: &mut Context,
+        baselines: &Baselines,
+        chunk: ChunkIndex,
+        survivors: SlotSet,
+    ) {
+        let Some(baseline) = baselines.of(cx, chunk, survivors) else { return };
+        let stale = cx.members[chunk].in_state(MemberState::Stale);
+        let reachable = stale.filter(|replica| cx.peers.is_reachable(replica.drive));
+        let slots = Vec::from_iter(reachable.map(|replica| replica.slot));
+
+        let inquiry = self.batch.entry(chunk).or_default();
+        inquiry.described.clone_from(&baseline.drives);
+        for slot in slots {
+            let request = Request::Examine { baseline: Box::new(baseline.clone()), was_in_sync: false };
+            cx.call_replica(chunk, slot, Purpose::Examine(chunk), request);
+            inquiry.unanswered += 1;
+        }
     }
 
     /// Judges the batch after all its requests have ended, or repeats it if one of them has failed.
@@ -190,22 +270,31 @@ impl Survivors {
         let Some(&first) = batch.keys().next() else { return };
         cx.dirty = true;
 
-        let any_missing = batch.values().flat_map(BTreeMap::values).any(Option::is_none);
-        if any_missing {
+        // The next question tells metad, which then remembers these drives.
+        if let Some(inquiry) = batch.values().find(|inquiry| inquiry.is_disproved) {
+            self.obstacle = Some(Obstacle::Disproved(inquiry.described.clone()));
+            self.ask_after = cx.now;
+            return;
+        }
+
+        let is_incomplete =
+            |inquiry: &Inquiry| inquiry.unanswered > 0 || inquiry.hashes.values().any(Option::is_none);
+        if batch.values().any(is_incomplete) {
             self.next = first;
             return;
         }
 
         // Correct drives always agree on flushed data. The next question reports the difference to metad.
-        let any_differ = batch.values().any(|hashes| hashes.values().min() != hashes.values().max());
+        let any_differ =
+            batch.values().any(|Inquiry { hashes, .. }| hashes.values().min() != hashes.values().max());
         if any_differ && !Bug::IgnoreSurvivorsDiffer.fires() {
             self.differ = true;
             self.ask_after = cx.now;
             return;
         }
 
-        for (chunk, hashes) in batch {
-            self.agreed.insert(chunk, hashes.into_keys().collect());
+        for (chunk, inquiry) in batch {
+            self.agreed.insert(chunk, inquiry.survivors);
         }
     }
 }
@@ -220,11 +309,14 @@ fn survivors_of(cx: &Context, chunk: &Chunk) -> SlotSet {
     chunk.select(chunk.intersection, |replica| cx.peers.is_responsive(replica.drive) && !replica.deficient)
 }
 
-/// Whether the survivors are on at least two nodes, on `min_in_sync` nodes, and on a majority of the in-sync
-/// nodes. A single survivor could have lost flushed writes unnoticed.
+/// Whether there are enough survivors to go on. One is enough, because every in-sync replica has confirmed every
+/// completed flush, and the absent replica is not overwritten before its examination.
 fn suffice(cx: &Context, chunk: &Chunk, survivors: SlotSet) -> bool {
+    if cx.unexamined.is_supported() {
+        return !survivors.is_empty();
+    }
     let nodes = |slots: SlotSet| chunk.node_count(slots) as usize;
-    cx.attached.settings.survivors_suffice(nodes(survivors), nodes(chunk.in_sync))
+    cx.attached.settings.survivors_suffice_at_level_14(nodes(survivors), nodes(chunk.in_sync))
 }
 
 /// Sorts the ranges, and joins those that overlap or touch.

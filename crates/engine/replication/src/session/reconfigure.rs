@@ -21,8 +21,9 @@ use crate::recovery::resync::{Action, AfterRefusal, Attempt, Step, end_doubt_if_
 use crate::recovery::survivors::has_absent_and_doubt;
 use crate::rpc::{AttemptId, MetaPurpose, Token};
 use proto::bugs::Bug;
+use proto::control::examination::ChunkBaseline;
 use proto::control::{ChangeCause, ChunkChange, MetaRequest, MetaResponse, SessionSettings};
-use proto::{ChunkIndex, Configuration, Refusal, Span};
+use proto::{ChunkIndex, Configuration, DriveId, MemberState, Refusal, Span};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The pause between two rounds of one sweep. The guest waits for the sweep, and other guests need the
@@ -42,6 +43,7 @@ impl Session {
         &mut self,
         settings: SessionSettings,
         chunks: Vec<(ChunkIndex, Configuration)>,
+        unexamined: &[(ChunkIndex, DriveId)],
     ) {
         // The settings come first, so that no write completes on a smaller set under an outdated minimum.
         let settings_changed = settings.revision > self.cx.attached.settings.revision;
@@ -58,6 +60,8 @@ impl Session {
                 None => chunk == self.cx.members.end(),
             };
             if is_new {
+                self.cx.unexamined.replace(chunk, unexamined);
+                self.note_decision(chunk, &configuration);
                 self.adopt(chunk, &configuration);
             }
         }
@@ -70,6 +74,18 @@ impl Session {
             }
             self.unpark();
             self.cx.flush_dirty = true;
+        }
+    }
+
+    /// Tells the baselines how the chunk's proposal has ended, before `configuration` replaces it.
+    fn note_decision(&mut self, chunk: ChunkIndex, configuration: &Configuration) {
+        let Some(proposal) = self.cx.members.get(chunk).and_then(|known| known.proposal.as_ref()) else {
+            return;
+        };
+        if matches!(proposal.change.cause, ChangeCause::Promoted(_)) {
+            self.recovery.baselines.mark_resynced(chunk);
+        } else if configuration.members.iter().eq(&proposal.change.members) {
+            self.recovery.baselines.mark_recorded(chunk);
         }
     }
 
@@ -136,13 +152,31 @@ impl Session {
             return;
         }
 
+        let baselines = Vec::from_iter(changes.iter().filter_map(|change| self.baseline_for(change)));
+        let baselines = (!baselines.is_empty()).then_some(baselines);
+
         let cx = &mut self.cx;
         let chunks: Vec<ChunkIndex> = changes.iter().map(|change| change.chunk).collect();
-        let request = MetaRequest::Propose { branch: cx.branch, epoch: cx.epoch, changes };
+        let request = MetaRequest::Propose { branch: cx.branch, epoch: cx.epoch, changes, baselines };
         let token = cx.call_metad(MetaPurpose::Proposal(chunks.clone()), request);
         for chunk in chunks {
             cx.members.proposal_sent(chunk, token);
         }
+    }
+
+    /// Returns the baseline of the replicas that a change leaves in-sync, unless one of them is known to have all
+    /// flushed writes.
+    fn baseline_for(&self, change: &ChunkChange) -> Option<ChunkBaseline> {
+        if matches!(change.cause, ChangeCause::Promoted(_) | ChangeCause::Removed) {
+            return None;
+        }
+
+        let chunk = change.chunk;
+        let members = &self.cx.members[chunk];
+        let survivors = members.select(members.in_sync, |replica| {
+            change.members.iter().any(|member| member.location == replica.location && member.in_sync())
+        });
+        Some(ChunkBaseline { chunk, baseline: self.recovery.baselines.of(&self.cx, chunk, survivors)? })
     }
 
     /// Returns the changes for the next request, after withdrawing the proposals that are no longer
@@ -356,6 +390,20 @@ impl Session {
             }
             let Session { cx, resync, window, detector, provisioner, .. } = self;
             if resync.is_changing(cx, chunk) {
+                continue;
+            }
+
+            // The only in-sync replica has crashed, so a stale one may have flushed writes that it has lost. A proposal
+            // that changes no member gives metad the baseline, against which the stale one is then examined.
+            let stale = cx.members[chunk].in_state(MemberState::Stale).next().map(|replica| replica.slot);
+            if let Some(slot) = stale
+                && self.recovery.baselines.is_due(cx, chunk)
+            {
+                let state = Some(MemberState::Stale);
+                self.propose(
+                    chunk,
+                    Change { slot, state, cause: ChangeCause::Withdrawn, only_if_down: vec![] },
+                );
                 continue;
             }
 

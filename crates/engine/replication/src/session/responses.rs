@@ -183,6 +183,9 @@ impl Session {
             (Purpose::Compare(round, slot), Reply::Fingerprint(fingerprint)) => {
                 self.comparer.received(cx, round, slot, fingerprint)
             }
+            (Purpose::Examine(chunk), Reply::Examined(lost)) => {
+                self.recovery.survivors.examined(cx, chunk, lost.count > 0)
+            }
             (Purpose::MarkCompared, Reply::Done) => cx.peers.set_uncompared(drive, false),
             (Purpose::Survey(size), Reply::Surveyed(findings)) => {
                 cx.peers.record_size(drive, size);
@@ -295,6 +298,11 @@ impl Session {
             }
             Purpose::Presence(section) => self.query_refused(call, token, refusal, Some(section.chunk)),
             Purpose::Compare(round, _) => self.query_refused(call, token, refusal, Some(round.chunk)),
+            // A replica that was never created has no writes to show.
+            Purpose::Examine(chunk) if refusal == Refusal::UnknownReplica => {
+                self.recovery.survivors.examined(cx, chunk, false)
+            }
+            Purpose::Examine(_) => self.query_refused(call, token, refusal, None),
 
             // The drive has erased its replicas since it reported them.
             Purpose::EndDoubt if refusal == Refusal::UnknownReplica && cx.is_recovering() => {
@@ -376,7 +384,7 @@ impl Session {
             Purpose::Create => self.provisioner.batch_lost(call.drive),
             // The senders of these requests notice by themselves that they need to repeat them.
             Purpose::Flush | Purpose::Fence | Purpose::Size(_) | Purpose::EndDoubt | Purpose::Credits => {}
-            Purpose::BeginResync(_) | Purpose::CreateTarget(_) | Purpose::Copy(_) => {}
+            Purpose::BeginResync(_) | Purpose::CreateTarget(_) | Purpose::Copy(_) | Purpose::Examine(_) => {}
             Purpose::Relink(_) | Purpose::Ping | Purpose::Abandoned | Purpose::ConfirmReport => {}
         }
     }
@@ -429,10 +437,13 @@ impl Session {
 
         let kind = ResponseKind::of(&response);
         match response {
-            MetaResponse::Configurations { chunks, down, loss_accepted, settings, .. } => {
+            MetaResponse::Configurations { chunks, down, loss_accepted, settings, unexamined, .. } => {
                 self.cx.attached.loss_accepted |= loss_accepted;
                 self.cx.peers.set_down(now, &down);
-                self.reconfigure(settings, chunks);
+                if unexamined.is_some() {
+                    self.cx.unexamined.mark_supported();
+                }
+                self.reconfigure(settings, chunks, &unexamined.unwrap_or_default());
             }
             MetaResponse::Created { configurations, placement } if self.provisioner.is_report(token) => {
                 self.placement_decided(configurations, placement);

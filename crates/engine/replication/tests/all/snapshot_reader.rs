@@ -333,6 +333,7 @@ impl World {
                 assert_eq!(epoch, READER_EPOCH);
                 let chunks = chunks.iter().map(|c| (*c, self.places[&(branch, c.0)].clone())).collect();
                 MetaResponse::Configurations {
+                    unexamined: None,
                     epoch: Epoch(9),
                     chunks,
                     down: vec![],

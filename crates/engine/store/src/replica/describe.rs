@@ -4,6 +4,7 @@
 //! | --- | --- | --- |
 //! | `Manifest` | A hash of each extent in each view in which it was written | A resync, to find the differences |
 //! | `Fingerprint` | One hash of the whole replica | The comparison of replicas after a crash |
+//! | `Examine` | The extents with flushed writes that other replicas lacked | The return of a host after a power failure |
 //! | `Map`, `Changes` | The blocks that hold data or zeroes, in all or since an older view | Block status and backups |
 //! | `FindAbsent` | Whether any block of some ranges was never written | The flattening of a clone |
 //!
@@ -31,6 +32,7 @@ use crate::replica::waiting::{Collected, Postponed};
 use crate::state::Disk;
 use crate::store::Store;
 use crate::write::op::ReplyTo;
+use proto::holdings::{Baseline, Examinee, LostExtents};
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::{BlockState, Fingerprint, ManifestQuery, Reply, Request, Run, Scope, View, ViewEntry};
 use proto::{BlockRange, Generation, Generations, Refusal, Span, Time, Version};
@@ -58,7 +60,7 @@ pub(crate) struct Description {
     partial: Partial,
 }
 
-/// The result of the steps so far. Each kind of request uses one of the three results.
+/// The result of the steps so far. Each kind of request uses one of the four results.
 #[derive(Default)]
 struct Partial {
     /// The extents below this one are finished.
@@ -66,6 +68,7 @@ struct Partial {
     entries: Vec<ViewEntry>,
     fingerprint: Fingerprint,
     runs: Vec<Run>,
+    lost: LostExtents,
 }
 
 /// The descriptions that wait for their turn.
@@ -182,6 +185,9 @@ impl Step<'_> {
                     return Err(Refusal::UnknownView);
                 }
                 self.fingerprint(replica, views, include_head, first_unsealed, unflushed)
+            }
+            Request::Examine { ref baseline, was_in_sync } => {
+                self.examine(disk.check_replica(scope)?, baseline, was_in_sync)
             }
             Request::Map { view, range } => {
                 let replica = disk.check_reader(scope, view, Access::Ordinary)?;
@@ -325,6 +331,39 @@ impl Step<'_> {
         let summary =
             summary.with_versions(branch.record.watermarks.durable, branch.newest_at_mount, is_unpromoted);
         Some(Reply::Fingerprint(summary))
+    }
+
+    /// Lists the extents with a flushed write that the survivors of a power failure lacked.
+    fn examine(&mut self, index: ReplicaIndex, baseline: &Baseline, was_in_sync: bool) -> Option<Reply> {
+        let disk = self.disk;
+        let replica = disk.records.replica(index);
+        let examinee =
+            Examinee { was_in_sync, durable: disk.records.branch_of(index).record.watermarks.durable };
+
+        // Most chunks were not written in the last seconds before the power failed.
+        let floor = baseline.holdings.floor();
+        self.effort += 1;
+        if replica.newest <= floor {
+            return Some(Reply::Examined(std::mem::take(&mut self.partial.lost)));
+        }
+
+        for (extent, newest) in replica.index.changed_after(floor, self.partial.next) {
+            if self.effort >= EFFORT_PER_STEP {
+                self.partial.next = extent;
+                return None;
+            }
+            let mut is_lost = false;
+            for (_, entry) in disk.table.walk(newest) {
+                self.effort += 1;
+                is_lost |= entry.states.any_data()
+                    && baseline.is_lost(examinee, extent, entry.generation, entry.version);
+            }
+            if is_lost {
+                self.partial.lost.push(extent);
+            }
+        }
+        self.effort += replica.index.leaf_count();
+        Some(Reply::Examined(std::mem::take(&mut self.partial.lost)))
     }
 
     /// Returns the states of an extent's blocks in a view. Blocks that are not newer than `after` count as

@@ -122,6 +122,7 @@ impl Store {
             }
             Request::Manifest(_)
             | Request::Fingerprint { .. }
+            | Request::Examine { .. }
             | Request::Map { .. }
             | Request::Changes { .. }
             | Request::FindAbsent { .. } => self.describe(to, scope, frame.request),

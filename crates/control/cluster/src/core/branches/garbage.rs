@@ -56,6 +56,7 @@ impl MetaState {
         let replicas = self.drives_of(branch).into_iter().map(|(drive, count)| (drive.0, count)).collect();
         let chunks = self.chunks.remove(&branch).expect("every branch has chunks");
         self.index.remove_chunks(branch);
+        self.forget_examinations(|_, other| other == branch);
 
         // One command may erase many branches, but sweeps at most one large one.
         let may_begin = self.unswept.is_empty();

@@ -14,7 +14,7 @@ use crate::core::leader::Core;
 use crate::core::tables::changelog::Change;
 use crate::registry::Registry;
 use crate::state::MetaState;
-use crate::stored::{DriveCounted, DriveErrorsClear, DriveFailed, DriveHistory, DriveTotals};
+use crate::stored::{DriveCounted, DriveErrorsClear, DriveFailed, DriveHistory, DriveTotals, FlushesLost};
 use proto::control::DriveStatus;
 use proto::control::drive_health::DriveHealth;
 use proto::{DriveId, NodeId};
@@ -29,6 +29,7 @@ pub(super) fn register(registry: &mut Registry<()>) {
     registry.command::<DriveCounted>();
     registry.command::<DriveFailed>();
     registry.command::<DriveErrorsClear>();
+    registry.command::<FlushesLost>();
 }
 
 impl DriveTotals {

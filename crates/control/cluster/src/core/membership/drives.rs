@@ -194,6 +194,7 @@ impl MetaState {
             self.drop_drive_lists(slice);
             self.forget_inventory(slice);
             self.forget_drive_pool(slice);
+            self.forget_examinations(|drive, _| drive == slice);
             self.drive_histories.remove(&slice);
             self.drives.remove(&slice);
             self.removed.insert(slice, RemovedDrive { removed_ms: at });

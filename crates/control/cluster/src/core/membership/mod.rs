@@ -18,6 +18,7 @@ mod drive_move;
 pub(super) mod drives;
 pub mod flapping;
 pub(crate) mod liveness;
+mod lost_flushes;
 pub(crate) mod mounts;
 pub(crate) mod nodes;
 pub(crate) mod reports;

@@ -204,7 +204,7 @@ impl RollbackCheck {
             // The list must stay pending for `is_unknown_list`.
             MetaRequest::RetentionStored { drive, .. } => self.is_unchecked(state, *drive),
             // Guest writes wait for this request. A session that agrees with the metadata has no evidence to hide.
-            MetaRequest::Propose { branch, epoch, changes } if self.is_in_doubt(now, state, *branch) => {
+            MetaRequest::Propose { branch, epoch, changes, .. } if self.is_in_doubt(now, state, *branch) => {
                 let mut cursor = Cursor::default();
                 let mut number = |chunk| cursor.get(state, *branch, chunk).map(|known| known.number);
                 state.branches().get(branch).is_none_or(|row| row.epoch != *epoch)

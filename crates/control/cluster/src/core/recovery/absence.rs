@@ -10,12 +10,16 @@
 //! A session lasts only seconds if its client gives up, so the leader times the wait. It derives the start from the
 //! rows of the drives and nodes. A change of leader therefore continues the wait, and another power failure restarts it.
 
+use crate::core::calls::ids::ProposalKey;
 use crate::core::leader::Core;
 use crate::core::membership::reports::Availability;
+use crate::core::recovery::verify::stores;
 use crate::state::MetaState;
-use crate::stored::Branch;
+use crate::stored::{Branch, FlushesLost};
 use errors::health_codes;
 use proto::bugs::Bug;
+use proto::compat::FeatureLevel;
+use proto::control::examination::Obstacle;
 use proto::control::{MetaRefusal, MetaResponse, SessionState};
 use proto::text::{abbreviate, count as counted};
 use proto::{BranchId, DriveId, Epoch, NodeId, ReplicaLocation, Span};
@@ -25,16 +29,18 @@ use std::collections::{BTreeMap, BTreeSet};
 /// How much later than the others a host may boot without being left behind, or `down_out` if that is shorter.
 const ABSENCE_WAIT: Span = Span::secs(300);
 
-/// The branches whose survivors differ, each with the start of the wait in which a session found that. A new leader
-/// learns it again from another comparison.
+/// The branches in which a session has found a reason not to go on, each with the start of the wait in which it did. A
+/// new leader learns it again from another comparison.
 #[derive(Debug, Default)]
-pub(crate) struct Differences(BTreeMap<BranchId, u64>);
+pub(crate) struct Differences(BTreeMap<BranchId, (u64, Outlook)>);
 
 /// What happens next to a branch in doubt.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Outlook {
     /// Only an absent host or an administrator can help, because a drive has lost flushed data.
     SurvivorsDiffer,
+    /// The same, because all survivors of some chunk are on drives that have lost flushed data, now or earlier.
+    SurvivorsUntrusted,
     /// The same, because too few replicas of some chunk are left.
     TooFewSurvivors,
     /// The same, because a survivor is in doubt after a failure of its drive, and going on might fence a guest.
@@ -57,6 +63,10 @@ impl Outlook {
             Outlook::SurvivorsDiffer => {
                 (format!("another drive has lost flushed data of {volumes}"), by_hand)
             }
+            Outlook::SurvivorsUntrusted => (
+                format!("the remaining copies of {volumes} are on drives that have lost flushed data"),
+                by_hand,
+            ),
             Outlook::TooFewSurvivors => (format!("too few copies of {volumes} are left"), by_hand),
             Outlook::SurvivorRetried => (
                 format!("guests of {volumes} may still be running, and would lose unflushed writes"),
@@ -119,6 +129,8 @@ struct Findings {
     all_report: bool,
     /// Each chunk with an absent replica has enough survivors to go on.
     survivors_suffice: bool,
+    /// Each such chunk has a survivor whose drive has never lost flushed data.
+    survivors_are_trusted: bool,
     /// See the fields of [`Doubt`].
     has_retried: bool,
     absent: BTreeSet<NodeId>,
@@ -132,26 +144,38 @@ impl Core {
     /// The outlook covers the whole branch. Giving up a replica of one chunk gains nothing while another chunk blocks it.
     pub(crate) fn doubt(&self, state: &MetaState, branch: BranchId) -> Option<Doubt> {
         let row = state.branches().get(&branch)?;
-        let Findings { is_in_doubt, all_report, survivors_suffice, has_retried, absent, since_ms } =
-            self.examine_survivors(state, branch, row);
+        let Findings {
+            is_in_doubt,
+            all_report,
+            survivors_suffice,
+            survivors_are_trusted,
+            has_retried,
+            absent,
+            since_ms,
+        } = self.examine_survivors(state, branch, row);
 
         let wait_ms = state.settings().down_out_ms.min(ABSENCE_WAIT.as_millis());
         let left_ms = since_ms.map_or(0, |since_ms| (since_ms + wait_ms).saturating_sub(self.uptime_ms()));
         let since_ms = since_ms.unwrap_or(0);
 
+        let objection = self.differences.0.get(&branch).filter(|(found_in, _)| *found_in == since_ms);
+
         let outlook = if row.loss_accepted {
             Outlook::Ready
         } else if !survivors_suffice {
-            // A lone survivor may have lost flushed writes unnoticed, and the absent replica would be
-            // resynced from it.
             Outlook::TooFewSurvivors
+        } else if !survivors_are_trusted && !Bug::TrustKnownLiar.fires() {
+            // A drive that ignores flushes does so in every power failure, so the guest would read old data.
+            Outlook::SurvivorsUntrusted
         } else if has_retried && self.may_have_running_guest(state, branch) {
             // Only drives have failed, so the guest may still run. It would be fenced although C has its
             // writes.
             Outlook::SurvivorRetried
-        } else if !absent.is_empty() && self.differences.0.get(&branch) == Some(&since_ms) {
-            // Both survivors may have lost flushed data, so the absent replica may be the only complete one.
-            Outlook::SurvivorsDiffer
+        } else if !absent.is_empty()
+            && let Some(&(_, outlook)) = objection
+        {
+            // All survivors may have lost flushed data, so the absent replica may be the only complete one.
+            outlook
         } else if !all_report || (left_ms > 0 && !Bug::SkipAbsenceWait.fires()) {
             Outlook::Waiting
         } else {
@@ -167,6 +191,7 @@ impl Core {
             is_in_doubt: false,
             all_report: true,
             survivors_suffice: true,
+            survivors_are_trusted: true,
             has_retried: false,
             absent: BTreeSet::new(),
             since_ms: None,
@@ -199,9 +224,13 @@ impl Core {
             // Replicas are counted by node, because the drives of one node fail together.
             let survivors = BTreeSet::from_iter(up().map(|member| member.location.node));
             let in_sync = BTreeSet::from_iter(config.in_sync().map(|member| member.location.node));
-            if !row.session_settings().survivors_suffice(survivors.len(), in_sync.len()) {
-                findings.survivors_suffice = false;
-            }
+            findings.survivors_suffice &= if state.level() >= FeatureLevel::V0_4 {
+                !survivors.is_empty()
+            } else {
+                row.session_settings().survivors_suffice_at_level_14(survivors.len(), in_sync.len())
+            };
+            findings.survivors_are_trusted &=
+                up().any(|member| !state.has_lost_flushes(member.location.drive));
             if up().any(|member| self.is_retried(state, member.location)) {
                 findings.has_retried = true;
             }
@@ -251,6 +280,7 @@ impl Core {
         branch: BranchId,
         epoch: Epoch,
         survivors_differ: bool,
+        obstacle: Option<Obstacle>,
     ) -> MetaResponse {
         let not_ready = MetaResponse::Refused(MetaRefusal::NotReady);
         let is_current_session = state.branches().get(&branch).is_some_and(|row| row.epoch == epoch);
@@ -265,10 +295,28 @@ impl Core {
         // Correct drives always agree, so one survivor has lost flushed data. The absent replicas stay
         // in-sync.
         if survivors_differ {
-            self.differences.0.insert(branch, doubt.since_ms);
+            self.differences.0.insert(branch, (doubt.since_ms, Outlook::SurvivorsDiffer));
+            return not_ready;
+        }
+        if let Some(obstacle) = obstacle {
+            let outlook = self.note_obstacle(state, branch, obstacle);
+            self.differences.0.insert(branch, (doubt.since_ms, outlook));
             return not_ready;
         }
         if doubt.is_ready() { MetaResponse::Ok } else { not_ready }
+    }
+
+    /// Returns the outlook of a branch whose session has found an obstacle, and has Raft record the drives that it blames.
+    fn note_obstacle(&mut self, state: &MetaState, branch: BranchId, obstacle: Obstacle) -> Outlook {
+        let Obstacle::Disproved(drives) = obstacle else { return Outlook::TooFewSurvivors };
+
+        // The stale replica that has shown the loss may be down when the next session asks.
+        for drive in drives {
+            if stores(state, drive, branch) && !state.has_lost_flushes(drive) {
+                self.propose_internal(ProposalKey::DriveHistory(drive), FlushesLost { drive }.into());
+            }
+        }
+        Outlook::SurvivorsUntrusted
     }
 
     /// Adds one check for each node that volumes wait for and each outlook, beginning with the worst.

@@ -26,6 +26,7 @@
 //! - `erasure/` decides when a replica that has left its chunk may be erased.
 //! - `damage/` records the blocks that no in-sync replica can read.
 //! - `absence.rs` and `loss.rs` handle a host that stays off after a power failure.
+//! - `examination.rs` checks its replicas for lost writes when it returns.
 //! - `stale/` falls back to an outdated replica after all others are lost.
 //! - `verify.rs` has replicas compared.
 
@@ -35,6 +36,7 @@ mod calls;
 pub mod damage;
 mod drops;
 pub(crate) mod erasure;
+pub(crate) mod examination;
 mod examine;
 mod history;
 mod inventory;
@@ -57,8 +59,8 @@ use crate::core::branches::chunks::Cursor;
 use crate::registry::Registry;
 use crate::state::MetaState;
 use crate::stored::{
-    Adopt, DamageSet, Discard, DriveLost, IdRange, Inventory, KeptGiveUp, NodeRejoin, Recovery, StaleAccept,
-    Verified,
+    Adopt, DamageSet, Discard, DriveLost, Examined, IdRange, Inventory, KeptGiveUp, NodeRejoin, Recovery,
+    StaleAccept, Verified,
 };
 use proto::control::StoredReplica;
 use proto::inventory::{BranchInventory, ReplicaInventory};
@@ -76,6 +78,7 @@ pub(super) fn register(registry: &mut Registry<()>) {
     registry.command::<DamageSet>();
     registry.command::<Inventory>();
     registry.command::<DriveLost>();
+    registry.command::<Examined>();
     registry.command::<KeptGiveUp>();
     registry.command::<NodeRejoin>();
     registry.command::<StaleAccept>();

@@ -17,7 +17,7 @@ use crate::core::placement::planner::relocate::placer_in;
 use crate::state::MetaState;
 use crate::stored::{
     AbortedSealFlushed, Attach, Clients, CorruptionReported, Created, Detach, DetachParent, DriveMounted,
-    HandOver, Inventory, NodeStopped, Phase, Propose, Replacement, ReplicasDeleted, Sealed, Shrunk,
+    Examined, HandOver, Inventory, NodeStopped, Phase, Propose, Replacement, ReplicasDeleted, Sealed, Shrunk,
     UnflushedLost,
 };
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, SessionKind, VolumeRef, VolumeSummary};
@@ -135,8 +135,9 @@ impl Core {
             MetaRequest::Stopped { node, process } => {
                 self.propose_for_node(token, None, NodeStopped { node, process }.into())
             }
-            MetaRequest::Propose { branch, epoch, changes } => {
-                self.propose_for_node(token, None, Propose { branch, epoch, changes }.into());
+            MetaRequest::Propose { branch, epoch, changes, baselines } => {
+                let baselines = baselines.unwrap_or_default();
+                self.propose_for_node(token, None, Propose { branch, epoch, changes, baselines }.into());
             }
             MetaRequest::Chunks { branch, chunks, .. } => {
                 self.respond_to_node(token, state.current_configurations(branch, chunks))
@@ -177,8 +178,8 @@ impl Core {
                 });
                 self.respond_to_node(token, MetaResponse::Ok);
             }
-            MetaRequest::AbsentReplicas { branch, epoch, survivors_differ } => {
-                let response = self.decide_on_absent(state, branch, epoch, survivors_differ);
+            MetaRequest::AbsentReplicas { branch, epoch, survivors_differ, obstacle } => {
+                let response = self.decide_on_absent(state, branch, epoch, survivors_differ, obstacle);
                 self.respond_to_node(token, response);
             }
             MetaRequest::ReserveSpace { branch, job, bytes } => {
@@ -229,6 +230,9 @@ impl Core {
             MetaRequest::ReadBack { drive, results } => {
                 self.read_back_reported(state, drive, &results);
                 self.respond_to_node(token, MetaResponse::Ok);
+            }
+            MetaRequest::Examined { drive, results } => {
+                self.propose_for_node(token, None, Examined { drive, results }.into());
             }
             MetaRequest::Measured { node, measured } => {
                 self.notices.push_back(Notice::Measured { token, from, node, measured });

@@ -27,12 +27,14 @@ use crate::core::branches::chunks::Cursor;
 use crate::core::branches::verbs::{NO_NODE, uncreated};
 use crate::core::commands::op::{Apply, HoldRule};
 use crate::core::tables::changelog::Change;
+use crate::core::tables::page_of;
 use crate::state::MetaState;
 use crate::stored::{
     Attach, Branch, Created, Detach, LossAcceptanceExpired, Phase, Propose, Release, Replacement, Session,
     UnflushedLost,
 };
 use proto::bugs::Bug;
+use proto::compat::FeatureLevel;
 use proto::control::{
     Attached, ChangeCause, ChunkChange, MetaRefusal, MetaResponse, SessionKind, SessionSettings, VolumeRef,
 };
@@ -108,8 +110,12 @@ impl Apply for Propose {
         HoldRule::Free
     }
 
+    fn level(&self) -> FeatureLevel {
+        if self.baselines.is_empty() { FeatureLevel::FIRST } else { FeatureLevel::V0_4 }
+    }
+
     fn apply(&self, state: &mut MetaState, at: u64) -> MetaResponse {
-        state.apply_propose(at, self.branch, self.epoch, &self.changes)
+        state.apply_propose(at, self)
     }
 }
 
@@ -550,6 +556,7 @@ impl MetaState {
             down: self.drives_down(),
             keys: self.keys_to_read(branch),
             is_provisional: row.is_provisional(),
+            unexamined: self.unexamined_for_session(branch, &[0..=u32::MAX]),
         })
     }
 
@@ -622,21 +629,28 @@ impl MetaState {
     ) -> MetaResponse {
         let Some(row) = self.branches.get(&branch) else { return refused(MetaRefusal::NoSuchVolume) };
         let mut cursor = Cursor::default();
-        let chunks = chunks.into_iter().filter_map(|c| Some((c, cursor.get(self, branch, c)?))).collect();
+        let chunks =
+            Vec::from_iter(chunks.into_iter().filter_map(|c| Some((c, cursor.get(self, branch, c)?))));
+        let pages = BTreeSet::from_iter(chunks.iter().map(|(chunk, _)| page_of(*chunk)));
+        let unexamined =
+            self.unexamined_for_session(branch, &Vec::from_iter(pages.iter().map(|&page| page..=page)));
         let epoch = row.epoch;
         let loss_accepted = row.loss_accepted;
         let settings = row.session_settings();
-        MetaResponse::Configurations { epoch, chunks, down: self.drives_down(), loss_accepted, settings }
+        MetaResponse::Configurations {
+            epoch,
+            chunks,
+            down: self.drives_down(),
+            loss_accepted,
+            settings,
+            unexamined,
+        }
     }
 
     /// Applies each acceptable change independently, provided that the session is current.
-    fn apply_propose(
-        &mut self,
-        at: u64,
-        branch: BranchId,
-        epoch: Epoch,
-        changes: &[ChunkChange],
-    ) -> MetaResponse {
+    fn apply_propose(&mut self, at: u64, proposal: &Propose) -> MetaResponse {
+        let Propose { branch, epoch, ref changes, ref baselines } = *proposal;
+        let baselines = BTreeMap::from_iter(baselines.iter().map(|survivors| (survivors.chunk, survivors)));
         let Some(row) = self.branches.get(&branch) else { return refused(MetaRefusal::NoSuchVolume) };
         let copies = row.class.copies();
         let mut decided: BTreeMap<ChunkIndex, Configuration> = BTreeMap::new();
@@ -652,7 +666,11 @@ impl MetaState {
                 }
                 tally.note(&old, change);
                 let members = change.members.iter().copied().collect();
-                decided.insert(change.chunk, Configuration { number: old.number.next(), members });
+                let new = Configuration { number: old.number.next(), members };
+                if let Some(survivors) = baselines.get(&change.chunk) {
+                    self.leave_behind(branch, survivors, &old, &new);
+                }
+                decided.insert(change.chunk, new);
             }
         }
 
@@ -705,6 +723,9 @@ impl MetaState {
         let name = self.branch_name(branch);
         for ((drive, cause), chunks) in tally.stale {
             self.log_stale(at, branch, drive, chunks, cause.0);
+            if cause.0 == ChangeCause::LostFlushed {
+                self.record_lost_flushes(at, drive);
+            }
         }
         for (drive, chunks) in tally.in_sync {
             self.log_event(at, EventKind::InSync { name: name.clone(), drive, chunks });

@@ -67,6 +67,7 @@ pub(super) fn cluster_view(view: &View) -> Result<v1::ClusterStatus, AdminRefusa
     frozen_checks(state, &mut checks);
     checks.extend(crate::features::protection::lost_data_checks(view));
     checks.extend(keys::missing_keys_check(state));
+    state.proven_loss_checks(&mut checks);
     core.absence_checks(state, &mut checks);
     stall_checks(core, state, &mut checks);
     volume_checks(&totals, &mut checks);
@@ -85,6 +86,7 @@ pub(super) fn cluster_view(view: &View) -> Result<v1::ClusterStatus, AdminRefusa
     report_checks(core, state, &mut checks);
     core.comparison_checks(state, &mut checks);
     core.kept_checks(state, &mut checks);
+    state.lost_flushes_checks(&mut checks);
     checks.extend(core.versions_check());
     view.feature_checks(&mut checks);
     let space: Vec<(u64, u64)> = state.drives().keys().map(|d| core.space(state, *d)).collect();

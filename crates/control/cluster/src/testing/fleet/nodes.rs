@@ -252,7 +252,11 @@ impl Fleet {
                 continue;
             }
             if !changes.is_empty() {
-                self.send(id, Purpose::Session(branch), MetaRequest::Propose { branch, epoch, changes });
+                self.send(
+                    id,
+                    Purpose::Session(branch),
+                    MetaRequest::Propose { branch, epoch, changes, baselines: None },
+                );
                 self.process_responses(true);
             }
         }

@@ -276,7 +276,12 @@ impl Metad {
             cause: ChangeCause::Reported,
             only_if_down: vec![],
         };
-        self.apply(stored::Propose { branch, epoch: self.epoch(branch), changes: vec![change] });
+        self.apply(stored::Propose {
+            branch,
+            epoch: self.epoch(branch),
+            changes: vec![change],
+            baselines: vec![],
+        });
         self.outgoing
             .push((self.holder(branch).unwrap(), WatchUpdate::ChunksChanged { branch, chunks: vec![chunk] }));
     }

@@ -106,6 +106,7 @@ impl Ancestors {
         let of = |c: &ChunkIndex| Some((*c, self.places.get(&(branch, c.0))?.clone()));
         let chunks = chunks.iter().filter_map(of).collect();
         MetaResponse::Configurations {
+            unexamined: None,
             epoch: Epoch(77),
             chunks,
             down: vec![],

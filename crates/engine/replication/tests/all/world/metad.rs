@@ -56,6 +56,7 @@ impl Metad {
     pub fn new(chunks: Vec<Configuration>) -> Metad {
         let size = chunks.len() as u64 * (16 << 20);
         let attached = Attached {
+            unexamined: None,
             keys: None,
             volume: VolumeId(1),
             name: "v1".into(),
@@ -211,7 +212,14 @@ impl Metad {
         let epoch = self.epoch;
         let down = self.down.clone();
         let loss_accepted = self.attached.loss_accepted;
-        MetaResponse::Configurations { epoch, chunks, down, loss_accepted, settings: self.attached.settings }
+        MetaResponse::Configurations {
+            epoch,
+            chunks,
+            down,
+            loss_accepted,
+            settings: self.attached.settings,
+            unexamined: None,
+        }
     }
     fn created(&mut self, chunks: std::ops::Range<u32>, failed: &Vec<DriveId>) -> MetaResponse {
         self.failed_at_creation.clone_from(failed);
@@ -230,7 +238,7 @@ impl Metad {
     /// Applies a session's request and returns the response.
     pub fn apply(&mut self, _from: Epoch, request: &MetaRequest) -> MetaResponse {
         match request {
-            MetaRequest::Propose { branch: _, epoch, changes } => {
+            MetaRequest::Propose { branch: _, epoch, changes, .. } => {
                 for c in changes {
                     self.change(*epoch, c);
                 }

@@ -133,7 +133,7 @@ fn only_a_session_that_agrees_with_the_metadata_marks_a_replica_stale_before_any
     let mut propose = |epoch| {
         let change =
             to(&world.config(branch, 0), 0, ChangeCause::Disconnected, drive_of(3), MemberState::Stale);
-        let request = MetaRequest::Propose { branch, epoch, changes: vec![change] };
+        let request = MetaRequest::Propose { branch, epoch, changes: vec![change], baselines: None };
         handle(&mut service, &world.state, from_node(request)).remove(0)
     };
     let held = ServiceEffect::RespondToNode { token: Token(1), response: MetaResponse::Unavailable };

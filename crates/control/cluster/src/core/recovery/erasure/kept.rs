@@ -17,6 +17,7 @@ use crate::core::calls::call::{Call, Reply, Result, invalid};
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::leader::Core;
+use crate::core::tables::changelog::Change;
 use crate::registry::Context;
 use crate::state::MetaState;
 use crate::stored::{DriveReplicas, KeptGiveUp};
@@ -41,6 +42,9 @@ impl Core {
                 kept.entry(replica).or_default();
             }
         }
+        for replica in state.proving_replicas(drive) {
+            kept.entry(replica).or_default();
+        }
         // A replica may have been given up, or its volume erased, since the last round.
         kept.retain(|replica, _| state.is_protected(drive, replica));
 
@@ -56,8 +60,9 @@ impl Core {
 
     /// Returns whether the drive has removed replicas that will soon be erased, unlike the kept ones.
     pub(crate) fn is_erasing(&self, state: &MetaState, drive: DriveId) -> bool {
-        let kept = self.erasure.kept.get(&drive).map_or(0, BTreeMap::len);
-        state.garbage_count(drive) > kept as u64
+        let kept = self.erasure.kept.get(&drive).into_iter().flat_map(BTreeMap::keys).copied();
+        let kept = BTreeSet::from_iter(kept.chain(state.proving_replicas(drive)));
+        state.garbage_count(drive) > kept.len() as u64
     }
 
     /// Returns whether the drive has removed replicas that a chunk needs or may need.
@@ -125,7 +130,9 @@ impl Core {
             return Some((text, action.to_owned()));
         }
 
-        let remedy = if !self.is_serving(state, drive) {
+        let remedy = if self.keeps_only_proofs(state, drive) {
+            "they have flushed writes that were lost in a power failure, which blockctl recovery salvage can read"
+        } else if !self.is_serving(state, drive) {
             "bring the drive back, and blockd repairs the blocks from it"
         } else if self.prevents_rebuild(state, drive, &kept) {
             "blockd keeps trying to read them, and meanwhile cannot rebuild their missing copies on this drive; \
@@ -136,6 +143,13 @@ impl Core {
         let action =
             format!("{remedy}; to lose them instead, run: blockctl recovery give-up {drive} --reason REASON");
         Some((text, action))
+    }
+
+    /// Returns whether all kept replicas on the slices of a drive are kept because they prove a loss.
+    fn keeps_only_proofs(&self, state: &MetaState, drive: DriveId) -> bool {
+        state.slices_of(drive).all(|slice| {
+            self.kept_replicas(state, slice).keys().all(|replica| state.proves_loss(slice, replica))
+        })
     }
 
     /// Returns whether one of the kept replicas occupies a drive that could give its chunk a missing copy.
@@ -156,6 +170,10 @@ impl Core {
     pub(crate) fn kept_checks(&self, state: &MetaState, checks: &mut Vec<HealthCheck>) {
         let drives = state.garbage_drives().into_iter().map(|drive| state.whole_drive(drive));
         for drive in BTreeSet::from_iter(drives) {
+            // A proven loss has a check of its own.
+            if self.keeps_only_proofs(state, drive) {
+                continue;
+            }
             let Some((text, action)) = self.describe_kept(state, drive) else { continue };
             let text =
                 format!("Drive {drive} on host {} {text}", state.node_name(state.drives()[&drive].node));
@@ -227,6 +245,8 @@ impl Apply for KeptGiveUp {
     fn apply(&self, state: &mut MetaState, _: u64) -> Decision {
         for DriveReplicas { drive, replicas } in &self.slices {
             state.give_up(*drive, replicas);
+            state.release_proofs(*drive, replicas);
+            state.record_change(Change::Garbage(*drive));
         }
         Ok(AdminResponse::Done)
     }

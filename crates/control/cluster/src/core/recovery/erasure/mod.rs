@@ -195,6 +195,10 @@ impl Core {
             if !state.is_in_garbage(drive, replica) {
                 return false;
             }
+            // A read-back shows that the other replicas can read their blocks, but not that they have every flushed write.
+            if state.may_prove_loss(drive, replica) {
+                return false;
+            }
             // The source of a moved only copy stays until its successor has stored which snapshots exist. If
             // the metadata were lost before that, no drive would know the snapshots, and their blocks would
             // be freed.

@@ -72,7 +72,12 @@ impl MetaState {
         }
     }
 
-    fn staleness_of(&self, branch: BranchId, chunk: ChunkIndex, member: &Member) -> Option<Staleness> {
+    pub(super) fn staleness_of(
+        &self,
+        branch: BranchId,
+        chunk: ChunkIndex,
+        member: &Member,
+    ) -> Option<Staleness> {
         let page = self.staleness.get(&(branch, page_of(chunk)))?;
         page.replicas.get(&ReplicaId { chunk, incarnation: member.location.incarnation }).copied()
     }

@@ -2,7 +2,7 @@
 //!
 //! The tests use a `Fleet`: one leader and fake nodes, on simulated time.
 
-use crate::testing::fleet::{Fleet, Purpose};
+use crate::testing::fleet::{self, Fleet, Purpose};
 use crate::testing::requests::{copies_request, min_in_sync_request};
 use errors::health_codes;
 use proto::control::clients::{ClientReport, OpenView};
@@ -85,7 +85,7 @@ fn a_retried_drive_is_a_survivor_unless_a_guest_has_used_the_volume() {
 }
 
 #[test]
-fn a_single_survivor_needs_an_administrator() {
+fn a_single_survivor_needs_an_administrator_at_level_14() {
     let (mut fleet, branch) = Fleet::with_volume(3, 32);
     cut_power(&mut fleet, &[1], &[branch]);
     let check = check_after(&mut fleet, 400);
@@ -93,10 +93,23 @@ fn a_single_survivor_needs_an_administrator() {
 }
 
 #[test]
-fn survivors_must_be_several_nodes_a_majority_and_the_minimum() {
+fn a_single_survivor_goes_on_unless_its_drive_has_ever_lost_flushed_data() {
+    let (mut fleet, branch) = Fleet::with_volume(3, 32);
+    fleet.raise_level();
+    cut_power(&mut fleet, &[1], &[branch]);
+    assert!(check_after(&mut fleet, 400).text.contains("is going on without them"));
+
+    fleet.state.record_lost_flushes(0, fleet::drive(1));
+    let check = check_after(&mut fleet, 2);
+    assert!(check.text.contains("are on drives that have lost flushed data"), "{check:?}");
+    assert!(fleet.health_codes().iter().any(|code| code == health_codes::DRIVE_IGNORES_FLUSHES));
+}
+
+#[test]
+fn survivors_must_be_several_nodes_a_majority_and_the_minimum_at_level_14() {
     let suffice = |(survivors, in_sync, min_in_sync): (usize, usize, u8)| {
         proto::control::SessionSettings { min_in_sync, ..Default::default() }
-            .survivors_suffice(survivors, in_sync)
+            .survivors_suffice_at_level_14(survivors, in_sync)
     };
     assert_eq!([(2, 3, 2), (3, 4, 2), (3, 5, 3)].map(suffice), [true; 3]);
     assert_eq!([(1, 1, 1), (1, 2, 1), (2, 4, 2), (2, 3, 3)].map(suffice), [false; 4]);
@@ -140,7 +153,7 @@ fn a_waiting_volume_is_shown_as_unavailable_and_not_as_running() {
     fleet.run(Span::secs(60));
     let absent = (1..=3).find(|&node| fleet.replicas_on_node(branch, node) > 0).unwrap();
     cut_power(&mut fleet, &Vec::from_iter((1..=3).filter(|&node| node != absent)), &[branch]);
-    assert!(check_after(&mut fleet, 30).text.contains("too few copies of v"));
+    assert!(check_after(&mut fleet, 30).text.contains("goes on without them in"));
     assert!(fleet.health_codes().iter().all(|code| code != health_codes::VOLUME_SINGLE_COPY));
     assert_eq!(fleet.read(rpc::ListVolumes).volumes[0].state(), v1::VolumeState::Unavailable);
     let shown = fleet.show("v");

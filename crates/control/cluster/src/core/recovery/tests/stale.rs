@@ -223,7 +223,11 @@ fn leader_refuses_while_an_in_sync_replica_may_be_reachable() {
     let config = fleet.state.configuration(branch, ChunkIndex(0));
     let epoch = fleet.state.branches()[&branch].epoch;
     let drop = to(&config.expect("created"), 0, ChangeCause::Timeout, fleet::drive(3), Stale);
-    fleet.send(NodeId(1), Purpose::Other, MetaRequest::Propose { branch, epoch, changes: vec![drop] });
+    fleet.send(
+        NodeId(1),
+        Purpose::Other,
+        MetaRequest::Propose { branch, epoch, changes: vec![drop], baselines: None },
+    );
     let ask =
         |fleet: &mut Fleet| fleet.call(rpc::PlanAcceptStale, v1::PlanAcceptStaleRequest { name: "v".into() });
     let code = |fleet: &mut Fleet| ask(fleet).err().map(|refusal| refusal.code());

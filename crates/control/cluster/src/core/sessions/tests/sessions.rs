@@ -158,12 +158,19 @@ fn a_proposal_needs_the_current_epoch_and_number_and_returns_the_current_state()
     let attachment = world.guest(branch, 1);
     let config = world.config(branch, 0);
     let drop3 = to(&config, 0, ChangeCause::Disconnected, drive_of(3), Stale);
-    let op = |epoch, changes| Propose { branch, epoch, changes };
+    let op = |epoch, changes| Propose { branch, epoch, changes, baselines: vec![] };
     let settings = attachment.settings;
     let present = |epoch, chunks| {
         let down = vec![];
         let loss_accepted = false;
-        MetaResponse::Configurations { epoch, chunks, down, loss_accepted, settings }
+        MetaResponse::Configurations {
+            epoch,
+            chunks,
+            down,
+            loss_accepted,
+            settings,
+            unexamined: Some(vec![]),
+        }
     };
     let unchanged = present(attachment.epoch, vec![(ChunkIndex(0), config.clone())]);
     assert_eq!(world.node(op(Epoch(1), vec![drop3.clone()])), unchanged, "an old epoch");

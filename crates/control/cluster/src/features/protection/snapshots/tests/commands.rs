@@ -522,7 +522,7 @@ mod random {
                     _ => (InSync, ChangeCause::Promoted(1)),
                 };
                 let changes = vec![to(&c, chunk, cause, m.location.drive, state)];
-                world.node(Propose { branch: b, epoch: row.epoch, changes });
+                world.node(Propose { branch: b, epoch: row.epoch, changes, baselines: vec![] });
             }
             13 => drop(world.place(b, n[1] % 3, n[2] % 4 + 1, None)),
             _ => {
