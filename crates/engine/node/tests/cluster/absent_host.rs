@@ -51,8 +51,7 @@ fn chunks_awaiting(cluster: &Cluster, branch: BranchId) -> usize {
 }
 
 fn problem(cluster: &mut Cluster) -> Option<String> {
-    let checks = cluster.metad.call(rpc::Status, v1::StatusRequest {}).checks;
-    checks.into_iter().find(|check| check.code == "AWAITING_ABSENT_HOST").map(|check| check.text)
+    check(cluster, "AWAITING_ABSENT_HOST").map(|check| check.text)
 }
 
 #[track_caller]
@@ -183,4 +182,127 @@ fn the_better_survivor_wins_once_an_administrator_gives_the_host_up() {
     assert!(!cluster.metad.branch(branch).loss_accepted, "the acceptance cannot cover a later failure");
     cluster.open(1, 2, "v");
     assert_eq!(cluster.read(1, 2, 0, 4096), [2; 4096]);
+}
+
+/// Cuts the power of node 2 first, so that it is dropped and misses the flushed twos of the first block. Nodes 1 and 3
+/// lose power later, and node 3 stays off.
+///
+/// `before_cut` runs just before node 1 loses power. If `is_lying`, that node's drive loses the twos.
+fn cut_power_in_turn(is_lying: bool, before_cut: impl FnOnce(&mut Cluster)) -> (Cluster, BranchId) {
+    let (mut cluster, branch) = with_data(3);
+    cluster.power_off(2);
+    if is_lying {
+        cluster.host(1).media[0].ignore_flushes();
+    }
+    write_durably(&mut cluster, 3, 2);
+    before_cut(&mut cluster);
+
+    cluster.host(1).media[0].power_loss(&mut |_| 0);
+    cluster.host(1).media[0].honor_flushes();
+    cluster.power_off(1);
+    cluster.power_off(3);
+    cluster.start(1);
+    cluster.start(2);
+    cluster.run(LONG);
+    (cluster, branch)
+}
+
+fn check(cluster: &mut Cluster, code: &str) -> Option<v1::HealthCheck> {
+    cluster.metad.call(rpc::Status, v1::StatusRequest {}).checks.into_iter().find(|check| check.code == code)
+}
+
+#[test]
+fn a_lone_survivor_goes_on_and_the_absent_replica_is_refilled_after_its_examination() {
+    let (mut cluster, branch) = cut_power_in_turn(false, |_| {});
+    assert_eq!((chunks_awaiting(&cluster, branch), problem(&mut cluster)), (0, None));
+    cluster.open(1, 2, "v");
+    assert_eq!(cluster.read(1, 2, 0, 4096), [2; 4096]);
+    cluster.write(1, 2, 0, &[3; 4096]);
+
+    cluster.start(3);
+    assert_heals_with(&mut cluster, branch, 3);
+    assert_eq!(check(&mut cluster, "FLUSHED_WRITES_LOST"), None);
+    assert_eq!(check(&mut cluster, "DRIVE_IGNORES_FLUSHES"), None);
+}
+
+#[test]
+fn a_lone_survivor_takes_no_writes_below_the_minimum_of_copies() {
+    let (mut cluster, branch) = with_data(3);
+    (1..=3).for_each(|node| cluster.power_off(node));
+    cluster.start(1);
+    cluster.run(LONG);
+    cluster.open(1, 2, "v");
+    assert_eq!(cluster.read(1, 2, 0, 4096), [1; 4096]);
+
+    let write = cluster.submit_write(1, 2, 0, &[2; 4096]);
+    cluster.run(Span::secs(10));
+    assert!(cluster.result(2, write).is_none());
+    cluster.start(2);
+    cluster.wait(2, write, LONG).unwrap();
+    cluster.start(3);
+    assert_heals_with(&mut cluster, branch, 2);
+}
+
+#[test]
+fn a_returning_replica_that_proves_a_loss_is_reported_and_kept_until_it_is_given_up() {
+    let (mut cluster, branch) = cut_power_in_turn(true, |_| {});
+    cluster.open(1, 2, "v");
+    assert_eq!(cluster.read(1, 2, 0, 4096), [1; 4096], "nothing reachable shows the loss");
+    let kept = cluster.block(1, branch, ChunkIndex(0), 0);
+
+    cluster.start(3);
+    cluster.run(Span::secs(600));
+    let lost = check(&mut cluster, "FLUSHED_WRITES_LOST").expect("the loss is reported");
+    assert_eq!(lost.details, format!("0+{EXTENT}"));
+    assert!(check(&mut cluster, "DRIVE_IGNORES_FLUSHES").unwrap().text.contains("host n1"));
+    assert_ne!(
+        cluster.block(3, branch, ChunkIndex(0), 0),
+        kept,
+        "the copy with the lost write is not refilled"
+    );
+    assert!(cluster.metad.chunks(branch)[0].member(drive_of(3)).is_none());
+
+    let request =
+        v1::GiveUpKeptRequest { drive: drive_of(3).0, reason: "restored".into(), request_id: vec![1; 16] };
+    cluster.metad.call(rpc::GiveUpKept, request);
+    assert_heals_with(&mut cluster, branch, 1);
+    assert_eq!(check(&mut cluster, "FLUSHED_WRITES_LOST"), None);
+}
+
+#[test]
+fn a_stale_replica_that_disproves_the_lone_survivor_keeps_the_volume_waiting() {
+    let (mut cluster, branch) = with_data(3);
+    cluster.host(1).media[0].ignore_flushes();
+    write_durably(&mut cluster, 3, 2);
+    cluster.power_off(2);
+    write_durably(&mut cluster, 3, 3);
+
+    cluster.host(1).media[0].power_loss(&mut |_| 0);
+    cluster.host(1).media[0].honor_flushes();
+    cut_power(&mut cluster);
+    cluster.run(LONG);
+    assert_eq!(chunks_awaiting(&cluster, branch), 2);
+    assert!(problem(&mut cluster).unwrap().contains("drives that have lost flushed data"));
+
+    cluster.start(3);
+    assert_heals_with(&mut cluster, branch, 3);
+}
+
+#[test]
+fn a_lone_survivor_with_a_damaged_journal_keeps_the_volume_waiting() {
+    let (mut cluster, branch) = cut_power_in_turn(false, |cluster| {
+        let earlier = journal_headers(cluster.medium(1));
+        for fill in [3, 4, 5] {
+            cluster.write(3, 1, 0, &[fill; 4096]);
+            cluster.execute(3, 1, GuestOp::Flush, Span::secs(8)).unwrap();
+        }
+        let first = journal_headers(cluster.medium(1)).into_iter().find(|offset| !earlier.contains(offset));
+        cluster.host(1).media[0].flip_bit(first.expect("the writes are in the journal"), 200);
+    });
+    assert_eq!(chunks_awaiting(&cluster, branch), 2);
+
+    cluster.start(3);
+    cluster.run(LONG);
+    cluster.open(3, 2, "v");
+    assert_eq!(cluster.read(3, 2, 0, 4096), [5; 4096]);
 }

@@ -449,17 +449,13 @@ fn a_lost_retention_list_is_sent_again() {
 #[test]
 fn writes_behind_a_damaged_journal_header_are_restored_after_a_kill() {
     let (mut cluster, branch) = with_old_data();
-    let headers = |medium: &Medium| -> Vec<u64> {
-        let pages = (0..8 << 20).step_by(4096);
-        pages.filter(|&offset| medium.get(offset, 1).bytes().starts_with(b"BLOCKDJR")).collect()
-    };
-    let earlier = headers(&cluster.host(1).media[0]);
+    let earlier = journal_headers(&cluster.host(1).media[0]);
     write_new_data(&mut cluster);
     detach(&mut cluster, branch);
     cluster.kill(1);
     let medium = &mut cluster.host(1).media[0];
     // An intact later header would show that a flushed batch is missing, and the mount would be refused.
-    for offset in headers(medium).into_iter().filter(|offset| !earlier.contains(offset)) {
+    for offset in journal_headers(medium).into_iter().filter(|offset| !earlier.contains(offset)) {
         medium.flip_bit(offset, 200);
     }
     cluster.start(1);

@@ -50,6 +50,12 @@ fn pattern(seed: u8, len: usize) -> Vec<u8> {
     (0..len).map(|i| seed.wrapping_mul(31).wrapping_add((i / 7 % 251).try_into().unwrap())).collect()
 }
 
+/// Returns the byte offsets of the headers in a drive's journal.
+fn journal_headers(medium: &fake_drive::Medium) -> Vec<u64> {
+    let pages = (0..8 << 20).step_by(4096);
+    pages.filter(|&offset| medium.get(offset, 1).bytes().starts_with(b"BLOCKDJR")).collect()
+}
+
 /// Returns three nodes with the volume `v` of `chunks` chunks, ready and not attached.
 fn with_volume(chunks: u32) -> (Cluster, BranchId) {
     with_nodes_and_volume(3, chunks)
