@@ -70,6 +70,14 @@ impl Disk {
         Ok(())
     }
 
+    /// Makes the drive ignore flushes from now on. `mode` is a delay and a loss, such as `1000ms some`; see `main.rs`.
+    #[allow(dead_code, reason = "not every test that includes this file needs a drive that ignores flushes")]
+    pub fn ignore_flushes(&mut self, mode: &str) -> Result<()> {
+        let response = self.request(&format!("ignore-flushes {mode}"))?;
+        ensure!(response == "ignoring", "powercut-fs has refused the mode {mode:?}");
+        Ok(())
+    }
+
     /// Ends all injected faults.
     #[allow(dead_code, reason = "not every test that includes this file repairs its drive")]
     pub fn repair(&mut self) -> Result<()> {

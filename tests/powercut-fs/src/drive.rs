@@ -3,9 +3,13 @@
 //! Names, sizes and holes are durable immediately, as on a file system with a metadata journal. Data becomes
 //! durable when its file is flushed. Writes go straight to the backing file, and the previous contents of
 //! each page are saved until that flush, so that a power cut can put them back.
+//!
+//! A drive that ignores flushes records its writes in a [`LyingCache`] instead.
 
+use crate::lying_cache::LyingCache;
 use rand::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
+use rustix::fs::FallocateFlags;
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsStr;
 use std::fmt;
@@ -13,11 +17,12 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::time::Instant;
 
 /// The unit in which previous contents are saved, in bytes. A power cut can tear a page.
-const PAGE: usize = 4096;
+pub const PAGE: usize = 4096;
 /// The unit of atomic writes, in bytes.
-const SECTOR: usize = 512;
+pub const SECTOR: usize = 512;
 
 /// The state of the file system. Files are identified by their inode numbers in the backing directory.
 pub struct Drive {
@@ -26,6 +31,8 @@ pub struct Drive {
     opened: u64,
     /// The contents, as of the last flush, of each (inode, page) that has been written since.
     saved_pages: BTreeMap<(u64, u64), Vec<u8>>,
+    /// Replaces `saved_pages` once the drive ignores flushes.
+    lying_cache: Option<LyingCache>,
     off: bool,
     rng: Xoshiro256PlusPlus,
 }
@@ -56,15 +63,31 @@ impl Drive {
             open: HashMap::new(),
             opened: 0,
             saved_pages: BTreeMap::new(),
+            lying_cache: None,
             off: false,
             rng: Xoshiro256PlusPlus::seed_from_u64(seed),
         }
+    }
+
+    /// Makes all earlier writes durable, and leaves the later ones to `cache`. This outlasts power cuts.
+    pub fn ignore_flushes(&mut self, cache: LyingCache) {
+        self.saved_pages.clear();
+        self.lying_cache = Some(cache);
     }
 
     /// Reverts a random part of the unflushed data and closes all files. All I/O fails until `power_on`.
     pub fn power_off(&mut self) -> io::Result<PowerCut> {
         self.off = true;
         self.open.clear();
+        if let Some(cache) = &mut self.lying_cache {
+            let (cut, patches) = cache.cut_power(Instant::now(), &mut self.rng);
+            for patch in patches {
+                let file = OpenOptions::new().write(true).open(self.path(patch.inode)?)?;
+                file.write_all_at(&patch.bytes, patch.offset)?;
+            }
+            return Ok(cut);
+        }
+
         let saved_pages = std::mem::take(&mut self.saved_pages);
         let mut cut = PowerCut { unflushed: saved_pages.len(), ..PowerCut::default() };
         for ((inode, page), old) in saved_pages {
@@ -131,6 +154,39 @@ impl Drive {
     }
 
     pub fn write(&mut self, handle: u64, offset: u64, data: &[u8]) -> io::Result<()> {
+        if self.lying_cache.is_some() {
+            self.record_in_lying_cache(handle, offset, data)?;
+        } else {
+            self.save_pages(handle, offset, data)?;
+        }
+        self.file(handle)?.write_all_at(data, offset)
+    }
+
+    /// Allocates, zeroes or discards a range of a file.
+    pub fn allocate(&mut self, handle: u64, mode: FallocateFlags, offset: u64, len: u64) -> io::Result<()> {
+        // A discard that outlasted the writes before it would spoil the state to which the drive returns.
+        if self.lying_cache.is_some()
+            && mode.intersects(FallocateFlags::PUNCH_HOLE | FallocateFlags::ZERO_RANGE)
+        {
+            let zeroes = vec![0; usize::try_from(len).map_err(io::Error::other)?];
+            self.record_in_lying_cache(handle, offset, &zeroes)?;
+        }
+        Ok(rustix::fs::fallocate(self.file(handle)?, mode, offset, len)?)
+    }
+
+    fn record_in_lying_cache(&mut self, handle: u64, offset: u64, data: &[u8]) -> io::Result<()> {
+        let OpenFile { inode, file } = self.open(handle)?;
+        let inode = *inode;
+        let mut old = read(file, offset, data.len())?;
+        old.resize(data.len(), 0);
+        if let Some(cache) = &mut self.lying_cache {
+            cache.record(Instant::now(), inode, offset, &old, data);
+        }
+        Ok(())
+    }
+
+    /// Saves the pages that a write is about to change, so that even a write that fails halfway can be reverted.
+    fn save_pages(&mut self, handle: u64, offset: u64, data: &[u8]) -> io::Result<()> {
         let OpenFile { inode, file } = self.open(handle)?;
         let end = offset + data.len() as u64;
         let pages = offset / PAGE as u64..end.div_ceil(PAGE as u64);
@@ -141,18 +197,24 @@ impl Drive {
             old.resize(PAGE, 0);
             first.push((key, old));
         }
-        // Save the old contents first, so that a write that fails halfway can be reverted too.
         self.saved_pages.extend(first);
-        self.file(handle)?.write_all_at(data, offset)
+        Ok(())
     }
 
     pub fn flush(&mut self, handle: u64) -> io::Result<()> {
         let inode = self.open(handle)?.inode;
-        self.forget(inode);
+        self.drop_saved_pages(inode);
         Ok(())
     }
 
     fn forget(&mut self, inode: u64) {
+        self.drop_saved_pages(inode);
+        if let Some(cache) = &mut self.lying_cache {
+            cache.forget(inode);
+        }
+    }
+
+    fn drop_saved_pages(&mut self, inode: u64) {
         let mut rest = self.saved_pages.split_off(&(inode, 0));
         self.saved_pages.append(&mut rest.split_off(&(inode + 1, 0)));
     }
@@ -252,6 +314,21 @@ mod tests {
         fixture.drive.flush(f).unwrap();
         assert_eq!(fixture.drive.power_off().unwrap(), PowerCut::default());
         assert_eq!(std::fs::read(&fixture.path).unwrap(), vec![2; PAGES * PAGE]);
+    }
+
+    #[test]
+    fn a_drive_that_ignores_flushes_loses_flushed_writes_and_discards() {
+        let mut fixture = fixture(7);
+        let f = open(&mut fixture);
+        fixture.drive.ignore_flushes("3600000ms all".parse().unwrap());
+        for fill in [2, 3] {
+            fixture.drive.write(f, 0, &[fill; 2 * PAGE]).unwrap();
+            fixture.drive.flush(f).unwrap();
+        }
+        let discard = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        fixture.drive.allocate(f, discard, PAGE as u64, 2 * PAGE as u64).unwrap();
+        assert_eq!(fixture.drive.power_off().unwrap(), PowerCut { unflushed: 6, lost: 6, torn: 0 });
+        assert_eq!(std::fs::read(&fixture.path).unwrap(), vec![1; PAGES * PAGE]);
     }
 
     #[test]

@@ -9,14 +9,17 @@
 //! | `hold` | flushes block until the power cut | `held` |
 //! | `OPERATIONS EFFECT` | starts a fault, such as `write,flush 100ms` | `injected` |
 //! | `repair` | ends all such faults | `repaired` |
+//! | `ignore-flushes DELAY LOSS` | flushes do nothing from now on, and a write is durable after `DELAY`, such as `1000ms` | `ignoring` |
 //! | `off` | cuts the power | the numbers of unflushed, lost and torn pages |
 //! | `on` | restores the power | `on` |
 //!
 //! The operations are `read`, `write` and `flush`. The effect is a delay, `hang`, `fail`, `fail-once` or, for reads,
-//! `corrupt`.
+//! `corrupt`. Of the writes that are younger than the delay, a power cut loses `some` at random, the `newest` from a
+//! random point on, or `all`.
 
 mod drive;
 mod faults;
+mod lying_cache;
 mod mount;
 
 use anyhow::{Context, Result};
@@ -29,8 +32,8 @@ const CANNOT_MOUNT: i32 = 3;
 
 /// Mount a file system that loses unflushed writes on a simulated power cut
 ///
-/// Reads the commands hold, off, on and repair, and faults such as "write 100ms", from standard input.
-/// Unmounts when the input ends.
+/// Reads the commands hold, ignore-flushes, off, on and repair, and faults such as "write 100ms", from standard
+/// input. Unmounts when the input ends.
 #[derive(Parser)]
 struct Args {
     /// Directory that stores the files
@@ -69,6 +72,11 @@ fn main() -> Result<()> {
             "on" => {
                 disk.drive().power_on();
                 println!("on");
+            }
+            command if let Some(mode) = command.strip_prefix("ignore-flushes ") => {
+                disk.drive()
+                    .ignore_flushes(mode.parse().with_context(|| format!("invalid command {command:?}"))?);
+                println!("ignoring");
             }
             fault => {
                 disk.faults().add(fault).with_context(|| format!("invalid command {fault:?}"))?;

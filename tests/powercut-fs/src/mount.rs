@@ -317,10 +317,7 @@ impl Filesystem for Disk {
         reply: ReplyEmpty,
     ) {
         let mode = FallocateFlags::from_bits_retain(mode.cast_unsigned());
-        reply_empty(
-            reply,
-            self.with(|d| Ok(rustix::fs::fallocate(d.file(handle.0)?, mode, offset, length)?)),
-        );
+        reply_empty(reply, self.with(|d| d.allocate(handle.0, mode, offset, length)));
     }
     fn readdir(&self, _: &Request, inode: INodeNo, _: FileHandle, offset: u64, mut reply: ReplyDirectory) {
         let list = |d: &mut Drive| {
