@@ -53,6 +53,9 @@ pub enum Command {
         /// Daemons to start: a host (n3), a metadata server (m1), a backup daemon (b2), or all.
         #[arg(required = true, value_name = "DAEMON")]
         daemons: Vec<String>,
+        /// Do not wait until the daemons are ready. Use this for a host whose drive cannot be mounted.
+        #[arg(long)]
+        no_wait: bool,
     },
     /// Shut down all daemons. `dev up` starts them again with their data.
     #[command(after_help = examples!("--dir /tmp/dev dev down", "--dir /tmp/dev dev down --wipe --yes"))]
@@ -87,12 +90,17 @@ impl Command {
                     &dev_cluster::kill(&cluster, &daemons, signal)?,
                 ))
             }
-            Command::Start { daemons } => {
+            Command::Start { daemons, no_wait } => {
                 let daemons = dev_cluster::resolve(&cluster, &daemons).await?;
                 if let Some(output) = context.preview(&format!("start {}", list(&daemons))) {
                     return Ok(output);
                 }
-                Ok(affected("dev.start/1", "Started", &dev_cluster::start(&cluster, &daemons).await?))
+                let started = if no_wait {
+                    dev_cluster::start_without_waiting(&cluster, &daemons)?
+                } else {
+                    dev_cluster::start(&cluster, &daemons).await?
+                };
+                Ok(affected("dev.start/1", "Started", &started))
             }
             Command::Down { wipe } => {
                 let dir = cluster.path().display();

@@ -17,6 +17,6 @@ mod up;
 pub use dashboard::Dashboard;
 pub use error::DevError;
 pub use layout::{ClusterInfo, Daemon, DevCluster, Role};
-pub use lifecycle::{check_down, down, kill, resolve, start};
+pub use lifecycle::{check_down, down, kill, resolve, start, start_without_waiting};
 pub use process::{Process, ProcessState, Signal, sibling_program};
 pub use up::{DEFAULT_NODES, Options, abandon, add_backup_daemons, check_up, up};

@@ -117,8 +117,18 @@ pub async fn start(cluster: &DevCluster, daemons: &[Daemon]) -> Result<Vec<Daemo
     Ok(spawned.iter().map(|spawned| spawned.daemon).collect())
 }
 
-async fn spawn_and_wait(cluster: &DevCluster, daemons: &[Daemon], spawned: &mut Vec<Spawned>) -> Result<()> {
-    let started_ms = os::wall_ms();
+/// Like [`start`], but does not wait. A node whose drive cannot be mounted never becomes ready, but keeps running.
+///
+/// # Errors
+///
+/// Fails if a process cannot be started. The daemons before it keep running.
+pub fn start_without_waiting(cluster: &DevCluster, daemons: &[Daemon]) -> Result<Vec<Daemon>> {
+    let mut spawned = Vec::new();
+    spawn(cluster, daemons, &mut spawned)?;
+    Ok(spawned.iter().map(|spawned| spawned.daemon).collect())
+}
+
+fn spawn(cluster: &DevCluster, daemons: &[Daemon], spawned: &mut Vec<Spawned>) -> Result<()> {
     for &daemon in daemons {
         match Process::find(cluster, daemon)? {
             None => spawned.push(Spawned::new(cluster, daemon)?),
@@ -127,6 +137,12 @@ async fn spawn_and_wait(cluster: &DevCluster, daemons: &[Daemon], spawned: &mut 
             Some(process) => process.signal(Signal::Cont).map_err(io_error(cluster.daemon_dir(daemon)))?,
         }
     }
+    Ok(())
+}
+
+async fn spawn_and_wait(cluster: &DevCluster, daemons: &[Daemon], spawned: &mut Vec<Spawned>) -> Result<()> {
+    let started_ms = os::wall_ms();
+    spawn(cluster, daemons, spawned)?;
     wait_for_metads(cluster, spawned).await?;
     let control = Control::new(cluster.sockets()?, READY_TIMEOUT)?;
     wait_for_nodes(cluster, &control, spawned).await?;
