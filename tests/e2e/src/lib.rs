@@ -35,7 +35,7 @@
 //! | `CI` | If `true`, a test fails where it would otherwise be skipped. |
 //! | `TMPDIR` | Where clusters are created. It must support `O_DIRECT`. |
 //!
-//! An installed set of binaries lacks `powercut-fs` and `jepsen-like`. To test one, pass `--skip power_loss
+//! An installed set of binaries lacks `powercut-fs` and `jepsen-like`. To test one, pass `--skip power_
 //! --skip random_faults` to the tests.
 
 #![warn(missing_docs)]

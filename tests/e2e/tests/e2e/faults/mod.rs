@@ -13,6 +13,7 @@ pub mod metadata_loss;
 mod metadata_rollback;
 mod node_failure;
 mod passing_faults;
+mod power_cuts;
 pub mod power_loss;
 mod random_faults;
 mod salvage;
