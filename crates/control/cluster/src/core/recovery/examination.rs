@@ -355,7 +355,7 @@ impl MetaState {
                 describe_ranges(&loss.ranges),
             );
             let action = format!(
-                "drive {drive} on host {host} keeps {} with them, which blockctl recovery salvage can read; check \
+                "drive {drive} on host {host} keeps {} with them, from which they can be salvaged; check \
                  the volume, or restore it from a backup, and then run: blockctl recovery give-up {drive} --reason \
                  REASON",
                 count(loss.replicas.len(), "old copy"),

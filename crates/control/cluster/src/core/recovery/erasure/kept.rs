@@ -131,7 +131,7 @@ impl Core {
         }
 
         let remedy = if self.keeps_only_proofs(state, drive) {
-            "they have flushed writes that were lost in a power failure, which blockctl recovery salvage can read"
+            "they have flushed writes that were lost in a power failure, and can be salvaged"
         } else if !self.is_serving(state, drive) {
             "bring the drive back, and blockd repairs the blocks from it"
         } else if self.prevents_rebuild(state, drive, &kept) {
