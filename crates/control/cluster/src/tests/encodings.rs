@@ -11,6 +11,7 @@ use prost::{Message, encoding};
 use proto::compat::{Build, FeatureLevel};
 use proto::control::clients::ClientReport;
 use proto::control::damage::BadRun;
+use proto::control::examination::{ChunkBaseline, ExaminationResult};
 use proto::control::{ChunkChange, Corruption, MetaResponse, SessionKind, StoredReplica, VolumeRef};
 use proto::inventory::{BranchInventory, ReplicaInventory};
 use proto::keys::{DataKeyId, WrappedKey};
@@ -72,6 +73,7 @@ fn every_type_with_its_own_encoding_passes_the_strict_decoder() {
     }
     sampled!(BadRun, BranchInventory, Build, ChunkChange, ClientReport, Corruption, MetaResponse);
     sampled!(Geometry, Level, ReplicaInventory, SessionKind, StoredReplica, VolumeRef);
+    sampled!(ChunkBaseline, ExaminationResult);
 
     let key = WrappedKey { id: DataKeyId(1), wrapping_key: "a".into(), ciphertext: "b".into() };
     trips.check("values.WrappedKey", [key]);

@@ -239,9 +239,11 @@ fn released_values_of_the_nodes_are_unchanged() {
     check!("value-bad-run", control::damage::BadRun);
     check!("value-branch-inventory", proto::inventory::BranchInventory);
     check!("value-build", compat::Build);
+    check!("value-chunk-baseline", control::examination::ChunkBaseline);
     check!("value-chunk-change", control::ChunkChange);
     check!("value-client-report", control::clients::ClientReport);
     check!("value-corruption", control::Corruption);
+    check!("value-examination-result", control::examination::ExaminationResult);
     check!("value-meta-response", control::MetaResponse);
     check!("value-stored-replica", control::StoredReplica);
     check!("value-volume-ref", control::VolumeRef);

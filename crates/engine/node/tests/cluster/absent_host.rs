@@ -298,6 +298,7 @@ fn a_lone_survivor_with_a_damaged_journal_keeps_the_volume_waiting() {
         }
         let first = journal_headers(cluster.medium(1)).into_iter().find(|offset| !earlier.contains(offset));
         cluster.host(1).media[0].flip_bit(first.expect("the writes are in the journal"), 200);
+        cluster.host(1).expects_drive_failure = true;
     });
     assert_eq!(chunks_awaiting(&cluster, branch), 2);
 

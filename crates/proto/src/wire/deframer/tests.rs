@@ -214,6 +214,11 @@ fn request_of() -> impl Strategy<Value = Request> {
         (view(), range()).prop_map(|(view, range)| Request::Map { view, range }),
         (view(), 0..9999u32)
             .prop_map(|(view, e)| Request::Salvage { view, range: BlockRange::new(e * 16 + 3, 7) }),
+        (version(), version(), any::<bool>()).prop_map(|(floor, recent, was_in_sync)| {
+            let holdings = crate::holdings::Holdings::new(floor, [(3..7, recent)]);
+            let baseline = Box::new(crate::holdings::Baseline { holdings, ..Default::default() });
+            Request::Examine { baseline, was_in_sync }
+        }),
         (view(), 0..9999u32).prop_map(|(view, e)| Request::Verify { view, first_extent: e, extents: 7 }),
         epochs().prop_map(|epochs| Request::Lease { epochs }),
         branches().prop_map(|branches| Request::LeaseReturn { branches }),
@@ -322,6 +327,7 @@ fn reply_of() -> impl Strategy<Value = Reply> {
         }),
         (any::<u32>(), any::<bool>()).prop_map(|(granted, allocated)| Reply::Credit { granted, allocated }),
         Just(Reply::Surveyed(vec![crate::message::Occupancy::Missing, crate::message::Occupancy::Occupied])),
+        Just(Reply::Examined(crate::holdings::LostExtents { count: 3, ranges: vec![1..2, 5..7] })),
         runs().prop_map(|runs| Reply::Map { runs }),
         any::<bool>().prop_map(|any| Reply::Absence { any }),
         (

@@ -163,14 +163,7 @@ fn a_proposal_needs_the_current_epoch_and_number_and_returns_the_current_state()
     let present = |epoch, chunks| {
         let down = vec![];
         let loss_accepted = false;
-        MetaResponse::Configurations {
-            epoch,
-            chunks,
-            down,
-            loss_accepted,
-            settings,
-            unexamined: Some(vec![]),
-        }
+        MetaResponse::Configurations { epoch, chunks, down, loss_accepted, settings, unexamined: None }
     };
     let unchanged = present(attachment.epoch, vec![(ChunkIndex(0), config.clone())]);
     assert_eq!(world.node(op(Epoch(1), vec![drop3.clone()])), unchanged, "an old epoch");
