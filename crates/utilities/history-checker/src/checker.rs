@@ -118,6 +118,13 @@ impl Checker {
         Ok(())
     }
 
+    /// Forgets the history of a register, which holds `value` from now on. This lets a caller that has an explanation for a
+    /// [`Violation`] go on checking.
+    pub fn restart_register(&mut self, volume: VolumeNumber, register: u64, value: Value) {
+        let now = self.now;
+        self.volume(volume).registers.insert(register, Register::holding(value, now));
+    }
+
     pub(crate) fn volume(&mut self, number: VolumeNumber) -> &mut Volume {
         self.volumes.entry(number).or_default()
     }

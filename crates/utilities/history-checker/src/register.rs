@@ -176,6 +176,13 @@ impl Default for Register {
 }
 
 impl Register {
+    /// Creates a register whose history starts with `value` at `now`.
+    pub(crate) fn holding(value: Value, now: Stamp) -> Register {
+        let mut register = Register { initial_values: vec![value], ..Register::default() };
+        register.start_era(now);
+        register
+    }
+
     fn start_era(&mut self, at: Stamp) {
         let value = match self.initial_values[..] {
             [value] if self.origin != Origin::Unknown => value,
