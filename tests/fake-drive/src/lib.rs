@@ -225,7 +225,7 @@ impl Medium {
             }
             Pending::Flush { mark } => {
                 match &mut self.ignored_flush {
-                    Some(ignored_flush) => *ignored_flush = mark,
+                    Some(ignored_flush) => *ignored_flush = mark.max(*ignored_flush),
                     None => self.flush_to(mark),
                 }
                 IoResult::Flushed
@@ -242,6 +242,19 @@ impl Medium {
         if let Some(ignored_flush) = self.ignored_flush.take() {
             self.flush_to(ignored_flush);
         }
+    }
+    /// Returns whether a write that was reported as durable could still be undone by a power loss.
+    pub fn has_ignored_writes(&self) -> bool {
+        let Some(reported) = self.ignored_flush else { return false };
+        self.unflushed.values().flatten().any(|write| write.stamp.is_some_and(|stamp| stamp <= reported))
+    }
+    /// Returns the number of writes that have completed so far.
+    pub fn completed_writes(&self) -> u64 {
+        self.stamp
+    }
+    /// Makes the first `count` completed writes durable, as a drive may do at any time.
+    pub fn persist_first(&mut self, count: u64) {
+        self.flush_to(count);
     }
     /// Makes all completed writes durable, as a drive may do at any time.
     pub fn persist_completed(&mut self) {
