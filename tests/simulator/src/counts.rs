@@ -62,7 +62,6 @@ counted! {
         RolledBack = "drive rolled back and replaced",
         Isolate = "node partitioned during a FUA write's flush",
         FlushedWritesLost = "drive lost flushed writes",
-        FlushedWritesLostAllDown = "drive lost flushed writes in a power loss of all",
         FullThresholdLowered = "full threshold lowered",
         LongStop = "process stopped for a minute",
         OneNode = "two replicas of a chunk on one node",
@@ -77,6 +76,9 @@ counted! {
         ShareDaemon = "share daemon dead, frozen, leaving or failing",
         PassingReadErrors = "read errors that pass",
         CorruptionStranded = "corruption, and the healthy peers off until they are replaced",
+        StaggeredPowerLoss = "power loss on all machines, one after another",
+        HostStaysOff = "host stays off after a power loss on all machines",
+        DriveRefused = "drive refused because of its metadata",
     }
 }
 
@@ -128,6 +130,9 @@ counted! {
         Share = "SHARE",
         New = "NEW",
         Last = "LAST",
+        Blame = "BLAME",
+        Kept = "KEPT",
+        Beyond = "BEYOND",
     }
 }
 
@@ -192,6 +197,22 @@ counted! {
     }
 }
 
+counted! {
+    /// A measure of how far the faults went beyond the promise. No batch has to reach any of these.
+    Beyond {
+        Runs = "runs in which a chunk left the promise",
+        AllChunks = "chunks that guests could use",
+        Chunks = "chunks that left the promise",
+        Losses = "chunks in which a block really went back in time",
+        Proofs = "dropped copies that proved a loss",
+        Damaged = "branches that ended with lost blocks",
+        Abandoned = "volumes that lost every copy of a chunk",
+        LossAccepted = "uses of accept-loss",
+        StaleAccepted = "uses of accept-stale",
+        GivenUp = "uses of give-up",
+    }
+}
+
 /// The counters of one seed, or their sum over many seeds.
 #[derive(Clone, Debug)]
 pub struct Counts {
@@ -199,6 +220,7 @@ pub struct Counts {
     properties: Vec<u64>,
     guests: Vec<u64>,
     operator: Vec<u64>,
+    beyond: Vec<u64>,
 }
 
 impl Default for Counts {
@@ -208,6 +230,7 @@ impl Default for Counts {
             properties: vec![0; Property::ALL.len()],
             guests: vec![0; Guest::ALL.len()],
             operator: vec![0; Operator::ALL.len()],
+            beyond: vec![0; Beyond::ALL.len()],
         }
     }
 }
@@ -229,6 +252,14 @@ impl Counts {
     pub fn operator(&mut self, o: Operator) {
         self.operator[o as usize] += 1;
     }
+    /// Adds `n` to a measure of the faults beyond the promise.
+    pub fn beyond(&mut self, measure: Beyond, n: u64) {
+        self.beyond[measure as usize] += n;
+    }
+    /// Returns the percentage of the chunks that left the promise, and so got only the weaker checks.
+    pub fn percent_beyond_promise(&self) -> u64 {
+        self.beyond[Beyond::Chunks as usize] * 100 / self.beyond[Beyond::AllChunks as usize].max(1)
+    }
     /// Returns the total number of faults injected.
     pub fn faults_done(&self) -> u64 {
         self.faults.iter().sum()
@@ -247,6 +278,7 @@ impl Counts {
             (&mut self.properties, &o.properties),
             (&mut self.guests, &o.guests),
             (&mut self.operator, &o.operator),
+            (&mut self.beyond, &o.beyond),
         ];
         for (own, theirs) in pairs {
             for (m, t) in own.iter_mut().zip(theirs) {
@@ -273,6 +305,10 @@ impl Counts {
         part("checks", Property::ALL.iter().map(|p| (p.name(), self.properties[*p as usize])).collect());
         part("guests", Guest::ALL.iter().map(|g| (g.name(), self.guests[*g as usize])).collect());
         part("operator", Operator::ALL.iter().map(|o| (o.name(), self.operator[*o as usize])).collect());
+        part(
+            "beyond the promise",
+            Beyond::ALL.iter().map(|b| (b.name(), self.beyond[*b as usize])).collect(),
+        );
         out
     }
 }

@@ -5,6 +5,7 @@
 //! that they do not shift the draws of the others.
 
 use crate::counts::Fault;
+use crate::faults::lying::LiarModel;
 use crate::rng::Rng;
 use crate::workload::layout::{CHUNK_BLOCKS, Contents, Layout};
 use proto::Span;
@@ -67,8 +68,10 @@ pub struct Scenario {
     pub extents: Vec<u64>,
     /// The journal size of each drive, in bytes.
     pub journal: u64,
-    /// Drives can be lost, be rolled back or ignore flushes.
+    /// Drives can be lost or be rolled back.
     pub drive_loss: bool,
+    /// Set if some drives ignore flushes.
+    pub liars: Option<Liars>,
     /// The whole cluster loses power, and one host stays off.
     pub blackout: bool,
     /// Stopped processes stay stopped for a minute.
@@ -119,6 +122,15 @@ pub struct Scenario {
     pub shares: bool,
 }
 
+/// The drives that ignore flushes.
+#[derive(Clone, Copy, Debug)]
+pub struct Liars {
+    /// The probability, per mille, that a drive is one of them.
+    share: u64,
+    /// All of them are of this model. Otherwise each has its own.
+    model: Option<LiarModel>,
+}
+
 /// The parameters of a scenario with pools.
 #[derive(Clone, Copy, Debug)]
 pub struct Pools {
@@ -138,12 +150,11 @@ pub struct Redundancy {
 }
 
 impl Redundancy {
-    /// Seeds that lose drives keep three copies, because that fault needs two other replicas.
-    fn draw(seed: u64, volumes: usize, drive_loss: bool) -> Redundancy {
+    fn draw(seed: u64, volumes: usize) -> Redundancy {
         let mut rng = Rng::new(seed ^ 0xc0b1e5);
         let outage_before_creation = rng.permille(250).then(|| Span::millis(rng.pick(&[0, 3000])));
-        let (two_copies, changes) =
-            if drive_loss { (0, 0) } else { (rng.pick(&[0, 0, 500, 1000]), rng.pick(&[0, 0, 3, 10])) };
+        let two_copies = rng.pick(&[0, 0, 500, 1000]);
+        let changes = rng.pick(&[0, 0, 3, 10]);
         let copies = (0..volumes).map(|_| if rng.permille(two_copies) { 2 } else { 3 }).collect();
         Redundancy { copies, changes, outage_before_creation }
     }
@@ -300,6 +311,7 @@ impl Scenario {
             scenario.journal = 8 << 20;
             scenario.redundancy.outage_before_creation = None;
         }
+        scenario.add_liars(focus);
         scenario.add_pools(focus);
         scenario.add_encryption();
         scenario.add_cache();
@@ -312,9 +324,7 @@ impl Scenario {
         if scenario.publications || scenario.shares {
             scenario.keep_claims();
         }
-        if focus == Focus::Blackouts {
-            scenario.add_blackout();
-        }
+        scenario.add_blackout(focus);
         if focus == Focus::Large {
             if is_ordinary {
                 scenario.add_size_and_age(&[1024, 2048], &[200, 400]);
@@ -377,6 +387,7 @@ impl Scenario {
             extents: vec![],
             journal: 1 << 20,
             drive_loss: false,
+            liars: None,
             blackout: false,
             long_stops: false,
             down_out: None,
@@ -416,7 +427,11 @@ impl Scenario {
     /// be in the default pool.
     fn add_pools(&mut self, focus: Focus) {
         let mut rng = Rng::new(self.seed ^ 0x9001);
-        if (rng.permille(250) || focus == Focus::Pools) && !self.small_drives && !self.drive_loss {
+        if (rng.permille(250) || focus == Focus::Pools)
+            && !self.small_drives
+            && !self.drive_loss
+            && self.liars.is_none()
+        {
             // Three zones cannot hold the four copies that the operator may choose.
             self.pools = Some(Pools { zones: rng.permille(700) && self.redundancy.changes == 0 });
             self.drives.fill(2);
@@ -472,19 +487,31 @@ impl Scenario {
         self.faults.retain(|(fault, _)| *fault != Fault::MetadRestored);
     }
 
-    /// Replaces the random faults with a blackout, which brings its own. All volumes have three copies on drives with a
-    /// volatile cache, so that none has an excuse for waiting.
-    fn add_blackout(&mut self) {
-        self.blackout = true;
-        self.faults.clear();
-        self.fault_count = 0;
-        self.follow_up_fault = 0;
-        self.no_cache.fill(false);
-        self.redundancy =
-            Redundancy { copies: vec![3; self.volumes.len()], changes: 0, outage_before_creation: None };
-        self.down_out = Some(Span::secs(Rng::new(self.seed ^ 0xb1ac).within(5, 12)));
-        // The replacement of a lying drive would be in the default pool.
-        self.pools = None;
+    /// Adds a blackout to a third of the scenarios that shorten the wait for a host, or with that focus to every scenario.
+    fn add_blackout(&mut self, focus: Focus) {
+        let mut rng = Rng::new(self.seed ^ 0xb1ac);
+        if focus == Focus::Blackouts {
+            self.down_out = Some(Span::secs(rng.within(5, 12)));
+            self.blackout = true;
+        } else {
+            self.blackout = self.down_out.is_some() && rng.permille(330);
+        }
+    }
+
+    /// Lets some or all drives of some scenarios ignore flushes.
+    fn add_liars(&mut self, focus: Focus) {
+        let mut rng = Rng::new(self.seed ^ 0x11a5);
+        if rng.permille(if focus == Focus::Blackouts { 500 } else { 250 }) {
+            let share = rng.pick(&[200, 350, 350, 600, 1000]);
+            self.liars = Some(Liars { share, model: rng.permille(500).then(|| draw_liar_model(&mut rng)) });
+        }
+    }
+
+    /// Returns the model of one of a node's first drives, if that drive ignores flushes.
+    pub fn liar_model(&self, node: usize, disk: usize) -> Option<LiarModel> {
+        let liars = self.liars?;
+        let mut rng = Rng::new(self.seed ^ 0x11a5 ^ (node as u64 + 1) << 32 ^ (disk as u64) << 48);
+        rng.permille(liars.share).then(|| liars.model.unwrap_or_else(|| draw_liar_model(&mut rng)))
     }
 
     /// Makes the first volume large and old, with one of the given numbers of chunks and of rewind points.
@@ -590,7 +617,7 @@ impl Scenario {
             seed,
             metad_restarts: Rng::new(seed ^ 0xa1a2).permille(500),
             nodes,
-            redundancy: Redundancy::draw(seed, volumes.len(), drive_loss),
+            redundancy: Redundancy::draw(seed, volumes.len()),
             volumes,
             sizing: VolumeSizing { chunks, large: None, ends_early, grows },
             points: 0,
@@ -616,6 +643,7 @@ impl Scenario {
             extents,
             journal: rng.pick(&[1 << 18, 1 << 19, 1 << 20, 8 << 20]),
             drive_loss,
+            liars: None,
             blackout: false,
             long_stops,
             down_out,
@@ -694,6 +722,13 @@ impl Scenario {
     }
 }
 
+fn draw_liar_model(rng: &mut Rng) -> LiarModel {
+    LiarModel {
+        delay: Span::millis(rng.pick(&[0, 200, 1000, 1000, 3000])),
+        reorders: rng.pick(&[0, 0, 300, 1000]),
+    }
+}
+
 /// Draws a discard policy with a short delay, so that discards race with allocations and faults.
 fn draw_discard(seed: u64) -> Option<DiscardPolicy> {
     let mut rng = Rng::new(seed ^ 0xd15c);
@@ -754,7 +789,7 @@ fn rare_fault_weights(
     restores: bool,
     [cuts, narrow]: [bool; 2],
 ) -> Vec<(Fault, u64)> {
-    let of_drives = [(Fault::DriveLost, 60), (Fault::RolledBack, 60), (Fault::FlushedWritesLost, 60)];
+    let of_drives = [(Fault::DriveLost, 16), (Fault::RolledBack, 16)];
     let all = of_drives.into_iter().filter(|_| drive_loss);
     let all = all.chain(cuts.then_some((Fault::Isolate, 30)));
     let all = all.chain(narrow.then_some((Fault::MtuBlackHole, 30)));

@@ -22,6 +22,12 @@ const SEEDS_DEFAULT: u64 = 200;
 /// Batches of at least this many seeds must exercise every coverage counter.
 const COVERAGE_SEEDS: u64 = 150;
 
+/// In such a batch, at most this percentage of the chunks may leave the promise. The strong checks would mean little otherwise.
+const BEYOND_PROMISE_PERCENT_MAX: u64 = 25;
+
+/// The counters that only `--blackouts` must exercise.
+const BLACKOUT_COUNTERS: [&str; 2] = [Property::Survivors.name(), Property::Kept.name()];
+
 /// The counters that only `--publications` must exercise.
 const PUBLICATION_COUNTERS: [&str; 6] = [
     Property::Ticket.name(),
@@ -328,11 +334,16 @@ impl Cli {
     }
 
     fn check_coverage(&self, counts: &Counts, done: u64) -> bool {
+        let beyond = counts.percent_beyond_promise();
+        if beyond > BEYOND_PROMISE_PERCENT_MAX && done >= COVERAGE_SEEDS && self.scenario.is_none() {
+            println!("FAILED: {beyond} % of the chunks left the promise");
+            return false;
+        }
         let mut zeroes = counts.zeroes();
         zeroes.retain(|z| PUBLICATION_COUNTERS.contains(z) == self.publications);
         zeroes.retain(|z| SHARE_COUNTERS.contains(z) == self.shares);
         zeroes.retain(|z| (*z == Operator::Aged.name()) == self.large);
-        zeroes.retain(|z| (*z == Property::Survivors.name()) == self.blackouts);
+        zeroes.retain(|z| BLACKOUT_COUNTERS.contains(z) == self.blackouts);
         // These scenarios exclude clones, so require only the event that they focus on.
         match self.focus() {
             Focus::Restores => zeroes.retain(|z| *z == Fault::MetadRestored.name()),

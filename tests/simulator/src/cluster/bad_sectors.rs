@@ -1,7 +1,7 @@
 //! Sectors that lose their whole content: one copy of a page of metadata, or those in flight when the power fails.
 //!
 //! A store must survive a bad copy while the other copy is intact. If a power loss interrupts a write of that other
-//! copy, the bad one is therefore restored. A sector stays bad until the store rewrites it.
+//! copy, the store may refuse the drive. A sector stays bad until the store rewrites it.
 
 use crate::rng::Rng;
 use fake_drive::Medium;
@@ -55,7 +55,6 @@ impl Mirrored {
 struct BadCopy {
     /// The byte offset of the other copy.
     twin: u64,
-    correct: Payload,
     /// Whether reads fail, instead of returning garbage.
     is_unreadable: bool,
 }
@@ -88,7 +87,7 @@ impl BadSectors {
         let done =
             are_intact && medium.replace(twin, &other) && medium.replace(at, &Payload::copy_of(&GARBAGE));
         if done {
-            self.copies.insert(at, BadCopy { twin, correct, is_unreadable: rng.permille(500) });
+            self.copies.insert(at, BadCopy { twin, is_unreadable: rng.permille(500) });
         }
         done
     }
@@ -109,18 +108,23 @@ impl BadSectors {
         self.failing_reads.contains(&io)
     }
 
+    /// Returns whether a copy has ever been damaged.
+    pub fn has_any(&self) -> bool {
+        !self.copies.is_empty()
+    }
+
+    /// Returns whether the only good copy of a page is being written, so that a power loss may destroy it.
+    pub fn endangers_last_copy(&self, medium: &Medium) -> bool {
+        let in_flight = medium.sectors_in_flight();
+        self.copies.iter().any(|(at, copy)| in_flight.contains(&copy.twin) && is_bad(medium, *at))
+    }
+
     /// Cuts the medium's power, and returns whether that has destroyed sectors.
     pub fn power_loss(&self, medium: &mut Medium, rng: &mut Rng) -> bool {
         let in_flight = medium.sectors_in_flight();
-        for (at, copy) in &self.copies {
-            if in_flight.contains(&copy.twin) && is_bad(medium, *at) {
-                medium.replace(*at, &copy.correct);
-            }
-        }
         medium.power_loss(&mut |n| rng.below(n));
         let destroys = !in_flight.is_empty() && rng.permille(DESTROY_PERMILLE);
         if destroys {
-            // This differs from `GARBAGE`, so that it is never restored.
             let noise = Payload::copy_of(&[0xde; BLOCK]);
             in_flight.into_iter().for_each(|at| medium.put(at, &noise));
         }

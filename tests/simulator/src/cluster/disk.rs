@@ -3,6 +3,7 @@
 
 use crate::cluster::bad_sectors::BadSectors;
 use crate::counts::Fault;
+use crate::faults::lying::Liar;
 use crate::rng::Rng;
 use fake_drive::Medium;
 use proto::limits::{BLOCK, EXTENT};
@@ -40,7 +41,8 @@ pub struct CorruptBlock {
     pub chunk_key: (BranchId, ChunkIndex),
     /// The byte offset on the drive.
     pub at: u64,
-    pub correct: Payload,
+    /// `None` if the drive has lost the page's contents by ignoring flushes.
+    pub correct: Option<Payload>,
     pub corrupt: Payload,
 }
 
@@ -83,10 +85,18 @@ pub struct Disk {
     /// Blocks whose contents differ from the data written to them.
     pub corrupt_blocks: Vec<CorruptBlock>,
     pub write_fault: Option<WriteFault>,
-    /// The drive has reverted to older contents. The properties ignore it until it is replaced.
-    pub reverted: bool,
-    /// The drive has reverted because it lost writes that it had reported as flushed.
-    pub lost_flushed: bool,
+    /// All its I/O has failed at some time.
+    pub has_failed: bool,
+    /// Set if the drive ignores flushes.
+    pub liar: Option<Liar>,
+    /// The drive has at some time lost writes that it had reported as flushed.
+    pub has_lost_flushed: bool,
+    /// It has not been mounted since, so `corrupt_blocks` is out of date.
+    pub needs_scan: bool,
+    /// The faults may have left its metadata unreadable or contradictory, so the store may refuse it.
+    pub may_be_refused: bool,
+    /// The drive will never serve again. The properties ignore it until it is replaced.
+    pub is_unusable: bool,
     /// An earlier copy of the medium, to which a fault can roll the drive back.
     pub image: Option<Medium>,
     /// The capacity in bytes that the store has reported after its latest growth, or 0.
@@ -114,8 +124,12 @@ impl Disk {
             failed: false,
             corrupt_blocks: vec![],
             write_fault: None,
-            reverted: false,
-            lost_flushed: false,
+            has_failed: false,
+            liar: None,
+            has_lost_flushed: false,
+            needs_scan: false,
+            may_be_refused: false,
+            is_unusable: false,
             image: None,
             grown_to: 0,
             bad_sectors: BadSectors::default(),
@@ -126,18 +140,18 @@ impl Disk {
     /// to the block is in flight.
     pub fn corrupt_block(&mut self, chunk_key: (BranchId, ChunkIndex), at: u64, corrupt: &Payload) -> bool {
         let correct = self.uncorrupted_block(at);
-        let done = correct != *corrupt && self.medium.replace(at, corrupt);
+        let done = correct.as_ref() != Some(corrupt) && self.medium.replace(at, corrupt);
         if done {
             self.corrupt_blocks.retain(|r| r.at != at);
             self.corrupt_blocks.push(CorruptBlock { chunk_key, at, correct, corrupt: corrupt.clone() });
         }
         done
     }
-    /// Returns the block at offset `at` as it would be without injected corruption.
-    pub fn uncorrupted_block(&self, at: u64) -> Payload {
+    /// Returns the block at offset `at` as it would be without injected corruption, if that is known.
+    pub fn uncorrupted_block(&self, at: u64) -> Option<Payload> {
         let stored = self.medium.get(at, 1);
         let corrupt_blocks = self.corrupt_blocks.iter().find(|r| r.at == at && r.corrupt == stored);
-        corrupt_blocks.map_or(stored, |r| r.correct.clone())
+        corrupt_blocks.map_or(Some(stored), |r| r.correct.clone())
     }
 
     /// Forgets corruption that `op` overwrites with the very same bytes, since those bytes are then correct.
@@ -189,7 +203,7 @@ pub struct Uncorrupted<'a>(pub &'a Disk);
 
 impl ReadPage for Uncorrupted<'_> {
     fn read_page(&self, offset: u64) -> Option<Payload> {
-        Some(self.0.uncorrupted_block(offset))
+        self.0.uncorrupted_block(offset)
     }
 }
 

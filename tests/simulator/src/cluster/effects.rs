@@ -174,6 +174,7 @@ impl World {
 
     fn process_ends(&mut self, host: HostIndex) {
         self.before_end(host, false);
+        self.assess_second_failure(host);
         let now = self.now;
         self.hosts[host].last_fault = now;
         let machine = &mut self.hosts[host];
@@ -196,30 +197,27 @@ impl World {
         }
         self.trace.step(now, 2, host as u64, || format!("n{}: power lost", host + 1));
         self.before_end(host, true);
+        self.record_power_loss(host);
+        self.assess_second_failure(host);
         let machine = &mut self.hosts[host];
         machine.node = None;
         machine.powered = false;
         machine.last_fault = now;
         machine.forget_process();
         let mut rng = machine.rng.fork();
-        for d in &mut machine.disks {
+        for disk in 0..machine.disks.len() {
+            let d = &self.hosts[host].disks[disk];
             if !d.medium.is_idle() {
                 self.counts.fault(Fault::Torn);
             }
             if d.medium.unflushed() > 0 {
                 self.counts.fault(Fault::SectorsLost);
             }
-            if !d.lost_flushed {
-                d.medium.honor_flushes();
-            }
-            if d.bad_sectors.power_loss(&mut d.medium, &mut rng) {
-                self.counts.fault(Fault::SectorsDestroyed);
-            }
+            self.lose_cache(host, disk, &mut rng);
         }
         let transits = self.net.machine_gone(now, host, &mut self.rng);
         self.schedule_transits(transits);
         self.end_clients_on(host);
-        self.record_power_loss(host);
         self.schedule(downtime, Scheduled::Start { host });
     }
 }

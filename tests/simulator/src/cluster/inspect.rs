@@ -14,11 +14,11 @@ use store::format::PLACEHOLDER_PAGE;
 use store::view::BlockView;
 
 impl World {
-    /// Iterates over a host's mounted stores, except those on drives that have reverted to older contents.
+    /// Iterates over a host's mounted stores, except those on drives that will never serve again.
     pub fn stores(&self, host: HostIndex) -> impl Iterator<Item = (DriveId, &store::Store)> {
         let h = &self.hosts[host];
-        let reverted = |drive| h.disks.iter().any(|d| d.id == drive && d.reverted);
-        h.shards().iter().flat_map(|n| n.stores()).filter(move |(drive, _)| !reverted(*drive))
+        let is_unusable = |drive| h.disks.iter().any(|d| d.id == drive && d.is_unusable);
+        h.shards().iter().flat_map(|n| n.stores()).filter(move |(drive, _)| !is_unusable(*drive))
     }
     pub fn store(&self, host: HostIndex, drive: DriveId) -> Option<&store::Store> {
         self.stores(host).find(|s| s.0 == drive).map(|s| s.1)
@@ -131,11 +131,19 @@ impl World {
         let store = self.store(host, location.drive)?;
         store.location(branch, chunk, block, view)?;
         let disk = Uncorrupted(&self.hosts[host].disks[self.disk_of(location.drive)]);
-        let bytes =
-            store.read_block(branch, chunk, block, view, &disk).expect("an intact frame can be decoded");
+        let bytes = store.read_block(branch, chunk, block, view, &disk)?;
         (bytes.bytes() != PLACEHOLDER_PAGE).then_some(bytes)
     }
+    /// Returns whether a replica may lack acknowledged writes, and blockd knows that it may.
     pub fn in_doubt(&self, location: ReplicaLocation, branch: BranchId) -> bool {
+        let host = index_of(location.node);
+        let is_uncompared =
+            || self.store(host, location.drive).and_then(|s| s.branch(branch)).is_some_and(|b| b.uncompared);
+        self.reports_doubt(location, branch)
+            || (self.hosts[host].disks[self.disk_of(location.drive)].has_lost_flushed && is_uncompared())
+    }
+    /// Returns whether a replica cannot be examined, or its drive reports that it may lack unflushed writes.
+    pub fn reports_doubt(&self, location: ReplicaLocation, branch: BranchId) -> bool {
         self.store(index_of(location.node), location.drive)
             .is_none_or(|s| s.branch(branch).is_none_or(|b| b.in_doubt))
     }
@@ -192,6 +200,10 @@ impl World {
         store.location(branch, chunk, block, View::Head)?;
         let (view, _) = store.block(branch, chunk, block, View::Head, self.medium(drive))?;
         let disk = Uncorrupted(&self.hosts[host].disks[self.disk_of(drive)]);
+        if store.locations(branch, chunk, block, View::Head).any(|at| disk.0.uncorrupted_block(at).is_none())
+        {
+            return None;
+        }
         let bytes = store.read_block(branch, chunk, block, View::Head, &disk);
         if bytes.as_ref().is_some_and(|bytes| bytes.bytes() == PLACEHOLDER_PAGE) {
             return None;

@@ -4,7 +4,7 @@ use crate::cluster::disk::HANDLE_STRIDE;
 use crate::cluster::host::{Clock, Input, Interruption};
 use crate::cluster::net::HostIndex;
 use crate::cluster::shards::Shards;
-use crate::counts::Property;
+use crate::counts::{Fault, Property};
 use crate::faults::FaultStep;
 use crate::world::{Phase, Scheduled, World, boot_id};
 use node::event::DriveParams;
@@ -74,15 +74,15 @@ impl World {
 
     /// Ends a drive's fault, and returns the parameters of its next mount.
     fn prepare_mount(&mut self, host: HostIndex, disk: usize) -> DriveParams {
-        let machine = &mut self.hosts[host];
-        let d = &mut machine.disks[disk];
+        let d = &mut self.hosts[host].disks[disk];
         let was_reset = std::mem::take(&mut d.failing) && d.failed;
         if was_reset {
             // The drive has lost its cache, although the machine kept running.
-            let mut rng = machine.rng.fork();
-            d.medium.honor_flushes();
-            d.medium.power_loss(&mut |n| rng.below(n));
+            let mut rng = self.hosts[host].rng.fork();
+            self.lose_cache(host, disk, &mut rng);
         }
+        let machine = &mut self.hosts[host];
+        let d = &mut machine.disks[disk];
         d.write_fault = None;
         d.mount_id = MountId(machine.rng.next());
         let params = DriveParams {
@@ -144,6 +144,10 @@ impl World {
         self.trace.note(self.now, || format!("n{} disk {disk} is {drive}", host + 1));
         let d = &mut self.hosts[host].disks[disk];
         d.failed = false;
+        self.scan_for_corruption(host, disk);
+        self.review_outdated();
+        self.note_spoiled_blocks();
+        self.check_dropped_copies();
         self.check_wal(host, drive);
         self.check_stores(host);
         self.check_fill(host);
@@ -152,9 +156,14 @@ impl World {
 
     /// Handles a drive failure that a node reports. It violates WAL unless an injected fault explains it.
     pub fn drive_failed(&mut self, host: HostIndex, disk: usize, failure: &Failure) {
-        if self.hosts[host].disks[disk].reverted {
+        let device = &self.hosts[host].disks[disk];
+        if device.is_unusable {
             // The drive is about to be replaced.
             return;
+        }
+        if device.may_be_refused && !device.failing {
+            self.counts.fault(Fault::DriveRefused);
+            return self.write_off_drive(host, disk);
         }
         if !self.hosts[host].disks[disk].failing {
             return self.fail(

@@ -6,7 +6,7 @@
 use super::Plan;
 use super::script::Step::{self, *};
 use super::script::Trigger::*;
-use super::script::Who::*;
+use super::script::Who::{self, *};
 use super::workload::Feature::{self, *};
 use crate::counts::Fault;
 use crate::workload::layout::Contents::Random;
@@ -185,22 +185,31 @@ impl Plan {
                 .then(&[StopWriting, Wait(5000, 6000), PowerLoss(Others, 100), Wait(14_000, 15_000)])
                 .then(&[StartWriting, Wait(300, 700), StopWriting])
                 .then(&[PowerLoss(Others, 100), Wait(8000, 8000)]),
-            Bug::TrustUncleanMount => lost_flushed_writes(true),
+            Bug::TrustUncleanMount => lost_flushed_writes(All),
             Bug::TrustFlushesInDoubt => {
-                Plan { masked_by: Some(Bug::TrustUncleanMount), ..lost_flushed_writes(false) }
+                Plan { masked_by: Some(Bug::TrustUncleanMount), ..lost_flushed_writes(Guest) }
             }
 
             // A host that stays off.
-            Bug::SkipAbsenceWait | Bug::LossUnrecorded => {
-                warm(&[ShortWait]).then(&[Blackout { lying: false }])
+            Bug::SkipAbsenceWait | Bug::LossUnrecorded => warm(&[ShortWait]).then(&[Blackout]),
+            Bug::IgnoreSurvivorsDiffer => ignored_flushes(&[ShortWait, Flushes]).then(&[Blackout]),
+            // The operator gives up the returned replica as soon as the script has ended.
+            Bug::RefillUnexamined => {
+                ignored_flushes(&[ShortWait, Flushes, TwoCopies]).then(&[Blackout, Wait(40_000, 40_000)])
             }
-            Bug::RefillUnexamined | Bug::TrustKnownLiar | Bug::IgnoreStaleWitness => {
-                warm(&[ShortWait, TwoCopies]).then(&[Blackout { lying: true }])
-            }
-            // The other survivor needs time to store a durable watermark above the lost writes.
-            Bug::IgnoreSurvivorsDiffer => warm(&[ShortWait, Flushes])
-                .then(&[SETTLE, IgnoreFlushes, Wait(1000, 1500), StopWriting])
-                .then(&[Wait(6000, 8000), Blackout { lying: true }]),
+            // The first power loss exposes the drive. Its next mount must have left the cache before the second one.
+            Bug::TrustKnownLiar => ignored_flushes(&[ShortWait, Flushes, TwoCopies]).then(&[
+                PowerLoss(Guest, 100),
+                Wait(25_000, 25_000),
+                Blackout,
+            ]),
+            // The third replica is dropped just before the power fails, and returns as a stale one.
+            Bug::IgnoreStaleWitness => ignored_flushes(&[ShortWait, Flushes]).then(&[
+                Kill(OtherPeer, 5000),
+                StartWriting,
+                Wait(2500, 3000),
+                Blackout,
+            ]),
 
             // Writes and reads.
             Bug::NoRangeLock | Bug::KeepReplacedBlock => warm(&[SubBlockWrites]),
@@ -283,8 +292,8 @@ impl Plan {
             }
             Bug::ClaimUncomparedViews => {
                 Plan { masked_by: Some(Bug::TrustResyncBase), ..warm(&[Flushes, Extents(16)]) }
-                    .then(&[IgnoreFlushes, Wait(500, 800), Snapshot, Wait(300, 500)])
-                    .then(&[LoseFlushedWrites { everywhere: true }, Until(ResyncStarted), SETTLE])
+                    .then(&[IgnoreFlushes(2000), Wait(500, 800), Snapshot, Wait(300, 500)])
+                    .then(&[PowerLoss(All, 100), Until(ResyncStarted), SETTLE])
             }
             Bug::PromoteEarly => resync(&[NoFlushes])
                 .then(&[Until(SwitchReached), StallFlushes(All, 500)])
@@ -450,13 +459,14 @@ fn power_loss_at_the_switch(workload: &'static [Feature], within: u64) -> Plan {
 }
 
 /// The drive on the guest's host loses writes that it has reported as flushed.
-fn lost_flushed_writes(everywhere: bool) -> Plan {
-    warm(&[Flushes, Extents(16)]).then(&[
-        IgnoreFlushes,
-        Wait(1000, 1500),
-        LoseFlushedWrites { everywhere },
-        SETTLE,
-    ])
+fn lost_flushed_writes(who: Who) -> Plan {
+    warm(&[Flushes, Extents(16)]).then(&[IgnoreFlushes(2000), Wait(1000, 1500), PowerLoss(who, 300), SETTLE])
+}
+
+/// The drive on the guest's host has flushed writes only in its cache. The others have had time to store a durable
+/// watermark above them.
+fn ignored_flushes(workload: &'static [Feature]) -> Plan {
+    warm(workload).then(&[SETTLE, IgnoreFlushes(15_000), Wait(1000, 1500), StopWriting, Wait(6000, 8000)])
 }
 
 /// After `last`, the session dies while `Peer` lacks writes that the other replicas have.

@@ -1,8 +1,7 @@
 //! Faults of a drive's data zone: bit flips, lost writes, misdirected writes, and read errors that pass.
 //!
-//! Corruption is never undone. A block is corrupted only while another in-sync replica has its chunk intact, and that
-//! replica may leave the in-sync set at any time afterwards. So an intact version always exists unless blockd destroys it,
-//! which the property LAST checks. REPAIR requires the cluster to find that version without an operator.
+//! Corruption can hit any replica, also the only one, and is never undone. This module notes the blocks whose last intact
+//! version a fault may have destroyed. For all others, LAST checks that blockd destroys none either.
 //!
 //! Read errors that pass can hit any replica, also the only one.
 //!
@@ -10,16 +9,19 @@
 //! if it hits only padding or the frames of overwritten blocks.
 
 use crate::cluster::bad_sectors::Mirrored;
-use crate::cluster::disk::{Disk, Uncorrupted, WriteFault};
+use crate::cluster::disk::{CorruptBlock, Disk, Uncorrupted, WriteFault};
+use crate::cluster::metad::CLUSTER;
 use crate::cluster::net::{HostIndex, index_of};
 use crate::counts::Fault;
 use crate::faults::FaultStep;
 use crate::world::World;
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
 use proto::message::View;
+use proto::record::Checksum;
 use proto::{BranchId, ChunkIndex, DriveId, PageBuf, Payload, ReplicaLocation, Span, Time};
 use std::collections::{BTreeMap, BTreeSet};
 use store::format::PLACEHOLDER_PAGE;
+use store::view::BlockView;
 use store::{IoId, IoOp};
 
 pub type ChunkKey = (BranchId, ChunkIndex);
@@ -34,8 +36,19 @@ const SAMPLING_SLACK: Span = Span::millis(200);
 pub struct Corruption {
     /// The chunks that corruption or a read error has ever hit. Only these may have blocks that were copied as bad.
     pub affected: BTreeSet<ChunkKey>,
+    /// The blocks that were corrupted while no other in-sync replica was known to have them intact and flushed.
+    endangered_blocks: BTreeSet<(ChunkKey, u32)>,
+    /// The affected chunks that lost a replica while no other in-sync replica was known to be intact.
+    endangered_chunks: BTreeSet<ChunkKey>,
     /// When each chunk was last seen to have a fault on all its in-sync replicas.
     unreadable_at: BTreeMap<ChunkKey, Time>,
+}
+
+impl Corruption {
+    /// Returns whether a fault may have destroyed the last intact version of the block.
+    pub fn is_endangered(&self, key: ChunkKey, block: u32) -> bool {
+        self.endangered_chunks.contains(&key) || self.endangered_blocks.contains(&(key, block))
+    }
 }
 
 impl World {
@@ -49,66 +62,73 @@ impl World {
             self.store(host, self.drive_of(host, disk))?.owner_at_offset(offset)?;
         Some(((branch, chunk), is_current))
     }
-    /// Returns the healthy in-sync replicas of a chunk on other drives, or none if `drive` is not in-sync. A healthy
-    /// replica is running, is not in doubt, and has no unreadable block.
-    pub fn healthy_peers(&self, drive: DriveId, key: ChunkKey) -> Vec<ReplicaLocation> {
-        let (branch, chunk) = key;
+
+    /// Returns the in-sync replicas of a chunk on other drives that are mounted and not in doubt.
+    fn sound_peers(&self, drive: DriveId, (branch, chunk): ChunkKey) -> Vec<ReplicaLocation> {
         let Some(config) = self.metad.configuration(branch, chunk) else { return Vec::new() };
-        if !config.member(drive).is_some_and(proto::Member::in_sync) {
-            return Vec::new();
-        }
-        let is_healthy = |location: &ReplicaLocation| {
-            let host = &self.hosts[index_of(location.node)];
-            location.drive != drive
-                && host.runs()
-                && !host.stopped
-                && !self.in_doubt(*location, branch)
-                && host.disks.iter().all(|disk| !disk.failing)
-                && !self.damage.is_damaged(branch, chunk, location.drive)
-                && !self.has_unreadable_block(location.drive, key)
-        };
-        config.in_sync().map(|member| member.location).filter(is_healthy).collect()
+        let peers = config.in_sync().map(|member| member.location);
+        peers.filter(|peer| peer.drive != drive && !self.in_doubt(*peer, branch)).collect()
     }
 
-    /// Makes sure that the chunk can survive corruption on `drive`. Returns false if it has no healthy peer.
-    ///
-    /// The peer writes its cache back, as a drive may at any time. Otherwise a power loss could destroy the last intact
-    /// version, and LAST would blame blockd.
-    fn secure_peer(&mut self, drive: DriveId, key: ChunkKey) -> bool {
-        let Some(peer) = self.healthy_peers(drive, key).first().copied() else { return false };
-        self.persist_drive(peer);
-        self.corruption.affected.insert(key);
-        true
-    }
-
-    /// Returns the offsets of the drive's blocks of which the peer of [`World::secure_peer`] has another version.
-    ///
-    /// A session that was cut off may have written to the peer alone. Until the next session has reconciled the replicas,
-    /// the drive has the only copy of the earlier version, and the fault itself would destroy that.
-    fn pages_that_the_peer_lacks(&self, host: HostIndex, drive: DriveId, key: ChunkKey) -> BTreeSet<u64> {
+    /// Notes which blocks of a replica that has just been corrupted have no safe version elsewhere.
+    fn replica_corrupted(&mut self, host: HostIndex, drive: DriveId, key: ChunkKey) {
         let (branch, chunk) = key;
-        let peer = self.healthy_peers(drive, key)[0];
-        let store = self.store(host, drive).expect("the fault has found data on the drive");
-        let own = ReplicaLocation { node: self.hosts[host].id, drive, ..peer };
-        let extents = BTreeSet::from_iter(store.extents(branch, chunk).into_iter().map(|(extent, _)| extent));
+        self.corruption.affected.insert(key);
+        let peers = self.sound_peers(drive, key);
+        for (block, view) in self.unreadable_blocks(drive, key) {
+            let Some(checksum) = self.checksum_of((host, drive), key, (block, view)) else { continue };
+            let is_safe_on = |peer: &ReplicaLocation| {
+                let at = (index_of(peer.node), peer.drive);
+                self.has_intact(at, key, (block, view), checksum)
+                    && self
+                        .store(at.0, at.1)
+                        .is_some_and(|store| store.is_flushed_in(branch, chunk, block, view))
+            };
+            if !peers.iter().any(is_safe_on) {
+                self.corruption.endangered_blocks.insert((key, block));
+            }
+        }
+        self.note_if_unreadable(key);
+    }
 
-        let mut pages = BTreeSet::new();
-        for extent in extents {
-            for block in extent * BLOCKS_PER_EXTENT..(extent + 1) * BLOCKS_PER_EXTENT {
-                if self.stored_block(own, branch, chunk, block)
-                    != self.stored_block(peer, branch, chunk, block)
-                {
-                    pages.extend(store.locations(branch, chunk, block, View::Head));
+    /// Notes the chunks of which a drive that has lost data may have had the last intact blocks.
+    pub fn last_copies_endangered(&mut self, drive: DriveId) {
+        for key in self.corruption.affected.clone() {
+            if self.sound_peers(drive, key).iter().all(|peer| self.has_unreadable_block(peer.drive, key)) {
+                self.corruption.endangered_chunks.insert(key);
+            }
+        }
+    }
+
+    /// Finds the blocks that do not match their checksums on a drive that is mounted after it has lost flushed writes.
+    pub fn scan_for_corruption(&mut self, host: HostIndex, disk: usize) {
+        let device = &mut self.hosts[host].disks[disk];
+        if !std::mem::take(&mut device.needs_scan) {
+            return;
+        }
+        let drive = device.id;
+        let Some(store) = self.store(host, drive) else { return };
+        let medium = self.medium(drive);
+
+        let mut found = BTreeMap::new();
+        for replica in store.replicas() {
+            let chunk_key = (replica.branch, replica.chunk);
+            for (block, view) in store.suspect_blocks(replica.branch, replica.chunk, |_| true) {
+                if !self.is_unreadable((host, drive), chunk_key, (block, view)) {
+                    continue;
+                }
+                for at in store.locations(replica.branch, replica.chunk, block, view) {
+                    found.insert(
+                        at,
+                        CorruptBlock { chunk_key, at, correct: None, corrupt: medium.get(at, 1) },
+                    );
                 }
             }
         }
-        pages
-    }
 
-    /// Makes all writes durable that the drive of a replica has completed.
-    pub fn persist_drive(&mut self, location: ReplicaLocation) {
-        let disk = self.disk_of(location.drive);
-        self.hosts[index_of(location.node)].disks[disk].medium.persist_completed();
+        let chunks = BTreeSet::from_iter(found.values().map(|page| page.chunk_key));
+        self.hosts[host].disks[disk].corrupt_blocks = found.into_values().collect();
+        chunks.into_iter().for_each(|key| self.replica_corrupted(host, drive, key));
     }
 
     /// Returns the corrupt pages of a drive's packed layers, each with whether it spoils a block that a view reads.
@@ -169,12 +189,8 @@ impl World {
         let offsets = self.store(host, drive).map(store::Store::data_offsets).unwrap_or_default();
         let Some(&first) = offsets.get(self.rng.index(offsets.len().max(1))) else { return false };
         let Some((chunk_key, _)) = self.chunk_at_offset(host, disk, first) else { return false };
-        if !self.secure_peer(drive, chunk_key) {
-            return false;
-        }
-        let only_copies = self.pages_that_the_peer_lacks(host, drive, chunk_key);
         let mut remaining = 1 + self.rng.below(CORRUPT_BLOCKS_MAX);
-        for at in offsets.iter().copied().filter(|at| *at >= first && !only_copies.contains(at)) {
+        for at in offsets.iter().copied().filter(|at| *at >= first) {
             if remaining == 0 {
                 break;
             }
@@ -195,6 +211,7 @@ impl World {
             };
             self.hosts[host].disks[disk].corrupt_block(chunk_key, at, &page);
         }
+        self.replica_corrupted(host, drive, chunk_key);
         if self.corrupt_packed_pages(host, disk).into_values().any(|spoils| spoils) {
             self.counts.fault(Fault::PackedPageCorrupted);
         }
@@ -220,8 +237,7 @@ impl World {
             return;
         }
         let at = offset + (self.rng.index(pieces.len()) * BLOCK) as u64;
-        let Some((chunk_key, _)) = self.chunk_at_offset(host, disk, at) else { return };
-        if !self.healthy_peers(self.drive_of(host, disk), chunk_key).is_empty() {
+        if self.chunk_at_offset(host, disk, at).is_some() {
             let d = &mut self.hosts[host].disks[disk];
             let before = d.medium.get(at, 1);
             d.write_fault = Some(WriteFault::InFlight { kind, io, at, before });
@@ -252,11 +268,14 @@ impl World {
         self.trace
             .step(self.now, 3, kind as u64, || format!("FAULT {} (n{} at {at})", kind.name(), host + 1));
     }
-    /// Corrupts one block if its chunk can survive that, and returns whether the block changed.
+    /// Corrupts one block of a replica, and returns whether the block changed.
     fn corrupt_block(&mut self, host: HostIndex, disk: usize, at: u64, bytes: &Payload) -> bool {
         let Some((chunk_key, _)) = self.chunk_at_offset(host, disk, at) else { return false };
-        self.secure_peer(self.drive_of(host, disk), chunk_key)
-            && self.hosts[host].disks[disk].corrupt_block(chunk_key, at, bytes)
+        let has_changed = self.hosts[host].disks[disk].corrupt_block(chunk_key, at, bytes);
+        if has_changed {
+            self.replica_corrupted(host, self.drive_of(host, disk), chunk_key);
+        }
+        has_changed
     }
 
     /// Makes all reads of a drive's data fail for a while.
@@ -291,7 +310,7 @@ impl World {
             return true;
         };
         for peer in config.in_sync().map(|member| index_of(member.location.node)) {
-            if peer != host && !self.is_spared(peer) {
+            if peer != host {
                 let downtime = Span(down_out.0 + Span::secs(self.rng.within(6, 14)).0);
                 self.crash_for(peer, downtime);
             }
@@ -336,15 +355,43 @@ impl World {
             store.suspect_blocks(branch, chunk, |at| is_corrupt(at) || is_marked(&disk.medium.get(at, 1)));
 
         // A corrupt page of a packed home need not spoil every block that it holds.
-        blocks.retain(|&(block, view)| {
-            let data = store.read_block(branch, chunk, block, view, &disk.medium);
-            data.as_ref().is_none_or(is_marked)
-                || data != store.read_block(branch, chunk, block, view, &Uncorrupted(disk))
-        });
+        blocks.retain(|place| self.is_unreadable((host, drive), (branch, chunk), *place));
         blocks
     }
 
-    fn find_disk(&self, drive: DriveId) -> Option<(HostIndex, &Disk)> {
+    fn is_unreadable(&self, at: (HostIndex, DriveId), key: ChunkKey, place: (u32, View)) -> bool {
+        self.checksum_of(at, key, place).is_some_and(|checksum| !self.has_intact(at, key, place, checksum))
+    }
+
+    /// Returns the checksum that a replica expects a block to have, if the block has data.
+    pub fn checksum_of(
+        &self,
+        (host, drive): (HostIndex, DriveId),
+        (branch, chunk): ChunkKey,
+        (block, view): (u32, View),
+    ) -> Option<Checksum> {
+        match self.store(host, drive)?.block(branch, chunk, block, view, self.medium(drive))? {
+            (BlockView::Data(checksum), _) => Some(checksum),
+            _ => None,
+        }
+    }
+
+    /// Returns whether a mounted drive can read the block, and has the version with this checksum.
+    pub fn has_intact(
+        &self,
+        at: (HostIndex, DriveId),
+        key: ChunkKey,
+        place: (u32, View),
+        checksum: Checksum,
+    ) -> bool {
+        let Some(store) = self.store(at.0, at.1) else { return false };
+        let read = || store.read_block(key.0, key.1, place.0, place.1, self.medium(at.1));
+        self.checksum_of(at, key, place) == Some(checksum)
+            && read().is_some_and(|data| Checksum::of(CLUSTER, data.bytes()) == checksum)
+    }
+
+    /// Returns an installed drive and its host.
+    pub fn find_disk(&self, drive: DriveId) -> Option<(HostIndex, &Disk)> {
         let mut hosts = self.hosts.iter().enumerate();
         hosts.find_map(|(index, host)| Some((index, host.disks.iter().find(|disk| disk.id == drive)?)))
     }
@@ -393,21 +440,5 @@ impl World {
             corrupt_blocks
                 .retain(|page| medium.get(page.at, 1) == page.corrupt || !medium.is_durable(page.at));
         }
-    }
-
-    /// Describes a block that a view contains and that is still unreadable on some replica, if there is one.
-    pub fn pending_repair(&self) -> Option<String> {
-        for &key in &self.corruption.affected {
-            let Some(config) = self.metad.configuration(key.0, key.1) else { continue };
-            for drive in config.members.iter().map(|member| member.location.drive) {
-                if let Some((block, view)) = self.unreadable_blocks(drive, key).first() {
-                    return Some(format!(
-                        "{drive}: block {block} of {key:?} in {view:?} has not been repaired"
-                    ));
-                }
-            }
-        }
-        let (branch, damage) = self.metad.state.damage().first_key_value()?;
-        Some(format!("{branch} is still listed with lost blocks: {damage:?}"))
     }
 }

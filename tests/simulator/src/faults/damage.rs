@@ -11,7 +11,7 @@ use crate::cluster::net::{HostIndex, index_of};
 use crate::world::World;
 use history_checker::Entry;
 use node::ResumePoint;
-use proto::{BranchId, ChunkIndex, Configuration, DriveId, Epoch, Member, Span};
+use proto::{BranchId, ChunkIndex, Configuration, DriveId, Epoch, Member, ReplicaLocation, Span, Time};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A host counts as possibly unreachable for this long after a fault affected it.
@@ -75,15 +75,21 @@ impl DamageTracker {
             self.promotions.insert(chunk_key, Promotion { attempt, drives: drives.collect() });
         }
     }
-    /// Records that Raft has committed a drive's promotion to in-sync.
-    pub fn promoted(&mut self, branch: BranchId, chunk: ChunkIndex, drive: DriveId) {
-        if self.promotions.get(&(branch, chunk)).is_none_or(|p| p.drives.contains(&drive)) {
+    /// Records that Raft has committed a drive's promotion to in-sync. Returns whether the drive still has all data.
+    pub fn promoted(&mut self, branch: BranchId, chunk: ChunkIndex, drive: DriveId) -> bool {
+        let is_complete = self.promotions.get(&(branch, chunk)).is_none_or(|p| p.drives.contains(&drive));
+        if is_complete {
             self.mark_complete(branch, chunk, drive);
         }
+        is_complete
     }
     /// Records that a drive may lack data of this chunk.
     pub fn mark_damaged(&mut self, chunk_key: ChunkKey, drive: DriveId) {
         self.damaged.entry(chunk_key).or_default().insert(drive);
+        self.void_promotion(chunk_key, drive);
+    }
+    /// Records that a proposed promotion no longer implies that the drive holds all data.
+    pub fn void_promotion(&mut self, chunk_key: ChunkKey, drive: DriveId) {
         if let Some(p) = self.promotions.get_mut(&chunk_key) {
             p.drives.remove(&drive);
         }
@@ -109,10 +115,13 @@ impl World {
     }
     /// Marks all replicas on a host as damaged, because they have lost data or cannot be read.
     pub fn mark_host_damaged(&mut self, host: HostIndex) {
+        self.mark_drives_damaged(|location| index_of(location.node) == host);
+    }
+    pub fn mark_drives_damaged(&mut self, is_hit: impl Fn(ReplicaLocation) -> bool) {
         for volume_index in 0..self.volumes.len() {
             let Some(branch) = self.branch_of(volume_index) else { continue };
             for (chunk, config) in self.metad.configurations(branch) {
-                for m in config.members.iter().filter(|m| index_of(m.location.node) == host) {
+                for m in config.members.iter().filter(|m| is_hit(m.location)) {
                     self.damage.mark_damaged((branch, chunk), m.location.drive);
                 }
                 self.permit_loss_if_all_damaged(volume_index, branch, chunk, &config);
@@ -126,6 +135,16 @@ impl World {
     /// at least one of them is worse than unreachable.
     pub fn lacks_usable_replica(&self, volume_index: usize) -> bool {
         self.branch_of(volume_index).is_none_or(|branch| self.branch_lacks_usable_replica(branch))
+    }
+    /// Returns whether no fault has affected the host for a while, so that it can be reached.
+    pub fn is_undisturbed(&self, host: HostIndex) -> bool {
+        let machine = &self.hosts[host];
+        let has_healed =
+            machine.last_fault == Time::ZERO || self.now.since(machine.last_fault) >= RECENT_FAULT_WINDOW;
+        has_healed
+            && machine.runs()
+            && !machine.stopped
+            && machine.disks.iter().all(|disk| !disk.failing && !self.metad.state.drive_down(disk.id))
     }
     pub fn branch_lacks_usable_replica(&self, branch: BranchId) -> bool {
         let away = |h: usize| {

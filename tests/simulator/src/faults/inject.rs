@@ -30,7 +30,7 @@ impl World {
     /// Injects a fault shortly after a session has started serving, while its recovered state is most
     /// fragile.
     pub fn follow_up_fault(&mut self, host: HostIndex) {
-        if self.phase != Phase::Faults || self.is_spared(host) {
+        if self.phase != Phase::Faults {
             return;
         }
         let kind = self.rng.pick(&[
@@ -71,9 +71,6 @@ impl World {
         if self.rng.permille(300) {
             let v = self.random_volume();
             host = self.volumes[v].current_client().map_or(host, |c| c.host);
-        }
-        if self.is_spared(host) {
-            return false;
         }
         match kind {
             Fault::ProcessCrash
@@ -120,7 +117,6 @@ impl World {
                 done
             }
             Fault::DriveLost | Fault::RolledBack => self.lose_drive(kind, host),
-            Fault::FlushedWritesLost => self.start_ignoring_flushes(host),
             Fault::FullThresholdLowered if self.metad.has_leader() => {
                 let percent = self.rng.pick(&[50, 60, 75]);
                 self.set_full_threshold(percent);
@@ -182,16 +178,17 @@ impl World {
     /// Makes all I/O of one of the host's drives fail until its process restarts or, if the fault is a passing one, until
     /// a retry. Returns whether it did.
     pub fn fail_drive(&mut self, kind: Fault, host: HostIndex) -> bool {
-        // Only one drive fails at a time, so that the last replica of a chunk is never affected.
-        if self.hosts.iter().any(|h| h.disks.iter().any(|d| d.failing)) {
-            return false;
-        }
         let d = self.rng.index(self.hosts[host].disks.len());
         let disk = &mut self.hosts[host].disks[d];
-        let passes = kind == Fault::PassingDiskError && !disk.reverted;
+        if disk.failing {
+            return false;
+        }
+        let passes = kind == Fault::PassingDiskError && !disk.is_unusable;
+        disk.has_failed = true;
         disk.failing = true;
         disk.fault_passes = passes;
         self.mark_host_damaged(host);
+        self.assess_second_failure(host);
         if !passes {
             let run_id = self.hosts[host].run_id;
             self.schedule_step(Span::secs(9), FaultStep::RepairDrive { host, run_id });
@@ -200,8 +197,7 @@ impl World {
     }
 
     pub fn inject_power_loss(&mut self, host: HostIndex) {
-        // Lost flushed data could not be detected if the other replicas were in doubt as well.
-        if self.phase != Phase::Faults || !self.hosts[host].powered || self.any_drive_lost_flushed() {
+        if self.phase != Phase::Faults || !self.hosts[host].powered {
             return;
         }
         self.counts.fault(Fault::PowerLoss);
@@ -231,14 +227,7 @@ impl World {
     }
 
     fn power_loss_of_all(&mut self) -> bool {
-        if self.any_drive_lost_flushed() {
-            return false;
-        }
-        self.record_fault(Fault::PowerLossAll, 0);
-        for host in 0..self.hosts.len() {
-            let downtime = Span::millis(self.rng.within(200, 5000));
-            self.power_loss(host, downtime);
-        }
+        self.cut_all_power(None);
         true
     }
 
@@ -259,7 +248,7 @@ impl World {
     /// Cuts the power of all hosts but the guest's, where only a drive fails.
     fn doubt_around_guest(&mut self, volume: usize) {
         let Some(guest) = self.volumes[volume].current_client().map(|client| client.host) else { return };
-        if self.phase != Phase::Faults || self.any_drive_lost_flushed() || self.hosts[guest].stopped {
+        if self.phase != Phase::Faults || self.hosts[guest].stopped {
             return;
         }
         self.record_fault(Fault::DoubtAfterPause, guest);
@@ -389,9 +378,6 @@ impl World {
     /// Partitions or stops a guest's node, and attaches the guest elsewhere by force. The displaced client
     /// keeps issuing requests.
     fn take_over(&mut self) -> bool {
-        if self.any_drive_lost_flushed() {
-            return false;
-        }
         let volume = self.random_volume();
         let v = &mut self.volumes[volume];
         let Some(i) = v.clients.iter().rposition(|c| c.alive() && !c.displaced) else { return false };
@@ -447,7 +433,7 @@ impl World {
     fn stall_flushes_then_partition(&mut self) -> bool {
         let volume = self.random_volume();
         let open = self.volumes[volume].current_client().filter(|c| c.state == ClientState::Open);
-        let Some(host) = open.map(|c| c.host).filter(|_| !self.any_drive_lost_flushed()) else {
+        let Some(host) = open.map(|c| c.host) else {
             return false;
         };
         let until = self.now + Span::secs(2);
@@ -459,7 +445,7 @@ impl World {
         true
     }
     pub fn isolate_host(&mut self, host: HostIndex) {
-        if self.phase == Phase::Faults && !self.any_drive_lost_flushed() {
+        if self.phase == Phase::Faults {
             let others = (0..self.hosts.len()).filter(|h| *h != host);
             let cuts = others.flat_map(|o| [(host, o), (o, host)]).collect();
             self.partition_for(cuts, 7000, 10_000);
@@ -509,11 +495,19 @@ impl World {
                 self.set_full_threshold(u64::from(FULL_PERCENT_DEFAULT))
             }
             FaultStep::ResetFullThreshold => self.schedule_step(Span::millis(500), step),
-            FaultStep::LoseFlushed { host, disk } => self.lose_flushed_writes(host, disk, None),
+            FaultStep::CutPower { host, downtime } => {
+                if self.phase == Phase::Faults {
+                    self.power_loss(host, downtime);
+                }
+            }
             FaultStep::DoubtAroundGuest { volume } => self.doubt_around_guest(volume),
             FaultStep::Blackout(step) => self.blackout_step(step),
-            FaultStep::ReplaceDrive { host, disk } => self.replace_drive(host, disk),
-            FaultStep::RemoveDrive { host, disk, old } => self.remove_old_drive(host, disk, old),
+            FaultStep::ReplaceDrive { drive } => {
+                if let Some((host, _)) = self.find_disk(drive) {
+                    self.replace_drive(host, self.disk_of(drive));
+                }
+            }
+            FaultStep::AttendToLosses => self.attend_to_losses(),
             FaultStep::MetadFast => self.end_metad_slowdown(),
             FaultStep::DiscardLeftovers => self.discard_leftovers(),
             FaultStep::ChangeCopies => self.change_copies(),

@@ -31,8 +31,9 @@ impl World {
         let now = &self.metad.state;
         let same = volumes(now) == volumes(&backup) && drives(now) == drives(&backup);
         let known = now.branches().keys().eq(backup.branches().keys());
-        // With a rolled-back drive, only an operator could decide whether its missing data was moved or lost.
-        let reverted = self.hosts.iter().flat_map(|h| &h.disks).any(|d| d.reverted || d.lost_flushed);
+        // With a drive that has lost data, only an operator could decide whether its missing data was moved or lost.
+        let reverted = self.hosts.iter().flat_map(|h| &h.disks).any(|d| d.is_unusable)
+            || self.promise.outdated().next().is_some();
         let recoverable = self.drives_know_all_configurations();
         if !self.metad.has_leader()
             || !same

@@ -1,15 +1,17 @@
 //! Fault injection: chooses faults by the scenario's weights, applies them, and schedules their end.
 //!
-//! Every injected fault is one that the system promises to survive. The `damage` module tracks the cases in
-//! which unflushed writes may be lost. Corruption, drive loss and metadata loss have their own modules, and
-//! faults of the metad connection are in `cluster::metad`.
+//! Faults are drawn independently, and none is spared or undone because of its consequences. `damage` tracks the cases in
+//! which unflushed writes may be lost, and `promise` those in which flushed ones may be. Faults of the metad connection are
+//! in `cluster::metad`.
 
 pub mod blackout;
 pub mod corruption;
 pub mod damage;
 mod drive_loss;
 mod inject;
+pub mod lying;
 mod metadata_loss;
+pub mod promise;
 
 use crate::cluster::net::HostIndex;
 
@@ -38,10 +40,10 @@ pub enum FaultStep {
     },
     /// The full threshold returns to its default.
     ResetFullThreshold,
-    /// A machine whose drive has been ignoring flushes loses power.
-    LoseFlushed {
+    /// A power cut of all machines reaches this one.
+    CutPower {
         host: HostIndex,
-        disk: usize,
+        downtime: proto::Span,
     },
     /// The replicas of a volume fall into doubt, while its guest keeps running.
     DoubtAroundGuest {
@@ -49,17 +51,12 @@ pub enum FaultStep {
     },
     /// The next step of a power failure after which one host stays off.
     Blackout(blackout::BlackoutStep),
-    /// The operator installs an empty drive.
+    /// The operator installs an empty drive in place of this one.
     ReplaceDrive {
-        host: HostIndex,
-        disk: usize,
+        drive: proto::DriveId,
     },
-    /// The operator takes the next step in removing a replaced drive from the cluster.
-    RemoveDrive {
-        host: HostIndex,
-        disk: usize,
-        old: proto::DriveId,
-    },
+    /// The operator deals with lost drives and lost data.
+    AttendToLosses,
     NetFast {
         host: HostIndex,
     },

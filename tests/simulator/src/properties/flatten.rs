@@ -22,7 +22,8 @@ impl World {
         for number in self.volumes[volume].layout.each() {
             let both = self.inherited_block(old, number).zip(self.inherited_block(new, number));
             let (chunk, block) = locate_block(number);
-            let differs = both.is_some_and(|(old, new)| old != new);
+            let differs =
+                both.is_some_and(|(old, new)| old != new) && !self.may_read_old_snapshot(branch, number);
             let Some(config) = self.metad.configuration(branch, chunk).filter(|_| differs) else { continue };
             for location in config.in_sync().map(|m| m.location) {
                 let absent = |view: &&View| {

@@ -68,6 +68,12 @@ impl World {
             self.check_older_leases(volume);
             self.check_predecessors(volume);
         }
+        self.write_caches_back();
+        self.write_off_refused_liars();
+        self.review_outdated();
+        self.note_spoiled_blocks();
+        self.check_dropped_copies();
+        self.check_recorded_liars();
         self.forget_overwritten_corruption();
         self.check_last_copies();
         self.check_invariant();

@@ -31,7 +31,9 @@ impl World {
                     // The drives' side of ONE: every in-sync replica has stored the serving epoch.
                     if let Some(known) = self.stored_epoch(m.location, branch) {
                         self.counts.checked(Property::One, 1);
-                        if known < epoch {
+                        if known < epoch
+                            && !(self.has_lost_flushed(m.location.drive) && self.in_doubt(m.location, branch))
+                        {
                             let d = m.location.drive;
                             let text = format!(
                                 "{branch} on {d}: epoch {known} is stored while epoch {epoch} serves"

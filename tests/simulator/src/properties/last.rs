@@ -1,19 +1,20 @@
 //! LAST: blockd never erases or overwrites the only intact version of a block.
 //!
-//! No fault destroys such a version (`faults::corruption`). A block that is unreadable on all in-sync replicas must
-//! therefore be intact on a stale replica, or on one that has left the chunk. This covers every way in which a replica
+//! Unless a fault may have destroyed that version (`faults::corruption`), a block that is unreadable on all in-sync
+//! replicas must be intact on a stale replica, or on one that has left the chunk. This covers every way in which a replica
 //! could lose the block: an erasure, a resync, garbage collection and a new replica that takes its place.
+//!
+//! REPAIR: at the end, every bad block that some drive has intact is repaired, and metad lists exactly the branches that
+//! have lost other blocks.
 
 use crate::cluster::disk::Block;
-use crate::cluster::metad::CLUSTER;
-use crate::cluster::net::index_of;
 use crate::counts::Property;
 use crate::faults::corruption::ChunkKey;
 use crate::world::World;
 use proto::message::View;
 use proto::record::Checksum;
-use proto::{Configuration, DriveId, NodeId};
-use store::view::BlockView;
+use proto::{BranchId, Configuration, DriveId};
+use std::collections::BTreeSet;
 
 impl World {
     /// Checks the chunks that corruption or a read error has hit.
@@ -47,37 +48,79 @@ impl World {
             config.in_sync().map(|m| self.stored_block_in(m.location, branch, chunk, block, view));
         let Some(Some(Block::Data(checksum))) = stored.next() else { return };
         let is_settled = stored.all(|other| other == Some(Block::Data(checksum)));
-        if !is_needed || !is_settled {
+        let is_excused = self.corruption.is_endangered(key, block) || self.promise.breach(key).is_some();
+        if !is_needed || !is_settled || is_excused {
             return;
         }
 
-        let may_have = |node, drive| self.may_have_intact((node, drive), key, (block, view), checksum);
-        if config.in_sync().any(|member| may_have(member.location.node, member.location.drive)) {
+        if config
+            .in_sync()
+            .any(|member| self.may_have_intact(member.location.drive, key, (block, view), checksum))
+        {
             return;
         }
-        let mut drives = self.hosts.iter().flat_map(|host| host.disks.iter().map(|disk| (host.id, disk.id)));
-        let survives = drives.any(|(node, drive)| may_have(node, drive));
         self.counts.checked(Property::Last, 1);
-        if !survives {
+        if !self.may_survive(key, (block, view), checksum) {
             self.fail("LAST", format!("no drive has block {block} of {branch} {chunk} in {view:?} any more"));
         }
     }
 
-    /// Returns whether the drive has the block intact. A drive that cannot be examined may have it.
-    fn may_have_intact(
-        &self,
-        (node, drive): (NodeId, DriveId),
-        (branch, chunk): ChunkKey,
-        (block, view): (u32, View),
-        checksum: Checksum,
-    ) -> bool {
-        let Some(store) = self.store(index_of(node), drive).filter(|store| store.is_mounted()) else {
-            return true;
+    fn may_survive(&self, key: ChunkKey, place: (u32, View), checksum: Checksum) -> bool {
+        let mut disks = self.hosts.iter().flat_map(|host| &host.disks);
+        disks.any(|disk| self.may_have_intact(disk.id, key, place, checksum))
+    }
+
+    /// Returns whether the drive has the block intact. A usable drive that cannot be examined may have it.
+    fn may_have_intact(&self, drive: DriveId, key: ChunkKey, place: (u32, View), checksum: Checksum) -> bool {
+        let Some((host, _)) = self.find_disk(drive).filter(|(_, disk)| !disk.is_unusable) else {
+            return false;
         };
-        let medium = self.medium(drive);
-        let has_it = store.block(branch, chunk, block, view, medium).map(|(block, _)| block)
-            == Some(BlockView::Data(checksum));
-        let data = store.read_block(branch, chunk, block, view, medium);
-        has_it && data.is_some_and(|data| Checksum::of(CLUSTER, data.bytes()) == checksum)
+        !self.store(host, drive).is_some_and(store::Store::is_mounted)
+            || self.has_intact((host, drive), key, place, checksum)
+    }
+
+    /// Returns the bad blocks of the chunk's members, each with its drive and with whether no drive has it intact.
+    fn bad_blocks(&self, key: ChunkKey) -> Vec<(DriveId, (u32, View), bool)> {
+        let mut found = Vec::new();
+        let config =
+            self.metad.configuration(key.0, key.1).filter(|_| self.corruption.affected.contains(&key));
+        for drive in config.iter().flat_map(|config| &config.members).map(|member| member.location.drive) {
+            let Some((host, _)) = self.find_disk(drive) else { continue };
+            for place in self.unreadable_blocks(drive, key) {
+                let checksum = self.checksum_of((host, drive), key, place).expect("a bad block has data");
+                found.push((drive, place, !self.may_survive(key, place, checksum)));
+            }
+        }
+        found
+    }
+
+    /// Returns whether a member of the chunk has a bad block that no drive has intact.
+    pub fn has_lost_block(&self, key: ChunkKey) -> bool {
+        self.bad_blocks(key).iter().any(|(_, _, is_lost)| *is_lost)
+    }
+
+    /// Returns the branches that have such a block.
+    pub fn branches_with_lost_blocks(&self) -> BTreeSet<BranchId> {
+        let affected = self.corruption.affected.iter();
+        affected.filter(|key| self.has_lost_block(**key)).map(|(branch, _)| *branch).collect()
+    }
+
+    /// Describes a bad block that has yet to be repaired or reported, or a report that has yet to end, if there is one.
+    pub fn pending_repair(&self) -> Option<String> {
+        let listed = self.metad.state.damage();
+        for &key in &self.corruption.affected {
+            for (drive, (block, view), is_lost) in self.bad_blocks(key) {
+                if !is_lost || !listed.contains_key(&key.0) {
+                    let step = if is_lost { "reported as lost" } else { "repaired" };
+                    return Some(format!(
+                        "{drive}: block {block} of {key:?} in {view:?} has not been {step}"
+                    ));
+                }
+            }
+        }
+        let damaged = self.branches_with_lost_blocks();
+        let is_intact = |branch: BranchId| self.lineage(branch).all(|branch| !damaged.contains(&branch));
+        let (branch, damage) = listed.iter().find(|(branch, _)| is_intact(**branch))?;
+        Some(format!("{branch} is still listed with lost blocks: {damage:?}"))
     }
 }

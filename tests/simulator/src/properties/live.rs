@@ -3,7 +3,7 @@
 //! Drives that were full accept writes again once space is freed.
 
 use crate::cluster::metad::assert_loadable;
-use crate::counts::Property;
+use crate::counts::{Beyond, Property};
 use crate::workload::driver::RequestKind;
 use crate::workload::guest::ClientState;
 use crate::world::{Phase, Scheduled, World};
@@ -21,10 +21,19 @@ impl World {
     /// Describes a condition that has not recovered yet, or returns `None` if the cluster has fully
     /// recovered.
     fn pending_recovery(&mut self) -> Option<String> {
-        if let Some(reason) = self.frozen_branch().or_else(|| self.pending_share()) {
+        if let Some(reason) = self.frozen_branch().or_else(|| self.pending_guest()) {
             return Some(reason);
         }
-        for v in self.volumes.iter().filter(|v| v.is_live()) {
+        // The jobs, drains and snapshots that involve a volume without copies never end.
+        if !self.abandoned.is_empty() {
+            return None;
+        }
+        self.pending_share().or_else(|| self.pending_background_work())
+    }
+
+    fn pending_guest(&self) -> Option<String> {
+        for v in self.live_volumes().into_iter().filter(|v| !self.is_abandoned(*v)).map(|v| &self.volumes[v])
+        {
             let branch = v.branch?;
             match v.current_client() {
                 Some(c) if c.state == ClientState::Open && v.must_grow(c) => {
@@ -47,6 +56,14 @@ impl World {
                 let status = self.session(c.host, branch).map(replication::Session::status);
                 return Some(format!("{}: {n} requests on n{host} have not completed: {status:?}", v.name));
             }
+        }
+        None
+    }
+
+    fn pending_background_work(&mut self) -> Option<String> {
+        let mut drives = self.hosts.iter().flat_map(|host| &host.disks).map(|disk| disk.id);
+        if let Some(drive) = drives.find(|drive| self.has_unreported_proof(*drive)) {
+            return Some(format!("{drive} proves a loss, which has not been reported"));
         }
         // Odd seeds do not wait for this, so that remaining snapshots get the final checks.
         if self.scenario.small_drives && self.scenario.seed.is_multiple_of(2) && !self.space_is_freed() {
@@ -92,12 +109,15 @@ impl World {
 
     fn read_everything(&mut self) {
         self.check_all_views();
-        self.check_space();
+        if self.abandoned.is_empty() {
+            self.check_space();
+        }
+        self.counts.beyond(Beyond::Damaged, self.branches_with_lost_blocks().len() as u64);
         self.phase = Phase::FinalRead { until: self.now + Span::secs(60) };
         for v in 0..self.volumes.len() {
             let open =
                 self.volumes[v].clients.iter().rposition(|c| c.state == ClientState::Open && !c.displaced);
-            let Some(client) = open else { continue };
+            let Some(client) = open.filter(|_| !self.is_abandoned(v)) else { continue };
             let blocks = self.volumes[v].layout.blocks;
             for first in (0..blocks).step_by(usize::try_from(BLOCKS_PER_READ).expect("the value is small")) {
                 self.issue_request(
@@ -107,7 +127,7 @@ impl World {
                 );
             }
             // Space has been freed, so no write may fail for lack of space from here on.
-            if self.space_is_freed() && self.volumes[v].small_drives {
+            if self.space_is_freed() && self.abandoned.is_empty() && self.volumes[v].small_drives {
                 self.volumes[v].small_drives = false;
                 for block in (0..blocks).step_by(BLOCKS_PER_EXTENT as usize) {
                     self.issue_request(v, client, RequestKind::Write { first: block, count: 1 });
@@ -120,10 +140,9 @@ impl World {
     /// Ends the run once the final requests have completed, and fails it if `until` passes first.
     pub fn check_final_read(&mut self, until: Time) {
         self.counts.checked(Property::Live, 1);
-        let left: usize = self
-            .volumes
-            .iter()
-            .flat_map(|v| &v.clients)
+        let left: usize = (0..self.volumes.len())
+            .filter(|v| !self.is_abandoned(*v))
+            .flat_map(|v| &self.volumes[v].clients)
             .map(crate::workload::guest::Client::pending_count)
             .sum();
         if left == 0 {

@@ -8,6 +8,8 @@
 mod aba;
 mod ackset;
 mod alarm;
+mod beyond;
+mod blame;
 pub mod budget;
 pub mod cut;
 mod evidence;
@@ -16,6 +18,7 @@ mod flush;
 mod full;
 mod hooks;
 mod invariant;
+mod kept;
 mod last;
 mod live;
 mod load;
@@ -32,7 +35,7 @@ mod wal;
 
 use proto::{DriveId, Ticket, Time, Version};
 use replication::{GuestOp, GuestRequest};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 pub use wal::Wal;
 
@@ -58,6 +61,12 @@ pub struct PropertyState {
     flushed_rewrites: BTreeMap<(DriveId, usize, u64), Version>,
     stores_checked_at: Time,
     overwrites: full::Overwrites,
+    /// The honest drives that a comparison has found outdated in one of the known exceptions.
+    misjudged: BTreeSet<DriveId>,
+    /// When each drive was first seen recorded as losing flushes.
+    known_liars: BTreeMap<DriveId, Time>,
+    pub losses: beyond::Losses,
+    pub kept: kept::Kept,
     pub spent: budget::Spent,
     pub one: one::One,
     pub evidence: evidence::Evidence,

@@ -1,33 +1,23 @@
 //! SAME: while a session serves, all in-sync replicas that are not in doubt agree on every block of the head
 //! that has no write in flight. VIEWS covers the sealed views.
-//!
-//! A session's comparison would hide a violation by repairing it, so it may find only drives outdated that
-//! really lost flushed writes.
 
 use crate::cluster::disk::Block;
 use crate::counts::Property;
 use crate::workload::layout::CHUNK_BLOCKS;
-use crate::world::World;
+use crate::world::{Phase, World};
 use proto::{BranchId, ChunkIndex, Configuration};
 
 impl World {
-    /// Checks a session's finding that a replica differs from a newer one.
-    pub fn check_outdated(&mut self, branch: BranchId, chunk: ChunkIndex, drive: proto::DriveId) {
-        self.counts.checked(Property::Same, 1);
-        if self.hosts.iter().flat_map(|host| &host.disks).any(|disk| disk.id == drive && !disk.reverted) {
-            self.fail(
-                "SAME",
-                format!("{branch} {chunk}: {drive} lost no flushed write, but was found outdated"),
-            );
-        }
-    }
-
     pub fn check_same(&mut self) {
         for volume in 0..self.volumes.len() {
             let Some((branch, epoch, _)) = self.session_of(volume) else { continue };
             let Some(host) = self.serving_host(branch, epoch) else { continue };
             for (chunk, config) in self.metad.used_configurations(branch) {
-                if config.number.0 > 0 && !self.damage.loss_permitted(branch, chunk) {
+                // Beyond the promise, the replicas must be identical again once the cluster has recovered.
+                let may_differ = self.damage.loss_permitted(branch, chunk)
+                    || (self.promise.breach((branch, chunk)).is_some()
+                        && !matches!(self.phase, Phase::FinalRead { .. }));
+                if config.number.0 > 0 && !may_differ {
                     self.check_same_chunk(volume, host, branch, chunk, &config);
                 }
             }

@@ -47,8 +47,13 @@ impl World {
         let stores: Vec<_> = (0..self.hosts.len()).flat_map(|h| self.stores(h)).collect();
         let mut checked = 0;
         for (chunk, _) in self.metad.used_configurations(branch) {
+            if self.promise.breach((branch, chunk)).is_some() {
+                continue;
+            }
             for (d, store) in &stores {
-                if !store.serves_snapshot(branch, chunk, generation) {
+                if !store.serves_snapshot(branch, chunk, generation)
+                    || self.promise.is_outdated(*d, (branch, chunk))
+                {
                     continue;
                 }
                 for ((_, block), kept) in image.own.range((chunk, 0)..=(chunk, u32::MAX)) {

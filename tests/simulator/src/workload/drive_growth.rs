@@ -59,7 +59,7 @@ impl World {
     pub fn check_growth_is_durable(&mut self, host: HostIndex, disk: usize) {
         let device = &self.hosts[host].disks[disk];
         let layout = self.store(host, device.id).and_then(store::Store::layout);
-        if !device.reverted && layout.is_some_and(|layout| layout.capacity() < device.grown_to) {
+        if layout.is_some_and(|layout| layout.capacity() < device.grown_to) {
             let detail = format!("{} has lost its growth to {} bytes", device.id, device.grown_to);
             self.fail("WAL", detail);
         }

@@ -163,6 +163,13 @@ impl Layout {
     pub fn each(&self) -> impl Iterator<Item = u64> + use<> {
         self.first..self.first + self.blocks
     }
+    /// Returns the number, within the volume, of the block that contains a register.
+    pub fn block_of(&self, register: u64) -> u64 {
+        match register.checked_sub(self.sub_block * SECTORS) {
+            Some(rest) => self.first + self.sub_block + rest,
+            None => self.first + register / SECTORS,
+        }
+    }
     /// Returns the registers of one block.
     pub fn of_block(&self, block: u64) -> Span {
         self.registers(block * BLOCK as u64, BLOCK as u64)

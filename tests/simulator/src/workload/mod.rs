@@ -14,6 +14,7 @@ pub mod encryption;
 mod follow;
 mod freeze;
 pub mod guest;
+mod last_resorts;
 pub mod layout;
 mod lineage;
 mod low_latency;

@@ -23,6 +23,7 @@ use crate::faults::FaultStep;
 use crate::faults::blackout::Blackout;
 use crate::faults::corruption::Corruption;
 use crate::faults::damage::DamageTracker;
+use crate::faults::promise::Promise;
 use crate::properties::PropertyState;
 use crate::rng::Rng;
 use crate::scenario::Scenario;
@@ -202,6 +203,9 @@ pub struct World {
     pub damage: DamageTracker,
     pub corruption: Corruption,
     pub blackout: Blackout,
+    pub promise: Promise,
+    /// The branches of the volumes that have lost every copy of some chunk.
+    pub abandoned: BTreeSet<BranchId>,
     pub properties: PropertyState,
     pub snapshots: Snapshots,
     pub ageing: Ageing,
@@ -269,6 +273,8 @@ impl World {
             damage: DamageTracker::default(),
             corruption: Corruption::default(),
             blackout: Blackout::default(),
+            promise: Promise::default(),
+            abandoned: BTreeSet::new(),
             properties: PropertyState::default(),
             snapshots: Snapshots::default(),
             ageing: Ageing::default(),
@@ -299,6 +305,7 @@ impl World {
         while self.phase != Phase::Done && self.failure.is_none() {
             self.handle_next_event();
         }
+        self.count_used_chunks();
         self.counts.checked(Property::Lin, self.checker.counts.linearizable);
         self.counts.checked(Property::Eio, self.checker.counts.errors_forbidden);
         self.counts.checked(Property::Clones, self.checker.counts.initial_values);
@@ -330,7 +337,10 @@ impl World {
     /// Passes a history entry to the checker, and fails the run if the entry violates a rule.
     pub fn record(&mut self, entry: Entry) {
         self.trace.note(self.now, || format!("checker <- {entry:?}"));
-        if let Err(v) = self.checker.record(entry) {
+        self.properties.losses.note_write(&entry);
+        if let Err(v) = self.checker.record(entry)
+            && !self.judge_beyond_promise(&v)
+        {
             let property = match v.rule {
                 history_checker::Rule::Linearizable | history_checker::Rule::Torn => "LIN",
                 history_checker::Rule::Flush => "FLUSH",
@@ -544,9 +554,6 @@ impl World {
     }
 
     fn interrupt(&mut self, host: HostIndex, end: Interruption) {
-        if self.is_spared(host) {
-            return;
-        }
         match end {
             Interruption::Crash => self.crash(host, true),
             Interruption::Stop => self.stop(host, true),

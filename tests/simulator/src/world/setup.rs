@@ -81,6 +81,9 @@ impl World {
             d.medium.format(&params).expect("the simulated drives can be formatted");
             let path = format!("/dev/sim{i}");
             self.metad.apply_directly(DriveAdd { node, drive, capacity, path, pool: None, media: None });
+            if let Some(model) = self.scenario.liar_model(host, i) {
+                self.make_liar(host, i, model);
+            }
         }
     }
 
@@ -164,6 +167,7 @@ impl World {
                     self.schedule(after_surge(Span::secs(1)), Scheduled::Migration { volume });
                 }
             }
+            self.schedule_step(Span::secs(1), FaultStep::AttendToLosses);
             if self.scenario.publications {
                 self.schedule(Span(1), Scheduled::Publications);
             }

@@ -3,7 +3,7 @@
 use crate::cluster::host::Input;
 use crate::cluster::metad::{HostCall, MetadEvent, Requester, Stream, inputs_for};
 use crate::cluster::net::{HostIndex, index_of, node_of};
-use crate::counts::{Fault, Operator};
+use crate::counts::{Beyond, Fault, Operator};
 use crate::faults::FaultStep;
 use crate::world::describe::Headline;
 use crate::world::{Scheduled, World};
@@ -166,6 +166,7 @@ impl World {
     }
 
     fn propose(&mut self, proposal: Proposal, command: Command) {
+        self.check_decision_needed(&command.op);
         let metad = &mut self.metad;
         metad.last_proposal_id += 1;
         let proposal_id = metad.last_proposal_id;
@@ -258,6 +259,8 @@ impl World {
         }
         if changed(&[CHUNKS, VOLUMES]) {
             self.configurations_changed();
+            self.assess_promise();
+            self.check_dropped_copies();
         }
         if term == self.metad.term
             && let Some(proposal) = proposal
@@ -312,8 +315,9 @@ impl World {
         {
             self.counts.operator(Operator::Recovered);
         }
-        if let Some(lost) = op.get::<stored::UnflushedLost>() {
-            self.loss_reported(lost.branch, lost.epoch);
+        self.note_loss(op, outcome);
+        if let Some(examined) = op.get::<stored::Examined>() {
+            self.check_reported_losses(examined);
         }
         if op.is::<stored::VolumeResize>() {
             self.counts.operator(Operator::Grown);
@@ -325,6 +329,29 @@ impl World {
         }
         if op.get::<stored::Shrunk>().is_some_and(|shrunk| shrunk.written.is_none()) {
             self.counts.operator(Operator::Shrunk);
+        }
+    }
+
+    /// Notes the commands that record a loss, or with which the operator accepts one.
+    fn note_loss(&mut self, op: &Op, outcome: &cluster::Outcome) {
+        if let Some(lost) = op.get::<stored::UnflushedLost>()
+            && self.metad.session_of(lost.branch).is_some_and(|(current, _)| current == lost.epoch)
+        {
+            self.loss_recorded(lost.branch);
+        }
+        if !matches!(outcome.response, Response::Admin(Ok(_))) {
+            return;
+        }
+        if let Some(accept) = op.get::<stored::StaleAccept>() {
+            self.counts.beyond(Beyond::StaleAccepted, 1);
+            accept.incomplete.iter().for_each(|view| self.loss_recorded(view.branch));
+        }
+        if op.is::<stored::LossAccept>() || op.is::<stored::LossAcceptAll>() {
+            self.counts.beyond(Beyond::LossAccepted, 1);
+        }
+        if let Some(given_up) = op.get::<stored::KeptGiveUp>() {
+            self.counts.beyond(Beyond::GivenUp, 1);
+            self.properties.kept.forget_drive(given_up.drive);
         }
     }
 
@@ -357,7 +384,9 @@ impl World {
                 let promoted: Vec<_> =
                     c.in_sync().map(|m| m.location.drive).filter(|d| promoted && !was(*d)).collect();
                 for d in promoted {
-                    self.damage.promoted(branch, chunk, d);
+                    if self.damage.promoted(branch, chunk, d) {
+                        self.promise.resynced(d, (branch, chunk));
+                    }
                 }
                 let nodes: BTreeSet<NodeId> = c.in_sync().map(|m| m.location.node).collect();
                 if nodes.len() < c.in_sync_count() {
@@ -502,7 +531,7 @@ impl World {
             }
             Fault::DriveDrained => {
                 let drives = metad.drives_of(node_of(host));
-                let drive = metad.rng.pick(&drives);
+                let Some(&drive) = drives.get(metad.rng.index(drives.len().max(1))) else { return false };
                 self.set_draining(drive, true);
                 self.schedule_step(Span(duration.0 * 2), FaultStep::Undrain { drive });
             }

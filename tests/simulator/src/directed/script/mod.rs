@@ -80,12 +80,10 @@ pub enum Step {
     Drain(Who),
     /// Destroys one copy of the superblock.
     DamageSuperblock(Who),
-    /// Makes the drive of `Guest` confirm flushes without performing them.
-    IgnoreFlushes,
-    /// Cuts the power of the drive that ignores flushes, and with `everywhere` that of all hosts.
-    LoseFlushedWrites { everywhere: bool },
-    /// Cuts the power of all hosts, and leaves `Peer` off. With `lying`, the drive that ignores flushes loses them.
-    Blackout { lying: bool },
+    /// Makes the drive of `Guest` ignore flushes, and keep each write in its cache for this time.
+    IgnoreFlushes(u64),
+    /// Cuts the power of all hosts, and leaves `Peer` off.
+    Blackout,
     /// Starts a new guest on this host by force. The old guest keeps issuing requests for this time.
     Takeover(Who, u64),
     /// Forces the volume to the host where it already is. The guest continues, and a new session retries its requests.

@@ -5,7 +5,7 @@ use crate::cluster::net::HostIndex;
 use crate::counts::Fault;
 use crate::directed::script::{Step, Trigger, Who};
 use crate::faults::FaultStep;
-use crate::faults::blackout::Roles;
+use crate::faults::lying::LiarModel;
 use crate::workload::driver::RequestKind;
 use crate::workload::guest::ClientState;
 use crate::world::{Scheduled, World};
@@ -127,11 +127,10 @@ impl World {
                 self.mute(Who::All, who, time);
             }
             Step::Mute(from, to, time) => self.mute(from, to, time),
-            Step::IgnoreFlushes => self.hosts[guest].disks[0].medium.ignore_flushes(),
-            Step::LoseFlushedWrites { everywhere } => self.lose_flushed_writes(guest, 0, Some(everywhere)),
-            Step::Blackout { lying } => {
-                self.begin_blackout(Roles { absent: peer, liar: lying.then_some(guest), spared: None })
+            Step::IgnoreFlushes(time) => {
+                self.make_liar(guest, 0, LiarModel { delay: Span::millis(time), reorders: 0 })
             }
+            Step::Blackout => self.begin_blackout(peer, None),
             Step::Takeover(who, linger) => self.replace_guest(self.hosts_in(who)[0], Span::millis(linger)),
             Step::RenewSession => self.force_migration(0, guest),
             Step::OpenStandby => _ = self.open_standby(0, peer),

@@ -16,7 +16,7 @@ impl World {
             if u64::from(chunk.0) * crate::workload::layout::CHUNK_BLOCKS + u64::from(block) < sub_block {
                 continue;
             }
-            if self.damage.loss_permitted(branch, chunk) {
+            if self.damage.loss_permitted(branch, chunk) || self.is_beyond_promise(branch, chunk) {
                 continue;
             }
             let Some(config) = self.metad.configuration(branch, chunk) else { continue };

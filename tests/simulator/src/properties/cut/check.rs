@@ -42,6 +42,7 @@ impl World {
             }
             self.check_idle_minutes(row);
         }
+        self.note_spoiled_blocks();
         let asked: Vec<String> =
             self.snapshots.requested.iter().filter(|(_, s)| !s.checked).map(|(n, _)| n.clone()).collect();
         for name in asked {
@@ -142,7 +143,7 @@ impl World {
         }
         let Some(config) = self.metad.configuration(branch, at.0) else { return Ok(()) };
         let mut from = None;
-        for m in config.in_sync() {
+        for m in config.in_sync().filter(|m| !self.promise.is_outdated(m.location.drive, (branch, at.0))) {
             let asked = if sealed {
                 !self.in_doubt(m.location, branch)
             } else {
@@ -155,7 +156,7 @@ impl World {
             };
             let first = *image.own.entry(at).or_insert(held);
             self.counts.checked(Property::Views, 1);
-            if first != held {
+            if first != held && self.promise.breach((branch, at.0)).is_none() {
                 let text = format!(
                     "{branch} {generation} is sealed, but {} block {} is {held:?} on {} and {first:?} elsewhere",
                     at.0, at.1, m.location.drive

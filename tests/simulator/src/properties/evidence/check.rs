@@ -39,6 +39,7 @@ impl World {
             };
             // The operator has accepted data loss, because the only possible witness is permanently lost.
             if self.metad.state.branches().get(&branch).is_some_and(|b| b.loss_accepted) {
+                self.watch_accepted_drop(branch, epoch, change);
                 continue;
             }
             // The loss of durable writes is proven by the other members' watermarks, even if those members

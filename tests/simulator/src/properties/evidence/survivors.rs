@@ -1,39 +1,91 @@
-//! Checks the drop of a replica that is absent after a power failure. The others must be a majority of the hosts, and
-//! must have the same flushed data.
+//! Checks the drop of a replica that is absent after a power failure. One survivor suffices, but nothing may indicate
+//! that the survivors have lost flushed data.
 
 use crate::cluster::net::index_of;
 use crate::counts::Property;
+use crate::faults::corruption::ChunkKey;
 use crate::workload::layout::locate_block;
 use crate::world::World;
 use proto::control::ChunkChange;
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::View;
-use proto::{BranchId, ChunkIndex, Epoch, ReplicaLocation};
-use std::collections::BTreeSet;
+use proto::{BranchId, ChunkIndex, Configuration, Epoch, ReplicaLocation};
 use store::view::BlockView;
 
 impl World {
+    /// Returns the configuration that a proposal changes, with its survivors and the in-sync replicas that it drops.
+    /// Returns `None` if metad will refuse the proposal for its epoch or configuration.
+    fn parties_of(
+        &self,
+        branch: BranchId,
+        epoch: Epoch,
+        change: &ChunkChange,
+    ) -> Option<(Configuration, Vec<ReplicaLocation>, Vec<ReplicaLocation>)> {
+        self.metad.session_of(branch).filter(|(current, _)| *current == epoch)?;
+        let old = self.metad.configuration(branch, change.chunk).filter(|old| old.number == change.from)?;
+        let staying = Vec::from_iter(change.members.iter().filter(|m| m.in_sync()).map(|m| m.location));
+        let dropped = old.in_sync().map(|m| m.location).filter(|at| !staying.contains(at)).collect();
+        Some((old, staying, dropped))
+    }
+
+    /// Lets KEPT follow the replicas that are dropped on the operator's word.
+    pub(super) fn watch_accepted_drop(&mut self, branch: BranchId, epoch: Epoch, change: &ChunkChange) {
+        let Some((_, staying, dropped)) = self.parties_of(branch, epoch, change) else { return };
+        if staying.iter().all(|at| self.reports_doubt(*at, branch)) {
+            for at in dropped.into_iter().filter(|at| change.only_if_down.contains(&at.drive)) {
+                self.watch_dropped_copy(((branch, change.chunk), change.from, epoch), at, &staying);
+            }
+        }
+    }
+
     pub(super) fn check_survivors(&mut self, branch: BranchId, epoch: Epoch, change: &ChunkChange) {
         let chunk = change.chunk;
-        // metad refuses a proposal with an old epoch or configuration.
-        let is_current = self.metad.session_of(branch).is_some_and(|(current, _)| current == epoch);
-        let old =
-            self.metad.configuration(branch, chunk).filter(|old| is_current && old.number == change.from);
-        let Some(old) = old else { return };
-        let staying = Vec::from_iter(change.members.iter().filter(|m| m.in_sync()).map(|m| m.location));
-        let Some(dropped) = old.in_sync().map(|m| m.location).find(|at| !staying.contains(at)) else {
-            return;
-        };
-
-        self.counts.checked(Property::Survivors, 1);
-        let subject = format!("{branch} {chunk}: epoch {epoch} drops the absent {}", dropped.drive);
-        let hosts = BTreeSet::from_iter(staying.iter().map(|location| location.node)).len();
-        if hosts < 2 || !change.only_if_down.contains(&dropped.drive) {
-            self.fail("EVIDENCE", format!("{subject} without a majority or without Raft's verdict"));
-        } else if let Some(block) = self.differing_flushed_extent(branch, chunk, &staying) {
-            self.fail("EVIDENCE", format!("{subject}, but the others differ in the extent at block {block}"));
+        let Some((old, staying, dropped)) = self.parties_of(branch, epoch, change) else { return };
+        for at in dropped {
+            // An undecided proposal is repeated, whatever has happened since.
+            if !self.properties.evidence.checked.insert((branch, epoch, chunk, change.from, at.drive)) {
+                continue;
+            }
+            self.counts.checked(Property::Survivors, 1);
+            let objection = if change.only_if_down.contains(&at.drive) {
+                self.objection_to((branch, chunk), &old, &staying)
+            } else {
+                Some("Raft has given no verdict".into())
+            };
+            if let Some(objection) = objection {
+                let subject = format!("{branch} {chunk}: epoch {epoch} drops the absent {}", at.drive);
+                self.fail("EVIDENCE", format!("{subject}, but {objection}"));
+            }
+            self.watch_dropped_copy(((branch, chunk), change.from, epoch), at, &staying);
+            self.absent_drop_proposed(branch, index_of(at.node));
         }
-        self.absent_drop_proposed(branch, index_of(dropped.node));
+    }
+
+    /// Describes what should have kept the session from going on with these survivors, if anything.
+    fn objection_to(
+        &self,
+        key: ChunkKey,
+        old: &Configuration,
+        survivors: &[ReplicaLocation],
+    ) -> Option<String> {
+        if self.metad.state.branches().get(&key.0)?.loss_accepted {
+            return None;
+        }
+        if let Some(block) = self.differing_flushed_extent(key.0, key.1, survivors) {
+            return Some(format!("the others differ in the extent at block {block}"));
+        }
+        if survivors.iter().all(|at| self.is_known_liar(at.drive)) {
+            return Some("each survivor's drive is known to lose flushes".into());
+        }
+
+        // Any fault could have kept the session from reaching a stale replica.
+        let newest = self.newest_version(survivors, key)?;
+        let is_reachable =
+            |at: &ReplicaLocation| self.net.cuts().is_empty() && self.is_undisturbed(index_of(at.node));
+        let stale = old.members.iter().filter(|member| !member.in_sync()).map(|member| member.location);
+        let witness =
+            stale.filter(is_reachable).find(|at| self.flushed_write_above(*at, key, newest).is_some())?;
+        Some(format!("the stale {} has a flushed write that the survivors lack", witness.drive))
     }
 
     /// Returns the first block of an extent in which two survivors have different data below the durable watermark.
@@ -58,11 +110,9 @@ impl World {
     ) -> Option<u32> {
         // Of more replicas, the session may not have reached all.
         let &[left, right] = survivors else { return None };
-        // Unlike the other properties, this one also looks at a drive that has lost flushed writes.
         let read = |location: ReplicaLocation, first: u32| {
-            let mut stores =
-                self.hosts[index_of(location.node)].shards().iter().flat_map(|node| node.stores());
-            let (drive, store) = stores.find(|(drive, _)| *drive == location.drive)?;
+            let drive = location.drive;
+            let store = self.store(index_of(location.node), drive)?;
             let blocks =
                 store.blocks(branch, chunk, first..first + BLOCKS_PER_EXTENT, view, self.medium(drive))?;
             Some((store.branch(branch)?.watermarks.durable, Vec::from_iter(blocks)))

@@ -14,7 +14,7 @@ use node::Event;
 use proto::limits::BLOCK;
 use proto::message::{BlockState, Run};
 use proto::record::Checksum;
-use proto::{BranchId, ExportId, Generation, Span, Ticket};
+use proto::{BranchId, ExportId, Generation, Payload, Span, Ticket};
 use replication::{GuestError, GuestOp, GuestReply, GuestRequest, ReadPiece};
 use std::collections::BTreeMap;
 
@@ -117,20 +117,13 @@ impl World {
         let volume = reader.volume;
         let asked_at = reader.asked_at;
         let chunks = (first..first + count).map(|block| locate_block(block).0).collect();
-        // Without a session, a reader may be served by a drive that lost flushed writes. This is a known
-        // limit: see `docs/internals/consistency.md`.
-        let trusted = !self.any_drive_lost_flushed();
         match result {
             Ok(GuestReply::Read(pieces)) => {
-                if trusted {
-                    self.check_reader_data(&name, key, first, count, pieces);
-                }
+                self.check_reader_data(&name, key, first, count, pieces);
                 self.reader_next_request(at);
             }
             Ok(GuestReply::Map(runs)) => {
-                if trusted {
-                    self.check_reader_status(&name, key, kind, first, runs);
-                }
+                self.check_reader_status(&name, key, kind, first, runs);
                 self.reader_next_request(at);
             }
             // The node is shutting down, or the snapshot was deleted.
@@ -152,7 +145,9 @@ impl World {
                     self.close_reader(at);
                 }
             }
-            Err(GuestError::Io) if !trusted || self.branch_lacks_usable_replica(key.0) => {
+            Err(GuestError::Io)
+                if self.lineage(key.0).any(|branch| self.branch_lacks_usable_replica(branch)) =>
+            {
                 self.close_reader(at)
             }
             other => {
@@ -186,7 +181,14 @@ impl World {
                 Block::Zero | Block::Absent => bytes.iter().all(|x| *x == 0),
                 Block::Data(sum) => sum == Checksum::of(CLUSTER, bytes),
             };
-            if !same {
+            // Beyond the promise, the data must still be that of a write to this block.
+            let is_old = || {
+                let piece = ReadPiece::Data { payload: Payload::copy_of(bytes), skip: 0, len: 4096 };
+                let layout = self.volumes[image.volume].layout;
+                self.may_read_old_snapshot(key.0, b)
+                    && layout.values(b * BLOCK as u64, BLOCK as u64, &[piece]).is_ok()
+            };
+            if !same && !is_old() {
                 wrong = Some(format!(
                     "a reader of {name} got data that differs from {kept:?} in {chunk} block {block}"
                 ));
@@ -236,7 +238,7 @@ impl World {
                 _ => continue,
             };
             checked += 1;
-            if !good {
+            if !good && !self.may_read_old_snapshot(key.0, b) {
                 wrong = Some(format!(
                     "a reader of {name} got the wrong state {state:?} ({kind:?}) for {} block {}",
                     at.0, at.1
