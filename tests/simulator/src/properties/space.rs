@@ -29,10 +29,19 @@ impl World {
         // Generations left unsealed by an aborted seal cannot be merged until the next session drains them.
         let detached = self.metad.state.branches()[&branch].session.is_none();
         let open = if detached { views.unsealed } else { views.head };
+
+        // A merge waits for the repair of a bad block. REPAIR requires that repair unless the block is lost.
+        let has_bad_block = |extent| {
+            let blocks = self.unreadable_blocks(drive, (branch, chunk));
+            blocks.iter().any(|(block, _)| block / BLOCKS_PER_EXTENT == extent)
+        };
         let versions = store.extents(branch, chunk);
         let two = versions.windows(2).find(|two| {
             let [(extent, old), (next, new)] = [two[0], two[1]];
-            extent == next && old < open && views.retained.at_or_above(old).is_none_or(|view| view >= new)
+            let is_due = extent == next
+                && old < open
+                && views.retained.at_or_above(old).is_none_or(|view| view >= new);
+            is_due && !has_bad_block(extent)
         })?;
         Some(format!(
             "{drive}: extents {two:?} of {branch} {chunk} have not been merged; {views:?}, the drive has {:?}",
