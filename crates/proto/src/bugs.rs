@@ -21,6 +21,9 @@ pub enum Component {
     Node,
     /// The metadata state machine.
     Meta,
+    /// A rule of recovery that matters only in rare orders of events. The exhaustive model finds these bugs, and the
+    /// simulator does not look for them.
+    Model,
 }
 
 macro_rules! bugs {
@@ -165,6 +168,14 @@ bugs! {
         DetachOldEpoch = "accept a clean detach from a superseded session",
         ForgetFollower = "fence the target of a migration once the source has a new session",
         ReaderFencesSource = "fence the source of a migration for a target that has only read",
+    }
+    Model {
+        TrustUnpromoted = "trust the watermark of a replica whose drive has no record of its promotion",
+        KeepUnpromotedWrite = "leave a write in place that only a replica without a record of its promotion has",
+        ReconcileFromOutdated = "reconcile from an uncompared replica that is behind another's durable watermark",
+        WriteDespiteDoubt = "write to a replica in doubt until it is dropped",
+        WatermarkBeforeComparison = "send the durable watermark to a drive that has not been compared",
+        UncomparedIsComplete = "remove the source of a move although its target has not been compared",
     }
 }
 

@@ -48,7 +48,9 @@ pub mod wire;
 pub mod work;
 
 pub use control::{access, inventory, space, verify};
-pub use replication::{checksum, configuration, generations, holdings, pages, record, views, watermarks};
+pub use replication::{
+    checksum, configuration, generations, holdings, level14, pages, record, views, watermarks,
+};
 pub use wire::{deframer, frame, handshake, message, refusal};
 
 pub use collections::{Map, Set};

@@ -104,6 +104,11 @@ health_codes! {
     /// replacing the drive. The error ends when a verification finds no difference.
     COPY_DIFFERS "A copy differs from the others"
 
+    /// After a crash or a power failure, the copies of a chunk differ, and nothing shows which of them has all flushed
+    /// writes. At least one drive has lost data. blockd overwrites none of the copies, and reads and writes of that chunk
+    /// wait. `blockctl recovery rescue --dry-run` shows what can be recovered.
+    COPIES_UNDECIDED "Copies differ, and none is known to be complete"
+
     /// A chunk has been moved or rebuilt, but some of its blocks cannot be read from the new copies. The old copy may have
     /// them, so it is not erased, and a drain of its drive does not end. blockd repairs the blocks as soon as it can read
     /// them there, and erases the old copy when they have been repaired, overwritten or deleted. Start the hosts that are

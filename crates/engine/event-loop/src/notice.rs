@@ -89,6 +89,9 @@ fn log_volume(volume: &str, branch: BranchId, notice: &VolumeNotice) {
         VolumeNotice::Outdated { chunk, drive } => {
             error!(volume, %branch, %chunk, %drive, "copy lacks flushed writes; resyncing it");
         }
+        VolumeNotice::ComparisonUndecided { chunk } => {
+            error!(volume, %branch, %chunk, "copies differ, and none is known to be complete; see blockctl status");
+        }
         VolumeNotice::InvalidResponses { chunk, drive } => {
             error!(volume, %branch, %chunk, %drive, "copy sends invalid data; check its host's memory and network");
         }
@@ -127,6 +130,7 @@ fn cause_code(cause: ChangeCause) -> &'static str {
         ChangeCause::Reported => "reported-error",
         ChangeCause::InDoubt => "in-doubt",
         ChangeCause::LostFlushed => "lost-flushed-writes",
+        ChangeCause::Differs => "contents-differ",
         ChangeCause::TooSlow => "too-slow",
         ChangeCause::Promoted(_) => "promoted",
         ChangeCause::Removed => "removed",

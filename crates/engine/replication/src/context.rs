@@ -209,16 +209,19 @@ impl Context {
         rules::awaits_comparison(self.standings(chunk))
     }
 
-    /// Whether the chunk awaits neither a comparison nor the drop of a replica that lost flushed writes.
+    /// Whether the chunk awaits neither a comparison nor the drop of a replica that differs.
     pub fn is_settled(&self, chunk: ChunkIndex) -> bool {
         let members = &self.members[chunk];
-        !self.awaits_comparison(chunk) && !members.replicas(members.in_sync).any(|r| r.lost_durable)
+        let in_sync = members.replicas(members.in_sync).map(|replica| self.peers.standing(replica));
+        rules::is_settled(self.standings(chunk), in_sync)
     }
 
     /// Whether the replica is reachable and not in doubt. An uncompared one must also be the last one left.
     pub fn is_readable(&self, chunk: ChunkIndex, replica: &Replica) -> bool {
-        self.peers.is_readable(replica)
-            && !(self.peers.is_uncompared(replica) && self.awaits_comparison(chunk))
+        // An overdue drive is still read if there is no other. A drive is read only once all its doubt has ended.
+        let standing =
+            Standing { is_responsive: self.peers.is_trusted(replica.drive), ..self.peers.standing(replica) };
+        rules::is_readable(standing, self.standings(chunk))
     }
 
     /// Chooses the replica to read from, among the readable ones that are certainly in sync.

@@ -258,6 +258,11 @@ pub enum Notice {
         /// The drive that has lost flushed writes.
         drive: DriveId,
     },
+    /// The replicas of a chunk differ after a crash, and nothing shows which of them is complete.
+    ComparisonUndecided {
+        /// The chunk, which is no longer read or written.
+        chunk: ChunkIndex,
+    },
     /// A resync attempt has begun.
     ResyncStarted {
         /// The chunk being resynced.
@@ -343,6 +348,8 @@ pub enum WaitReason {
     Parent,
     /// Some replicas have applied a write, and too many of the others are on full drives.
     Space,
+    /// The replicas of a chunk differ after a crash, and nothing shows which of them is complete.
+    Differing,
 }
 
 impl WaitReason {
@@ -358,6 +365,7 @@ impl WaitReason {
             WaitReason::Sealing => "sealing",
             WaitReason::Parent => "parent",
             WaitReason::Space => "space",
+            WaitReason::Differing => "copies-differ",
         }
     }
 }

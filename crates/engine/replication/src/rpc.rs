@@ -121,6 +121,8 @@ pub(crate) enum MetaPurpose {
     DataLoss,
     /// Ask whether recovery may go on without the absent replicas.
     AbsentReplicas,
+    /// Report that the replicas of a chunk differ, and that none wins.
+    ComparisonUndecided,
 }
 
 /// The outstanding requests of one session. Drives and metad draw their tokens from one sequence.

@@ -69,6 +69,7 @@ fn claim(request: &MetaRequest) -> Claim {
         | MetaRequest::Sealed { branch, epoch, .. }
         | MetaRequest::IdleReport { branch, epoch, .. }
         | MetaRequest::AbsentReplicas { branch, epoch, .. }
+        | MetaRequest::ComparisonUndecided { branch, epoch }
         | MetaRequest::NeedSpace { branch, epoch, .. }
         | MetaRequest::Flattened { branch, epoch, .. }
         | MetaRequest::Shrunk { branch, epoch, .. }

@@ -80,6 +80,8 @@ pub enum ChangeCause {
     Withdrawn,
     /// The member has stayed down after all others lost power, and those agree on the flushed data.
     Absent,
+    /// The member's contents differ from those that the chunk keeps, although its drive may be correct. Feature level 15.
+    Differs,
 }
 
 /// A proposed configuration for one chunk. metad refuses it if the chunk's configuration has changed in the
@@ -675,6 +677,14 @@ pub enum MetaRequest {
         /// One result for each finished order.
         results: Vec<examination::ExaminationResult>,
     },
+    /// Reports that the replicas of a chunk differ after a crash, and that nothing shows which of them is complete. The
+    /// response is [`MetaResponse::Ok`]. Feature level 15.
+    ComparisonUndecided {
+        /// The branch that the message concerns.
+        branch: BranchId,
+        /// The epoch of the sender's session.
+        epoch: Epoch,
+    },
 }
 
 impl MetaRequest {
@@ -709,14 +719,6 @@ pub struct SessionSettings {
     pub write_through: bool,
     /// The [compression](crate::VolumeLabel::compression) with which new replicas start.
     pub compression: bool,
-}
-
-impl SessionSettings {
-    /// Returns whether replicas in doubt on `survivors` nodes may go on without the rest of a chunk's `in_sync` nodes at
-    /// feature level 14. That level overwrites the absent replica without an examination, so it needs a majority.
-    pub fn survivors_suffice_at_level_14(self, survivors: usize, in_sync: usize) -> bool {
-        survivors >= usize::from(self.min_in_sync).max(2) && 2 * survivors > in_sync
-    }
 }
 
 /// Everything that a new session needs to start.

@@ -9,6 +9,7 @@ pub mod checksum;
 pub mod configuration;
 pub mod generations;
 pub mod holdings;
+pub mod level14;
 pub mod pages;
 pub mod record;
 pub mod views;

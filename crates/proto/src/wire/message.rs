@@ -494,7 +494,7 @@ impl Fingerprint {
         is_unpromoted: bool,
     ) -> Fingerprint {
         // The drive may have kept the watermark and the newest versions, and lost the older data of a resync.
-        if is_unpromoted {
+        if is_unpromoted && !crate::bugs::Bug::TrustUnpromoted.fires() {
             return Fingerprint { flushed: Version::ZERO, newest: Version::ZERO, ..self };
         }
 

@@ -93,7 +93,9 @@ impl Verdict {
 impl Cli {
     /// Runs a mode for all bugs, or for the one that `--bug` names. Returns whether it succeeded.
     pub(super) fn run_bugs(&self, mode: BugsMode) -> bool {
-        let bugs = self.bug.as_ref().map_or(Bug::ALL, std::slice::from_ref);
+        let simulated =
+            Bug::ALL.iter().copied().filter(|bug| bug.component() != proto::bugs::Component::Model);
+        let bugs = self.bug.map_or_else(|| simulated.collect(), |bug| vec![bug]);
         let start = Instant::now();
         let mut passed = 0;
         // Each bug's seeds run in order on one thread, so that the result does not depend on the number of threads.

@@ -190,6 +190,14 @@ impl Plan {
                 Plan { masked_by: Some(Bug::TrustUncleanMount), ..lost_flushed_writes(Guest) }
             }
 
+            // The exhaustive model finds these. A run with one of them merely needs some scenario.
+            Bug::TrustUnpromoted
+            | Bug::KeepUnpromotedWrite
+            | Bug::ReconcileFromOutdated
+            | Bug::WriteDespiteDoubt
+            | Bug::WatermarkBeforeComparison
+            | Bug::UncomparedIsComplete => lost_flushed_writes(All),
+
             // A host that stays off.
             Bug::SkipAbsenceWait | Bug::LossUnrecorded => warm(&[ShortWait]).then(&[Blackout]),
             Bug::IgnoreSurvivorsDiffer => ignored_flushes(&[ShortWait, Flushes]).then(&[Blackout]),

@@ -339,6 +339,7 @@ pub fn cause_text(cause: ChangeCause) -> &'static str {
         ChangeCause::Reported => "its host reported a fault",
         ChangeCause::InDoubt => "its drive may have lost unflushed writes",
         ChangeCause::LostFlushed => "its drive lost writes that it had reported as flushed",
+        ChangeCause::Differs => "its contents differ from those of the other copies",
         ChangeCause::Absent => "it stayed absent after a power failure, so unflushed writes may be lost",
         ChangeCause::TooSlow => "the copy is much slower than its peers",
         ChangeCause::Promoted(_) => "other copies were promoted",

@@ -623,6 +623,55 @@ fn a_guest_does_not_wait_for_other_chunks_and_nothing_is_copied() {
     }
 }
 
+/// Returns a detached volume whose two copies differ although they have the same watermark, after a power failure.
+fn with_equally_plausible_copies() -> (Cluster, BranchId) {
+    let (mut cluster, branch) = with_two_copies(Origin::Created);
+    cluster.open(3, 1, "v");
+    cluster.write(3, 1, 0, &[1; 4096]);
+    flush(&mut cluster);
+
+    // Nothing reveals that node 1 loses a write: its image is clean, and metad does not learn of the mount after it.
+    cluster.metad.set_leader(false);
+    stop(&mut cluster, 1);
+    let image = take_image(&mut cluster, 1);
+    cluster.start(1);
+    cluster.write(3, 1, 0, &[2; 4096]);
+    flush(&mut cluster);
+    restore_image(&mut cluster, 1, image);
+    cluster.run(Span::secs(2));
+    cluster.metad.set_leader(true);
+
+    cluster.write(3, 1, 4 * EXTENT, &[2; 4096]);
+    flush(&mut cluster);
+    cluster.run(Span::secs(10));
+    detach(&mut cluster, branch);
+    cycle_power(&mut cluster, &[]);
+    (cluster, branch)
+}
+
+#[test]
+fn copies_that_differ_without_evidence_are_all_kept_until_an_administrator_decides() {
+    let (mut cluster, branch) = with_equally_plausible_copies();
+    cluster.run(Span::secs(30));
+    assert!(matches!(checks(&mut cluster, "COPIES_UNDECIDED")[..], [(Health::Err, _)]));
+    assert_eq!(checks(&mut cluster, "DRIVE_IGNORES_FLUSHES"), []);
+
+    // metad does not open one session after another for the same result.
+    let epoch = cluster.metad.branch(branch).epoch;
+    cluster.run(Span::secs(30));
+    assert_eq!((cluster.metad.branch(branch).epoch, cluster.metad.holder(branch)), (epoch, None));
+
+    // A guest gets neither version, and the outage of a host does not decide for the other one.
+    cluster.open(3, 2, "v");
+    let write = cluster.submit_write(3, 2, 4096, &[3; 4096]);
+    cluster.run(Span::secs(5));
+    cluster.kill(2);
+    cluster.run(Span::secs(30));
+    assert!(cluster.result(2, write).is_none());
+    assert!(cluster.metad.is_healthy(branch), "both copies are still in-sync");
+    assert_eq!(checks(&mut cluster, "COPIES_UNDECIDED").len(), 1);
+}
+
 /// Polls a verification as blockctl does.
 fn verify(cluster: &mut Cluster, request: u128, repair: bool) -> v1::Verification {
     for _ in 0..200 {
@@ -670,6 +719,7 @@ fn verify_names_the_outdated_replicas_and_repairs_them() {
         wait_healthy(&mut cluster, branch);
         assert_eq!(verify(&mut cluster, 3, false).faulty, []);
         assert_eq!(checks(&mut cluster, "COPY_DIFFERS"), []);
+        assert_eq!(checks(&mut cluster, "DRIVE_IGNORES_FLUSHES"), [], "the difference may have any cause");
         cluster.open(1, 2, "v");
         assert_reads(&mut cluster, 1, 2, [NEW[0], OLD[1], OLD[2]]);
     }

@@ -12,7 +12,6 @@ use super::split::Piece;
 use crate::context::Context;
 use crate::index::{OpId, Slot, SlotSet};
 use crate::membership::chunk::Chunk;
-use crate::recovery::compare::mark_outdated;
 use crate::request::Finding;
 use crate::rpc::Purpose;
 use proto::limits::{BLOCKS_PER_EXTENT, EXTENT};
@@ -192,7 +191,8 @@ fn drop_differing(cx: &mut Context, Piece { chunk, .. }: Piece, losses: BTreeMap
     let mut any = false;
     for (slot, _) in slots {
         if !(cx.sound_replicas(chunk) - SlotSet::of(slot)).is_empty() {
-            mark_outdated(cx, chunk, slot);
+            // The difference may have any cause, so the drive is not blamed.
+            cx.dirty |= cx.members.mark_differing(chunk, slot);
             any = true;
         }
     }

@@ -20,7 +20,7 @@
 use crate::context::{Context, Phase};
 use crate::index::{DriveIx, OpId, Slot, SlotSet, Table};
 use crate::membership::chunk::Replica;
-use crate::rules::membership::may_write_despite_doubt;
+use crate::rules::membership::receives_writes;
 use proto::bugs::Bug;
 use proto::limits::{BLOCKS_PER_EXTENT, EXTENT};
 use proto::message::Request;
@@ -624,14 +624,11 @@ fn back_off(cx: &mut Context, chunk: ChunkIndex, full: SlotSet) {
     }
 }
 
-/// Whether an in-sync replica is in doubt, and no sound one responds that would justify dropping it.
-/// The write waits until the replica is dropped or the session ends.
+/// Whether a write must wait until the replica is dropped or the session ends.
 fn must_not_be_written(cx: &Context, index: ChunkIndex, replica: &Replica) -> bool {
-    if !cx.peers.is_in_doubt(replica) || !cx.is_serving() {
-        return false;
-    }
-
-    cx.members[index].in_sync.contains(replica.slot) && !may_write_despite_doubt(cx.standings(index))
+    !receives_writes(cx.peers.standing(replica))
+        && cx.is_serving()
+        && cx.members[index].in_sync.contains(replica.slot)
 }
 
 /// Whether writes to the chunk fail, as opposed to waiting, because too few replicas are in sync.

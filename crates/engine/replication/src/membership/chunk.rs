@@ -37,8 +37,10 @@ pub(crate) struct Replica {
     pub deficient: bool,
     /// The only data missing are writes that the drive had no space for.
     pub(super) only_out_of_space: bool,
-    /// The replica lost writes that other replicas know to be flushed. It may be dropped even if those
+    /// The replica's contents differ from those that the chunk keeps. It may be dropped even if the other
     /// replicas are in doubt.
+    pub differs: bool,
+    /// It differs because its drive has lost flushed writes. metad remembers such a drive for good.
     pub lost_durable: bool,
     /// No resync attempt begins before this time.
     pub resync_after: Time,
@@ -217,6 +219,7 @@ impl Chunk {
                 compared_episode: 0,
                 deficient: false,
                 only_out_of_space: false,
+                differs: false,
                 lost_durable: false,
                 resync_after: Time::ZERO,
             };

@@ -453,7 +453,11 @@ impl FailureDetector {
         let is_outvoted = || recovery.is_outvoted(cx, chunk, replica);
         if let Some(cause) = known_cause(cx.peers.standing(replica), cx.stage(), is_unverifiable, is_outvoted)
         {
-            return Some(cause);
+            return Some(if cx.unexamined.is_supported() {
+                cause
+            } else {
+                proto::level14::known_cause(cause)
+            });
         }
 
         if self.skips_grace(cx, replica.drive) && others_suffice(cx, recovery, &cx.members[chunk], slot) {

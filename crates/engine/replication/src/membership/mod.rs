@@ -415,16 +415,23 @@ impl Membership {
         self.deficient.insert(chunk);
     }
 
-    /// Marks a replica as deficient because it lost durable writes. Returns true if that was not known.
-    pub fn mark_lost_durable(&mut self, chunk: ChunkIndex, slot: Slot) -> bool {
+    /// Marks a replica as deficient because its contents differ, for which its drive need not be to blame. Returns true
+    /// if that was not known.
+    pub fn mark_differing(&mut self, chunk: ChunkIndex, slot: Slot) -> bool {
         let replica = &mut self.chunks[chunk.get()][slot];
-        if replica.lost_durable {
+        if replica.differs {
             return false;
         }
 
-        replica.lost_durable = true;
+        replica.differs = true;
         self.mark_deficient(chunk, slot);
         true
+    }
+
+    /// Like [`mark_differing`](Self::mark_differing), for a replica whose drive has certainly lost flushed writes.
+    pub fn mark_lost_durable(&mut self, chunk: ChunkIndex, slot: Slot) -> bool {
+        self.chunks[chunk.get()][slot].lost_durable = true;
+        self.mark_differing(chunk, slot)
     }
 
     /// Clears the marks of replicas that only ran out of space, when recovery restarts. No write completed
@@ -451,6 +458,7 @@ impl Membership {
         let replica = &mut self.chunks[chunk.get()][slot];
         assert!(replica.state != MemberState::Stale, "a replica would lose its marks without a promotion");
         replica.deficient = false;
+        replica.differs = false;
         replica.lost_durable = false;
         replica.resynced_episode = episode;
         self.census.add(&self.chunks[chunk.get()]);

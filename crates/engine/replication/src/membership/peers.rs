@@ -163,11 +163,6 @@ impl Peers {
         self.is_reachable(drive) && !self[drive].in_doubt
     }
 
-    /// Whether the replica's drive is trusted, and the replica is not known to lack data.
-    pub fn is_readable(&self, replica: &Replica) -> bool {
-        self.is_trusted(replica.drive) && !replica.deficient
-    }
-
     /// Whether the replica's drive is in doubt and the replica has not been resynced since.
     pub fn is_in_doubt(&self, replica: &Replica) -> bool {
         let drive = &self[replica.drive];
@@ -187,6 +182,7 @@ impl Peers {
             in_doubt: self.is_in_doubt(replica),
             uncompared: self.is_uncompared(replica),
             deficient: replica.deficient,
+            differs: replica.differs,
             lost_durable: replica.lost_durable,
         }
     }

@@ -10,6 +10,9 @@
 //! writes nor known to lack data. Replicas that differ from the best one are *outdated*. They are dropped
 //! from the in-sync set, and an ordinary resync overwrites them. [`rules::judge`] makes that choice.
 //!
+//! If the replicas differ and none wins, the chunk is *undecided* for the rest of the session. It is neither read nor
+//! written, none of its replicas is dropped, and metad asks an administrator.
+//!
 //! Invariants:
 //!
 //! - A round begins only when its replicas have acknowledged the same writes.
@@ -29,12 +32,12 @@ use crate::context::{Context, Phase};
 use crate::event::Notice;
 use crate::index::{DriveIx, OpId, Slot, SlotSet};
 use crate::io::window::WriteWindow;
-use crate::rpc::{Purpose, RoundId};
+use crate::rpc::{MetaPurpose, Purpose, RoundId};
 use crate::rules::compare::{self as rules, Candidate, Verdict};
-use crate::rules::level14;
-use proto::ChunkIndex;
+use proto::control::MetaRequest;
 use proto::message::{Fingerprint, Request};
 use proto::work::Unit;
+use proto::{ChunkIndex, Span, Time};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
@@ -47,6 +50,8 @@ const ROUND_COST: u64 = 256;
 const SCAN_LIMIT: usize = 256;
 /// The most chunks queued in one step.
 const QUEUED_PER_STEP: usize = 1024;
+/// The interval at which metad is reminded of undecided chunks. Only its leader knows of them.
+const REPORT_INTERVAL: Span = Span::secs(5);
 
 /// The outstanding comparison of one chunk.
 #[derive(Clone, Debug)]
@@ -63,6 +68,9 @@ struct Round {
 pub(crate) struct Comparer {
     /// The chunks that may have an uncompared in-sync replica.
     pending: BTreeSet<ChunkIndex>,
+    /// The pending chunks whose comparison has had no winner.
+    undecided: BTreeSet<ChunkIndex>,
+    report_after: Time,
     /// For each drive, the first of its chunks that have yet to be added to `pending`.
     unqueued: BTreeMap<DriveIx, ChunkIndex>,
     rounds: BTreeMap<ChunkIndex, Round>,
@@ -79,7 +87,24 @@ pub(crate) struct Comparer {
 
 impl Comparer {
     pub fn has_work(&self) -> bool {
-        !self.pending.is_empty() || !self.unqueued.is_empty() || self.has_paused() || self.marks_due
+        let can_clear_marks = self.marks_due && self.undecided.is_empty();
+        self.pending.len() > self.undecided.len()
+            || !self.unqueued.is_empty()
+            || self.has_paused()
+            || can_clear_marks
+    }
+
+    pub fn undecided(&self) -> &BTreeSet<ChunkIndex> {
+        &self.undecided
+    }
+
+    /// Tells metad from time to time that the branch has undecided chunks.
+    pub fn report_undecided(&mut self, cx: &mut Context) {
+        if !self.undecided.is_empty() && cx.now >= self.report_after {
+            self.report_after = cx.now + REPORT_INTERVAL;
+            let request = MetaRequest::ComparisonUndecided { branch: cx.branch, epoch: cx.epoch };
+            cx.call_metad(MetaPurpose::ComparisonUndecided, request);
+        }
     }
 
     pub fn pending(&self) -> &BTreeSet<ChunkIndex> {
@@ -132,7 +157,7 @@ impl Comparer {
     /// depend on a discard that frees space.
     pub fn pauses_writes(&self, cx: &Context, window: &WriteWindow, chunk: ChunkIndex) -> bool {
         let is_pending = self.pending.contains(&chunk) || self.is_unqueued(cx, chunk);
-        is_pending && !cx.is_settled(chunk) && !window.waits_for_space()
+        (is_pending && !cx.is_settled(chunk) && !window.waits_for_space()) || self.undecided.contains(&chunk)
     }
 
     /// Holds back a write for which [`pauses_writes`](Self::pauses_writes) has returned true.
@@ -216,9 +241,19 @@ impl Comparer {
                 continue;
             }
 
-            let any_outdated = judge(cx, chunk, &round.fingerprints);
-            if any_outdated {
-                outdated.push(chunk);
+            let candidates = candidates(cx, chunk, &round.fingerprints);
+            let judge = if cx.unexamined.is_supported() { rules::judge } else { rules::judge_at_level_14 };
+            match judge(&candidates) {
+                Verdict::Winner(hash) => {
+                    let any_outdated = mark_replicas(cx, chunk, sound.iter().zip(candidates), hash);
+                    if any_outdated {
+                        outdated.push(chunk);
+                    }
+                }
+                Verdict::Undecided => {
+                    self.undecided.insert(chunk);
+                    cx.notice(Notice::ComparisonUndecided { chunk });
+                }
             }
         }
         outdated
@@ -282,7 +317,10 @@ impl Comparer {
 
     /// Begins a round for a pending chunk if that is possible, or removes the chunk if it needs none.
     fn examine(&mut self, cx: &mut Context, window: &WriteWindow, chunk: ChunkIndex) {
-        if !self.pending.contains(&chunk) || self.rounds.contains_key(&chunk) {
+        if !self.pending.contains(&chunk)
+            || self.rounds.contains_key(&chunk)
+            || self.undecided.contains(&chunk)
+        {
             return;
         }
 
@@ -330,8 +368,8 @@ pub(super) fn fingerprint_request(cx: &Context, unflushed: Vec<Range<u32>>) -> R
     }
 }
 
-/// Marks each replica as compared or as outdated. Returns true if any is outdated.
-fn judge(cx: &mut Context, chunk: ChunkIndex, fingerprints: &BTreeMap<Slot, Fingerprint>) -> bool {
+/// Describes the replicas of a complete round, in the order of their slots.
+fn candidates(cx: &Context, chunk: ChunkIndex, fingerprints: &BTreeMap<Slot, Fingerprint>) -> Vec<Candidate> {
     assert!(fingerprints.len() >= 2, "a replica would count as compared with itself");
 
     let candidate = |(&slot, &fingerprint)| {
@@ -339,30 +377,34 @@ fn judge(cx: &mut Context, chunk: ChunkIndex, fingerprints: &BTreeMap<Slot, Fing
         let is_compared = !cx.peers.is_uncompared(replica);
         Candidate { incarnation: replica.location.incarnation, is_compared, fingerprint }
     };
-    let candidates: Vec<Candidate> = fingerprints.iter().map(candidate).collect();
-    let best = match rules::judge(&candidates) {
-        Verdict::Winner(hash) => Some(hash),
-        Verdict::Undecided => level14::most_plausible(&candidates),
-    };
-
-    let mut any_outdated = false;
-    for (&slot, fingerprint) in fingerprints {
-        if Some(fingerprint.hash) == best {
-            cx.members.mark_compared(&cx.peers, chunk, slot);
-        } else {
-            mark_outdated(cx, chunk, slot);
-            any_outdated = true;
-        }
-    }
-    any_outdated
+    fingerprints.iter().map(candidate).collect()
 }
 
-/// Stops reading from a replica that differs from a newer one, and has the failure detector drop it.
-pub(crate) fn mark_outdated(cx: &mut Context, chunk: ChunkIndex, slot: Slot) {
-    if cx.members.mark_lost_durable(chunk, slot) {
-        cx.notice(Notice::Outdated { chunk, drive: cx.members[chunk][slot].location.drive });
+/// Marks the replicas with the `winner`'s hash as compared. The others are outdated: they are no longer read, and the
+/// failure detector drops them. Returns true if there is such a replica.
+fn mark_replicas(
+    cx: &mut Context,
+    chunk: ChunkIndex,
+    candidates: impl Iterator<Item = (Slot, Candidate)>,
+    winner: u64,
+) -> bool {
+    let mut any_outdated = false;
+    for (slot, candidate) in candidates {
+        if candidate.fingerprint.hash == winner {
+            cx.members.mark_compared(&cx.peers, chunk, slot);
+            continue;
+        }
+
+        if candidate.is_to_blame_for_losing() {
+            cx.members.mark_lost_durable(chunk, slot);
+            cx.notice(Notice::Outdated { chunk, drive: cx.members[chunk][slot].location.drive });
+        } else {
+            cx.members.mark_differing(chunk, slot);
+        }
+        cx.dirty = true;
+        any_outdated = true;
     }
-    cx.dirty = true;
+    any_outdated
 }
 
 /// Resumes sending the durable watermark, and clears the marks of the drives whose replicas are all compared.

@@ -295,8 +295,10 @@ impl Recovery {
     /// This uses the current reports. If the others lose power before the drop, the replica is needed again.
     pub fn is_outvoted(&self, cx: &Context, chunk: ChunkIndex, replica: &Replica) -> bool {
         let chunk = &cx.members[chunk];
-        let sound =
-            chunk.select(chunk.required, |other| self.reported_sound(other.drive) && !other.deficient);
+        let is_certain = |report: &FenceReport| !report.in_doubt && !report.uncompared;
+        let sound = chunk.select(chunk.required, |other| {
+            self.report(other.drive).is_some_and(is_certain) && !other.deficient
+        });
         self.report(replica.drive).is_some_and(|report| report.in_doubt)
             && rules::is_outvoted(chunk.node_count(sound), cx.attached.settings.copies)
     }

@@ -397,13 +397,18 @@ impl Reconciler {
                     }
                     false
                 }
-                Outcome::CannotBeUndone => {
-                    cx.dirty |= cx.members.mark_lost_durable(key.chunk, slot);
+                Outcome::Differs(slot) => {
+                    cx.dirty |= cx.members.mark_differing(key.chunk, Slot::new(slot));
                     false
                 }
-                Outcome::Unreadable => {
+                Outcome::Unreadable(slot) => {
                     let since = *self.unreadable_since.get_or_insert(cx.now);
-                    cx.now.since(since) >= UNREADABLE_WAIT
+                    // Each extent may name another replica, and the last one must stay.
+                    let is_dropping = chunk.replicas(chunk.required).any(|replica| replica.deficient);
+                    if cx.now.since(since) >= UNREADABLE_WAIT && !is_dropping {
+                        cx.dirty |= cx.members.mark_differing(key.chunk, Slot::new(slot));
+                    }
+                    false
                 }
             };
 

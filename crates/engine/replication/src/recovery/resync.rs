@@ -597,7 +597,7 @@ impl Resync {
             target_process,
             accept_bad_blocks,
             // A replica that has lost flushed writes may claim sealed views that it no longer has in full.
-            compare_all: cx.attached.has_outdated || cx.members[chunk][attempt.target].lost_durable,
+            compare_all: cx.attached.has_outdated || cx.members[chunk][attempt.target].differs,
             size: provisioner.geometry_to_record(cx).size,
         };
 

@@ -316,7 +316,7 @@ fn suffice(cx: &Context, chunk: &Chunk, survivors: SlotSet) -> bool {
         return !survivors.is_empty();
     }
     let nodes = |slots: SlotSet| chunk.node_count(slots) as usize;
-    cx.attached.settings.survivors_suffice_at_level_14(nodes(survivors), nodes(chunk.in_sync))
+    proto::level14::survivors_suffice(cx.attached.settings, nodes(survivors), nodes(chunk.in_sync))
 }
 
 /// Sorts the ranges, and joins those that overlap or touch.

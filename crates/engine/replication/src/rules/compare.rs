@@ -3,8 +3,8 @@
 //!
 //! The losers are overwritten, so a winner needs evidence. Without it, the verdict is [`Verdict::Undecided`].
 
-use proto::Incarnation;
 use proto::message::Fingerprint;
+use proto::{Incarnation, Version, level14};
 
 /// A sound in-sync replica in a comparison.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -15,6 +15,14 @@ pub struct Candidate {
     pub is_compared: bool,
     /// The replica's response.
     pub fingerprint: Fingerprint,
+}
+
+impl Candidate {
+    /// Whether the loss of a comparison proves that the replica's drive has lost flushed writes. A replica without a record
+    /// of its promotion claims no version, and so loses even if it is the complete one.
+    pub fn is_to_blame_for_losing(self) -> bool {
+        self.fingerprint.newest != Version::ZERO
+    }
 }
 
 /// The outcome of a comparison.
@@ -28,50 +36,60 @@ pub enum Verdict {
 
 /// Chooses the contents that win.
 ///
-/// A drive that loses flushed writes loses its newest ones. Suppose A has flushed up to version 90, while B and C agree
-/// with each other but know of nothing after version 70. Both have lost the same writes, so A wins although it is
-/// outnumbered.
+/// A drive that loses flushed writes loses the end of its journal. It stores a durable watermark only after the writes
+/// below it, and reconciliation has made the replicas equal above it. So the replica with the highest watermark is
+/// complete. Suppose A has flushed up to version 90, while B and C agree with each other but know of nothing after
+/// version 70. Both have lost the same writes, and A wins although it is outnumbered.
 ///
-/// After a second crash, B may know of newer versions, because reconciliation has written to it. Its watermark is still
-/// the old one. B then loses only against a majority that also has a newer watermark.
+/// If B and C do know of version 90, A may just as well be the faulty one, and nothing is decided.
 pub fn judge(candidates: &[Candidate]) -> Verdict {
     // A compared replica is known to be complete. Uncompared ones cannot outvote it, because several drives may have lost
     // the same write.
     let compared = candidates.iter().filter(|candidate| candidate.is_compared);
     if compared.clone().next().is_some() {
-        return unanimous(compared);
+        return unanimous(compared.map(|candidate| candidate.fingerprint));
     }
 
-    let flushed = candidates.iter().map(|candidate| candidate.fingerprint.flushed).max().unwrap_or_default();
-    let current = candidates.iter().filter(|candidate| candidate.fingerprint.newest >= flushed);
-    if let Verdict::Winner(hash) = unanimous(current) {
-        return Verdict::Winner(hash);
-    }
+    let fingerprints = || candidates.iter().map(|candidate| candidate.fingerprint);
+    let watermark = fingerprints().map(|fingerprint| fingerprint.flushed).max().unwrap_or_default();
+    let mut with_watermark = fingerprints().filter(|fingerprint| fingerprint.flushed == watermark);
 
-    let newest_watermark = candidates.iter().filter(|candidate| candidate.fingerprint.flushed == flushed);
-    let Verdict::Winner(hash) = unanimous(newest_watermark) else { return Verdict::Undecided };
-    let agreeing = candidates.iter().filter(|candidate| candidate.fingerprint.hash == hash).count();
-    if 2 * agreeing > candidates.len() { Verdict::Winner(hash) } else { Verdict::Undecided }
+    let is_majority = |hash| 2 * fingerprints().filter(|other| other.hash == hash).count() > candidates.len();
+    match fingerprints().find(|fingerprint| fingerprint.newest >= watermark && is_majority(fingerprint.hash))
+    {
+        None => unanimous(with_watermark),
+        Some(majority) if with_watermark.any(|other| other.hash == majority.hash) => {
+            Verdict::Winner(majority.hash)
+        }
+        Some(_) => Verdict::Undecided,
+    }
 }
 
-/// Returns the hash of the candidates as the winner, if there are any and all have the same.
-fn unanimous<'a>(mut candidates: impl Iterator<Item = &'a Candidate>) -> Verdict {
-    let Some(first) = candidates.next() else { return Verdict::Undecided };
-    let hash = first.fingerprint.hash;
-    if candidates.all(|other| other.fingerprint.hash == hash) {
-        Verdict::Winner(hash)
+/// Like [`judge`], for a cluster at feature level 14. That always has a winner, unless there are no candidates.
+pub fn judge_at_level_14(candidates: &[Candidate]) -> Verdict {
+    let any_compared = candidates.iter().any(|candidate| candidate.is_compared);
+    let eligible = candidates.iter().filter(|candidate| candidate.is_compared || !any_compared);
+    let eligible = Vec::from_iter(eligible.map(|candidate| (candidate.incarnation, candidate.fingerprint)));
+    level14::most_plausible(&eligible).map_or(Verdict::Undecided, Verdict::Winner)
+}
+
+/// Returns the hash of the fingerprints as the winner, if there are any and all have the same.
+fn unanimous(mut fingerprints: impl Iterator<Item = Fingerprint>) -> Verdict {
+    let Some(first) = fingerprints.next() else { return Verdict::Undecided };
+    if fingerprints.all(|other| other.hash == first.hash) {
+        Verdict::Winner(first.hash)
     } else {
         Verdict::Undecided
     }
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use super::*;
-    use proto::{Epoch, Version};
+    use proto::Epoch;
 
     /// Returns uncompared candidates. Each is given by a hash, the flushed sequence number and the newest one.
-    pub(crate) fn candidates(replicas: &[(u64, u64, u64)]) -> Vec<Candidate> {
+    fn candidates(replicas: &[(u64, u64, u64)]) -> Vec<Candidate> {
         let version = |seq| Version::new(Epoch(1), seq);
         let candidate = |(number, &(hash, flushed, newest))| Candidate {
             incarnation: Incarnation(number),
@@ -87,14 +105,15 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_majority_wins_only_with_the_newer_watermark() {
+    fn a_majority_wins_only_with_the_highest_watermark() {
         assert_eq!(judge(&candidates(&[(1, 9, 9), (2, 7, 12), (1, 7, 9)])), Verdict::Winner(1));
+        assert_eq!(judge(&candidates(&[(1, 9, 9), (2, 9, 9), (1, 9, 9)])), Verdict::Winner(1));
         assert_eq!(judge(&candidates(&[(1, 7, 9), (2, 9, 12), (1, 7, 9)])), Verdict::Undecided);
-        assert_eq!(judge(&candidates(&[(1, 9, 9), (2, 9, 9), (1, 9, 9)])), Verdict::Undecided);
     }
 
     #[test]
-    fn a_watermark_alone_does_not_decide_between_two_replicas() {
-        assert_eq!(judge(&candidates(&[(1, 9, 9), (2, 7, 12)])), Verdict::Undecided);
+    fn only_the_watermark_decides_between_two_replicas() {
+        assert_eq!(judge(&candidates(&[(1, 9, 9), (2, 7, 12)])), Verdict::Winner(1));
+        assert_eq!(judge(&candidates(&[(1, 9, 9), (2, 9, 12)])), Verdict::Undecided);
     }
 }

@@ -17,7 +17,9 @@ pub struct Standing {
     pub uncompared: bool,
     /// It is known to lack data.
     pub deficient: bool,
-    /// It is known to lack even flushed writes. Such a replica is also deficient.
+    /// Its contents differ from those that the chunk keeps. Such a replica is also deficient.
+    pub differs: bool,
+    /// It differs because its drive has lost flushed writes.
     pub lost_durable: bool,
 }
 
@@ -30,7 +32,7 @@ impl Standing {
     /// Whether the replica responds and is certain to have every write. Only such replicas replace a leaving one, which
     /// may otherwise be the only good copy.
     pub fn is_complete(self) -> bool {
-        self.is_responsive && self.is_sound() && !self.uncompared
+        self.is_responsive && self.is_sound() && (!self.uncompared || Bug::UncomparedIsComplete.fires())
     }
 
     /// Whether the replica is a witness replica for the drop of `suspect`. During recovery, it must also have responded to
@@ -38,10 +40,10 @@ impl Standing {
     ///
     /// An overdue replica is none, because the session itself may be the one that is cut off. Nor is a replica in doubt,
     /// because the suspect may hold the only copy of the writes that it has lost. That does not matter if the loss has
-    /// been accepted, or if the suspect has lost even flushed writes.
+    /// been accepted, or if the suspect's contents have been rejected.
     pub fn is_witness_against(self, suspect: Standing, stage: Stage) -> bool {
         let accepts_doubt = match stage {
-            Stage::Recovering { loss_accepted } => loss_accepted || suspect.lost_durable,
+            Stage::Recovering { loss_accepted } => loss_accepted || suspect.differs,
             Stage::Serving => false,
         };
         self.is_responsive
@@ -69,25 +71,40 @@ pub fn awaits_comparison(in_sync: impl Iterator<Item = Standing> + Clone) -> boo
     sound.clone().count() > 1 && sound.any(|replica| replica.uncompared)
 }
 
-/// Whether a serving session may send a write to an in-sync replica in doubt. That takes a sound replica which responds,
-/// and so justifies the drop.
+/// Whether the guest may read a replica, or a resync copy it. An uncompared one must be the last sound one of `in_sync`.
+pub fn is_readable(replica: Standing, in_sync: impl Iterator<Item = Standing> + Clone) -> bool {
+    replica.is_responsive && replica.is_sound() && !(replica.uncompared && awaits_comparison(in_sync))
+}
+
+/// Whether a chunk may be written. A write would give the outdated blocks of its extent a new version, so it waits for the
+/// comparison of the replicas that are `certain` to stay in-sync, and until no replica that differs is `in_sync`.
+pub fn is_settled(
+    certain: impl Iterator<Item = Standing> + Clone,
+    mut in_sync: impl Iterator<Item = Standing>,
+) -> bool {
+    !awaits_comparison(certain) && !in_sync.any(|replica| replica.differs)
+}
+
+/// Whether a serving session sends its writes to an in-sync replica.
 ///
-/// Otherwise the next session may reconcile from this replica. A write would give it the newest version of an extent,
-/// although its drive may have lost flushed blocks there.
-pub fn may_write_despite_doubt(mut in_sync: impl Iterator<Item = Standing>) -> bool {
-    in_sync.any(|replica| replica.is_sound() && replica.is_responsive)
+/// One in doubt is about to be dropped. If the others lose power first, the next session reconciles from it. A write would
+/// have given it the newest version of an extent, although its drive may have lost flushed blocks there.
+pub fn receives_writes(replica: Standing) -> bool {
+    !replica.in_doubt || Bug::WriteDespiteDoubt.fires()
 }
 
 /// Whether a drive is sent the durable watermark. The next session would take it as a sign that the drive has kept its
 /// flushed writes. `drive` is in doubt or uncompared if one of its in-sync replicas may be.
 pub fn receives_durable_watermark(drive: Standing) -> bool {
-    drive.is_responsive && !drive.in_doubt && !drive.uncompared
+    drive.is_responsive && !drive.in_doubt && (!drive.uncompared || Bug::WatermarkBeforeComparison.fires())
 }
 
-/// Whether recovery drops and resyncs a replica in doubt, because `sound_nodes` are a majority of the `copies`.
+/// Whether recovery drops and resyncs a replica in doubt, because `compared_nodes` are a majority of the `copies`.
 /// Reconciliation would not find writes that its drive has falsely reported as flushed.
-pub fn is_outvoted(sound_nodes: u32, copies: u8) -> bool {
-    sound_nodes > u32::from(copies) / 2 && !Bug::TrustFlushesInDoubt.fires()
+///
+/// Only sound replicas count that are not uncompared. Any other may have lost such writes itself.
+pub fn is_outvoted(compared_nodes: u32, copies: u8) -> bool {
+    compared_nodes > u32::from(copies) / 2 && !Bug::TrustFlushesInDoubt.fires()
 }
 
 /// Returns the cause for dropping a replica that follows from its own state, as opposed to its silence.
@@ -101,6 +118,9 @@ pub fn known_cause(
 ) -> Option<ChangeCause> {
     if replica.lost_durable {
         return Some(ChangeCause::LostFlushed);
+    }
+    if replica.differs {
+        return Some(ChangeCause::Differs);
     }
     if replica.deficient {
         return Some(ChangeCause::Reported);
@@ -152,7 +172,12 @@ impl Suspicion {
         let has_witness = self.witness_nodes >= 1;
         match self.cause {
             // These causes come from the drive's own responses, which a partition cannot produce.
-            ChangeCause::InDoubt | ChangeCause::Reported | ChangeCause::LostFlushed if has_witness => {
+            ChangeCause::InDoubt
+            | ChangeCause::Reported
+            | ChangeCause::LostFlushed
+            | ChangeCause::Differs
+                if has_witness =>
+            {
                 Some(Grounds::Observed)
             }
             // metad has lost the drive too. The session's list may be outdated, so metad checks that again.

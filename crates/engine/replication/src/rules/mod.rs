@@ -10,10 +10,10 @@
 //! | [`compare`] | which replica is right if their fingerprints differ after an unclean mount |
 //! | [`membership`] | when a replica may be read, written, dropped or removed |
 //! | [`flushed`] | whether a guest may continue after all replicas have lost power |
-//! | [`level14`] | the cases that only a cluster at feature level 14 needs |
+//!
+//! [`proto::level14`] has the rules that only a cluster at feature level 14 needs.
 
 pub mod compare;
 pub mod flushed;
-pub mod level14;
 pub mod membership;
 pub mod reconcile;

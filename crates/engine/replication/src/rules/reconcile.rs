@@ -27,8 +27,8 @@
 //! resynced instead.
 //!
 //! If two replicas have different versions of a block and neither can be read, they would differ once the
-//! read error has passed, so one of them is dropped too. A drop needs a sound replica that stays. Without
-//! one, the session waits for the block for a while, and then leaves it to the [comparison](super::compare).
+//! read error has passed, so one of them is dropped too. If all are in doubt, the session first waits for
+//! the block for a while.
 
 use proto::bugs::Bug;
 use proto::message::BlockState;
@@ -86,7 +86,7 @@ impl Reports<'_> {
     fn is_unpromoted(self, report: &Report) -> bool {
         // A drive that is not in doubt has lost nothing, and may be the only one with an acknowledged write.
         let may_lack_copy = |report: &Report| report.unpromoted && report.in_doubt;
-        may_lack_copy(report) && !self.0.iter().all(may_lack_copy)
+        may_lack_copy(report) && !self.0.iter().all(may_lack_copy) && !Bug::TrustUnpromoted.fires()
     }
 
     /// The highest durable watermark that covers one of the replicas. All of those report the extents above it.
@@ -103,7 +103,8 @@ impl Reports<'_> {
 
         // A watermark or a write that is as new as the flushed ones of the others shows that the drive has kept up.
         let durable = self.highest_durable();
-        report.uncompared && report.durable < durable && report.version <= durable
+        let is_behind = report.durable < durable && report.version <= durable;
+        report.uncompared && is_behind && !Bug::ReconcileFromOutdated.fires()
     }
 
     fn source(self, report: &Report) -> Source {
@@ -153,11 +154,11 @@ pub enum Outcome {
     /// An unreadable block keeps the replica in this slot from being made equal to the others. The extent is read again
     /// until that replica is dropped, or the block is readable.
     Unverifiable(usize),
-    /// The replica that was read has a block that it must not keep, and that no write can undo. It must be dropped.
-    CannotBeUndone,
-    /// The replicas may differ in a block that none can read. All are in doubt, so none can justify the drop of another,
-    /// and only a successful read can help.
-    Unreadable,
+    /// The replica in this slot has a block that it must not keep, and that no write can undo. It must be dropped.
+    Differs(usize),
+    /// The replicas may differ in a block that none can read. All are in doubt, so each is as good as another. The extent
+    /// is read again for a while, and then the replica in this slot is dropped.
+    Unreadable(usize),
 }
 
 /// An extent of `BLOCKS` blocks that is being read from one replica after another.
@@ -219,7 +220,7 @@ impl<D, const BLOCKS: usize> Reading<D, BLOCKS> {
 
         // The replicas must not differ once the session serves.
         if self.blocks.iter().any(Block::cannot_be_undone) {
-            return Outcome::CannotBeUndone;
+            return Outcome::Differs(report.slot);
         }
 
         // A replica that has not been read may still supply a missing block.
@@ -230,7 +231,7 @@ impl<D, const BLOCKS: usize> Reading<D, BLOCKS> {
         match self.blocks.iter().find_map(Block::diverged_replica) {
             None => Outcome::Continue,
             Some(slot) if reports.has_sound() => Outcome::Unverifiable(slot),
-            Some(_) => Outcome::Unreadable,
+            Some(slot) => Outcome::Unreadable(slot),
         }
     }
 
@@ -304,14 +305,17 @@ impl<D> Block<D> {
         if let Some((holder, bad_age)) = self.first_bad
             && found.age != bad_age
         {
-            // A replica that kept power has all acknowledged writes, so the other one can go.
-            self.diverged.get_or_insert(if source.is_sound { holder } else { source.slot });
+            // A replica that kept power has all acknowledged writes, so the other one can go. So can the holder of a
+            // write that was never flushed, which leaves the block readable.
+            let is_unflushed = source.proves_absence && !source.may_be_outdated && !found.in_this_generation;
+            self.diverged.get_or_insert(if source.is_sound || is_unflushed { holder } else { source.slot });
         }
 
         // Data from an outdated replica would replace flushed writes. It is counted, but not used.
         if source.may_be_outdated && !self.bad {
             self.outdated += u8::from(found.in_this_generation && found.state == BlockState::Data);
-            self.on_unpromoted |= source.is_unpromoted && found.in_this_generation;
+            self.on_unpromoted |=
+                source.is_unpromoted && found.in_this_generation && !Bug::KeepUnpromotedWrite.fires();
             return;
         }
 

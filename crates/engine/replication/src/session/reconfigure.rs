@@ -315,7 +315,12 @@ impl Session {
     /// Proposes to drop the drive's replica of the chunk if the detector allows it, and counts that in
     /// `dropped`.
     fn drop_if_failed(&mut self, chunk: ChunkIndex, drive: DriveIx, dropped: &mut Dropped) {
-        use ChangeCause::{Absent, Disconnected, InDoubt, LostFlushed, Reported, Timeout, TooSlow};
+        use ChangeCause::{Absent, Differs, Disconnected, InDoubt, LostFlushed, Reported, Timeout, TooSlow};
+
+        // The drop would decide the comparison in favour of whichever replicas are left.
+        if self.comparer.undecided().contains(&chunk) {
+            return;
+        }
         let Some(change) = self.detector.evaluate(&mut self.cx, &self.recovery, chunk, drive) else { return };
         let cause = change.cause;
 
@@ -327,7 +332,7 @@ impl Session {
         }
 
         // The rank only orders the notices.
-        let rank = [Disconnected, Timeout, Reported, InDoubt, LostFlushed, TooSlow, Absent]
+        let rank = [Disconnected, Timeout, Reported, InDoubt, LostFlushed, Differs, TooSlow, Absent]
             .iter()
             .position(|other| *other == cause);
         let (chunks, _) = dropped.entry((drive, rank)).or_insert((0, cause));
@@ -336,7 +341,11 @@ impl Session {
 
     /// Advances the comparisons after an unclean mount, and sends the writes that have waited for them.
     pub(super) fn advance_comparisons(&mut self, tick: bool) {
-        if !self.cx.is_serving() || !self.comparer.has_work() {
+        if !self.cx.is_serving() {
+            return;
+        }
+        self.comparer.report_undecided(&mut self.cx);
+        if !self.comparer.has_work() {
             return;
         }
 
@@ -344,6 +353,7 @@ impl Session {
         for chunk in self.comparer.end_rounds(&mut self.cx) {
             self.abort_attempt(chunk);
         }
+        self.comparer.report_undecided(&mut self.cx);
         for id in self.comparer.take_resumed(&self.cx, &self.window) {
             self.send_op(id);
         }

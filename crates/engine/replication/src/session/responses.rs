@@ -497,6 +497,8 @@ impl Session {
             MetaPurpose::NeedSpace(drives) => self.credits.shortage_decided(now, &drives, granted),
             // The report says that the volume is unchanged since a rewind point. If it was lost, metad requests a seal.
             MetaPurpose::IdleReport => {}
+            // The report is repeated anyway.
+            MetaPurpose::ComparisonUndecided => {}
             MetaPurpose::DetachParent(job) => self.jobs.detach_request_ended(job, has_views),
             MetaPurpose::Shrunk => {
                 if let Some(shrink) = self.jobs.shrink() {

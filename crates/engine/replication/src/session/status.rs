@@ -79,6 +79,7 @@ impl Session {
         let parent_wait = self.parents.as_ref().and_then(|parents| parents.waiting_since(Waiter::Guest));
 
         let reasons = [
+            (WaitReason::Differing, !self.comparer.undecided().is_empty()),
             (WaitReason::Doubt, only_doubt || self.detector.is_all_in_doubt()),
             (WaitReason::Evidence, self.detector.lacks_evidence()),
             (WaitReason::Fencing, fencing),
@@ -239,9 +240,14 @@ impl Session {
             .is_some_and(|replica| peers.is_reachable(replica.drive) && !peers.is_in_doubt(replica))
     }
 
-    /// Whether the drive's replica of the chunk has lost writes that other replicas know to be durable.
+    /// Whether the drive's replica of the chunk is being dropped because its contents differ.
     pub fn has_lost_durable_writes(&self, chunk: u32, drive: DriveId) -> bool {
-        self.replica(chunk, drive).is_some_and(|replica| replica.lost_durable)
+        self.replica(chunk, drive).is_some_and(|replica| replica.differs)
+    }
+
+    /// Whether the chunk's replicas differ, and their comparison has had no winner.
+    pub fn is_undecided(&self, chunk: u32) -> bool {
+        self.comparer.undecided().contains(&ChunkIndex(chunk))
     }
 
     fn replica(&self, chunk: u32, drive: DriveId) -> Option<&Replica> {

@@ -169,4 +169,5 @@ fn a_block_that_stays_unreadable_does_not_keep_the_volume_closed() {
         assert!(world.now < deadline);
         world.run_round();
     }
+    world.check_replicas_equal().unwrap();
 }

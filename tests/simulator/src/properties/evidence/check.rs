@@ -19,7 +19,10 @@ impl World {
             let one_suffices = match change.cause {
                 ChangeCause::Disconnected | ChangeCause::Timeout => !change.only_if_down.is_empty(),
                 ChangeCause::TooSlow => false,
-                ChangeCause::Reported | ChangeCause::InDoubt | ChangeCause::LostFlushed => true,
+                ChangeCause::Reported
+                | ChangeCause::InDoubt
+                | ChangeCause::LostFlushed
+                | ChangeCause::Differs => true,
                 ChangeCause::Promoted(attempt) => {
                     let complete = change.members.iter().filter(|m| m.in_sync()).map(|m| m.location.drive);
                     self.damage.promotion((branch, change.chunk), (epoch, attempt), complete);

@@ -46,6 +46,7 @@ pub(crate) fn session_branch(request: &MetaRequest) -> Option<BranchId> {
         | MetaRequest::Flattened { branch, .. }
         | MetaRequest::WritesLost { branch, .. }
         | MetaRequest::AbsentReplicas { branch, .. }
+        | MetaRequest::ComparisonUndecided { branch, .. }
         | MetaRequest::Shrunk { branch, .. } => Some(*branch),
         _ => None,
     }

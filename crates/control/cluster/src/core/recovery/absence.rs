@@ -227,7 +227,7 @@ impl Core {
             findings.survivors_suffice &= if state.level() >= FeatureLevel::V0_4 {
                 !survivors.is_empty()
             } else {
-                row.session_settings().survivors_suffice_at_level_14(survivors.len(), in_sync.len())
+                proto::level14::survivors_suffice(row.session_settings(), survivors.len(), in_sync.len())
             };
             findings.survivors_are_trusted &=
                 up().any(|member| !state.has_lost_flushes(member.location.drive));

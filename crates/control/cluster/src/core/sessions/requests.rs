@@ -182,6 +182,10 @@ impl Core {
                 let response = self.decide_on_absent(state, branch, epoch, survivors_differ, obstacle);
                 self.respond_to_node(token, response);
             }
+            MetaRequest::ComparisonUndecided { branch, epoch } => {
+                self.note_undecided(state, branch, epoch);
+                self.respond_to_node(token, MetaResponse::Ok);
+            }
             MetaRequest::ReserveSpace { branch, job, bytes } => {
                 let response = self.reserve_space(state, branch, job, bytes);
                 self.respond_to_node(token, response);

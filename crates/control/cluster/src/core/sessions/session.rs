@@ -111,7 +111,8 @@ impl Apply for Propose {
     }
 
     fn level(&self) -> FeatureLevel {
-        if self.baselines.is_empty() { FeatureLevel::FIRST } else { FeatureLevel::V0_4 }
+        let has_new_cause = self.changes.iter().any(|change| change.cause == ChangeCause::Differs);
+        if self.baselines.is_empty() && !has_new_cause { FeatureLevel::FIRST } else { FeatureLevel::V0_4 }
     }
 
     fn apply(&self, state: &mut MetaState, at: u64) -> MetaResponse {
@@ -706,7 +707,10 @@ impl MetaState {
 
     /// Remembers that a replica was dropped for its contents, because another session may have to resync it.
     fn note_outdated(&mut self, branch: BranchId, tally: &Tally) {
-        let is_found = tally.stale.keys().any(|(_, cause)| cause.0 == ChangeCause::LostFlushed);
+        let is_found = tally
+            .stale
+            .keys()
+            .any(|(_, cause)| matches!(cause.0, ChangeCause::LostFlushed | ChangeCause::Differs));
         let is_healed = !tally.in_sync.is_empty() && self.chunks[&branch].unhealthy() == 0;
 
         // While the flag is set, resyncs compare all snapshots. Otherwise a later session, as after a migration, would
@@ -938,6 +942,7 @@ impl Cause {
             ChangeCause::Reported => (2, 0),
             ChangeCause::InDoubt => (3, 0),
             ChangeCause::LostFlushed => (3, 1),
+            ChangeCause::Differs => (3, 2),
             ChangeCause::TooSlow => (4, 0),
             ChangeCause::Promoted(n) => (5, n),
             ChangeCause::Removed => (6, 0),

@@ -108,8 +108,8 @@ fn a_single_survivor_goes_on_unless_its_drive_has_ever_lost_flushed_data() {
 #[test]
 fn survivors_must_be_several_nodes_a_majority_and_the_minimum_at_level_14() {
     let suffice = |(survivors, in_sync, min_in_sync): (usize, usize, u8)| {
-        proto::control::SessionSettings { min_in_sync, ..Default::default() }
-            .survivors_suffice_at_level_14(survivors, in_sync)
+        let settings = proto::control::SessionSettings { min_in_sync, ..Default::default() };
+        proto::level14::survivors_suffice(settings, survivors, in_sync)
     };
     assert_eq!([(2, 3, 2), (3, 4, 2), (3, 5, 3)].map(suffice), [true; 3]);
     assert_eq!([(1, 1, 1), (1, 2, 1), (2, 4, 2), (2, 3, 3)].map(suffice), [false; 4]);
