@@ -115,6 +115,16 @@ pub struct Examinee {
     pub durable: Version,
 }
 
+impl Examinee {
+    /// Describes a replica that metad lists as `was_in_sync` together with the survivors.
+    ///
+    /// If its drive has no record of its promotion, it counts as stale. It may have lost the data of its resync, and with
+    /// the new watermark it would then present an old write that was never flushed as a lost one.
+    pub fn new(was_in_sync: bool, is_unpromoted: bool, durable: Version) -> Examinee {
+        Examinee { was_in_sync: was_in_sync && !is_unpromoted, durable }
+    }
+}
+
 impl Baseline {
     /// Returns whether the examinee's data in one extent and generation, which has `version`, is a flushed write that
     /// the survivors lacked.

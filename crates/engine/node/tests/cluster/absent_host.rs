@@ -270,6 +270,35 @@ fn a_returning_replica_that_proves_a_loss_is_reported_and_kept_until_it_is_given
 }
 
 #[test]
+fn both_of_two_absent_replicas_are_examined_as_in_sync_ones() {
+    let (mut cluster, _) = with_data(3);
+    cluster.host(1).media[0].ignore_flushes();
+    cluster.write(3, 1, 0, &[2; 4096]);
+    cluster.execute(3, 1, GuestOp::Flush, Span::secs(8)).unwrap();
+
+    // The watermark of a later session would prove nothing about a replica that had been stale before the power failed.
+    cluster.close(3, 1);
+    cluster.run(Span::secs(5));
+    cluster.open(3, 1, "v");
+    cluster.write(3, 1, EXTENT * 4, &[0; 512]);
+    cluster
+        .execute(3, 1, GuestOp::Discard { offset: EXTENT * 4, len: EXTENT, fua: true }, Span::secs(8))
+        .unwrap();
+    cluster.run(Span::secs(60));
+
+    cluster.host(1).media[0].power_loss(&mut |_| 0);
+    cluster.host(1).media[0].honor_flushes();
+    (1..=3).for_each(|node| cluster.power_off(node));
+    cluster.start(1);
+    cluster.run(LONG);
+
+    [2, 3].into_iter().for_each(|node| cluster.start(node));
+    cluster.run(LONG);
+    let checks = cluster.metad.call(rpc::Status, v1::StatusRequest {}).checks;
+    assert_eq!(checks.iter().filter(|check| check.code == "FLUSHED_WRITES_LOST").count(), 2);
+}
+
+#[test]
 fn a_stale_replica_that_disproves_the_lone_survivor_keeps_the_volume_waiting() {
     let (mut cluster, branch) = with_data(3);
     cluster.host(1).media[0].ignore_flushes();

@@ -10,6 +10,7 @@
 
 use crate::context::Context;
 use crate::index::{DriveIx, SlotSet, Table};
+use crate::rules::survivors::{self as rules, Survivor};
 use proto::holdings::{Baseline, Holdings};
 use proto::message::FenceReport;
 use proto::{ChunkIndex, Generation, Version, Watermarks};
@@ -94,36 +95,22 @@ impl Baselines {
     /// writes, or if the cluster's feature level has no examinations.
     pub fn of(&self, cx: &Context, chunk: ChunkIndex, survivors: SlotSet) -> Option<Baseline> {
         let members = &cx.members[chunk];
-        let all_uncompared = members.replicas(survivors).all(|replica| cx.peers.is_uncompared(replica));
-        if !cx.unexamined.is_supported() || !all_uncompared || self.resynced.contains(&chunk) {
+        let standings = members.replicas(survivors).map(|replica| cx.peers.standing(replica));
+        if !cx.unexamined.is_supported() || !rules::need_baseline(standings) || self.resynced.contains(&chunk)
+        {
             return None;
         }
 
-        // The target of a resync receives watermarks before it has the data, so it counts only if no other is left.
-        let reported = members.select(survivors, |replica| self.drives[replica.drive].watermarks.is_some());
-        let promoted = members.select(reported, |replica| !self.is_unpromoted(replica.drive, chunk));
-        let described = if promoted.is_empty() { reported } else { promoted };
-        if described.is_empty() {
-            return None;
-        }
-
-        let mut baseline = Baseline {
-            epoch: cx.epoch,
-            durable: self.durable,
-            last_generation: last_read_generation(cx),
-            ..Baseline::default()
-        };
-        for replica in members.replicas(described) {
+        let reported = Vec::from_iter(members.replicas(survivors).filter_map(|replica| {
             let summary = &self.drives[replica.drive];
-            let watermarks = summary.watermarks?;
-            baseline.drives.push(replica.location.drive);
-            baseline.committed = baseline.committed.max(watermarks.committed);
-            baseline.holdings.raise_floor(watermarks.durable);
-            if let Some(recent) = summary.recent.get(&chunk) {
-                baseline.holdings.merge(recent);
-            }
-        }
-        Some(baseline)
+            Some(Survivor {
+                drive: replica.location.drive,
+                is_unpromoted: summary.unpromoted.contains(&chunk),
+                watermarks: summary.watermarks?,
+                recent: summary.recent.get(&chunk),
+            })
+        }));
+        rules::baseline(cx.epoch, self.durable, last_read_generation(cx), &reported)
     }
 }
 

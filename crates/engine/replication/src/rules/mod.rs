@@ -10,6 +10,7 @@
 //! | [`compare`] | which replica is right if their fingerprints differ after an unclean mount |
 //! | [`membership`] | when a replica may be read, written, dropped or removed |
 //! | [`flushed`] | whether a guest may continue after all replicas have lost power |
+//! | [`survivors`] | what is recorded about the replicas that go on without an absent one |
 //!
 //! [`proto::level14`] has the rules that only a cluster at feature level 14 needs.
 
@@ -17,3 +18,4 @@ pub mod compare;
 pub mod flushed;
 pub mod membership;
 pub mod reconcile;
+pub mod survivors;

@@ -337,8 +337,8 @@ impl Step<'_> {
     fn examine(&mut self, index: ReplicaIndex, baseline: &Baseline, was_in_sync: bool) -> Option<Reply> {
         let disk = self.disk;
         let replica = disk.records.replica(index);
-        let examinee =
-            Examinee { was_in_sync, durable: disk.records.branch_of(index).record.watermarks.durable };
+        let durable = disk.records.branch_of(index).record.watermarks.durable;
+        let examinee = Examinee::new(was_in_sync, replica.is_unpromoted, durable);
 
         // Most chunks were not written in the last seconds before the power failed.
         let floor = baseline.holdings.floor();
