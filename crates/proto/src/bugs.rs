@@ -175,6 +175,7 @@ bugs! {
         ReconcileFromOutdated = "reconcile from an uncompared replica that is behind another's durable watermark",
         WriteDespiteDoubt = "write to a replica in doubt until it is dropped",
         WatermarkBeforeComparison = "send the durable watermark to a drive that has not been compared",
+        ReadBackInDoubt = "erase a removed replica after the read-back of a replica in doubt",
         UncomparedIsComplete = "remove the source of a move although its target has not been compared",
     }
 }

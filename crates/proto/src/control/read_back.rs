@@ -44,6 +44,12 @@ pub fn is_erasable_unread(is_chunk_created: bool, is_given_up: bool) -> bool {
     !is_chunk_created || is_given_up || Bug::EraseUnproven.fires()
 }
 
+/// Returns whether an in-sync replica may be read back. One that is in doubt may have lost a write, and would then find the
+/// older data intact, although only a removed replica can still read the newer.
+pub fn may_read_back(is_in_doubt: bool) -> bool {
+    !is_in_doubt || Bug::ReadBackInDoubt.fires()
+}
+
 impl ReadBackResult {
     /// Returns the result of a read-back that has found no bad block so far. All donors are unneeded.
     pub fn new(order: &ReadBackOrder) -> ReadBackResult {

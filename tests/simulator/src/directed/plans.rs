@@ -196,6 +196,7 @@ impl Plan {
             | Bug::ReconcileFromOutdated
             | Bug::WriteDespiteDoubt
             | Bug::WatermarkBeforeComparison
+            | Bug::ReadBackInDoubt
             | Bug::UncomparedIsComplete => lost_flushed_writes(All),
 
             // A host that stays off.

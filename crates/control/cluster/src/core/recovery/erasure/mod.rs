@@ -31,7 +31,7 @@ use crate::core::recovery::damage::in_chunk;
 use crate::state::MetaState;
 use proto::compat::FeatureLevel;
 use proto::control::damage::BadRun;
-use proto::control::read_back::{ReadBackOrder, ReadBackResult, is_erasable_unread};
+use proto::control::read_back::{ReadBackOrder, ReadBackResult, is_erasable_unread, may_read_back};
 use proto::control::{DriveStatus, StoredReplica, WatchUpdate};
 use proto::{BranchId, ChunkIndex, Configuration, DriveId, LogIndex, ReplicaLocation, Span, Time};
 use std::collections::{BTreeMap, BTreeSet};
@@ -474,7 +474,7 @@ impl Erasure {
         self.rounds.insert(key, round);
     }
 
-    /// Chooses the in-sync replicas that a round reads. The result is empty if none of their drives serves.
+    /// Chooses the in-sync replicas that a round reads. The result is empty if each of them is down or in doubt.
     fn choose_readers(
         &self,
         state: &MetaState,
@@ -483,7 +483,10 @@ impl Erasure {
         config: &Configuration,
     ) -> Vec<ReplicaLocation> {
         let in_sync = config.in_sync().map(|member| member.location);
-        let candidates = in_sync.filter(|location| pass.serving.contains_key(&location.drive));
+        let is_eligible =
+            |status: &&DriveStatus| may_read_back(status.in_doubt.binary_search(&key.0).is_ok());
+        let candidates =
+            in_sync.filter(|location| pass.serving.get(&location.drive).is_some_and(is_eligible));
         let candidates = Vec::from_iter(candidates);
 
         // If bad blocks are known, all replicas are repaired while the donors still exist.
