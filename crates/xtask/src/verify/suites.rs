@@ -128,6 +128,14 @@ pub const SUITES: &[Suite] = &[
         work: Work::Check(check_javascript),
     },
     Suite {
+        name: "recovery-model",
+        description: "Every order of events in the recovery of one chunk, with up to three faults",
+        needs_root: false,
+        needs: &[],
+        queue: Queue::Background,
+        work: Work::Tests(&["recovery-model::"]),
+    },
+    Suite {
         name: "models",
         description: "Long searches in the models of a session, a store, the metadata and a backup repository",
         needs_root: false,
