@@ -11,7 +11,7 @@ use crate::world::{Scheduled, World, describe};
 use node::{Effect, Event, LinkId};
 use proto::Span;
 use proto::control::MetaRequest;
-use replication::Notice::{GuestsSpared, Outdated, Reconciled, ResyncStarted};
+use replication::Notice::{ComparisonUndecided, GuestsSpared, Outdated, Reconciled, ResyncStarted};
 use store::event::Notice::{BadPage, Repaired};
 
 impl World {
@@ -84,6 +84,13 @@ impl World {
                 branch, notice: Outdated { chunk, drive }, ..
             }) => {
                 self.check_outdated(branch, chunk, drive);
+            }
+            Effect::Notice(node::event::Notice::Volume {
+                branch,
+                notice: ComparisonUndecided { chunk },
+                ..
+            }) => {
+                self.check_undecided(host, branch, chunk);
             }
             Effect::Notice(node::event::Notice::Volume { notice: ResyncStarted { .. }, .. }) => {
                 self.on_trigger(Trigger::ResyncStarted)

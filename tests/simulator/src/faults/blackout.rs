@@ -170,13 +170,15 @@ impl World {
     }
 
     /// Returns whether a branch in doubt has a reason to wait for an absent drive or for the operator: a chunk has no
-    /// in-sync replica on the other drives, or a drive of the branch has failed or has really lost flushed writes.
+    /// in-sync replica on the other drives that knows of its promotion, or one of those drives has failed or has really
+    /// lost flushed writes.
     pub fn may_need_decision(&self, branch: BranchId, is_absent: impl Fn(DriveId) -> bool) -> bool {
         let is_suspect =
             |drive| self.find_disk(drive).is_some_and(|(_, disk)| disk.has_lost_flushed || disk.has_failed);
-        self.metad.configurations(branch).iter().any(|(_, config)| {
-            let survivors = || config.in_sync().map(|m| m.location.drive).filter(|drive| !is_absent(*drive));
-            survivors().next().is_none() || survivors().any(is_suspect)
+        self.metad.configurations(branch).iter().any(|(chunk, config)| {
+            let survivors = || config.in_sync().map(|m| m.location).filter(|at| !is_absent(at.drive));
+            survivors().all(|at| self.is_unpromoted(at, (branch, *chunk)))
+                || survivors().any(|at| is_suspect(at.drive))
         })
     }
 

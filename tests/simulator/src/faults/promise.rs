@@ -127,7 +127,7 @@ impl World {
     }
 
     /// Returns whether a replica's own record still calls it stale.
-    fn is_unpromoted(&self, location: ReplicaLocation, (branch, chunk): ChunkKey) -> bool {
+    pub fn is_unpromoted(&self, location: ReplicaLocation, (branch, chunk): ChunkKey) -> bool {
         let store = self.store(index_of(location.node), location.drive);
         let own = store.and_then(|store| store.configuration(branch, chunk)?.member(location.drive));
         own.is_some_and(|member| !member.in_sync())

@@ -2,7 +2,8 @@
 //!
 //! A comparison that overwrites an honest replica would also hide a violation of SAME.
 
-use crate::counts::Property;
+use crate::cluster::net::HostIndex;
+use crate::counts::{Beyond, Property};
 use crate::world::World;
 use proto::{BranchId, ChunkIndex, DriveId, Span};
 
@@ -24,6 +25,26 @@ impl World {
         } else if self.is_honest(drive) {
             let text = format!("{branch} {chunk}: {drive} lost no flushed write, but was found outdated");
             self.fail("BLAME", text);
+        }
+    }
+
+    /// Checks the finding of the session on `host` that the replicas differ, and that nothing decides between them.
+    pub fn check_undecided(&mut self, host: HostIndex, branch: BranchId, chunk: ChunkIndex) {
+        let Some(epoch) = self.session_epoch(host, branch) else { return };
+        if self.metad.session_of(branch).is_none_or(|(current, _)| current != epoch) {
+            return;
+        }
+        self.counts.checked(Property::Blame, 1);
+        self.counts.beyond(Beyond::Undecided, 1);
+        self.undecided.insert(branch, epoch);
+
+        let key = (branch, chunk);
+        let has_outdated = self.promise.outdated().any(|(_, of)| of == key);
+        if !has_outdated && self.promise.breach(key).is_none() && !self.has_lost_block(key) {
+            self.fail(
+                "BLAME",
+                format!("{branch} {chunk}: no replica has lost a flushed write, but they differ"),
+            );
         }
     }
 

@@ -165,7 +165,12 @@ impl World {
         })
     }
 
-    /// Notes the volumes of which some chunk has no copy left that a command could accept.
+    /// Returns whether the branch's latest session has found replicas that differ, and nothing to decide between them.
+    fn is_undecided(&self, branch: BranchId) -> bool {
+        self.undecided.get(&branch) == Some(&self.metad.state.branches()[&branch].epoch)
+    }
+
+    /// Notes the volumes of which some chunk is undecided, or has no copy left that a command could accept.
     fn abandon_lost_volumes(&mut self) {
         let has_lost_data =
             |drive: &DriveId| self.find_disk(*drive).is_none_or(|(_, disk)| disk.has_lost_flushed);
@@ -176,7 +181,9 @@ impl World {
             let state = &self.metad.state;
             let branches = Vec::from_iter(state.branches_of(volume));
             let is_lost = (self.has_lost_chunks(volume) && state.stale_plan(volume).is_err())
-                || branches.iter().any(|branch| self.has_forgotten_chunk(*branch));
+                || branches
+                    .iter()
+                    .any(|branch| self.has_forgotten_chunk(*branch) || self.is_undecided(*branch));
             if is_lost && !self.abandoned.contains(&branches[0]) {
                 self.trace.note(self.now, || format!("the operator abandons {name}"));
                 self.counts.beyond(Beyond::Abandoned, 1);
@@ -185,7 +192,7 @@ impl World {
         }
     }
 
-    /// Returns whether the volume, or one from which it inherits, has a chunk without any copy.
+    /// Returns whether the volume, or one from which it inherits, has been abandoned.
     pub fn is_abandoned(&self, volume: usize) -> bool {
         let branch = self.volumes[volume].branch;
         branch.is_some_and(|branch| self.lineage(branch).any(|branch| self.abandoned.contains(&branch)))

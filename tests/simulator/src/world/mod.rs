@@ -41,7 +41,7 @@ use history_checker::{Checker, Entry, VolumeNumber};
 use node::{Event, LinkId};
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::work::Work;
-use proto::{BranchId, DriveId, Span, Time};
+use proto::{BranchId, DriveId, Epoch, Span, Time};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use store::IoId;
 
@@ -204,7 +204,9 @@ pub struct World {
     pub corruption: Corruption,
     pub blackout: Blackout,
     pub promise: Promise,
-    /// The branches of the volumes that have lost every copy of some chunk.
+    /// The branches in which a comparison has had no winner, each with the epoch of the session that found this.
+    pub undecided: BTreeMap<BranchId, Epoch>,
+    /// The branches of the volumes that have lost every copy of some chunk, or whose comparison stays without a winner.
     pub abandoned: BTreeSet<BranchId>,
     pub properties: PropertyState,
     pub snapshots: Snapshots,
@@ -274,6 +276,7 @@ impl World {
             corruption: Corruption::default(),
             blackout: Blackout::default(),
             promise: Promise::default(),
+            undecided: BTreeMap::new(),
             abandoned: BTreeSet::new(),
             properties: PropertyState::default(),
             snapshots: Snapshots::default(),
