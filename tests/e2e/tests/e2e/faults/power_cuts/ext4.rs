@@ -4,7 +4,7 @@ use super::contents::Contents;
 use crate::compressible_bytes;
 use anyhow::{Context, Result, ensure};
 use e2e::files::LoopDevice;
-use e2e::{Cluster, Process, Run, wait_until};
+use e2e::{Cluster, Process, Run, wait_until, watchdog};
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -44,6 +44,8 @@ pub struct Guest {
     writer: Option<JoinHandle<()>>,
     /// The number of files that are durable.
     synced_files: Arc<AtomicU64>,
+    /// Unmounts both file systems if the test is killed.
+    _watchdog: Process,
 }
 
 impl Guest {
@@ -56,7 +58,10 @@ impl Guest {
         let nbdfuse =
             cluster.program("nbdfuse").words("-C 1").arg(&export).arg(cluster.uri(node, volume)).start()?;
         let synced_files = Arc::<AtomicU64>::default();
-        let mut guest = Guest { nbdfuse: Some(nbdfuse), export_dir, mount_point, writer: None, synced_files };
+        let _watchdog =
+            watchdog(r#"umount --lazy "$0" "$1""#).args([&mount_point, &export_dir]).start_uncaptured()?;
+        let mut guest =
+            Guest { nbdfuse: Some(nbdfuse), export_dir, mount_point, writer: None, synced_files, _watchdog };
         wait_until("nbdfuse to present the volume", 60, || Ok(export.exists()))?;
 
         let device = LoopDevice::new(&export, "")?;
