@@ -82,16 +82,13 @@ impl Volume {
         Ok(())
     }
 
-    /// Fails if a readable block of the snapshot has changed. Returns the number of unreadable ones.
-    fn check_snapshot(&self, cluster: &Cluster, node: &str) -> Result<usize> {
-        if !self.has_snapshot {
-            return Ok(0);
+    /// Fails unless the snapshot has all its data.
+    fn check_snapshot(&self, cluster: &Cluster, node: &str) -> Result<()> {
+        if self.has_snapshot {
+            let snapshot = Contents::read(cluster, node, &format!("{}@before", self.name))?.complete()?;
+            ensure!(snapshot.bytes == self.initial, "the snapshot has changed");
         }
-        let snapshot = Contents::read(cluster, node, &format!("{}@before", self.name))?;
-        for (offset, block) in snapshot.blocks() {
-            ensure!(*block == self.initial[offset..][..BLOCK_SIZE], "the snapshot differs at byte {offset}");
-        }
-        Ok(snapshot.unreadable.len())
+        Ok(())
     }
 
     fn check_flushed_writes(&self, cluster: &Cluster, node: &str) -> Result<e2e::Outcome> {
@@ -123,18 +120,17 @@ impl Round {
     /// Runs a round up to the return of six hosts. With `lying_mode`, all drives ignore flushes under the load.
     fn begin(machine: &Host, rng: &mut TestRng, lying_mode: Option<&str>) -> Result<Round> {
         let mut hosts = Hosts::start(machine, HOSTS, rng.random())?.context(NEEDS)?;
-        let volumes: Vec<_> =
-            (1..=HOSTS).map(|host| Volume::create(&hosts.cluster, host)).collect::<Result<_>>()?;
-        create_volume(&hosts.cluster, EXT4)?;
-        let file_system = ext4::Guest::start(&hosts.cluster, &node(rng.random_range(1..=HOSTS)), EXT4)?;
+        let cluster = &hosts.cluster;
+        let volumes = in_parallel(1..=HOSTS, |host| Volume::create(cluster, host))?;
+        create_volume(cluster, EXT4)?;
+        let file_system = ext4::Guest::start(cluster, &node(rng.random_range(1..=HOSTS)), EXT4)?;
 
         if let Some(mode) = lying_mode {
             (1..=HOSTS).try_for_each(|host| hosts.ignore_flushes(host, mode))?;
         }
-        let mut loads = Vec::new();
-        for (host, volume) in (1..).zip(&volumes) {
-            loads.push(hosts.cluster.start_load(&node(host), &volume.name, &volume.log(), "--depth 2")?);
-        }
+        let loads = in_parallel((1..).zip(&volumes), |(host, volume)| {
+            hosts.cluster.start_load(&node(host), &volume.name, &volume.log(), "--depth 2")
+        })?;
 
         cut_all(&mut hosts, rng)?;
         let synced_files = file_system.stop();
@@ -179,7 +175,7 @@ impl Round {
         if let Some(volume) = self.volumes.iter().find(|volume| volume.name == name) {
             volume.check_origin(cluster, &contents)?;
             volume.check_flushed_writes(cluster, &self.reader)?.success()?;
-            ensure!(volume.check_snapshot(cluster, &self.reader)? == 0, "the snapshot has unreadable blocks");
+            volume.check_snapshot(cluster, &self.reader)?;
         } else {
             let ext4::Findings { problems, lost_files, .. } =
                 ext4::check(cluster, &contents, self.synced_files)?;
@@ -192,22 +188,39 @@ impl Round {
     }
 
     /// Waits until a volume serves, checks that it has no foreign data and accepts writes, and counts its damage.
-    fn check_rescued(&mut self, name: &str) -> Result<()> {
+    /// `outcome` is what the rescue has reported, if it has listed the volume.
+    fn check_rescued(&mut self, name: &str, outcome: Option<&str>) -> Result<()> {
         // Finding the unreadable blocks takes many small reads.
         let cluster = &self.hosts.cluster;
         cluster.ctl(&format!("volume set {name} iops=none"))?;
         let contents = Contents::read(cluster, &self.reader, name)?;
 
+        // All other outcomes promise a state that the volume has had.
+        let is_verified = outcome.is_some_and(|outcome| outcome != "surviving-blocks");
+        ensure!(!is_verified || contents.unreadable.is_empty(), "a verified volume has unreadable blocks");
+
         if let Some(volume) = self.volumes.iter().find(|volume| volume.name == name) {
             volume.check_origin(cluster, &contents)?;
+            ensure!(
+                outcome != Some("snapshot") || contents.bytes == volume.initial,
+                "it differs from its snapshot"
+            );
+
+            // The snapshot was durable before the drives began to ignore flushes. A rescue adds one of the surviving head.
+            volume.check_snapshot(cluster, &self.reader)?;
+            for snapshot in cluster.snapshots(name)?.iter().filter(|snapshot| !snapshot.ends_with("@before"))
+            {
+                volume.check_origin(cluster, &Contents::read(cluster, &self.reader, snapshot)?)?;
+            }
+
             let missing = volume.check_flushed_writes(cluster, &self.reader)?.json()?.uint("missing")?;
-            let unreadable = volume.check_snapshot(cluster, &self.reader)?;
-            self.count("volumes under the load that lack flushed writes", (missing > 0).into());
-            self.count("unreadable blocks in snapshots", unreadable);
+            let kind = if outcome.is_some() { "rescued" } else { "other" };
+            self.count(&format!("{kind} volumes that lack flushed writes of the load"), (missing > 0).into());
         } else {
             let ext4::Findings { problems, is_repaired, lost_files } =
                 ext4::check(cluster, &contents, self.synced_files)?;
-            println!("ext4 has lost {lost_files} files; e2fsck: {problems:#?}");
+            println!("ext4 ({outcome:?}) has lost {lost_files} files; e2fsck: {problems:#?}");
+            ensure!(!is_verified || problems.is_empty(), "a verified file system is inconsistent");
             self.count("file systems in which e2fsck finds errors", (!problems.is_empty()).into());
             self.count("file systems that e2fsck cannot repair", (!is_repaired).into());
             self.count("file systems that lack synced files", (lost_files > 0).into());
@@ -255,6 +268,17 @@ impl Round {
     }
 }
 
+/// Runs `work` on a thread for each item, because most steps of a round only wait for the cluster.
+fn in_parallel<T: Send, R: Send>(
+    items: impl IntoIterator<Item = T>,
+    work: impl Fn(T) -> Result<R> + Sync,
+) -> Result<Vec<R>> {
+    std::thread::scope(|scope| {
+        let threads = Vec::from_iter(items.into_iter().map(|item| scope.spawn(|| work(item))));
+        threads.into_iter().map(|thread| thread.join().expect("the thread does not panic")).collect()
+    })
+}
+
 /// Cuts the power of one host after the other.
 fn cut_all(hosts: &mut Hosts, rng: &mut TestRng) -> Result<()> {
     let mut order = Vec::from_iter(1..=HOSTS);
@@ -294,10 +318,10 @@ fn recover_without_a_command(round: &mut Round) -> Result<()> {
     for name in &unreachable {
         round.check_intact(name).with_context(|| format!("volume {name}, after the absent host returned"))?;
     }
-    for name in round.names() {
+    in_parallel(round.names(), |name| {
         round.hosts.cluster.wait(&name, "healthy")?;
-        round.hosts.cluster.verify(&name)?;
-    }
+        round.hosts.cluster.verify(&name)
+    })?;
 
     // An old copy is erased only after its examination, so no drive can be blamed later.
     wait_until("the old copies to be erased", RECOVERY_TIMEOUT_SECS, || {
@@ -327,7 +351,9 @@ fn recover_with_one_command(round: &mut Round) -> Result<()> {
     }
 
     for name in round.names() {
-        round.check_rescued(&name).with_context(|| format!("volume {name}"))?;
+        let listed = rescue.list("volumes")?.iter().find(|volume| volume["name"] == name);
+        let outcome = listed.map(|volume| volume.string("outcome")).transpose()?;
+        round.check_rescued(&name, outcome).with_context(|| format!("volume {name}"))?;
     }
     let named = round.hosts.checks("DRIVE_IGNORES_FLUSHES")?.len();
     round.count("drives that health names", named);
