@@ -177,9 +177,10 @@ impl Plan {
                 Wait(6000, 6000),
                 SETTLE,
             ]),
-            Bug::DoubtRaisesWatermark => warm(&[Extents(16)])
-                .then(&[LoseLeader(6000), PowerLoss(Peer, 100), Until(SwitchReached)])
-                .then(&[Wait(1500, 2000), PowerLoss(Guest, 100), SETTLE]),
+            // The session cannot have the replica in doubt dropped, and the others have time to store the watermark.
+            Bug::DoubtRaisesWatermark => warm(&[Extents(16), NoFlushes])
+                .then(&[CutOffMetad(Guest, 9000), StopWriting, Wait(50, 100), PowerLoss(Peer, 100)])
+                .then(&[Wait(5000, 6000), PowerLoss(Guest, 100), SETTLE]),
             // The guest outlasts the first power loss. The second one comes before the drives flush by themselves.
             Bug::ProofDespiteUnflushed => warm(&[RemoteGuest, NoFlushes])
                 .then(&[StopWriting, Wait(5000, 6000), PowerLoss(Others, 100), Wait(14_000, 15_000)])

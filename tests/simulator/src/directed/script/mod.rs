@@ -57,8 +57,6 @@ pub enum Step {
     Mute(Who, Who, u64),
     /// Partitions the hosts from metad for this time.
     CutOffMetad(Who, u64),
-    /// Leaves metad without a leader for this time.
-    LoseLeader(u64),
     /// Stalls and then breaks the connections that `Guest` has opened. It reconnects at once, while the stalled bytes take
     /// up to a second to arrive.
     BreakLinksUnnoticed,

@@ -140,11 +140,6 @@ impl World {
             Step::StopWriting => self.volumes[0].mix.writers = 0,
             Step::PauseGuest => self.volumes[0].frozen = true,
             Step::MoveToStandby => self.move_to_standby(0),
-            Step::LoseLeader(time) if self.metad.has_leader() => {
-                self.lose_leader();
-                self.schedule_step(Span::millis(time), FaultStep::Leader);
-            }
-            Step::LoseLeader(_) => {}
             Step::BreakLinksUnnoticed => self.break_links_unnoticed(guest),
             Step::Snapshot => self.request_snapshot(&self.live_volumes()),
             Step::DeleteSnapshots => self.visible_rows().iter().for_each(|row| self.delete_snapshot(row)),
