@@ -333,6 +333,11 @@ impl Checkpointer {
         // before any space is reused, because a mount falls back to either if the other goes bad.
         if written == 0 || (written == 1 && !Bug::OneSuperblock.fires()) {
             self.queue.push_back((Layout::superblock(self.first_copy ^ written), next.encode()));
+
+            // If the drive ignores flushes and loses a later checkpoint, a rescue can go back to this one.
+            if written == 1 {
+                self.queue.push_back((Layout::earlier_superblock(next.sequence), next.encode()));
+            }
             self.stage = Stage::Committing { next, written: written + 1 };
             return Step::Advanced;
         }

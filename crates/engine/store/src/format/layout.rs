@@ -258,6 +258,13 @@ impl Layout {
         u64::from(copy) * SUPERBLOCK_PAGES * PAGE
     }
 
+    /// Returns the byte offset at which the superblock with this sequence number stays available after it has been
+    /// replaced. Those places are the pages behind the two copies, used in turn.
+    pub fn earlier_superblock(sequence: u64) -> u64 {
+        let page = 1 + sequence / 2 % (SUPERBLOCK_PAGES - 1);
+        Layout::superblock(u8::from(sequence % 2 == 1)) + page * PAGE
+    }
+
     /// Converts a journal position (pages since the format) to a page index within the ring.
     pub fn ring(&self, position: u64) -> u64 {
         position % self.journal_pages
