@@ -4,7 +4,9 @@ use crate::bounds::Bounds;
 use crate::drive::Drive;
 use crate::values::{BLOCKS, DRIVES, EXTENTS, Set};
 use crate::world::{Step, World};
-use proto::control::read_back::{Donation, ReadBackOrder, ReadBackResult, is_erasable_unread, may_read_back};
+use proto::control::read_back::{
+    Donation, ReadBackOrder, ReadBackPurpose, ReadBackResult, is_erasable_unread, may_read_back,
+};
 use proto::control::{ChangeCause, StoredReplica};
 use proto::holdings::{Baseline, Examinee};
 use proto::record::Checksum;
@@ -300,8 +302,12 @@ impl World {
         };
         let incarnation = location(reader).incarnation;
         let replica = StoredReplica { branch: BranchId(1), chunk: ChunkIndex(0), incarnation };
-        let order =
-            ReadBackOrder { replica, index: LogIndex(1), donors: donors.iter().map(location).collect() };
+        let order = ReadBackOrder {
+            replica,
+            index: LogIndex(1),
+            donors: donors.iter().map(location).collect(),
+            purpose: ReadBackPurpose::Erasure,
+        };
         let mut result = ReadBackResult::new(&order);
 
         for block in Set::below(BLOCKS).filter(|block| !self.drives[reader].can_read(block)).iter() {

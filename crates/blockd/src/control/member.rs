@@ -411,6 +411,9 @@ impl Member {
                     _ => {}
                 }
                 self.shards.broadcast(|| ToShard::Watch(update.clone()));
+                if let WatchUpdate::Rescue { id, .. } = update {
+                    self.mounts.retries.update(|machine, now| machine.on_rescue(now, id));
+                }
             }
             Err(error) => {
                 tracing::error!(%error, "cannot decode an update from the cluster; check that the versions match")

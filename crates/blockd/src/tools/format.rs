@@ -286,7 +286,8 @@ pub fn remedy(failure: &Failure) -> &'static str {
              volumes are healthy again"
         }
         Failure::JournalLost | Failure::TableLost(_) | Failure::ChecksumsLost(_) | Failure::Inconsistent => {
-            "Its data cannot be trusted and must come from the other copies. Replace the drive, or \
+            "Its data cannot be trusted. If volumes are unavailable after a power failure, keep the drive as it is \
+             and run: blockctl recovery rescue --dry-run. If the other copies are healthy, replace the drive, or \
              reformat it: blockctl drive add PATH --force=REASON"
         }
         Failure::Io { .. } | Failure::Flush { .. } | Failure::Hung { .. } => {

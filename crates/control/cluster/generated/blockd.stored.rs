@@ -2872,7 +2872,8 @@ pub struct ProvenLoss {
     /// The size of the affected extents in bytes.
     #[prost(uint64, required, tag = "3")]
     pub bytes: u64,
-    /// A limited number of ascending ranges that enclose those extents.
+    /// A limited number of ascending ranges that enclose those extents. There are none if a rescue has only set the
+    /// replicas aside.
     #[prost(message, repeated, tag = "4")]
     pub ranges: ::prost::alloc::vec::Vec<LostRange>,
 }
@@ -2902,6 +2903,45 @@ impl ::prost::Name for LostRange {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.stored.LostRange".into()
+    }
+}
+/// Keeps guests, readers, snapshots and clones from a branch until its rescue has ended.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct RescueBlock {
+    /// Whether the replicas have been chosen and repaired, so that a maintenance session may recover the branch.
+    #[prost(bool, required, tag = "1")]
+    pub allows_maintenance: bool,
+}
+impl ::prost::Name for RescueBlock {
+    const NAME: &'static str = "RescueBlock";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.RescueBlock".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.RescueBlock".into()
+    }
+}
+/// The replicas with which a rescue lets one chunk go on.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ChosenReplicas {
+    #[prost(message, required, tag = "1")]
+    pub chunk: ::proto::ChunkIndex,
+    /// The replica that was verified.
+    #[prost(message, required, tag = "2")]
+    pub winner: ::proto::Incarnation,
+    /// Its drive, and those of the replicas that equal it.
+    #[prost(message, repeated, tag = "3")]
+    pub staying: ::prost::alloc::vec::Vec<::proto::DriveId>,
+}
+impl ::prost::Name for ChosenReplicas {
+    const NAME: &'static str = "ChosenReplicas";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.ChosenReplicas".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.ChosenReplicas".into()
     }
 }
 /// The remaining work of a `StaleAccept`. Both lists of views are worked off from their ends.
@@ -5495,6 +5535,131 @@ impl ::prost::Name for PlanChange {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.stored.PlanChange".into()
+    }
+}
+/// The work of a rescue. Only the leader that has made the plan knows its details.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct RescueJob {
+    /// The fingerprint of the confirmed plan.
+    #[prost(fixed64, required, tag = "1")]
+    pub fingerprint: u64,
+}
+impl ::prost::Name for RescueJob {
+    const NAME: &'static str = "RescueJob";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.RescueJob".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.RescueJob".into()
+    }
+}
+/// Starts a rescue: fences the guests, blocks the branches, and records the drives that have lost flushed data.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RescueStart {
+    #[prost(fixed64, required, tag = "1")]
+    pub fingerprint: u64,
+    #[prost(string, required, tag = "2")]
+    pub reason: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "3")]
+    pub branches: ::prost::alloc::vec::Vec<::proto::BranchId>,
+    /// For each branch, the oldest generation of which writes may be missing.
+    #[prost(message, repeated, tag = "4")]
+    pub incomplete: ::prost::alloc::vec::Vec<ViewId>,
+    #[prost(message, repeated, tag = "5")]
+    pub drives: ::prost::alloc::vec::Vec<::proto::DriveId>,
+    /// The volumes that will not be crash-consistent.
+    #[prost(message, repeated, tag = "6")]
+    pub inconsistent: ::prost::alloc::vec::Vec<::proto::VolumeId>,
+}
+impl ::prost::Name for RescueStart {
+    const NAME: &'static str = "RescueStart";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.RescueStart".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.RescueStart".into()
+    }
+}
+/// Sets the replicas of some chunks aside, except for the chosen ones.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RescueChunks {
+    #[prost(message, required, tag = "1")]
+    pub job: ::proto::JobId,
+    #[prost(message, required, tag = "2")]
+    pub branch: ::proto::BranchId,
+    #[prost(message, repeated, tag = "3")]
+    pub choices: ::prost::alloc::vec::Vec<ChosenReplicas>,
+}
+impl ::prost::Name for RescueChunks {
+    const NAME: &'static str = "RescueChunks";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.RescueChunks".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.RescueChunks".into()
+    }
+}
+/// Begins the snapshot that keeps what has survived of a volume's last contents.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct RescueSeal {
+    #[prost(message, required, tag = "1")]
+    pub job: ::proto::JobId,
+    #[prost(message, required, tag = "2")]
+    pub item: SnapshotItem,
+}
+impl ::prost::Name for RescueSeal {
+    const NAME: &'static str = "RescueSeal";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.RescueSeal".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.RescueSeal".into()
+    }
+}
+/// Ends the block of a branch.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RescueRelease {
+    #[prost(message, required, tag = "1")]
+    pub job: ::proto::JobId,
+    #[prost(message, required, tag = "2")]
+    pub branch: ::proto::BranchId,
+    /// If present, the branch's volume goes on in a clone of this view, which the plan places.
+    #[prost(message, optional, tag = "3")]
+    pub point: ::core::option::Option<ViewId>,
+    #[prost(message, optional, tag = "4")]
+    pub plan: ::core::option::Option<crate::core::placement::new_chunks::Plan>,
+}
+impl ::prost::Name for RescueRelease {
+    const NAME: &'static str = "RescueRelease";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.RescueRelease".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.RescueRelease".into()
+    }
+}
+/// Ends the job.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct RescueEnd {
+    #[prost(message, required, tag = "1")]
+    pub job: ::proto::JobId,
+    /// Why it cannot go on. Absent if it is complete.
+    #[prost(string, optional, tag = "2")]
+    pub obstacle: ::core::option::Option<::prost::alloc::string::String>,
+}
+impl ::prost::Name for RescueEnd {
+    const NAME: &'static str = "RescueEnd";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.RescueEnd".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.RescueEnd".into()
     }
 }
 /// A volume whose place a restore has given to another.

@@ -325,6 +325,7 @@ impl Service {
         }
         self.core.maintain_damage(state);
         self.core.maintain_examinations(state);
+        self.core.maintain_rescue(state);
         self.core.maintain_erasure(state);
         if !self.core.rollback.holds_timers(self.core.now, state) {
             self.core.maintain_consolidations(state);

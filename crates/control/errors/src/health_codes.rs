@@ -116,6 +116,12 @@ health_codes! {
     /// `docs/guides/lost-copies.md#old-copies-that-are-kept`.
     COPY_KEPT "An old copy is kept for its blocks"
 
+    /// `blockctl recovery rescue` has chosen other copies of some chunks, and keeps those on this drive. They may have
+    /// writes that the volumes lack, which `blockctl recovery salvage` can read. Their chunks cannot get a new copy on
+    /// the same drive, so a small cluster stores them only once. Check the volumes, and then run
+    /// `blockctl recovery give-up DRIVE --reason REASON`. See `docs/guides/lost-copies.md#rescue-all-volumes`.
+    COPY_SET_ASIDE "A rescue has set copies aside"
+
     /// The drive was not shut down cleanly, so it may have lost writes that it had reported as flushed. Its
     /// copies are compared with their peers automatically, which normally takes seconds. Until then they
     /// are read only if no other copy is left. If the warning stays, start the hosts that are down, or
@@ -402,6 +408,11 @@ health_codes! {
     /// The host's LVM reads blockd's devices. A guest's volume group can then appear on the host, and a stalled volume
     /// blocks pvestatd. Run `/usr/libexec/blockd-pve/lvm-filter add` on that host. Only `blockctl doctor` reports this.
     PROXMOX_LVM_FILTER "LVM scans the disks of guests"
+
+    /// `blockctl recovery rescue` was interrupted, or could not read any copy of a part of these volumes. They cannot be
+    /// opened until a rescue has finished. Start the hosts that are down, and run the command again. See
+    /// `docs/guides/lost-copies.md#rescue-all-volumes`.
+    RESCUE_UNFINISHED "A rescue has not finished"
 
     /// Another version was installed on these hosts, but their daemons still run the previous one. The hosts restart
     /// them in turns, as soon as no volume would block. If they wait, the warning gives the reason. After a failed

@@ -454,6 +454,21 @@ pub mod cluster_service_client {
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.RecoveryService/AcceptStale", request.into_request()).await
         }
+        /// Finds out what can be saved of all volumes that cannot be used after a power failure on drives that ignore flushes.
+        /// It reads all their data, and changes nothing. Repeat the call until `ready` is true.
+        pub async fn plan_rescue(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PlanRescueRequest>,
+        ) -> std::result::Result<tonic::Response<super::RescuePlan>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.RecoveryService/PlanRescue", request.into_request()).await
+        }
+        /// Starts the job that carries out a plan from `PlanRescue`.
+        pub async fn rescue(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RescueRequest>,
+        ) -> std::result::Result<tonic::Response<super::Job>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.RecoveryService/Rescue", request.into_request()).await
+        }
         /// Makes the volume's session read and compare all replicas, and opens a session if there is none. Repeat
         /// the call with the same request id until `finished` is true.
         pub async fn verify_volume(

@@ -1766,6 +1766,8 @@ pub enum JobKind {
     Recover = 26,
     /// Verifies all data on a drive.
     Scrub = 27,
+    /// Brings the volumes back after a power failure on drives that ignore flushes.
+    Rescue = 28,
 }
 impl JobKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1804,6 +1806,7 @@ impl JobKind {
             Self::Replace => "JOB_KIND_REPLACE",
             Self::Recover => "JOB_KIND_RECOVER",
             Self::Scrub => "JOB_KIND_SCRUB",
+            Self::Rescue => "JOB_KIND_RESCUE",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1839,6 +1842,7 @@ impl JobKind {
             "JOB_KIND_REPLACE" => Some(Self::Replace),
             "JOB_KIND_RECOVER" => Some(Self::Recover),
             "JOB_KIND_SCRUB" => Some(Self::Scrub),
+            "JOB_KIND_RESCUE" => Some(Self::Rescue),
             _ => None,
         }
     }
@@ -4374,6 +4378,143 @@ impl ::prost::Name for AcceptStaleRequest {
         "/blockd.v1.AcceptStaleRequest".into()
     }
 }
+/// Request of the `PlanRescue` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PlanRescueRequest {
+    /// Whether every volume goes on with its surviving blocks, even if a snapshot or a minute verifies.
+    #[prost(bool, tag = "1")]
+    pub surviving_blocks: bool,
+}
+impl ::prost::Name for PlanRescueRequest {
+    const NAME: &'static str = "PlanRescueRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.PlanRescueRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.PlanRescueRequest".into()
+    }
+}
+/// What a rescue would do.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RescuePlan {
+    /// Whether the plan is complete. If false, only the numbers of chunks are set.
+    #[prost(bool, tag = "1")]
+    pub ready: bool,
+    /// Number of chunks whose replicas have been compared and read.
+    #[prost(uint64, tag = "2")]
+    pub verified_chunks: u64,
+    /// Number of chunks to verify, as far as it is known.
+    #[prost(uint64, tag = "3")]
+    pub total_chunks: u64,
+    /// Identifies the plan.
+    #[prost(fixed64, tag = "4")]
+    pub fingerprint: u64,
+    /// The drives that have lost flushed data. Those whose mounts were refused return to the newest state that they have
+    /// without a gap.
+    #[prost(message, repeated, tag = "5")]
+    pub drives: ::prost::alloc::vec::Vec<RescuedDrive>,
+    /// The volumes that need the rescue, and the clones whose contents it may change.
+    #[prost(message, repeated, tag = "6")]
+    pub volumes: ::prost::alloc::vec::Vec<RescuedVolume>,
+}
+impl ::prost::Name for RescuePlan {
+    const NAME: &'static str = "RescuePlan";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.RescuePlan".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.RescuePlan".into()
+    }
+}
+/// A drive that has lost flushed data.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RescuedDrive {
+    /// Drive id.
+    #[prost(uint64, tag = "1")]
+    pub drive: u64,
+    /// Name of the drive's node.
+    #[prost(string, tag = "2")]
+    pub node_name: ::prost::alloc::string::String,
+}
+impl ::prost::Name for RescuedDrive {
+    const NAME: &'static str = "RescuedDrive";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.RescuedDrive".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.RescuedDrive".into()
+    }
+}
+/// What a rescue does to one volume.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RescuedVolume {
+    /// Volume name, qualified if the volume is in the trash.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The contents with which it goes on.
+    #[prost(enumeration = "RescueOutcome", tag = "2")]
+    pub outcome: i32,
+    /// Name of the snapshot that it returns to. Empty for any other outcome.
+    #[prost(string, tag = "3")]
+    pub point: ::prost::alloc::string::String,
+    /// When that snapshot or the minute was taken, in Unix milliseconds. The later writes are undone.
+    #[prost(uint64, optional, tag = "4")]
+    pub point_ms: ::core::option::Option<u64>,
+    /// At most this many bytes of the surviving blocks read as errors.
+    #[prost(uint64, tag = "5")]
+    pub unreadable_bytes: u64,
+    /// Number of replicas that leave their chunks, and are kept until they are given up.
+    #[prost(uint64, tag = "6")]
+    pub copies_set_aside: u64,
+    /// Set if some chunks go on with a stale replica. The oldest has missed the writes since this time, in Unix milliseconds.
+    #[prost(uint64, optional, tag = "7")]
+    pub stale_since_ms: ::core::option::Option<u64>,
+    /// The snapshots that may lack writes, and are renamed to `NAME.incomplete`.
+    #[prost(string, repeated, tag = "8")]
+    pub incomplete_snapshots: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Names of the nodes with replicas that cannot be read, and that may have newer writes.
+    #[prost(string, repeated, tag = "9")]
+    pub absent_nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for RescuedVolume {
+    const NAME: &'static str = "RescuedVolume";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.RescuedVolume".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.RescuedVolume".into()
+    }
+}
+/// Request of the `Rescue` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RescueRequest {
+    /// Fingerprint of the confirmed plan. The call fails if the plan has changed.
+    #[prost(fixed64, tag = "1")]
+    pub fingerprint: u64,
+    /// As in the request for that plan.
+    #[prost(bool, tag = "2")]
+    pub surviving_blocks: bool,
+    /// Reason, which is logged.
+    #[prost(string, tag = "3")]
+    pub reason: ::prost::alloc::string::String,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "4")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for RescueRequest {
+    const NAME: &'static str = "RescueRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.RescueRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.RescueRequest".into()
+    }
+}
 /// Request of the `VerifyVolume` call.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct VerifyVolumeRequest {
@@ -4456,6 +4597,51 @@ impl ::prost::Name for FaultyDrive {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.FaultyDrive".into()
+    }
+}
+/// The contents with which a volume goes on after a rescue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum RescueOutcome {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// The newest state that any reachable replica knows of. It verifies, but the volume may have had later ones.
+    Current = 1,
+    /// The newest snapshot that verifies.
+    Snapshot = 2,
+    /// The newest minute of the rewind history that verifies.
+    Minute = 3,
+    /// The best replica of each chunk. Together they are not crash-consistent, and some blocks may read as errors.
+    SurvivingBlocks = 4,
+    /// None, because no replica of some chunk can be read. The volume waits for its absent nodes and another rescue.
+    Unavailable = 5,
+}
+impl RescueOutcome {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "RESCUE_OUTCOME_UNSPECIFIED",
+            Self::Current => "RESCUE_OUTCOME_CURRENT",
+            Self::Snapshot => "RESCUE_OUTCOME_SNAPSHOT",
+            Self::Minute => "RESCUE_OUTCOME_MINUTE",
+            Self::SurvivingBlocks => "RESCUE_OUTCOME_SURVIVING_BLOCKS",
+            Self::Unavailable => "RESCUE_OUTCOME_UNAVAILABLE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "RESCUE_OUTCOME_UNSPECIFIED" => Some(Self::Unspecified),
+            "RESCUE_OUTCOME_CURRENT" => Some(Self::Current),
+            "RESCUE_OUTCOME_SNAPSHOT" => Some(Self::Snapshot),
+            "RESCUE_OUTCOME_MINUTE" => Some(Self::Minute),
+            "RESCUE_OUTCOME_SURVIVING_BLOCKS" => Some(Self::SurvivingBlocks),
+            "RESCUE_OUTCOME_UNAVAILABLE" => Some(Self::Unavailable),
+            _ => None,
+        }
     }
 }
 /// Request of the `Init` call.
@@ -16184,6 +16370,7 @@ words!(HostAction);
 words!(NodeState);
 words!(ImpactKind);
 words!(DriveState);
+words!(RescueOutcome);
 words!(LoginMethod);
 words!(RotationStep);
 words!(WriteMode);

@@ -40,6 +40,8 @@ method!(AcceptLoss, AcceptLossRequest, Done);
 method!(AcceptAllLosses, AcceptAllLossesRequest, LossesAccepted);
 method!(PlanAcceptStale, PlanAcceptStaleRequest, StalePlan);
 method!(AcceptStale, AcceptStaleRequest, Done);
+method!(PlanRescue, PlanRescueRequest, RescuePlan);
+method!(Rescue, RescueRequest, Job);
 method!(VerifyVolume, VerifyVolumeRequest, Verification);
 method!(Token, TokenRequest, TokenResponse);
 method!(CancelTokens, CancelTokensRequest, Done);

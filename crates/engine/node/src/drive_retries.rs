@@ -12,7 +12,7 @@
 
 use proto::bugs::Bug;
 use proto::{DriveId, Span, Time};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use store::event::Failure;
 
 /// The number of failures after which a drive is still retried.
@@ -74,6 +74,12 @@ struct Entry {
 #[derive(Debug, Default)]
 pub struct DriveRetries {
     drives: BTreeMap<DriveId, Entry>,
+    /// The drives whose last mount has ended because they had lost flushed metadata.
+    damaged: BTreeSet<DriveId>,
+    /// The latest rescue, and the drives that have been scheduled for it.
+    rescue: (u64, BTreeSet<DriveId>),
+    /// When to mount each of those that has no retry of its own.
+    rescue_mounts: BTreeMap<DriveId, Time>,
 }
 
 impl DriveRetries {
@@ -103,6 +109,10 @@ impl DriveRetries {
             return;
         }
 
+        if failure.is_loss() {
+            self.damaged.insert(drive);
+        }
+
         let earlier = self.drives.get(&drive).map_or(0, |entry| entry.record.failures);
         // Only a failure that may pass is retried. Lost metadata normally does not pass, but the store also reports
         // metadata as lost if it merely cannot read it. That happens to the checksums of a serving drive, and to any page
@@ -123,12 +133,40 @@ impl DriveRetries {
 
     /// Ends the retries of a drive that was removed from the cluster, or that another node has adopted.
     pub fn on_removed(&mut self, drive: DriveId) {
+        self.forget_damage(drive);
         self.insert(drive, RetryRecord { failures: 0, sound_hours: 0 }, Phase::Removed);
     }
 
     /// Forgets the failures of a drive that an administrator has added.
     pub fn on_added(&mut self, drive: DriveId) {
+        self.forget_damage(drive);
         self.drives.remove(&drive);
+    }
+
+    /// Schedules one mount for the rescue `id` of each drive that has lost flushed metadata. The shards must already know
+    /// of the rescue, or they would refuse the drive again.
+    pub fn on_rescue(&mut self, now: Time, id: u64) {
+        if self.rescue.0 != id {
+            self.rescue = (id, BTreeSet::new());
+        }
+        for &drive in &self.damaged {
+            if !self.rescue.1.insert(drive) {
+                continue;
+            }
+            match self.drives.get_mut(&drive).map(|entry| &mut entry.phase) {
+                // An administrator has asked for this mount, so the limit does not apply.
+                Some(phase @ (Phase::Waiting { .. } | Phase::GivenUp)) => {
+                    *phase = Phase::Waiting { until: now }
+                }
+                Some(Phase::Searching | Phase::Removed) => {}
+                Some(Phase::InUse { .. }) | None => drop(self.rescue_mounts.insert(drive, now)),
+            }
+        }
+    }
+
+    fn forget_damage(&mut self, drive: DriveId) {
+        self.damaged.remove(&drive);
+        self.rescue_mounts.remove(&drive);
     }
 
     /// Forgets the failures of a drive whose errors an administrator has cleared, unless it still needs a mount.
@@ -145,6 +183,7 @@ impl DriveRetries {
 
     /// Notes that the drive is about to be handed to its shards.
     pub fn on_mounting(&mut self, now: Time, drive: DriveId) {
+        self.forget_damage(drive);
         if let Some(entry) = self.drives.get_mut(&drive)
             && matches!(entry.phase, Phase::Waiting { .. } | Phase::Searching)
         {
@@ -184,6 +223,15 @@ impl DriveRetries {
                 _ => {}
             }
         }
+        for (&drive, time) in self.rescue_mounts.iter_mut().filter(|(_, time)| **time <= now) {
+            if is_busy(drive) {
+                *time = now + BUSY_INTERVAL;
+            } else {
+                due.push(drive);
+            }
+        }
+        self.rescue_mounts.retain(|_, time| *time > now);
+
         self.drives.retain(|_, entry| entry.record.sound_hours < FORGET_AFTER_HOURS);
         due
     }
@@ -195,7 +243,12 @@ impl DriveRetries {
             Phase::InUse { hour_ends } => hour_ends,
             Phase::Searching | Phase::GivenUp | Phase::Removed => Time::NEVER,
         };
-        self.drives.values().map(wake).min().unwrap_or(Time::NEVER)
+        self.drives
+            .values()
+            .map(wake)
+            .chain(self.rescue_mounts.values().copied())
+            .min()
+            .unwrap_or(Time::NEVER)
     }
 
     /// Returns the state that the next process needs.

@@ -10,7 +10,7 @@
 //! | --- | --- | --- |
 //! | 0 | instance tag, not 0 | a session or snapshot reader; bits 47 to 0 are its own token |
 //! | 1 | bits 62 and 61 clear | a resync |
-//! | 1 | bit 62 clear, bit 61 set | a read-back or, with bit 60, an examination that metad has ordered |
+//! | 1 | bit 62 clear, bit 61 set | a read-back or, with bit 60, an examination or appraisal that metad has ordered |
 //! | 1 | bit 62 set, bit 61 clear | the node: lease requests and remote attachments |
 //! | 1 | bits 62 and 61 set | the read cache |
 //!
@@ -22,6 +22,8 @@ pub(crate) const RESYNC_BASE: u64 = 1 << 63;
 pub(crate) const READ_BACK_BASE: u64 = RESYNC_BASE | 1 << 61;
 /// The first token of the examinations.
 pub(crate) const EXAMINATION_BASE: u64 = READ_BACK_BASE | 1 << 60;
+/// The first token of the appraisals for a rescue.
+pub(crate) const APPRAISAL_BASE: u64 = EXAMINATION_BASE | 1 << 59;
 /// The first token of the node's own range.
 pub(crate) const NODE_BASE: u64 = RESYNC_BASE | 1 << 62;
 /// The first token of the read cache.

@@ -214,6 +214,8 @@ pub enum Event {
     IterationEnd,
     /// The time returned by [`Store::next_wake`](crate::Store::next_wake) has arrived.
     Wake,
+    /// Continues a mount that has [paused](Effect::Paused). The drive gives up whatever its mounted state lacks.
+    AcceptDamage,
     /// Shuts down cleanly: runs a checkpoint that marks the superblock clean. Ends with [`Effect::Closed`].
     Close,
 }
@@ -291,6 +293,8 @@ pub struct BadStoredBlock {
     pub view: View,
     /// The generation that contains the block on this drive.
     pub generation: Generation,
+    /// The oldest generation that overwrites the block, if any does.
+    pub overwritten_in: Option<Generation>,
     /// The version of the block's layer. A repair is conditional on it.
     pub version: Version,
     /// The checksum that the block should have.
@@ -390,6 +394,14 @@ impl Failure {
         matches!(self, Failure::Io { .. } | Failure::Flush { .. } | Failure::Hung { .. })
     }
 
+    /// Returns true if the drive lacks metadata that it had reported as flushed.
+    pub fn is_loss(&self) -> bool {
+        matches!(
+            self,
+            Failure::JournalLost | Failure::TableLost(_) | Failure::ChecksumsLost(_) | Failure::Inconsistent
+        )
+    }
+
     /// Describes a failed I/O at byte `offset`. A flush has no offset.
     pub(crate) fn from_io(offset: Option<u64>, errno: i32) -> Failure {
         offset.map_or(Failure::Flush { errno }, |offset| Failure::Io { errno, offset })
@@ -436,6 +448,10 @@ pub enum Effect {
     },
     /// The drive is mounted.
     Mounted(Box<MountInfo>),
+    /// A mount [for a rescue](crate::Store::for_rescue) has found an earlier state of a drive that an ordinary mount
+    /// refuses for this reason. It has written nothing. Until [`Event::AcceptDamage`], the store answers only
+    /// read-backs and the requests `Salvage` and `Fingerprint`.
+    Paused(Failure),
     /// The drive could not be mounted, or has stopped serving.
     Failed(Failure),
     /// An [`Event::Grow`] is durable and has given the drive this capacity in bytes, or was refused.

@@ -111,6 +111,26 @@ impl Store {
         Store::mount(params, OnLoss::Skip)
     }
 
+    /// Starts mounting a drive that may have lost flushed metadata. Any other drive is mounted as by [`Store::new`].
+    ///
+    /// The store goes back to the newest state that the drive has without a gap, and then emits [`Effect::Paused`].
+    pub fn for_rescue(params: MountParams) -> Store {
+        Store::mount(params, OnLoss::FallBack)
+    }
+
+    /// Returns true between [`Effect::Paused`] and [`Event::AcceptDamage`].
+    pub fn is_paused(&self) -> bool {
+        self.cx.phase == Phase::Mounting
+            && self.recovery.as_ref().is_some_and(|recovery| recovery.is_paused())
+    }
+
+    /// Forgets what a failed attempt of the mount has replayed.
+    pub(crate) fn forget_replay(&mut self) {
+        self.cx.disk = None;
+        self.reclaimer = Reclaimer::default();
+        self.collector = GarbageCollector::default();
+    }
+
     fn mount(params: MountParams, on_loss: OnLoss) -> Store {
         let mut cx = Context::new(params.now, params.cluster);
         cx.durability.set_volatile_cache(params.volatile_cache);
@@ -214,6 +234,11 @@ impl Store {
             Event::Scrub { period } => self.scrubber.set_period(&self.cx, period),
             Event::ScrubJob(job) => self.scrubber.set_job(&self.cx, job),
             Event::Damage(query) => self.survey.on_query(query),
+            Event::AcceptDamage => {
+                if let Some(recovery) = &mut self.recovery {
+                    recovery.resume();
+                }
+            }
             Event::Close => self.on_close(),
         }
     }
@@ -273,6 +298,9 @@ impl Store {
         }
 
         let mut next = self.watchdog.deadline(cx);
+        if self.is_paused() {
+            return next.min(self.describer.deadline());
+        }
         if cx.phase == Phase::Mounting
             && let Some(recovery) = &self.recovery
         {
@@ -431,6 +459,10 @@ impl Store {
     }
 
     fn advance_mount(&mut self) {
+        if self.is_paused() {
+            self.advance_descriptions();
+            return;
+        }
         if self.cx.is_replayed {
             self.scrubber.resume_at(self.cx.disk().superblock.scrub_position);
             self.checkpointer.advance(&mut self.cx, self.scrubber.position());

@@ -26,6 +26,7 @@ use crate::table::rows::page_of;
 use crate::write::op::Op;
 use proto::control::damage::DamageReport;
 use proto::control::drive_health::{DriveCounts, RequestedScrub};
+use proto::control::rescue::Standing;
 use proto::control::{BadBlockCount, StoredReplica};
 use proto::inventory::BranchInventory;
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
@@ -489,6 +490,26 @@ impl Store {
     /// Returns true if a reader without a session may read this generation of the replica.
     pub fn serves_snapshot(&self, branch: BranchId, chunk: ChunkIndex, generation: Generation) -> bool {
         self.locate(branch, chunk).is_some_and(|(disk, replica)| disk.serves(replica, generation))
+    }
+
+    /// Returns what the drive's records prove about a replica. The hash is missing, because it takes a request.
+    pub fn standing(&self, replica: StoredReplica) -> Option<Standing> {
+        let disk = self.cx.replayed()?;
+        let index = disk.records.find_replica(replica.branch, replica.chunk, replica.incarnation)?;
+        let stored = disk.records.replica(index);
+        let branch = disk.records.branch_of(index);
+        Some(Standing {
+            is_compared: !branch.uncompared && !branch.in_doubt,
+            is_promoted: !stored.is_unpromoted,
+            proven_through: disk.proven_through(index),
+            newest: stored.newest,
+            durable: if branch.uncompared {
+                branch.durable_in_doubt
+            } else {
+                branch.record.watermarks.durable
+            },
+            hash: None,
+        })
     }
 
     /// Returns the logical extent and generation of each layer of a replica. Layers freed by an

@@ -54,12 +54,14 @@ fn claim(request: &MetaRequest) -> Claim {
         | MetaRequest::Stopped { node, .. }
         | MetaRequest::Clients { node, .. }
         | MetaRequest::Attach { node, .. }
+        | MetaRequest::DamagedDrives { node, .. }
         | MetaRequest::DriveMounted { node, .. }
         | MetaRequest::Inventory { node, .. }
         | MetaRequest::Verification { node, .. }
         | MetaRequest::Measured { node, .. } => Claim::Node(*node),
         MetaRequest::RetentionStored { drive, .. }
         | MetaRequest::Deleted { drive, .. }
+        | MetaRequest::Appraised { drive, .. }
         | MetaRequest::Examined { drive, .. }
         | MetaRequest::ReadBack { drive, .. } => Claim::OwnerOf(*drive),
         MetaRequest::Detach { branch, epoch, .. }

@@ -15,6 +15,7 @@ pub mod health;
 pub mod inventory;
 pub mod read_back;
 pub mod rebuild;
+pub mod rescue;
 pub mod space;
 pub mod verify;
 mod watch;
@@ -684,6 +685,24 @@ pub enum MetaRequest {
         branch: BranchId,
         /// The epoch of the sender's session.
         epoch: Epoch,
+    },
+    /// Answers a [`WatchUpdate::Rescue`] for one shard, if that has a drive to report. The response is
+    /// [`MetaResponse::Ok`].
+    DamagedDrives {
+        /// The sender.
+        node: NodeId,
+        /// The drives that have lost flushed metadata, each with its paused mount.
+        paused: Vec<(DriveId, MountId)>,
+        /// Whether a mount is in progress that may pause too.
+        is_mounting: bool,
+    },
+    /// Reports the results of a [`WatchUpdate::Appraise`]. The node sends it once, and metad repeats the order if it is
+    /// lost. The response is [`MetaResponse::Ok`].
+    Appraised {
+        /// The drive that stores the replicas.
+        drive: DriveId,
+        /// One result for each replica that could be described.
+        results: Vec<rescue::Appraisal>,
     },
 }
 

@@ -5,10 +5,22 @@
 //! `docs/internals/consistency.md#erasing-replicas`.
 
 use super::StoredReplica;
+use super::rescue::UnreadableBlocks;
 use crate::bugs::Bug;
 use crate::record::Checksum;
 use crate::{Incarnation, LogIndex, ReplicaLocation};
 use serde::{Deserialize, Serialize};
+
+/// The reason for a read-back.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum ReadBackPurpose {
+    /// metad wants to erase a donor, or to heal lost blocks.
+    Erasure,
+    /// A rescue is being planned. The read-back only finds out which blocks it could repair, and writes nothing.
+    Trial,
+    /// A confirmed rescue repairs those blocks.
+    Rescue,
+}
 
 /// Orders the read-back of one replica.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -20,6 +32,8 @@ pub struct ReadBackOrder {
     /// The chunk's other replicas, in the order in which they are asked for a bad block. They include the stale
     /// replicas, and those that have left the configuration but have not been erased.
     pub donors: Vec<ReplicaLocation>,
+    /// The reason for the order. For a rescue, there is a result only if every donor that was asked has responded.
+    pub purpose: ReadBackPurpose,
 }
 
 /// The result of a [`ReadBackOrder`]. It is sent only after the drive has flushed the state that it describes.
@@ -36,6 +50,12 @@ pub struct ReadBackResult {
     pub unneeded: Vec<Incarnation>,
     /// The space that the replica takes, in bytes.
     pub bytes: u64,
+    /// The purpose of the order.
+    pub purpose: ReadBackPurpose,
+    /// The number of bad blocks that a donor has supplied.
+    pub repaired: u64,
+    /// The blocks that are still bad.
+    pub unreadable: Vec<UnreadableBlocks>,
 }
 
 /// Returns whether a removed replica may be erased without a read-back. That is so if its chunk was never created, or
@@ -54,7 +74,16 @@ impl ReadBackResult {
     /// Returns the result of a read-back that has found no bad block so far. All donors are unneeded.
     pub fn new(order: &ReadBackOrder) -> ReadBackResult {
         let unneeded = order.donors.iter().map(|donor| donor.incarnation).collect();
-        ReadBackResult { replica: order.replica, index: order.index, is_intact: true, unneeded, bytes: 0 }
+        ReadBackResult {
+            replica: order.replica,
+            index: order.index,
+            is_intact: true,
+            unneeded,
+            bytes: 0,
+            purpose: order.purpose,
+            repaired: 0,
+            unreadable: Vec::new(),
+        }
     }
 
     /// Records a block that stays bad, and the donors that have denied having it.

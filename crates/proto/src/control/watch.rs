@@ -4,7 +4,7 @@
 use super::MetaRequest;
 use super::{Attached, JobAssignment, NodeSummary, StoredReplica, access, damage, read_back, rebuild};
 use crate::compat::FeatureLevel;
-use crate::ids::{BranchId, ChunkIndex, DriveId, Epoch, Generation, JobId, LogIndex, RequestId};
+use crate::ids::{BranchId, ChunkIndex, DriveId, Epoch, Generation, JobId, LogIndex, MountId, RequestId};
 use crate::space::MeasureRequest;
 use crate::time::Span;
 use crate::units::Geometry;
@@ -183,5 +183,21 @@ pub enum WatchUpdate {
         drive: DriveId,
         /// One order for each replica.
         orders: Vec<super::examination::ExaminationOrder>,
+    },
+    /// A rescue is being planned or carried out. metad repeats this every second until it has ended.
+    ///
+    /// Meanwhile the node mounts the drives that have lost flushed metadata, but pauses before it writes to them.
+    Rescue {
+        /// Identifies the rescue. Each drive is tried once for it.
+        id: u64,
+        /// The paused mounts that an administrator has accepted, and that must go on.
+        accepted: Vec<MountId>,
+    },
+    /// Orders a drive to describe replicas. metad repeats the order until [`MetaRequest::Appraised`] has the results.
+    Appraise {
+        /// The drive that stores the replicas. Its mount may be paused.
+        drive: DriveId,
+        /// The replicas.
+        order: super::rescue::AppraisalOrder,
     },
 }

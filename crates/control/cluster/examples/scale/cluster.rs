@@ -8,7 +8,7 @@ use cluster::{
     Token,
 };
 use proto::compat::FeatureLevel;
-use proto::control::read_back::{ReadBackOrder, ReadBackResult};
+use proto::control::read_back::ReadBackResult;
 use proto::control::{DriveStatus, MetaRequest, MetaResponse, SessionKind, VolumeRef, WatchUpdate};
 use proto::{
     BranchId, ClusterId, DriveId, LogIndex, MountId, NodeId, ProcessNumber, PublicKeyId, RequestId, Span,
@@ -252,11 +252,7 @@ impl Cluster {
                 self.sessions.entry(branch).and_modify(|session| session.changed.extend(chunks));
             }
             WatchUpdate::ReadBack { drive, orders } if !self.dead_drives.contains(&drive) => {
-                let intact = |ReadBackOrder { replica, index, donors }| {
-                    let unneeded = donors.iter().map(|donor| donor.incarnation).collect();
-                    ReadBackResult { replica, index, is_intact: true, unneeded, bytes: 0 }
-                };
-                let results = orders.into_iter().map(intact).collect();
+                let results = orders.iter().map(ReadBackResult::new).collect();
                 self.request(node, MetaRequest::ReadBack { drive, results });
             }
             WatchUpdate::Delete { drive, replicas, .. } if !self.dead_drives.contains(&drive) => {

@@ -33,6 +33,7 @@ use crate::core::recovery::absence::Differences;
 use crate::core::recovery::erasure::Erasure;
 use crate::core::recovery::examination::Examinations;
 use crate::core::recovery::requests::InventoryRequests;
+use crate::core::recovery::rescue::survey::Survey;
 use crate::core::recovery::verify::Verifications;
 use crate::core::schedules::scheduler::Scheduler;
 use crate::core::sessions::watch::Watch;
@@ -142,6 +143,8 @@ pub(crate) struct Core {
     pub(super) healing_since: BTreeMap<BranchId, Time>,
     pub(super) erasure: Erasure,
     pub(super) examinations: Examinations,
+    /// Present while a rescue is being planned or carried out.
+    pub(crate) rescue: Option<Survey>,
     /// The sequence number of the latest report of its clients that has been proposed for each node.
     pub(super) proposed_client_reports: BTreeMap<NodeId, (ProcessNumber, u64)>,
     pub(crate) progress: Progress,
@@ -179,6 +182,7 @@ impl Core {
         self.differences = Differences::default();
         self.erasure = Erasure::default();
         self.examinations = Examinations::default();
+        self.rescue = None;
         self.progress = Progress::default();
         self.inventory = InventoryRequests::default();
 
@@ -238,6 +242,7 @@ impl Core {
             self.backlog.next_wake(),
             self.erasure.next_wake(),
             self.examinations.next_wake(),
+            self.rescue.as_ref().map_or(Time::NEVER, Survey::next_wake),
         ];
         timers.into_iter().fold(Time::NEVER, Time::min)
     }

@@ -26,8 +26,8 @@ use crate::features;
 use crate::stored::{
     Acceptance, AuditHead, Branch, CachedResponse, Damage, Demotion, Drive, DriveHistory, DrivePlacement,
     FoundDrop, FoundPage, Frozen, GarbagePage, Header, Hold, Node, PageCursor, Pool, ProvenLoss, Recovery,
-    RemovedDrive, ScheduleRun, Settings, StalenessPage, Trashed, UnexaminedPage, UnnamedSnapshots, Unswept,
-    Volume, VolumePlacement,
+    RemovedDrive, RescueBlock, ScheduleRun, Settings, StalenessPage, Trashed, UnexaminedPage,
+    UnnamedSnapshots, Unswept, Volume, VolumePlacement,
 };
 use proto::control::clients::ClientReport;
 use proto::inventory::BranchInventory;
@@ -75,6 +75,8 @@ macro_rules! declare_state {
                 /// The replicas that were left behind after a power failure, by drive, branch and page of chunks.
                 $core unexamined_replicas: Table<(DriveId, BranchId, u32), UnexaminedPage>,
                 $core proven_losses: Table<(DriveId, BranchId), ProvenLoss>,
+                /// The branches that a rescue has begun to change.
+                $core rescues: Table<BranchId, RescueBlock>,
                 $core acceptances: Table<VolumeId, Acceptance>,
                 /// Replicas that drives still have to erase, by drive, branch and page of chunks.
                 $core garbage: ItemTable<(DriveId, BranchId, u32), GarbagePage>,

@@ -75,6 +75,7 @@ features! {
     clones: protection::ClonesLeader,
     volumes: volumes::Leader,
     restore: protection::RestoreLeader,
+    rescue: protection::RescueLeader,
     space: protection::SpaceLeader,
     expiry: volumes::ExpiryTimer,
     projects: projects::Leader,

@@ -209,6 +209,16 @@ error_codes! {
     /// other chunks with `blockctl recovery salvage`, and then delete the volume.
     NO_STALE_REPLICA = 1262, STATE, "No stale copy to accept"
 
+    /// `blockctl recovery rescue` carries out only the plan that it has shown. Meanwhile a drive or host has failed or
+    /// returned, a volume has recovered by itself, or the cluster has elected another leader. Nothing was changed. Run
+    /// the command again.
+    RESCUE_PLAN_CHANGED = 1263, CONFLICT, "The plan of the rescue has changed"
+
+    /// A rescue is still in progress, or has stopped for the reason in the `cause` line. The volumes that it has not
+    /// finished stay blocked, and nothing of them is erased. Remove the cause, and run `blockctl recovery rescue`
+    /// again. See `docs/guides/lost-copies.md#rescue-all-volumes`.
+    NOT_RESCUED = 1264, STATE, "The rescue has not finished"
+
     /// `blockctl volume migrate --cancel` withdraws a permission that the target has not used yet.
     /// `blockctl volume show VOLUME` shows such a permission. Once the target has opened the volume,
     /// cancel the migration in the hypervisor instead.

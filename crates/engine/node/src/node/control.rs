@@ -153,8 +153,20 @@ impl Node {
                 }
             }
             WatchUpdate::ReadBack { drive, orders } => {
-                if drives.serving_store(drive).is_some() {
+                if drives.readable(drive).is_some() {
                     self.read_backs.add(drive, orders);
+                }
+            }
+            WatchUpdate::Rescue { accepted, .. } => {
+                if let Some(report) = drives.on_rescue(now, me, &accepted, outbox) {
+                    self.metad.notify(outbox, report);
+                }
+            }
+            WatchUpdate::Appraise { drive, order } => {
+                if let Some(store) = drives.readable(drive).map(|drive| drive.store()) {
+                    for frame in self.appraisals.begin(drive, store, order) {
+                        self.serve(now, crate::peer::Endpoints::RESYNC, me, frame.into());
+                    }
                 }
             }
             WatchUpdate::Examine { drive, orders } => {

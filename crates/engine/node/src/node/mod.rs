@@ -27,7 +27,7 @@ use crate::metad::MetadClient;
 use crate::outbox::{Outbox, Task};
 use crate::peer::{Endpoints, Leases, Links, StreamLimiter};
 use crate::read_cache::{self, ReadCache};
-use crate::replica::{CorruptionReporter, Drives, Examinations, ReadBacks, Resyncs, UsageScans};
+use crate::replica::{Appraisals, CorruptionReporter, Drives, Examinations, ReadBacks, Resyncs, UsageScans};
 use crate::status::{CacheStats, DriveView, LeaseStatus, LinkStatus, PendingAttachment};
 use proto::control::{DriveStatus, SessionStatus};
 use proto::handshake::Identity;
@@ -59,6 +59,7 @@ pub struct Node {
     resyncs: Resyncs,
     read_backs: ReadBacks,
     examinations: Examinations,
+    appraisals: Appraisals,
     usage_scans: UsageScans,
     corruption: CorruptionReporter,
     attachments: Attachments,
@@ -87,6 +88,7 @@ impl Node {
             resyncs: Resyncs::default(),
             read_backs: ReadBacks::default(),
             examinations: Examinations::default(),
+            appraisals: Appraisals::default(),
             usage_scans: UsageScans::default(),
             corruption: CorruptionReporter::default(),
             attachments: Attachments::default(),

@@ -223,6 +223,11 @@ impl Node {
             {
                 self.on_reply(now, self.params.node, frame);
             }
+            Some(Endpoint::Resync) if frame.token >= token::APPRAISAL_BASE => {
+                if let Some(report) = self.appraisals.on_reply(frame.token, frame.reply) {
+                    self.metad.notify(&mut self.outbox, report);
+                }
+            }
             Some(Endpoint::Resync) if frame.token >= token::EXAMINATION_BASE => {
                 if let Some(report) = self.examinations.on_reply(frame.token, frame.reply) {
                     self.metad.notify(&mut self.outbox, report);
@@ -263,7 +268,7 @@ impl Node {
     pub(super) fn route_read_back_output(&mut self, now: Time, output: ReadBackOutput) {
         let me = self.params.node;
         match output {
-            ReadBackOutput::Store { drive, event } => match self.drives.mounted(drive) {
+            ReadBackOutput::Store { drive, event } => match self.drives.readable(drive) {
                 Some(drive) => drive.send(&mut self.outbox, event),
                 None => self.read_backs.forget_drive(drive),
             },
@@ -315,6 +320,10 @@ impl Node {
                 FetchApplied { token, result } => self.resyncs.on_applied(now, token, result),
                 ReadBack { token, result } => self.read_backs.on_step(now, token, result),
                 Mounted(mount) => self.on_drive_mounted(now, index, *mount),
+                Paused(damage) => {
+                    drive.on_paused(damage);
+                    self.announce_drives(now);
+                }
                 Failed(failure) => {
                     drive.on_failed(now, &mut self.outbox, failure);
                     self.forget_background_work(index);
@@ -335,10 +344,11 @@ impl Node {
     /// Drops the resyncs and read-backs of a drive that has failed or was mounted again. The drive may have lost the
     /// unflushed blocks that they have written.
     fn forget_background_work(&mut self, index: DriveIndex) {
-        let drive = self.drives[index].id().unwrap_or(DriveId(0));
+        let drive = self.drives[index].known_id().unwrap_or(DriveId(0));
         self.resyncs.forget_drive(drive);
         self.read_backs.forget_drive(drive);
         self.examinations.forget_drive(drive);
+        self.appraisals.forget_drive(drive);
     }
 
     fn on_store_notice(&mut self, now: Time, index: DriveIndex, notice: store::event::Notice) {
@@ -360,7 +370,11 @@ impl Node {
             self.drives[index].send(&mut self.outbox, store::Event::Close);
             return;
         }
+        self.announce_drives(now);
+    }
 
+    /// Tells the sessions, the other nodes and metad that this shard has another drive.
+    fn announce_drives(&mut self, now: Time) {
         // Sessions learn a node's drives only from the handshake, so all of them have to reconnect. For
         // the local ones, that is a real reconnect only if the links to the siblings are replaced too.
         for link in self.links.incoming().into_iter().chain(self.links.link_to_siblings()) {

@@ -29,7 +29,7 @@ use proto::control::{DriveStatus, HistoryMemory, MetaRefusal, MetaRequest, MetaR
 use proto::inventory::{BranchInventory, REPLICAS_MAX};
 use proto::limits::{BLOCK, HISTORY_BYTES_DEFAULT, MAP_BYTES_DEFAULT};
 use proto::message::{DriveHello, Request, RequestFrame, Scope};
-use proto::{BranchId, CommitIndex, DriveId, Epoch, NodeId, Refusal, Span, Time, Watermarks};
+use proto::{BranchId, CommitIndex, DriveId, Epoch, MountId, NodeId, Refusal, Span, Time, Watermarks};
 use std::collections::{BTreeMap, BTreeSet};
 use store::event::{Failure, MountInfo};
 use store::layout::LayoutError;
@@ -57,6 +57,8 @@ enum Inventory {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum StoreState {
     Mounting,
+    /// A mount for a rescue has found the drive damaged, and waits for an administrator.
+    Paused,
     Mounted,
     Failed,
     Closed,
@@ -87,6 +89,8 @@ pub(crate) struct Drive {
     state: StoreState,
     /// The result of the mount. It is kept after the drive fails or closes.
     mount: Option<MountInfo>,
+    /// The drive's id and its damage, if the mount has paused.
+    damage: Option<(DriveId, Failure)>,
     failure: Option<Failure>,
     confirmation: Confirmation,
     /// metad's latest reason for not confirming the drive.
@@ -130,6 +134,7 @@ impl Drive {
             boot_id,
             state: StoreState::Mounting,
             mount: None,
+            damage: None,
             failure: None,
             confirmation: Confirmation::Pending { send_at: now, token: None },
             refusal: None,
@@ -152,6 +157,19 @@ impl Drive {
     /// Returns the id from the superblock, if the drive was ever mounted.
     pub fn id(&self) -> Option<DriveId> {
         self.mount.as_ref().map(|mount| mount.drive)
+    }
+
+    /// Like [`Drive::id`], but a mount that has paused counts too.
+    pub fn known_id(&self) -> Option<DriveId> {
+        self.id().or(self.damage.as_ref().map(|(id, _)| *id))
+    }
+
+    /// Returns the drive's id and that of its mount, while the mount is paused.
+    pub(super) fn paused(&self) -> Option<(DriveId, MountId)> {
+        if self.state != StoreState::Paused {
+            return None;
+        }
+        Some((self.known_id()?, self.params.mount_id))
     }
 
     /// Returns the I/O layer's handle for the drive.
@@ -266,7 +284,12 @@ impl Drive {
                 Err(Refusal::DriveNotConfirmed)
             }
             StoreState::Mounted => self.check_against_inventory(frame),
-            StoreState::Failed => Err(Refusal::DriveFailed),
+            StoreState::Paused
+                if matches!(frame.request, Request::Salvage { .. } | Request::Fingerprint { .. }) =>
+            {
+                Ok(())
+            }
+            StoreState::Paused | StoreState::Failed => Err(Refusal::DriveFailed),
             StoreState::Mounting | StoreState::Closed => Err(Refusal::NoDrive),
         }
     }
@@ -377,6 +400,25 @@ impl Drive {
         self.update_status(now);
     }
 
+    pub fn on_paused(&mut self, damage: Failure) {
+        let id = self.store.drive_id().expect("a mount pauses after its replay");
+        self.state = StoreState::Paused;
+        self.damage = Some((id, damage));
+    }
+
+    /// Lets a paused mount go on.
+    pub(super) fn accept_damage(&mut self, outbox: &mut Outbox) {
+        self.state = StoreState::Mounting;
+        self.send(outbox, store::Event::AcceptDamage);
+    }
+
+    /// Ends a paused mount as an ordinary one would have ended.
+    pub(super) fn refuse_damage(&self, outbox: &mut Outbox) {
+        if let (StoreState::Paused, Some((_, damage))) = (self.state, &self.damage) {
+            self.send(outbox, store::Event::Fail(damage.clone()));
+        }
+    }
+
     pub fn on_failed(&mut self, now: Time, outbox: &mut Outbox, failure: Failure) {
         self.state = StoreState::Failed;
         self.failure = Some(failure.clone());
@@ -404,7 +446,9 @@ impl Drive {
     /// Fails the drive, even during its mount. Only a removal replaces an earlier failure.
     pub(super) fn stop(&mut self, now: Time, failure: Failure, outbox: &mut Outbox) {
         match self.state {
-            StoreState::Mounting | StoreState::Mounted => self.send(outbox, store::Event::Fail(failure)),
+            StoreState::Mounting | StoreState::Paused | StoreState::Mounted => {
+                self.send(outbox, store::Event::Fail(failure))
+            }
             StoreState::Failed if failure == Failure::Removed => self.on_removed(now, outbox),
             StoreState::Failed | StoreState::Closed => {}
         }
@@ -416,7 +460,7 @@ impl Drive {
             StoreState::Mounted => self.send(outbox, store::Event::Fail(Failure::Removed)),
             // A failed store ignores further events, so the new cause is recorded directly.
             StoreState::Failed => self.on_failed(now, outbox, Failure::Removed),
-            StoreState::Mounting | StoreState::Closed => {}
+            StoreState::Mounting | StoreState::Paused | StoreState::Closed => {}
         }
     }
 
@@ -616,7 +660,7 @@ impl Drive {
 
     fn update_status(&mut self, now: Time) {
         let status = match self.state {
-            StoreState::Mounting => DriveState::Mounting,
+            StoreState::Mounting | StoreState::Paused => DriveState::Mounting,
             StoreState::Failed => {
                 DriveState::Failed(self.failure.clone().expect("a failed drive has a failure"))
             }
@@ -640,8 +684,9 @@ impl Drive {
             return None;
         }
         Some(DriveHello {
-            drive: self.id()?,
-            failed: self.state == StoreState::Failed,
+            // A paused drive is listed, so that the requests of read-backs find its shard.
+            drive: self.id().or(self.paused().map(|(id, _)| id))?,
+            failed: matches!(self.state, StoreState::Paused | StoreState::Failed),
             serving: self.is_serving(),
             in_doubt: if self.is_mounted() { self.store.in_doubt() } else { Vec::new() },
             uncompared: if self.is_mounted() { self.store.uncompared() } else { Vec::new() },

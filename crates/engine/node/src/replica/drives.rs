@@ -20,16 +20,19 @@ use crate::outbox::Outbox;
 use crate::peer::Leases;
 use crate::status::DriveView;
 use proto::bugs::Bug;
-use proto::control::{DriveStatus, StoredReplica};
+use proto::control::{DriveStatus, MetaRequest, StoredReplica};
 use proto::limits::{
     FULL_PERCENT_DEFAULT, HISTORY_BYTES_DEFAULT, HISTORY_MEMORY_DIVISOR, SCRUB_DEFAULT, SETTLE_TIME_DEFAULT,
 };
 use proto::message::{DriveHello, RequestFrame};
-use proto::{BranchId, DriveId, LogIndex, Map, NodeId, Refusal, RetentionList, Span, Time};
+use proto::{BranchId, DriveId, LogIndex, Map, MountId, NodeId, Refusal, RetentionList, Span, Time};
 use std::collections::BTreeMap;
 use store::event::{Failure, MountInfo};
 use store::layout::LayoutError;
 use store::{MountParams, Source, Store};
+
+/// A rescue has ended if metad has not mentioned it for this long.
+const RESCUE_TIMEOUT: Span = Span::secs(30);
 
 /// All drives that have been added, including failed and closed ones.
 pub(crate) struct Drives {
@@ -55,6 +58,8 @@ pub(crate) struct Drives {
     history_limits: BTreeMap<DriveId, u64>,
     /// The drives whose store received input in this event loop iteration.
     active: Vec<DriveIndex>,
+    /// Until this time, a drive that has lost flushed metadata pauses its mount instead of failing.
+    rescue_ends: Time,
 }
 
 impl std::ops::Index<DriveIndex> for Drives {
@@ -86,6 +91,7 @@ impl Drives {
             default_history_memory: (host_memory / HISTORY_MEMORY_DIVISOR).max(HISTORY_BYTES_DEFAULT),
             history_limits: BTreeMap::new(),
             active: Vec::new(),
+            rescue_ends: Time::ZERO,
         }
     }
 
@@ -105,9 +111,26 @@ impl Drives {
         self.by_id.get(&id).map(|index| &self[*index]).filter(|drive| drive.is_serving()).map(Drive::store)
     }
 
+    /// Returns the drive with this id if its mount is paused.
+    fn paused(&self, id: DriveId) -> Option<DriveIndex> {
+        self.all
+            .iter()
+            .position(|drive| drive.paused().is_some_and(|(paused, _)| paused == id))
+            .map(DriveIndex)
+    }
+
+    /// Returns the drive with this id if it is serving, or if its mount is paused.
+    pub fn readable(&self, id: DriveId) -> Option<&Drive> {
+        let serving = self.by_id.get(&id).copied().filter(|index| self[*index].is_serving());
+        serving.or_else(|| self.paused(id)).map(|index| &self[index])
+    }
+
     /// Returns the drive that a request addresses, or the reason for refusing the request.
     pub fn admit(&mut self, frame: &RequestFrame) -> Result<&mut Drive, Refusal> {
-        let index = *self.by_id.get(&frame.scope.drive).ok_or(Refusal::NoDrive)?;
+        let index = match self.by_id.get(&frame.scope.drive).copied() {
+            Some(index) if self[index].is_mounted() => index,
+            earlier => self.paused(frame.scope.drive).or(earlier).ok_or(Refusal::NoDrive)?,
+        };
         self[index].admit(frame)?;
         Ok(&mut self[index])
     }
@@ -137,7 +160,8 @@ impl Drives {
             drive.release_if_failed();
         }
 
-        let store = Store::new(MountParams {
+        let mount = if now < self.rescue_ends { Store::for_rescue } else { Store::new };
+        let store = mount(MountParams {
             size: params.size,
             boot_id: Self::effective_boot_id(node, &params),
             has_failed: self.has_failed(&params),
@@ -272,6 +296,31 @@ impl Drives {
     }
 
     // Commands from metad.
+
+    /// Notes that a rescue is in progress, and continues the `accepted` mounts. Returns the report for metad, if there
+    /// is anything to report.
+    pub fn on_rescue(
+        &mut self,
+        now: Time,
+        node: NodeId,
+        accepted: &[MountId],
+        outbox: &mut Outbox,
+    ) -> Option<MetaRequest> {
+        self.rescue_ends = now + RESCUE_TIMEOUT;
+        for drive in &mut self.all {
+            if drive.paused().is_some_and(|(_, mount)| accepted.contains(&mount)) {
+                drive.accept_damage(outbox);
+            }
+        }
+
+        let paused = Vec::from_iter(self.all.iter().filter_map(Drive::paused));
+        let is_mounting = self.any_mounting();
+        (is_mounting || !paused.is_empty()).then_some(MetaRequest::DamagedDrives {
+            node,
+            paused,
+            is_mounting,
+        })
+    }
 
     /// Deletes replicas on a drive, or defers the command until the drive is mounted. `index` is the
     /// position in metad's Raft log to which the command belongs.
@@ -413,18 +462,28 @@ impl Drives {
     pub fn maintain(&mut self, now: Time, node: NodeId, metad: &mut MetadClient, outbox: &mut Outbox) {
         for drive in &mut self.all {
             drive.maintain(now, node, metad, outbox);
+            if self.rescue_ends <= now {
+                drive.refuse_damage(outbox);
+            }
         }
     }
 
     pub fn next_wake(&self) -> Time {
-        self.all.iter().map(Drive::next_wake).min().unwrap_or(Time::NEVER)
+        let wake = |drive: &Drive| match drive.paused() {
+            Some(_) => drive.next_wake().min(self.rescue_ends),
+            None => drive.next_wake(),
+        };
+        self.all.iter().map(wake).min().unwrap_or(Time::NEVER)
     }
 
     // Status.
 
     /// Describes the drives for a handshake.
     pub fn hellos(&self) -> Vec<DriveHello> {
-        self.all.iter().filter_map(Drive::hello).collect()
+        // A paused drive may also have the entry of an earlier mount that has failed.
+        let is_listed =
+            |drive: &&Drive| drive.id().is_none_or(|id| drive.is_mounted() || self.paused(id).is_none());
+        self.all.iter().filter(is_listed).filter_map(Drive::hello).collect()
     }
 
     /// Describes the drives for a heartbeat. `round` is passed to [`Store::largest_replicas`].

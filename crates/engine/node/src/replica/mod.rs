@@ -8,8 +8,10 @@
 //! - `resync` fills a stale or new replica from an up-to-date one.
 //! - `read_back` proves that a replica is readable before metad erases another replica of its chunk.
 //! - `examination` checks whether a replica has flushed writes that its peers have lost in a power failure.
+//! - `appraisal` describes the replicas among which a rescue chooses.
 //! - `corruption`, `usage` and `flush_timer` count bad blocks, measure space, and time flushes.
 
+mod appraisal;
 mod corruption;
 mod drive;
 mod drives;
@@ -20,6 +22,7 @@ mod resync;
 mod usage;
 
 pub(crate) use crate::ids::DriveIndex;
+pub(crate) use appraisal::Appraisals;
 pub(crate) use corruption::CorruptionReporter;
 pub(crate) use drives::Drives;
 pub(crate) use examination::Examinations;

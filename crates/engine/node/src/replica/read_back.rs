@@ -11,6 +11,9 @@
 //! should have, so it does not matter which writes the donor has missed. For the same reason, the volume's writer takes
 //! no part. The result lists the donors that are *unneeded*, which permits metad to erase them.
 //!
+//! A rescue (`docs/internals/consistency.md#rescue`) uses read-backs too. Its *trial* asks the donors but repairs
+//! nothing.
+//!
 //! # Invariants
 //!
 //! - A donor is reported as unneeded only if it has denied having each block that is still bad.
@@ -19,7 +22,8 @@
 
 use crate::token;
 use proto::control::StoredReplica;
-use proto::control::read_back::{Donation, ReadBackOrder, ReadBackResult};
+use proto::control::read_back::{Donation, ReadBackOrder, ReadBackPurpose, ReadBackResult};
+use proto::control::rescue::UnreadableBlocks;
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::{BlockState, Reply, Request, RequestFrame, Run, Scope, View};
 use proto::record::Checksum;
@@ -44,6 +48,8 @@ const DONOR_TIMEOUT: Span = Span::secs(30);
 const REPEATS_MAX: u32 = 4;
 /// The pause before a step is repeated, in which the work that has disturbed it can end.
 const REPEAT_PAUSE: Span = Span::millis(50);
+/// The most entries that a result has for its unreadable blocks.
+const UNREADABLE_MAX: usize = 64;
 
 /// A message that the node must route on behalf of a read-back.
 #[derive(Debug)]
@@ -99,6 +105,8 @@ struct Reading {
     unasked: VecDeque<ReplicaLocation>,
     /// The donors that have failed to respond. They are not asked again, because each failure can take a timeout.
     silent: BTreeSet<Incarnation>,
+    /// Whether a step has stayed inconclusive.
+    has_gap: bool,
     /// The number of requests without a reply.
     outstanding: usize,
 }
@@ -172,7 +180,10 @@ impl ReadBacks {
             }
 
             // A newer order for a replica takes the place of the one that waits.
-            if let Some(queued) = work.queue.iter_mut().find(|queued| queued.replica == order.replica) {
+            let is_replaced = |queued: &&mut ReadBackOrder| {
+                (queued.replica, queued.purpose) == (order.replica, order.purpose)
+            };
+            if let Some(queued) = work.queue.iter_mut().find(is_replaced) {
                 *queued = order;
             } else if work.queue.len() < QUEUE_MAX {
                 work.queue.push_back(order);
@@ -259,8 +270,9 @@ impl ReadBacks {
             Err(refusal) => {
                 // A drive that does not serve has no finding, and neither has a replica that a resync has changed.
                 // metad repeats the order, or chooses another replica.
-                if refusal == Refusal::UnknownReplica {
-                    let result = ReadBackResult { is_intact: false, unneeded: Vec::new(), ..reading.result };
+                if refusal == Refusal::UnknownReplica && reading.order.purpose == ReadBackPurpose::Erasure {
+                    let result =
+                        ReadBackResult { is_intact: false, unneeded: Vec::new(), ..reading.result.clone() };
                     self.calls.out.push_back(Output::Report { drive, results: vec![result] });
                 }
                 work.current = None;
@@ -283,6 +295,7 @@ impl ReadBacks {
             // Any donor may have the block that the step has lost track of.
             reading.result.is_intact = false;
             reading.result.unneeded.clear();
+            reading.has_gap = true;
         }
 
         reading.next = step.next;
@@ -363,15 +376,25 @@ impl ReadBacks {
             return;
         }
 
-        // That was the last step. The result waits for a flush, which later read-backs can share.
+        // That was the last step. A rescue would give up blocks that a silent donor has, so metad must ask again.
+        let reading = work.current.take().expect("the caller has looked it up");
+        let is_conclusive = !reading.has_gap && (reading.silent.is_empty() || reading.result.is_intact);
+        match reading.order.purpose {
+            ReadBackPurpose::Trial | ReadBackPurpose::Rescue if !is_conclusive => return,
+            ReadBackPurpose::Trial => {
+                self.calls.out.push_back(Output::Report { drive, results: vec![reading.result] });
+                return;
+            }
+            ReadBackPurpose::Erasure | ReadBackPurpose::Rescue => {}
+        }
+
+        // The result waits for a flush, which later read-backs can share.
         if work.queue.is_empty() {
             work.flush_at = now;
         } else if work.finished.is_empty() {
             work.flush_at = now + GATHER_FOR;
         }
-        if let Some(reading) = work.current.take() {
-            work.finished.push(reading.result);
-        }
+        work.finished.push(reading.result);
     }
 
     /// Reports results whose repairs have been flushed.
@@ -397,6 +420,7 @@ impl Reading {
             has_outdated_repair: false,
             unasked: VecDeque::new(),
             silent: BTreeSet::new(),
+            has_gap: false,
             outstanding: 0,
         }
     }
@@ -418,8 +442,13 @@ impl Reading {
 
     /// Adds the blocks of the current step that are still bad to the result.
     fn record_unrepaired_blocks(&mut self) {
-        for suspect in self.suspects.drain(..).filter(|suspect| !suspect.is_repaired) {
-            self.result.record_bad_block(&suspect.denied_by);
+        for suspect in self.suspects.drain(..) {
+            if suspect.is_repaired {
+                self.result.repaired += 1;
+            } else {
+                self.result.record_bad_block(&suspect.denied_by);
+                add_unreadable(&mut self.result.unreadable, suspect.bad);
+            }
         }
     }
 
@@ -473,6 +502,9 @@ impl Reading {
             }
             let offer = offers[(bad.block - range.first) as usize].as_ref();
             match Donation::of(bad.checksum, offer.map(|offer| (offer.checksum, offer.data.as_ref()))) {
+                Donation::Supplied(_) if self.order.purpose == ReadBackPurpose::Trial => {
+                    suspect.is_repaired = true
+                }
                 Donation::Supplied(data) => {
                     calls.call_store(drive, replica, Purpose::Repair(index), repair(replica, bad, data));
                     self.outstanding += 1;
@@ -481,6 +513,19 @@ impl Reading {
                 Donation::Denied => suspect.denied_by.push(donor.incarnation),
             }
         }
+    }
+}
+
+/// Counts a block with those that the same views have. In a full list, the last entry grows to include its views.
+fn add_unreadable(list: &mut Vec<UnreadableBlocks>, bad: BadStoredBlock) {
+    let new = UnreadableBlocks { from: bad.generation, until: bad.overwritten_in, count: 1 };
+    if let Some(same) = list.iter_mut().find(|known| (known.from, known.until) == (new.from, new.until)) {
+        same.count += 1;
+    } else if let Some(last) = list.get_mut(UNREADABLE_MAX - 1) {
+        let until = last.until.zip(new.until).map(|(ours, theirs)| ours.max(theirs));
+        *last = UnreadableBlocks { from: last.from.min(new.from), until, count: last.count + 1 };
+    } else {
+        list.push(new);
     }
 }
 

@@ -39,6 +39,9 @@ pub struct BranchRecord {
     /// The journal sequence number at which the record was created or its replicas were last compared with
     /// their peers.
     pub compared_seq: u64,
+    /// The first unsealed generation of the last retention list from before the branch became uncompared, or 0 if no
+    /// later list has sealed more. The drive may have lost writes of the snapshots that only later lists name.
+    pub unsealed_at_crash: Generation,
     /// The highest generation named by a `Create` request. Informational only.
     pub generation: Generation,
     /// For a clone, the branch and generation that it was created from.
@@ -187,6 +190,7 @@ struct RawBranch {
     compared_seq: U64,
     /// The ID of the data key, or 0 if the branch is not encrypted.
     key: U64,
+    unsealed_at_crash: U32,
 }
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
@@ -329,6 +333,7 @@ impl RawBranch {
         raw.set_watermarks(branch.watermarks);
         raw.clear_seq = branch.clear_seq.into();
         raw.compared_seq = branch.compared_seq.into();
+        raw.unsealed_at_crash = branch.unsealed_at_crash.0.into();
         raw.size = branch.geometry.size.into();
 
         if let Some((parent, generation)) = branch.parent {
@@ -371,6 +376,7 @@ impl RawBranch {
             watermarks: self.watermarks(),
             clear_seq: self.clear_seq.get(),
             compared_seq: self.compared_seq.get(),
+            unsealed_at_crash: Generation(self.unsealed_at_crash.get()),
             generation: Generation(self.generation.get()),
             parent,
             relink: (from.0 != 0).then_some(Relink { from, parent: level }),
@@ -536,6 +542,7 @@ mod tests {
                 branch: BranchId(numbers[2]), epoch: Epoch(small[2]), holder: NodeId(small[3]),
                 watermarks: Watermarks { committed: Version::new(Epoch(1), numbers[3]), durable: Version::new(Epoch(1), numbers[4]) },
                 clear_seq: numbers[5], compared_seq: numbers[6], generation: Generation(small[4]),
+                unsealed_at_crash: Generation(small[5]),
                 parent: parent.then(|| (BranchId(numbers[6]), Generation(small[5].max(1)))),
                 relink: is_complete.then(|| Relink { from: Generation(small[3].max(1)), parent: has_volume.then(|| Level {
                     branch: BranchId(numbers[1]), generation: Generation(small[2].max(1)), size: if parent { VOLUME_SIZE_MAX } else { (numbers[4] % VOLUME_SIZE_MAX) & !511 },

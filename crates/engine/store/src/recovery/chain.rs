@@ -31,6 +31,9 @@ use std::collections::{BTreeSet, VecDeque};
 const READ_PAGES: u32 = 256;
 /// The pages behind the last header that are searched for the evidence of a lost header.
 const LOOKAHEAD_PAGES: u64 = 256;
+/// The last batches whose data is verified on a drive that has lost flushed writes, whatever the headers say. Older data
+/// that is bad is left to the other replicas, because ending the chain there would give up more.
+const DISTRUSTED_BATCHES: u64 = 32;
 
 /// A batch of the chain.
 #[derive(Clone, Debug)]
@@ -104,6 +107,8 @@ pub struct Walk {
     read_limit: u32,
     /// The blocks that are yet to be verified. It is `None` until all headers are known.
     checks: Option<VecDeque<Check>>,
+    /// On a drive that has lost flushed writes, the batch before which the chain must end.
+    limit: Option<u64>,
 }
 
 impl Walk {
@@ -121,7 +126,13 @@ impl Walk {
             read_limit: READ_PAGES,
             // A clean shutdown leaves the journal empty.
             checks: if superblock.clean { Some(VecDeque::new()) } else { None },
+            limit: None,
         }
+    }
+
+    /// Starts a walk on a drive that is known to have lost flushed writes. The chain ends before the batch `limit`.
+    pub fn after_loss(superblock: &Superblock, limit: u64) -> Walk {
+        Walk { limit: Some(limit), ..Walk::new(superblock, Crash::CacheLost) }
     }
 
     /// Returns the point where the next batch continues the chain.
@@ -278,6 +289,10 @@ impl Walk {
             }
         };
 
+        if let Some(limit) = self.limit {
+            self.links.retain(|link| link.header.seq < limit);
+        }
+
         // The checks are listed after a loss too, so that salvage can use the chain up to here.
         self.checks = Some(self.list_checks());
         outcome
@@ -335,8 +350,12 @@ impl Walk {
 
         // A wrong block in a complete batch is corruption, which a read detects and another replica repairs.
         // Cutting the chain there would lose acknowledged writes.
-        let complete = self.links.last().map_or(0, |link| self.complete_by(&link.header)).max(self.flushed);
+        let mut complete =
+            self.links.last().map_or(0, |link| self.complete_by(&link.header)).max(self.flushed);
         let last = self.end().seq - 1;
+        if self.limit.is_some() {
+            complete = complete.min(last.saturating_sub(DISTRUSTED_BATCHES));
+        }
         for (link, batch) in self.links.iter().enumerate().filter(|(_, batch)| batch.header.seq > complete) {
             let pages = batch.payload.iter().flat_map(|pages| pages.iter());
             let checksums = batch.entries.iter().flat_map(|entry| entry::payload_checksums(&entry.raw));

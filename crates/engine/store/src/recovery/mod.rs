@@ -9,7 +9,8 @@
 //! - *Uncompared*: the drive was not shut down cleanly. If it ignores flushes, it may have lost flushed
 //!   writes too.
 //!
-//! *Salvage* is a mount that only reads, and skips whatever is damaged.
+//! *Salvage* is a mount that only reads, and skips whatever is damaged. A mount for a *rescue* goes back to an
+//! earlier state instead ([`fallback`]), and pauses before it writes.
 //!
 //! A mount performs these steps in order:
 //!
@@ -25,6 +26,7 @@
 
 pub mod chain;
 pub mod decide;
+mod fallback;
 pub mod replay;
 
 use crate::checkpoint::log::LogWriter;
@@ -38,6 +40,7 @@ use crate::ids::{LayerId, SlotIndex};
 use crate::read::MEDIA_ERRORS;
 use crate::recovery::chain::{Crash, Link, Step, Walk};
 use crate::recovery::decide::{DOUBT, decide};
+use crate::recovery::fallback::{Fallback, RowCheck};
 use crate::recovery::replay::Replay;
 use crate::state::Disk;
 use crate::store::Store;
@@ -56,13 +59,8 @@ pub(crate) enum OnLoss {
     Fail,
     /// The mount continues without the missing metadata and writes nothing, for salvage.
     Skip,
-}
-
-impl OnLoss {
-    /// Returns the failure if it ends the mount.
-    fn report(self, failure: Failure) -> Result<(), Failure> {
-        if self == OnLoss::Skip { Ok(()) } else { Err(failure) }
-    }
+    /// The mount starts again with an earlier state of the drive, for a rescue.
+    FallBack,
 }
 
 /// Whether a mount, or a part of one, needs further steps.
@@ -80,9 +78,15 @@ enum Stage {
     Journal(Box<JournalRead>),
     /// The table log is being read. The journal's batches and the slots read so far wait for the replay.
     Log(Box<LogReader>, Vec<Link>, BTreeMap<SlotIndex, Slot>),
+    /// The pages with the earlier superblocks are being read, for a rescue.
+    EarlierSuperblocks,
+    /// The checksum pages are being verified, for a rescue. The batches and slots still wait for the replay.
+    Rows(Vec<Link>, BTreeMap<SlotIndex, Slot>),
     /// The replay continues at this time.
     Replay(Replay, Time),
     Flush,
+    /// The checkpoint with this mount count is prepared, and waits until the damage has been accepted.
+    Paused(u64),
     /// The mount ends when the superblock has this mount count.
     Checkpoint(u64),
 }
@@ -106,6 +110,8 @@ pub(crate) struct Recovery {
     replicas: Vec<proto::control::StoredReplica>,
     /// The error of the last unreadable page.
     errno: Option<i32>,
+    /// Present in a mount for a rescue, once the superblock has been read.
+    fallback: Option<Fallback>,
 }
 
 fn read(cx: &mut Context, offset: u64, blocks: u32) {
@@ -129,7 +135,55 @@ impl Recovery {
             replayed_batches: 0,
             replicas: Vec::new(),
             errno: None,
+            fallback: None,
         }
+    }
+
+    pub fn is_paused(&self) -> bool {
+        matches!(self.stage, Stage::Paused(_))
+    }
+
+    /// Lets a paused mount write its checkpoint.
+    pub fn resume(&mut self) {
+        if let Stage::Paused(count) = self.stage {
+            self.stage = Stage::Checkpoint(count);
+        }
+    }
+
+    /// Returns the reason why an ordinary mount would have failed, if a mount for a rescue has found one.
+    fn damage(&self) -> Option<&Failure> {
+        self.fallback.as_ref()?.damage.as_ref()
+    }
+
+    /// Records a loss in a mount for a rescue, and returns its attempts. The loss ends any other mount.
+    fn note_damage(&mut self, failure: Failure) -> Result<&mut Fallback, Failure> {
+        let Some(fallback) = &mut self.fallback else { return Err(failure) };
+        fallback.damage.get_or_insert(failure);
+        Ok(fallback)
+    }
+
+    /// Starts the journal's walk again, with the checkpoint and the limit of the next attempt.
+    fn attempt_again(&mut self, store: &mut Store) -> Result<Stage, Failure> {
+        let fallback = self.fallback.as_mut().expect("only a mount for a rescue has further attempts");
+        fallback.rows = RowCheck::default();
+        let walk = Walk::after_loss(fallback.attempt(), fallback.batch_limit);
+        let superblock = fallback.merged();
+
+        store.forget_replay();
+        self.continue_walk(store, Box::new(JournalRead { walk, superblock }))
+    }
+
+    /// Gives up the checkpoint of the current attempt. The first time, that needs a search for the earlier ones.
+    fn give_up_checkpoint(&mut self, store: &mut Store) -> Result<Stage, Failure> {
+        let fallback = self.fallback.as_mut().expect("only a mount for a rescue has further attempts");
+        if let Some(offset) = fallback.next_read() {
+            read(&mut store.cx, offset, 1);
+            return Ok(Stage::EarlierSuperblocks);
+        }
+        if !fallback.use_earlier_checkpoint() {
+            return Err(fallback.damage.clone().expect("the first attempt has failed"));
+        }
+        self.attempt_again(store)
     }
 
     pub fn deadline(&self) -> Time {
@@ -151,39 +205,59 @@ impl Recovery {
         store.mount_read_bytes += bytes.len() as u64;
 
         // Up to its checkpoint, a mount has one I/O in flight at a time, so the stage identifies the result.
-        let cx = &mut store.cx;
         self.stage = match std::mem::replace(&mut self.stage, Stage::Flush) {
             Stage::FirstSuperblock => {
-                read(cx, Layout::superblock(1), 1);
+                read(&mut store.cx, Layout::superblock(1), 1);
                 Stage::SecondSuperblock(bytes)
             }
             Stage::SecondSuperblock(first) => {
                 let superblock = self.choose_superblock([first.bytes(), bytes.bytes()])?;
+                if self.on_loss == OnLoss::FallBack {
+                    self.fallback = Some(Fallback::new(&superblock));
+                }
 
                 let walk = Walk::new(&superblock, self.kind_of_crash(&superblock));
-                self.continue_walk(cx, Box::new(JournalRead { walk, superblock }))?
+                self.continue_walk(store, Box::new(JournalRead { walk, superblock }))?
             }
             Stage::Journal(mut state) => {
                 self.replayed_bytes += bytes.len() as u64;
                 state.walk.supply(bytes);
-                self.continue_walk(cx, state)?
+                self.continue_walk(store, state)?
             }
             Stage::Log(mut reader, links, mut slots) => {
-                let loaded = reader
-                    .supply(&bytes, |position, record| load(cx.disk_mut(), &mut slots, position, record));
-                if let Err(position) = loaded {
-                    // Neither copy of the page is usable. `errno` may be left over from an earlier read,
-                    // so it is the cause only if this read has failed too.
-                    let failure = match self.errno {
-                        Some(errno) if bytes.is_empty() => Failure::from_io(offset, errno),
-                        _ => Failure::TableLost(position),
-                    };
-                    self.on_loss.report(failure)?;
+                let disk = store.cx.disk_mut();
+                let mut rows = self.fallback.as_mut().map(|fallback| &mut fallback.rows);
+                let loaded = reader.supply(&bytes, |position, record| {
+                    load(disk, &mut slots, rows.as_deref_mut(), position, record)
+                });
+                match loaded {
+                    Err(position) if self.on_loss != OnLoss::Skip => {
+                        // Neither copy of the page is usable. `errno` may be left over from an earlier read,
+                        // so it is the cause only if this read has failed too.
+                        self.note_damage(match self.errno {
+                            Some(errno) if bytes.is_empty() => Failure::from_io(offset, errno),
+                            _ => Failure::TableLost(position),
+                        })?;
+                        self.give_up_checkpoint(store)?
+                    }
+                    _ => self.continue_log(&mut store.cx, reader, links, slots),
                 }
-                continue_log(cx, reader, links, slots)
+            }
+            Stage::EarlierSuperblocks => {
+                self.fallback.as_mut().expect("the mount is for a rescue").supply(&bytes);
+                self.give_up_checkpoint(store)?
+            }
+            Stage::Rows(links, slots) => {
+                let fallback = self.fallback.as_mut().expect("the mount is for a rescue");
+                if let Err(failure) = fallback.rows.supply(store.cx.disk_mut(), &bytes) {
+                    self.note_damage(failure)?;
+                }
+                self.continue_rows(&mut store.cx, links, slots)
             }
             Stage::Flush => self.commit(store),
-            Stage::Replay(..) | Stage::Checkpoint(_) => unreachable!("the mount has no I/O in flight"),
+            Stage::Replay(..) | Stage::Paused(_) | Stage::Checkpoint(_) => {
+                unreachable!("the mount has no I/O in flight")
+            }
         };
         Ok(())
     }
@@ -215,18 +289,22 @@ impl Recovery {
 
     /// Submits the next read of the journal, or the first read of the table log once the journal's end is
     /// known.
-    fn continue_walk(&mut self, cx: &mut Context, mut state: Box<JournalRead>) -> Result<Stage, Failure> {
+    fn continue_walk(&mut self, store: &mut Store, mut state: Box<JournalRead>) -> Result<Stage, Failure> {
         loop {
-            match state.walk.step() {
+            let failure = match state.walk.step() {
                 Step::Read { offset, blocks } => {
-                    read(cx, offset, blocks);
+                    read(&mut store.cx, offset, blocks);
                     return Ok(Stage::Journal(state));
                 }
-                Step::Lost => self.on_loss.report(Failure::JournalLost)?,
-                Step::Unreadable(offset) => {
-                    self.on_loss.report(Failure::Io { errno: self.errno.unwrap_or_default(), offset })?
-                }
+                Step::Lost => Failure::JournalLost,
+                Step::Unreadable(offset) => Failure::Io { errno: self.errno.unwrap_or_default(), offset },
                 Step::End => break,
+            };
+
+            // Salvage and the later attempts of a rescue use the chain up to the gap.
+            if self.on_loss != OnLoss::Skip && self.damage().is_none() {
+                self.note_damage(failure)?;
+                return self.attempt_again(store);
             }
         }
 
@@ -235,8 +313,66 @@ impl Recovery {
         let reader =
             LogReader::new(&superblock.layout, superblock.drive, superblock.log_tail, superblock.log_end);
         self.replayed_batches = walk.links.len() as u64;
-        cx.disk = Some(Disk::new(superblock, walk.end()));
-        Ok(continue_log(cx, Box::new(reader), walk.links, BTreeMap::new()))
+        store.cx.disk = Some(Disk::new(superblock, walk.end()));
+        Ok(self.continue_log(&mut store.cx, Box::new(reader), walk.links, BTreeMap::new()))
+    }
+
+    /// Submits the next read of the table log, or goes on after the last one.
+    fn continue_log(
+        &mut self,
+        cx: &mut Context,
+        reader: Box<LogReader>,
+        links: Vec<Link>,
+        slots: BTreeMap<SlotIndex, Slot>,
+    ) -> Stage {
+        if let Some((offset, blocks)) = reader.next_read() {
+            read(cx, offset, blocks);
+            return Stage::Log(reader, links, slots);
+        }
+
+        // A damaged copy is not rewritten in place. The writer sweeps until the tail has passed its page.
+        if let Some(page) = reader.damaged {
+            cx.notice(Notice::BadPage { kind: MetadataKind::Log, page });
+        }
+
+        let disk = cx.disk_mut();
+        disk.log = LogWriter::new(&disk.superblock, reader.pages, reader.damaged);
+        self.continue_rows(cx, links, slots)
+    }
+
+    /// Submits the next read of a checksum page in a mount for a rescue, or else prepares the replay.
+    fn continue_rows(
+        &mut self,
+        cx: &mut Context,
+        links: Vec<Link>,
+        slots: BTreeMap<SlotIndex, Slot>,
+    ) -> Stage {
+        if let Some(fallback) = &mut self.fallback
+            && let Some(offset) = fallback.rows.next_read(cx.disk())
+        {
+            read(cx, offset, 1);
+            return Stage::Rows(links, slots);
+        }
+
+        let disk = cx.disk_mut();
+        let (replay, records) = Replay::new(links, slots, disk.layout.slots);
+        disk.records = records;
+        Stage::Replay(replay, Time::ZERO)
+    }
+
+    /// Starts the next attempt after the replay has failed in `batch`, or in the checkpoint if that is `None`.
+    fn on_replay_failed(
+        &mut self,
+        store: &mut Store,
+        batch: Option<u64>,
+        failure: Failure,
+    ) -> Result<Stage, Failure> {
+        let fallback = self.note_damage(failure)?;
+        let Some(batch) = batch else { return self.give_up_checkpoint(store) };
+
+        // The batch reuses pages that a lost checkpoint had freed.
+        fallback.batch_limit = batch;
+        self.attempt_again(store)
     }
 
     /// Continues the replay if that is due, and returns the progress of the whole mount.
@@ -251,11 +387,18 @@ impl Recovery {
             }
             Stage::Replay(replay, time) if *time <= store.cx.now => {
                 *time = store.cx.now + STEP_INTERVAL;
-                if replay.step(store, &mut self.replicas)? == Progress::Finished {
-                    // After a process crash, the superblock and the batches may be only in the drive's cache.
-                    // They must be durable before anything that they have replaced is overwritten.
-                    self.stage = Stage::Flush;
-                    store.cx.submit(Job::Mount, IoOp::Flush);
+                match replay.step(store, &mut self.replicas) {
+                    Ok(Progress::Unfinished) => {}
+                    Ok(Progress::Finished) => {
+                        // After a process crash, the superblock and the batches may be only in the drive's cache.
+                        // They must be durable before anything that they have replaced is overwritten.
+                        self.stage = Stage::Flush;
+                        store.cx.submit(Job::Mount, IoOp::Flush);
+                    }
+                    Err(failure) => {
+                        let batch = replay.batch;
+                        self.stage = self.on_replay_failed(store, batch, failure)?;
+                    }
                 }
             }
             // New batches carry the new mount count, and a later mount accepts them only if the superblock
@@ -306,6 +449,11 @@ impl Recovery {
             next.unclean_at = next_seq;
         }
 
+        if self.damage().is_some() {
+            next.doubt_at = next_seq;
+            next.unclean_at = next_seq;
+        }
+
         next.clean = false;
 
         // After a reboot, the drive may be an older image of itself, so metad must confirm it again.
@@ -322,9 +470,12 @@ impl Recovery {
         disk.records.on_mounted(next.doubt_at, next.unclean_at);
         disk.space.assume_undiscarded(next.high_water);
         store.cx.is_replayed = true;
-        let stage = Stage::Checkpoint(next.mount_count);
+        let count = next.mount_count;
         store.checkpointer.start(next, self.copy);
-        stage
+
+        let Some(damage) = self.damage() else { return Stage::Checkpoint(count) };
+        store.cx.emit(Effect::Paused(damage.clone()));
+        Stage::Paused(count)
     }
 
     /// Announces the mount.
@@ -349,8 +500,14 @@ impl Recovery {
     }
 }
 
-/// Applies a record from the log page at `position`.
-fn load(disk: &mut Disk, slots: &mut BTreeMap<SlotIndex, Slot>, position: u64, record: LogRecord) {
+/// Applies a record from the log page at `position`. `check` is present in a mount for a rescue.
+fn load(
+    disk: &mut Disk,
+    slots: &mut BTreeMap<SlotIndex, Slot>,
+    check: Option<&mut RowCheck>,
+    position: u64,
+    record: LogRecord,
+) {
     match record {
         LogRecord::Slot(number, slot) => {
             slots.insert(SlotIndex(number), slot);
@@ -363,34 +520,15 @@ fn load(disk: &mut Disk, slots: &mut BTreeMap<SlotIndex, Slot>, position: u64, r
                 Some(row) if position >= disk.superblock.rows_from => {
                     disk.rows.insert(LayerId(number), row, disk.round, None)
                 }
-                _ => disk.rows.remove(LayerId(number)),
+                row => {
+                    disk.rows.remove(LayerId(number));
+                    if let Some((check, row)) = check.zip(row) {
+                        check.note_row(disk, position, LayerId(number), row);
+                    }
+                }
             }
         }
     }
-}
-
-/// Submits the next read of the table log, or prepares the replay after the last one.
-fn continue_log(
-    cx: &mut Context,
-    reader: Box<LogReader>,
-    links: Vec<Link>,
-    slots: BTreeMap<SlotIndex, Slot>,
-) -> Stage {
-    if let Some((offset, blocks)) = reader.next_read() {
-        read(cx, offset, blocks);
-        return Stage::Log(reader, links, slots);
-    }
-
-    // A damaged copy is not rewritten in place. The writer sweeps until the tail has passed its page.
-    if let Some(page) = reader.damaged {
-        cx.notice(Notice::BadPage { kind: MetadataKind::Log, page });
-    }
-
-    let disk = cx.disk_mut();
-    let (replay, records) = Replay::new(links, slots, disk.layout.slots);
-    disk.records = records;
-    disk.log = LogWriter::new(&disk.superblock, reader.pages, reader.damaged);
-    Stage::Replay(replay, Time::ZERO)
 }
 
 /// The parameters for mounting a drive.

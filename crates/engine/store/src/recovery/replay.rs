@@ -66,6 +66,8 @@ pub(crate) struct Replay {
     links: std::vec::IntoIter<Link>,
     /// The replicas that the last pass has yet to visit.
     unlisted: BTreeMap<(BranchId, ChunkIndex), ReplicaIndex>,
+    /// The number of the last batch that has been begun, or `None` while the checkpoint is being restored.
+    pub batch: Option<u64>,
 }
 
 impl Replay {
@@ -97,6 +99,7 @@ impl Replay {
             windows: BTreeSet::new(),
             links: links.into_iter(),
             unlisted: BTreeMap::new(),
+            batch: None,
         };
         (replay, records)
     }
@@ -149,6 +152,7 @@ impl Replay {
             let Some(link) = self.links.next() else {
                 return Ok(self.list_replicas(&mut store.cx.disk_mut().records, replicas));
             };
+            self.batch = Some(link.header.seq);
             work += self.apply_batch(store, &link)?;
         }
         Ok(Progress::Unfinished)

@@ -372,6 +372,7 @@ fn mark_compared(cx: &mut Context, scope: &Scope) -> Result<(), Refusal> {
     let seq = cx.disk().journal.next_seq();
     let branch = branch_mut(cx, scope.branch)?;
     branch.record.compared_seq = seq;
+    branch.record.unsealed_at_crash = proto::Generation(0);
     branch.uncompared = false;
     Ok(())
 }
@@ -395,6 +396,7 @@ fn upsert_branch(cx: &mut Context, scope: &Scope, info: &BranchInfo) {
         watermarks: scope.watermarks,
         clear_seq: journal.next_seq(),
         compared_seq: journal.next_seq(),
+        unsealed_at_crash: proto::Generation(0),
         generation: info.generation,
         parent: info.parent,
         relink: info.relink,

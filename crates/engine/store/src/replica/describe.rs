@@ -121,7 +121,7 @@ impl Store {
         while let Some((mut description, mut rows)) = self.describer.take_turn(self.cx.now) {
             let Description { to, scope, request, notice_at, partial } = &mut *description;
             let mut step = Step { disk: self.cx.disk(), rows: &mut rows, partial, effort: 0 };
-            let result = self.check_serving().and_then(|()| step.run(scope, request));
+            let result = self.check_readable().and_then(|()| step.run(scope, request));
             self.describer.spent += step.effort;
             match result {
                 Err(refusal) => self.cx.refuse(*to, refusal, Version::ZERO),

@@ -22,6 +22,7 @@
 //! - Only a resync can put a bad block behind the position, so a fetch makes the read-back fail.
 
 use crate::event::{BadStoredBlock, Effect, ReadBackPosition, ReadBackStep};
+use crate::format::states::Presence;
 use crate::ids::{LayerId, ReplicaIndex};
 use crate::read::{Purpose, ReadJob, ResolvedBlock};
 use crate::state::Disk;
@@ -53,7 +54,7 @@ pub(crate) struct PendingStep {
 impl Store {
     /// Starts the step that begins at `from`.
     pub(crate) fn on_read_back(&mut self, token: u64, replica: StoredReplica, from: ReadBackPosition) {
-        let index = match self.check_serving().and_then(|()| self.cx.disk().find_stored(replica)) {
+        let index = match self.check_readable().and_then(|()| self.cx.disk().find_stored(replica)) {
             Ok(index) => index,
             Err(refusal) => {
                 self.cx.emit(Effect::ReadBack { token, result: Err(refusal) });
@@ -192,9 +193,19 @@ impl Disk {
             let ResolvedBlock { layer, generation, version, .. } = self.lookup(replica, block, view);
             let checksum = read.checksum.expect("a finished read has the checksum of each data block");
             if layer == read.layer {
-                return Some(BadStoredBlock { block, view, generation, version, checksum });
+                let overwritten_in = self.overwritten_in(replica, block, generation);
+                return Some(BadStoredBlock { block, view, generation, overwritten_in, version, checksum });
             }
         }
         None
+    }
+
+    /// Returns the oldest generation after `written` that has the block.
+    fn overwritten_in(&self, replica: ReplicaIndex, block: u32, written: Generation) -> Option<Generation> {
+        let chain = self.table.walk(self.newest(replica, block / BLOCKS_PER_EXTENT));
+        let newer = chain.take_while(|(_, entry)| entry.generation > written);
+        let hiding =
+            newer.filter(|(_, entry)| entry.states.get(block % BLOCKS_PER_EXTENT) != Presence::Absent);
+        hiding.map(|(_, entry)| entry.generation).last()
     }
 }

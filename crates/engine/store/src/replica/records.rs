@@ -54,6 +54,9 @@ pub struct Branch {
     pub uncompared: bool,
     /// The newest version of the branch that the mount found, in a layer or in the committed watermark.
     pub newest_at_mount: Version,
+    /// The durable watermark that the mount found, if it also found the branch in doubt, and otherwise zero. A session
+    /// that goes on with this drive alone raises the stored one, whatever the drive has lost.
+    pub durable_in_doubt: Version,
     /// The branch's replicas on this drive.
     pub replicas: BTreeMap<ChunkIndex, ReplicaIndex>,
     /// The chunks of the replicas that are not complete. Applying a retention list visits only these and those
@@ -412,6 +415,9 @@ impl Records {
             branch.in_doubt = branch.record.clear_seq < doubt_at;
             branch.uncompared = branch.record.compared_seq < unclean_at;
             branch.newest_at_mount = branch.newest_at_mount.max(branch.record.watermarks.committed);
+            if branch.in_doubt {
+                branch.durable_in_doubt = branch.record.watermarks.durable;
+            }
         }
     }
 
@@ -511,6 +517,7 @@ impl Records {
             in_doubt: false,
             uncompared: false,
             newest_at_mount: Version::ZERO,
+            durable_in_doubt: Version::ZERO,
             replicas: BTreeMap::new(),
             incomplete: BTreeSet::new(),
             newest_complete: Incarnation(0),

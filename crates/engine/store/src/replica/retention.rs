@@ -181,6 +181,13 @@ fn adopt_and_journal(
     let record = &mut branch.record;
     let previous = record.retention;
     debug_assert!(index > previous.index, "an older list would withdraw the newer snapshots");
+
+    // A list that has survived a crash proves that the writes of its snapshots have too, because they precede it in
+    // the journal. A list that arrives afterwards proves nothing until the replicas have been compared.
+    if branch.uncompared && record.unsealed_at_crash.0 == 0 && list.first_unsealed > previous.first_unsealed {
+        record.unsealed_at_crash = previous.first_unsealed.max(Generation::FIRST);
+    }
+
     record.geometry.size = record.geometry.size.max(list.size);
     record.retention = RetentionRecord {
         index,
@@ -329,6 +336,21 @@ impl Disk {
             self.records.branch_of(replica).complete_through()
         } else {
             record.complete_through
+        }
+    }
+
+    /// Returns the generation up to which the replica holds every retained view, even if the drive ignores flushes.
+    pub(crate) fn proven_through(&self, replica: ReplicaIndex) -> Generation {
+        // A list may have called the replica complete after the drive had lost the end of its resync.
+        let stored = self.records.replica(replica);
+        if stored.is_unpromoted && stored.record.is_complete {
+            return Generation(0);
+        }
+
+        let claimed = self.complete_through(replica);
+        match self.records.branch_of(replica).record.unsealed_at_crash {
+            Generation(0) => claimed,
+            Generation(unsealed) => claimed.min(Generation(unsealed - 1)),
         }
     }
 

@@ -64,7 +64,9 @@ impl Store {
     pub(crate) fn on_request(&mut self, source: Source, frame: Box<RequestFrame>) {
         self.cx.add_source(source);
         let (to, version) = reply_address(source, &frame);
-        if let Err(refusal) = self.check_serving().and_then(|()| self.dispatch(to, frame)) {
+        let only_inspects = matches!(frame.request, Request::Salvage { .. } | Request::Fingerprint { .. });
+        let allowed = if only_inspects { self.check_readable() } else { self.check_serving() };
+        if let Err(refusal) = allowed.and_then(|()| self.dispatch(to, frame)) {
             self.cx.refuse(to, refusal, version);
         }
     }
@@ -77,6 +79,11 @@ impl Store {
             Phase::Running if self.trusted => Ok(()),
             Phase::Running | Phase::Mounting => Err(Refusal::DriveNotConfirmed),
         }
+    }
+
+    /// Like [`Store::check_serving`], for the requests that a paused mount answers too.
+    pub(crate) fn check_readable(&self) -> Result<(), Refusal> {
+        if self.is_paused() { Ok(()) } else { self.check_serving() }
     }
 
     /// Passes a request to its handler. The caller sends the refusal, if there is one.

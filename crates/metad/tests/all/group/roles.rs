@@ -67,7 +67,7 @@ const PLAIN_CALLS: &[(&str, &str)] = &[
         "AddMetad SetMetadAddresses RemoveMetad AddNode DrainNode RemoveNode ReadmitNode RevokeNode SetMaintenance",
     ),
     (ADMINS, "GrowDrive ListDevices AddDevice ReplaceDrive PlanProcedure StartProcedure"),
-    (ADMINS, "ScrubDrive ClearDriveErrors GiveUpKept"),
+    (ADMINS, "ScrubDrive ClearDriveErrors GiveUpKept PlanRescue Rescue"),
     (ADMINS, "RenameNode AddDrive DrainDrive RemoveDrive Balance AssignDrives DeletePool SetDriveMedia"),
     (
         ADMINS,

@@ -57,6 +57,7 @@ impl MetaState {
         let chunks = self.chunks.remove(&branch).expect("every branch has chunks");
         self.index.remove_chunks(branch);
         self.forget_examinations(|_, other| other == branch);
+        self.rescues.remove(&branch);
 
         // One command may erase many branches, but sweeps at most one large one.
         let may_begin = self.unswept.is_empty();

@@ -249,7 +249,7 @@ impl MetaState {
         Some(ListDraft { list, drive, mount: self.last_mount(drive), pages, next: 0 })
     }
 
-    fn last_mount(&self, drive: DriveId) -> Option<MountId> {
+    pub(crate) fn last_mount(&self, drive: DriveId) -> Option<MountId> {
         self.drives.get(&drive)?.mounts.last().copied()
     }
 

@@ -220,6 +220,9 @@ impl MetaState {
         let Some(((branch, generation), row)) = self.snapshot_named(id, snapshot) else {
             return MetaResponse::Refused(MetaRefusal::NoSuchSnapshot);
         };
+        if self.is_being_rescued(branch) {
+            return MetaResponse::Refused(MetaRefusal::NotReady);
+        }
         if row.state() != SnapshotState::Sealed || row.is_hidden() {
             return MetaResponse::Refused(MetaRefusal::NoSuchSnapshot);
         }

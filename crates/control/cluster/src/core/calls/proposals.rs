@@ -22,7 +22,7 @@ use schema::roles::Principal;
 
 impl Core {
     /// Refuses an operation above the cluster's feature level, because an older metad could not apply it.
-    fn check_level(&self, op: &Op) -> Result<(), AdminRefusal> {
+    pub(crate) fn check_level(&self, op: &Op) -> Result<(), AdminRefusal> {
         let needed = op.level();
         let level = self.level.unwrap_or(FeatureLevel::FIRST);
         if needed > level { Err(AdminRefusal::LevelTooLow { needed, level }) } else { Ok(()) }

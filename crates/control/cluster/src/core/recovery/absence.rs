@@ -59,13 +59,12 @@ impl Outlook {
     fn describe(self, node: &str, volumes: &str, left_ms: u64) -> (String, String) {
         let start = format!("bring {node} and its drives back");
         let by_hand = format!("{start}; if they are lost for good, run blockctl recovery accept-loss --all");
+        let rescue = format!("{start}; if that is impossible, run blockctl recovery rescue --dry-run");
         match self {
-            Outlook::SurvivorsDiffer => {
-                (format!("another drive has lost flushed data of {volumes}"), by_hand)
-            }
+            Outlook::SurvivorsDiffer => (format!("another drive has lost flushed data of {volumes}"), rescue),
             Outlook::SurvivorsUntrusted => (
                 format!("the remaining copies of {volumes} are on drives that have lost flushed data"),
-                by_hand,
+                rescue,
             ),
             Outlook::TooFewSurvivors => (format!("too few copies of {volumes} are left"), by_hand),
             Outlook::SurvivorRetried => (
@@ -105,6 +104,11 @@ impl Doubt {
     /// Returns whether the wait does not end by itself.
     pub(crate) fn needs_decision(&self) -> bool {
         self.outlook.needs_decision()
+    }
+
+    /// Returns whether the branch waits because a survivor's drive has lost flushed data.
+    pub(crate) fn shows_lost_flushes(&self) -> bool {
+        matches!(self.outlook, Outlook::SurvivorsDiffer | Outlook::SurvivorsUntrusted)
     }
 
     pub(crate) fn has_absent(&self) -> bool {

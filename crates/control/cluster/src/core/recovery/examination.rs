@@ -345,7 +345,8 @@ impl MetaState {
 
     /// Adds an error for each branch and drive with a proven loss.
     pub(crate) fn proven_loss_checks(&self, checks: &mut Vec<HealthCheck>) {
-        for (&(slice, branch), loss) in self.proven_losses.iter() {
+        for (&(slice, branch), loss) in self.proven_losses.iter().filter(|(_, loss)| !loss.ranges.is_empty())
+        {
             let drive = self.whole_drive(slice);
             let host = self.node_name(self.drives()[&slice].node);
             let name = self.branch_name(branch);

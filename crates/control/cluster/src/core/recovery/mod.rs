@@ -28,6 +28,7 @@
 //! - `absence.rs` and `loss.rs` handle a host that stays off after a power failure.
 //! - `examination.rs` checks its replicas for lost writes when it returns.
 //! - `stale/` falls back to an outdated replica after all others are lost.
+//! - `rescue/` brings the volumes back after a power failure on drives that ignore flushes.
 //! - `verify.rs` has replicas compared.
 
 pub(crate) mod absence;
@@ -44,6 +45,7 @@ mod labels;
 mod loss;
 mod reconstruct;
 pub(crate) mod requests;
+pub(crate) mod rescue;
 mod restore;
 pub(crate) mod stale;
 pub(crate) mod status;
@@ -210,11 +212,15 @@ impl MetaState {
         self.is_frozen(branch) || self.is_lost(branch)
     }
 
-    /// Refuses a branch that is frozen, or whose volume's snapshots the backlog is still correcting.
+    /// Refuses a branch that is frozen or being rescued, or whose volume's snapshots the backlog is still correcting.
     pub(crate) fn check_not_frozen(&self, branch: BranchId) -> Result<(), AdminRefusal> {
         let Some(row) = self.branches.get(&branch) else { return Ok(()) };
         if self.is_accepting_stale(row.volume) {
             let reason = "being switched to stale copies; try again in a few seconds".to_owned();
+            return Err(RecordRefusal::Held { name: self.branch_name(branch), reason }.into());
+        }
+        if self.is_being_rescued(branch) {
+            let reason = "blocked until a rescue has finished; see blockctl status".to_owned();
             return Err(RecordRefusal::Held { name: self.branch_name(branch), reason }.into());
         }
         if self.has_unnamed_snapshots(row.volume) {

@@ -141,6 +141,7 @@ impl MetaState {
         self.unexamined.retain(|_, _| false);
         // The inventories decide the chunks from here on, as with a backup from before `accept-stale`.
         self.acceptances.retain(|_, _| false);
+        self.rescues.retain(|_, _| false);
         self.forget_drafts();
     }
 

@@ -235,6 +235,14 @@ impl Core {
                 self.read_back_reported(state, drive, &results);
                 self.respond_to_node(token, MetaResponse::Ok);
             }
+            MetaRequest::DamagedDrives { node, paused, is_mounting } => {
+                self.damaged_drives_reported(state, node, paused, is_mounting);
+                self.respond_to_node(token, MetaResponse::Ok);
+            }
+            MetaRequest::Appraised { drive, results } => {
+                self.appraisals_reported(drive, results);
+                self.respond_to_node(token, MetaResponse::Ok);
+            }
             MetaRequest::Examined { drive, results } => {
                 self.propose_for_node(token, None, Examined { drive, results }.into());
             }

@@ -253,6 +253,11 @@ impl MetaState {
         if self.is_accepting_stale(self.branches[&branch].volume) {
             return Err(MetaRefusal::NotReady);
         }
+        if self.rescue_prevents_sessions(branch)
+            || (request.kind == SessionKind::Guest && self.is_being_rescued(branch))
+        {
+            return Err(MetaRefusal::NotReady);
+        }
         // A guest cannot attach a branch that a rollback replaced, or a volume in the trash.
         if request.kind == SessionKind::Guest && !self.is_live(branch) {
             return Err(MetaRefusal::NoSuchVolume);

@@ -583,7 +583,7 @@ impl Core {
     }
 
     /// Sends an update to every node whose watch stream is open.
-    fn notify_all(&mut self, update: &WatchUpdate) {
+    pub(crate) fn notify_all(&mut self, update: &WatchUpdate) {
         for node in self.watch.watching_nodes() {
             self.push(node, update.clone());
         }

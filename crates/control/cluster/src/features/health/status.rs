@@ -68,6 +68,7 @@ pub(super) fn cluster_view(view: &View) -> Result<v1::ClusterStatus, AdminRefusa
     checks.extend(crate::features::protection::lost_data_checks(view));
     checks.extend(keys::missing_keys_check(state));
     state.proven_loss_checks(&mut checks);
+    core.rescue_checks(state, &mut checks);
     core.absence_checks(state, &mut checks);
     stall_checks(core, state, &mut checks);
     volume_checks(&totals, &mut checks);
@@ -189,7 +190,8 @@ fn volume_checks(totals: &Totals, checks: &mut Vec<HealthCheck>) {
         Health::Err,
         health_codes::VOLUME_UNAVAILABLE,
         format!("{} with data that has no reachable in-sync copy", counted(totals.unavailable, "volume")),
-        "start the hosts that are down; if they are lost for good, see blockctl recovery accept-stale",
+        "start the hosts that are down; if drives were refused after a power failure, run blockctl recovery rescue \
+         --dry-run; if they are lost for good, see blockctl recovery accept-stale",
     );
     add(
         totals.waiting,
@@ -398,6 +400,7 @@ fn drive_checks(
                 core.capacity_to_evacuate(state, conditions, &state.slices_of(whole).collect(), placements);
             let action =
                 room.describe(rebuild.clone(), "replace the drive (blockctl drive replace DRIVE PATH)");
+            let action = core.rescue_advice(state, *id).map_or(action, str::to_owned);
             let check = HealthCheck::warning(health_codes::DRIVE_DOWN, text, action);
             HealthCheck { since_ms: drive.down, plan: room.correct(rebuild), ..check }
         } else if core.is_unserved(state, *id) {

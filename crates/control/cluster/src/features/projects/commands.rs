@@ -285,6 +285,13 @@ pub(super) fn set_entry(state: &mut MetaState, volume: VolumeId, entry: VolumeCo
     state.announce(Fact::VolumeChanged(volume));
 }
 
+/// Gives a volume a label on the cluster's own account.
+pub(crate) fn add_label(state: &mut MetaState, volume: VolumeId, (key, value): (&str, &str)) {
+    let mut entry = state.features.projects.volumes.get(&volume).cloned().unwrap_or_default();
+    entry.labels.insert(key.to_owned(), value.to_owned());
+    set_entry(state, volume, entry);
+}
+
 /// Records that the nodes need the limits of a new volume, if it has any.
 fn limits_changed(state: &mut MetaState, volume: VolumeId) {
     if limits(state, volume) != Default::default() {

@@ -30,8 +30,8 @@ mod tests;
 
 pub use calls::parse_edits;
 pub(crate) use commands::{
-    catalog_created, catalog_edited, catalog_renamed, catalog_restored, check_creation, edited_settings,
-    end_unintended_expiry,
+    add_label, catalog_created, catalog_edited, catalog_renamed, catalog_restored, check_creation,
+    edited_settings, end_unintended_expiry,
 };
 pub use compression::ignores_compression;
 pub use media::volumes_on_slow_media;

@@ -10,6 +10,7 @@
 //! | `guests` | The configurations that Proxmox VE reports for its guests |
 //! | `clones` | Clones and rollbacks of single volumes |
 //! | `restore` | The timeline of a guest, and the job that restores one of its points |
+//! | `rescue` | The way back for all volumes after a power failure on drives that ignore flushes |
 //! | `space` | The space that earlier states take, and their eviction from a full drive |
 //!
 //! The parts use each other freely, and are private to this folder. They build on `keys`, `projects`, `access`,
@@ -22,6 +23,7 @@ pub(super) mod exports;
 mod forwarding;
 mod guests;
 mod plans;
+mod rescue;
 mod restore;
 mod rewind;
 mod snapshots;
@@ -38,6 +40,7 @@ pub(super) use backups::{Leader as BackupsLeader, Tables as BackupsTables};
 pub(super) use clones::Leader as ClonesLeader;
 pub(super) use guests::{Leader as GuestsLeader, Tables as GuestsTables};
 pub(super) use plans::{Leader as PlansLeader, Tables as PlansTables};
+pub(super) use rescue::Leader as RescueLeader;
 pub(super) use restore::{Leader as RestoreLeader, Tables as RestoreTables};
 pub(super) use rewind::Leader as RewindLeader;
 pub(super) use snapshots::{Leader as SnapshotsLeader, Tables as SnapshotsTables};

@@ -144,7 +144,9 @@ fn fault_views(
         let capacity = view.core.capacity_without(state, &conditions, &lost, Branches::One(branch));
         let instead = match (fault, known) {
             (Fault::Leaving, _) => "cancel the drain".to_owned(),
-            (_, Some(d)) if d.down.is_some() => "replace the drive".to_owned(),
+            (_, Some(d)) if d.down.is_some() => {
+                view.core.rescue_advice(state, *drive).unwrap_or("replace the drive").to_owned()
+            }
             (_, Some(_)) => format!("start {}", state.node_name(node)),
             (_, None) => "start the hosts that are down".to_owned(),
         };

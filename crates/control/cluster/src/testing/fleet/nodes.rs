@@ -267,7 +267,7 @@ impl Fleet {
         let is_intact = !self.needs_donors.contains(&(order.replica.branch, order.replica.chunk));
         let donors = order.donors.iter().map(|donor| donor.incarnation);
         let unneeded = if is_intact { donors.collect() } else { Vec::new() };
-        ReadBackResult { replica: order.replica, index: order.index, is_intact, unneeded, bytes: 1 << 20 }
+        ReadBackResult { is_intact, unneeded, bytes: 1 << 20, ..ReadBackResult::new(order) }
     }
 
     /// Stores and acknowledges retention lists.

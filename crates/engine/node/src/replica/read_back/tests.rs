@@ -12,7 +12,15 @@ const DONOR: ReplicaLocation =
 fn run(step: impl Fn(u32) -> ReadBackStep, reply: impl Fn(u32, Request) -> Reply) -> (ReadBackResult, u32) {
     let replica = StoredReplica { branch: BranchId(1), chunk: ChunkIndex(0), incarnation: Incarnation(1) };
     let mut read_backs = ReadBacks::default();
-    read_backs.add(DRIVE, vec![ReadBackOrder { replica, index: LogIndex(1), donors: vec![DONOR] }]);
+    read_backs.add(
+        DRIVE,
+        vec![ReadBackOrder {
+            replica,
+            index: LogIndex(1),
+            donors: vec![DONOR],
+            purpose: ReadBackPurpose::Erasure,
+        }],
+    );
 
     let mut now = Time::ZERO;
     let mut steps = 0;
@@ -59,7 +67,8 @@ fn a_step_that_stays_inconclusive_keeps_all_donors() {
 #[test]
 fn a_step_is_repeated_if_its_repair_meets_a_changed_layer() {
     let (generation, version, checksum) = (Generation(1), Version::ZERO, Checksum(7));
-    let bad = BadStoredBlock { block: 0, view: View::Head, generation, version, checksum };
+    let bad =
+        BadStoredBlock { block: 0, view: View::Head, generation, overwritten_in: None, version, checksum };
     let reply = |steps, request| match request {
         Request::Salvage { .. } => Reply::ReadDone {
             runs: vec![Run { count: 1, state: BlockState::Data, version, generation }],

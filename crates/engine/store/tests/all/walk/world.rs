@@ -287,6 +287,7 @@ impl World {
                 Effect::RetentionApplied { index, .. } => {
                     self.snapshots.confirmed = self.snapshots.confirmed.max(index.0)
                 }
+                Effect::Paused(failure) => panic!("an ordinary mount has paused: {failure}"),
                 Effect::Closed | Effect::Grown(_) | Effect::Notice(_) | Effect::ReadBack { .. } => {}
             }
         }

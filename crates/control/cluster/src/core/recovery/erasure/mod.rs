@@ -31,7 +31,9 @@ use crate::core::recovery::damage::in_chunk;
 use crate::state::MetaState;
 use proto::compat::FeatureLevel;
 use proto::control::damage::BadRun;
-use proto::control::read_back::{ReadBackOrder, ReadBackResult, is_erasable_unread, may_read_back};
+use proto::control::read_back::{
+    ReadBackOrder, ReadBackPurpose, ReadBackResult, is_erasable_unread, may_read_back,
+};
 use proto::control::{DriveStatus, StoredReplica, WatchUpdate};
 use proto::{BranchId, ChunkIndex, Configuration, DriveId, LogIndex, ReplicaLocation, Span, Time};
 use std::collections::{BTreeMap, BTreeSet};
@@ -257,7 +259,11 @@ impl Core {
     ) {
         let cleared_before = self.erasure.cleared_counts();
         for result in results {
-            self.erasure.add_result(self.now, state, drive, result);
+            if result.purpose == ReadBackPurpose::Erasure {
+                self.erasure.add_result(self.now, state, drive, result);
+            } else {
+                self.rescue_read_back_reported(drive, result);
+            }
         }
         self.hasten_deletes(&cleared_before);
     }
@@ -514,7 +520,12 @@ impl Erasure {
             round.send_at = now + RESEND_INTERVAL;
             for reader in &round.readers {
                 let donors = round.donors.iter().copied().filter(|donor| donor != reader).collect();
-                let order = ReadBackOrder { replica: stored(*key, *reader), index: round.index, donors };
+                let order = ReadBackOrder {
+                    replica: stored(*key, *reader),
+                    index: round.index,
+                    donors,
+                    purpose: ReadBackPurpose::Erasure,
+                };
                 orders.entry(reader.drive).or_default().push(order);
             }
         }

@@ -171,6 +171,9 @@ fn the_result_of_another_order_clears_nothing() {
             is_intact: true,
             unneeded: vec![removed],
             bytes: 0,
+            purpose: proto::control::read_back::ReadBackPurpose::Erasure,
+            repaired: 0,
+            unreadable: Vec::new(),
         };
         let request = MetaRequest::ReadBack { drive: location.drive, results: vec![result] };
         fleet.send(location.node, Purpose::Other, request);

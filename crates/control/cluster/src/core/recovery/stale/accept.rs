@@ -239,7 +239,7 @@ impl MetaState {
 
     /// Returns the branches whose contents may change, each with the oldest generation that is affected. A clone is
     /// affected entirely if it inherits from such a generation.
-    fn affected_branches(&self, incomplete: &[ViewId]) -> BTreeMap<BranchId, Generation> {
+    pub(crate) fn affected_branches(&self, incomplete: &[ViewId]) -> BTreeMap<BranchId, Generation> {
         let mut affected = BTreeMap::from_iter(incomplete.iter().map(|view| (view.branch, view.generation)));
         Unit::Item.count(self.branches.len());
         // A clone has a higher ID than its parent, so one pass in order reaches all descendants.
@@ -255,7 +255,7 @@ impl MetaState {
     }
 
     /// Returns the sealed, visible snapshots of a branch from generation `from` on.
-    fn snapshots_from(
+    pub(crate) fn snapshots_from(
         &self,
         branch: BranchId,
         from: Generation,
@@ -346,7 +346,7 @@ impl MetaState {
     }
 
     /// Ends the branch's session and seal, and prevents all its guests so far from resuming.
-    fn fence_guests(&mut self, at: u64, branch: BranchId) {
+    pub(crate) fn fence_guests(&mut self, at: u64, branch: BranchId) {
         if let Some(seal) = self.branches[&branch].sealing {
             self.apply_seal_abort(at, branch, seal.generation);
         }

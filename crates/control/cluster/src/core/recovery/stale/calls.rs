@@ -43,7 +43,7 @@ impl Core {
     }
 
     /// Returns whether an old session might still reach a drive that is marked down.
-    fn may_be_reachable(&self, state: &MetaState, drive: DriveId) -> bool {
+    pub(crate) fn may_be_reachable(&self, state: &MetaState, drive: DriveId) -> bool {
         let Some(row) = state.drives().get(&drive) else { return false };
         // The mount of a drive that was restored from an older image is refused, so it serves nothing.
         if row.rolled_back {

@@ -72,7 +72,7 @@ impl MetaState {
         }
     }
 
-    pub(super) fn staleness_of(
+    pub(crate) fn staleness_of(
         &self,
         branch: BranchId,
         chunk: ChunkIndex,

@@ -20,7 +20,7 @@ use crate::features::volumes::{Sources, sealed_point, set_hold};
 use crate::features::{keys, projects};
 use crate::state::MetaState;
 use crate::stored::{
-    ForkPoint, ForkPointDrop, Phase, Rollback, SnapshotItem, SnapshotState, SnapshotsStarted, ViewId,
+    Branch, ForkPoint, ForkPointDrop, Phase, Rollback, SnapshotItem, SnapshotState, SnapshotsStarted, ViewId,
 };
 use proto::{BranchId, Generation, Geometry, Level, VolumeId};
 use schema::event::EventKind;
@@ -188,7 +188,20 @@ pub(crate) fn apply_rollback(
 ) -> Decision {
     check_rollback(state, volume, old, point)?;
     let geometry = check_rollback_plan(state, old, point, plan)?;
-    let class = state.branches()[&old].class;
+    replace_by_clone(state, at, old, point, geometry, plan);
+    Ok(AdminResponse::Done)
+}
+
+/// Points the live volume of branch `old` at a new clone of `point`. The plan has passed [`check_rollback_plan`].
+pub(crate) fn replace_by_clone(
+    state: &mut MetaState,
+    at: u64,
+    old: BranchId,
+    point: Point,
+    geometry: Geometry,
+    plan: &Plan,
+) {
+    let Branch { volume, class, .. } = state.branches()[&old];
     let level = Level { branch: point.0, generation: point.1, size: geometry.size };
     let key = keys::key_of_volume(state, volume);
     let new = state.add_branch(at, volume, geometry, class, Some(level), plan);
@@ -199,5 +212,4 @@ pub(crate) fn apply_rollback(
     let to = state.snapshot_name(point.0, point.1);
     state.log_event(at, EventKind::RolledBack { name, to });
     state.assign_creator(at, new, plan);
-    Ok(AdminResponse::Done)
 }

@@ -11,7 +11,9 @@ pub(super) mod commands;
 #[cfg(test)]
 mod tests;
 
-pub(super) use commands::{apply_rollback, check_rollback, check_rollback_plan, check_safety};
+pub(super) use commands::{
+    apply_rollback, check_rollback, check_rollback_plan, check_safety, replace_by_clone,
+};
 
 use crate::core::calls::call::{Call, Result};
 use crate::core::calls::ids::{ProposalKey, Token};
