@@ -264,7 +264,7 @@ async fn wait_for_all(control: &Control, timeout: Duration) -> Result<Output> {
 }
 
 /// Follows job `id` until it ends, and reports its progress meanwhile.
-async fn follow(control: &Control, id: u64, timeout: Duration) -> Result<v1::Job> {
+pub async fn follow(control: &Control, id: u64, timeout: Duration) -> Result<v1::Job> {
     // The job outlives an election, so the wait should too.
     let control =
         &control.with_timeout(timeout.clamp(client::control::DEFAULT_TIMEOUT, Duration::from_secs(60)));

@@ -29,6 +29,7 @@ mod pool;
 mod procedure;
 mod proxmox;
 mod recovery;
+mod rescue;
 mod restore;
 mod retention;
 mod share;

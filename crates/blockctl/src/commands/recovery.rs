@@ -18,6 +18,7 @@ pub enum Command {
     Resume(cluster::Resume),
     AcceptLoss(volume::AcceptLoss),
     AcceptStale(volume::stale::AcceptStale),
+    Rescue(super::rescue::Rescue),
     GiveUp(GiveUp),
     Salvage(volume::salvage::Salvage),
 }
@@ -34,6 +35,7 @@ impl Command {
             Command::Resume(args) => block_on(args.run(context)),
             Command::AcceptLoss(args) => block_on(args.run(context)),
             Command::AcceptStale(args) => block_on(args.run(context)),
+            Command::Rescue(args) => block_on(args.run(context)),
             Command::GiveUp(args) => block_on(args.run(context)),
             Command::Salvage(args) => args.run(context),
         }
