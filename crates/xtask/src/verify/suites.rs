@@ -141,7 +141,13 @@ pub const SUITES: &[Suite] = &[
         needs_root: false,
         needs: &[],
         queue: Queue::Background,
-        work: Work::Tests(&["replication::", "store::", "cluster::", "repository::tests::races::"]),
+        work: Work::Tests(&[
+            "replication::",
+            "store::",
+            "cluster::",
+            "node::rescue::",
+            "repository::tests::races::",
+        ]),
     },
     Suite {
         name: "simulator",

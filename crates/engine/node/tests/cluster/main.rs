@@ -22,6 +22,7 @@ mod membership_costs;
 mod migration;
 mod pauses;
 mod published;
+mod rescue;
 mod restarts;
 mod resume;
 mod sessions;

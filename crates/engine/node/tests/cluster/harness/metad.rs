@@ -34,7 +34,7 @@ pub struct Metad {
     /// Watch updates that the cluster has yet to deliver.
     pub(super) outgoing: Vec<(NodeId, WatchUpdate)>,
     /// The response to the latest administrative request.
-    admin_response: Option<cluster::AdminResponse>,
+    admin_response: Option<Result<cluster::AdminResponse, cluster::AdminRefusal>>,
     /// Every request except heartbeats, with its sender and metad's response.
     pub log: Vec<(NodeId, MetaRequest, MetaResponse)>,
     /// The stalls in each node's latest heartbeat.
@@ -93,9 +93,7 @@ impl Metad {
                     }
                     ServiceEffect::RespondToNode { response, .. } => to_node = Some(response),
                     ServiceEffect::Push { node, update } => self.outgoing.push((node, update)),
-                    ServiceEffect::RespondToAdmin { response, .. } => {
-                        self.admin_response = response.map(Result::unwrap)
-                    }
+                    ServiceEffect::RespondToAdmin { response, .. } => self.admin_response = response,
                 }
             }
         }
@@ -155,10 +153,19 @@ impl Metad {
 
     /// Sends an administrative request to the leader, and panics if it is refused.
     pub fn call<M: Method>(&mut self, method: M, message: M::Request) -> M::Response {
+        self.try_call(method, message).unwrap()
+    }
+
+    /// Sends an administrative request to the leader.
+    pub fn try_call<M: Method>(
+        &mut self,
+        method: M,
+        message: M::Request,
+    ) -> Result<M::Response, cluster::AdminRefusal> {
         let request = Box::new(Request::new(method, message));
         let inputs = Inputs::default();
         self.handle(ServiceEvent::Call { token: Token(0), request, dry_run: None, inputs });
-        self.admin_response.take().unwrap().message(method).unwrap()
+        Ok(self.admin_response.take().unwrap()?.message(method).unwrap())
     }
 
     pub fn set(&mut self, setting: Setting) {

@@ -12,7 +12,7 @@ use cluster::ServiceEvent;
 use fake_drive::Medium;
 use metad::Metad;
 use node::event::{DriveParams, Notice};
-use node::{Effect, Event, ExportError, ExportInfo, LinkId, Node, NodeParams};
+use node::{DriveRetries, Effect, Event, ExportError, ExportInfo, LinkId, Node, NodeParams};
 use proto::control::WatchUpdate;
 use proto::message::View;
 use proto::{
@@ -65,6 +65,8 @@ pub struct Host {
     pub expects_drive_failure: bool,
     /// The handles of the drives that have failed. The daemon persists these for its next process.
     failed_drives: BTreeSet<u32>,
+    /// The process's record of its drives that have lost flushed metadata, and the number of mounts that it has caused.
+    retries: (DriveRetries, u32),
     /// The kernel's sequence number for the host's disks.
     pub disk_sequence: u64,
     /// Added to the latency of every operation that the host's drives start.
@@ -240,6 +242,7 @@ impl Cluster {
         assert!(host.node.is_none());
         host.process.0 += 1;
         host.paused = false;
+        host.retries = Default::default();
         let process = host.process;
         let boot_id = [host.boot_count; 16];
         let seed = u64::from(number) << 32 | process.0;
@@ -416,8 +419,26 @@ impl Cluster {
         }
         for (node, update) in std::mem::take(&mut self.metad.outgoing) {
             self.seen.updates.push(update.clone());
+            if let WatchUpdate::Rescue { id, .. } = update {
+                self.mount_for_rescue(node, id);
+            }
             self.schedule(METAD_LATENCY, node, Input::Event(Event::Watch(update)));
         }
+    }
+
+    /// Adds the node's drive again if its mount was refused, as the daemon does once its shards know of a rescue.
+    fn mount_for_rescue(&mut self, node: NodeId, id: u64) {
+        let now = self.now;
+        let (retries, mounts) = &mut self.host(node.0).retries;
+        retries.on_rescue(now, id);
+        let Some(drive) = retries.poll(now, |_| false).pop() else { return };
+        retries.on_mounting(now, drive);
+        *mounts += 1;
+
+        let handle = *mounts * HANDLE_STRIDE;
+        let delay = std::mem::replace(&mut self.drive_delay, Span(2 * METAD_LATENCY.0));
+        self.add_drive(node.0, handle);
+        self.drive_delay = delay;
     }
 
     fn drain_effects(&mut self, id: NodeId) {
@@ -469,6 +490,10 @@ impl Cluster {
             Effect::DriveFailed { handle, failure } => {
                 assert!(self.host(id.0).expects_drive_failure, "unexpected drive failure on {id}: {failure}");
                 self.host(id.0).failed_drives.insert(handle);
+                if failure.is_loss() {
+                    let now = self.now;
+                    self.host(id.0).retries.0.on_failed(now, drive_of(id.0), &failure);
+                }
                 self.seen.drive_failures.push((id, failure));
             }
             Effect::DriveMounted { .. } | Effect::DriveGrown { .. } | Effect::ExportReconnect { .. } => {}

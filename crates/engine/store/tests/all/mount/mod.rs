@@ -5,6 +5,7 @@
 mod bench;
 mod cleaning;
 mod durability;
+mod fallback;
 mod growth;
 mod journal;
 mod large;
