@@ -207,9 +207,11 @@ counted! {
         Proofs = "dropped copies that proved a loss",
         Undecided = "comparisons without a winner",
         Damaged = "branches that ended with lost blocks",
-        Abandoned = "volumes that only a rescue could bring back",
+        Abandoned = "volumes that lost every copy of a chunk",
         LossAccepted = "uses of accept-loss",
         StaleAccepted = "uses of accept-stale",
+        Rescues = "uses of rescue",
+        RescuedDrives = "refused drives that a rescue brought back",
         GivenUp = "uses of give-up",
     }
 }
@@ -256,6 +258,10 @@ impl Counts {
     /// Adds `n` to a measure of the faults beyond the promise.
     pub fn beyond(&mut self, measure: Beyond, n: u64) {
         self.beyond[measure as usize] += n;
+    }
+    /// Returns the number of rescues that the operator has started.
+    pub fn rescues(&self) -> u64 {
+        self.beyond[Beyond::Rescues as usize]
     }
     /// Returns the percentage of the chunks that left the promise, and so got only the weaker checks.
     pub fn percent_beyond_promise(&self) -> u64 {

@@ -74,6 +74,8 @@ pub struct Scenario {
     pub liars: Option<Liars>,
     /// The whole cluster loses power, and one host stays off.
     pub blackout: bool,
+    /// The operator keeps every refused drive for a rescue.
+    pub rescues: bool,
     /// Stopped processes stay stopped for a minute.
     pub long_stops: bool,
     /// The time after which the replicas of a down node are replaced. `None` keeps the default, which no run
@@ -262,6 +264,8 @@ pub enum Focus {
     Large,
     /// The whole cluster loses power, and one host stays off. There are seven nodes by default.
     Blackouts,
+    /// All drives ignore flushes and lose a random part of their caches, and the whole cluster often loses power.
+    Rescues,
 }
 
 impl Focus {
@@ -283,6 +287,7 @@ impl Focus {
             | Focus::Pools
             | Focus::Publications
             | Focus::Shares
+            | Focus::Rescues
             | Focus::Blackouts => (snapshots, clones),
             Focus::Snapshots | Focus::Clones | Focus::Large => (snapshots.max(4), clones),
         }
@@ -389,6 +394,7 @@ impl Scenario {
             drive_loss: false,
             liars: None,
             blackout: false,
+            rescues: false,
             long_stops: false,
             down_out: None,
             late_drives: Span(0),
@@ -501,7 +507,14 @@ impl Scenario {
     /// Lets some or all drives of some scenarios ignore flushes.
     fn add_liars(&mut self, focus: Focus) {
         let mut rng = Rng::new(self.seed ^ 0x11a5);
-        if rng.permille(if focus == Focus::Blackouts { 500 } else { 250 }) {
+        if focus == Focus::Rescues {
+            let model = LiarModel { delay: Span::millis(rng.pick(&[200, 1000])), reorders: 1000 };
+            self.liars = Some(Liars { share: 1000, model: Some(model) });
+            self.no_cache.fill(false);
+            self.rescues = true;
+            self.faults
+                .push((Fault::PowerLossAll, self.faults.iter().map(|(_, weight)| weight).sum::<u64>() / 3));
+        } else if rng.permille(if focus == Focus::Blackouts { 500 } else { 250 }) {
             let share = rng.pick(&[200, 350, 350, 600, 1000]);
             self.liars = Some(Liars { share, model: rng.permille(500).then(|| draw_liar_model(&mut rng)) });
         }
@@ -645,6 +658,7 @@ impl Scenario {
             drive_loss,
             liars: None,
             blackout: false,
+            rescues: false,
             long_stops,
             down_out,
             late_drives: Span::millis(rng.pick(&[0, 0, 20, 400, 6000])),

@@ -124,6 +124,9 @@ pub struct Cli {
     /// Cut the power of the whole cluster in every scenario, and leave one of its seven hosts off
     #[arg(long, group = "focus")]
     blackouts: bool,
+    /// Let all drives ignore flushes, and cut their power, in every scenario
+    #[arg(long, group = "focus")]
+    rescues: bool,
     /// Run several shards per node in every scenario
     #[arg(long)]
     shards: bool,
@@ -179,6 +182,7 @@ impl Cli {
             (self.shares, Focus::Shares),
             (self.large, Focus::Large),
             (self.blackouts, Focus::Blackouts),
+            (self.rescues, Focus::Rescues),
         ];
         flags.into_iter().find_map(|(set, focus)| set.then_some(focus)).unwrap_or_default()
     }
@@ -210,6 +214,7 @@ impl Cli {
             Focus::Shares => " --shares",
             Focus::Large => " --large",
             Focus::Blackouts => " --blackouts",
+            Focus::Rescues => " --rescues",
         };
         let shards = if options.shards { " --shards" } else { "" };
         format!("{command} --seed {seed}{nodes}{focus}{shards}{scenario}{bug} --steps")
@@ -334,6 +339,15 @@ impl Cli {
     }
 
     fn check_coverage(&self, counts: &Counts, done: u64) -> bool {
+        // Nearly every chunk of these scenarios leaves the promise.
+        if self.rescues {
+            let is_covered = done < COVERAGE_SEEDS || counts.rescues() > 0;
+            if !is_covered {
+                println!("FAILED: never exercised: a rescue");
+            }
+            return is_covered;
+        }
+
         let beyond = counts.percent_beyond_promise();
         if beyond > BEYOND_PROMISE_PERCENT_MAX && done >= COVERAGE_SEEDS && self.scenario.is_none() {
             println!("FAILED: {beyond} % of the chunks left the promise");

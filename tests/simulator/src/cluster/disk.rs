@@ -95,8 +95,10 @@ pub struct Disk {
     pub needs_scan: bool,
     /// The faults may have left its metadata unreadable or contradictory, so the store may refuse it.
     pub may_be_refused: bool,
-    /// The drive will never serve again. The properties ignore it until it is replaced.
+    /// The drive no longer serves. The properties ignore it until it is replaced or rescued.
     pub is_unusable: bool,
+    /// The drive is unusable because its store has refused it, and the operator keeps it for a rescue.
+    pub awaits_rescue: bool,
     /// An earlier copy of the medium, to which a fault can roll the drive back.
     pub image: Option<Medium>,
     /// The capacity in bytes that the store has reported after its latest growth, or 0.
@@ -130,6 +132,7 @@ impl Disk {
             needs_scan: false,
             may_be_refused: false,
             is_unusable: false,
+            awaits_rescue: false,
             image: None,
             grown_to: 0,
             bad_sectors: BadSectors::default(),

@@ -18,6 +18,8 @@ const EARLY_CRASH_PERMILLE: u64 = 250;
 const IO_TIMEOUT: Span = Span::secs(60);
 /// The probability, per mille, that a passing fault of a drive continues during a retry.
 const RETRY_FAILS_PERMILLE: u64 = 200;
+/// The probability, per mille, that the operator keeps a refused drive for a rescue instead of replacing it.
+const KEPT_FOR_RESCUE_PERMILLE: u64 = 700;
 /// The operator waits for this many retries of a drive. The delays of later ones would outlast the run.
 const RETRIES_AWAITED: u8 = 3;
 
@@ -144,6 +146,7 @@ impl World {
         self.trace.note(self.now, || format!("n{} disk {disk} is {drive}", host + 1));
         let d = &mut self.hosts[host].disks[disk];
         d.failed = false;
+        self.rescued_drive_mounted(host, disk, drive);
         self.scan_for_corruption(host, disk);
         self.review_outdated();
         self.note_spoiled_blocks();
@@ -157,13 +160,8 @@ impl World {
     /// Handles a drive failure that a node reports. It violates WAL unless an injected fault explains it.
     pub fn drive_failed(&mut self, host: HostIndex, disk: usize, failure: &Failure) {
         let device = &self.hosts[host].disks[disk];
-        if device.is_unusable {
-            // The drive is about to be replaced.
-            return;
-        }
-        if device.may_be_refused && !device.failing {
-            self.counts.fault(Fault::DriveRefused);
-            return self.write_off_drive(host, disk);
+        if device.is_unusable || (device.may_be_refused && !device.failing) {
+            return self.drive_refused(host, disk, failure);
         }
         if !self.hosts[host].disks[disk].failing {
             return self.fail(
@@ -191,7 +189,26 @@ impl World {
         self.schedule_step(after, FaultStep::RepairDrive { host, run_id });
     }
 
-    fn schedule_retries(&mut self, host: HostIndex) {
+    /// Handles the failure of a drive that the faults have made unusable.
+    fn drive_refused(&mut self, host: HostIndex, disk: usize, failure: &Failure) {
+        if !self.hosts[host].disks[disk].is_unusable {
+            self.counts.fault(Fault::DriveRefused);
+            let is_kept =
+                failure.is_loss() && (self.scenario.rescues || self.rng.permille(KEPT_FOR_RESCUE_PERMILLE));
+            self.hosts[host].disks[disk].awaits_rescue = is_kept;
+            self.write_off_drive(host, disk);
+        }
+
+        let machine = &mut self.hosts[host];
+        let device = &mut machine.disks[disk];
+        if device.awaits_rescue {
+            device.failed = true;
+            machine.retries.on_failed(self.now, device.id, failure);
+            self.schedule_retries(host);
+        }
+    }
+
+    pub fn schedule_retries(&mut self, host: HostIndex) {
         let run_id = self.hosts[host].run_id;
         let at = self.hosts[host].retries.next_wake();
         if at != Time::NEVER {
@@ -213,7 +230,8 @@ impl World {
         for drive in machine.retries.poll(self.now, is_busy) {
             let disk = self.disk_of(drive);
             // A search cannot read the superblock of a drive whose fault lasts.
-            if self.hosts[host].disks[disk].fault_passes {
+            let device = &self.hosts[host].disks[disk];
+            if device.fault_passes || device.awaits_rescue {
                 self.mount_again(host, disk);
             }
             self.hosts[host].retries.on_search_ended(self.now, drive);

@@ -67,7 +67,9 @@ impl Blackout {
 impl World {
     /// Cuts the power of all hosts but `spared`, and returns the time until the last one fails.
     pub fn cut_all_power(&mut self, spared: Option<HostIndex>) -> Span {
-        let spread_ms = if self.script.is_directed() { 0 } else { self.rng.pick(&SPREADS_MS) };
+        // A drive that outlasts its peers has stopped writing, and so has nothing left in its cache.
+        let spread_ms =
+            if self.script.is_directed() || self.scenario.rescues { 0 } else { self.rng.pick(&SPREADS_MS) };
         self.record_fault(if spread_ms == 0 { Fault::PowerLossAll } else { Fault::StaggeredPowerLoss }, 0);
         for host in (0..self.hosts.len()).filter(|host| Some(*host) != spared) {
             let after_ms = self.rng.below(spread_ms + 1);

@@ -40,17 +40,24 @@ impl World {
         true
     }
 
-    /// Records that a drive will never serve again, and schedules its replacement.
+    /// Records that a drive no longer serves, and schedules its replacement unless it is kept for a rescue.
     pub fn write_off_drive(&mut self, host: HostIndex, disk: usize) {
         let device = &mut self.hosts[host].disks[disk];
         device.is_unusable = true;
         device.corrupt_blocks.clear();
         let drive = device.id;
+        let is_kept = device.awaits_rescue;
         self.trace.note(self.now, || format!("{drive} is unusable"));
 
         self.forget_expected(drive);
         self.mark_drives_damaged(|location| location.drive == drive);
         self.drive_lost_data(drive);
+        if !is_kept {
+            self.schedule_replacement(drive);
+        }
+    }
+
+    pub fn schedule_replacement(&mut self, drive: DriveId) {
         let after = Span::millis(self.rng.within(1, 9000));
         self.schedule_step(after, FaultStep::ReplaceDrive { drive });
     }

@@ -507,6 +507,7 @@ impl World {
                     self.replace_drive(host, self.disk_of(drive));
                 }
             }
+            FaultStep::RescuePlanned(plan) => self.rescue_planned(&plan),
             FaultStep::AttendToLosses => self.attend_to_losses(),
             FaultStep::MetadFast => self.end_metad_slowdown(),
             FaultStep::DiscardLeftovers => self.discard_leftovers(),

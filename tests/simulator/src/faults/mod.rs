@@ -57,6 +57,8 @@ pub enum FaultStep {
     },
     /// The operator deals with lost drives and lost data.
     AttendToLosses,
+    /// The operator reads the plan of a rescue.
+    RescuePlanned(Box<schema::v1::RescuePlan>),
     NetFast {
         host: HostIndex,
     },

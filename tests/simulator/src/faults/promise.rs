@@ -176,6 +176,13 @@ impl World {
         }
     }
 
+    /// Takes all chunks of a branch out of the promise, on the operator's word.
+    pub fn give_up_promise(&mut self, branch: BranchId) {
+        for chunk in USED_CHUNKS {
+            self.leave_promise((branch, chunk), false, "the operator has confirmed a rescue");
+        }
+    }
+
     fn leave_promise(&mut self, key: ChunkKey, may_be_silent: bool, why: &str) {
         if self.promise.breaches.contains_key(&key) {
             return;

@@ -21,6 +21,9 @@ impl World {
     /// Describes a condition that has not recovered yet, or returns `None` if the cluster has fully
     /// recovered.
     fn pending_recovery(&mut self) -> Option<String> {
+        if self.is_rescuing() {
+            return Some("the rescue has not ended".into());
+        }
         if let Some(reason) = self.frozen_branch().or_else(|| self.pending_guest()) {
             return Some(reason);
         }

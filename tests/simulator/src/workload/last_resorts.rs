@@ -33,7 +33,11 @@ impl World {
             self.accept_stale_copies();
         }
 
-        if matches!(self.phase, Phase::Recovery { .. }) && self.are_all_drives_up() {
+        if !matches!(self.phase, Phase::Recovery { .. }) {
+            return;
+        }
+        self.consider_rescue();
+        if self.are_all_drives_up() && !self.is_rescuing() {
             if !replaced.is_empty() {
                 self.accept_losses();
             }
@@ -90,7 +94,9 @@ impl World {
         for drive in self.metad.state.garbage_drives() {
             let is_useless = self.metad.state.garbage(drive, usize::MAX).iter().all(|replica| {
                 let key = (replica.branch, replica.chunk);
-                self.promise.breach(key).is_some() || self.has_lost_block(key)
+                self.promise.breach(key).is_some()
+                    || self.has_lost_block(key)
+                    || self.metad.state.proves_loss(drive, replica)
             });
             if is_useless && !self.has_unreported_proof(drive) {
                 self.give_up(drive);
@@ -170,25 +176,47 @@ impl World {
         self.undecided.get(&branch) == Some(&self.metad.state.branches()[&branch].epoch)
     }
 
-    /// Notes the volumes of which some chunk is undecided, or has no copy left that a command could accept.
+    /// Returns whether only a rescue can make the branch usable again, although its drives serve.
+    pub fn needs_rescue(&self, branch: BranchId) -> bool {
+        let has_lost_flushed =
+            self.hosts.iter().flat_map(|host| &host.disks).any(|disk| disk.has_lost_flushed);
+        self.is_undecided(branch)
+            || self.metad.state.is_being_rescued(branch)
+            || (has_lost_flushed && self.has_forgotten_chunk(branch))
+    }
+
+    /// Notes the volumes of which some chunk is only on drives that are gone.
     fn abandon_lost_volumes(&mut self) {
-        let has_lost_data =
-            |drive: &DriveId| self.find_disk(*drive).is_none_or(|(_, disk)| disk.has_lost_flushed);
-        if self.frozen_branch().is_some() || !self.metad.state.drives().keys().any(has_lost_data) {
+        let has_replaced = self.metad.state.drives().keys().any(|drive| self.find_disk(*drive).is_none());
+        if self.frozen_branch().is_some() || !has_replaced {
             return;
         }
         for (volume, name) in self.named_volumes() {
-            let state = &self.metad.state;
-            let branches = Vec::from_iter(state.branches_of(volume));
-            let is_lost = (self.has_lost_chunks(volume) && state.stale_plan(volume).is_err())
-                || branches
-                    .iter()
-                    .any(|branch| self.has_forgotten_chunk(*branch) || self.is_undecided(*branch));
-            if is_lost && !self.abandoned.contains(&branches[0]) {
-                self.trace.note(self.now, || format!("the operator abandons {name}"));
-                self.counts.beyond(Beyond::Abandoned, 1);
-                self.abandoned.extend(branches);
+            if self.has_lost_chunks(volume) && self.metad.state.stale_plan(volume).is_err() {
+                self.abandon(volume, &name);
             }
+        }
+    }
+
+    /// Notes the volumes that a rescue cannot bring back, because their drives have forgotten a chunk.
+    pub fn abandon_forgotten_volumes(&mut self, plan: &v1::RescuePlan) {
+        if plan.volumes.is_empty() {
+            return;
+        }
+        for (volume, name) in self.named_volumes() {
+            let branches = Vec::from_iter(self.metad.state.branches_of(volume));
+            if branches.into_iter().any(|branch| self.has_forgotten_chunk(branch)) {
+                self.abandon(volume, &name);
+            }
+        }
+    }
+
+    fn abandon(&mut self, volume: VolumeId, name: &str) {
+        let branches = Vec::from_iter(self.metad.state.branches_of(volume));
+        if !self.abandoned.contains(&branches[0]) {
+            self.trace.note(self.now, || format!("the operator abandons {name}"));
+            self.counts.beyond(Beyond::Abandoned, 1);
+            self.abandoned.extend(branches);
         }
     }
 

@@ -24,5 +24,6 @@ pub mod operator;
 mod pools;
 pub mod publications;
 pub mod readers;
+mod rescue;
 mod rewind;
 pub mod shares;

@@ -206,7 +206,7 @@ pub struct World {
     pub promise: Promise,
     /// The branches in which a comparison has had no winner, each with the epoch of the session that found this.
     pub undecided: BTreeMap<BranchId, Epoch>,
-    /// The branches of the volumes that have lost every copy of some chunk, or whose comparison stays without a winner.
+    /// The branches of the volumes that have lost every copy of some chunk.
     pub abandoned: BTreeSet<BranchId>,
     pub properties: PropertyState,
     pub snapshots: Snapshots,

@@ -57,7 +57,12 @@ impl World {
             MetadEvent::Push { host, run_id, stream, update } => {
                 let s = self.metad.streams[host];
                 if s.open && s.number == stream && s.run_id == run_id {
+                    let rescue = if let WatchUpdate::Rescue { id, .. } = update { Some(id) } else { None };
                     self.input(host, run_id, Input::Event(Event::Watch(update)));
+                    if let Some(id) = rescue {
+                        self.hosts[host].retries.on_rescue(self.now, id);
+                        self.schedule_retries(host);
+                    }
                 }
             }
         }
@@ -348,6 +353,9 @@ impl World {
         }
         if op.is::<stored::LossAccept>() || op.is::<stored::LossAcceptAll>() {
             self.counts.beyond(Beyond::LossAccepted, 1);
+        }
+        if let Some(start) = op.get::<stored::RescueStart>() {
+            self.rescue_started(start);
         }
         if let Some(given_up) = op.get::<stored::KeptGiveUp>() {
             self.counts.beyond(Beyond::GivenUp, 1);
@@ -662,6 +670,10 @@ impl World {
             (Some(HostCall::ReportShares { host, call }), Some(Ok(answer))) => {
                 let response = answer.message(rpc::ReportShares).expect("the leader sends the orders");
                 self.report_answered(host, call, response.orders);
+            }
+            (Some(HostCall::PlanRescue), Some(Ok(answer))) => {
+                let plan = answer.message(rpc::PlanRescue).expect("the leader sends a plan");
+                self.schedule_step(Span(1), FaultStep::RescuePlanned(Box::new(plan)));
             }
             _ => {}
         }

@@ -79,12 +79,13 @@ struct Requester {
     token: u64,
 }
 
-/// The purpose of a request from a Kubernetes host or a share daemon.
+/// The purpose of a request whose response matters to its sender: a Kubernetes host, a share daemon or the operator.
 #[derive(Clone, Copy, Debug)]
 pub enum HostCall {
     Claim { ticket: u64 },
     AwaitFreeze { volume: usize },
     ReportShares { host: HostIndex, call: u64 },
+    PlanRescue,
 }
 
 /// The state of one node's watch stream.

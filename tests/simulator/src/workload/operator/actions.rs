@@ -139,8 +139,11 @@ impl World {
                 self.call(rpc::PurgeVolume, v1::PurgeVolumeRequest { name, ..Default::default() });
             }
         }
-        for row in &self.visible_rows() {
-            self.delete_snapshot(row);
+        // A rescue would take its snapshot again and again.
+        if !self.is_rescuing() {
+            for row in &self.visible_rows() {
+                self.delete_snapshot(row);
+            }
         }
         if !self.space_is_freed() {
             self.set_full_threshold(u64::from(FULL_PERCENT_DEFAULT));
