@@ -10,7 +10,8 @@ use v1::RescueOutcome;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The most plans that one command makes if they keep changing.
 const PLANS_MAX: u32 = 5;
-const NOTHING_TO_DO: &str = "No volume is known to need a rescue. If one still waits, see: blockctl status";
+const NOTHING_TO_DO: &str = "No volume is known to need a rescue. If one still waits, see: blockctl status\n\
+    The volumes that have recovered by themselves were not read. To find bad blocks, run: blockctl volume verify NAME";
 
 /// Bring all volumes back after a power failure on drives that ignore flushes.
 ///
@@ -149,6 +150,7 @@ fn describe(plan: &v1::RescuePlan) -> String {
     for (names, meaning) in [
         (Vec::from_iter(drives), "Drives that have lost flushed data"),
         (Vec::from_iter(snapshots), "Snapshots that may lack data, and are renamed to NAME.incomplete"),
+        (plan.unchecked_volumes.clone(), "Volumes that have recovered by themselves, and stay as they are"),
     ] {
         lines.extend((!names.is_empty()).then(|| format!("{meaning}: {}", list(&names))));
     }
@@ -177,6 +179,13 @@ fn next_steps(plan: &v1::RescuePlan) -> String {
     )];
     if !inconsistent.is_empty() {
         lines.push(format!("First run a full check of the file systems on: {}", list(&inconsistent)));
+    }
+    if !plan.unchecked_volumes.is_empty() {
+        lines.push(format!(
+            "These volumes were on the same drives but were not read, so run blockctl volume verify NAME and check \
+             their file systems: {}",
+            list(&plan.unchecked_volumes)
+        ));
     }
     if !unavailable.is_empty() {
         lines.push(format!("Start the absent hosts, and run the command again for: {}", list(&unavailable)));

@@ -2911,6 +2911,10 @@ pub struct RescueBlock {
     /// Whether the replicas have been chosen and repaired, so that a maintenance session may recover the branch.
     #[prost(bool, required, tag = "1")]
     pub allows_maintenance: bool,
+    /// Whether a rescue has found that the head is no state that the volume had. Once a maintenance session has recovered
+    /// the branch, the replicas no longer show that, so a later rescue needs this record.
+    #[prost(bool, required, tag = "2")]
+    pub has_mixed_head: bool,
 }
 impl ::prost::Name for RescueBlock {
     const NAME: &'static str = "RescueBlock";
@@ -5571,6 +5575,9 @@ pub struct RescueStart {
     /// The volumes that will not be crash-consistent.
     #[prost(message, repeated, tag = "6")]
     pub inconsistent: ::prost::alloc::vec::Vec<::proto::VolumeId>,
+    /// Those of the branches whose heads are no state that the volume had.
+    #[prost(message, repeated, tag = "7")]
+    pub mixed: ::prost::alloc::vec::Vec<::proto::BranchId>,
 }
 impl ::prost::Name for RescueStart {
     const NAME: &'static str = "RescueStart";

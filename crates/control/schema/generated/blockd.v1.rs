@@ -4417,6 +4417,10 @@ pub struct RescuePlan {
     /// The volumes that need the rescue, and the clones whose contents it may change.
     #[prost(message, repeated, tag = "6")]
     pub volumes: ::prost::alloc::vec::Vec<RescuedVolume>,
+    /// Names of the other volumes with a replica on those drives. They have recovered by themselves, and are neither read
+    /// nor changed. They can lack flushed writes or have bad blocks if their other drives ignore flushes too.
+    #[prost(string, repeated, tag = "7")]
+    pub unchecked_volumes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 impl ::prost::Name for RescuePlan {
     const NAME: &'static str = "RescuePlan";

@@ -271,6 +271,19 @@ fn surviving_blocks_are_marked_and_the_earlier_guest_is_fenced() {
 }
 
 #[test]
+fn a_volume_with_a_sound_replica_is_listed_but_not_changed() {
+    let mut world = World::new(4, 2);
+    let other = world.cluster.metad.create("other", CHUNK_BYTES, &[2, 3, 4]);
+    wait_created(&mut world.cluster, other, 2);
+    world.damage_all_journals();
+    world.start(&[1, 2, 3]);
+
+    let plan = world.rescue(false);
+    assert_eq!((plan.volumes.len(), plan.unchecked_volumes), (1, vec!["other".to_owned()]));
+    assert_eq!(world.cluster.metad.state.volume_named("other").unwrap().1.branch, other);
+}
+
+#[test]
 fn an_idle_volume_keeps_its_newest_state_and_all_copies() {
     let mut world = World::new(3, 3);
     world.snapshot("s");
@@ -401,6 +414,31 @@ fn an_interrupted_rescue_keeps_the_volume_blocked_until_the_next_one() {
     assert_eq!(world.check("RESCUE_UNFINISHED").len(), 1);
 
     world.rescue(false);
+    assert_eq!(world.read("v"), snapshot);
+}
+
+#[test]
+fn a_mixed_head_does_not_verify_after_an_interrupted_rescue_has_recovered_its_branch() {
+    let (mut world, snapshot) = with_three_refused_drives();
+    let plan = world.plan(false);
+    let job = world.confirm(&plan, false).unwrap();
+    let volume = world.cluster.metad.state.branches()[&world.branch].volume;
+    let has_begun_seal =
+        |cluster: &Cluster| cluster.metad.state.snapshot_named(volume, "rescue-j1.incomplete").is_some();
+    world.cluster.wait_for(LONG, has_begun_seal);
+    world.cluster.metad.set_leader(false);
+    world.cluster.metad.set_leader(true);
+    assert_eq!(world.wait(job), v1::JobState::Failed);
+
+    // The session completes the snapshot, and stores a watermark that covers all of its replicas' writes.
+    world.cluster.run(Span::secs(30));
+    assert!(world.cluster.metad.is_sealed(world.branch, "rescue-j1.incomplete"));
+    for node in 1..=3 {
+        world.cluster.power_off(node);
+    }
+    world.start(&[1, 2, 3]);
+
+    assert_eq!(world.rescue(false).volumes[0].point, "s");
     assert_eq!(world.read("v"), snapshot);
 }
 

@@ -35,6 +35,11 @@ impl MetaState {
         self.rescues.get(&branch).is_some_and(|block| !block.allows_maintenance)
     }
 
+    /// Returns whether an unfinished rescue has found the chunks of the branch's head to be from different moments.
+    pub(crate) fn has_mixed_head(&self, branch: BranchId) -> bool {
+        self.rescues.get(&branch).is_some_and(|block| block.has_mixed_head)
+    }
+
     /// Returns the members of a chunk that are in-sync or have been. Any other is only partly filled.
     fn members_with_data(
         &self,
@@ -47,11 +52,11 @@ impl MetaState {
     }
 
     /// Ends the session and the job of a branch, fences its guests, and blocks it.
-    pub(crate) fn block_for_rescue(&mut self, at: u64, branch: BranchId) {
+    pub(crate) fn block_for_rescue(&mut self, at: u64, branch: BranchId, has_mixed_head: bool) {
         self.end_job(at, branch, JobState::Aborted);
         self.fence_guests(at, branch);
         self.set_assigned(branch, None);
-        self.rescues.insert(branch, RescueBlock { allows_maintenance: false });
+        self.rescues.insert(branch, RescueBlock { allows_maintenance: false, has_mixed_head });
     }
 
     /// Treats the snapshots from these views on as `accept-stale` does, and also the clones that inherit from them.
@@ -107,10 +112,17 @@ impl MetaState {
         true
     }
 
-    /// Lets maintenance sessions open a blocked branch.
-    pub(crate) fn allow_maintenance(&mut self, branch: BranchId) {
-        self.rescues.insert(branch, RescueBlock { allows_maintenance: true });
-        self.record_change(Change::Branch(branch));
+    /// Lifts the block of a branch while `begin_seal` runs, and then lets maintenance sessions open the branch.
+    pub(crate) fn seal_for_rescue(
+        &mut self,
+        branch: BranchId,
+        begin_seal: impl FnOnce(&mut MetaState) -> bool,
+    ) -> bool {
+        let has_mixed_head = self.has_mixed_head(branch);
+        self.end_rescue(branch);
+        let has_begun = begin_seal(self);
+        self.rescues.insert(branch, RescueBlock { allows_maintenance: true, has_mixed_head });
+        has_begun
     }
 
     /// Ends the block of a branch. The leader's automatic work on it has waited, and the recorded change makes it continue.

@@ -58,7 +58,7 @@ impl Apply for RescueStart {
         }
 
         for &branch in &self.branches {
-            state.block_for_rescue(at, branch);
+            state.block_for_rescue(at, branch, self.mixed.contains(&branch) || state.has_mixed_head(branch));
         }
         state.mark_views_incomplete(at, &self.incomplete);
         for &drive in &self.drives {
@@ -134,10 +134,10 @@ impl Apply for RescueSeal {
         }
 
         // The block refuses every other snapshot. No quota applies, because the volume could not be used otherwise.
-        state.end_rescue(branch);
         let items = std::slice::from_ref(&self.item);
-        let has_begun = state.begin_seal(at, items, &BTreeMap::new(), 0, SnapshotOwner::Rollback).is_ok();
-        state.allow_maintenance(branch);
+        let has_begun = state.seal_for_rescue(branch, |state| {
+            state.begin_seal(at, items, &BTreeMap::new(), 0, SnapshotOwner::Rollback).is_ok()
+        });
         state.change_job(at, self.job, |row| row.message = "switching the volumes".to_owned());
         has_begun
     }

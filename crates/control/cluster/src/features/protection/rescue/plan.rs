@@ -49,7 +49,7 @@ impl Summary {
         Summary {
             is_available: choices().count() == findings.chunks.len(),
             proven_through: proven.unwrap_or(HEAD),
-            is_current,
+            is_current: (is_current && !state.has_mixed_head(branch)) || !findings.is_subject,
             unreadable: choices().flat_map(|(_, choice)| choice.trial.unreadable.iter().copied()).collect(),
             set_aside: findings.chunks.values().map(|chunk| chunk.set_aside() as u64).sum(),
             stale_since_ms: stale_since.min(),
@@ -96,6 +96,7 @@ pub(super) struct RescuePlan {
     incomplete: Vec<ViewId>,
     disproved: BTreeSet<DriveId>,
     inconsistent: Vec<VolumeId>,
+    mixed: Vec<BranchId>,
 }
 
 /// Answers questions about views.
@@ -135,7 +136,7 @@ impl Views<'_> {
 
     fn verifies(&self, branch: BranchId, generation: Generation) -> bool {
         let is_complete = |(summary, generation): (&Summary, Generation)| {
-            generation <= summary.proven_through || (generation == HEAD && summary.is_current)
+            if generation == HEAD { summary.is_current } else { generation <= summary.proven_through }
         };
         self.levels(branch, generation).all(is_complete) && self.unreadable(branch, generation) == 0
     }
@@ -195,11 +196,15 @@ impl RescuePlan {
                 node_name: state.node_name(state.drives().get(&drive)?.node),
             })
         };
-        plan.shown.drives = drives.into_iter().filter_map(describe).collect();
+        plan.shown.drives = drives.iter().copied().filter_map(describe).collect();
+        let unchecked = unchecked_volumes(state, &drives, &volumes);
         plan.shown.volumes = volumes.into_values().collect();
         plan.shown.volumes.sort_by(|left, right| left.name.cmp(&right.name));
         plan.shown.ready = true;
         plan.shown.fingerprint = plan.fingerprint();
+
+        // The rescue does nothing to these, so a change of the list must not invalidate a confirmation.
+        plan.shown.unchecked_volumes = unchecked;
         Some(plan)
     }
 
@@ -249,6 +254,9 @@ impl RescuePlan {
             }
         }
         self.branches.push(BranchPlan { branch, choices, switch: None });
+        if !summary.is_current {
+            self.mixed.push(branch);
+        }
         if summary.proven_through < HEAD {
             self.incomplete.push(ViewId { branch, generation: Generation(summary.proven_through.0 + 1) });
         }
@@ -332,6 +340,7 @@ impl RescuePlan {
             incomplete: self.incomplete.clone(),
             drives: self.blamed_drives().collect(),
             inconsistent: self.inconsistent.clone(),
+            mixed: self.mixed.clone(),
         }
     }
 }
@@ -348,4 +357,22 @@ fn entry_of<'a>(
         outcome: RescueOutcome::Current.into(),
         ..v1::RescuedVolume::default()
     })
+}
+
+/// Returns the sorted names of the volumes that have a replica on one of the whole `drives`, but are not `rescued`.
+fn unchecked_volumes(
+    state: &MetaState,
+    drives: &BTreeSet<DriveId>,
+    rescued: &BTreeMap<VolumeId, v1::RescuedVolume>,
+) -> Vec<String> {
+    let mut names = Vec::new();
+    for (volume, row) in state.volumes().iter() {
+        let is_exposed =
+            state.drives_of(row.branch).iter().any(|(drive, _)| drives.contains(&state.whole_drive(*drive)));
+        if is_exposed && !rescued.contains_key(volume) {
+            names.push(row.name.clone());
+        }
+    }
+    names.sort();
+    names
 }
