@@ -14,6 +14,8 @@ const BLOCKS: u64 = 64;
 const CHUNK_BYTES: u64 = 1 << 24;
 /// Longer than any wait of a rescue or a recovery.
 const LONG: Span = Span::secs(100);
+/// Longer than the default wait for an absent host, and the survey's wait after it.
+const SURVEY_TIMEOUT: Span = Span::secs(400);
 
 /// The number of the write that each block has, by its byte offset. A block that was never written has 0.
 type Image = BTreeMap<u64, u64>;
@@ -105,7 +107,7 @@ impl World {
     }
 
     fn plan(&mut self, surviving_blocks: bool) -> v1::RescuePlan {
-        let end = self.cluster.now + LONG;
+        let end = self.cluster.now + SURVEY_TIMEOUT;
         loop {
             let plan = self.cluster.metad.call(rpc::PlanRescue, v1::PlanRescueRequest { surviving_blocks });
             if plan.ready {
@@ -360,6 +362,23 @@ fn a_volume_that_waits_for_a_host_on_honest_drives_needs_no_rescue() {
     world.start(&[1, 2]);
     assert!(!world.check("AWAITING_ABSENT_HOST").is_empty());
     assert!(world.plan(false).volumes.is_empty());
+}
+
+#[test]
+fn a_volume_with_two_honest_survivors_is_not_rescued_during_its_wait() {
+    let mut world = World::new(3, 7);
+    world.snapshot("s");
+    let before = journal_headers(world.cluster.medium(3)).len();
+    world.commit(12);
+    let lost = journal_headers(world.cluster.medium(3))[before + 2];
+    world.cut_power(3, |medium, _| medium.flip_bit(lost, 2000));
+    (1..=2).for_each(|node| world.cluster.power_off(node));
+    world.start(&[1, 2, 3]);
+    assert!(!world.check("AWAITING_ABSENT_HOST").is_empty());
+
+    let plan = world.rescue(false);
+    assert_eq!((plan.drives.len(), plan.volumes.len()), (1, 0));
+    assert_eq!(world.read("v"), world.image);
 }
 
 #[test]

@@ -101,6 +101,11 @@ impl Doubt {
         self.outlook == Outlook::Ready
     }
 
+    /// Returns whether the branch waits only for a time that has yet to come.
+    pub(crate) fn is_counting_down(&self) -> bool {
+        self.outlook == Outlook::Waiting && self.left_ms > 0
+    }
+
     /// Returns whether the wait does not end by itself.
     pub(crate) fn needs_decision(&self) -> bool {
         self.outlook.needs_decision()

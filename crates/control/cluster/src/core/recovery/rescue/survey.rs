@@ -29,7 +29,7 @@ const ANNOUNCE_INTERVAL: Span = Span::secs(1);
 const MOUNT_GRACE: Span = Span::secs(5);
 /// A paused mount has ended if its node has not reported it for this long.
 const PAUSE_TIMEOUT: Span = Span::secs(10);
-/// The longest wait for the branches that may still recover by themselves.
+/// The longest wait for the branches that may still recover by themselves, after their wait for an absent host.
 const RECOVERY_GRACE: Span = Span::secs(60);
 /// A survey ends if no client has asked for it for this long. An administrator needs time to read the plan.
 const LIFETIME: Span = Span::secs(900);
@@ -124,7 +124,8 @@ pub(crate) struct BranchSurvey {
 #[derive(Debug)]
 pub(crate) struct Survey {
     id: u64,
-    began_at: Time,
+    /// Until this time, the survey waits for automatic recoveries.
+    grace_until: Time,
     ends_at: Time,
     next_pass: Time,
     announce_at: Time,
@@ -188,7 +189,7 @@ impl Core {
         let now = self.now;
         let survey = self.rescue.get_or_insert_with(|| Survey {
             id: self.wall_ms,
-            began_at: now,
+            grace_until: now + RECOVERY_GRACE,
             ends_at: now,
             next_pass: now,
             announce_at: now,
@@ -249,11 +250,13 @@ impl Core {
     fn update_branches(&self, state: &MetaState, survey: &mut Survey, readable: &Readable) {
         let installed = || state.branches().keys().copied().filter(|branch| !state.is_frozen(*branch));
 
-        // Without such a sign, a branch that waits needs an absent host, and not a rescue.
-        let has_lost_flushes = !survey.damaged.is_empty()
-            || !state.rescues.is_empty()
-            || state.drives().keys().any(|drive| state.has_lost_flushes(*drive))
-            || installed().any(|branch| self.has_given_up(state, branch));
+        // A branch that only waits for an absent host may go on with every flushed write, which a rescue could not prove.
+        // Its survivors are compared only at the end of that wait, so it is not known earlier whether it needs the rescue.
+        let blocked = self.blocked_by_absence(state);
+        if blocked.iter().any(|(_, doubt)| doubt.is_counting_down()) {
+            survey.grace_until = self.now + RECOVERY_GRACE;
+        }
+        let is_recovering = blocked.iter().any(|(_, doubt)| !doubt.needs_decision());
 
         // The plan would not offer a point that a drive which is still being mounted has, and would roll back a volume
         // that is about to open.
@@ -263,22 +266,15 @@ impl Core {
                 && !self.has_given_up(state, branch)
                 && self.needs_comparison(state, branch)
         };
-        // The survivors are compared only at the end of their wait, and that may yield the first sign.
-        let may_show_sign = || {
-            !has_lost_flushes
-                && self.blocked_by_absence(state).iter().any(|(_, doubt)| !doubt.needs_decision())
-        };
-        let is_in_grace = self.now.since(survey.began_at) < RECOVERY_GRACE;
-        let is_expecting = is_in_grace
-            && (state.drives().keys().any(is_unknown) || installed().any(may_recover) || may_show_sign());
+        let is_expecting = self.now < survey.grace_until
+            && (state.drives().keys().any(is_unknown) || installed().any(may_recover) || is_recovering);
         survey.is_settled = survey.mounting_until <= self.now && !is_expecting;
         if survey.mounting_until > self.now {
             return;
         }
 
-        let subjects = BTreeSet::from_iter(
-            installed().filter(|branch| has_lost_flushes && self.needs_rescue(state, survey, *branch)),
-        );
+        let subjects =
+            BTreeSet::from_iter(installed().filter(|branch| self.needs_rescue(state, survey, *branch)));
         let ancestors =
             subjects.iter().flat_map(|branch| state.levels_below(*branch)).map(|level| level.branch);
         let surveyed = BTreeSet::from_iter(ancestors.chain(subjects.iter().copied()));
@@ -301,6 +297,12 @@ impl Core {
     fn needs_rescue(&self, state: &MetaState, survey: &Survey, branch: BranchId) -> bool {
         if state.is_being_rescued(branch) || self.has_given_up(state, branch) {
             return true;
+        }
+
+        // If none of its own drives has lost flushed data, a branch that waits needs an absent host, and not a rescue.
+        let is_blamed = |drive: DriveId| survey.damaged.contains_key(&drive) || state.has_lost_flushes(drive);
+        if !state.drives_of(branch).iter().any(|(drive, _)| is_blamed(*drive)) {
+            return false;
         }
 
         let min_in_sync = usize::from(state.branches()[&branch].min_in_force());
