@@ -71,6 +71,9 @@ impl LoseDrive {
 ///
 /// A drain or a rebuild keeps an old copy for as long as it may have the only intact version of a block.
 /// `drive list --orphans` shows such copies. Giving them up loses those blocks for good, and lets the drain end.
+///
+/// A copy that is kept after a power failure or a rescue gives up only the writes that it alone has. It is erased once the
+/// other copies have been read back. If they cannot be read, it stays until you give it up a second time.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!("recovery give-up 3fa8 --reason \"the sectors are dead\""))]
 pub struct GiveUp {
@@ -90,7 +93,9 @@ impl GiveUp {
         let change = context.destructive_change(&action, &query)?;
         let request = v1::GiveUpKeptRequest { drive, reason, request_id: request_id() };
         change.send(request, Rpc::give_up_kept).await?;
-        Ok(change
-            .done("drive.give-up/1", format!("Gave up the old copies on drive {name}; they will be erased")))
+        Ok(change.done(
+            "drive.give-up/1",
+            format!("Gave up the old copies on drive {name}; blockctl status shows any that stay"),
+        ))
     }
 }

@@ -130,7 +130,7 @@ fn outcome_of(volume: &v1::RescuedVolume) -> (String, String) {
             )
         }
         RescueOutcome::Unavailable | RescueOutcome::Unspecified => {
-            ("nothing: no copy of a part can be read".to_owned(), String::new())
+            ("nothing: a part has no usable copy".to_owned(), String::new())
         }
     }
 }
@@ -191,7 +191,7 @@ fn next_steps(plan: &v1::RescuePlan) -> String {
         lines.push(format!("Start the absent hosts, and run the command again for: {}", list(&unavailable)));
     }
     if plan.volumes.iter().any(|volume| volume.copies_set_aside > 0) {
-        lines.push("For the copies that were set aside, see: blockctl status".to_owned());
+        lines.push("Older data may have only one copy until you give up those that were set aside. See: blockctl status".to_owned());
     }
     lines.join("\n")
 }

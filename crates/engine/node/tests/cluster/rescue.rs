@@ -172,6 +172,11 @@ impl World {
         checks.into_iter().filter(|check| check.code == code).collect()
     }
 
+    fn show_volume(&mut self) -> v1::Volume {
+        let request = v1::ShowVolumeRequest { name: "v".into(), ..Default::default() };
+        self.cluster.metad.call(rpc::ShowVolume, request).volume.unwrap()
+    }
+
     fn drive_hashes(&self) -> [u64; 3] {
         [1, 2, 3].map(|node| self.cluster.medium(node).content_hash())
     }
@@ -225,6 +230,31 @@ fn three_refused_drives_return_to_the_newest_snapshot_and_keep_the_rest() {
 }
 
 #[test]
+fn copies_that_are_given_up_stay_while_the_chosen_one_is_down() {
+    let (mut world, snapshot) = with_three_refused_drives();
+    world.rescue(false);
+    world.cluster.run(LONG);
+    assert!(world.check("VOLUME_BELOW_MIN").is_empty(), "no guest writes to the old branch");
+    assert_eq!(world.show_volume().state(), v1::VolumeState::Degraded, "its older data has one copy");
+
+    world.cluster.kill(3);
+    world.cluster.run(Span::secs(20));
+    assert_eq!(world.show_volume().state(), v1::VolumeState::Unavailable);
+    assert!(world.check("COPY_SET_ASIDE").iter().all(|check| !check.action.contains("give-up")));
+    let request =
+        v1::GiveUpKeptRequest { drive: drive_of(1).0, reason: "too early".into(), ..Default::default() };
+    world.cluster.metad.call(rpc::GiveUpKept, request);
+    world.cluster.run(LONG);
+    assert!(world.cluster.store(1).replica(world.branch, ChunkIndex(0)).is_some());
+    assert_eq!(world.check("COPY_KEPT").len(), 1);
+
+    world.start(&[3]);
+    world.cluster.run(LONG);
+    assert!(world.check("COPY_KEPT").is_empty());
+    assert_eq!(world.read("v"), snapshot);
+}
+
+#[test]
 fn a_plan_changes_nothing_and_the_drives_are_refused_again_when_it_expires() {
     let (mut world, _) = with_three_refused_drives();
     let before = (world.drive_hashes(), world.cluster.metad.chunks(world.branch));
@@ -258,11 +288,7 @@ fn surviving_blocks_are_marked_and_the_earlier_guest_is_fenced() {
     world.start(&[1, 2, 3]);
 
     assert_eq!(world.rescue(true).volumes[0].outcome(), RescueOutcome::SurvivingBlocks);
-    let volume = world
-        .cluster
-        .metad
-        .call(rpc::ShowVolume, v1::ShowVolumeRequest { name: "v".into(), ..Default::default() });
-    assert_eq!(volume.volume.unwrap().labels["rescued"], "not-crash-consistent");
+    assert_eq!(world.show_volume().labels["rescued"], "not-crash-consistent");
 
     let read = world.cluster.execute(4, 1, GuestOp::Read { offset: 0, len: 4096 }, LONG);
     assert!(read.is_err(), "the guest has seen writes that are lost");

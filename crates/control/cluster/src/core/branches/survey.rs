@@ -94,6 +94,21 @@ impl MetaState {
         survey
     }
 
+    /// Like [`survey`](Self::survey), but also covers the branches from which this one reads its unwritten blocks. Each count
+    /// is that of the worst branch. The `faults` are only the branch's own.
+    pub fn survey_with_ancestors(&self, branch: BranchId) -> Survey {
+        let mut survey = self.survey(branch);
+        for level in self.levels_below(branch) {
+            let inherited = self.survey(level.branch);
+            if inherited.degraded > 0 {
+                survey.degraded = survey.degraded.max(inherited.degraded);
+                survey.unavailable = survey.unavailable.max(inherited.unavailable);
+                survey.min_usable = survey.min_usable.min(inherited.min_usable);
+            }
+        }
+        survey
+    }
+
     /// Surveys every branch that has an unhealthy or a degraded chunk. The results lack the `faults`, and do not count
     /// the chunks of a branch with one copy as fragile.
     pub fn survey_all(&self) -> Vec<(BranchId, &Branch, Survey)> {

@@ -252,7 +252,10 @@ impl Core {
 
         for DriveStatus { drive, uncompared, health, .. } in self.serving_drives(state) {
             let event = if health.is_remounted { "a failure of the drive" } else { "an unclean shutdown" };
-            let branches = uncompared.iter().filter(|branch| stores(state, *drive, **branch)).count();
+            // A replica whose peers a rescue has set aside has nothing to be compared with. That has a check of its own.
+            let is_pending =
+                |branch: &&BranchId| stores(state, *drive, **branch) && !state.has_set_aside(**branch);
+            let branches = uncompared.iter().filter(is_pending).count();
             if branches == 0 {
                 continue;
             }

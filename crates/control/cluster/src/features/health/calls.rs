@@ -32,7 +32,8 @@ fn limit_to_project(state: &MetaState, call: &Call, status: &mut v1::ClusterStat
     status.volumes_unhealthy = 0;
     status.provisioned = 0;
     for volume in state.volumes().values().filter(|volume| call.contains(&volume.name)) {
-        let is_unhealthy = state.survey(volume.branch).degraded > 0 || state.is_damaged(volume.branch);
+        let is_unhealthy =
+            state.survey_with_ancestors(volume.branch).degraded > 0 || state.is_damaged(volume.branch);
         let size = state.branches()[&volume.branch].geometry.size;
         status.volumes += 1;
         status.volumes_unhealthy += u32::from(is_unhealthy);

@@ -33,9 +33,9 @@ struct Totals {
     degraded: u32,
     /// The degraded branches that `blockctl volume list` shows, which excludes the trash and hidden branches.
     degraded_listed: u32,
-    /// The other listed branches that have lost data, or have a replica on a suspect drive.
+    /// The other listed branches that have lost data, inherit from a degraded branch, or have a replica on a suspect drive.
     suspect_listed: u32,
-    /// Branches that are readable but have a chunk below `min_in_sync`.
+    /// Branches of volumes that are readable but have a chunk below `min_in_sync`.
     waiting: u32,
     unavailable: u32,
     /// The names of the branches that run on one of their several copies.
@@ -140,15 +140,18 @@ fn totals(core: &Core, state: &MetaState, conditions: &DriveConditions, placemen
     suspect.extend(state.damage().keys().filter(|branch| state.is_damaged(**branch)));
     let blocked = BTreeMap::from_iter(core.blocked_by_absence(state));
     let mut fewest_copies = u8::MAX;
+    let mut degraded = BTreeSet::new();
     for (branch, row, survey) in state.survey_all() {
         if survey.degraded > 0 {
-            suspect.remove(&branch);
+            degraded.insert(branch);
         }
         let is_listed = listed.binary_search(&branch).is_ok();
         totals.degraded += u32::from(survey.degraded > 0);
         totals.degraded_listed += u32::from(survey.degraded > 0 && is_listed);
         totals.unavailable += u32::from(survey.unavailable > 0);
-        totals.waiting += u32::from(survey.below_min > 0 && survey.unavailable == 0);
+        // A branch from before a rollback or a rescue is only read, so no write waits for its copies.
+        totals.waiting +=
+            u32::from(survey.below_min > 0 && survey.unavailable == 0 && state.has_volume(branch));
         let runs_on_one = survey.single > 0 && !blocked.contains_key(&branch);
         totals.single.extend(runs_on_one.then(|| state.branch_name(branch)));
         totals.fragile |= survey.fragile > 0;
@@ -164,8 +167,14 @@ fn totals(core: &Core, state: &MetaState, conditions: &DriveConditions, placemen
     // A session counts a chunk in full until it has compared it, although most of a thin volume is empty.
     let used = total(state.drives().keys().map(|drive| core.space(state, *drive).1));
     totals.left = totals.left.min(used / u64::from(fewest_copies.max(1)));
-    for branch in suspect {
-        totals.suspect_listed += u32::from(listed.binary_search(&branch).is_ok());
+    if !degraded.is_empty() {
+        let inherits_degraded = |branch: &&BranchId| {
+            state.levels_below(**branch).iter().any(|level| degraded.contains(&level.branch))
+        };
+        suspect.extend(listed.iter().filter(inherits_degraded));
+    }
+    for branch in suspect.difference(&degraded) {
+        totals.suspect_listed += u32::from(listed.binary_search(branch).is_ok());
     }
     totals
 }

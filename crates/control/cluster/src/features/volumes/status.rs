@@ -51,7 +51,7 @@ pub(crate) fn volume_view(view: &View, id: VolumeId) -> v1::Volume {
     let state = view.state;
     let volume = &state.volumes()[&id];
     let row = &state.branches()[&volume.branch];
-    let survey = state.survey(volume.branch);
+    let survey = state.survey_with_ancestors(volume.branch);
     let status = view.core.session_status(volume.branch, row);
     // The session's report may be one heartbeat old, so ignore it if the state shows nothing to resync.
     let resync = status.filter(|_| survey.degraded > 0 || row.unhealthy_since.is_some());
@@ -219,7 +219,7 @@ pub(crate) fn volume_state(state: &MetaState, branch: BranchId, survey: &Survey)
 pub(crate) fn volume_line(state: &MetaState, id: VolumeId) -> v1::VolumeSummary {
     let volume = &state.volumes()[&id];
     let row = &state.branches()[&volume.branch];
-    let survey = state.survey(volume.branch);
+    let survey = state.survey_with_ancestors(volume.branch);
     v1::VolumeSummary {
         id: id.0,
         branch: volume.branch.0,
@@ -256,6 +256,7 @@ pub(super) fn condition_holds(view: &View, name: &str, wanted: WaitFor) -> Resul
         // A script stops the next node on this answer, so the mere absence of a known fault is not enough.
         WaitFor::Healthy => {
             state.is_healthy(branch)
+                && state.survey_with_ancestors(branch).degraded == 0
                 && !state.is_damaged(branch)
                 && !state.drives_of(branch).iter().any(|(drive, _)| view.core.is_unverified(state, *drive))
         }

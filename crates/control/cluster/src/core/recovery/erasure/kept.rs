@@ -242,10 +242,15 @@ impl Apply for KeptGiveUp {
     }
 
     /// Lets the listed replicas be erased. Those that have been kept only since the request stay.
+    ///
+    /// A replica that a power failure has left behind is kept for the writes that it alone has, and the administrator gives
+    /// up only those. It may also be the last intact copy of older data, so a read-back decides about it next.
     fn apply(&self, state: &mut MetaState, _: u64) -> Decision {
         for DriveReplicas { drive, replicas } in &self.slices {
-            state.give_up(*drive, replicas);
-            state.release_proofs(*drive, replicas);
+            let (proofs, others): (Vec<_>, Vec<_>) =
+                replicas.iter().partition(|replica| state.proves_loss(*drive, replica));
+            state.release_proofs(*drive, &proofs);
+            state.give_up(*drive, &others);
             state.record_change(Change::Garbage(*drive));
         }
         Ok(AdminResponse::Done)

@@ -336,7 +336,10 @@ impl Erasure {
     fn forget_obsolete_verdicts(&mut self, state: &MetaState, pass: &Pass) {
         let Pass { serving, garbage_drives, .. } = pass;
         self.cleared.retain(|drive, replicas| {
-            replicas.retain(|replica| state.is_in_garbage(*drive, replica));
+            // A replica that proves a loss may be given up weeks later, and then needs a new read-back.
+            replicas.retain(|replica| {
+                state.is_in_garbage(*drive, replica) && !state.proves_loss(*drive, replica)
+            });
             serving.contains_key(drive) && !replicas.is_empty()
         });
         // A drive that does not serve erases nothing, so its entries end only with its return or its removal.
@@ -391,6 +394,10 @@ impl Erasure {
                     continue;
                 }
                 if self.is_cleared(drive, &replica) || self.is_dispensable(drive, &replica) {
+                    continue;
+                }
+                // It stays until an administrator gives it up, whatever a round finds.
+                if state.proves_loss(drive, &replica) {
                     continue;
                 }
 

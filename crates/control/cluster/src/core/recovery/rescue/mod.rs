@@ -40,6 +40,11 @@ impl MetaState {
         self.rescues.get(&branch).is_some_and(|block| block.has_mixed_head)
     }
 
+    /// Returns whether some drive keeps replicas of the branch that a rescue has set aside.
+    pub(crate) fn has_set_aside(&self, branch: BranchId) -> bool {
+        self.proven_losses.iter().any(|(&(_, of), kept)| of == branch && kept.ranges.is_empty())
+    }
+
     /// Returns the members of a chunk that are in-sync or have been. Any other is only partly filled.
     fn members_with_data(
         &self,
@@ -185,10 +190,16 @@ impl Core {
                 count(replicas, "old copy"),
                 names(&branches),
             );
-            let action = format!(
-                "their chunks cannot be rebuilt on this drive meanwhile; check the volumes, and then run: blockctl \
-                 recovery give-up {drive} --reason REASON"
-            );
+            let action = if branches.iter().any(|branch| state.survey(*branch).unavailable > 0) {
+                "keep them, because the chosen copies are down; start their hosts, or else see: blockctl recovery \
+                 salvage --help"
+                    .to_owned()
+            } else {
+                format!(
+                    "the data from before the rescue cannot get a copy on this drive meanwhile; check the volumes \
+                     soon, and then run: blockctl recovery give-up {drive} --reason REASON"
+                )
+            };
             checks.push(
                 HealthCheck::warning(health_codes::COPY_SET_ASIDE, text, action)
                     .about(ProblemSubject::of_drive(drive)),

@@ -102,7 +102,7 @@ fn no_stale_replica(name: &str, chunk: ChunkIndex, stale_on: Option<String>) -> 
         Some(node) => failure
             .cause(format!("its stale copy on host {node} is down too"))
             .fix(format!("start host {node}")),
-        None => failure.cause("none of its remaining copies has ever been complete").fix(
+        None => failure.cause("it has no stale copy that has ever been complete").fix(
             "copy the remaining data with blockctl recovery salvage VOLUME FILE --drives PATH, then \
              delete the volume",
         ),
