@@ -4,6 +4,7 @@
 //! The tests run real nodes, stores and metadata in virtual time, on the `Cluster` of `harness`.
 
 use super::*;
+use cluster::core::placement::new_chunks::Plan;
 use proto::JobId;
 use schema::v1::RescueOutcome;
 use schema::{rpc, v1};
@@ -41,7 +42,12 @@ fn contents(offset: u64, number: u64) -> Vec<u8> {
 impl World {
     /// Returns a volume on nodes 1 to 3 that is open as export 1 on the last node, and has some durable data.
     fn new(nodes: u32, seed: u64) -> World {
-        let (mut cluster, branch) = with_nodes_and_volume(nodes, 2);
+        let (cluster, branch) = with_nodes_and_volume(nodes, 2);
+        World::with_cluster(cluster, branch, nodes, seed)
+    }
+
+    /// Like [`World::new`], for a cluster that already has the volume.
+    fn with_cluster(mut cluster: Cluster, branch: BranchId, nodes: u32, seed: u64) -> World {
         cluster.open(nodes, 1, "v");
         let offsets =
             (0..2).flat_map(|chunk| (0..BLOCKS).map(move |block| chunk * CHUNK_BYTES + block * 4096));
@@ -252,6 +258,33 @@ fn copies_that_are_given_up_stay_while_the_chosen_one_is_down() {
     world.cluster.run(LONG);
     assert!(world.check("COPY_KEPT").is_empty());
     assert_eq!(world.read("v"), snapshot);
+}
+
+#[test]
+fn a_volume_that_has_grown_since_its_snapshot_keeps_its_size() {
+    let mut cluster = Cluster::new(3);
+    cluster.run(Span::millis(300));
+    let branch = cluster.metad.create("v", CHUNK_BYTES + (8 << 20), &[1, 2, 3]);
+    wait_created(&mut cluster, branch, 1);
+    let mut world = World::with_cluster(cluster, branch, 3, 1);
+    let snapshot = world.snapshot("s");
+
+    let volume = world.cluster.metad.volume(branch);
+    let from = CHUNK_BYTES + (8 << 20);
+    world.cluster.metad.apply(stored::VolumeResize {
+        volume,
+        from,
+        to: 2 * CHUNK_BYTES,
+        plan: Plan::default(),
+    });
+    world.cluster.run(Span::secs(5));
+    world.damage_all_journals();
+    world.start(&[1, 2, 3]);
+
+    assert_eq!(world.rescue(false).volumes[0].point, "s");
+    assert_eq!(world.show_volume().size, 2 * CHUNK_BYTES);
+    assert_eq!(world.read("v"), snapshot);
+    assert_eq!(world.cluster.read(3, world.exports, from, 4096), [0; 4096]);
 }
 
 #[test]

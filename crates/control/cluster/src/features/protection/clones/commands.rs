@@ -130,18 +130,24 @@ pub(crate) fn check_safety(
     Err(AdminRefusal::Changed { name: state.live_name(volume)? })
 }
 
-/// Checks the placement of the branch that replaces `old`, and returns its geometry. `point` must exist.
-pub(crate) fn check_rollback_plan(
+/// Returns the geometry with which the volume of branch `old` returns to `point`, which must exist.
+pub(crate) fn rollback_geometry(state: &MetaState, old: BranchId, point: Point) -> Geometry {
+    Geometry {
+        size: state.snapshots()[&point].size,
+        chunk_shift: state.branches()[&old].geometry.chunk_shift,
+    }
+}
+
+/// Checks the placement of the branch that replaces `old`.
+pub(crate) fn check_replacement(
     state: &MetaState,
     old: BranchId,
-    point: Point,
+    geometry: Geometry,
     plan: &Plan,
-) -> Result<Geometry, AdminRefusal> {
+) -> Result<(), AdminRefusal> {
     let row = &state.branches()[&old];
-    let geometry = Geometry { size: state.snapshots()[&point].size, chunk_shift: row.geometry.chunk_shift };
     state.check_plan(plan, geometry.chunks(), row.class.copies())?;
-    state.check_plan_in(plan, &state.placement(row.volume))?;
-    Ok(geometry)
+    state.check_plan_in(plan, &state.placement(row.volume))
 }
 
 impl Rollback {
@@ -187,12 +193,13 @@ pub(crate) fn apply_rollback(
     plan: &Plan,
 ) -> Decision {
     check_rollback(state, volume, old, point)?;
-    let geometry = check_rollback_plan(state, old, point, plan)?;
+    let geometry = rollback_geometry(state, old, point);
+    check_replacement(state, old, geometry, plan)?;
     replace_by_clone(state, at, old, point, geometry, plan);
     Ok(AdminResponse::Done)
 }
 
-/// Points the live volume of branch `old` at a new clone of `point`. The plan has passed [`check_rollback_plan`].
+/// Points the live volume of branch `old` at a new clone of `point`. The plan has passed [`check_replacement`].
 pub(crate) fn replace_by_clone(
     state: &mut MetaState,
     at: u64,
@@ -202,7 +209,7 @@ pub(crate) fn replace_by_clone(
     plan: &Plan,
 ) {
     let Branch { volume, class, .. } = state.branches()[&old];
-    let level = Level { branch: point.0, generation: point.1, size: geometry.size };
+    let level = Level { branch: point.0, generation: point.1, size: state.snapshots()[&point].size };
     let key = keys::key_of_volume(state, volume);
     let new = state.add_branch(at, volume, geometry, class, Some(level), plan);
     state.bind_key(new, key);

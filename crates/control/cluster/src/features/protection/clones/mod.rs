@@ -12,7 +12,7 @@ pub(super) mod commands;
 mod tests;
 
 pub(super) use commands::{
-    apply_rollback, check_rollback, check_rollback_plan, check_safety, replace_by_clone,
+    apply_rollback, check_replacement, check_rollback, check_safety, replace_by_clone, rollback_geometry,
 };
 
 use crate::core::calls::call::{Call, Result};
@@ -338,9 +338,9 @@ pub(super) fn safety_name(id: u128) -> String {
 
 pub(super) fn plan_rollback(cx: &Context, volume: VolumeId, point: Point) -> Result<Plan> {
     let state = cx.state;
-    let row = &state.branches()[&state.volumes()[&volume].branch];
-    let geometry = Geometry { size: state.snapshots()[&point].size, chunk_shift: row.geometry.chunk_shift };
-    plan_like(cx, point.0, row.class, geometry, None, &state.destination(volume))
+    let old = state.volumes()[&volume].branch;
+    let geometry = rollback_geometry(state, old, point);
+    plan_like(cx, point.0, state.branches()[&old].class, geometry, None, &state.destination(volume))
 }
 
 /// Plans the new branch so that each chunk is on the same drives as the parent's replicas, where those drives

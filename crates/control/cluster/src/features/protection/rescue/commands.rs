@@ -7,11 +7,13 @@ use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::features::projects;
 use crate::features::protection::clones;
 use crate::state::MetaState;
-use crate::stored::{JobStarted, RescueChunks, RescueEnd, RescueJob, RescueRelease, RescueSeal, RescueStart};
+use crate::stored::{
+    JobStarted, RescueChunks, RescueEnd, RescueJob, RescueRelease, RescueSeal, RescueStart, ViewId,
+};
 use errors::{ErrorCode, Failure};
-use proto::JobId;
 use proto::compat::FeatureLevel;
 use proto::text::count;
+use proto::{BranchId, Geometry, JobId};
 use schema::rows::{JobRow, NewEvent};
 use schema::v1::{EventKind, JobKind, JobState};
 use std::collections::BTreeMap;
@@ -21,6 +23,14 @@ const INCONSISTENT: (&str, &str) = ("rescued", "not-crash-consistent");
 
 fn is_pending(state: &MetaState, job: JobId) -> bool {
     pending_rescue(state).is_some_and(|(pending, _)| pending == job)
+}
+
+/// Returns the geometry with which the volume of a blocked branch goes on from `point`, which must exist.
+///
+/// Unlike a rollback, a rescue never shrinks a volume, because its guest's configuration still has the present size.
+pub(super) fn rescued_geometry(state: &MetaState, branch: BranchId, point: ViewId) -> Geometry {
+    let geometry = clones::rollback_geometry(state, branch, point.key());
+    Geometry { size: geometry.size.max(state.branches()[&branch].geometry.size), ..geometry }
 }
 
 /// Ends the job because of an obstacle.
@@ -168,9 +178,10 @@ impl Apply for RescueRelease {
         if !state.is_live(branch) || !state.snapshots().contains_key(&point.key()) {
             return false;
         }
-        let Ok(geometry) = clones::check_rollback_plan(state, branch, point.key(), plan) else {
+        let geometry = rescued_geometry(state, branch, point);
+        if clones::check_replacement(state, branch, geometry, plan).is_err() {
             return false;
-        };
+        }
         state.end_rescue(branch);
         clones::replace_by_clone(state, at, branch, point.key(), geometry, plan);
         true

@@ -6,11 +6,12 @@
 //! 4. A maintenance session seals the head of each volume, and the volume goes on in a new branch. That has all its
 //!    copies even where the old one cannot be rebuilt, and no backup can take an earlier snapshot for its base.
 
+use super::commands::rescued_geometry;
 use super::pending_rescue;
 use super::plan::{BranchPlan, RescuePlan, Switch};
 use crate::core::calls::ids::ProposalKey;
 use crate::core::commands::op::Op;
-use crate::features::protection::clones::plan_rollback;
+use crate::features::protection::clones::plan_like;
 use crate::registry::Context;
 use crate::stored::{
     Phase, RescueChunks, RescueEnd, RescueRelease, RescueSeal, SnapshotItem, SnapshotState, ViewId,
@@ -268,7 +269,8 @@ fn next_command(cx: &Context, job: JobId, fingerprint: u64, work: &BranchPlan) -
     if !state.snapshots().contains_key(&point.key()) {
         return Err(Pause::Failed("the snapshot or minute of the plan was deleted".to_owned()));
     }
-    match plan_rollback(cx, volume, point.key()) {
+    let geometry = rescued_geometry(state, branch, point);
+    match plan_like(cx, point.branch, row.class, geometry, None, &state.destination(volume)) {
         Ok(plan) => Ok(RescueRelease { job, branch, point: Some(point), plan: Some(plan) }.into()),
         Err(refusal) => Err(Pause::Waiting(refusal.failure().message, PLACEMENT_TIMEOUT)),
     }

@@ -259,7 +259,8 @@ fn check_rewind(state: &MetaState, item: &RewindItem) -> Result<Geometry, AdminR
     state.check_not_held(item.volume)?;
     clones::check_safety(state, item.volume, branch, Some(safety))?;
     clones::check_rollback(state, item.volume, branch, item.point.key())?;
-    let geometry = clones::check_rollback_plan(state, branch, item.point.key(), &item.plan)?;
+    let geometry = clones::rollback_geometry(state, branch, item.point.key());
+    clones::check_replacement(state, branch, geometry, &item.plan)?;
     projects::check_growth(state, item.volume, geometry.size)?;
     Ok(geometry)
 }
