@@ -1,5 +1,6 @@
 //! The findings, and the report that collects them.
 
+use errors::health_codes;
 use grpc::v1;
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
@@ -112,6 +113,11 @@ impl Finding {
     /// Returns the objects that the leader's check names.
     pub fn subject(&self) -> Option<&v1::ProblemSubject> {
         self.check.as_ref()?.subject.as_ref()
+    }
+
+    /// Returns whether metad has advised a rescue. A drive that may need one must not be replaced or drained.
+    pub fn advises_rescue(&self) -> bool {
+        self.check.as_ref().is_some_and(|check| check.action.contains(health_codes::RESCUE_COMMAND))
     }
 
     pub fn plan(self, plan: impl Into<String>) -> Finding {

@@ -2,6 +2,9 @@
 
 use crate::Explanation;
 
+/// The command that ends the action of a check if a rescue may be needed. The diagnosis recognizes that advice by it.
+pub const RESCUE_COMMAND: &str = "blockctl recovery rescue --dry-run";
+
 macro_rules! health_codes {
     ($($(#[doc = $line:literal])+ $code:ident $title:literal)+) => {
         $($(#[doc = $line])+ pub const $code: &str = stringify!($code);)+

@@ -44,6 +44,9 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
     });
     report.refine(&[health_codes::DRIVE_DOWN], |finding| {
         let Scope::Drive(id) = finding.scope else { return finding };
+        if finding.advises_rescue() {
+            return finding.next(health_codes::RESCUE_COMMAND);
+        }
         finding
             .remedy("replace the drive, unless it is only disconnected or still being mounted")
             .next(format!("blockctl drive replace {} DEVICE", drive_id(id)))

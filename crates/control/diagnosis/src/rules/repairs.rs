@@ -31,6 +31,7 @@ pub fn repair(evidence: &Evidence, finding: &Finding) -> Repair {
 
 fn kind(finding: &Finding) -> RepairKind {
     match (finding.code.as_str(), &finding.scope) {
+        _ if finding.advises_rescue() => RepairKind::Manual,
         (codes::DRIVE_GROWN, Scope::Drive(_)) => RepairKind::GrowDrive,
         (
             codes::DRIVE_USAGE_HIGH

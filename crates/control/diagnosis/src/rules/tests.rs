@@ -509,6 +509,15 @@ fn only_doctor_names_a_temporary_token() {
 }
 
 #[test]
+fn a_drive_that_may_need_a_rescue_is_not_to_be_replaced() {
+    let mut evidence = healthy();
+    evidence.add_about(Health::Warn, "DRIVE_DOWN", ProblemSubject::of_drive(DriveId(2))).action =
+        "keep the drive as it is, and run: blockctl recovery rescue --dry-run".into();
+    let verdict = format!("{:?}", evidence.verdict());
+    assert!(verdict.contains("keep the drive") && !verdict.contains("replace"), "{verdict}");
+}
+
+#[test]
 fn a_nodes_own_problems_explain_known_findings_or_become_new_ones() {
     let mut evidence = healthy();
     evidence.add_about(Health::Warn, "DRIVE_DOWN", ProblemSubject::of_drive(DriveId(2)));

@@ -409,7 +409,7 @@ fn drive_checks(
                 core.capacity_to_evacuate(state, conditions, &state.slices_of(whole).collect(), placements);
             let action =
                 room.describe(rebuild.clone(), "replace the drive (blockctl drive replace DRIVE PATH)");
-            let action = core.rescue_advice(state, *id).map_or(action, str::to_owned);
+            let action = core.rescue_advice(state, *id).unwrap_or(action);
             let check = HealthCheck::warning(health_codes::DRIVE_DOWN, text, action);
             HealthCheck { since_ms: drive.down, plan: room.correct(rebuild), ..check }
         } else if core.is_unserved(state, *id) {

@@ -145,7 +145,7 @@ fn fault_views(
         let instead = match (fault, known) {
             (Fault::Leaving, _) => "cancel the drain".to_owned(),
             (_, Some(d)) if d.down.is_some() => {
-                view.core.rescue_advice(state, *drive).unwrap_or("replace the drive").to_owned()
+                view.core.rescue_advice(state, *drive).unwrap_or_else(|| "replace the drive".to_owned())
             }
             (_, Some(_)) => format!("start {}", state.node_name(node)),
             (_, None) => "start the hosts that are down".to_owned(),

@@ -142,7 +142,7 @@ impl Core {
     /// it, and some chunk on it has no replica that is known to have all writes.
     ///
     /// Only the host knows why a mount has failed. The usual advice, to replace the drive, could lose the last copy.
-    pub(crate) fn rescue_advice(&self, state: &MetaState, drive: DriveId) -> Option<&'static str> {
+    pub(crate) fn rescue_advice(&self, state: &MetaState, drive: DriveId) -> Option<String> {
         let node = state.drives().get(&drive)?.node;
         if state.node_down(node) || self.liveness.drive(node, drive).is_some() {
             return None;
@@ -154,7 +154,10 @@ impl Core {
             let mut layouts = state.index().layouts.examples(*branch);
             layouts.any(|config| config.member(drive).is_some() && !config.in_sync().any(is_complete))
         };
-        let advice = "keep the drive as it is; if its mount was refused after a power failure, run: blockctl recovery rescue --dry-run";
+        let advice = format!(
+            "keep the drive as it is; if its mount was refused after a power failure, run: {}",
+            health_codes::RESCUE_COMMAND
+        );
         state.index().uses.get(&drive)?.keys().any(is_needed_by).then_some(advice)
     }
 
