@@ -158,6 +158,12 @@ fn describe(plan: &v1::RescuePlan) -> String {
     if plan.volumes.iter().any(|volume| !volume.absent_nodes.is_empty()) {
         lines.push("The absent hosts may have newer writes. Start them first if you can.".to_owned());
     }
+    if plan.volumes.iter().any(is_unavailable) {
+        lines.push(
+            "A volume that goes on with nothing may stay blocked until another rescue finds all its parts."
+                .to_owned(),
+        );
+    }
     if plan.volumes.iter().any(|volume| volume.point_ms.is_some()) {
         lines.push("With --surviving-blocks, no volume returns to a snapshot or a minute.".to_owned());
     }
@@ -173,10 +179,9 @@ fn next_steps(plan: &v1::RescuePlan) -> String {
     let unavailable = names(RescueOutcome::Unavailable);
     let inconsistent = names(RescueOutcome::SurvivingBlocks);
 
-    let mut lines = vec![format!(
-        "Rescued {}. Restart their guests",
-        count(plan.volumes.len() - unavailable.len(), "volume")
-    )];
+    let rescued = plan.volumes.len() - unavailable.len();
+    let restart = text_if(rescued > 0, ". Restart their guests");
+    let mut lines = vec![format!("Rescued {}{restart}", count(rescued, "volume"))];
     if !inconsistent.is_empty() {
         lines.push(format!("First run a full check of the file systems on: {}", list(&inconsistent)));
     }
@@ -189,6 +194,7 @@ fn next_steps(plan: &v1::RescuePlan) -> String {
     }
     if !unavailable.is_empty() {
         lines.push(format!("Start the absent hosts, and run the command again for: {}", list(&unavailable)));
+        lines.push("If those hosts are lost for good, see: blockctl recovery salvage --help".to_owned());
     }
     if plan.volumes.iter().any(|volume| volume.copies_set_aside > 0) {
         lines.push("Older data may have only one copy until you give up those that were set aside. See: blockctl status".to_owned());

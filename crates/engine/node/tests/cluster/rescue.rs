@@ -490,6 +490,7 @@ fn an_interrupted_rescue_keeps_the_volume_blocked_until_the_next_one() {
     assert!(!world.cluster.is_open(99));
     world.cluster.close(3, 99);
     assert_eq!(world.check("RESCUE_UNFINISHED").len(), 1);
+    assert_eq!(world.show_volume().state(), v1::VolumeState::Unavailable);
 
     world.rescue(false);
     assert_eq!(world.read("v"), snapshot);

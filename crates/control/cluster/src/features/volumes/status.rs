@@ -207,7 +207,7 @@ pub(crate) fn volume_state(state: &MetaState, branch: BranchId, survey: &Survey)
     match state.branches()[&branch].phase() {
         _ if state.is_frozen(branch) => VolumeState::Frozen,
         Phase::Creating => VolumeState::Creating,
-        _ if survey.unavailable > 0 => VolumeState::Unavailable,
+        _ if survey.unavailable > 0 || state.is_being_rescued(branch) => VolumeState::Unavailable,
         _ if state.is_damaged(branch) => VolumeState::Damaged,
         _ if survey.degraded > 0 => VolumeState::Degraded,
         Phase::Growing => VolumeState::Growing,
