@@ -89,7 +89,13 @@ impl GiveUp {
         let GiveUp { drive: query, reason } = self;
         let drive = drive::find(context, &query).await?.id;
         let name = drive_id(drive);
-        let action = format!("permanently lose the blocks that only the old copies on drive {name} may have");
+
+        // The advice that leads here may have named only one of the volumes.
+        let orphans = context.control()?.call(v1::ListOrphansRequest {}, Rpc::list_orphans).await?;
+        let kept = orphans.drives.into_iter().find(|row| row.drive == drive).unwrap_or_default();
+        let volumes = text_if(!kept.kept_volumes.is_empty(), format!(" of {}", list(&kept.kept_volumes)));
+        let action =
+            format!("permanently lose the blocks{volumes} that only the old copies on drive {name} may have");
         let change = context.destructive_change(&action, &query)?;
         let request = v1::GiveUpKeptRequest { drive, reason, request_id: request_id() };
         change.send(request, Rpc::give_up_kept).await?;

@@ -2915,6 +2915,9 @@ pub struct RescueBlock {
     /// the branch, the replicas no longer show that, so a later rescue needs this record.
     #[prost(bool, required, tag = "2")]
     pub has_mixed_head: bool,
+    /// Whether a comparison of some chunk has had no winner. That blocks the branch before any rescue has begun.
+    #[prost(bool, required, tag = "3")]
+    pub is_undecided: bool,
 }
 impl ::prost::Name for RescueBlock {
     const NAME: &'static str = "RescueBlock";
@@ -2924,6 +2927,25 @@ impl ::prost::Name for RescueBlock {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.stored.RescueBlock".into()
+    }
+}
+/// Blocks a branch until a rescue, because the replicas of a chunk differ and none of them wins.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct ComparisonUndecided {
+    #[prost(message, required, tag = "1")]
+    pub branch: ::proto::BranchId,
+    /// The epoch of the session that has compared them.
+    #[prost(message, required, tag = "2")]
+    pub epoch: ::proto::Epoch,
+}
+impl ::prost::Name for ComparisonUndecided {
+    const NAME: &'static str = "ComparisonUndecided";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.ComparisonUndecided".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.ComparisonUndecided".into()
     }
 }
 /// The replicas with which a rescue lets one chunk go on.

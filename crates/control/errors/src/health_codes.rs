@@ -108,8 +108,8 @@ health_codes! {
     COPY_DIFFERS "A copy differs from the others"
 
     /// After a crash or a power failure, the copies of a chunk differ, and nothing shows which of them has all flushed
-    /// writes. At least one drive has lost data. blockd overwrites none of the copies, and reads and writes of that chunk
-    /// wait. `blockctl recovery rescue --dry-run` shows what can be recovered.
+    /// writes. At least one drive has lost data. blockd overwrites none of the copies, reads and writes of that chunk
+    /// wait, and the volume cannot be opened again. `blockctl recovery rescue --dry-run` shows what can be recovered.
     COPIES_UNDECIDED "Copies differ, and none is known to be complete"
 
     /// A chunk has been moved or rebuilt, but some of its blocks cannot be read from the new copies. The old copy may have

@@ -4189,6 +4189,9 @@ pub struct Orphans {
     /// The estimated size of those replicas, in bytes.
     #[prost(uint64, tag = "9")]
     pub kept_bytes: u64,
+    /// Names of the volumes that those replicas belong to, in ascending order.
+    #[prost(string, repeated, tag = "10")]
+    pub kept_volumes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 impl ::prost::Name for Orphans {
     const NAME: &'static str = "Orphans";

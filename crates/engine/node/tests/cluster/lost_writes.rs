@@ -661,15 +661,35 @@ fn copies_that_differ_without_evidence_are_all_kept_until_an_administrator_decid
     cluster.run(Span::secs(30));
     assert_eq!((cluster.metad.branch(branch).epoch, cluster.metad.holder(branch)), (epoch, None));
 
-    // A guest gets neither version, and the outage of a host does not decide for the other one.
-    cluster.open(3, 2, "v");
-    let write = cluster.submit_write(3, 2, 4096, &[3; 4096]);
-    cluster.run(Span::secs(5));
-    cluster.kill(2);
+    // Neither the reboot of a host nor a new leader decides for the other copy.
+    stop(&mut cluster, 2);
+    cluster.metad.set_leader(false);
+    cluster.metad.set_leader(true);
+    cluster.request_open(3, 2, "v");
     cluster.run(Span::secs(30));
-    assert!(cluster.result(2, write).is_none());
+    assert!(!cluster.is_open(2));
     assert!(cluster.metad.is_healthy(branch), "both copies are still in-sync");
     assert_eq!(checks(&mut cluster, "COPIES_UNDECIDED").len(), 1);
+
+    // A rescue has to pick one, and does not vouch for it.
+    cluster.start(2);
+    let request = v1::PlanRescueRequest::default();
+    cluster.metad.call(rpc::PlanRescue, request);
+    cluster.run(Span::secs(90));
+    let plan = cluster.metad.call(rpc::PlanRescue, request);
+    assert_eq!(plan.volumes[0].outcome(), v1::RescueOutcome::SurvivingBlocks);
+    let request = v1::RescueRequest {
+        fingerprint: plan.fingerprint,
+        reason: "test".into(),
+        request_id: vec![1; 16],
+        ..Default::default()
+    };
+    cluster.metad.call(rpc::Rescue, request);
+    cluster.wait_for(Span::secs(100), |cluster| cluster.metad.state.pending_jobs().next().is_none());
+    assert_eq!(
+        (checks(&mut cluster, "COPIES_UNDECIDED").len(), checks(&mut cluster, "COPY_SET_ASIDE").len()),
+        (0, 1)
+    );
 }
 
 /// Polls a verification as blockctl does.

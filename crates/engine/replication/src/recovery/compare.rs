@@ -50,7 +50,7 @@ const ROUND_COST: u64 = 256;
 const SCAN_LIMIT: usize = 256;
 /// The most chunks queued in one step.
 const QUEUED_PER_STEP: usize = 1024;
-/// The interval at which metad is reminded of undecided chunks. Only its leader knows of them.
+/// The interval at which the report of undecided chunks is repeated, in case it was lost.
 const REPORT_INTERVAL: Span = Span::secs(5);
 
 /// The outstanding comparison of one chunk.

@@ -71,6 +71,9 @@ pub(crate) fn merge_orphans(
                 last.to_erase += view.to_erase;
                 last.kept += view.kept;
                 last.kept_bytes += view.kept_bytes;
+                last.kept_volumes.extend(view.kept_volumes);
+                last.kept_volumes.sort();
+                last.kept_volumes.dedup();
                 last.unknown = last.unknown.saturating_add(view.unknown);
             }
             None => merged.push(v1::Orphans { drive, ..view }),

@@ -357,8 +357,8 @@ impl MetaState {
             );
             let action = format!(
                 "drive {drive} on host {host} keeps {} with them, from which they can be salvaged; check \
-                 the volume, or restore it from a backup, and then run: blockctl recovery give-up {drive} --reason \
-                 REASON",
+                 the volume, or restore it from a time well before the power failure; when that is done for all \
+                 volumes with this error, run: blockctl recovery give-up {drive} --reason REASON",
                 count(loss.replicas.len(), "old copy"),
             );
             let check = HealthCheck::warning(health_codes::FLUSHED_WRITES_LOST, text, action);

@@ -61,8 +61,8 @@ use crate::core::branches::chunks::Cursor;
 use crate::registry::Registry;
 use crate::state::MetaState;
 use crate::stored::{
-    Adopt, DamageSet, Discard, DriveLost, Examined, IdRange, Inventory, KeptGiveUp, NodeRejoin, Recovery,
-    StaleAccept, Verified,
+    Adopt, ComparisonUndecided, DamageSet, Discard, DriveLost, Examined, IdRange, Inventory, KeptGiveUp,
+    NodeRejoin, Recovery, StaleAccept, Verified,
 };
 use proto::control::StoredReplica;
 use proto::inventory::{BranchInventory, ReplicaInventory};
@@ -81,6 +81,7 @@ pub(super) fn register(registry: &mut Registry<()>) {
     registry.command::<Inventory>();
     registry.command::<DriveLost>();
     registry.command::<Examined>();
+    registry.command::<ComparisonUndecided>();
     registry.command::<KeptGiveUp>();
     registry.command::<NodeRejoin>();
     registry.command::<StaleAccept>();
@@ -220,7 +221,7 @@ impl MetaState {
             return Err(RecordRefusal::Held { name: self.branch_name(branch), reason }.into());
         }
         if self.is_being_rescued(branch) {
-            let reason = "blocked until a rescue has finished; see blockctl status".to_owned();
+            let reason = "blocked until it has been rescued; see blockctl status".to_owned();
             return Err(RecordRefusal::Held { name: self.branch_name(branch), reason }.into());
         }
         if self.has_unnamed_snapshots(row.volume) {

@@ -14,6 +14,7 @@ use crate::state::MetaState;
 
 use proto::{BranchId, DriveId, NodeId};
 use schema::v1;
+use std::collections::BTreeSet;
 
 impl Core {
     /// Lists the drives that have garbage or unknown replicas.
@@ -42,6 +43,11 @@ impl Core {
                 unknown,
                 kept: kept.len() as u64,
                 kept_bytes: kept.values().sum(),
+                kept_volumes: BTreeSet::from_iter(
+                    kept.keys().map(|replica| state.branch_name(replica.branch)),
+                )
+                .into_iter()
+                .collect(),
             });
         }
         merge_orphans(state, views.into_iter())

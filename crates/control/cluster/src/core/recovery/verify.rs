@@ -19,7 +19,7 @@ use errors::health_codes;
 use proto::control::{DriveStatus, WatchUpdate};
 use proto::text::count as counted;
 use proto::verify::VerifyStatus;
-use proto::{BranchId, Configuration, DriveId, Epoch, Member, NodeId, RequestId, Span, Time};
+use proto::{BranchId, Configuration, DriveId, Member, NodeId, RequestId, Span, Time};
 use schema::event::EventKind;
 use schema::refusal::AdminRefusal;
 use schema::v1::{self, Health, HealthCheck, ProblemSubject};
@@ -37,13 +37,10 @@ struct Report {
     status: VerifyStatus,
 }
 
-/// The latest report of each verification, and the comparisons that need an administrator.
+/// The latest report of each verification.
 #[derive(Debug, Default)]
 pub(crate) struct Verifications {
     reports: BTreeMap<RequestId, Report>,
-    /// The branches with a chunk whose comparison has had no winner, each with the epoch of the session that found this. A
-    /// later session or leader compares them again.
-    undecided: BTreeMap<BranchId, Epoch>,
 }
 
 impl Verifications {
@@ -142,24 +139,6 @@ impl Core {
         }
     }
 
-    /// Handles a session's report that the replicas of a chunk differ, and that none of them wins.
-    pub(crate) fn note_undecided(&mut self, state: &MetaState, branch: BranchId, epoch: Epoch) {
-        let is_current = |branch: &BranchId, epoch: Epoch| {
-            state.branches().get(branch).is_some_and(|row| row.epoch == epoch)
-        };
-        let undecided = &mut self.verifications.undecided;
-        undecided.retain(|branch, epoch| is_current(branch, *epoch));
-        if is_current(&branch, epoch) {
-            undecided.insert(branch, epoch);
-        }
-    }
-
-    /// Returns whether the branch's latest session has found replicas that differ, and nothing to decide between them.
-    pub(crate) fn is_undecided(&self, state: &MetaState, branch: BranchId) -> bool {
-        let Some(&epoch) = self.verifications.undecided.get(&branch) else { return false };
-        state.branches().get(&branch).is_some_and(|row| row.epoch == epoch)
-    }
-
     /// Returns whether a session could now finish comparing the branch's replicas on some drive.
     ///
     /// A session drops the replicas that are absent. It must not start while only one is up, as when nodes
@@ -173,14 +152,14 @@ impl Core {
             return false;
         }
 
+        // Another comparison would have the same result.
+        if state.is_undecided(branch) {
+            return false;
+        }
+
         // Clones and snapshot readers wait for the end of the doubt, even if the comparison cannot finish.
         if self.doubt(state, branch).is_some_and(|doubt| doubt.is_ready()) {
             return true;
-        }
-
-        // Another comparison would have the same result.
-        if self.is_undecided(state, branch) {
-            return false;
         }
 
         // One example stands for all chunks with the same drives and member states.
@@ -233,28 +212,14 @@ impl Core {
             }));
         }
 
-        for &branch in self.verifications.undecided.keys().filter(|branch| self.is_undecided(state, **branch))
-        {
-            let name = state.branch_name(branch);
-            checks.push(HealthCheck {
-                health: Health::Err.into(),
-                code: health_codes::COPIES_UNDECIDED.into(),
-                subject: Some(ProblemSubject::of_volume(&name)),
-                text: format!(
-                    "Volume {name}: its copies differ after a crash, and none is known to be complete"
-                ),
-                action:
-                    "I/O to that part waits, and all copies are kept; run blockctl recovery rescue --dry-run"
-                        .into(),
-                ..Default::default()
-            });
-        }
-
         for DriveStatus { drive, uncompared, health, .. } in self.serving_drives(state) {
             let event = if health.is_remounted { "a failure of the drive" } else { "an unclean shutdown" };
-            // A replica whose peers a rescue has set aside has nothing to be compared with. That has a check of its own.
-            let is_pending =
-                |branch: &&BranchId| stores(state, *drive, **branch) && !state.has_set_aside(**branch);
+            // Nothing is compared before a rescue, or after one has set the peers aside. Both have checks of their own.
+            let is_pending = |branch: &&BranchId| {
+                stores(state, *drive, **branch)
+                    && !state.is_being_rescued(**branch)
+                    && !state.has_set_aside(**branch)
+            };
             let branches = uncompared.iter().filter(is_pending).count();
             if branches == 0 {
                 continue;

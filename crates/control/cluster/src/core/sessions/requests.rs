@@ -16,9 +16,9 @@ use crate::core::membership::rollback::session_branch;
 use crate::core::placement::planner::relocate::placer_in;
 use crate::state::MetaState;
 use crate::stored::{
-    AbortedSealFlushed, Attach, Clients, CorruptionReported, Created, Detach, DetachParent, DriveMounted,
-    Examined, HandOver, Inventory, NodeStopped, Phase, Propose, Replacement, ReplicasDeleted, Sealed, Shrunk,
-    UnflushedLost,
+    AbortedSealFlushed, Attach, Clients, ComparisonUndecided, CorruptionReported, Created, Detach,
+    DetachParent, DriveMounted, Examined, HandOver, Inventory, NodeStopped, Phase, Propose, Replacement,
+    ReplicasDeleted, Sealed, Shrunk, UnflushedLost,
 };
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, SessionKind, VolumeRef, VolumeSummary};
 use proto::keys::DataKeyId;
@@ -182,9 +182,11 @@ impl Core {
                 let response = self.decide_on_absent(state, branch, epoch, survivors_differ, obstacle);
                 self.respond_to_node(token, response);
             }
-            MetaRequest::ComparisonUndecided { branch, epoch } => {
-                self.note_undecided(state, branch, epoch);
+            MetaRequest::ComparisonUndecided { branch, .. } if state.is_being_rescued(branch) => {
                 self.respond_to_node(token, MetaResponse::Ok);
+            }
+            MetaRequest::ComparisonUndecided { branch, epoch } => {
+                self.propose_for_node(token, None, ComparisonUndecided { branch, epoch }.into());
             }
             MetaRequest::ReserveSpace { branch, job, bytes } => {
                 let response = self.reserve_space(state, branch, job, bytes);

@@ -256,6 +256,7 @@ pub(super) fn condition_holds(view: &View, name: &str, wanted: WaitFor) -> Resul
         // A script stops the next node on this answer, so the mere absence of a known fault is not enough.
         WaitFor::Healthy => {
             state.is_healthy(branch)
+                && !state.is_being_rescued(branch)
                 && state.survey_with_ancestors(branch).degraded == 0
                 && !state.is_damaged(branch)
                 && !state.drives_of(branch).iter().any(|(drive, _)| view.core.is_unverified(state, *drive))

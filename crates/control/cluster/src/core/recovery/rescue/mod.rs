@@ -7,17 +7,21 @@
 //! - `features/protection/rescue` turns the survey into a plan, and carries that out as a job.
 //!
 //! A branch is *blocked* from the confirmation of a plan until its rescue has ended. The block is stored, so a rescue
-//! that is interrupted leaves no branch in use with some chunks decided and others not. The next rescue continues.
+//! that is interrupted leaves no branch in use with some chunks decided and others not. The next rescue continues. A
+//! comparison without a winner blocks its branch too, so that no later session decides by dropping an absent replica.
 
 pub(crate) mod choice;
 pub(crate) mod survey;
 
+use crate::core::commands::op::{Apply, HoldRule};
 use crate::core::leader::Core;
 use crate::core::membership::reports::Availability;
 use crate::core::tables::changelog::Change;
 use crate::state::MetaState;
-use crate::stored::{ChosenReplicas, ProvenLoss, ReplicaId, RescueBlock, ViewId};
+use crate::stored::{ChosenReplicas, ComparisonUndecided, ProvenLoss, ReplicaId, RescueBlock, ViewId};
 use errors::health_codes;
+use proto::compat::FeatureLevel;
+use proto::control::MetaResponse;
 use proto::text::{abbreviate, count};
 use proto::{BranchId, ChunkIndex, Configuration, DriveId, Member, MemberState};
 use schema::v1::{Health, HealthCheck, JobKind, JobState, ProblemSubject};
@@ -38,6 +42,11 @@ impl MetaState {
     /// Returns whether an unfinished rescue has found the chunks of the branch's head to be from different moments.
     pub(crate) fn has_mixed_head(&self, branch: BranchId) -> bool {
         self.rescues.get(&branch).is_some_and(|block| block.has_mixed_head)
+    }
+
+    /// Returns whether the replicas of some chunk differ, nothing decides between them, and no rescue has ended since.
+    pub fn is_undecided(&self, branch: BranchId) -> bool {
+        self.rescues.get(&branch).is_some_and(|block| block.is_undecided)
     }
 
     /// Returns whether some drive keeps replicas of the branch that a rescue has set aside.
@@ -61,7 +70,9 @@ impl MetaState {
         self.end_job(at, branch, JobState::Aborted);
         self.fence_guests(at, branch);
         self.set_assigned(branch, None);
-        self.rescues.insert(branch, RescueBlock { allows_maintenance: false, has_mixed_head });
+        let block = self.rescues.entry(branch).or_default();
+        block.allows_maintenance = false;
+        block.has_mixed_head |= has_mixed_head;
     }
 
     /// Treats the snapshots from these views on as `accept-stale` does, and also the clones that inherit from them.
@@ -123,10 +134,10 @@ impl MetaState {
         branch: BranchId,
         begin_seal: impl FnOnce(&mut MetaState) -> bool,
     ) -> bool {
-        let has_mixed_head = self.has_mixed_head(branch);
+        let block = self.rescues[&branch];
         self.end_rescue(branch);
         let has_begun = begin_seal(self);
-        self.rescues.insert(branch, RescueBlock { allows_maintenance: true, has_mixed_head });
+        self.rescues.insert(branch, RescueBlock { allows_maintenance: true, ..block });
         has_begun
     }
 
@@ -134,6 +145,28 @@ impl MetaState {
     pub(crate) fn end_rescue(&mut self, branch: BranchId) {
         self.rescues.remove(&branch);
         self.record_change(Change::Branch(branch));
+    }
+}
+
+impl Apply for ComparisonUndecided {
+    type Output = MetaResponse;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    fn level(&self) -> FeatureLevel {
+        FeatureLevel::V0_4
+    }
+
+    /// The session that has found the difference goes on, and serves the other chunks.
+    fn apply(&self, state: &mut MetaState, _: u64) -> MetaResponse {
+        let is_current = state.branches().get(&self.branch).is_some_and(|row| row.epoch == self.epoch);
+        if is_current && !state.is_being_rescued(self.branch) {
+            state.rescues.insert(self.branch, RescueBlock { is_undecided: true, ..RescueBlock::default() });
+            state.record_change(Change::Branch(self.branch));
+        }
+        MetaResponse::Ok
     }
 }
 
@@ -161,13 +194,26 @@ impl Core {
         state.index().uses.get(&drive)?.keys().any(is_needed_by).then_some(advice)
     }
 
-    /// Adds the checks for a rescue that was interrupted, and for the replicas that rescues have set aside.
+    /// Adds the checks for the blocked branches, and for the replicas that rescues have set aside.
     pub(crate) fn rescue_checks(&self, state: &MetaState, checks: &mut Vec<HealthCheck>) {
         let names = |branches: &BTreeSet<BranchId>| {
             abbreviate(&Vec::from_iter(branches.iter().map(|branch| state.branch_name(*branch))))
         };
 
-        let blocked = BTreeSet::from_iter(state.rescues.keys().copied());
+        let (undecided, blocked): (BTreeSet<BranchId>, BTreeSet<BranchId>) =
+            state.rescues.keys().partition(|branch| state.is_undecided(**branch));
+        for name in undecided.into_iter().map(|branch| state.branch_name(branch)) {
+            let text =
+                format!("Volume {name}: its copies differ after a crash, and none is known to be complete");
+            let action =
+                format!("all copies are kept, and it cannot be opened; run {}", health_codes::RESCUE_COMMAND);
+            let check = HealthCheck::warning(health_codes::COPIES_UNDECIDED, text, action);
+            checks.push(HealthCheck {
+                health: Health::Err.into(),
+                ..check.about(ProblemSubject::of_volume(&name))
+            });
+        }
+
         if !blocked.is_empty() && !state.pending_jobs().any(|job| job.kind() == JobKind::Rescue) {
             let text = format!(
                 "{} blocked by a rescue that has not finished: {}",

@@ -289,8 +289,7 @@ impl Core {
 
     /// Returns whether the automatic recovery of the branch has stopped, because a drive has lost flushed data.
     fn has_given_up(&self, state: &MetaState, branch: BranchId) -> bool {
-        self.is_undecided(state, branch)
-            || self.doubt(state, branch).is_some_and(|doubt| doubt.shows_lost_flushes())
+        self.doubt(state, branch).is_some_and(|doubt| doubt.shows_lost_flushes())
     }
 
     /// Returns whether some chunk of the branch cannot be used as it is.

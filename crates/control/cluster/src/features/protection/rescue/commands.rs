@@ -68,7 +68,7 @@ impl Apply for RescueStart {
         }
 
         for &branch in &self.branches {
-            state.block_for_rescue(at, branch, self.mixed.contains(&branch) || state.has_mixed_head(branch));
+            state.block_for_rescue(at, branch, self.mixed.contains(&branch));
         }
         state.mark_views_incomplete(at, &self.incomplete);
         for &drive in &self.drives {

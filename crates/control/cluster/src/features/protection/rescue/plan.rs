@@ -26,6 +26,8 @@ struct Summary {
     proven_through: Generation,
     /// They have every write up to the newest one that any replica knows of, so the head is a state that the volume had.
     is_current: bool,
+    /// Replicas differ although their watermarks agree, so those prove nothing about any view.
+    is_undecided: bool,
     unreadable: Vec<UnreadableBlocks>,
     set_aside: u64,
     /// When the oldest of the chosen stale replicas became stale.
@@ -50,6 +52,7 @@ impl Summary {
             is_available: choices().count() == findings.chunks.len(),
             proven_through: proven.unwrap_or(HEAD),
             is_current: (is_current && !state.has_mixed_head(branch)) || !findings.is_subject,
+            is_undecided: state.is_undecided(branch),
             unreadable: choices().flat_map(|(_, choice)| choice.trial.unreadable.iter().copied()).collect(),
             set_aside: findings.chunks.values().map(|chunk| chunk.set_aside() as u64).sum(),
             stale_since_ms: stale_since.min(),
@@ -136,7 +139,9 @@ impl Views<'_> {
 
     fn verifies(&self, branch: BranchId, generation: Generation) -> bool {
         let is_complete = |(summary, generation): (&Summary, Generation)| {
-            if generation == HEAD { summary.is_current } else { generation <= summary.proven_through }
+            let is_proven =
+                if generation == HEAD { summary.is_current } else { generation <= summary.proven_through };
+            is_proven && !summary.is_undecided
         };
         self.levels(branch, generation).all(is_complete) && self.unreadable(branch, generation) == 0
     }
