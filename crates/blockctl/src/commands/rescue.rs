@@ -141,7 +141,9 @@ fn describe(plan: &v1::RescuePlan) -> String {
         [volume.name.clone(), contents, loss, volume.copies_set_aside.to_string(), list(&volume.absent_nodes)]
     });
     let header = ["VOLUME", "GOES ON WITH", "LOSES", "COPIES SET ASIDE", "ABSENT HOSTS"];
-    let mut lines = vec![table(&header, rows), String::new()];
+    let volumes =
+        if plan.volumes.is_empty() { "No volume needs a rescue.".to_owned() } else { table(&header, rows) };
+    let mut lines = vec![volumes, String::new()];
 
     let drives = plan.drives.iter().map(|drive| format!("{} on {}", drive_id(drive.drive), drive.node_name));
     let snapshots = plan.volumes.iter().flat_map(|volume| {
@@ -167,7 +169,12 @@ fn describe(plan: &v1::RescuePlan) -> String {
     if plan.volumes.iter().any(|volume| volume.point_ms.is_some()) {
         lines.push("With --surviving-blocks, no volume returns to a snapshot or a minute.".to_owned());
     }
-    lines.push("Earlier guests get I/O errors, and minutes that may lack data are deleted.".to_owned());
+    if !plan.drives.is_empty() {
+        lines.push("The drives that were refused are mounted again.".to_owned());
+    }
+    if !plan.volumes.is_empty() {
+        lines.push("Earlier guests get I/O errors, and minutes that may lack data are deleted.".to_owned());
+    }
     lines.join("\n")
 }
 
