@@ -102,15 +102,15 @@ health_codes! {
     /// That is safe, but the new release's features stay off. `blockctl host list --versions` lists the daemons.
     CLUSTER_VERSIONS_MIXED "Daemons run different releases"
 
-    /// `blockctl volume verify` found a copy that matches its checksums but holds other data than the
-    /// newest copy. Guests may read that data. Run `blockctl volume verify VOLUME --repair`, and consider
-    /// replacing the drive. The error ends when a verification finds no difference.
-    COPY_DIFFERS "A copy differs from the others"
-
     /// After a crash or a power failure, the copies of a chunk differ, and nothing shows which of them has all flushed
     /// writes. At least one drive has lost data. blockd overwrites none of the copies, reads and writes of that chunk
     /// wait, and the volume cannot be opened again. `blockctl recovery rescue --dry-run` shows what can be recovered.
     COPIES_UNDECIDED "Copies differ, and none is known to be complete"
+
+    /// `blockctl volume verify` found a copy that matches its checksums but holds other data than the
+    /// newest copy. Guests may read that data. Run `blockctl volume verify VOLUME --repair`, and consider
+    /// replacing the drive. The error ends when a verification finds no difference.
+    COPY_DIFFERS "A copy differs from the others"
 
     /// A chunk has been moved or rebuilt, but some of its blocks cannot be read from the new copies. The old copy may have
     /// them, so it is not erased, and a drain of its drive does not end. blockd repairs the blocks as soon as it can read
