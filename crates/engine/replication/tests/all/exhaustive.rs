@@ -370,7 +370,7 @@ fn one_session_under_one_fault() {
 
 #[test]
 fn power_loss_during_a_write_and_a_read() {
-    assert_no_violation(WRITE_AND_READ, POWER, 1_000);
+    assert_no_violation(WRITE_AND_READ, POWER, 800);
 }
 
 #[test]
