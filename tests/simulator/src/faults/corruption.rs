@@ -273,7 +273,13 @@ impl World {
         let Some((chunk_key, _)) = self.chunk_at_offset(host, disk, at) else { return false };
         let has_changed = self.hosts[host].disks[disk].corrupt_block(chunk_key, at, bytes);
         if has_changed {
-            self.replica_corrupted(host, self.drive_of(host, disk), chunk_key);
+            let drive = self.drive_of(host, disk);
+            self.replica_corrupted(host, drive, chunk_key);
+
+            // Reads use the cleaner's page only after its merge has been committed, so the block is not bad yet.
+            if self.sound_peers(drive, chunk_key).is_empty() {
+                self.corruption.endangered_chunks.insert(chunk_key);
+            }
         }
         has_changed
     }
