@@ -6,12 +6,15 @@
 use crate::cluster::metad::HostCall;
 use crate::cluster::net::HostIndex;
 use crate::counts::Beyond;
-use crate::world::World;
+use crate::world::{Phase, World};
 use cluster::Request;
 use cluster::stored::RescueStart;
-use proto::DriveId;
+use proto::{DriveId, Span};
 use schema::v1::{JobKind, RescueOutcome};
 use schema::{rpc, v1};
+
+/// The wait of `docs/internals/consistency.md#a-host-that-stays-off`, unless `down_out` shortens it.
+const DEFAULT_ABSENCE_WAIT: Span = Span::secs(300);
 
 impl World {
     /// Returns the refused drives that are still installed for a rescue, each as its host and its index there.
@@ -56,7 +59,7 @@ impl World {
     /// Confirms a plan that rescues some volume. Otherwise the refused drives are of no use, and are replaced.
     pub fn rescue_planned(&mut self, plan: &v1::RescuePlan) {
         if !plan.ready {
-            return;
+            return self.allow_for_absence_wait();
         }
         if plan.volumes.iter().any(|volume| volume.outcome() != RescueOutcome::Unavailable) {
             let request = v1::RescueRequest {
@@ -73,6 +76,16 @@ impl World {
             self.schedule_replacement(self.hosts[host].disks[disk].id);
         }
         self.abandon_forgotten_volumes(plan);
+    }
+
+    /// Extends the deadline of the recovery once, because a plan is not ready before the default wait for absent hosts ends.
+    fn allow_for_absence_wait(&mut self) {
+        if let Phase::Recovery { until } = &mut self.phase
+            && self.scenario.down_out.is_none()
+            && !std::mem::replace(&mut self.has_awaited_plan, true)
+        {
+            *until = *until + DEFAULT_ABSENCE_WAIT;
+        }
     }
 
     /// Notes that Raft has begun a rescue, and has fenced the guests.

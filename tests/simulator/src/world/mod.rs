@@ -206,6 +206,8 @@ pub struct World {
     pub promise: Promise,
     /// The branches in which a comparison has had no winner, each with the epoch of the session that found this.
     pub undecided: BTreeMap<BranchId, Epoch>,
+    /// Whether the operator has had to wait for the plan of a rescue.
+    pub has_awaited_plan: bool,
     /// The branches of the volumes that have lost every copy of some chunk.
     pub abandoned: BTreeSet<BranchId>,
     pub properties: PropertyState,
@@ -277,6 +279,7 @@ impl World {
             blackout: Blackout::default(),
             promise: Promise::default(),
             undecided: BTreeMap::new(),
+            has_awaited_plan: false,
             abandoned: BTreeSet::new(),
             properties: PropertyState::default(),
             snapshots: Snapshots::default(),
