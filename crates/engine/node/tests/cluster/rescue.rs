@@ -441,6 +441,22 @@ fn a_volume_with_two_honest_survivors_is_not_rescued_during_its_wait() {
 }
 
 #[test]
+fn a_volume_that_all_its_drives_have_forgotten_is_listed() {
+    let mut world = World::new(3, 8);
+    world.ignore_flushes();
+    let new = world.cluster.metad.create("new", CHUNK_BYTES, &[1, 2, 3]);
+    wait_created(&mut world.cluster, new, 1);
+    for node in 1..=3 {
+        world.cut_power(node, |medium, _| medium.power_loss(&mut |_| 0));
+    }
+    world.start(&[1, 2, 3]);
+
+    let plan = world.plan(false);
+    let outcomes = Vec::from_iter(plan.volumes.iter().map(|volume| (volume.name.as_str(), volume.outcome())));
+    assert_eq!(outcomes, [("new", RescueOutcome::Unavailable)]);
+}
+
+#[test]
 fn bad_blocks_come_from_other_replicas_or_keep_their_snapshots_from_verifying() {
     let mut world = World::new(3, 6);
     let old = world.snapshot("old");

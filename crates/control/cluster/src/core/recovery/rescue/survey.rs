@@ -1,8 +1,8 @@
 //! The leader's survey of the replicas, on which the plan of a rescue rests. It changes nothing.
 //!
 //! While a survey exists, the nodes mount the drives that they had refused, and *pause* those mounts before the first
-//! write. Such a drive is *damaged*. It is *readable* like a drive that serves. The survey has every readable replica of
-//! the waiting branches described, and has those read that [`choose`] asks for.
+//! write. Such a drive is *damaged*. It is *readable* like a drive that serves. The survey has every readable replica
+//! described. Of the branches that need the rescue, it has those replicas read that [`choose`] asks for.
 //!
 //! All of this is volatile. A new leader starts again when a client asks for the plan.
 //!
@@ -77,8 +77,20 @@ impl ChunkSurvey {
         self.verdict = self.undescribed.is_empty().then(|| choose(&self.candidates));
     }
 
-    fn is_open(&self) -> bool {
-        matches!(self.verdict, None | Some(Verdict::Try(_)))
+    /// Returns whether the chunk waits for a description, or for a trial if its branch `is_read`.
+    fn is_open(&self, is_read: bool) -> bool {
+        match self.verdict {
+            None => true,
+            Some(Verdict::Try(_)) => is_read,
+            Some(_) => false,
+        }
+    }
+
+    /// Returns whether the readable drives have lost all their in-sync replicas, as if the chunk had never been created.
+    fn is_forgotten(&self) -> bool {
+        self.undescribed.is_empty()
+            && self.members.iter().any(|(member, _)| member.in_sync())
+            && !self.candidates.iter().any(|candidate| candidate.member.in_sync())
     }
 
     /// Returns the outcome, unless the chunk is unavailable or its survey is unfinished.
@@ -107,8 +119,10 @@ impl ChunkSurvey {
 /// The findings about one branch.
 #[derive(Debug, Default)]
 pub(crate) struct BranchSurvey {
-    /// Whether the branch needs the rescue. Otherwise it is surveyed only because such a branch inherits from it.
+    /// Whether the branch needs the rescue.
     pub is_subject: bool,
+    /// Whether it does, or such a branch inherits from it. Any other branch is only searched once for forgotten chunks.
+    pub is_read: bool,
     /// The created chunks.
     pub chunks: BTreeMap<ChunkIndex, ChunkSurvey>,
     /// Those of them that are unfinished.
@@ -118,6 +132,12 @@ pub(crate) struct BranchSurvey {
     /// The snapshots that the hashes cover, and the index at which that set or a chunk's candidates last changed.
     views: Generations,
     index: LogIndex,
+}
+
+impl BranchSurvey {
+    fn has_forgotten_chunk(&self) -> bool {
+        self.chunks.values().any(ChunkSurvey::is_forgotten)
+    }
 }
 
 /// The survey of the whole cluster.
@@ -151,7 +171,11 @@ pub(crate) struct Survey {
 impl Survey {
     /// Returns whether the findings are complete.
     pub fn is_ready(&self) -> bool {
-        self.is_settled && self.branches.values().all(|branch| branch.open.is_empty())
+        // The next pass makes a subject of a branch with a forgotten chunk.
+        let is_complete = |branch: &BranchSurvey| {
+            branch.open.is_empty() && (branch.is_subject || !branch.has_forgotten_chunk())
+        };
+        self.is_settled && self.branches.values().all(is_complete)
     }
 
     /// Returns the number of chunks that are finished, and that of all chunks.
@@ -177,7 +201,7 @@ impl Survey {
             return;
         };
         change(chunk);
-        if !chunk.is_open() {
+        if !chunk.is_open(branch.is_read) {
             branch.open.remove(&replica.chunk);
         }
     }
@@ -277,13 +301,24 @@ impl Core {
             BTreeSet::from_iter(installed().filter(|branch| self.needs_rescue(state, survey, *branch)));
         let ancestors =
             subjects.iter().flat_map(|branch| state.levels_below(*branch)).map(|level| level.branch);
-        let surveyed = BTreeSet::from_iter(ancestors.chain(subjects.iter().copied()));
+        let read = BTreeSet::from_iter(ancestors.chain(subjects.iter().copied()));
+        let surveyed = BTreeSet::from_iter(installed().chain(read.iter().copied()));
 
         survey.branches.retain(|branch, _| surveyed.contains(branch));
         for branch in surveyed {
+            let is_new = !survey.branches.contains_key(&branch);
             let findings = survey.branches.entry(branch).or_default();
             findings.is_subject = subjects.contains(&branch);
-            self.update_chunks(state, branch, findings, readable);
+            let was_read = std::mem::replace(&mut findings.is_read, read.contains(&branch));
+            if was_read != findings.is_read {
+                findings.basis = Default::default();
+            }
+
+            // A rebuild of a volume that works would otherwise keep the plan from ever being ready.
+            let is_done = !is_new && !was_read && !findings.is_read && findings.open.is_empty();
+            if !is_done {
+                self.update_chunks(state, branch, findings, readable);
+            }
         }
     }
 
@@ -295,6 +330,11 @@ impl Core {
     /// Returns whether some chunk of the branch cannot be used as it is.
     fn needs_rescue(&self, state: &MetaState, survey: &Survey, branch: BranchId) -> bool {
         if state.is_being_rescued(branch) || self.has_given_up(state, branch) {
+            return true;
+        }
+
+        // A drive does not report a branch that it has forgotten as in doubt, so only the survey finds this.
+        if survey.branches.get(&branch).is_some_and(BranchSurvey::has_forgotten_chunk) {
             return true;
         }
 
@@ -365,8 +405,12 @@ impl Core {
                 .chunks
                 .insert(chunk, survey.unwrap_or_else(|| ChunkSurvey::new(members, absent, findings.index)));
         }
-        findings.open =
-            findings.chunks.iter().filter(|(_, survey)| survey.is_open()).map(|(chunk, _)| *chunk).collect();
+        findings.open = findings
+            .chunks
+            .iter()
+            .filter(|(_, survey)| survey.is_open(findings.is_read))
+            .map(|(chunk, _)| *chunk)
+            .collect();
     }
 
     /// Sends an order to each idle drive with replicas to describe. Returns the trials that are wanted.

@@ -180,8 +180,8 @@ impl RescuePlan {
         if !survey.is_ready() || !is_known {
             return None;
         }
-        let summaries =
-            survey.branches.iter().map(|(&branch, findings)| (branch, Summary::of(state, branch, findings)));
+        let read = survey.branches.iter().filter(|(_, findings)| findings.is_read);
+        let summaries = read.map(|(&branch, findings)| (branch, Summary::of(state, branch, findings)));
         let views = Views { state, summaries: summaries.collect() };
 
         let mut plan = RescuePlan { damaged: survey.damaged().collect(), ..RescuePlan::default() };
