@@ -209,6 +209,7 @@ impl Core {
                 self.propose_for_node(token, None, op.into());
             }
             MetaRequest::DriveMounted { node, drive, mounts, capacity, replicas, path } => {
+                let mounts = self.with_forgotten_mount(state, drive, mounts);
                 let op =
                     DriveMounted { node, drive, mounts, capacity, path, orphans: Vec::new(), unknown: 0 };
                 self.mounts.begin(token, op, replicas);

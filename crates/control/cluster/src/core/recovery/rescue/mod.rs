@@ -23,7 +23,7 @@ use errors::health_codes;
 use proto::compat::FeatureLevel;
 use proto::control::MetaResponse;
 use proto::text::{abbreviate, count};
-use proto::{BranchId, ChunkIndex, Configuration, DriveId, Member, MemberState};
+use proto::{BranchId, ChunkIndex, Configuration, DriveId, Member, MemberState, MountId};
 use schema::v1::{Health, HealthCheck, JobKind, JobState, ProblemSubject};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -171,6 +171,28 @@ impl Apply for ComparisonUndecided {
 }
 
 impl Core {
+    /// Returns the mount history to propose for a drive. If a rescue has accepted its newest mount, the history gets the last
+    /// confirmed mount back.
+    ///
+    /// A drive that loses power again just after a boot can lose the record of that mount too. It would be refused for good as
+    /// an older image, after the rescue has chosen its replicas and set the others aside.
+    pub(crate) fn with_forgotten_mount(
+        &self,
+        state: &MetaState,
+        drive: DriveId,
+        mut mounts: Vec<MountId>,
+    ) -> Vec<MountId> {
+        let accepted = self.rescue.as_ref().map_or(&[][..], |survey| &survey.accepted);
+        let is_accepted = mounts.last().is_some_and(|newest| accepted.contains(newest));
+        if is_accepted
+            && let Some(confirmed) = state.last_mount(drive)
+            && !mounts.contains(&confirmed)
+        {
+            mounts.insert(mounts.len() - 1, confirmed);
+        }
+        mounts
+    }
+
     /// Returns the advice for a drive that is down, if a rescue may be what it needs. Its host runs but has not mounted
     /// it, and some chunk on it has no replica that is known to have all writes.
     ///
