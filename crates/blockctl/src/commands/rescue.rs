@@ -11,7 +11,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The most plans that one command makes if they keep changing.
 const PLANS_MAX: u32 = 5;
 const NOTHING_TO_DO: &str = "No volume is known to need a rescue. If one still waits, see: blockctl status\n\
-    The volumes that have recovered by themselves were not read. To find bad blocks, run: blockctl volume verify NAME";
+    The volumes that have recovered by themselves were not read. On drives that ignore flushes, they can lack their last \
+    writes, so check their file systems. To find bad blocks, run: blockctl volume verify NAME";
 
 /// Bring all volumes back after a power failure on drives that ignore flushes.
 ///
@@ -194,7 +195,7 @@ fn next_steps(plan: &v1::RescuePlan) -> String {
     }
     if !plan.unchecked_volumes.is_empty() {
         lines.push(format!(
-            "These volumes were on the same drives but were not read, so run blockctl volume verify NAME and check \
+            "These volumes are on such drives too but were not read, so run blockctl volume verify NAME and check \
              their file systems: {}",
             list(&plan.unchecked_volumes)
         ));

@@ -364,7 +364,8 @@ fn entry_of<'a>(
     })
 }
 
-/// Returns the sorted names of the volumes that have a replica on one of the whole `drives`, but are not `rescued`.
+/// Returns the sorted names of the volumes that are not `rescued`, but have a replica on one of the whole `drives` or on
+/// another that has lost flushed data.
 fn unchecked_volumes(
     state: &MetaState,
     drives: &BTreeSet<DriveId>,
@@ -372,8 +373,9 @@ fn unchecked_volumes(
 ) -> Vec<String> {
     let mut names = Vec::new();
     for (volume, row) in state.volumes().iter() {
-        let is_exposed =
-            state.drives_of(row.branch).iter().any(|(drive, _)| drives.contains(&state.whole_drive(*drive)));
+        let is_blamed =
+            |drive: DriveId| drives.contains(&state.whole_drive(drive)) || state.has_lost_flushes(drive);
+        let is_exposed = state.drives_of(row.branch).iter().any(|(drive, _)| is_blamed(*drive));
         if is_exposed && !rescued.contains_key(volume) {
             names.push(row.name.clone());
         }
