@@ -33,6 +33,9 @@ const SWEEP_PAUSE: Span = Span::millis(1);
 /// The most promotions in one proposal. One event applies the whole response, and a promotion takes about
 /// twice as much work there as a drop.
 const PROMOTIONS_MAX: usize = METAD_BATCH / 2;
+/// No baseline is proposed while this many changes are undecided. The event that brings a batch of new configurations
+/// would otherwise also propose as many baselines, and stall the other guests of the thread.
+const BASELINES_MAX: usize = METAD_BATCH / 8;
 
 /// The number of replicas dropped in one round, by drive and by the rank of the cause.
 type Dropped = BTreeMap<(DriveIx, Option<usize>), (u32, ChangeCause)>;
@@ -409,6 +412,9 @@ impl Session {
             if let Some(slot) = stale
                 && self.recovery.baselines.is_due(cx, chunk)
             {
+                if cx.members.undecided().len() >= BASELINES_MAX {
+                    continue;
+                }
                 let state = Some(MemberState::Stale);
                 self.propose(
                     chunk,
