@@ -94,9 +94,14 @@ impl World {
     /// Notes the chunks of which a drive that has lost data may have had the last intact blocks.
     pub fn last_copies_endangered(&mut self, drive: DriveId) {
         for key in self.corruption.affected.clone() {
-            if self.sound_peers(drive, key).iter().all(|peer| self.has_unreadable_block(peer.drive, key)) {
-                self.corruption.endangered_chunks.insert(key);
-            }
+            self.endanger_if_last_intact(drive, key);
+        }
+    }
+
+    /// Notes the chunk as endangered unless a sound replica on another drive has all its blocks intact.
+    fn endanger_if_last_intact(&mut self, drive: DriveId, key: ChunkKey) {
+        if self.sound_peers(drive, key).iter().all(|peer| self.has_unreadable_block(peer.drive, key)) {
+            self.corruption.endangered_chunks.insert(key);
         }
     }
 
@@ -277,9 +282,7 @@ impl World {
             self.replica_corrupted(host, drive, chunk_key);
 
             // Reads use the cleaner's page only after its merge has been committed, so the block is not bad yet.
-            if self.sound_peers(drive, chunk_key).is_empty() {
-                self.corruption.endangered_chunks.insert(chunk_key);
-            }
+            self.endanger_if_last_intact(drive, chunk_key);
         }
         has_changed
     }
