@@ -10,9 +10,11 @@
 use super::Node;
 use crate::metad::Purpose;
 use crate::outbox::Task;
-use proto::Time;
+use proto::control::examination::ExaminationOrder;
+use proto::control::rescue::AppraisalOrder;
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, WatchUpdate};
 use proto::limits::HEARTBEAT_INTERVAL;
+use proto::{DriveId, Time};
 use replication::ReaderEvent;
 
 impl Node {
@@ -162,20 +164,8 @@ impl Node {
                     self.metad.notify(outbox, report);
                 }
             }
-            WatchUpdate::Appraise { drive, order } => {
-                if let Some(store) = drives.readable(drive).map(|drive| drive.store()) {
-                    for frame in self.appraisals.begin(drive, store, order) {
-                        self.serve(now, crate::peer::Endpoints::RESYNC, me, frame.into());
-                    }
-                }
-            }
-            WatchUpdate::Examine { drive, orders } => {
-                if drives.serving_store(drive).is_some() {
-                    for frame in self.examinations.begin(drive, orders) {
-                        self.serve(now, crate::peer::Endpoints::RESYNC, self.params.node, frame.into());
-                    }
-                }
-            }
+            WatchUpdate::Appraise { drive, order } => self.begin_appraisals(now, drive, order),
+            WatchUpdate::Examine { drive, orders } => self.begin_examinations(now, drive, orders),
             WatchUpdate::Scrub { period } => drives.set_scrub_period(period, outbox),
             WatchUpdate::ScrubJob { drive, job } => {
                 if let Some(drive) = drives.mounted(drive) {
@@ -201,6 +191,24 @@ impl Node {
                     }
                 }
             }
+        }
+    }
+
+    /// Begins to describe some replicas for a rescue, if their drive can be read.
+    fn begin_appraisals(&mut self, now: Time, drive: DriveId, order: AppraisalOrder) {
+        let Some(store) = self.drives.readable(drive).map(|drive| drive.store()) else { return };
+        for frame in self.appraisals.begin(drive, store, order) {
+            self.serve(now, crate::peer::Endpoints::RESYNC, self.params.node, frame.into());
+        }
+    }
+
+    /// Begins to examine the replicas that a power failure has left behind, if their drive serves.
+    fn begin_examinations(&mut self, now: Time, drive: DriveId, orders: Vec<ExaminationOrder>) {
+        if self.drives.serving_store(drive).is_none() {
+            return;
+        }
+        for frame in self.examinations.begin(drive, orders) {
+            self.serve(now, crate::peer::Endpoints::RESYNC, self.params.node, frame.into());
         }
     }
 }
