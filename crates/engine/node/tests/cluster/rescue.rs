@@ -395,7 +395,7 @@ fn a_snapshot_whose_writes_are_lost_does_not_verify_even_after_a_restart() {
     let (mut world, kept) = with_silent_losses();
     assert!(world.check("AWAITING_ABSENT_HOST")[0].action.contains("blockctl recovery rescue"));
 
-    // By now the drives have been told of the snapshot again.
+    // By now the drives have been notified of the snapshot again.
     assert!(world.cluster.store(2).serves_snapshot(world.branch, ChunkIndex(0), Generation(2)));
     world.cluster.kill(2);
     world.start(&[2]);

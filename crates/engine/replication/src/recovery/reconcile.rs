@@ -46,7 +46,7 @@ const MAX_READING: usize = 32;
 /// A replica is given up once this many of its responses for one extent were malformed or damaged in transit.
 const MAX_INVALID: u8 = 3;
 /// How long replicas that are all in doubt may fail to read a block in which they differ. The guest waits
-/// meanwhile. Each session begins the wait anew, so it must be shorter than a client's patience with an open.
+/// meanwhile. Each session begins the wait again, so it must be shorter than a client's timeout for an open.
 const UNREADABLE_WAIT: Span = Span::secs(2);
 const BLOCKS: usize = BLOCKS_PER_EXTENT as usize;
 

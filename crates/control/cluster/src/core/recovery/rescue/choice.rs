@@ -90,7 +90,7 @@ pub(crate) struct Choice {
     pub disproved: Vec<DriveId>,
 }
 
-/// What a chunk needs next.
+/// The next step for a chunk.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Verdict {
     /// The trial of this replica.

@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The interval between two passes over the branches.
 const PASS_INTERVAL: Span = Span::millis(100);
-/// The interval at which the nodes are told that the rescue goes on.
+/// The interval at which the nodes are notified that the rescue goes on.
 const ANNOUNCE_INTERVAL: Span = Span::secs(1);
 /// All damaged drives have been found if no node has reported a mount in progress for this long.
 const MOUNT_GRACE: Span = Span::secs(5);

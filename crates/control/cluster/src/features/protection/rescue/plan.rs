@@ -290,7 +290,7 @@ impl RescuePlan {
             return;
         }
 
-        // The contents of a held volume belong to a job, and those in the trash to nobody. They stay where they are.
+        // A job owns the contents of a held volume, and no guest uses a volume in the trash. Both keep their branch.
         let may_switch = state.is_live(branch) && state.hold(volume).is_none();
         let work = self.branches.iter_mut().find(|work| work.branch == branch && may_switch);
         let is_head_verified = views.verifies(branch, HEAD);
