@@ -132,10 +132,12 @@ impl World {
         self.schedule_step(Span::secs(1), FaultStep::DiscardLeftovers);
     }
 
-    /// Describes a branch that the restored metad has not reconstructed yet, if there is one.
+    /// Describes a branch that the restored metad has not reconstructed yet, if there is one. An abandoned branch has
+    /// no replicas to be reconstructed from, and does not count.
     pub fn frozen_branch(&self) -> Option<String> {
         let state = &self.metad.state;
-        let frozen = state.branches().keys().find(|b| state.is_frozen(**b))?;
+        let frozen =
+            state.branches().keys().find(|b| state.is_frozen(**b) && !self.abandoned.contains(*b))?;
         Some(format!("{frozen} is frozen: {}", state.frozen_reason(*frozen)))
     }
 }

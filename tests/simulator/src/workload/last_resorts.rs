@@ -188,14 +188,37 @@ impl World {
     /// Notes the volumes of which some chunk is only on drives that are gone.
     fn abandon_lost_volumes(&mut self) {
         let has_replaced = self.metad.state.drives().keys().any(|drive| self.find_disk(*drive).is_none());
-        if self.frozen_branch().is_some() || !has_replaced {
+        if !has_replaced {
             return;
         }
+
+        // While a branch is frozen, metad's configurations may be outdated, so only the drives show what is lost.
+        let is_restoring = self.frozen_branch().is_some();
         for (volume, name) in self.named_volumes() {
-            if self.has_lost_chunks(volume) && self.metad.state.stale_plan(volume).is_err() {
+            let is_lost = if is_restoring {
+                self.metad.state.branches_of(volume).any(|branch| self.has_chunk_on_no_drive(branch))
+            } else {
+                self.has_lost_chunks(volume) && self.metad.state.stale_plan(volume).is_err()
+            };
+            if is_lost {
                 self.abandon(volume, &name);
             }
         }
+    }
+
+    /// Returns whether all members of some chunk are gone, and no remaining drive stores a replica of it.
+    fn has_chunk_on_no_drive(&self, branch: BranchId) -> bool {
+        let may_be_stored = |chunk| {
+            let hosts = self.hosts.iter().enumerate();
+            let drives = hosts.flat_map(|(index, host)| host.disks.iter().map(move |disk| (index, disk.id)));
+            drives.filter(|(_, drive)| !self.is_gone(*drive)).any(|(host, drive)| {
+                let store = self.store(host, drive).filter(|store| store.is_mounted());
+                store.is_none_or(|store| store.replica(branch, chunk).is_some())
+            })
+        };
+        self.metad.configurations(branch).iter().any(|(chunk, config)| {
+            config.members.iter().all(|member| self.is_gone(member.location.drive)) && !may_be_stored(*chunk)
+        })
     }
 
     /// Notes the volumes that a rescue cannot bring back, because their drives have forgotten a chunk.
