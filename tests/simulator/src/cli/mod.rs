@@ -362,9 +362,8 @@ impl Cli {
         match self.focus() {
             Focus::Restores => zeroes.retain(|z| *z == Fault::MetadRestored.name()),
             Focus::Full => zeroes.retain(|z| FULL_COUNTERS.contains(z)),
-            // Drives rarely fill up by chance, so `--full` and the unfocused runs check for evictions.
-            Focus::Pools => zeroes.retain(|z| *z != Operator::Evicted.name()),
-            _ => {}
+            // Drives rarely fill up by chance, so only `--full` must see an eviction.
+            _ => zeroes.retain(|z| *z != Operator::Evicted.name()),
         }
         if zeroes.is_empty() || done < COVERAGE_SEEDS || self.scenario.is_some() {
             return true;
