@@ -5,7 +5,7 @@ use crate::drive::Presence;
 use crate::values::{BLOCKS, DRIVES, Set};
 use crate::world::{Step, World};
 
-/// What is left of the bounds.
+/// The writes and faults that the bounds still allow.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Budget {
     pub writes: u8,

@@ -1,6 +1,6 @@
 //! The properties that are checked after every step, and the known limits that excuse a loss.
 //!
-//! The [`Observer`] knows what the guest has been told. Nothing that it records influences the session, metad or a drive.
+//! The [`Observer`] records the responses that the guest has received. Nothing that it records influences the session, metad or a drive.
 
 use crate::bounds::Bounds;
 use crate::drive::{Image, Presence};
@@ -290,7 +290,7 @@ impl World {
             let provers = (holders & dropped).filter(|replica| has_proof(&self.drives[replica].now));
             self.observer.provers = self.observer.provers | provers;
 
-            // A running guest is told of a power loss, but not of a replica that is left behind.
+            // A running guest gets errors after a power loss, but not for a replica that is left behind.
             self.observer.flushed[block] = Set::ALL;
             if !step.loses_caches() {
                 self.observer.running[block] = Set::ALL;

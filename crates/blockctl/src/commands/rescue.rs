@@ -20,7 +20,7 @@ const NOTHING_TO_DO: &str = "No volume is known to need a rescue. If one still w
 /// mount was refused. It offers the newest minute or snapshot that verifies completely, or else the best surviving
 /// blocks, which are not crash-consistent. It shows what would be lost, and changes nothing until you confirm.
 ///
-/// Earlier guests get I/O errors. What has survived of each volume is kept as a snapshot, and the copies that were not
+/// Earlier guests get I/O errors. The surviving data of each volume is kept as a snapshot, and the copies that were not
 /// chosen are kept until `recovery give-up`. The command exits with 3 if no copy of a part of some volume can be read.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!(

@@ -4398,7 +4398,7 @@ impl ::prost::Name for PlanRescueRequest {
         "/blockd.v1.PlanRescueRequest".into()
     }
 }
-/// What a rescue would do.
+/// The plan of a rescue.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RescuePlan {
     /// Whether the plan is complete. If false, only the numbers of chunks are set.
@@ -4455,7 +4455,7 @@ impl ::prost::Name for RescuedDrive {
         "/blockd.v1.RescuedDrive".into()
     }
 }
-/// What a rescue does to one volume.
+/// The effect of a rescue on one volume.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RescuedVolume {
     /// Volume name, qualified if the volume is in the trash.

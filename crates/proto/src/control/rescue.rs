@@ -31,7 +31,7 @@ pub struct Appraisal {
     pub standing: Option<Standing>,
 }
 
-/// What a drive's own records prove about one of its replicas.
+/// The facts that a drive's own records prove about one of its replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Standing {
     /// The replica has been compared with its peers since the drive's last crash, so it has lost nothing.

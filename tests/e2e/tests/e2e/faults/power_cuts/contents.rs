@@ -21,10 +21,10 @@ pub struct Contents {
 }
 
 impl Contents {
-    /// Reads an export. Fails if it does not open, or if a read waits for longer than `patience`.
-    pub fn try_read(cluster: &Cluster, node: &str, export: &str, patience: Duration) -> Result<Contents> {
+    /// Reads an export. Fails if it does not open, or if a read waits for longer than `timeout`.
+    pub fn try_read(cluster: &Cluster, node: &str, export: &str, timeout: Duration) -> Result<Contents> {
         let settings =
-            Settings { handshake_timeout: patience, request_timeout: patience, ..Settings::default() };
+            Settings { handshake_timeout: timeout, request_timeout: timeout, ..Settings::default() };
         let mut client = Client::connect(&cluster.uri(node, export).parse()?, settings)?;
         let size = usize::try_from(client.size())?;
 
@@ -38,8 +38,8 @@ impl Contents {
 
     /// Reads an export as soon as it serves. Only waiting is repeated, so a read error stays in the result.
     pub fn read(cluster: &Cluster, node: &str, export: &str) -> Result<Contents> {
-        let patience = Duration::from_secs(30);
-        eventually(RECOVERY_TIMEOUT_SECS, || Contents::try_read(cluster, node, export, patience))
+        let timeout = Duration::from_secs(30);
+        eventually(RECOVERY_TIMEOUT_SECS, || Contents::try_read(cluster, node, export, timeout))
             .with_context(|| format!("{export} does not serve"))
     }
 

@@ -26,7 +26,7 @@ const FILLED_BYTES: usize = 2 << 20;
 /// The name of the volume with a file system.
 const EXT4: &str = "ext4";
 /// The time after which a volume that should not serve yet is taken not to.
-const SHORT_PATIENCE: Duration = Duration::from_secs(3);
+const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The description of the figure that shows whether the power cuts had any effect.
 const DAMAGED_PAGES: &str = "pages lost or torn by the drives";
@@ -165,7 +165,7 @@ impl Round {
     }
 
     fn serves_now(&self, name: &str) -> bool {
-        Contents::try_read(&self.hosts.cluster, &self.reader, name, SHORT_PATIENCE).is_ok()
+        Contents::try_read(&self.hosts.cluster, &self.reader, name, SHORT_TIMEOUT).is_ok()
     }
 
     /// Waits until a volume serves, and checks that it has every flushed write and accepts new ones.
