@@ -14,9 +14,9 @@ use std::process::{Command, Stdio};
 /// it and repeats the notices at its end.
 pub const SKIP_LOG_VARIABLE: &str = "BLOCKD_SKIP_LOG";
 
-/// The third-party NBD clients, and `file`, which `nbdinfo` runs.
+/// The third-party NBD clients, `file`, which `nbdinfo` runs, and `bwrap`, in which an import runs QEMU's tools.
 pub const CLIENTS: &[&str] =
-    &["qemu-img", "qemu-io", "qemu-storage-daemon", "nbdinfo", "nbdcopy", "fio", "file"];
+    &["qemu-img", "qemu-io", "qemu-storage-daemon", "nbdinfo", "nbdcopy", "fio", "file", "bwrap"];
 /// The test harness for the Proxmox VE plugin.
 pub const PERL: &[&str] = &["prove"];
 /// The programs that `jepsen-like` needs for its networks and its file system workload, and the packet capture.
@@ -33,6 +33,7 @@ const SERVERS: &[&str] = &["nfs-ganesha", "nginx", "postgresql", "prometheus", "
 fn package_of(program: &str) -> &str {
     match program {
         "qemu-img" | "qemu-io" => "qemu-utils",
+        "bwrap" => "bubblewrap",
         "qemu-storage-daemon" => "qemu-system-common",
         "qemu-system-x86_64" => "qemu-system-x86",
         "nbdinfo" | "nbdcopy" | "nbdfuse" => "libnbd-bin",

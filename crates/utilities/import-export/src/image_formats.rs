@@ -2,28 +2,28 @@
 //!
 //! A guest controls the contents of its raw disk, and can make them look like a qcow2 image whose backing file is any
 //! file on this host. QEMU therefore always gets an explicit format, and images that refer to other files are refused
-//! unless the user allows them.
+//! unless the user allows them. QEMU's tools run only in a [`Sandbox`], which holds the files of the image.
 
 use crate::Result;
 use crate::image::unreadable;
+use crate::image_chain::{Chain, INFO_BYTES_MAX};
 use crate::omissions;
 use crate::raw_disk::Ends;
+use crate::sandbox::{Process, Sandbox};
 use crate::truncation::{self, Mapping, Part};
-use client::nbd_client::{Client, Error, Settings};
+use client::nbd_client::{Client, Settings};
 use client::uri::Uri;
 use errors::{ErrorCode, Failure};
-use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::ffi::OsString;
-use std::io::{self, Seek};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::os::unix::process::CommandExt;
+use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-const START_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// `qemu-img map` writes about 130 bytes for each fragment of a disk.
+const MAP_BYTES_MAX: u64 = 1 << 30;
 /// The exit statuses of `qemu-img check` for an intact image, for leaked space, and for a format without a check.
 const CHECK_PASSED: [i32; 3] = [0, 3, 63];
 const MAKE_WHOLE: &str =
@@ -128,44 +128,15 @@ impl Format {
         }
     }
 
-    fn qemu_options(self) -> String {
-        match self {
+    /// Returns the arguments with which QEMU's tools open the image at the absolute `path`.
+    pub(crate) fn arguments(self, path: &Path) -> [OsString; 2] {
+        let driver = match self {
             // QEMU would otherwise cut off the disks of some programs at the end of their last whole cylinder.
-            Format::Vhd => "driver=vpc,force_size_calc=current_size".into(),
-            _ => format!("driver={}", self.name()),
-        }
-    }
-}
-
-/// An image that QEMU can open, and that refers only to files that the user has allowed.
-pub struct Image {
-    /// Absolute, so that QEMU takes it neither for an option nor for a protocol such as `nbd:`.
-    path: PathBuf,
-    pub format: Format,
-    /// The size of the virtual disk in bytes.
-    pub size: u64,
-}
-
-impl Image {
-    pub fn inspect(path: &Path, format: Format, allow_other_files: bool) -> Result<Image> {
-        let path = std::path::absolute(path).map_err(|error| Failure::io(path.display(), &error))?;
-        let mut image = Image { path, format, size: 0 };
-        let info: Value = image.query(&["info"])?;
-        image.size = info["virtual-size"].as_u64().ok_or_else(|| image.rejected("it has no size"))?;
-        if let Some(other) = other_file(&info).filter(|_| !allow_other_files) {
-            let message = format!("{} refers to the file {other:?}", image.path.display());
-            return Err(Failure::new(ErrorCode::IMAGE_HAS_REFERENCES, message)
-                .cause("importing it would copy that file's contents into the volume")
-                .fix("if you trust the image, add --allow-backing-files; if it is raw, add --source-format raw"));
-        }
-        image.check_consistency()?;
-        Ok(image)
-    }
-
-    /// Returns the arguments with which QEMU's tools open the image.
-    fn arguments(&self) -> [OsString; 2] {
-        let mut options = format!("{},file.filename=", self.format.qemu_options()).into_bytes();
-        for &byte in self.path.as_os_str().as_bytes() {
+            Format::Vhd => "vpc,force_size_calc=current_size",
+            _ => self.name(),
+        };
+        let mut options = format!("driver={driver},file.filename=").into_bytes();
+        for &byte in path.as_os_str().as_bytes() {
             options.push(byte);
             // A single comma would start another option.
             if byte == b',' {
@@ -174,102 +145,101 @@ impl Image {
         }
         ["--image-opts".into(), OsString::from_vec(options)]
     }
+}
+
+/// An image that QEMU can open, and that refers only to files that the user has allowed.
+pub struct Image {
+    /// Absolute, so that QEMU takes it neither for an option nor for a protocol such as `nbd:`.
+    path: PathBuf,
+    sandbox: Sandbox,
+    pub format: Format,
+    /// The size of the virtual disk in bytes.
+    pub size: u64,
+}
+
+impl Image {
+    pub fn inspect(path: &Path, format: Format, allow_other_files: bool) -> Result<Image> {
+        let path = std::path::absolute(path).map_err(|error| Failure::io(path.display(), &error))?;
+        Sandbox::check("qemu-img")?;
+        let Chain { sandbox, images, .. } = Chain::resolve(&path, format, allow_other_files)?;
+        let size = images[0]["virtual-size"].as_u64().ok_or_else(|| rejected(&path, "it has no size"))?;
+        let image = Image { path, sandbox, format, size };
+        image.check_consistency(&images)?;
+        Ok(image)
+    }
 
     /// QEMU reads the missing part of an incomplete image as zeroes, so an import would not notice the loss.
-    fn check_consistency(&self) -> Result<()> {
+    fn check_consistency(&self, chain: &[Value]) -> Result<()> {
         let damaged = |cause: String| {
-            unreadable(&self.description(), &cause)
+            unreadable(&format!("{} as a {} image", self.path.display(), self.format.name()), &cause)
                 .fix("copy the image again; to accept it as it is, rewrite it with `qemu-img convert`")
         };
-        let mut chain: Vec<Value> = self.query(&["info", "--backing-chain"])?;
-        // QEMU reports a description in JSON as the name of a file that was opened with options.
-        let top = chain.first_mut().ok_or_else(|| self.rejected("QEMU does not describe it"))?;
-        top["filename"] = self.path.to_string_lossy().into();
+        let sandbox = &self.sandbox;
         for (child, parent) in chain.iter().zip(&chain[1..]) {
             check_parent_id(child, parent)?;
-            check_parent_format(parent)?;
+            check_parent_format(sandbox, parent)?;
         }
 
-        let map: Vec<Mapping> = self.query(&["map"])?;
+        let map = self.map()?;
         for (depth, info) in chain.iter().enumerate() {
             let [format, file] = ["format", "filename"].map(|key| info[key].as_str().unwrap_or_default());
-            if let Some(reason) = omissions::find(info).map_err(|error| damaged(error.to_string()))? {
+            if let Some(reason) =
+                omissions::find(sandbox, info).map_err(|error| damaged(error.to_string()))?
+            {
                 return Err(Failure::new(ErrorCode::IMAGE_UNREADABLE, format!("{file} is not a whole disk"))
                     .cause(reason)
                     .fix(MAKE_WHOLE));
             }
-            let mut command = Command::new("qemu-img");
-            command.args(["check", "-f", format, "--", file]);
-            let output =
-                command.stdin(Stdio::null()).output().map_err(|e| self.cannot_run("qemu-img", &e))?;
+            let output = sandbox.run("qemu-img", ["check", "-f", format, "--", file], INFO_BYTES_MAX)?;
             if output.status.code().is_none_or(|code| !CHECK_PASSED.contains(&code)) {
                 return Err(damaged(format!("`qemu-img check` finds {file} truncated or corrupt")));
             }
-            truncation::check(info, depth, &map).map_err(|error| damaged(error.to_string()))?;
+            truncation::check(sandbox, info, depth, &map).map_err(|error| damaged(error.to_string()))?;
         }
         Ok(())
     }
 
-    /// Runs a command of `qemu-img` on the image, and parses its output.
-    fn query<T: DeserializeOwned>(&self, arguments: &[&str]) -> Result<T> {
-        let mut command = Command::new("qemu-img");
-        command.args(arguments).arg("--output=json").args(self.arguments());
-        let output = command.stdin(Stdio::null()).output().map_err(|e| self.cannot_run("qemu-img", &e))?;
+    /// Returns where each range of the disk is stored.
+    fn map(&self) -> Result<Vec<Mapping>> {
+        let command = [["map".into(), "--output=json".into()], self.format.arguments(&self.path)].concat();
+        let output = self.sandbox.run("qemu-img", command, MAP_BYTES_MAX)?;
         if !output.status.success() {
-            return Err(self.rejected(&String::from_utf8_lossy(&output.stderr)));
+            return Err(rejected(&self.path, &output.messages));
         }
-        serde_json::from_slice(&output.stdout).map_err(|error| self.rejected(&error.to_string()))
+        serde_json::from_slice(&output.stdout).map_err(|error| rejected(&self.path, &error.to_string()))
     }
 
     /// Starts a server for the image and connects to it.
-    pub fn serve(&self) -> Result<(Server, Client)> {
+    pub fn serve(&self) -> Result<(Process, Client)> {
         let temp_error = |error| Failure::io(std::env::temp_dir().display(), &error);
         // Only this user can enter the directory, and it is removed as soon as the connection exists.
         let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
         let dir = tempfile::Builder::new().permissions(private).tempdir().map_err(temp_error)?;
         let socket = std::path::absolute(dir.path().join("nbd")).map_err(temp_error)?;
-        let mut log = tempfile::tempfile().map_err(temp_error)?;
-        let mut command = Command::new("qemu-nbd");
-        command.args(["--read-only", "--socket"]).arg(&socket).args(self.arguments());
-        // In a process group of its own, the server does not receive the terminal's Ctrl-C.
-        command.process_group(0).stdin(Stdio::null()).stdout(Stdio::null());
-        command.stderr(log.try_clone().map_err(temp_error)?);
-        let mut server = Server(command.spawn().map_err(|error| self.cannot_run("qemu-nbd", &error))?);
-        let deadline = Instant::now() + START_TIMEOUT;
-        loop {
-            let error = match Client::connect(&Uri::unix(&socket, ""), Settings::default()) {
-                Ok(client) => return Ok((server, client)),
-                Err(error) => error,
-            };
-            let is_starting = matches!(error, Error::Io(_) | Error::Closed | Error::Timeout)
-                && matches!(server.0.try_wait(), Ok(None));
-            if !is_starting || Instant::now() > deadline {
-                let messages = log.rewind().and_then(|()| io::read_to_string(&log)).unwrap_or_default();
-                return Err(self.rejected(&if messages.is_empty() { error.to_string() } else { messages }));
-            }
-            std::thread::sleep(START_POLL_INTERVAL);
+        let listener = UnixListener::bind(&socket).map_err(temp_error)?;
+        let arguments = std::iter::once("--read-only".into()).chain(self.format.arguments(&self.path));
+        let server = self.sandbox.start("qemu-nbd", arguments, Some(listener))?;
+
+        // The connection waits in the socket's queue until the server has opened the image, or has exited.
+        let settings = Settings { handshake_timeout: START_TIMEOUT, ..Settings::default() };
+        match Client::connect(&Uri::unix(&socket, ""), settings) {
+            Ok(client) => Ok((server, client)),
+            Err(error) => Err(rejected(&self.path, &server.stop()).cause(error.to_string())),
         }
     }
+}
 
-    fn description(&self) -> String {
-        format!("{} as a {} image", self.path.display(), self.format.name())
-    }
-
-    fn cannot_run(&self, program: &str, error: &io::Error) -> Failure {
-        unreadable(&self.description(), &format!("cannot run {program}: {error}"))
-            .fix("install QEMU's tools (on Debian: apt-get install qemu-utils)")
-    }
-
-    fn rejected(&self, messages: &str) -> Failure {
-        unreadable(&self.description(), &messages.trim().replace('\n', "; "))
-            .fix(format!("stop any guest that uses the image, and check --source-format; if it is part of a disk, {MAKE_WHOLE}"))
-    }
+/// Returns the error for an image that QEMU cannot open.
+pub fn rejected(path: &Path, cause: &str) -> Failure {
+    unreadable(&format!("the image {}", path.display()), &cause).fix(format!(
+        "stop any guest that uses the image, and check --source-format; if it is part of a disk, {MAKE_WHOLE}"
+    ))
 }
 
 /// Refuses the parent of a VMDK if it is another disk, or has changed since the child was created. QEMU compares the
 /// content IDs only when it reads data, and an import does not read the ranges that the wrong parent reports as empty.
 ///
-/// `child` and `parent` are neighbours in the output of `qemu-img info --backing-chain`.
+/// `child` and `parent` are neighbours in a [`Chain`].
 fn check_parent_id(child: &Value, parent: &Value) -> Result<()> {
     let Some(expected) = child["format-specific"]["data"]["parent-cid"].as_u64() else { return Ok(()) };
     let found = match parent["format-specific"]["data"]["cid"].as_u64() {
@@ -287,12 +257,12 @@ fn check_parent_id(child: &Value, parent: &Value) -> Result<()> {
 
 /// Refuses a backing file that its overlay declares to be raw, but that looks like a container. QEMU would present the
 /// container's own bytes as the disk.
-fn check_parent_format(parent: &Value) -> Result<()> {
+fn check_parent_format(sandbox: &Sandbox, parent: &Value) -> Result<()> {
     if parent["format"] != "raw" {
         return Ok(());
     }
     let name = parent["filename"].as_str().unwrap_or_default();
-    let ends = Part::open(&parent["filename"]).and_then(|part| part.ends());
+    let ends = Part::named(sandbox, &parent["filename"]).and_then(|part| part.ends());
     let Some(container) = ends.map_err(|error| unreadable(name, &error))?.container() else { return Ok(()) };
     Err(Failure::new(ErrorCode::IMAGE_UNREADABLE, format!("the backing file {name} looks like a {container} file"))
         .cause("its overlay reads it as a raw disk")
@@ -305,23 +275,4 @@ pub fn has_container_extension(path: &Path) -> bool {
         "qcow2", "qed", "vdi", "vhd", "vhdx", "avhd", "avhdx", "vmdk", "ova", "gz", "bz2", "xz", "zst", "zip",
     ];
     path.extension().is_some_and(|found| EXTENSIONS.iter().any(|known| found.eq_ignore_ascii_case(known)))
-}
-
-/// Returns a file other than the image itself that the output of `qemu-img info` mentions.
-fn other_file(info: &Value) -> Option<&str> {
-    let specific = &info["format-specific"]["data"];
-    let extents = specific["extents"].as_array().into_iter().flatten().map(|extent| &extent["filename"]);
-    let extents = extents.filter(|file| **file != info["filename"]);
-    [&info["backing-filename"], &specific["data-file"]].into_iter().chain(extents).find_map(Value::as_str)
-}
-
-/// A `qemu-nbd` that is killed when dropped. If this process dies first, it exits when its connection closes.
-pub struct Server(Child);
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        // It may have exited already.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }

@@ -2,9 +2,10 @@
 
 use crate::cluster::{Cluster, local_nbd_error};
 use crate::image::{Copied, Reader, Source, unreadable};
-use crate::image_formats::{Format, Image, Server, has_container_extension};
+use crate::image_formats::{Format, Image, has_container_extension};
 use crate::raw_disk::{Ends, next_piece};
 use crate::reservation::Reservation;
+use crate::sandbox::Process;
 use crate::stream_import::{QUEUE_DEPTH, drain};
 use crate::{Result, interrupt, staging};
 use client::control::{Rpc, request_id};
@@ -250,7 +251,7 @@ impl ImageImport {
         }
     }
 
-    fn open(&self, place: Place) -> Result<(Source, Option<Server>)> {
+    fn open(&self, place: Place) -> Result<(Source, Option<Process>)> {
         let (server, client) = match place {
             Place::Raw(source) => return Ok((source, None)),
             Place::Nbd(uri) => {

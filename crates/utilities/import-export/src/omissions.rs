@@ -3,6 +3,7 @@
 //! QEMU ignores some references to a parent, and some extents. It reads zeroes in their place, or presents a shorter
 //! disk. `qemu-img convert` does the same, so only the image's own hypervisor can make such an image whole.
 
+use crate::sandbox::Sandbox;
 use crate::truncation::{Part, big, little};
 use serde_json::Value;
 use std::io;
@@ -19,8 +20,8 @@ const NEEDS_PARENT: &str = "it is a differencing disk, which holds only the chan
 
 /// Returns the reason why QEMU would not present the whole disk, if there is one. `info` describes one image of a backing
 /// chain, as `qemu-img info` does.
-pub fn find(info: &Value) -> io::Result<Option<String>> {
-    let part = Part::open(&info["filename"])?;
+pub fn find(sandbox: &Sandbox, info: &Value) -> io::Result<Option<String>> {
+    let part = Part::named(sandbox, &info["filename"])?;
     let size = info["virtual-size"].as_u64().unwrap_or(0);
     match info["format"].as_str() {
         Some("vpc") => in_vhd(&part, size),
@@ -100,6 +101,18 @@ fn in_vmdk(part: &Part, size: u64, info: &Value) -> io::Result<Option<String>> {
         return Ok(Some(NEEDS_PARENT.into()));
     }
     Ok(None)
+}
+
+/// Returns the names of the extents that QEMU opens for a VMDK. They are relative to its directory.
+pub fn vmdk_extent_files(part: &Part) -> io::Result<Vec<String>> {
+    // A sparse extent with a capacity holds the disk itself. Its descriptor may still have the file's former name.
+    let header = part.read(0, 20)?;
+    if header.starts_with(b"KDMV") && little(&header[12..20]) != 0 {
+        return Ok(Vec::new());
+    }
+    let descriptor = vmdk_descriptor(part)?;
+    let lines = descriptor.split(['\n', '\r']).filter(|line| line.split_whitespace().next() == Some("RW"));
+    Ok(lines.filter_map(|line| line.split('"').nth(1)).map(str::to_owned).collect())
 }
 
 /// Returns the descriptor, which is either the whole file or embedded in a sparse extent.

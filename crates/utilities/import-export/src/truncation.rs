@@ -5,11 +5,13 @@
 //! neither tables nor compressed data, and takes a missing table for an empty one, so this module locates those.
 
 use crate::raw_disk::Ends;
+use crate::sandbox::Sandbox;
 use serde::Deserialize;
 use serde_json::Value;
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 
 const SECTOR: u64 = 512;
 /// The largest table that QEMU accepts, which is a VMDK's grain directory.
@@ -40,7 +42,7 @@ pub struct Mapping {
 }
 
 /// Checks the files of the image at `depth` in a backing chain. `info` is its part of the output of `qemu-img info`.
-pub fn check(info: &Value, depth: usize, map: &[Mapping]) -> io::Result<()> {
+pub fn check(sandbox: &Sandbox, info: &Value, depth: usize, map: &[Mapping]) -> io::Result<()> {
     let format = info["format"].as_str().unwrap_or_default();
     let specific = &info["format-specific"]["data"];
     let mut end = 0u64;
@@ -48,7 +50,7 @@ pub fn check(info: &Value, depth: usize, map: &[Mapping]) -> io::Result<()> {
     for extent in specific["extents"].as_array().map_or(std::slice::from_ref(info), Vec::as_slice) {
         let start = end;
         end = end.saturating_add(extent["virtual-size"].as_u64().unwrap_or(u64::MAX));
-        let part = Part::open(&extent["filename"])?;
+        let part = Part::named(sandbox, &extent["filename"])?;
         match format {
             // A raw backing file may be shorter than its overlay, so the map proves nothing.
             "raw" => return part.check_raw(),
@@ -58,7 +60,7 @@ pub fn check(info: &Value, depth: usize, map: &[Mapping]) -> io::Result<()> {
             "vmdk" if extent.get("cluster-size").is_some() => part.check_sparse_vmdk()?,
             _ => {}
         }
-        let part = specific.get("data-file").map_or(Ok(part), Part::open)?;
+        let part = specific.get("data-file").map_or(Ok(part), |name| Part::named(sandbox, name))?;
         let first = map.partition_point(|range| range.start < start);
         for range in map[first..].iter().take_while(|range| range.start < end) {
             if let Some(offset) = range.offset.filter(|_| range.depth == depth && range.data) {
@@ -77,9 +79,14 @@ pub struct Part {
 }
 
 impl Part {
-    pub fn open(name: &Value) -> io::Result<Part> {
-        let name = name.as_str().unwrap_or_default().to_owned();
-        let mut file = File::open(&name).map_err(|error| io::Error::other(format!("{name}: {error}")))?;
+    /// Opens the file that a field in the output of `qemu-img info` names.
+    pub fn named(sandbox: &Sandbox, name: &Value) -> io::Result<Part> {
+        Part::open(sandbox, Path::new(name.as_str().unwrap_or_default()))
+    }
+
+    pub fn open(sandbox: &Sandbox, path: &Path) -> io::Result<Part> {
+        let name = path.display().to_string();
+        let mut file = sandbox.open(path).map_err(|error| io::Error::other(format!("{name}: {error}")))?;
         Ok(Part { len: file.seek(SeekFrom::End(0))?, name, file })
     }
 

@@ -7,7 +7,7 @@ use e2e::{Cluster, Host, guide, prerequisites};
 const ALIAS: &str = r#"blockctl() { [ "$1" = --dir ] || set -- --dir "$CLUSTER" "$@"; "$BLOCKCTL" "$@"; }"#;
 
 fn follow(cluster: &Cluster, path: &str) -> Result<()> {
-    prerequisites::require(&["qemu-io", "qemu-img"])?;
+    prerequisites::require(&["bwrap", "qemu-io", "qemu-img"])?;
     std::fs::create_dir_all(cluster.path("mnt/nas"))?;
     for mut step in guide::steps(path)? {
         step.replace("/mnt/", cluster.path("mnt/"));

@@ -28,7 +28,7 @@ fn settings_without_effect_are_refused_by_name() -> Result<()> {
 #[test]
 #[ignore = "belongs to the safety suite"]
 fn truncated_images_of_every_format_are_refused() -> Result<()> {
-    prerequisites::require(&["qemu-img"])?;
+    prerequisites::require(&["bwrap", "qemu-img"])?;
     let cluster = Host::shared()?.cluster(1).start()?;
     let mut rng = TestRng::seed_from_u64(1);
     fs::write(cluster.path("source"), Vec::from_iter((0..2 << 20).map(|_| rng.random_range(1..64u8))))?;

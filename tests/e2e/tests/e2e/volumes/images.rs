@@ -165,7 +165,7 @@ fn copy_through_block_device(cluster: &Cluster) -> Result<()> {
 
 #[test]
 fn images_are_imported_and_exported_sparsely_and_failures_leave_nothing() -> Result<()> {
-    if !prerequisites::available(&["qemu-img", "qemu-io", "qemu-storage-daemon"])? {
+    if !prerequisites::available(&["bwrap", "qemu-img", "qemu-io", "qemu-storage-daemon"])? {
         return Ok(());
     }
     let cluster = Host::shared()?.cluster(3).start()?;

@@ -6,6 +6,7 @@ mod clones;
 pub mod compression;
 mod copies;
 mod history;
+mod hostile_images;
 mod images;
 #[path = "../../../../../crates/addons/devices/tests/e2e/mapping.rs"]
 mod mapping;

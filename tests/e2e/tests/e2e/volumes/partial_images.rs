@@ -109,7 +109,7 @@ fn vmdks_are_whole(cluster: &Cluster) -> Result<()> {
 
 #[test]
 fn an_image_that_lacks_its_parent_or_an_extent_is_refused() -> Result<()> {
-    if !prerequisites::available(&["qemu-img"])? {
+    if !prerequisites::available(&["bwrap", "qemu-img"])? {
         return Ok(());
     }
     let (cluster, disk) = start()?;
@@ -137,7 +137,7 @@ fn an_image_that_lacks_its_parent_or_an_extent_is_refused() -> Result<()> {
 
 #[test]
 fn a_vmdk_with_another_parent_is_refused() -> Result<()> {
-    if !prerequisites::available(&["qemu-img"])? {
+    if !prerequisites::available(&["bwrap", "qemu-img"])? {
         return Ok(());
     }
     let (cluster, _) = start()?;
@@ -153,7 +153,7 @@ fn a_vmdk_with_another_parent_is_refused() -> Result<()> {
 
 #[test]
 fn a_container_is_not_taken_for_a_raw_backing_file() -> Result<()> {
-    if !prerequisites::available(&["qemu-img"])? {
+    if !prerequisites::available(&["bwrap", "qemu-img"])? {
         return Ok(());
     }
     let (cluster, _) = start()?;
@@ -170,7 +170,7 @@ fn a_container_is_not_taken_for_a_raw_backing_file() -> Result<()> {
 
 #[test]
 fn an_image_of_half_a_disk_is_imported_only_on_request() -> Result<()> {
-    if !prerequisites::available(&["qemu-img"])? {
+    if !prerequisites::available(&["bwrap", "qemu-img"])? {
         return Ok(());
     }
     let (cluster, disk) = start()?;
@@ -184,7 +184,7 @@ fn an_image_of_half_a_disk_is_imported_only_on_request() -> Result<()> {
 
 #[test]
 fn a_header_that_a_guest_wrote_into_a_fixed_vhd_selects_no_format() -> Result<()> {
-    if !prerequisites::available(&["qemu-img"])? {
+    if !prerequisites::available(&["bwrap", "qemu-img"])? {
         return Ok(());
     }
     let (cluster, mut disk) = start()?;
@@ -202,7 +202,7 @@ fn a_header_that_a_guest_wrote_into_a_fixed_vhd_selects_no_format() -> Result<()
 
 #[test]
 fn a_container_or_a_piece_is_taken_for_a_raw_disk_only_on_request() -> Result<()> {
-    if !prerequisites::available(&["qemu-img", "mke2fs", "tar", "gzip"])? {
+    if !prerequisites::available(&["bwrap", "qemu-img", "mke2fs", "tar", "gzip"])? {
         return Ok(());
     }
     let (cluster, disk) = start()?;
