@@ -60,6 +60,10 @@ impl ImageImport {
     ///
     /// Fails if the volume cannot be created or filled. In the second case, it is deleted.
     pub fn run(&self, cluster: &Cluster, located: Located) -> Result<Copied> {
+        self.import(cluster, located).map_err(escape_controls)
+    }
+
+    fn import(&self, cluster: &Cluster, located: Located) -> Result<Copied> {
         let format = located.format();
         let Located(place) = located;
 
@@ -187,7 +191,7 @@ impl ImageImport {
     ///
     /// Fails if the source is unreadable, or if its format or length is unclear.
     pub fn locate(&self) -> Result<Located> {
-        self.find().map(Located)
+        self.find().map(Located).map_err(escape_controls)
     }
 
     fn find(&self) -> Result<Place> {
@@ -285,6 +289,22 @@ impl ImageImport {
             ..self.volume.clone()
         })
     }
+}
+
+/// Makes a failure safe for a terminal. Its message and its cause may quote an image, QEMU or a foreign NBD server.
+fn escape_controls(failure: Failure) -> Failure {
+    let escape = |text: &str| {
+        let mut escaped = String::new();
+        for character in text.chars() {
+            if character.is_control() {
+                escaped.extend(character.escape_default());
+            } else {
+                escaped.push(character);
+            }
+        }
+        escaped
+    };
+    Failure { message: escape(&failure.message), cause: escape(&failure.cause), ..failure }
 }
 
 /// Returns the format that the ends of the file `name` show, and refuses a file whose ends disagree.

@@ -97,3 +97,17 @@ fn an_image_is_not_read_without_a_sandbox_or_while_a_guest_has_it_open() -> Resu
     outcome?.mentions(&["lock"])?;
     cluster.destroy()
 }
+
+#[test]
+fn an_image_cannot_write_control_characters_to_the_terminal() -> Result<()> {
+    let Some(cluster) = start()? else { return Ok(()) };
+    write_vmdk(&cluster, "missing", "\x1b[2Jmissing")?;
+    // QEMU itself quotes the name of this backing file, which is not a qcow2 image.
+    fs::write(cluster.path("\x1b[2Jbase"), [0; 512])?;
+    qemu_img(&cluster, "create -f qcow2 -u -F qcow2 -b \x1b[2Jbase overlay 1M")?;
+    for source in ["missing", "missing --allow-backing-files", "overlay", "overlay --allow-backing-files"] {
+        let outcome = refused(&cluster, source, "E242")?.mentions(&["\\u{1b}[2J"])?;
+        ensure!(!outcome.stderr.contains('\x1b'), "{:?}", outcome.stderr);
+    }
+    cluster.destroy()
+}
