@@ -60,6 +60,11 @@ impl ValidatedStream {
         if !ids_are_valid || !(12..64).contains(&header.chunk_shift) {
             return Err(invalid_stream(&StreamError::Malformed(0, "invalid snapshot ID or chunk size")));
         }
+        // Messages quote these names, and no cluster accepts a name with a control character.
+        let base = header.from.as_ref().map_or("", |from| &from.name);
+        if [&header.volume, &header.to.name, base].iter().any(|name| name.contains(char::is_control)) {
+            return Err(invalid_stream(&StreamError::Malformed(0, "a name has a control character")));
+        }
         Ok(ValidatedStream { file, header, ranges, data_bytes })
     }
 
@@ -101,13 +106,13 @@ mod tests {
     use crate::stream::{SnapshotRef, Writer};
     use std::io::Write;
 
-    fn sample() -> Vec<u8> {
+    fn sample(volume: &str) -> Vec<u8> {
         let point = |n: u8| SnapshotRef { name: "s".into(), id: format!("{n:032x}"), created_ms: 1 };
         let begin = Begin {
             format: crate::stream::FORMAT,
             requires: vec![],
             cluster: "lab".into(),
-            volume: "v".into(),
+            volume: volume.into(),
             size: 1 << 20,
             chunk_shift: 28,
             from: Some(point(1)),
@@ -131,7 +136,7 @@ mod tests {
 
     #[test]
     fn an_intact_stream_can_be_reread_and_a_damaged_one_is_refused() {
-        let bytes = sample();
+        let bytes = sample("v");
         let stream = open(&bytes).unwrap();
         assert_eq!(stream.ranges.iter().collect::<Vec<_>>(), [(4096, 12_288), (65_536, 4096)]);
         let mut count = 0;
@@ -150,6 +155,11 @@ mod tests {
             flipped[offset] ^= 1;
             assert_eq!(open(&flipped).err().unwrap().code, ErrorCode::INVALID_STREAM, "byte {offset}");
         }
+    }
+
+    #[test]
+    fn a_name_with_a_control_character_is_refused() {
+        assert_eq!(open(&sample("\x1b[2J")).err().unwrap().code, ErrorCode::INVALID_STREAM);
     }
 
     #[test]
