@@ -63,7 +63,25 @@ impl Chain {
         }
         let ends = Part::open(&self.sandbox, path).and_then(|part| part.ends());
         let ends = ends.map_err(|error| rejected(path, &error.to_string()))?;
-        self.push(path, Format::detect(&ends) == Some(Format::Vmdk), &[path.into()])
+        let format = Format::detect(&ends);
+
+        // As for the image itself, a guest may have written either end, such as the first sector of a fixed VHD.
+        let doubt = match (format, ends.footer()) {
+            (Some(format), Some(footer)) if footer != format.name() => {
+                Some(format!("begins like a {} file, but ends like a {footer} file", format.name()))
+            }
+            (None, _) => ends.container().map(|container| format!("looks like a {container} file")),
+            _ => None,
+        };
+        if let Some(doubt) = doubt {
+            return Err(Failure::new(
+                ErrorCode::IMAGE_UNREADABLE,
+                format!("the backing file {} {doubt}", path.display()),
+            )
+            .cause("its overlay does not record its format")
+            .fix("unpack it, or record its real format with `qemu-img rebase -u`"));
+        }
+        self.push(path, format == Some(Format::Vmdk), &[path.into()])
     }
 
     /// Appends the image at `path`, which QEMU opens with `arguments`, and admits the files that it names.

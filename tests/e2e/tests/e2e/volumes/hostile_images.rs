@@ -111,3 +111,14 @@ fn an_image_cannot_write_control_characters_to_the_terminal() -> Result<()> {
     }
     cluster.destroy()
 }
+
+#[test]
+fn a_header_that_a_guest_wrote_into_a_backing_file_selects_no_format() -> Result<()> {
+    let Some(cluster) = start()? else { return Ok(()) };
+    qemu_img(&cluster, "create -f qcow2 inner 1M")?;
+    qemu_img(&cluster, "convert -f raw -O vpc -o subformat=fixed,force_size=on inner base")?;
+    // QED records the format of a backing file only if it is raw.
+    qemu_img(&cluster, "create -f qed -u -F vpc -b base overlay 1M")?;
+    refused(&cluster, "overlay --allow-backing-files", "E2420")?.mentions(&["ends like a vhd"])?;
+    cluster.destroy()
+}
