@@ -465,12 +465,14 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Fails like [`Client::call`].
+    /// Fails like [`Client::call`], or if the server reports far more extents than the range has sectors.
     pub fn block_status(&mut self, offset: u64, len: u64) -> Result<Vec<Extent>, Error> {
         // Only extended headers have a 64-bit length field.
         let len_max = if self.negotiated.mode == Mode::Extended { u64::MAX } else { 1 << 31 };
         let mut at = offset;
         let end = offset + len;
+        // A server chooses the lengths, and extents of one byte would need 16 GiB of memory for each GiB.
+        let extents_max = len / 512 + (1 << 16);
         let mut merged: Vec<Extent> = Vec::new();
         while at < end {
             let query_len = (end - at).min(len_max);
@@ -487,6 +489,9 @@ impl Client {
                     _ if len > 0 => merged.push(Extent { len, ..e }),
                     _ => {}
                 }
+            }
+            if merged.len() as u64 > extents_max {
+                return Err(io::Error::other("the server reports more extents than sectors").into());
             }
         }
         Ok(merged)
