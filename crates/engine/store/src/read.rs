@@ -87,10 +87,15 @@ impl ResolvedBlock {
         self.page == other.page && self.frame == other.frame
     }
 
-    /// Returns true for a block that a resync has copied as bad. The drive has its checksum, but has never
-    /// had its data. Once the cleaner has settled such a block, only a read can tell.
+    /// Returns true for a block that a resync has copied as bad, or that is marked lost. The drive has its
+    /// checksum, but has never had its data. Once the cleaner has settled such a block, only a read can tell.
     pub fn is_placeholder(&self) -> bool {
-        self.state == BlockState::Bad && (!self.is_stored() || self.is_marked)
+        self.state == BlockState::Bad && (!self.is_stored() || self.is_marked || self.is_marked_lost())
+    }
+
+    /// Returns true for a placeholder that a session has written. No replica has data for it.
+    pub fn is_marked_lost(&self) -> bool {
+        self.state == BlockState::Bad && self.checksum == Some(Checksum::LOST)
     }
 
     /// Returns true if this lookup has found the block that an earlier `read` has tried, at the same place.
@@ -677,8 +682,10 @@ impl ReadJob {
         let mut checksums: Vec<Checksum> = checksums_of(BlockState::Data).collect();
         let payload = self.payload(checksums.len());
 
-        // Another replica needs to know which data a bad block should have.
-        if matches!(self.purpose, Purpose::Read { resync: true, .. } | Purpose::Salvage(_)) {
+        // Another replica needs to know which data a bad block should have. A session needs to know which
+        // blocks are marked lost, because it reconciles those like data.
+        let is_for_replica = matches!(self.purpose, Purpose::Read { resync: true, .. } | Purpose::Salvage(_));
+        if is_for_replica || self.blocks.iter().any(ResolvedBlock::is_marked_lost) {
             checksums.extend(checksums_of(BlockState::Bad));
         }
         Reply::ReadDone { runs, checksums, payload }
@@ -712,6 +719,8 @@ impl ReadJob {
             for (index, block) in (0..).zip(blocks) {
                 // Replicas free their zeroes at different times, so zero and absent differ only in a clone.
                 let state = match block.state {
+                    // The mark is the block's correct content, so only a replica that lacks it is faulty.
+                    BlockState::Bad if block.is_marked_lost() => 4,
                     BlockState::Bad => {
                         bad.push(extent * BLOCKS_PER_EXTENT + index);
                         3

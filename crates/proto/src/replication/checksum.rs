@@ -25,6 +25,12 @@ pub fn xxh3(seed: u64, bytes: &[u8]) -> u64 {
 }
 
 impl Checksum {
+    /// The checksum of a block that is *marked lost* (`docs/internals/consistency.md#marking-blocks-as-lost`). Such a
+    /// block has no data, and is bad on every replica. The value is `LOST` in ASCII, and is part of the formats.
+    ///
+    /// It has this meaning only for a bad block. An intact block that happens to have this checksum is ordinary data.
+    pub const LOST: Checksum = Checksum(u32::from_le_bytes(*b"LOST"));
+
     /// Computes the checksum that `block` has in `cluster`. The block must be exactly [`BLOCK`] bytes long.
     #[expect(
         clippy::cast_possible_truncation,

@@ -18,6 +18,8 @@ pub const RECORD_BYTES: usize = 128;
 pub const KIND_WRITE: u8 = 1;
 /// The code of [`RecordKind::Zero`].
 pub const KIND_ZERO: u8 = 2;
+/// The code of [`RecordKind::Lost`]. It appears only on the wire.
+pub const KIND_LOST: u8 = 3;
 /// The first of the codes that the `store` crate uses for its own 128-byte journal entries. They never appear
 /// on the wire.
 pub const KIND_JOURNAL: u8 = 16;
@@ -30,12 +32,15 @@ pub enum RecordKind {
     /// Makes the blocks read as zeroes, for discard and write-zeroes. The range may be anywhere in the chunk,
     /// and there is no payload.
     Zero,
+    /// Marks the blocks as lost, so that they read as bad. The range lies within one extent, and there is no payload.
+    /// This kind has the level [`V0_4`](crate::compat::FeatureLevel::V0_4).
+    Lost,
 }
 
 /// One write by one session to one chunk.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Record {
-    /// Whether the blocks are written or zeroed.
+    /// Whether the blocks are written, zeroed or marked lost.
     pub kind: RecordKind,
     /// The branch that is written.
     pub branch: BranchId,
@@ -94,7 +99,7 @@ impl Record {
     #[must_use]
     pub fn matches(&self, cluster: ClusterId, payload: &crate::payload::Payload) -> bool {
         match self.kind {
-            RecordKind::Zero => payload.is_empty(),
+            RecordKind::Zero | RecordKind::Lost => payload.is_empty(),
             RecordKind::Write => {
                 payload.blocks() == self.range.count as usize
                     && (0..payload.blocks())
@@ -108,7 +113,7 @@ impl Record {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 pub struct RawRecord {
-    /// [`KIND_WRITE`], [`KIND_ZERO`], or a journal-only code.
+    /// [`KIND_WRITE`], [`KIND_ZERO`], [`KIND_LOST`], or a journal-only code.
     pub kind: u8,
     /// Used only in the journal, and 0 on the wire.
     pub flags: u8,
@@ -150,6 +155,7 @@ impl RawRecord {
             kind: match r.kind {
                 RecordKind::Write => KIND_WRITE,
                 RecordKind::Zero => KIND_ZERO,
+                RecordKind::Lost => KIND_LOST,
             },
             flags: 0,
             reserved: U16::ZERO,
@@ -179,12 +185,13 @@ impl RawRecord {
     ///
     /// # Errors
     ///
-    /// Returns [`Refusal::Invalid`] if the kind is neither write nor zero, the range is invalid, the
+    /// Returns [`Refusal::Invalid`] if the kind is not a [`RecordKind`], the range is invalid, the
     /// generation is 0, or a reserved field or unused checksum is not 0.
     pub fn to_record(&self) -> Result<Record, Refusal> {
         let kind = match self.kind {
             KIND_WRITE => RecordKind::Write,
             KIND_ZERO => RecordKind::Zero,
+            KIND_LOST => RecordKind::Lost,
             _ => return Err(Refusal::Invalid),
         };
         let range = BlockRange::new(self.first.get(), self.count.get());
@@ -292,6 +299,18 @@ mod tests {
         ] {
             assert_eq!(bad(change), Err(Refusal::Invalid));
         }
+    }
+
+    #[test]
+    fn a_lost_record_lies_in_one_extent_and_has_no_payload() {
+        let (written, payload) = write(16, 16);
+        let lost = Record { kind: RecordKind::Lost, checksums: Default::default(), ..written };
+        assert_eq!(lost.encode()[0], 3);
+        assert_eq!(Record::decode(&lost.encode(), None), Ok(lost.clone()));
+        assert!(lost.matches(CLUSTER, &Payload::empty()) && !lost.matches(CLUSTER, &payload));
+
+        let spanning = Record { range: BlockRange::new(15, 2), ..lost };
+        assert_eq!(Record::decode(&spanning.encode(), None), Err(Refusal::Invalid));
     }
 
     proptest! {

@@ -12,6 +12,8 @@
 //!
 //! A *placeholder* is a block that was already bad on the source of a resync, so that only its checksum was
 //! copied. It is reported and repaired like any other bad block, but it is not counted against this drive.
+//! A placeholder that is *marked lost* has no data on any replica. It is tracked, so that metad shows the loss,
+//! but it is not reported for repair.
 //!
 //! A repair never changes content: it is admitted only for a block that is known to be bad or whose replica
 //! has untracked bad blocks, and only with data that matches the stored checksum. See
@@ -39,6 +41,9 @@ const MAX_TRACKED: usize = 16_384;
 const RESERVED_PER_BRANCH: usize = 256;
 /// The number of tracked blocks from which a fast scrub waits for repairs.
 const BACKLOG: usize = MAX_TRACKED / 2;
+/// The number of tracked blocks from which those that are marked lost count as beyond the limit (24 MiB). They can
+/// total gigabytes, and must neither crowd out the blocks that can be repaired, nor make the scrub wait.
+const MAX_TRACKED_MARKS: usize = BACKLOG / 4 * 3;
 /// The time without a repair after which the scrub stops waiting, because the blocks may be lost.
 const BACKLOG_TIMEOUT: Span = Span::secs(30);
 /// Maximum blocks in one report frame.
@@ -56,7 +61,7 @@ struct Reminder {
     backoff: Span,
     /// True if a session has fenced since the last scheduled report, and so has received the list.
     session_seen: bool,
-    /// The number of blocks that were tracked beyond [`MAX_TRACKED`].
+    /// The number of blocks that were tracked beyond [`MAX_TRACKED`] or [`MAX_TRACKED_MARKS`].
     excess: usize,
 }
 
@@ -79,6 +84,12 @@ pub(crate) struct KnownBad {
     /// The checksum that its repair must have.
     pub checksum: Checksum,
     pub is_placeholder: bool,
+}
+
+impl KnownBad {
+    fn is_marked_lost(self) -> bool {
+        self.checksum == Checksum::LOST
+    }
 }
 
 /// The state of a bad block's layer when its repair arrives.
@@ -167,7 +178,8 @@ impl BadBlockReporter {
             return false;
         }
 
-        let is_full = disk.bad_blocks.len() >= MAX_TRACKED;
+        let limit = if bad.is_marked_lost() { MAX_TRACKED_MARKS } else { MAX_TRACKED };
+        let is_full = disk.bad_blocks.len() >= limit;
         let excess = self.reminders.get(&branch).map_or(0, |reminder| reminder.excess) + usize::from(is_full);
         if excess > RESERVED_PER_BRANCH {
             self.untracked.add(disk, layer, block);
@@ -235,7 +247,7 @@ impl BadBlockReporter {
     /// Returns the number of bad blocks per branch, and whether a session is needed to repair them.
     pub fn damage(&self, disk: &Disk) -> Vec<BadBlockCount> {
         let mut counts: BTreeMap<BranchId, u32> = BTreeMap::new();
-        for (&(layer, _), known) in &disk.bad_blocks {
+        for (&(layer, _), known) in disk.bad_blocks.iter().filter(|(_, known)| !known.is_marked_lost()) {
             let Some(owner) = disk.live_owner(layer) else { continue };
             // A branch that has only placeholders is listed too, because it needs a session for their repair.
             *counts.entry(owner.branch).or_default() += u32::from(!known.is_placeholder);
@@ -305,6 +317,10 @@ fn broadcast(cx: &mut Context, blocks: &[BlockAddress]) {
             continue;
         }
         if let Some(view) = disk.view_of(layer, block) {
+            // The session would read all other replicas in vain.
+            if disk.bad_blocks.get(&(layer, block)).is_some_and(|known| known.is_marked_lost()) {
+                continue;
+            }
             let bad =
                 BadBlock { block: entry.chunk_block(block), view, generation, version: disk.version(layer) };
             by_replica.entry(replica).or_default().push(bad);

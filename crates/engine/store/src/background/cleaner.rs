@@ -688,11 +688,12 @@ impl Cleaner {
 
         let mut copies = Vec::new();
         for (original, copy) in &job.blocks {
-            match &read.blocks()[original.block as usize].bytes {
+            let block = &read.blocks()[original.block as usize];
+            match &block.bytes {
                 Some(bytes) => copies.push((*copy, bytes.clone())),
-                // A resync has copied this block as bad, so it has only a checksum. Without the recognizable
-                // contents, its page would pass for corruption on this drive.
-                None if original.page.is_none() => copies.push((*copy, Payload::copy_of(&PLACEHOLDER_PAGE))),
+                // A placeholder has only a checksum. Without the recognizable contents, its page would pass
+                // for corruption on this drive.
+                None if block.is_placeholder() => copies.push((*copy, Payload::copy_of(&PLACEHOLDER_PAGE))),
                 // A bad block stays loose until it is repaired.
                 None if !gives_up => job.failed |= 1 << original.block,
                 // Only the checksum moves, so reads still detect that the data is missing.

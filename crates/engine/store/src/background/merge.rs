@@ -24,7 +24,7 @@
 //! - The source generation is sealed, so no write to it can follow.
 //! - The target generation is at most the retention list's `head`, so any snapshot that the drive does not
 //!   know yet is newer than both.
-//! - A copying merge that finds a bad block moves nothing.
+//! - A copying merge that finds a bad block moves nothing, unless that block is marked lost.
 
 use crate::context::Context;
 use crate::event::Source;
@@ -238,7 +238,8 @@ impl Merge {
             && disk.records.replica(replica).record.incarnation == self.incarnation;
 
         // A bad block stays in the source until it is repaired, and the repair schedules the merge again.
-        let has_bad_block = job.blocks().iter().any(|block| block.state == BlockState::Bad);
+        let has_bad_block =
+            job.blocks().iter().any(|block| block.state == BlockState::Bad && !block.is_marked_lost());
         if !has_replica || !cx.phase.is_mounted() || has_bad_block {
             cx.intake.unlock(Some(self.lock));
             return MergeOutcome::Abandoned;
@@ -253,7 +254,12 @@ impl Merge {
                     checksums[index] = block.checksum.expect("the block was verified");
                 }
                 BlockState::Zero => masks.zero |= 1 << index,
-                _ => {}
+                // No repair will come for a block that is marked lost, so the mark moves instead.
+                BlockState::Bad => {
+                    masks.bad |= 1 << index;
+                    checksums[index] = Checksum::LOST;
+                }
+                BlockState::Absent => {}
             }
         }
 

@@ -19,7 +19,8 @@ use proto::{BlockRange, BranchId, ChunkIndex, Epoch, Generation, Incarnation, Ve
 use zerocopy::FromZeros;
 use zerocopy::little_endian::U32;
 
-/// Entry kind: sets some blocks of one extent. Written by a resync fetch or a copying merge.
+/// Entry kind: sets some blocks of one extent. Written by a resync fetch, a copying merge, or a session
+/// that marks blocks as lost.
 pub const KIND_FETCH: u8 = KIND_JOURNAL;
 /// Entry kind: frees layers that hold no data or that no view references.
 pub const KIND_DROP: u8 = KIND_JOURNAL + 1;
@@ -116,6 +117,12 @@ pub fn fetch(key: &ExtentKey, version: Version, masks: FetchMasks, checksums: &[
     raw
 }
 
+/// Builds the entry that marks the blocks of `mask` as lost. It is a fetch of placeholders.
+pub fn mark_lost(key: &ExtentKey, version: Version, mask: u16) -> RawRecord {
+    let checksum = |block| if mask >> block & 1 == 1 { Checksum::LOST } else { Checksum(0) };
+    fetch(key, version, FetchMasks { bad: mask, ..FetchMasks::default() }, &std::array::from_fn(checksum))
+}
+
 /// Builds an entry that frees extent `key.extent + i` of `key.generation` for each bit `i` that is set.
 pub fn drop_extents(key: &ExtentKey, bits: &[u32; 16]) -> RawRecord {
     let mut raw = head(KIND_DROP, key.branch, key.chunk, key.incarnation);
@@ -208,6 +215,11 @@ pub fn payload_checksums(raw: &RawRecord) -> impl Iterator<Item = (u32, u32)> {
     };
     blocks_in(mask)
         .map(|block| (block, raw.checksums[(block - raw.first.get() % BLOCKS_PER_EXTENT) as usize].get()))
+}
+
+/// Returns the mask of the blocks for which an entry stores a checksum but no page.
+pub fn placeholders(raw: &RawRecord) -> u16 {
+    if raw.kind == KIND_FETCH { FetchMasks::of(raw).bad } else { 0 }
 }
 
 /// Returns the blocks of the chunk that a write, zero or fetch entry covers.

@@ -14,6 +14,7 @@
 use crate::background::bad_blocks::LayerState;
 use crate::context::{Context, Phase};
 use crate::event::Source;
+use crate::format::entry;
 use crate::format::states::mask_of;
 use crate::ids::{LayerId, ReplicaIndex};
 use crate::read::ReadJob;
@@ -50,7 +51,7 @@ fn check_write(
         == (scope.branch, scope.chunk, scope.incarnation)
         && record.generation >= Generation::FIRST
         && record.key.0 == 0
-        && (record.kind != RecordKind::Write || record.range.in_one_extent())
+        && (record.kind == RecordKind::Zero || record.range.in_one_extent())
         && payload.blocks() == if record.kind == RecordKind::Write { record.range.count as usize } else { 0 };
     if !valid {
         return Err(Refusal::Invalid);
@@ -168,7 +169,8 @@ impl Store {
         }
     }
 
-    /// Admits a write within one extent. `has_credit` is true if the session spent a credit on it.
+    /// Admits a write within one extent, or a record that marks blocks as lost. `has_credit` is true if the
+    /// session spent a credit on it.
     fn admit_write(
         &mut self,
         source: Source,
@@ -192,11 +194,12 @@ impl Store {
         // An overwrite needs no further space once the pages that it replaces are freed. It therefore uses up
         // no credit, and is admitted even on a full drive.
         let budget = if has_credit { Budget::Credit } else { Budget::without_credit(cx.disk(), replica) };
-        let is_overwrite = cx.disk().has_room_in(existing, mask_of(extent, record.range));
+        let mask = mask_of(extent, record.range);
+        let is_overwrite = cx.disk().has_room_in(existing, mask);
         let completion =
             Completion::Ack { extents: u32::from(!is_overwrite && has_credit), admitted_at: cx.now };
 
-        if record.range.count == BLOCKS_PER_EXTENT {
+        if record.kind == RecordKind::Write && record.range.count == BLOCKS_PER_EXTENT {
             // An overwrite can fall back to loose blocks, so it takes a second extent only from spare space.
             let budget = if is_overwrite { Budget::Spare } else { budget };
             if let Some(layer) = allocator.reserve_home(cx, replica, extent, generation, budget) {
@@ -216,7 +219,13 @@ impl Store {
             Some(layer) => layer,
             None => cx.disk_mut().find_or_reserve(replica, extent, generation),
         };
-        let mut op = cx.data_op(source, RawRecord::from_record(record), Some(payload), replica, layer);
+        let (raw, payload) = if record.kind == RecordKind::Lost {
+            let key = cx.disk().extent_key(replica, extent, generation);
+            (entry::mark_lost(&key, record.version, mask), None)
+        } else {
+            (RawRecord::from_record(record), Some(payload))
+        };
+        let mut op = cx.data_op(source, raw, payload, replica, layer);
         op.completion = completion;
         cx.queue_data(op);
         Ok(())

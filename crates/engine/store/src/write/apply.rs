@@ -189,7 +189,8 @@ impl Store {
         if Bug::ForgetDiscards.fires() { Version::ZERO } else { version }
     }
 
-    /// Sets the blocks that a resync has fetched from its source, or that a merge has copied.
+    /// Sets the blocks that a resync has fetched from its source, that a merge has copied, or that a session has
+    /// marked lost.
     fn apply_fetch(&mut self, op: &Op, pages: &mut impl Iterator<Item = Page>) {
         let masks = FetchMasks::of(&op.raw);
         let version = version_of(&op.raw);

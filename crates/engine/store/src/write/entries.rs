@@ -19,7 +19,7 @@
 
 use crate::context::Context;
 use crate::event::{Effect, Source};
-use crate::format::entry::{self, DROP_EXTENTS, FLAG_LARGE, FLAG_LAYER};
+use crate::format::entry::{self, DROP_EXTENTS, FLAG_LARGE, FLAG_LAYER, KIND_FETCH};
 use crate::ids::{LayerId, ReplicaIndex, SlotIndex};
 use crate::space::markers::group_by_window;
 use crate::table::Allocation;
@@ -28,7 +28,7 @@ use crate::write::op::{Completion, MarkerChange, MarkerOrigin, Op};
 use proto::bugs::Bug;
 use proto::limits::{BLOCK, EXTENT};
 use proto::record::{KIND_WRITE, KIND_ZERO, RawRecord};
-use proto::{BranchId, Generation, Payload, Record, Refusal, Version};
+use proto::{BlockRange, BranchId, Generation, Payload, Record, Refusal, Version};
 use std::collections::BTreeMap;
 
 /// Whether a layer is in the chain of its extent, where reads and other writes find it.
@@ -95,14 +95,11 @@ impl Context {
         // A replay skips the entries of a replica whose record has not survived.
         self.queue_record_before_data(op.replica);
 
-        // A fetch of a whole extent is journaled as a write, so the kind alone does not identify the sender.
-        let from_session = matches!(op.raw.kind, KIND_WRITE | KIND_ZERO)
-            && !matches!(op.completion, Completion::Fetched { .. });
-        if from_session
-            && let Some(attempt) = &mut self.disk_mut().records.replica_mut(op.replica).attempt
+        if let Some(attempt) = &mut self.disk_mut().records.replica_mut(op.replica).attempt
             && op.generation() >= attempt.generation
+            && let Some(range) = written_by_session(&op)
         {
-            attempt.written.insert(op.raw.first.get(), op.raw.count.get());
+            attempt.written.insert(range.first, range.count);
         }
 
         self.intake.push(op);
@@ -319,6 +316,22 @@ impl Context {
             }
             disk.unreserve(layer);
         }
+    }
+}
+
+/// Returns the blocks that a data operation changes, unless it comes from a resync or from a merge.
+fn written_by_session(op: &Op) -> Option<BlockRange> {
+    let range = entry::range_of(&op.raw);
+    match (op.raw.kind, &op.completion) {
+        // A fetch of a whole extent is journaled as a write, so the kind alone does not identify the sender.
+        (_, Completion::Fetched { .. }) => None,
+        (KIND_WRITE | KIND_ZERO, _) => Some(range),
+        // The session marks consecutive blocks as lost. The entry's range is their whole extent.
+        (KIND_FETCH, Completion::Ack { .. }) => {
+            let mask = entry::placeholders(&op.raw);
+            Some(BlockRange::new(range.first + mask.trailing_zeros(), mask.count_ones()))
+        }
+        _ => None,
     }
 }
 

@@ -174,7 +174,12 @@ impl Op {
     /// Returns the most pages by which the operation will increase the used space.
     pub fn promised_pages(&self) -> u64 {
         // A plain home already counts with all its 16 pages.
-        if self.layer.is_plain() { 0 } else { self.blocks() as u64 }
+        if self.layer.is_plain() {
+            return 0;
+        }
+
+        // A placeholder counts as a page too, because the cleaner may give it one.
+        self.blocks() as u64 + u64::from(entry::placeholders(&self.raw).count_ones())
     }
 
     /// Returns true for a large write, whose data goes to a new home.

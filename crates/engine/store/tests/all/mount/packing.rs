@@ -559,3 +559,27 @@ fn scans_rewrite_only_a_twentieth_of_the_drive_per_day() {
         volume.bench.pass(Span::secs(86_400));
     }
 }
+
+#[test]
+fn blocks_that_are_marked_lost_stay_bad_before_and_after_packing() {
+    let mut volume = Volume::new(32, true);
+    let mark = |volume: &mut Volume, first| {
+        volume.seq += 1;
+        let record =
+            common::record(RecordKind::Lost, 1, volume.seq, BlockRange::new(first, 3), &Payload::empty());
+        assert_eq!(volume.send(record, Payload::empty(), true), None);
+    };
+    volume.fill(0..2, QUARTER);
+    mark(&mut volume, 2);
+    volume.bench.pass(Span::secs(60));
+    assert!(volume.bench.store.usage().packed_layers > 0);
+    mark(&mut volume, 18);
+
+    volume.bench.pass(Span::secs(60));
+    for first in [0, 16] {
+        let expected = [(2, BlockState::Data), (3, BlockState::Bad), (11, BlockState::Data)];
+        assert_eq!(volume.bench.read(first, 16).0, expected);
+    }
+    assert_eq!(volume.bench.store.usage().bad_blocks_found, 0);
+    volume.bench.store.check();
+}

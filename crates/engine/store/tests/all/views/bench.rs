@@ -237,6 +237,11 @@ impl Bench {
         let payload = Payload::empty();
         self.send_record(record(RecordKind::Zero, generation, seq, range, &payload), payload)
     }
+    pub fn mark_lost(&mut self, generation: u32, seq: u64, first: u32, count: u32) -> Vec<Reply> {
+        let range = BlockRange::new(first, count);
+        let payload = Payload::empty();
+        self.send_record(record(RecordKind::Lost, generation, seq, range, &payload), payload)
+    }
     /// Writes a whole extent, to consume space.
     pub fn write_filler(&mut self, generation: u32, seq: u64, extent: u32) -> Vec<Reply> {
         self.write(generation, seq, extent * 16, &[seq; 16])

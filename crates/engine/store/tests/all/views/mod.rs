@@ -11,6 +11,7 @@ mod bulk;
 mod checksums;
 mod descriptions;
 mod device;
+mod marked_lost;
 mod markers;
 mod merges;
 mod read_back;
