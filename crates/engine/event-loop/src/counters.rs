@@ -38,7 +38,7 @@ impl Kind {
     pub fn of(op: &GuestOp) -> Kind {
         match op {
             GuestOp::Read { .. } => Kind::Read,
-            GuestOp::Write { .. } => Kind::Write,
+            GuestOp::Write { .. } | GuestOp::MarkLost { .. } => Kind::Write,
             GuestOp::Flush => Kind::Flush,
             GuestOp::Discard { .. } | GuestOp::WriteZeroes { .. } => Kind::Zero,
             GuestOp::Map { .. } | GuestOp::Changes { .. } | GuestOp::Verify { .. } => Kind::BlockStatus,

@@ -68,6 +68,18 @@ pub enum GuestOp {
         /// Write the zeroes as data, which allocates the space for later writes.
         no_hole: bool,
     },
+    /// Marks whole blocks as lost: reads of them fail until they are overwritten or discarded
+    /// (`docs/internals/consistency.md#marking-blocks-as-lost`). The marks take as much space as data.
+    ///
+    /// The cluster must have the level [`V0_4`](proto::compat::FeatureLevel::V0_4), which the node checks.
+    MarkLost {
+        /// The first byte, a multiple of 4 KiB.
+        offset: u64,
+        /// The number of bytes, a multiple of 4 KiB.
+        len: u64,
+        /// Complete only once the marks are flushed.
+        fua: bool,
+    },
     /// Queries the block status. The reply is [`GuestReply::Map`].
     Map {
         /// The first byte.
@@ -102,7 +114,13 @@ pub enum GuestOp {
 impl GuestOp {
     /// Whether the operation can change the result of a later read.
     pub fn writes(&self) -> bool {
-        matches!(self, GuestOp::Write { .. } | GuestOp::Discard { .. } | GuestOp::WriteZeroes { .. })
+        matches!(
+            self,
+            GuestOp::Write { .. }
+                | GuestOp::Discard { .. }
+                | GuestOp::WriteZeroes { .. }
+                | GuestOp::MarkLost { .. }
+        )
     }
 }
 
@@ -184,6 +202,9 @@ pub enum GuestError {
     /// The request would write to a snapshot.
     #[error("the export is read-only")]
     ReadOnly,
+    /// The cluster's feature level is too low for the operation.
+    #[error("the cluster's feature level is too low for this request")]
+    Unsupported,
     /// The session was fenced or closed before the request completed.
     #[error("the volume's session was closed or fenced")]
     SessionClosed,

@@ -195,6 +195,7 @@ fn bytes_of(op: &GuestOp) -> (u64, u64) {
         GuestOp::Read { offset, len } | GuestOp::Write { offset, len, .. } => (*offset, u64::from(*len)),
         GuestOp::Discard { offset, len, .. }
         | GuestOp::WriteZeroes { offset, len, .. }
+        | GuestOp::MarkLost { offset, len, .. }
         | GuestOp::Map { offset, len }
         | GuestOp::Changes { offset, len, .. }
         | GuestOp::Verify { offset, len, .. } => (*offset, *len),

@@ -64,6 +64,7 @@ fn op(op: GuestOp) -> Op {
         GuestOp::WriteZeroes { offset, len, fua, no_hole } => Op::WriteZeroes { offset, len, fua, no_hole },
         GuestOp::Map { offset, len } => Op::Map { offset, len },
         GuestOp::Changes { offset, len, since } => Op::Changes { offset, len, since },
+        GuestOp::MarkLost { .. } => panic!("a memory disk cannot mark blocks as lost"),
         GuestOp::Verify { .. } => panic!("NBD has no verify command"),
     }
 }

@@ -18,6 +18,7 @@ use super::{Attachment, Attachments, Context, Phase, remote};
 use crate::event::{Effect, ExportError, ExportInfo, ResumePoint};
 use crate::ids::AttachmentId;
 use crate::outbox::Outbox;
+use proto::compat::FeatureLevel;
 use proto::control::{SessionKind, VolumeRef};
 use proto::limits::EXPORT_OPEN_TIMEOUT;
 use proto::{BranchId, Epoch, ExportId, Generation, Geometry, ShardId, Ticket, Time};
@@ -386,6 +387,12 @@ impl Attachments {
             self.fail(cx, &request);
             return;
         };
+
+        // An older node would close the link when it receives the record.
+        if matches!(request.op, GuestOp::MarkLost { .. }) && cx.links.level() < FeatureLevel::V0_4 {
+            cx.complete(&request, Err(GuestError::Unsupported));
+            return;
+        }
 
         self.touch(id);
         match self.all.get_mut(&id) {

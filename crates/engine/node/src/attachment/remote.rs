@@ -208,10 +208,7 @@ impl Remote {
     /// Completes a guest request locally, or leaves it for `maintain` to forward or to request the session for.
     pub fn submit(&mut self, cx: &mut Context, requests: &mut Requests, request: PendingRequest) {
         // Requests that follow a write wait for the same session.
-        self.needs_session |= matches!(
-            request.op,
-            GuestOp::Write { .. } | GuestOp::Discard { .. } | GuestOp::WriteZeroes { .. }
-        );
+        self.needs_session |= request.op.writes();
         let is_ticket_expired = self.ticket_accepted_at.is_some_and(|at| cx.now >= at + TICKET_VALIDITY);
 
         match request.op {

@@ -16,7 +16,8 @@
 //!
 //! # Invariants
 //!
-//! - A donor is reported as unneeded only if it has denied having each block that is still bad.
+//! - A donor is reported as unneeded only if it has denied having each block that is still bad, except for the blocks
+//!   that are marked lost. No replica has data for those, so no donor is asked.
 //! - A read-back whose step stays inconclusive reports no donor as unneeded.
 //! - A result is reported only after a flush. Otherwise a power loss could undo a repair after the donor was erased.
 
@@ -445,10 +446,16 @@ impl Reading {
         for suspect in self.suspects.drain(..) {
             if suspect.is_repaired {
                 self.result.repaired += 1;
+                continue;
+            }
+
+            if suspect.bad.checksum == Checksum::LOST {
+                // The loss remains, but no donor can be needed for it.
+                self.result.is_intact = false;
             } else {
                 self.result.record_bad_block(&suspect.denied_by);
-                add_unreadable(&mut self.result.unreadable, suspect.bad);
             }
+            add_unreadable(&mut self.result.unreadable, suspect.bad);
         }
     }
 
@@ -463,7 +470,8 @@ impl Reading {
     /// or no donor.
     fn ask_next_donor(&mut self, drive: DriveId, calls: &mut Calls) -> bool {
         let mut ranges: BTreeMap<(u32, View), BlockRange> = BTreeMap::new();
-        for suspect in self.suspects.iter().filter(|suspect| !suspect.is_repaired) {
+        let is_wanted = |suspect: &&Suspect| !suspect.is_repaired && suspect.bad.checksum != Checksum::LOST;
+        for suspect in self.suspects.iter().filter(is_wanted) {
             let BadStoredBlock { block, view, .. } = suspect.bad;
             let range = ranges.entry((block / BLOCKS_PER_EXTENT, view)).or_insert(BlockRange::new(block, 1));
             let first = range.first.min(block);

@@ -42,8 +42,7 @@ use proto::bugs::Bug;
 use proto::control::rebuild::RebuildSchedule;
 use proto::limits::EXTENT;
 use proto::message::{
-    BlockState, ManifestQuery, Reply, ReplyFrame, Request, RequestFrame, ResyncAttempt, Run, Scope, View,
-    ViewEntry,
+    ManifestQuery, Reply, ReplyFrame, Request, RequestFrame, ResyncAttempt, Run, Scope, View, ViewEntry,
 };
 use proto::record::Checksum;
 use proto::{
@@ -538,10 +537,13 @@ impl Resyncs {
         payload: Payload,
     ) {
         // A block that the source cannot read would become a bad block on the target too. Another source or a repair may
-        // still supply it, so the session accepts that loss only after several attempts.
+        // still supply it, so the session accepts that loss only after several attempts. Nothing can supply a block that is
+        // marked lost, so it is copied at once. The checksums of the bad blocks follow those of the data.
         let accepts_bad_blocks =
             self.attempts.get(&key).is_some_and(|resync| resync.attempt.accept_bad_blocks);
-        if !accepts_bad_blocks && runs.iter().any(|run| run.state == BlockState::Bad) {
+        let has_bad_block =
+            checksums.iter().skip(payload.blocks()).any(|checksum| *checksum != Checksum::LOST);
+        if has_bad_block && !accepts_bad_blocks {
             self.fail(key, Refusal::BadBlock);
             return;
         }

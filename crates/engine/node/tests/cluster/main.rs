@@ -18,6 +18,7 @@ mod health;
 mod history;
 mod last_copy;
 mod lost_writes;
+mod marked_lost;
 mod membership_costs;
 mod migration;
 mod pauses;

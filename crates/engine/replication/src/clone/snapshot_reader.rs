@@ -341,7 +341,10 @@ impl SnapshotReader {
             GuestOp::Changes { offset, len, since } if since < self.generation() => {
                 (PieceKind::Changes(since), offset, len, Response::Map(vec![]))
             }
-            GuestOp::Write { .. } | GuestOp::Discard { .. } | GuestOp::WriteZeroes { .. } => {
+            GuestOp::Write { .. }
+            | GuestOp::Discard { .. }
+            | GuestOp::WriteZeroes { .. }
+            | GuestOp::MarkLost { .. } => {
                 return Err(GuestError::ReadOnly);
             }
             GuestOp::Changes { .. } | GuestOp::Verify { .. } => return Err(GuestError::Invalid),

@@ -36,6 +36,7 @@ pub(crate) enum Owner {
 pub(crate) enum OpKind {
     Write(Payload),
     Zero,
+    MarkLost,
     /// A zero write that is not sent, because its blocks read as zeroes as of the write with this sequence
     /// number.
     AlreadyZero(u64),
@@ -119,7 +120,10 @@ impl Op {
     }
 
     pub fn writes(&self) -> bool {
-        matches!(self.kind, OpKind::Write(_) | OpKind::Zero | OpKind::AlreadyZero(_) | OpKind::Fill { .. })
+        matches!(
+            self.kind,
+            OpKind::Write(_) | OpKind::Zero | OpKind::MarkLost | OpKind::AlreadyZero(_) | OpKind::Fill { .. }
+        )
     }
 
     pub fn needs_exclusive_lock(&self) -> bool {

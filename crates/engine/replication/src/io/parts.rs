@@ -40,6 +40,7 @@ impl Part {
 /// A replica's response to a read.
 pub(crate) struct ReadData {
     pub runs: Vec<Run>,
+    /// Those of the data blocks. If a block is marked lost, those of all bad blocks follow.
     pub checksums: Vec<Checksum>,
     /// The blocks of the runs that hold data, in order.
     pub payload: Payload,
@@ -60,7 +61,7 @@ impl ReadData {
         }
 
         let computed = (0..blocks).map(|block| Checksum::of(cluster, self.payload.block(block)));
-        skip_checksums || computed.eq(self.checksums.iter().copied())
+        skip_checksums || computed.eq(self.checksums.iter().copied().take(blocks))
     }
 }
 

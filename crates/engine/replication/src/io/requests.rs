@@ -75,11 +75,13 @@ enum WriteData {
     Payload(Payload, u64),
     /// One extent of zeroes, shared by all operations of a request that writes zeroes as data.
     Zeroes(Payload),
+    /// The blocks are marked lost. The request is split and gets its space like a write of data.
+    Lost,
 }
 
 impl WriteData {
     /// Takes the data that a request writes to `bytes`, if any. Fails if the payload does not cover exactly
-    /// their blocks.
+    /// their blocks, or if only a part of a block would be marked lost.
     fn of(op: GuestOp, bytes: Range<u64>) -> Result<Option<WriteData>, GuestError> {
         match op {
             GuestOp::Write { data, .. } => {
@@ -91,6 +93,12 @@ impl WriteData {
             }
             GuestOp::WriteZeroes { no_hole: true, .. } => {
                 Ok(Some(WriteData::Zeroes(PageBuf::zeroed(EXTENT / BLOCK).freeze())))
+            }
+            GuestOp::MarkLost { offset, len, .. } => {
+                if !offset.is_multiple_of(BLOCK as u64) || !len.is_multiple_of(BLOCK as u64) {
+                    return Err(GuestError::Invalid);
+                }
+                Ok(Some(WriteData::Lost))
             }
             _ => Ok(None),
         }
@@ -115,9 +123,8 @@ impl Request {
         let (kind, offset, len, fua, response) = match op {
             GuestOp::Read { offset, len } => (PieceKind::Read, offset, len.into(), false, read),
             GuestOp::Write { offset, len, fua, .. } => (PieceKind::Write, offset, len.into(), fua, written),
-            GuestOp::WriteZeroes { offset, len, fua, no_hole: true } => {
-                (PieceKind::Write, offset, len, fua, written)
-            }
+            GuestOp::WriteZeroes { offset, len, fua, no_hole: true }
+            | GuestOp::MarkLost { offset, len, fua } => (PieceKind::Write, offset, len, fua, written),
             GuestOp::Discard { offset, len, fua } | GuestOp::WriteZeroes { offset, len, fua, .. } => {
                 (PieceKind::Zero, offset, len, fua, written)
             }
@@ -227,6 +234,7 @@ impl Request {
             (PieceKind::Write, Some(WriteData::Payload(payload, first))) => {
                 OpKind::Write(payload.slice(to_usize(piece.start / BLOCK as u64 - first), blocks))
             }
+            (PieceKind::Write, Some(WriteData::Lost)) => OpKind::MarkLost,
             (PieceKind::Write, None) => unreachable!("a write has data"),
         }
     }

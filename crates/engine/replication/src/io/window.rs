@@ -34,21 +34,40 @@ use std::collections::VecDeque;
 /// The delay before a write that a drive had no space for is sent there again.
 const NO_SPACE_RETRY: Span = Span::millis(200);
 
+/// The new contents of a write's blocks.
+#[derive(Clone, Debug)]
+pub(crate) enum Contents {
+    Data(Payload),
+    Zeroes,
+    /// The blocks are marked lost, and read as bad.
+    Lost,
+}
+
+impl Contents {
+    pub fn into_payload(self) -> Option<Payload> {
+        if let Contents::Data(payload) = self { Some(payload) } else { None }
+    }
+}
+
 /// The contents and destination of a write.
 pub(crate) struct NewWrite {
     pub chunk: ChunkIndex,
     pub range: BlockRange,
     pub generation: Generation,
-    /// `None` writes zeroes.
-    pub payload: Option<Payload>,
+    pub contents: Contents,
 }
 
 impl NewWrite {
+    pub fn is_zero(&self) -> bool {
+        matches!(self.contents, Contents::Zeroes)
+    }
+
     /// Builds the write's record, including the checksums of its payload.
     pub fn record(&self, cx: &Context, version: Version, incarnation: Incarnation) -> Record {
-        let (kind, checksums) = match &self.payload {
-            Some(payload) => (RecordKind::Write, Record::checksums_of(cx.cluster, payload)),
-            None => (RecordKind::Zero, [Checksum::default(); BLOCKS_PER_EXTENT as usize]),
+        let (kind, checksums) = match &self.contents {
+            Contents::Data(payload) => (RecordKind::Write, Record::checksums_of(cx.cluster, payload)),
+            Contents::Zeroes => (RecordKind::Zero, [Checksum::default(); BLOCKS_PER_EXTENT as usize]),
+            Contents::Lost => (RecordKind::Lost, [Checksum::default(); BLOCKS_PER_EXTENT as usize]),
         };
         let NewWrite { chunk, range, generation, .. } = *self;
         let branch = cx.branch;
@@ -267,7 +286,7 @@ impl WriteWindow {
         assert!(op.is_some() || !cx.is_serving(), "a write without an operation would bypass `min_in_sync`");
 
         // The volume counts as changed from now on, because even a write that fails may reach a replica.
-        if new.payload.is_some() || !Bug::IdleMissesDiscard.fires() {
+        if !new.is_zero() || !Bug::IdleMissesDiscard.fires() {
             self.newest_written = self.newest_written.max(new.generation);
         }
 
@@ -287,7 +306,7 @@ impl WriteWindow {
             retried: SlotSet::EMPTY,
             sent_at: cx.now,
             record: new.record(cx, self.version(self.last_seq), Incarnation(0)),
-            payload: new.payload,
+            payload: new.contents.into_payload(),
         };
 
         for slot in sent.iter() {

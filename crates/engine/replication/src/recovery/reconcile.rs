@@ -27,13 +27,14 @@ use crate::context::{Context, Phase, TICK};
 use crate::event::Notice;
 use crate::index::{DriveIx, Key, Slot, SlotSet, Table};
 use crate::io::parts::ReadData;
-use crate::io::window::{NewWrite, WriteWindow};
+use crate::io::window::{Contents, NewWrite, WriteWindow};
 use crate::membership::chunk::Replica;
 use crate::rpc::{ExtentKey, Purpose};
 use crate::rules::reconcile::{self as rules, Content, Found, Outcome, Report, Reports};
 use proto::bugs::Bug;
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
 use proto::message::{BlockState, ReportedRun, Request, View};
+use proto::record::Checksum;
 use proto::work::Unit;
 use proto::{BlockRange, ChunkIndex, Generation, PageBuf, Payload, Span, Time, Version};
 use std::collections::{BTreeMap, BTreeSet};
@@ -55,7 +56,7 @@ const BLOCKS: usize = BLOCKS_PER_EXTENT as usize;
 struct Reading {
     /// The invalid responses of the replica that is being read.
     invalid: u8,
-    findings: rules::Reading<Payload, BLOCKS>,
+    findings: rules::Reading<Contents, BLOCKS>,
 }
 
 /// The progress of one reconciliation. A restart of recovery replaces it.
@@ -421,14 +422,21 @@ impl Reconciler {
     }
 
     /// Splits a valid response into its blocks.
-    fn blocks_of(&self, key: ExtentKey, data: &ReadData) -> impl Iterator<Item = Found<Payload>> {
+    fn blocks_of(&self, key: ExtentKey, data: &ReadData) -> impl Iterator<Item = Found<Contents>> {
         let includes_older = key.generation == self.oldest || Bug::ReconcileIntoNew.is_enabled();
         let run_of_each_block = data.runs.iter().flat_map(|run| (0..run.count).map(move |_| run));
         let mut payloads = (0..data.payload.blocks()).map(|index| data.payload.slice(index, 1));
+        let mut bad_checksums = data.checksums.iter().skip(data.payload.blocks());
 
         run_of_each_block.map(move |run| {
-            let content = match run.state {
-                BlockState::Data => payloads.next().map(Content::Data),
+            // A mark is a write like any other. If it counted as a bad block, older data would replace it, or
+            // a replica that has missed it would be dropped.
+            let is_marked_lost =
+                run.state == BlockState::Bad && bad_checksums.next() == Some(&Checksum::LOST);
+            let state = if is_marked_lost { BlockState::Data } else { run.state };
+            let content = match state {
+                BlockState::Data if is_marked_lost => Some(Content::Data(Contents::Lost)),
+                BlockState::Data => payloads.next().map(Contents::Data).map(Content::Data),
                 // An absent block reads as zeroes, unless a parent may have data for it.
                 BlockState::Absent if self.has_parents => None,
                 BlockState::Absent | BlockState::Zero => Some(Content::Zero),
@@ -436,35 +444,38 @@ impl Reconciler {
             };
             let in_this_generation =
                 if includes_older { run.generation > self.sealed } else { run.generation == key.generation };
-            Found { state: run.state, content, age: (run.generation, run.version), in_this_generation }
+            Found { state, content, age: (run.generation, run.version), in_this_generation }
         })
     }
 }
 
-/// Writes the blocks that were found to all replicas, with one write per run of zeroes or of data.
+/// Writes the blocks that were found to all replicas, with one write per run of data, zeroes or marks.
 fn rewrite(cx: &mut Context, window: &mut WriteWindow, key: ExtentKey, reading: Reading) {
-    let blocks = reading.findings.into_contents();
-    let kind = |block: &Option<Content<Payload>>| block.as_ref().map(std::mem::discriminant);
+    let blocks = reading.findings.into_contents().map(|block| match block? {
+        Content::Zero => Some(Contents::Zeroes),
+        Content::Data(contents) => Some(contents),
+    });
+    let kind = |block: &Option<Contents>| block.as_ref().map(std::mem::discriminant);
     let mut first = key.range().first;
     for run in blocks.chunk_by(|left, right| kind(left) == kind(right)) {
         let range = BlockRange::new(first, u32::try_from(run.len()).expect("an extent has 16 blocks"));
         first = range.end();
 
-        let payload = match run[0] {
+        let contents = match &run[0] {
             None => continue,
-            Some(Content::Zero) => None,
-            Some(Content::Data(_)) => Some(concatenate(run)),
+            Some(Contents::Data(_)) => Contents::Data(concatenate(run)),
+            Some(without_payload) => without_payload.clone(),
         };
-        let write = NewWrite { chunk: key.chunk, range, generation: key.generation, payload };
+        let write = NewWrite { chunk: key.chunk, range, generation: key.generation, contents };
         window.send(cx, None, write, SlotSet::EMPTY);
     }
 }
 
 /// Joins the payloads of single blocks.
-fn concatenate(blocks: &[Option<Content<Payload>>]) -> Payload {
+fn concatenate(blocks: &[Option<Contents>]) -> Payload {
     let mut buffer = PageBuf::zeroed(blocks.len());
     for (into, block) in buffer.bytes_mut().chunks_mut(BLOCK).zip(blocks) {
-        if let Some(Content::Data(payload)) = block {
+        if let Some(Contents::Data(payload)) = block {
             into.copy_from_slice(payload.bytes());
         }
     }

@@ -17,7 +17,7 @@ use crate::context::{Context, Phase};
 use crate::event::Notice;
 use crate::index::{DriveIx, OpId, Slot};
 use crate::io::parts::{FetchKind, Part};
-use crate::io::window::NewWrite;
+use crate::io::window::{Contents, NewWrite};
 use crate::rpc::Purpose;
 use proto::message::{BadBlock, BlockState, Request};
 use proto::{BlockRange, ChunkIndex, Generation, Incarnation, Payload};
@@ -79,9 +79,10 @@ impl Repair {
         // The source may store the same view in another generation than the one that is bad here.
         let (chunk, range) = self.blocks();
         let generation = self.bad.generation;
-        let write = NewWrite { chunk, range, generation, payload: copy.payload };
+        let contents = copy.payload.map_or(Contents::Zeroes, Contents::Data);
+        let write = NewWrite { chunk, range, generation, contents };
         let record = write.record(cx, copy.version, replica.location.incarnation);
-        let payload = write.payload.unwrap_or_else(Payload::empty);
+        let payload = write.contents.into_payload().unwrap_or_else(Payload::empty);
         let request = Request::Repair { record, payload, expected_version: self.bad.version };
         cx.call_replica(self.chunk, self.slot, Purpose::Repair(id, self.chunk, self.slot), request);
         true

@@ -10,7 +10,7 @@
 //!
 //! | operation | stages after the range lock |
 //! | --- | --- |
-//! | write, zero | get the edge blocks if unaligned, wait for the links, a seal or a comparison, reserve space, send |
+//! | write, zero, mark as lost | get the edge blocks if unaligned, wait for the links, a seal or a comparison, reserve space, send |
 //! | zero that may take space | first map the range, and wait for the leases instead if it reads as zeroes |
 //! | read | fetch, wait for overlapping writes and for the leases |
 //! | map | query one replica, then the parents, then wait like a read |
@@ -29,7 +29,7 @@ use crate::io::reads::Fetch;
 use crate::io::requests::EarlyFlush;
 use crate::io::split::{Piece, PieceKind};
 use crate::io::verify::{Hashes, Verdict};
-use crate::io::window::NewWrite;
+use crate::io::window::{Contents, NewWrite};
 use crate::io::zeroes;
 use crate::jobs::JobInputs;
 use crate::jobs::flatten::fill_writes;
@@ -91,7 +91,7 @@ impl Session {
                     self.requests.stall(id);
                 }
             }
-            OpKind::Write(_) | OpKind::Zero => self.send_op(id),
+            OpKind::Write(_) | OpKind::Zero | OpKind::MarkLost => self.send_op(id),
             OpKind::AlreadyZero(_) => unreachable!("the operation has already run"),
             OpKind::Read(_) => self.fetch(id, FetchKind::Guest, piece.range),
             OpKind::Map(_) | OpKind::Fill { .. } => self.start_map(id, piece),
@@ -125,7 +125,7 @@ impl Session {
         }
     }
 
-    /// Sends a write once the links have room for it. Zeroes have no payload, and do not wait for that.
+    /// Sends a write once the links have room for it. Zeroes and marks have no payload, and do not wait.
     pub(super) fn send_op(&mut self, id: OpId) {
         match self.requests[id].kind {
             OpKind::Write(_) => self.backlog.push(&self.requests, id),
@@ -158,9 +158,12 @@ impl Session {
         let Some(credited) = self.credits.reserve(&mut self.cx, id, op) else { return };
 
         let Piece { chunk, range, .. } = op.piece;
-        let payload = match &op.kind {
-            OpKind::Write(payload) => Some(self.cx.keys.encrypt(self.cx.branch, op.piece.start, payload)),
-            _ => None,
+        let contents = match &op.kind {
+            OpKind::Write(payload) => {
+                Contents::Data(self.cx.keys.encrypt(self.cx.branch, op.piece.start, payload))
+            }
+            OpKind::MarkLost => Contents::Lost,
+            _ => Contents::Zeroes,
         };
 
         // The caches change now, because even a write that fails may reach a replica.
@@ -171,9 +174,9 @@ impl Session {
 
         // The generation is chosen only now, so that a write that waited for a seal stays out of its
         // snapshot.
-        let write = NewWrite { chunk, range, generation: self.cx.generation, payload };
+        let write = NewWrite { chunk, range, generation: self.cx.generation, contents };
         self.comparer.write_sent(chunk);
-        self.surveyor.write_sent(chunk, write.payload.is_some());
+        self.surveyor.write_sent(chunk, !write.is_zero());
         self.window.send(&mut self.cx, Some(id), write, credited);
 
         match self.requests.write_sent(id) {

@@ -47,6 +47,7 @@ fn errno(error: GuestError) -> Errno {
         GuestError::NoSpace => Errno::NoSpace,
         GuestError::Invalid => Errno::Invalid,
         GuestError::ReadOnly => Errno::Perm,
+        GuestError::Unsupported => Errno::NotSupported,
         GuestError::SessionClosed | GuestError::Cancelled => Errno::Shutdown,
     }
 }

@@ -36,7 +36,7 @@ const EXPEDITE_MAX: Span = Span::secs(10);
 pub(super) fn cost(op: &GuestOp) -> Option<u32> {
     match op {
         GuestOp::Read { len, .. } | GuestOp::Write { len, .. } => Some(*len),
-        GuestOp::Discard { .. } | GuestOp::WriteZeroes { .. } => Some(0),
+        GuestOp::Discard { .. } | GuestOp::WriteZeroes { .. } | GuestOp::MarkLost { .. } => Some(0),
         GuestOp::Flush | GuestOp::Map { .. } | GuestOp::Changes { .. } | GuestOp::Verify { .. } => None,
     }
 }

@@ -81,3 +81,13 @@ fn a_step_is_repeated_if_its_repair_meets_a_changed_layer() {
     let (result, steps) = run(|_| ReadBackStep { bad: vec![bad], ..last_step(false) }, reply);
     assert_eq!((result.is_intact, steps), (true, 2));
 }
+
+#[test]
+fn no_donor_is_asked_or_kept_for_a_block_that_is_marked_lost() {
+    let (generation, version, checksum) = (Generation(1), Version::ZERO, Checksum::LOST);
+    let bad =
+        BadStoredBlock { block: 0, view: View::Head, generation, overwritten_in: None, version, checksum };
+    let step = |_| ReadBackStep { bad: vec![bad], ..last_step(false) };
+    let (result, _) = run(step, |_, request| panic!("{request:?}"));
+    assert_eq!((result.is_intact, result.unneeded), (false, vec![DONOR.incarnation]));
+}

@@ -2,6 +2,7 @@
 
 use super::pacer::FALLBACK_CYCLE;
 use super::*;
+use proto::message::BlockState;
 use proto::{BlockRange, Incarnation, ProcessNumber, ReplicaLocation};
 
 const SESSION: Source = Source(5);
