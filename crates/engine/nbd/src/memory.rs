@@ -74,6 +74,7 @@ impl MemoryDisk {
             Op::Write { offset, len, data, .. } => self.write(offset, u64::from(len), &data),
             Op::Discard { offset, len, .. } | Op::WriteZeroes { offset, len, .. } => self.zero(offset, len),
             Op::Flush => {}
+            Op::MarkLost { .. } => unreachable!("the server of a memory disk does not admit this command"),
         }
         Reply::Done
     }

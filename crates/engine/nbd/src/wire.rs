@@ -160,6 +160,9 @@ pub mod cmd {
     pub const WRITE_ZEROES: u16 = 6;
     /// `NBD_CMD_BLOCK_STATUS`.
     pub const BLOCK_STATUS: u16 = 7;
+    /// blockd's own command that marks blocks as lost (`docs/internals/protocol.md#nbd-extensions`). Its number is far
+    /// from those that the NBD protocol assigns.
+    pub const MARK_LOST: u16 = 0xb10c;
 }
 
 /// Command flags.

@@ -47,6 +47,7 @@ impl Overlay {
             Command::Write { offset, data, .. } => self.write(offset, data.len() as u64, data, WRITTEN),
             Command::WriteZeroes { offset, len, .. } => self.write(offset, len, &[], ZEROED),
             Command::Flush | Command::Trim { .. } => Ok(()),
+            Command::MarkLost { .. } => unreachable!("a device has no such request"),
             Command::Read { .. } | Command::Cache { .. } | Command::Status { .. } => return None,
         };
         Some(result.map(|()| Outcome::Done).map_err(report))

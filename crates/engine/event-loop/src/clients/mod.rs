@@ -85,6 +85,14 @@ impl Key {
         !self.volume.contains(['@', ':'])
     }
 
+    /// Returns whether the client may mark blocks as lost, which is reserved for the holder of a volume.
+    ///
+    /// A holder is a local daemon, and metad checks its ticket before the volume opens. The device of a published
+    /// volume has a ticket too, but its relay does not pass the command on.
+    pub(crate) fn may_mark_lost(&self) -> bool {
+        !self.client.is_remote() && self.volume.contains(':')
+    }
+
     /// Returns whether this may be a guest whose exit blockd cannot see.
     fn can_be_lost(&self) -> bool {
         self.is_plain_volume()

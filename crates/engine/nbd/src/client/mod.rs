@@ -183,6 +183,17 @@ pub enum Command<'a> {
         /// Whether the server must fail the request unless it is faster than a normal write.
         fast: bool,
     },
+    /// Marks a range as lost, so that reads of it fail until it is overwritten or discarded. Like a write, the mark is
+    /// durable after the next flush.
+    ///
+    /// This is an extension of blockd. It fails with [`Errno::Perm`] unless the client has opened `VOLUME:TICKET` on
+    /// the local socket, and with [`Errno::NotSupported`] below feature level 15.
+    MarkLost {
+        /// The offset in the export, in bytes. It must be a multiple of 4 KiB.
+        offset: u64,
+        /// The length in bytes. It must be a multiple of 4 KiB.
+        len: u64,
+    },
     /// `NBD_CMD_CACHE`.
     Cache {
         /// The offset in the export, in bytes.

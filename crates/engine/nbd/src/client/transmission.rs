@@ -118,6 +118,7 @@ impl Transmission {
                     flag(fua, cflag::FUA) | flag(no_hole, cflag::NO_HOLE) | flag(fast, cflag::FAST_ZERO);
                 (cmd::WRITE_ZEROES, flags, offset, len, &[])
             }
+            Command::MarkLost { offset, len } => (cmd::MARK_LOST, 0, offset, len, &[]),
             Command::Cache { offset, len } => (cmd::CACHE, 0, offset, len, &[]),
             Command::Status { offset, len, only_first } => {
                 kind = Kind::Status { extents: Vec::new() };

@@ -104,6 +104,15 @@ pub enum Op {
         /// Whether the range must stay allocated.
         no_hole: bool,
     },
+    /// Marks a range as lost. It occurs only after [`Server::set_may_mark_lost`].
+    MarkLost {
+        /// The offset in the export, in bytes. It is a multiple of 4 KiB.
+        offset: u64,
+        /// The length in bytes. It is a multiple of 4 KiB.
+        len: u64,
+        /// Force unit access: the change must be durable before the request completes.
+        fua: bool,
+    },
     /// Returns the allocation state of a range.
     Map {
         /// The offset in the export, in bytes.
@@ -232,6 +241,7 @@ pub struct Server {
     queries: VecDeque<Query>,
     closing: Option<Close>,
     draining: bool,
+    may_mark_lost: bool,
 }
 
 impl Default for Server {
@@ -251,6 +261,7 @@ impl Server {
             queries: VecDeque::new(),
             closing: None,
             draining: false,
+            may_mark_lost: false,
         }
     }
 
@@ -265,6 +276,11 @@ impl Server {
         if let Phase::Handshake(handshake) = &mut self.phase {
             handshake.single_writer = single_writer;
         }
+    }
+
+    /// Chooses whether the client may send [`Op::MarkLost`] for the export that it is opening. By default, it may not.
+    pub fn set_may_mark_lost(&mut self, may_mark_lost: bool) {
+        self.may_mark_lost = may_mark_lost;
     }
 
     /// Returns whether the server accepts input. It does not while a handshake query is pending, while it is
@@ -326,7 +342,7 @@ impl Server {
         match step {
             Step::Continue => {}
             Step::Transmission(negotiated) => {
-                self.phase = Phase::Transmission(Box::new(Transmission::new(negotiated)));
+                self.phase = Phase::Transmission(Box::new(Transmission::new(negotiated, self.may_mark_lost)));
                 if self.draining {
                     self.close_after_in_flight();
                 }

@@ -6,7 +6,7 @@
 
 use crate::export::Export;
 use crate::wire::{self, Errno, Mode, Reader, cflag, cmd};
-use proto::limits::{REQUEST_MAX, SECTOR};
+use proto::limits::{BLOCK, REQUEST_MAX, SECTOR};
 
 /// A decoded request header that has not been validated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -76,6 +76,11 @@ pub(crate) enum Admitted {
         fua: bool,
         no_hole: bool,
     },
+    MarkLost {
+        offset: u64,
+        len: u64,
+        fua: bool,
+    },
     Status {
         offset: u64,
         len: u64,
@@ -106,6 +111,7 @@ pub(crate) struct Rules<'a> {
     /// Whether at least one metadata context is selected.
     pub contexts: bool,
     pub export: &'a Export,
+    pub may_mark_lost: bool,
 }
 
 impl Rules<'_> {
@@ -143,6 +149,10 @@ impl Rules<'_> {
             cmd::WRITE_ZEROES if len > 0 => {
                 Ok(Admitted::Zeroes { offset, len, fua, no_hole: header.flags & cflag::NO_HOLE != 0 })
             }
+            cmd::MARK_LOST if !offset.is_multiple_of(BLOCK as u64) || !len.is_multiple_of(BLOCK as u64) => {
+                Err(rejected(Errno::Invalid, "not aligned to 4 KiB"))
+            }
+            cmd::MARK_LOST if len > 0 => Ok(Admitted::MarkLost { offset, len, fua }),
             cmd::WRITE if len > 0 => {
                 let too_long = rejected(Errno::Invalid, "write longer than 64 MiB");
                 Ok(Admitted::Write { offset, len: bounded(len).ok_or(too_long)?, fua })
@@ -172,13 +182,18 @@ impl Rules<'_> {
             cmd::BLOCK_STATUS => {
                 return Err(rejected(Errno::Invalid, "no meta context was negotiated"));
             }
+            cmd::MARK_LOST if self.may_mark_lost => {}
+            cmd::MARK_LOST => {
+                return Err(rejected(Errno::Perm, "only the holder of a volume may mark blocks as lost"));
+            }
             _ => return Err(rejected(Errno::Invalid, "unknown command")),
         }
 
         if header.flags & !allowed != 0 {
             return Err(rejected(Errno::Invalid, "flag is unknown or invalid for this command"));
         }
-        if self.export.read_only && matches!(header.command, cmd::WRITE | cmd::TRIM | cmd::WRITE_ZEROES) {
+        let writes = matches!(header.command, cmd::WRITE | cmd::TRIM | cmd::WRITE_ZEROES | cmd::MARK_LOST);
+        if self.export.read_only && writes {
             return Err(rejected(Errno::Perm, "the export is read-only"));
         }
         Ok(())

@@ -93,6 +93,7 @@ pub(crate) struct Transmission {
     mode: Mode,
     contexts: Vec<Context>,
     export: Export,
+    may_mark_lost: bool,
     pending: Map<RequestId, Pending>,
     next_id: u64,
     /// The bytes of the pending reads and writes.
@@ -104,13 +105,14 @@ pub(crate) struct Transmission {
 }
 
 impl Transmission {
-    pub fn new(negotiated: Negotiated) -> Transmission {
+    pub fn new(negotiated: Negotiated, may_mark_lost: bool) -> Transmission {
         Transmission {
             state: State::Header,
             gather: Gather::default(),
             mode: negotiated.mode,
             contexts: negotiated.contexts,
             export: negotiated.export,
+            may_mark_lost,
             pending: Map::default(),
             next_id: 0,
             in_flight_bytes: 0,
@@ -238,7 +240,12 @@ impl Transmission {
         out: &mut Output,
         queries: &mut VecDeque<Query>,
     ) -> Option<Close> {
-        let rules = Rules { mode: self.mode, contexts: !self.contexts.is_empty(), export: &self.export };
+        let rules = Rules {
+            mode: self.mode,
+            contexts: !self.contexts.is_empty(),
+            export: &self.export,
+            may_mark_lost: self.may_mark_lost,
+        };
         let admission = rules.admit(&header);
         let payload = header.payload(self.mode);
         match admission {
@@ -312,6 +319,7 @@ impl Transmission {
             Admitted::Zeroes { offset, len, fua, no_hole } => {
                 (plain(offset), Op::WriteZeroes { offset, len, fua, no_hole })
             }
+            Admitted::MarkLost { offset, len, fua } => (plain(offset), Op::MarkLost { offset, len, fua }),
             Admitted::NoOp { offset } => {
                 reply::success(out, self.mode, cookie, offset);
                 return;

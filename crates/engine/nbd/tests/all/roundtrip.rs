@@ -218,6 +218,7 @@ impl Pair {
                 self.model[part(*offset, *len)].fill(0);
                 Expected::Exactly(Ok(Outcome::Done))
             }
+            Op::MarkLost { .. } => panic!("the client may not mark blocks as lost"),
             Op::Changes { .. } => panic!("no such context was selected"),
             Op::Flush => Expected::Exactly(Ok(Outcome::Done)),
         };

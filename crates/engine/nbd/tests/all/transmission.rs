@@ -29,6 +29,7 @@ const TRIM: u16 = 4;
 const CACHE: u16 = 5;
 const ZEROES: u16 = 6;
 const STATUS: u16 = 7;
+const MARK_LOST: u16 = 0xb10c;
 
 fn write(cookie: u64, offset: u64, data: &[u8]) -> Vec<u8> {
     [compact(0, WRITE, cookie, offset, data.len() as u32), data.to_vec()].concat()
@@ -243,6 +244,22 @@ fn flags_and_offsets_reach_the_backend() {
     // The payload spans two blocks, and the data starts at its offset within the first.
     assert_eq!(data.blocks(), 2);
     assert_eq!(data.bytes()[512..4608], [9; 4096]);
+}
+
+#[test]
+fn marking_blocks_as_lost_needs_permission_and_whole_blocks() {
+    let mut guest = Fixture::connected(MIB, 0);
+    assert_eq!(error_of(0, &guest.exchange(&compact(0, MARK_LOST, 3, 0, 4096)), 3, 0), EPERM);
+
+    let mut holder = Fixture::new(MIB);
+    holder.server.set_may_mark_lost(true);
+    holder.connect(0);
+    for (offset, len) in [(512, 4096), (0, 512), (MIB, 4096)] {
+        let reply = holder.exchange(&compact(0, MARK_LOST, 3, offset, len));
+        assert_eq!(error_of(0, &reply, 3, offset), EINVAL, "{len} bytes at {offset}");
+    }
+    let mark = Op::MarkLost { offset: BLOCK, len: 2 * BLOCK, fua: true };
+    assert_eq!(ops(&mut holder, &compact(1, MARK_LOST, 1, BLOCK, 8192)), [mark]);
 }
 
 #[test]

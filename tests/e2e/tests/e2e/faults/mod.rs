@@ -9,6 +9,7 @@ mod full_drives;
 mod hung_drive;
 mod last_copy;
 mod lost_writes;
+mod marked_lost;
 pub mod metadata_loss;
 mod metadata_rollback;
 mod node_failure;

@@ -18,6 +18,7 @@ pub(super) fn guest_op(op: Op) -> GuestOp {
         Op::Flush => GuestOp::Flush,
         Op::Discard { offset, len, fua } => GuestOp::Discard { offset, len, fua },
         Op::WriteZeroes { offset, len, fua, no_hole } => GuestOp::WriteZeroes { offset, len, fua, no_hole },
+        Op::MarkLost { offset, len, fua } => GuestOp::MarkLost { offset, len, fua },
         Op::Map { offset, len } => GuestOp::Map { offset, len },
         Op::Changes { offset, len, since } => GuestOp::Changes { offset, len, since },
     }

@@ -549,6 +549,7 @@ impl Nbd {
         conn.route.open = open;
         let key = conn.record_key(cx.ring);
         conn.server.set_single_writer(key.client.is_remote() && key.is_plain_volume());
+        conn.server.set_may_mark_lost(key.may_mark_lost());
         let moves = conn.route.moves;
 
         // A fenced client, whose requests all fail, starts over by closing the volume and opening it again. If its close has

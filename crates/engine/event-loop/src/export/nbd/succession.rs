@@ -22,7 +22,13 @@ use proto::VolumeId;
 impl Nbd {
     /// Returns whether `op` is a write on an overtaken connection.
     pub(super) fn is_late_write(&self, cx: &Context, id: ConnId, op: &nbd::Op) -> bool {
-        if !matches!(op, nbd::Op::Write { .. } | nbd::Op::Discard { .. } | nbd::Op::WriteZeroes { .. }) {
+        if !matches!(
+            op,
+            nbd::Op::Write { .. }
+                | nbd::Op::Discard { .. }
+                | nbd::Op::WriteZeroes { .. }
+                | nbd::Op::MarkLost { .. }
+        ) {
             return false;
         }
         let Some(conn) = self.connections.get(&id) else { return false };

@@ -51,6 +51,7 @@ impl Gate {
             // The owner's writes are durable already. A failed target may have lost the volume, and a flush that
             // waited for it would prevent the removal of the device.
             Command::Flush => Ok(Outcome::Done),
+            Command::MarkLost { .. } => unreachable!("a device has no such request"),
             Command::Write { .. } | Command::WriteZeroes { .. } | Command::Trim { .. } => {
                 match self.owner()? {
                     Owner::ThisHost => self.write_through(command, forward),

@@ -78,6 +78,7 @@ impl Device {
             Op::WriteZeroes { offset, len, fua, no_hole } => {
                 Command::WriteZeroes { offset, len, fua, no_hole, fast: false }
             }
+            Op::MarkLost { .. } => unreachable!("a device's server does not admit this command"),
             Op::Map { .. } | Op::Changes { .. } => unreachable!("block status requests are not kept"),
         }
     }
