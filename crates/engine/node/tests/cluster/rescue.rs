@@ -561,7 +561,7 @@ fn lose_random_pages(seed: u64) -> Option<RescueOutcome> {
     (4..=nodes).for_each(|node| world.cluster.power_off(node));
     world.start(&Vec::from_iter((1..=nodes).filter(|node| !is_host_absent || *node != 2)));
 
-    let plan = world.rescue(seed % 3 == 0);
+    let plan = world.rescue(seed.is_multiple_of(3));
     let image = world.read("v");
     world.commit(3);
     let volume = plan.volumes.first()?;
