@@ -51,7 +51,15 @@ fn point_row(point: &v1::TimelinePoint) -> [String; 5] {
         None => format!("{} ({})", format_date(point.taken_ms), ago(point.taken_ms)),
     };
     let mut notes = Vec::from_iter(point.repository.iter().map(|name| format!("in {name}")));
+    if point.kind() == v1::PointKind::Backup && point.problem.is_empty() {
+        notes.push(
+            point
+                .verified_ms
+                .map_or_else(|| "not verified yet".into(), |time_ms| format!("verified {}", ago(time_ms))),
+        );
+    }
     for (applies, note) in [
+        (point.damaged, "DAMAGED"),
         (point.frozen, "frozen"),
         (point.has_configuration, "with configuration"),
         (point.other_guest, "of an earlier guest"),

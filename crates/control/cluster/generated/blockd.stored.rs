@@ -5842,6 +5842,9 @@ pub struct RecoverDisk {
     /// The data key for a clone. It must not outlast the job, or erasing the clone would not destroy it.
     #[prost(message, optional, tag = "14")]
     pub key: ::core::option::Option<::proto::keys::WrappedKey>,
+    /// Set if the backup is written over the occupant, instead of into a new volume. From level 15.
+    #[prost(message, optional, tag = "15")]
+    pub overwrite: ::core::option::Option<Overwrite>,
 }
 impl ::prost::Name for RecoverDisk {
     const NAME: &'static str = "RecoverDisk";
@@ -5851,6 +5854,26 @@ impl ::prost::Name for RecoverDisk {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.stored.RecoverDisk".into()
+    }
+}
+/// The restore of a backup over the disk from which it was made.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct Overwrite {
+    /// The snapshot that is probably most like the backup. The default is the safety snapshot.
+    #[prost(message, optional, tag = "1")]
+    pub start: ::core::option::Option<ViewId>,
+    /// The safety snapshot, while the job holds the volume. Its contents may then be a mixture.
+    #[prost(message, optional, tag = "2")]
+    pub saved: ::core::option::Option<ViewId>,
+}
+impl ::prost::Name for Overwrite {
+    const NAME: &'static str = "Overwrite";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.Overwrite".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.Overwrite".into()
     }
 }
 /// A volume as the restore has found it.
@@ -6022,6 +6045,11 @@ pub enum RecoverStage {
     Fail = 9,
     /// Before the switch, begins the hidden snapshots from which deleted or replaced volumes are cloned.
     Fork = 10,
+    /// Puts the disks that are overwritten on hold and has the backups read, once the safety snapshots are sealed. From
+    /// level 15.
+    Overwrite = 11,
+    /// After a failure, returns those disks to their safety snapshots, once their tasks have ended. From level 15.
+    Undo = 12,
 }
 impl RecoverStage {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -6041,6 +6069,8 @@ impl RecoverStage {
             Self::Abort => "RECOVER_STAGE_ABORT",
             Self::Fail => "RECOVER_STAGE_FAIL",
             Self::Fork => "RECOVER_STAGE_FORK",
+            Self::Overwrite => "RECOVER_STAGE_OVERWRITE",
+            Self::Undo => "RECOVER_STAGE_UNDO",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -6057,6 +6087,8 @@ impl RecoverStage {
             "RECOVER_STAGE_ABORT" => Some(Self::Abort),
             "RECOVER_STAGE_FAIL" => Some(Self::Fail),
             "RECOVER_STAGE_FORK" => Some(Self::Fork),
+            "RECOVER_STAGE_OVERWRITE" => Some(Self::Overwrite),
+            "RECOVER_STAGE_UNDO" => Some(Self::Undo),
             _ => None,
         }
     }

@@ -28,9 +28,9 @@ health_codes! {
     AWAITING_ABSENT_HOST "Volumes are waiting for a host after a power failure"
 
     /// A verification, a restore test or a later backup has found that an object in the repository is missing or corrupt,
-    /// so these backups cannot be restored completely. `blockctl backup verify` names them all. Back the volumes up again
-    /// with `--full`, and verify again.
-    /// The warning ends when each of the backups has passed a verification or has been deleted.
+    /// or that backups have vanished. `blockctl backup verify` names them all, and repairs those whose data exists
+    /// elsewhere. Then back the volumes up again. The warning ends when each of the backups has passed a verification or
+    /// has been deleted. `blockctl backup delete --missing` gives up those that have vanished.
     BACKUP_DAMAGED "Backups are damaged"
 
     /// The latest backup of a volume or of the metadata has failed after all its retries. Earlier backups are not

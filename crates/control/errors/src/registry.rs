@@ -172,7 +172,8 @@ error_codes! {
 
     /// The source of `volume import`, or the snapshot of `volume export`, could not be read. The cause has the
     /// message of the kernel, the NBD server or QEMU. Formats other than raw need `qemu-img` and `qemu-nbd`, which
-    /// refuse an image that a running guest has open.
+    /// refuse an image that a running guest has open. They run in a sandbox, which needs the package `bubblewrap`
+    /// and a host that allows namespaces.
     IMAGE_UNREADABLE = 2420, FAILURE, "Cannot read the image"
 
     /// The image has a backing file, an external data file or separate VMDK extents. A crafted image can name any
@@ -431,7 +432,8 @@ error_codes! {
     BACKUP_NOT_FOUND = 2824, NOT_FOUND, "Backup not found"
 
     /// An object in the repository is missing or fails authentication. `blockctl backup verify` names all affected
-    /// backups. Restore another one, and back the volume up again, which replaces the damaged data that it still has.
+    /// backups, and repairs those whose data the volume, a snapshot or another repository still has. Otherwise restore
+    /// another backup, or add `--skip-damaged` to restore all that is sound. A backup may also have vanished as a whole.
     BACKUP_DAMAGED = 2825, FAILURE, "Backup is damaged"
 
     /// A restore creates a new volume that is at least as large as the backup. That volume must not be deleted or

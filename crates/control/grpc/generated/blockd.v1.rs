@@ -1482,7 +1482,7 @@ pub mod cluster_service_client {
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/AddRepository", request.into_request()).await
         }
-        /// Changes the address, the credentials or the bandwidth limit of a repository. A new address or new credentials count
+        /// Changes the address, the credentials or the other settings of a repository. A new address or new credentials count
         /// only once the job has found the same repository with them.
         pub async fn set_repository(
             &mut self,
@@ -1560,7 +1560,7 @@ pub mod cluster_service_client {
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.BackupService/StartDrill", request.into_request()).await
         }
-        /// Starts to check backups. The job is done even if it finds damage, which its result lists.
+        /// Starts to check backups, and to repair them where possible. The job is done even if it finds damage, which its result lists.
         pub async fn verify_backups(
             &mut self,
             request: impl tonic::IntoRequest<super::VerifyBackupsRequest>,

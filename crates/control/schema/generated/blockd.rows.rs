@@ -559,6 +559,13 @@ pub struct RepositoryConfig {
     /// The ID of the cluster whose recovery kit has supplied it, in hexadecimal. While this is set, it is read-only.
     #[prost(string, optional, tag = "640")]
     pub recovered_from: ::core::option::Option<::prost::alloc::string::String>,
+    /// The milliseconds within which all its data is read again, or 0 to read only a sample. The default is a sample on S3,
+    /// and otherwise 30 days. From level 15.
+    #[prost(uint64, optional, tag = "12")]
+    pub verify_period_ms: ::core::option::Option<u64>,
+    /// For how many milliseconds the backups of an erased volume are kept. The default is for ever. From level 15.
+    #[prost(uint64, optional, tag = "13")]
+    pub keep_deleted_ms: ::core::option::Option<u64>,
 }
 impl ::prost::Name for RepositoryConfig {
     const NAME: &'static str = "RepositoryConfig";
@@ -666,7 +673,8 @@ impl ::prost::Name for SavedKit {
         "/blockd.rows.SavedKit".into()
     }
 }
-/// The action of the schedule that backs up the metadata to the repository with the same name, and prunes it.
+/// The action of the schedule that backs up the metadata to the repository with the same name, prunes it and
+/// verifies it.
 #[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
 pub struct StartUpkeep {}
 impl ::prost::Name for StartUpkeep {
@@ -702,9 +710,12 @@ pub struct RepositoryStatus {
     /// When a verification last ended.
     #[prost(uint64, required, tag = "6")]
     pub verified_ms: u64,
-    /// The backups that a verification or a drill has found damaged, and that still exist. At most 200 are listed.
+    /// The backups that were found damaged or have vanished, and that no cluster has deleted. Sorted, and at most 4,000.
     #[prost(string, repeated, tag = "7")]
     pub damaged: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The latest scheduled verification. From level 15.
+    #[prost(message, optional, tag = "8")]
+    pub scrub: ::core::option::Option<LatestScrub>,
 }
 impl ::prost::Name for RepositoryStatus {
     const NAME: &'static str = "RepositoryStatus";
@@ -716,9 +727,51 @@ impl ::prost::Name for RepositoryStatus {
         "/blockd.rows.RepositoryStatus".into()
     }
 }
+/// The figures of a scheduled verification.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct LatestScrub {
+    /// When it ended, in Unix milliseconds.
+    #[prost(uint64, required, tag = "1")]
+    pub ended_ms: u64,
+    /// The size of the repository's packs in bytes.
+    #[prost(uint64, required, tag = "2")]
+    pub stored_bytes: u64,
+    /// The bytes of indexes that it has downloaded, as each one does.
+    #[prost(uint64, required, tag = "3")]
+    pub index_bytes: u64,
+}
+impl ::prost::Name for LatestScrub {
+    const NAME: &'static str = "LatestScrub";
+    const PACKAGE: &'static str = "blockd.rows";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.rows.LatestScrub".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.rows.LatestScrub".into()
+    }
+}
+/// The erasure of a volume that this cluster had backed up. The row is named by the volume's `CatalogEntry.lineage`, and
+/// lasts as long as its backups. From level 15.
+#[derive(Clone, Copy, PartialEq, Eq, ::prost::Message)]
+pub struct ErasedVolume {
+    /// When the leader noticed the erasure, in Unix milliseconds.
+    #[prost(uint64, required, tag = "1")]
+    pub erased_ms: u64,
+}
+impl ::prost::Name for ErasedVolume {
+    const NAME: &'static str = "ErasedVolume";
+    const PACKAGE: &'static str = "blockd.rows";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.rows.ErasedVolume".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.rows.ErasedVolume".into()
+    }
+}
 /// The backups of one volume in one repository, so that clients can list them without reaching the repository.
 ///
-/// It is only a copy: a task always looks a backup up in the repository. The row is named by `volume_record_name`.
+/// A task always looks a backup up in the repository, but a backup leaves its catalog only by a deletion. The row is named
+/// by `volume_record_name`.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Catalog {
     /// The repository.
@@ -816,6 +869,15 @@ pub struct CatalogEntry {
     /// When a scheduled backup was due, in Unix milliseconds. Retention counts it for that time. From level 15.
     #[prost(uint64, optional, tag = "21")]
     pub slot_ms: ::core::option::Option<u64>,
+    /// The bytes of its chunks that are not zero, before compression and deduplication. From level 15.
+    #[prost(uint64, optional, tag = "22")]
+    pub data_bytes: ::core::option::Option<u64>,
+    /// The time in Unix milliseconds since which all its data has been read back intact. From level 15.
+    #[prost(uint64, optional, tag = "23")]
+    pub verified_ms: ::core::option::Option<u64>,
+    /// Set if it has vanished from the repository, although no cluster has deleted it. From level 15.
+    #[prost(bool, optional, tag = "24")]
+    pub is_missing: ::core::option::Option<bool>,
 }
 impl ::prost::Name for CatalogEntry {
     const NAME: &'static str = "CatalogEntry";
@@ -1750,7 +1812,7 @@ impl ::prost::Name for MetadataWork {
         "/blockd.rows.MetadataWork".into()
     }
 }
-/// Restores a backup into a new volume.
+/// Restores a backup into a new volume, or over the volume of `in_place`.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RestoreWork {
     /// The repository.
@@ -1777,6 +1839,12 @@ pub struct RestoreWork {
     /// The limit on the bytes per second. The repository's limit applies too.
     #[prost(uint64, optional, tag = "7")]
     pub bwlimit: ::core::option::Option<u64>,
+    /// The ID of the existing volume `volume`, which `recovery` has saved and put on hold. From level 15.
+    #[prost(uint64, optional, tag = "8")]
+    pub in_place: ::core::option::Option<u64>,
+    /// Set if data that is found nowhere is marked as lost, instead of failing the restore. From level 15.
+    #[prost(bool, optional, tag = "9")]
+    pub skips_damaged: ::core::option::Option<bool>,
 }
 impl ::prost::Name for RestoreWork {
     const NAME: &'static str = "RestoreWork";
@@ -1832,6 +1900,9 @@ pub struct VerifyWork {
     /// The limit on the bytes per second. The repository's limit applies too.
     #[prost(uint64, optional, tag = "4")]
     pub bwlimit: ::core::option::Option<u64>,
+    /// Set for the scheduled verification, which reads the data that is due. From level 15.
+    #[prost(bool, optional, tag = "5")]
+    pub is_scrub: ::core::option::Option<bool>,
 }
 impl ::prost::Name for VerifyWork {
     const NAME: &'static str = "VerifyWork";
@@ -1876,6 +1947,10 @@ pub struct DeleteWork {
     pub repository: ::prost::alloc::string::String,
     #[prost(string, repeated, tag = "2")]
     pub backups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Set if they have outlasted `RepositoryConfig.keep_deleted_ms`. Those that another cluster may need are then skipped.
+    /// From level 15.
+    #[prost(bool, optional, tag = "3")]
+    pub is_expiry: ::core::option::Option<bool>,
 }
 impl ::prost::Name for DeleteWork {
     const NAME: &'static str = "DeleteWork";
@@ -2103,7 +2178,7 @@ impl ::prost::Name for StandbyFailures {
     }
 }
 /// The progress of writing one backup to one volume.
-#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Restored {
     /// Identifies the backup and the volume.
     #[prost(string, required, tag = "1")]
@@ -2111,6 +2186,9 @@ pub struct Restored {
     /// The data below this byte is durable.
     #[prost(uint64, required, tag = "2")]
     pub offset: u64,
+    /// The data below that byte that was marked as lost. From level 15.
+    #[prost(message, optional, tag = "3")]
+    pub lost: ::core::option::Option<LostRanges>,
 }
 impl ::prost::Name for Restored {
     const NAME: &'static str = "Restored";
@@ -2120,6 +2198,26 @@ impl ::prost::Name for Restored {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.rows.Restored".into()
+    }
+}
+/// The parts of a backup that a restore has found nowhere.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LostRanges {
+    /// Their total length in bytes.
+    #[prost(uint64, required, tag = "1")]
+    pub bytes: u64,
+    /// The first 1,000 of them, in ascending order.
+    #[prost(message, repeated, tag = "2")]
+    pub ranges: ::prost::alloc::vec::Vec<super::v1::LostRange>,
+}
+impl ::prost::Name for LostRanges {
+    const NAME: &'static str = "LostRanges";
+    const PACKAGE: &'static str = "blockd.rows";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.rows.LostRanges".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.rows.LostRanges".into()
     }
 }
 /// How far a recall has come.
@@ -2212,7 +2310,7 @@ impl ::prost::Name for BackupResult {
     }
 }
 /// The result of a restore.
-#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RestoreResult {
     /// The ID of the backup.
     #[prost(string, required, tag = "1")]
@@ -2239,6 +2337,9 @@ pub struct RestoreResult {
     /// The ID of the new volume.
     #[prost(uint64, required, tag = "8")]
     pub volume_id: u64,
+    /// The data that reads as errors, because the backup had lost it. From level 15.
+    #[prost(message, optional, tag = "9")]
+    pub lost: ::core::option::Option<LostRanges>,
 }
 impl ::prost::Name for RestoreResult {
     const NAME: &'static str = "RestoreResult";
@@ -2268,6 +2369,9 @@ pub struct Verification {
     /// The bytes that were downloaded.
     #[prost(uint64, required, tag = "5")]
     pub read_bytes: u64,
+    /// The number of the intact backups that were damaged, until the verification repaired them. From level 15.
+    #[prost(uint64, optional, tag = "6")]
+    pub repaired: ::core::option::Option<u64>,
 }
 impl ::prost::Name for Verification {
     const NAME: &'static str = "Verification";

@@ -11272,6 +11272,12 @@ pub struct TimelinePoint {
     /// For such a backup: how many more backups the plan must make before it expires. Unset if none are needed.
     #[prost(uint32, optional, tag = "12")]
     pub expires_after_backups: ::core::option::Option<u32>,
+    /// For a backup: the time since which all its data has been read back intact. Unset if some has not been read yet.
+    #[prost(uint64, optional, tag = "13")]
+    pub verified_ms: ::core::option::Option<u64>,
+    /// Whether it is a damaged backup, whose sound parts `skip_damaged` restores.
+    #[prost(bool, tag = "14")]
+    pub damaged: bool,
 }
 impl ::prost::Name for TimelinePoint {
     const NAME: &'static str = "TimelinePoint";
@@ -11310,6 +11316,9 @@ pub struct RestoreGuestRequest {
     /// The ids of those to leave out.
     #[prost(string, repeated, tag = "8")]
     pub omit: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether data of a backup that is damaged and found nowhere else reads as errors, instead of failing the restore.
+    #[prost(bool, tag = "10")]
+    pub skip_damaged: bool,
     /// Request id, 16 random bytes. A retry with the same id returns the original response.
     #[prost(bytes = "vec", tag = "9")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,
@@ -12135,7 +12144,7 @@ pub struct Repository {
     /// When it was last verified, if ever.
     #[prost(uint64, tag = "6")]
     pub verified_ms: u64,
-    /// The ids of up to 200 backups that are known to be damaged.
+    /// The ids of up to 4,000 backups that are known to be damaged or missing.
     #[prost(string, repeated, tag = "7")]
     pub damaged: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// The URL of the S3 server, unless it is Amazon's.
@@ -12171,6 +12180,15 @@ pub struct Repository {
     /// The nodes whose latest periodic check of it has failed, each as `NODE: REASON`.
     #[prost(string, repeated, tag = "32")]
     pub node_failures: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The milliseconds within which all its data is read again. Unset if only a sample is, or if it is read-only.
+    #[prost(uint64, optional, tag = "33")]
+    pub verify_period_ms: ::core::option::Option<u64>,
+    /// An estimate of the bytes that the scheduled verification downloads in 30 days. Unset if there is none.
+    #[prost(uint64, optional, tag = "34")]
+    pub verify_monthly_bytes: ::core::option::Option<u64>,
+    /// For how many milliseconds the backups of an erased volume are kept. Unset means for ever.
+    #[prost(uint64, optional, tag = "35")]
+    pub keep_deleted_ms: ::core::option::Option<u64>,
 }
 impl ::prost::Name for Repository {
     const NAME: &'static str = "Repository";
@@ -12209,7 +12227,7 @@ pub struct VolumeBackup {
     /// Whether the volume was encrypted. The backup always is.
     #[prost(bool, tag = "8")]
     pub encrypted: bool,
-    /// Whether a verification, a drill or a later backup has found it damaged.
+    /// Whether a verification, a restore or a later backup has found it damaged or missing.
     #[prost(bool, tag = "9")]
     pub damaged: bool,
     /// The name that the volume had.
@@ -12249,6 +12267,12 @@ pub struct VolumeBackup {
     /// When a scheduled backup was due, in Unix milliseconds. Retention counts it for that time, even if it began late.
     #[prost(uint64, optional, tag = "20")]
     pub slot_ms: ::core::option::Option<u64>,
+    /// The time since which all its data has been read back intact. Unset if some has not been read yet.
+    #[prost(uint64, optional, tag = "21")]
+    pub verified_ms: ::core::option::Option<u64>,
+    /// Whether it has vanished from the repository, although no cluster has deleted it.
+    #[prost(bool, tag = "22")]
+    pub missing: bool,
 }
 impl ::prost::Name for VolumeBackup {
     const NAME: &'static str = "VolumeBackup";
@@ -12327,7 +12351,7 @@ impl ::prost::Name for Coverage {
     }
 }
 /// The state of one volume's backups in all repositories.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct VolumeCoverage {
     /// Name of the volume.
     #[prost(string, tag = "1")]
@@ -12344,6 +12368,9 @@ pub struct VolumeCoverage {
     /// Its newest backup that is not known to be damaged.
     #[prost(message, optional, tag = "5")]
     pub backup: ::core::option::Option<VolumeBackup>,
+    /// For an absent volume: its backups in each repository.
+    #[prost(message, repeated, tag = "6")]
+    pub remaining: ::prost::alloc::vec::Vec<RemainingBackups>,
 }
 impl ::prost::Name for VolumeCoverage {
     const NAME: &'static str = "VolumeCoverage";
@@ -12353,6 +12380,35 @@ impl ::prost::Name for VolumeCoverage {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.VolumeCoverage".into()
+    }
+}
+/// The backups of an absent volume in one repository.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RemainingBackups {
+    /// Name of the repository.
+    #[prost(string, tag = "1")]
+    pub repository: ::prost::alloc::string::String,
+    /// Their number.
+    #[prost(uint64, tag = "2")]
+    pub backups: u64,
+    /// An estimate of their size: the data of the oldest before compression, and the uploads of the others.
+    #[prost(uint64, tag = "3")]
+    pub bytes: u64,
+    /// When this cluster erased the volume. Unset if it has no record of that.
+    #[prost(uint64, optional, tag = "4")]
+    pub erased_ms: ::core::option::Option<u64>,
+    /// The time after which they are deleted. Unset if they stay until an administrator deletes them.
+    #[prost(uint64, optional, tag = "5")]
+    pub expires_ms: ::core::option::Option<u64>,
+}
+impl ::prost::Name for RemainingBackups {
+    const NAME: &'static str = "RemainingBackups";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.RemainingBackups".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.RemainingBackups".into()
     }
 }
 /// A list of restore drills.
@@ -12568,6 +12624,13 @@ pub struct SetRepositoryRequest {
     /// that one can no longer back up the volumes that it has in the repository.
     #[prost(bool, tag = "640")]
     pub take_over: bool,
+    /// The milliseconds within which all its data is read again, from a day to a year, or 0 to read only a sample.
+    #[prost(uint64, optional, tag = "11")]
+    pub verify_period_ms: ::core::option::Option<u64>,
+    /// For how many milliseconds the backups of a volume are kept after this cluster has erased it, at least a day. 0 means
+    /// for ever.
+    #[prost(uint64, optional, tag = "12")]
+    pub keep_deleted_ms: ::core::option::Option<u64>,
 }
 impl ::prost::Name for SetRepositoryRequest {
     const NAME: &'static str = "SetRepositoryRequest";
@@ -12734,6 +12797,9 @@ pub struct StartRestoreRequest {
     /// Request id, 16 random bytes. A retry with the same id returns the original response.
     #[prost(bytes = "vec", tag = "7")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,
+    /// Whether data that is damaged and found nowhere else reads as errors, instead of failing the restore.
+    #[prost(bool, tag = "8")]
+    pub skip_damaged: bool,
 }
 impl ::prost::Name for StartRestoreRequest {
     const NAME: &'static str = "StartRestoreRequest";

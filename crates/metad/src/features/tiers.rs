@@ -22,6 +22,7 @@ pub fn register(routes: &mut Routes) {
     routes.unary(rpc::MoveToTier, |metad, request| with_usage(metad, rpc::MoveToTier, request));
     routes.unary(rpc::PlanLifecycle, |metad, request| with_usage(metad, rpc::PlanLifecycle, request));
     routes.unary(rpc::DeleteByRule, |metad, request| with_usage(metad, rpc::DeleteByRule, request));
+    routes.unary(rpc::RestoreGuest, |metad, request| with_usage(metad, rpc::RestoreGuest, request));
     routes.unary(rpc::PreviewPlan, preview_plan);
 }
 

@@ -98,6 +98,11 @@ impl Connection {
         self.call(Request::Plain(command)).await.map(drop)
     }
 
+    /// Makes reads of a range fail until it is overwritten. Only the holder of a volume may do that.
+    pub async fn mark_lost(&self, offset: u64, len: u64) -> io::Result<()> {
+        self.call(Request::Plain(Command::MarkLost { offset, len })).await.map(drop)
+    }
+
     pub async fn flush(&self) -> io::Result<()> {
         self.call(Request::Plain(Command::Flush)).await.map(drop)
     }

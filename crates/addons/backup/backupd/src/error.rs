@@ -14,6 +14,8 @@ pub type Result<T> = std::result::Result<T, Error>;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Kind {
     Permanent,
+    /// A write to a volume has found no space. This is permanent too.
+    Full,
     Temporary,
     /// A row did not have the expected version. This is temporary too.
     Conflict,
@@ -127,6 +129,11 @@ impl Error {
         self
     }
 
+    /// Returns whether the drives have no room for a job's data.
+    pub(crate) fn is_out_of_space(&self) -> bool {
+        self.failure.code == ErrorCode::NO_SPACE_FOR_JOB || self.kind == Kind::Full
+    }
+
     pub(crate) fn is_outage(&self) -> bool {
         self.kind == Kind::Outage
     }
@@ -189,7 +196,7 @@ pub(crate) fn request_error(errno: Errno) -> io::Error {
 /// Classifies a failed request to a volume. Unless blockd has answered it, blockd or the volume is unavailable.
 fn kind_of_io(kind: io::ErrorKind) -> Kind {
     match kind {
-        io::ErrorKind::StorageFull => Kind::Permanent,
+        io::ErrorKind::StorageFull => Kind::Full,
         io::ErrorKind::InvalidData => Kind::Temporary,
         _ => Kind::Outage,
     }
@@ -237,7 +244,7 @@ mod tests {
     #[test]
     fn the_answer_of_blockd_decides_about_a_retry_whatever_its_text() {
         for (errno, expected) in
-            [(Errno::NoSpace, Kind::Permanent), (Errno::Io, Kind::Temporary), (Errno::Shutdown, Kind::Outage)]
+            [(Errno::NoSpace, Kind::Full), (Errno::Io, Kind::Temporary), (Errno::Shutdown, Kind::Outage)]
         {
             let error = repository::Error::Sink { kind: request_error(errno).kind(), reason: String::new() };
             assert_eq!(Error::from(error).kind, expected);

@@ -18,6 +18,9 @@ pub const GUEST_RECORD: &str = "guest_record";
 pub const ARCHIVED: &str = "archived";
 /// The property with the bytes that one copy of the snapshot occupied.
 pub const ALLOCATED: &str = "allocated_bytes";
+/// The key in a manifest's properties of the percentage of its size that the volume's data took on the drives. It is
+/// present only if the drives compressed the volume.
+pub const COMPRESSED_PERCENT: &str = "compressed_percent";
 
 /// The start of the name of the pin of a restore or a drill. The [`task_tag`] follows.
 pub const TASK_PIN_PREFIX: &str = "task ";

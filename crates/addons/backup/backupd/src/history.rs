@@ -6,9 +6,11 @@
 use crate::repositories::Repo;
 use crate::{Daemon, Error, Job, Result, volumes};
 use client::backup_rows::{self, Commit};
+use errors::ErrorCode;
 use repository::cluster::lineage;
 use repository::{DamagedBackup, Manifest};
-use schema::rows::Lineage;
+use schema::rows::{CatalogEntry, Lineage};
+use std::collections::BTreeSet;
 
 /// Orders the backups of one lineage from old to new.
 pub fn order(backup: &Manifest) -> (bool, u64, u64) {
@@ -102,8 +104,34 @@ pub async fn leave(job: &Job, commit: Commit, id: u64) -> Result<Commit> {
 }
 
 /// Like [`repository::cluster::find`], but the name of an existing volume stands for that volume's own backups, if it
-/// has any.
+/// has any. It fails if the backup that the name stands for has vanished, so that no older one is restored unnoticed.
 pub async fn find(daemon: &Daemon, repo: &Repo, name: &str) -> Result<Manifest> {
+    let found = find_listed(daemon, repo, name).await;
+    let is_wanted = |entry: &CatalogEntry| match &found {
+        Ok(found) if !repository::cluster::is_id(name) && !name.contains('@') => {
+            entry.lineage == Lineage::hash(&lineage(found)) && entry.sequence > found.sequence()
+        }
+        Ok(_) => false,
+        Err(error) => error.failure().code == ErrorCode::BACKUP_NOT_FOUND && entry.is_named(name),
+    };
+    if found.as_ref().is_ok_and(|found| found.id == name) {
+        return found;
+    }
+
+    let known = repo.catalogs(daemon, None).await?.into_iter().flat_map(|row| row.value.backups);
+    for volume in BTreeSet::from_iter(known.filter(is_wanted).map(|entry| entry.volume)) {
+        repo.refresh_catalog(daemon, Some(&volume)).await?;
+        if let Some(missing) = repo.missing(daemon, Some(&volume)).await?.into_iter().rfind(is_wanted) {
+            let message =
+                format!("backup {} of {volume} has vanished from repository {}", missing.id, repo.name);
+            let fix = format!("name an older backup by its ID; see blockctl backup list {volume}");
+            return Err(Error::new(ErrorCode::BACKUP_DAMAGED, message).fix(fix));
+        }
+    }
+    found
+}
+
+async fn find_listed(daemon: &Daemon, repo: &Repo, name: &str) -> Result<Manifest> {
     let (volume, snapshot) =
         name.split_once('@').map_or((name, None), |(volume, snapshot)| (volume, Some(snapshot)));
     if !repository::cluster::is_id(name)

@@ -18,6 +18,8 @@
 //! | `runner`, [`job`] | claiming tasks, and the handle through which a task reports and commits |
 //! | `tasks` | the code of each kind of task |
 //! | [`repositories`], [`volumes`], [`transfer`] | repositories, volumes, and copying between them |
+//! | `catalog` | the cluster's record of the backups that a repository should have |
+//! | `donors`, `sink` | the other places that may have a damaged chunk, and the volume that a restore writes |
 //! | [`mod@format`] | the names and the JSON that the daemon stores in a repository |
 //! | `checks` | checking that this node has what every node needs |
 //! | `proxmox_storages` | the shares that Proxmox VE knows |
@@ -30,8 +32,10 @@
 #![warn(missing_docs)]
 
 mod cache;
+mod catalog;
 mod checks;
 mod connection;
+mod donors;
 pub mod error;
 mod export;
 pub mod format;
@@ -42,6 +46,7 @@ pub mod job;
 mod proxmox_storages;
 pub mod repositories;
 mod runner;
+mod sink;
 mod space;
 mod startup;
 

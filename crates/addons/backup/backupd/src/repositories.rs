@@ -1,26 +1,21 @@
-//! Opens repositories, and keeps the cluster's catalog of their backups.
+//! Opens repositories, and records their damage.
 
-use crate::{Daemon, Error, Result};
+use crate::{Daemon, Error, Job, Result};
 use client::backup_rows::{self, Commit};
 use client::control::Rpc;
 use errors::ErrorCode;
 use grpc::v1;
-use prost::Message;
 use protection_rules::backups::state::BackupState;
-use protection_rules::backups::volume_record_name;
+use proto::compat::FeatureLevel;
 use repository::{DamagedBackup, Key, Location, Manifest, Repository};
-use schema::rows::{
-    Catalog, CatalogEntry, MetadataKey, RepositoryConfig, RepositorySecret, RepositoryStatus,
-};
-use std::collections::BTreeMap;
+use schema::rows::{CatalogEntry, MetadataKey, RepositoryConfig, RepositorySecret, RepositoryStatus};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// The most backups in one catalog row, which keeps it below metad's limit.
-const CATALOG_MAX: usize = 400;
-/// The most bytes that those backups may take. With long names of volumes and claims, fewer of them fit.
-const CATALOG_BYTES_MAX: usize = 250 << 10;
+/// The most damaged backups that a status row lists, which keeps it below half of metad's limit.
+const DAMAGED_MAX: usize = 4000;
 /// A repository that cannot be opened within this time counts as unreachable.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(45);
 
@@ -85,8 +80,9 @@ pub(crate) async fn reach(location: Location, key: Key) -> Result<Repository> {
 /// Fails if the cluster has no such repository, if it cannot be reached, or if another one is at its address.
 pub async fn open(daemon: &Daemon, name: &str) -> Result<Repo> {
     let (config, location, key) = access(daemon, name).await?;
-    let tables = os::locked(&daemon.tables).entry(name.into()).or_default().clone();
-    let repository = reach(location, key).await?.with_time(daemon.now_ms()).with_tables(tables);
+    let (tables, link) = os::locked(&daemon.tables).entry(name.into()).or_default().clone();
+    let repository =
+        reach(location, key).await?.with_time(daemon.now_ms()).with_tables(tables).with_link(link);
     check_identity(name, &config, &repository)?;
     let (cluster, cluster_name) = identify_cluster(daemon).await?;
     Ok(Repo { name: name.into(), config, cluster, cluster_name, repository, state: daemon.state.subscribe() })
@@ -148,9 +144,21 @@ impl Repo {
         })
     }
 
+    /// Like [`Repo::control`], for the uploads of a backup. They take turns with those of other tasks on a weak link.
+    pub(crate) fn upload_control(&self, job: &Job, bwlimit: Option<u64>) -> repository::Control {
+        let daemon = job.daemon.clone();
+        let name = self.name.clone();
+        let id = job.id();
+        self.control(bwlimit).with_turns(move || daemon.state().has_turn(&name, id, daemon.now_ms()))
+    }
+
+    pub(crate) fn level(&self) -> FeatureLevel {
+        self.state.borrow().level
+    }
+
     /// Describes a backup with the fields that the cluster can store at its feature level.
     pub(crate) fn entry(&self, manifest: &Manifest) -> CatalogEntry {
-        repository::cluster::entry(manifest, false).at_level(self.state.borrow().level)
+        repository::cluster::entry(manifest, false).at_level(self.level())
     }
 
     /// Returns those of the backups `ids` that have lost an object, and records them as damaged.
@@ -179,51 +187,6 @@ impl Repo {
             .fix("check the storage of the repository, and make a new backup"))
     }
 
-    /// Copies the list of one volume's backups, or of all, into the catalog, and returns it. Call this after adding,
-    /// deleting or pinning a backup.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the repository or metad cannot be reached.
-    pub async fn refresh_catalog(&self, daemon: &Daemon, volume: Option<&str>) -> Result<Vec<CatalogEntry>> {
-        // The versions are read first, so that a listing never replaces a later one.
-        let prefix = volume_record_name(&self.name, volume.unwrap_or_default());
-        let stored = backup_rows::list_prefixed::<Catalog>(&daemon.control, &prefix).await?;
-        let stored = BTreeMap::from_iter(stored.into_iter().map(|row| (row.name.clone(), row)));
-        let (entries, unreadable) = repository::cluster::entries(self, volume).await?;
-        let level = self.state.borrow().level;
-        let entries = Vec::from_iter(entries.into_iter().map(|entry| entry.at_level(level)));
-        let mut commits = Vec::new();
-        for backups in entries.chunk_by(|a, b| a.volume == b.volume) {
-            let volume = backups[0].volume.clone();
-            let largest = backups.iter().map(Message::encoded_len).fold(1, usize::max);
-            let omitted = backups.len().saturating_sub(CATALOG_MAX.min(CATALOG_BYTES_MAX / largest));
-            let name = volume_record_name(&self.name, &volume);
-            let backups = backups[omitted..].to_vec();
-            let catalog = Catalog { repository: self.name.clone(), volume, backups, omitted: omitted as u64 };
-            let old = stored.get(&name);
-            if old.is_none_or(|old| old.value != catalog) {
-                let version = old.map_or(0, |old| old.version);
-                commits.push(Commit::new().replace(&name, version, &catalog));
-            }
-        }
-        for old in stored.values() {
-            let was_listed = volume.is_none_or(|volume| volume == old.value.volume);
-            if was_listed && entries.iter().all(|entry| entry.volume != old.value.volume) {
-                commits.push(Commit::new().remove(old));
-            }
-        }
-        for commit in commits {
-            commit.try_send(&daemon.control).await?;
-        }
-        if volume.is_none() {
-            let now = daemon.now_ms();
-            self.update_status(daemon, |status| status.scanned_ms = now).await?;
-        }
-        self.note_damage(daemon, &unreadable, &[]).await?;
-        Ok(entries)
-    }
-
     /// Changes the repository's status row.
     pub(crate) async fn update_status(
         &self,
@@ -244,10 +207,12 @@ impl Repo {
             return Ok(());
         }
         let change = |status: &mut RepositoryStatus| {
-            status.damaged.retain(|id| !cleared.contains(id) && !damaged.contains(id));
-            status.damaged.extend_from_slice(damaged);
-            status.damaged.sort();
-            status.damaged.truncate(repository::cluster::DAMAGED_MAX);
+            let mut all = BTreeSet::from_iter(&status.damaged);
+            for id in cleared {
+                all.remove(id);
+            }
+            all.extend(damaged);
+            status.damaged = all.into_iter().take(DAMAGED_MAX).cloned().collect();
         };
         self.update_status(daemon, change).await
     }

@@ -53,8 +53,8 @@ pub struct Daemon {
     pub nbd_socket: PathBuf,
     pub(crate) cache: Arc<cache::Cache>,
     pub(crate) guests: crate::guests::Guests,
-    /// The tables of the packs of each repository, by its name.
-    pub(crate) tables: Mutex<BTreeMap<String, repository::TableCache>>,
+    /// The tables of the packs of each repository and the record of the uploads to it, by its name.
+    pub(crate) tables: Mutex<BTreeMap<String, (repository::TableCache, repository::Link)>>,
     pub(crate) state: watch::Sender<Arc<BackupState>>,
     pub(crate) stopping: watch::Sender<bool>,
     /// The cluster's clock, and when metad reported it.

@@ -1,24 +1,32 @@
 //! Reserves the space that writing a backup to a volume takes, and keeps the data thin.
+//!
+//! The drives compress data only after it has settled. A compressed volume may therefore fit although its data does not
+//! fit all at once. Its restore reserves the compressed size, and waits for the compression whenever the drives are full.
 
 use crate::connection::Connection;
-use crate::format::ALLOCATED;
-use crate::{Daemon, Error, Result};
+use crate::format::{ALLOCATED, COMPRESSED_PERCENT};
+use crate::{Daemon, Error, Job, Result};
 use bytes::Bytes;
+use client::control::Rpc;
 use client::space;
 use errors::ErrorCode;
 use futures_util::future::try_join_all;
+use grpc::v1;
 use nbd::wire::allocation;
 use proto::limits::EXTENT;
 use repository::Manifest;
 use schema::rows::Start;
 use std::io;
 use std::ops::Range;
+use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 
 /// The bytes whose block status is requested at once.
 pub const WINDOW: u64 = 1 << 30;
 /// The extents in a repository's chunk of the default size.
 const EXTENTS_PER_CHUNK: u64 = 16;
+/// Added to the two periods of `settle_time` within which data is compressed, for the work itself and the heartbeats.
+const COMPRESSION_MARGIN: Duration = Duration::from_secs(30);
 
 /// Returns the byte range of the window `index` of an export.
 pub fn window(connection: &Connection, index: u64) -> Range<u64> {
@@ -35,6 +43,23 @@ pub fn status_error(volume: &str, error: &io::Error) -> Error {
 /// Returns the property [`ALLOCATED`] of a backup.
 pub fn recorded(manifest: &Manifest) -> Option<u64> {
     manifest.properties.get(ALLOCATED)?.parse().ok()
+}
+
+/// Returns the value for [`COMPRESSED_PERCENT`].
+pub fn compressed_percent(volume: &v1::Volume) -> Option<u64> {
+    let used = u128::from(volume.used.filter(|_| volume.compression)?);
+    u64::try_from((used * 100).checked_div(used + u128::from(volume.saved))?).ok()
+}
+
+/// Returns for how long the data that was written to a volume may still shrink, if the drives compress it.
+async fn compression_time(daemon: &Daemon, volume: &v1::Volume) -> Result<Option<Duration>> {
+    if !volume.compression {
+        return Ok(None);
+    }
+    let settings = daemon.control.call(v1::GetConfigRequest::default(), Rpc::get_config).await?.settings;
+    let settle_time = settings.iter().find(|setting| setting.key == "settle_time");
+    let settle_time = settle_time.and_then(|setting| proto::text::parse_duration(&setting.value).ok());
+    Ok(settle_time.map(|period| 3 * period + COMPRESSION_MARGIN))
 }
 
 /// Returns the bytes in those extents of an export of `volume` that hold data.
@@ -98,6 +123,10 @@ pub struct Reservation {
     is_blank: bool,
     /// The bytes that are still expected. A renewal holds the lock, so that no write starts while it is being refused.
     remaining: Mutex<u64>,
+    /// See [`compression_time`].
+    compression_time: Option<Duration>,
+    /// When a write last succeeded.
+    written_at: std::sync::Mutex<Instant>,
 }
 
 impl Reservation {
@@ -105,13 +134,14 @@ impl Reservation {
     /// `base` is the backup that `contents` names, if it still exists.
     pub async fn new(
         daemon: &Daemon,
-        volume: &str,
+        shown: &v1::Volume,
         connection: &Connection,
         manifest: &Manifest,
         contents: &Start,
         base: Option<&Manifest>,
         start: u64,
     ) -> Result<Reservation> {
+        let volume = &shown.name;
         let base = base.filter(|_| start == 0);
         let is_blank = contents.is_zeroes;
         let present = match base.and_then(recorded) {
@@ -119,24 +149,63 @@ impl Reservation {
             None if is_blank && start == 0 => 0,
             None => allocated(connection, volume).await?,
         };
-        let bytes = estimate(manifest, present, base.map(|base| base.id.as_str()));
-        space::reserve(&daemon.control, volume, bytes).await?;
-        Ok(Reservation { volume: volume.into(), is_blank, remaining: Mutex::new(bytes) })
+        let mut bytes = estimate(manifest, present, base.map(|base| base.id.as_str()));
+        let compression_time = compression_time(daemon, shown).await?;
+        if compression_time.is_some() {
+            // The percentage is that of the data which had settled, so the rest may have made it too high.
+            let percent =
+                manifest.properties.get(COMPRESSED_PERCENT).and_then(|text| text.parse::<u64>().ok());
+            bytes = bytes / 200 * percent.unwrap_or(0).min(100);
+        }
+
+        // The data of an earlier attempt may still be waiting for its compression.
+        if compression_time.is_none() || start == 0 {
+            space::reserve(&daemon.control, volume, bytes).await?;
+        }
+        Ok(Reservation {
+            volume: volume.clone(),
+            is_blank,
+            remaining: Mutex::new(bytes),
+            compression_time,
+            written_at: Instant::now().into(),
+        })
+    }
+
+    /// Returns whether the drives may still free space by compressing the data that was written.
+    fn awaits_compression(&self) -> bool {
+        self.compression_time.is_some_and(|time| os::locked(&self.written_at).elapsed() < time)
     }
 
     /// Renews the reservation until that fails, because guests have taken the space or metad is unreachable.
-    pub async fn lost(&self, daemon: &Daemon) -> Error {
+    pub async fn lost(&self, job: &Job) -> Error {
         loop {
             tokio::time::sleep(space::RENEWAL_INTERVAL).await;
             let remaining = self.remaining.lock().await;
-            if let Err(error) = space::reserve(&daemon.control, &self.volume, *remaining).await {
-                return error.into();
+            let step = job.task().message.clone();
+            while let Err(error) = space::reserve(&job.daemon.control, &self.volume, *remaining).await {
+                if !(error.is(ErrorCode::NO_SPACE_FOR_JOB) && self.awaits_compression()) {
+                    return error.into();
+                }
+                job.task().message = format!("{step}: waiting for the drives to compress the restored data");
             }
+            job.task().message = step;
         }
     }
 
     /// Writes a chunk without allocating the extents that hold only zeroes.
     pub async fn write(&self, connection: &Connection, offset: u64, data: Bytes) -> io::Result<()> {
+        loop {
+            match self.write_once(connection, offset, data.clone()).await {
+                // The writes between two renewals can fill a small drive.
+                Err(error) if error.kind() == io::ErrorKind::StorageFull && self.awaits_compression() => {
+                    tokio::time::sleep(space::RENEWAL_INTERVAL).await;
+                }
+                result => return result.map(|()| *os::locked(&self.written_at) = Instant::now()),
+            }
+        }
+    }
+
+    async fn write_once(&self, connection: &Connection, offset: u64, data: Bytes) -> io::Result<()> {
         let mut requests = Vec::new();
         let mut bytes = 0;
         for (range, is_zero) in runs(&data) {

@@ -1,9 +1,13 @@
 //! Copies a snapshot into a repository, and a backup into a held volume.
 
 use crate::connection::Connection;
-use crate::format::{ALLOCATED, ARCHIVED, GROUP_MEMBERS, GUEST_RECORD, GuestRecord, VolumeSpec};
+use crate::donors::Elsewhere;
+use crate::format::{
+    ALLOCATED, ARCHIVED, COMPRESSED_PERCENT, GROUP_MEMBERS, GUEST_RECORD, GuestRecord, VolumeSpec,
+};
 use crate::history::History;
 use crate::repositories::Repo;
+use crate::sink::VolumeSink;
 use crate::space::{self, Reservation};
 use crate::volumes::{self, HeldVolume, wait_until_detached};
 use crate::{Daemon, Error, Job, Result};
@@ -20,11 +24,12 @@ use repository::cluster::{
     CLUSTER_NAME, ENCRYPTED, EXTRA_RUN_OF, LOCAL_TIME, POSITION, SLOT, VOLUME_ID, VOLUME_SPEC,
 };
 use repository::guest::{self, GUEST, INSTANT};
-use repository::{BackupRequest, BoxFuture, Control, Manifest, RestoreOptions, Sink, Source};
-use schema::rows::{Position, Restored, Start, StartBackups};
+use repository::{BackupRequest, BoxFuture, Control, Donors, Manifest, RestoreOptions, Sink, Source};
+use schema::rows::{LostRanges, Position, Restored, Start, StartBackups};
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
@@ -104,7 +109,7 @@ fn describes(description: &str, volume: u64, snapshot: &v1::Snapshot, base: Opti
 /// Returns whether a connection that was opened by name has reached `snapshot`, and reports the changes since `base`.
 ///
 /// A host mounts a restored share because of the position in its backup, so the data must be from that position.
-async fn has_reached(
+pub(crate) async fn has_reached(
     daemon: &Daemon,
     connection: &Connection,
     volume: u64,
@@ -177,7 +182,8 @@ pub async fn back_up(
     }
     job.step(format!("backing up {volume}"));
     let base = if options.full { None } else { find_base(daemon, repo, snapshot).await? };
-    let id = volumes::show(daemon, volume).await?.id;
+    let shown = volumes::show(daemon, volume).await?;
+    let id = shown.id;
     let source = SnapshotSource::open(daemon, id, snapshot, base).await?;
     let spec = volumes::describe(daemon, volume).await?;
     let history = History::extend(job, repo, id, volume).await?;
@@ -193,6 +199,9 @@ pub async fn back_up(
     properties
         .extend((options.members.len() > 1).then(|| (GROUP_MEMBERS.to_owned(), options.members.join(","))));
     properties.extend(options.is_only_copy.then(|| (ARCHIVED.to_owned(), "true".to_owned())));
+    properties.extend(
+        space::compressed_percent(&shown).map(|percent| (COMPRESSED_PERCENT.to_owned(), percent.to_string())),
+    );
     properties.extend(guest_properties(daemon, snapshot).await?);
     let time = snapshot.created_ms / 1000;
     properties.extend(retention_properties(daemon, options, time));
@@ -210,10 +219,12 @@ pub async fn back_up(
         historical: !options.is_current
             && is_outdated(daemon, repo, snapshot, history.backups.last()).await?,
         after: history.backups.last().map_or(0, Manifest::sequence),
+        project: proto::names::project_of(volume).map(String::from),
     };
-    let control = repo.control(options.bwlimit);
+    let control = repo.upload_control(job, options.bwlimit);
     let manifest = with_progress(job, &control, repo.backup(&request, &source, &control)).await?;
     drop(source);
+    repo.note_backup(daemon, &manifest).await?;
 
     match volumes::set_backup_of(daemon, snapshot, &repo.name, Some(&manifest.id)).await {
         Err(error) if !error.is_temporary() => tracing::warn!(%error, "the snapshot cannot serve as a base"),
@@ -400,33 +411,29 @@ impl Source for SnapshotSource {
     }
 }
 
-/// What [`apply`] has done in this attempt.
-#[derive(Clone, Copy, Debug)]
+/// The options of [`apply`].
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ApplyOptions {
+    /// The limit on the bytes per second. The repository's limit applies too.
+    pub bwlimit: Option<u64>,
+    /// Whether the volume has an earlier state of the same disk. Each of its chunks is then read, and kept if it has the
+    /// backup's hash.
+    pub compares: bool,
+    /// Whether a damaged chunk may come from the disk's snapshots or from another repository.
+    pub uses_donors: bool,
+    /// Whether data that is found nowhere is marked as lost, instead of failing the restore.
+    pub skips_damaged: bool,
+}
+
+/// What [`apply`] has done.
+#[derive(Clone, Debug)]
 pub struct Applied {
-    /// The bytes that were written to the volume.
+    /// The bytes that this attempt has written to the volume.
     pub written_bytes: u64,
-    /// The bytes that were downloaded.
+    /// The bytes that this attempt has downloaded.
     pub downloaded_bytes: u64,
-}
-
-struct VolumeSink {
-    connection: Connection,
-
-    space: Reservation,
-}
-
-impl Sink for VolumeSink {
-    fn write(&self, offset: u64, data: Bytes) -> BoxFuture<'_, io::Result<()>> {
-        Box::pin(self.space.write(&self.connection, offset, data))
-    }
-
-    fn zero(&self, offset: u64, length: u64) -> BoxFuture<'_, io::Result<()>> {
-        Box::pin(self.connection.zero(offset, length))
-    }
-
-    fn flush(&self) -> BoxFuture<'_, io::Result<()>> {
-        Box::pin(self.connection.flush())
-    }
+    /// The data that all attempts have marked as lost.
+    pub lost: Option<LostRanges>,
 }
 
 /// Makes the start of a held volume equal to a backup, flushes it, reads the changes back, and disconnects. The volume
@@ -445,31 +452,42 @@ pub async fn apply(
     manifest: &Manifest,
     volume: &HeldVolume,
     contents: &Start,
-    bwlimit: Option<u64>,
+    options: ApplyOptions,
 ) -> Result<Applied> {
     let daemon = &*job.daemon;
-    let branch = volumes::show(daemon, &volume.name).await?.branch;
-    let transfer = format!("{} over {contents:?} on branch {branch}", manifest.id);
+    let shown = volumes::show(daemon, &volume.name).await?;
+    let transfer = format!("{} over {contents:?} on branch {}", manifest.id, shown.branch);
     let earlier = job.checkpoint().restored.filter(|restored| restored.transfer == transfer);
-    let start = earlier.map_or(0, |restored| restored.offset);
-    let durable_below = |offset| Some(Restored { transfer: transfer.clone(), offset });
+    let earlier = earlier.unwrap_or(Restored { transfer, offset: 0, lost: None });
+    let start = earlier.offset;
     job.step(format!("restoring {}", volume.name));
-    job.remember(|saved| saved.restored = durable_below(start)).await?;
+    job.remember(|saved| saved.restored = Some(earlier.clone())).await?;
+
     let connection = Connection::open(daemon, &volume.export(), allocation::NAME).await?;
     if connection.size < manifest.size {
         let message = format!("volume {} is smaller than backup {}", volume.name, manifest.id);
         return Err(Error::new(ErrorCode::UNUSABLE_RESTORE_TARGET, message).temporary());
     }
-    let base = match &contents.backup {
-        Some(id) => repo.usable_manifest(id).await?,
-        None => None,
-    };
+    let base = usable_base(repo, contents).await?;
     let space =
-        Reservation::new(daemon, &volume.name, &connection, manifest, contents, base.as_ref(), start).await?;
-    let sink = VolumeSink { connection, space };
-    let options =
-        RestoreOptions { base: contents.backup.clone(), overwrite: *contents == UNKNOWN_CONTENTS, start };
-    let control = repo.control(bwlimit);
+        Reservation::new(daemon, &shown, &connection, manifest, contents, base.as_ref(), start).await?;
+    // A second pass would double the time of a restore that has read the volume already, and would meet the lost ranges.
+    let reads_back = options.compares || options.skips_damaged;
+    let sink = Arc::new(VolumeSink::new(connection, space, reads_back));
+    let donors = options.uses_donors.then(|| Arc::new(Elsewhere::new(job, repo, vec![manifest.clone()])));
+    let restore = RestoreOptions {
+        base: contents.backup.clone(),
+        overwrite: *contents == UNKNOWN_CONTENTS,
+        start,
+        present: options.compares.then(|| sink.clone() as Arc<dyn Source>),
+        donors: donors.clone().map(|donors| donors as Arc<dyn Donors>),
+        skips_damaged: options.skips_damaged,
+    };
+
+    let control = repo.control(options.bwlimit);
+    let durable_below = |offset| {
+        Some(Restored { offset, lost: sink.lost_below(earlier.lost.as_ref(), offset), ..earlier.clone() })
+    };
     let checkpoints = async {
         loop {
             tokio::time::sleep(CHECKPOINT_INTERVAL).await;
@@ -482,27 +500,46 @@ pub async fn apply(
         }
     };
     let result = tokio::select! {
-        result = with_progress(job, &control, repo.restore(&manifest.id, &sink, &options, &control)) => result,
+        result = with_progress(job, &control, repo.restore(&manifest.id, &*sink, &restore, &control)) => result,
         error = checkpoints => Err(error),
-        error = sink.space.lost(daemon) => return Err(error),
+        error = sink.space.lost(job) => return Err(error),
     };
-    if result.as_ref().is_err_and(|error| error.damage().is_some()) {
+    drop(restore);
+    if let Some(donors) = donors.and_then(Arc::into_inner) {
+        donors.close().await;
+    }
+
+    let progress = control.progress();
+    if progress.lost_objects > 0 || result.as_ref().is_err_and(|error| error.damage().is_some()) {
         repo.note_damage(daemon, std::slice::from_ref(&manifest.id), &[]).await?;
     }
-    result?;
-    job.note(|saved| saved.restored = durable_below(manifest.size));
-    let progress = control.progress();
-    sink.space.release(daemon).await;
-    let base = match &options.base {
-        Some(id) => repo.usable_manifest(id).await?,
-        None => None,
-    };
-    if let Some(offset) = compare(job, repo, manifest, base.as_ref(), sink.connection).await? {
-        job.note(|saved| saved.restored = durable_below(0));
+    let mut difference = sink.mismatch();
+    if difference.is_none() {
+        result?;
+        job.note(|saved| saved.restored = durable_below(manifest.size));
+        sink.space.release(daemon).await;
+    }
+    if difference.is_none() && !reads_back {
+        difference =
+            compare_image(job, repo, manifest, usable_base(repo, contents).await?.as_ref(), &*sink).await?;
+    }
+    if let Some(offset) = difference {
+        job.note(|saved| saved.restored = None);
         return Err(mismatch(&volume.name, manifest, offset));
     }
+
+    let lost = sink.lost_below(earlier.lost.as_ref(), manifest.size);
+    drop(sink);
     wait_until_detached(daemon, &volume.name).await?;
-    Ok(Applied { written_bytes: progress.processed, downloaded_bytes: progress.transferred })
+    Ok(Applied { written_bytes: progress.processed, downloaded_bytes: progress.transferred, lost })
+}
+
+/// Returns the backup that a volume with these `contents` equals, if that still exists.
+async fn usable_base(repo: &Repo, contents: &Start) -> Result<Option<Manifest>> {
+    match &contents.backup {
+        Some(id) => Ok(repo.usable_manifest(id).await?),
+        None => Ok(None),
+    }
 }
 
 /// Returns the offset at which an export differs from a backup, outside the data that this shares with `base`.
@@ -513,10 +550,19 @@ pub(crate) async fn compare(
     base: Option<&Manifest>,
     data: Connection,
 ) -> Result<Option<u64>> {
+    compare_image(job, repo, manifest, base, &SnapshotSource { data, changes: None }).await
+}
+
+async fn compare_image(
+    job: &Job,
+    repo: &Repo,
+    manifest: &Manifest,
+    base: Option<&Manifest>,
+    image: &dyn Source,
+) -> Result<Option<u64>> {
     job.step(format!("comparing the data with backup {}", manifest.id));
     let control = repo.control(None);
-    let image = SnapshotSource { data, changes: None };
-    Ok(with_progress(job, &control, repo.compare(manifest, base, &image, &control)).await?)
+    Ok(with_progress(job, &control, repo.compare(manifest, base, image, &control)).await?)
 }
 
 fn mismatch(volume: &str, manifest: &Manifest, offset: u64) -> Error {

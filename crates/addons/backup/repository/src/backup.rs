@@ -19,7 +19,7 @@ use tokio::sync::Semaphore;
 use crate::error::split_damage;
 use crate::format::index::{Counted, Ref, encode_counted, encode_page, page_at};
 use crate::format::lists::Condemned;
-use crate::format::pack::Packs;
+use crate::format::pack::{PackTag, Packs};
 use crate::format::patch::{Mask, PageEntry};
 use crate::format::seal::Domain;
 use crate::format::{DAMAGED, DATA, PACKS, path};
@@ -80,6 +80,11 @@ pub struct BackupRequest {
     pub historical: bool,
     /// The backup's [`Manifest::sequence()`] will exceed this one, such as that of a backup under an earlier name.
     pub after: u64,
+    /// The project whose members will see the backup's size and duration. The backup then reuses only the data of its own
+    /// volume, and the packs of its earlier attempts. Otherwise a member could test whether another project stores a given
+    /// chunk. Even the project's own packs would tell, because the references of other projects decide which of them a
+    /// prune keeps. A later prune removes the second copies.
+    pub project: Option<String>,
 }
 
 impl Repository {
@@ -156,6 +161,7 @@ impl Source for Blob {
 struct Base {
     id: String,
     size: u64,
+    root_ref: Ref,
     root: Vec<Counted>,
     locked_until_ms: Option<u64>,
 }
@@ -173,10 +179,15 @@ struct Upload<'a> {
     newest_root: Vec<Counted>,
     /// The highest [`Manifest::sequence()`] that the backup must exceed.
     after: u64,
+    /// The highest term among this cluster's backups of the volume. The storage may have lost the record of that term,
+    /// and the new backup must still sort after them.
+    term_min: u64,
     condemned: Condemned,
     /// Its listings are made after `condemned` was read.
     presence: Presence<'a>,
     packer: Packer<'a>,
+    /// See [`BackupRequest::project`].
+    tag: Option<PackTag>,
     /// Whether a chunk was added to a pack. The index is then new too, so it is not looked for.
     has_new_chunks: AtomicBool,
     /// See [`Manifest::bytes_omitted`].
@@ -203,6 +214,11 @@ impl<'a> Upload<'a> {
         let damaged = repository.storage.names(DAMAGED, "").await?;
         let earlier = repository.list(Some(&request.volume)).await?.backups;
         repository.save_summary(&request.volume).await?;
+        let tag = request.project.as_deref().map(|project| {
+            let attempts = request.resume.clone().unwrap_or_else(crate::format::unique);
+            repository.pack_tag(&format!("{project}/{attempts}"))
+        });
+        let own = earlier.iter().filter(|backup| backup.cluster == request.cluster);
         let mut upload = Self {
             repository,
             request,
@@ -212,9 +228,11 @@ impl<'a> Upload<'a> {
             base: None,
             newest_root: Vec::new(),
             after: earlier.iter().map(Manifest::sequence).fold(request.after, u64::max),
+            term_min: own.map(|backup| backup.term).max().unwrap_or(0),
             condemned,
             presence: Presence::new(repository),
-            packer: Packer::new(repository, control),
+            packer: Packer::new(repository, control, tag),
+            tag,
             has_new_chunks: AtomicBool::new(false),
             bytes_omitted: AtomicU64::new(0),
             repaired: Mutex::default(),
@@ -237,9 +255,11 @@ impl<'a> Upload<'a> {
         let Some(id) = &self.request.base else { return Ok(None) };
         let Some(manifest) = self.repository.usable_manifest(id).await? else { return Ok(None) };
         let root = self.load_root(&manifest).await?;
+        let root_ref = manifest.root_ref()?;
         Ok(root.map(|root| Base {
             id: manifest.id,
             size: manifest.size,
+            root_ref,
             root,
             locked_until_ms: manifest.locked_until_ms,
         }))
@@ -267,7 +287,8 @@ impl<'a> Upload<'a> {
             root[to_usize(number)] = page;
         }
         self.finish_packs().await?;
-        let root_ref = self.store(Domain::Root, encode_counted(&root), Ref::ZERO).await?;
+        let old_root = self.base.as_ref().map_or(Ref::ZERO, |base| base.root_ref);
+        let root_ref = self.store(Domain::Root, encode_counted(&root), old_root).await?;
         let unsynced = std::mem::take(&mut *lock(&self.unsynced));
         for folder in unsynced {
             self.repository.storage.sync_folder(&folder).await?;
@@ -286,7 +307,7 @@ impl<'a> Upload<'a> {
             finished_ms: self.repository.now_ms(),
             snapshot: request.snapshot,
             cluster: request.cluster,
-            term: if request.historical { 0 } else { run.term },
+            term: if request.historical { 0 } else { run.term.max(self.term_min) },
             policy: request.policy,
             group: request.group,
             base: self.base.as_ref().map(|base| base.id.clone()),
@@ -339,6 +360,12 @@ impl<'a> Upload<'a> {
 
     fn has_safe_copy(&self, packs: &Packs, chunk: Ref) -> bool {
         packs.places(chunk).iter().any(|place| self.condemned.spares(place))
+    }
+
+    /// Whether the backup may rely on a copy of a chunk that is new to its volume.
+    fn has_reusable_copy(&self, packs: &Packs, chunk: Ref) -> bool {
+        let is_visible = |pack: Ref| self.tag.is_none_or(|tag| self.repository.has_tag(pack, tag));
+        packs.places(chunk).iter().any(|place| self.condemned.spares(place) && is_visible(place.pack))
     }
 
     /// Has an object stored again, if the volume still has its content. That also repairs the earlier backups.
@@ -447,20 +474,19 @@ impl<'a> Upload<'a> {
 
     async fn chunk(&self, offset: u64, length: u64, old: PageEntry, changed: Mask) -> Result<PageEntry> {
         let _buffer = self.buffers.acquire().await.map_err(|_| Error::Cancelled)?;
-        let entry = if self.repository.format >= Format::Packed {
-            // Queuing before the read keeps the chunks in the order of the image, so that a restore reads long ranges.
-            let turn = async { Ok(self.packer.turn().await) };
-            let mut sealed = Vec::new();
-            let prepare = async {
-                self.prepare_entry(self.read(offset, length).await?, old, changed, &mut sealed).await
-            };
-            let (turn, entry) = futures_util::future::try_join(turn, prepare).await?;
-            self.packer.add(turn, sealed).await?;
-            entry
-        } else {
-            PageEntry::whole(self.store(Domain::Chunk, self.read(offset, length).await?, old.chunk).await?)
-        };
-        self.control.update(|progress| progress.done += length);
+        if self.repository.format < Format::Packed {
+            let chunk = self.store(Domain::Chunk, self.read(offset, length).await?, old.chunk).await?;
+            self.control.update(|progress| progress.done += length);
+            return Ok(PageEntry::whole(chunk));
+        }
+
+        // Queuing before the read keeps the chunks in the order of the image, so that a restore reads long ranges.
+        let turn = async { Ok(self.packer.turn().await) };
+        let mut sealed = Vec::new();
+        let prepare =
+            async { self.prepare_entry(self.read(offset, length).await?, old, changed, &mut sealed).await };
+        let (turn, entry) = futures_util::future::try_join(turn, prepare).await?;
+        self.packer.add(turn, sealed, length).await?;
         Ok(entry)
     }
 
@@ -502,7 +528,10 @@ impl<'a> Upload<'a> {
         // A damaged object is never inherited, but the comparison can repair it.
         let is_known = |object: Ref| self.has_safe_copy(packs, object) || self.is_damaged(object);
         // A whole chunk is better if the repository has it already, or if it repairs other backups.
-        let prefers_whole = is_known(Ref::packed(id)) || self.is_damaged(Ref { id, generation: 0 });
+        let whole = Ref::packed(id);
+        let prefers_whole = self.has_reusable_copy(packs, whole)
+            || self.is_damaged(whole)
+            || self.is_damaged(Ref { id, generation: 0 });
         Ok(!prefers_whole && entry.objects().all(is_known))
     }
 
@@ -516,6 +545,11 @@ impl<'a> Upload<'a> {
     ) -> Result<PageEntry> {
         let keys = &self.repository.keys;
         let Some(id) = self.identify(Domain::Chunk, data.clone()).await? else { return Ok(PageEntry::ZERO) };
+        let whole = Ref::packed(id);
+        // The volume's own newest backup has this chunk here, so reusing it reveals nothing about other projects.
+        if old.chunk == whole && !self.is_damaged(whole) && self.has_safe_copy(self.packs().await?, whole) {
+            return Ok(PageEntry::whole(whole));
+        }
         if self.base.is_none() && !self.may_reuse_patch(id, &old).await? {
             old = PageEntry::ZERO;
         }
@@ -543,11 +577,10 @@ impl<'a> Upload<'a> {
             // Only an object of its own repairs the backups from before the upgrade of the format.
             return self.store(Domain::Chunk, data, loose).await.map(PageEntry::whole);
         }
-        let whole = Ref::packed(id);
         // A whole chunk is better if the repository has it already, or if it repairs other backups.
         if may_patch
             && !self.is_damaged(whole)
-            && !self.has_safe_copy(self.packs().await?, whole)
+            && !self.has_reusable_copy(self.packs().await?, whole)
             && let Some((entry, content)) = old.patched(keys, id, &data, changed)
         {
             self.bytes_omitted.fetch_add((data.len() - content.len()) as u64, Ordering::Relaxed);
@@ -566,11 +599,25 @@ impl<'a> Upload<'a> {
     async fn seal_unless_stored(&self, object: Ref, content: Bytes) -> Result<Option<(Ref, Bytes)>> {
         if self.is_damaged(object) {
             lock(&self.repaired).push(object);
-        } else if self.has_safe_copy(self.packs().await?, object) {
+        } else if self.has_reusable_copy(self.packs().await?, object) {
             return Ok(None);
         }
         self.has_new_chunks.store(true, Ordering::Relaxed);
         Ok(Some((object, self.repository.seal(&object.name(), content).await?)))
+    }
+
+    /// Whether the backup may rely on an existing object, whose sealed size is `size` bytes.
+    async fn is_stored(&self, domain: Domain, name: &str, size: u64) -> Result<bool> {
+        let repository = self.repository;
+        // An object of another length may be truncated. If it was only compressed differently, replacing it is harmless.
+        if domain == Domain::Chunk {
+            return Ok(repository.storage.head(name).await?.is_some_and(|found| found.size == size));
+        }
+
+        // No scrub reads a page or a root that only deleted backups have used. They are small, so they are read here.
+        let Some(sealed) = repository.storage.get_at_most(name, 0, size + 1).await? else { return Ok(false) };
+        let content = repository.unseal_at_most(name, sealed, repository.content_max(domain)).await;
+        Ok(split_damage(content)?.is_ok())
     }
 
     /// Makes sure that the repository holds `content`. `old` is the base's object in the same position.
@@ -588,16 +635,22 @@ impl<'a> Upload<'a> {
         let name = object.name();
         let damaged = self.is_damaged(object);
         let sealed = repository.seal(&name, content).await?;
-        // An object of another length may be truncated. If it was only compressed differently, replacing it is harmless.
         if !damaged
+            && self.tag.is_none()
             && !self.has_new_chunks.load(Ordering::Relaxed)
-            && repository.storage.head(&name).await?.is_some_and(|found| found.size == sealed.len() as u64)
+            && self.is_stored(domain, &name, sealed.len() as u64).await?
         {
             lock(&self.unsynced).insert(object.folder());
             return Ok(object);
         }
-        self.control.transfer(sealed.len()).await;
-        repository.storage.put(&name, sealed).await?;
+        self.control.throttle(sealed.len()).await;
+        repository.storage.put(&name, sealed.clone()).await?;
+        self.control.count_transfer(sealed.len() as u64);
+        // The spare of a changed page would double a small backup, so the next scrub writes that one.
+        if domain == Domain::Root || (domain == Domain::Page && old.is_zero()) {
+            self.control.transfer(sealed.len()).await;
+            repository.put_spare(object, sealed).await?;
+        }
         if damaged {
             repository.storage.delete(&path(DAMAGED, &object.file_name())).await?;
         }

@@ -14,6 +14,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use crate::error::{Error, Obstacle, Result};
+use crate::http::describe_response;
 use crate::loophole::{Loophole, PROBE_SIZE};
 
 /// The characters that S3's signatures expect to be escaped in a query.
@@ -158,7 +159,7 @@ impl Bucket {
 
     fn error(&self, action: &'static str, object: &str, (status, reason): Response) -> Error {
         let location = self.location.clone();
-        let reason = if status == 0 { reason } else { format!("status code: {status}: {reason}") };
+        let reason = if status == 0 { reason } else { describe_response(&status.to_string(), &reason) };
         match Obstacle::of(&reason) {
             Obstacle::Denied => Error::Denied { location, object: object.into(), reason },
             _ => Error::Storage { location, action, object: object.into(), reason },

@@ -117,7 +117,7 @@ impl Repository {
     /// [`Error::NoSuchBackup`] and [`Error::Pinned`], among others.
     pub async fn delete(&self, id: &str) -> Result<()> {
         self.check_committed(id).await?;
-        self.erase(id).await
+        self.erase(id, None).await
     }
 
     /// Pins a backup. Once this returns, the backup stays until [`Repository::unpin`]. It may be repeated.
@@ -135,7 +135,7 @@ impl Repository {
         let object = path(PINS, &format!("{prefix}{}", unique()));
         let pin = Pin { backup: id.into(), name: name.into(), note: note.into(), time: self.now_ms() / 1000 };
         self.put_json(&object, &pin).await?;
-        let outcome = if self.storage.names(DELETIONS, id).await?.is_empty() {
+        let outcome = if self.storage.list_starting_with(DELETIONS, id).await?.is_empty() {
             self.manifest(id).await.map(drop)
         } else {
             Err(Error::BeingDeleted { backup: id.to_owned() })
@@ -189,7 +189,8 @@ impl Repository {
         Err(Error::Pinned { backup: id.to_owned(), pins })
     }
 
-    pub(crate) async fn is_committed(&self, id: &str) -> Result<bool> {
+    /// Whether the backup's commit marker exists. Its manifest may be damaged.
+    pub async fn is_committed(&self, id: &str) -> Result<bool> {
         Ok(is_id(id) && self.storage.exists(&path(COMMITS, id)).await?)
     }
 
@@ -204,11 +205,13 @@ impl Repository {
         Ok(())
     }
 
-    /// Removes a manifest and its commit marker, unless the backup is pinned.
-    async fn erase(&self, id: &str) -> Result<()> {
+    /// Removes a manifest and its commit marker, unless the backup is pinned. With a `signature`, the announcement
+    /// stays as the receipt of the deletion.
+    pub(crate) async fn erase(&self, id: &str, signature: Option<&str>) -> Result<()> {
         // The first check only avoids announcing a deletion that is bound to fail.
         self.check_unpinned(id).await?;
-        let announcement = path(DELETIONS, &format!("{id}.{}", unique()));
+        let suffix = signature.map(|signature| format!(".{signature}")).unwrap_or_default();
+        let announcement = path(DELETIONS, &format!("{id}.{}{suffix}", unique()));
         self.put_from_reserve(&announcement, bytes::Bytes::new()).await?;
         let outcome = self.check_unpinned(id).await;
         if outcome.is_ok() {
@@ -217,7 +220,9 @@ impl Repository {
             // A fenced run may have written its marker between the two deletions.
             self.storage.delete(&path(COMMITS, id)).await?;
         }
-        self.storage.delete(&announcement).await?;
+        if outcome.is_err() || signature.is_none() {
+            self.storage.delete(&announcement).await?;
+        }
         outcome
     }
 
@@ -228,7 +233,7 @@ impl Repository {
         let commits = self.ids(COMMITS, prefix).await?;
         for id in manifests {
             if runs.binary_search(&id).is_err() && commits.binary_search(&id).is_err() {
-                match self.erase(&id).await {
+                match self.erase(&id, None).await {
                     Ok(()) | Err(Error::Pinned { .. }) => {}
                     Err(error) => return Err(error),
                 }

@@ -3,7 +3,8 @@
 //! The backup daemon uses this module, and so does `blockctl` when there is no cluster. Both therefore accept the same
 //! names for a backup, and report the same errors.
 
-use crate::{Control, Depth, Error, Key, Kind, Location, Manifest, Repository, Result};
+use crate::guest::bounded;
+use crate::{Control, Depth, Error, Key, Kind, Location, Manifest, Repository, Result, VerifyReport};
 use errors::{ErrorCode, Failure, exit};
 use schema::backups::METADATA_NAME;
 use schema::rows::{
@@ -30,8 +31,13 @@ pub const SLOT: &str = "slot";
 /// The key in [`Manifest::properties`] of the [`SLOT`], or else of [`Manifest::time`], on the clocks of the plan's time
 /// zone, in seconds.
 pub const LOCAL_TIME: &str = "local_time";
+/// The remedy for a restore that has met damage. Other backups usually share the damaged object.
+pub const SKIP_DAMAGED_ADVICE: &str =
+    "to restore all that is sound, and to list the rest, add --skip-damaged";
 /// The most damaged backups that a [`Verification`] lists. It must fit into the row of a job.
 pub const DAMAGED_MAX: usize = 200;
+/// The longest claim that Kubernetes allows: a namespace, a slash and a name.
+const CLAIM_MAX: usize = 63 + 1 + 253;
 
 /// Returns the location and the key of a repository.
 ///
@@ -127,11 +133,15 @@ pub fn entry(manifest: &Manifest, pinned: bool) -> CatalogEntry {
     let time_ms = |key: &str| Some(manifest.properties.get(key)?.parse::<u64>().ok()?.saturating_mul(1000));
     CatalogEntry {
         id: manifest.id.clone(),
-        volume: manifest.volume.clone(),
-        snapshot: manifest.snapshot.clone(),
-        claim: claim(manifest).unwrap_or_default(),
-        cluster: manifest.properties.get(CLUSTER_NAME).unwrap_or(&manifest.cluster).clone(),
-        policy: manifest.policy.as_ref().or(extra_run_of).cloned().unwrap_or_default(),
+        // Another cluster may have written any text, but the name of a row cannot have a space.
+        volume: bounded(&manifest.volume).replace(' ', "?"),
+        snapshot: bounded(&manifest.snapshot),
+        claim: claim(manifest)
+            .as_deref()
+            .map(|claim| claim.chars().filter(char::is_ascii_graphic).take(CLAIM_MAX).collect())
+            .unwrap_or_default(),
+        cluster: bounded(manifest.properties.get(CLUSTER_NAME).unwrap_or(&manifest.cluster)),
+        policy: manifest.policy.as_ref().or(extra_run_of).map(|policy| bounded(policy)).unwrap_or_default(),
         is_extra: extra_run_of.is_some().then_some(true),
         local_ms: time_ms(LOCAL_TIME),
         slot_ms: time_ms(SLOT),
@@ -143,7 +153,10 @@ pub fn entry(manifest: &Manifest, pinned: bool) -> CatalogEntry {
         // A cluster stores no other blobs.
         is_metadata: manifest.kind == Kind::Blob,
         pinned,
-        cluster_id: manifest.cluster.clone(),
+        cluster_id: bounded(&manifest.cluster),
+        data_bytes: Some(manifest.data_bytes),
+        verified_ms: None,
+        is_missing: None,
         sequence: if manifest.is_historical() { 0 } else { manifest.sequence() },
         position: position(manifest),
         guest: crate::guest::decode(manifest),
@@ -210,7 +223,7 @@ pub async fn find(repository: &Repository, name: &str) -> Result<Manifest> {
     listing.backups.pop().ok_or_else(|| Error::NoSuchBackup { backup: name.into() })
 }
 
-/// Verifies all backups with this name, or all. Also returns the IDs of those that are intact.
+/// Verifies all backups with this name, or all.
 ///
 /// # Errors
 ///
@@ -220,7 +233,7 @@ pub async fn verify(
     name: Option<&str>,
     quick: bool,
     control: &Control,
-) -> Result<(Verification, Vec<String>)> {
+) -> Result<VerifyReport> {
     let ids = match name {
         None => None,
         Some(id) if is_id(id) => Some(vec![id.to_owned()]),
@@ -235,19 +248,22 @@ pub async fn verify(
             Some(ids)
         }
     };
-    let report = repository
-        .verify(ids.as_deref(), if quick { Depth::Existence } else { Depth::Data }, control)
-        .await?;
+    repository.verify(ids.as_deref(), if quick { Depth::Existence } else { Depth::Data }, control).await
+}
+
+/// Summarizes a verification for the row of a job, or for a terminal.
+#[must_use]
+pub fn verification(report: &VerifyReport) -> Verification {
     let describe = |damaged: &crate::DamagedBackup| {
         let first = damaged.damage.first().map(ToString::to_string).unwrap_or_default();
         let more = damaged.damage.len().saturating_sub(1);
         Damaged {
             backup: damaged.backup.clone(),
-            volume: damaged.volume.clone().unwrap_or_default(),
+            volume: damaged.volume.as_deref().map(bounded).unwrap_or_default(),
             problem: if more == 0 { first } else { format!("{first}, and {more} more objects are damaged") },
         }
     };
-    let verification = Verification {
+    Verification {
         intact: report.intact.len() as u64,
         damaged_count: report.damaged.len() as u64,
         damaged: report.damaged.iter().take(DAMAGED_MAX).map(describe).collect(),
@@ -257,6 +273,6 @@ pub async fn verify(
             .map(|damage| format!("{damage}; replace it with its other copy"))
             .collect(),
         read_bytes: report.bytes_read,
-    };
-    Ok((verification, report.intact))
+        repaired: None,
+    }
 }

@@ -1,6 +1,6 @@
 //! Progress, cancellation and the bandwidth limit of one operation.
 
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -19,7 +19,7 @@ const LIMIT_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
     /// The part of `total` that is finished, including what could be skipped. For a restore, the sink has
-    /// acknowledged everything below this offset.
+    /// acknowledged everything below this offset. For a backup, data counts once the repository has stored it.
     pub done: u64,
     /// The size of the image, or of all images that are verified.
     pub total: u64,
@@ -27,8 +27,8 @@ pub struct Progress {
     pub processed: u64,
     /// Uploaded to or downloaded from the repository, after compression.
     pub transferred: u64,
-    /// The number of objects that a backup could not reuse, because it found them missing, truncated or corrupt.
-    /// Earlier backups may be damaged if this is not 0.
+    /// The number of objects that a backup or a restore has found missing, truncated or corrupt, and has done without.
+    /// Some backups are damaged if this is not 0, unless the new backup has repaired them.
     pub lost_objects: u64,
 }
 
@@ -47,6 +47,7 @@ struct State {
     cancelled: watch::Sender<bool>,
     bytes_per_second: Box<dyn Fn() -> Option<u64> + Send + Sync>,
     budget: Mutex<Budget>,
+    has_turn: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
 }
 
 /// A token bucket. It counts bytes rather than time, so that a new limit also applies to transfers that are waiting.
@@ -87,7 +88,22 @@ impl Control {
             cancelled: watch::Sender::new(false),
             bytes_per_second: Box::new(bytes_per_second),
             budget: Mutex::new(Budget { requested: 0.0, allowed: 0.0, updated: Instant::now() }),
+            has_turn: OnceLock::new(),
         }))
+    }
+
+    /// Sets the function that tells whether the operation may upload now. It is asked only while the link keeps
+    /// interrupting uploads, which then get through sooner if fewer share it. Only the first call has an effect.
+    #[must_use]
+    pub fn with_turns(self, has_turn: impl Fn() -> bool + Send + Sync + 'static) -> Self {
+        self.0.has_turn.get_or_init(|| Box::new(has_turn));
+        self
+    }
+
+    pub(crate) async fn wait_for_turn(&self) {
+        while self.0.has_turn.get().is_some_and(|has_turn| !has_turn()) {
+            tokio::time::sleep(LIMIT_INTERVAL).await;
+        }
     }
 
     /// The bandwidth limit in bytes per second.
@@ -136,6 +152,16 @@ impl Control {
 
     /// Counts a transfer, and waits as long as the bandwidth limit requires.
     pub(crate) async fn transfer(&self, bytes: usize) {
+        self.throttle(bytes).await;
+        self.count_transfer(bytes as u64);
+    }
+
+    pub(crate) fn count_transfer(&self, bytes: u64) {
+        self.update(|progress| progress.transferred += bytes);
+    }
+
+    /// Waits as long as the bandwidth limit requires for a transfer that may yet fail.
+    pub(crate) async fn throttle(&self, bytes: usize) {
         let mut position: Option<f64> = None;
         loop {
             let rate = self.limit().map(|limit| limit as f64);
@@ -150,7 +176,6 @@ impl Control {
             let Some(rate) = rate.filter(|_| missing >= 1.0) else { break };
             tokio::time::sleep(Duration::from_secs_f64(missing / rate).min(LIMIT_INTERVAL)).await;
         }
-        self.update(|progress| progress.transferred += bytes as u64);
     }
 }
 

@@ -39,8 +39,8 @@ pub enum Error {
     #[error("{0}. Verify the repository to find the affected backups")]
     Damaged(Damage),
     #[error(
-        "backup {backup} is damaged: {damage}. Use another backup. Verify the repository to find all affected \
-         backups"
+        "backup {backup} is damaged: {damage}. Verify the repository, which repairs what it can and names all \
+         affected backups"
     )]
     DamagedBackup { backup: String, damage: Damage },
     #[error(
@@ -102,6 +102,11 @@ impl Error {
         matches!(self, Self::Storage { reason, .. } if Obstacle::of(reason) == Obstacle::Full)
     }
 
+    /// Whether a server or a proxy refused a request because of its size.
+    pub(crate) fn is_too_large(&self) -> bool {
+        matches!(self, Self::Storage { reason, .. } if Obstacle::of(reason) == Obstacle::TooLarge)
+    }
+
     /// The damaged object, if one caused the error.
     pub fn damage(&self) -> Option<&Damage> {
         match self {
@@ -143,6 +148,7 @@ pub(crate) enum Obstacle {
     Certificate,
     Clock,
     Denied,
+    TooLarge,
     Rejected,
     Outage,
 }
@@ -185,14 +191,10 @@ impl Obstacle {
             "AccessDenied",
         ]) {
             Self::Denied
-        } else if has(&[
-            "code: 400",
-            "code: 405",
-            "code: 413",
-            "code: 501",
-            "Received redirect",
-            "corrupt message",
-        ]) && !has(&["RequestTimeout", "IncompleteBody"])
+        } else if has(&["code: 413", "EntityTooLarge"]) {
+            Self::TooLarge
+        } else if has(&["code: 400", "code: 405", "code: 501", "Received redirect", "corrupt message"])
+            && !has(&["RequestTimeout", "IncompleteBody"])
         {
             Self::Rejected
         } else {
@@ -224,6 +226,7 @@ impl Obstacle {
             }
             Self::Clock => "Correct the clock of this host or of the server",
             Self::Denied => "Check the credentials and permissions, and that the storage is not read-only",
+            Self::TooLarge => "Let the server, or the proxy in front of it, accept requests of 40 MB",
             Self::Rejected => "Check the endpoint, the region and the settings of the bucket",
             Self::Outage => "Check that the storage is running and reachable",
         }

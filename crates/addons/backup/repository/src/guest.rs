@@ -44,7 +44,7 @@ pub fn encode(guest: BackupGuest) -> String {
 }
 
 /// Makes a text safe for a terminal and for the row of a catalog.
-fn bounded(text: &str) -> String {
+pub(crate) fn bounded(text: &str) -> String {
     text.chars().take(255).map(|letter| if matches!(letter, ' '..='~') { letter } else { '?' }).collect()
 }
 

@@ -11,6 +11,7 @@
 //! - [`Repository::backup`] writes a backup and returns its [`Manifest`]. [`Repository::list`] finds it again.
 //! - [`Repository::restore`], [`Repository::restore_to_file`] and [`Repository::reader`] read it.
 //! - [`Repository::verify`], [`Repository::prune`], [`Repository::pin`] and [`Repository::promote`] maintain it.
+//! - [`Repository::scrub`] finds damage a part at a time, and [`Repository::heal`] repairs it.
 //! - [`Repository::incomplete`] is the check that must precede any deletion in favour of a backup.
 //! - A [`Control`] limits the bandwidth of an operation, reports its progress and cancels it.
 #![forbid(unsafe_code)]
@@ -27,6 +28,9 @@ mod error;
 mod folder;
 mod format;
 pub mod guest;
+mod heal;
+mod http;
+mod link;
 mod loophole;
 pub mod metadata;
 mod mount;
@@ -37,15 +41,16 @@ mod packer;
 mod presence;
 mod prune;
 mod reader;
+mod receipts;
 mod renewal;
 mod restore;
 mod run;
+mod scrub;
 mod storage;
 mod summary;
 #[cfg(test)]
 mod tests;
 mod threads;
-mod tls;
 mod verify;
 mod witness;
 mod workers;
@@ -62,10 +67,14 @@ pub use format::config::{Format, Geometry, Key};
 pub use format::manifest::{Kind, Manifest};
 pub use format::pack::TableCache;
 pub use futures_util::future::BoxFuture;
+pub use heal::Donors;
+pub use link::Link;
 pub use owner::Owner;
 pub use prune::{PruneOptions, PruneReport};
 pub use reader::{ChunkCache, Extent, Reader};
-pub use restore::{RestoreOptions, Sink};
+pub use receipts::Absence;
+pub use restore::{RestoreOptions, Sink, join_ranges};
+pub use scrub::{ScrubOptions, ScrubReport};
 pub use storage::Location;
 pub use verify::{DamagedBackup, Depth, VerifyReport};
 
@@ -88,6 +97,7 @@ pub struct Repository {
     /// A time in milliseconds since 1970, and the instant at which it was current.
     clock: (u64, Instant),
     tables: TableCache,
+    link: Link,
     seen: Arc<Mutex<Seen>>,
 }
 
@@ -165,6 +175,7 @@ impl Repository {
             id: config.id,
             clock: (now_ms(), Instant::now()),
             tables: TableCache::default(),
+            link: Link::default(),
             seen: Arc::default(),
         }
     }
@@ -180,6 +191,12 @@ impl Repository {
     #[must_use]
     pub fn with_tables(self, tables: TableCache) -> Self {
         Self { tables, ..self }
+    }
+
+    /// Shares the record of the uploads with other handles, so that each backup need not find out how weak the link is.
+    #[must_use]
+    pub fn with_link(self, link: Link) -> Self {
+        Self { link, ..self }
     }
 
     fn now_ms(&self) -> u64 {

@@ -5,6 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::error::split_damage;
 use crate::format::seal::Domain;
 use crate::format::{OWNERS, is_hex, path, unique};
 use crate::{Error, Repository, Result, lock};
@@ -37,11 +38,28 @@ impl Repository {
     /// The owner of a volume's name, if it was ever backed up or promoted.
     pub async fn owner(&self, volume: &str) -> Result<Option<Owner>> {
         match self.owner_records(volume).await?.pop() {
-            Some((term, name)) if term > ANNOUNCED => {
-                self.load_owner(&name).await?.ok_or_else(|| Error::missing(&name)).map(Some)
-            }
+            Some((term, name)) if term > ANNOUNCED => match split_damage(self.load_owner(&name).await)? {
+                Ok(owner) => owner.ok_or_else(|| Error::missing(&name)).map(Some),
+                Err(damage) => self.infer_owner(volume, term).await?.ok_or(Error::Damaged(damage)).map(Some),
+            },
             _ => Ok(None),
         }
+    }
+
+    /// Finds out whom the corrupt record of `term` has named. A backup states its term, and only the owner can commit one.
+    async fn infer_owner(&self, volume: &str, term: u64) -> Result<Option<Owner>> {
+        // If two promotions have raced for this term, the backup may be the loser's.
+        if self.owner_records(volume).await?.iter().filter(|(other, _)| *other == term).count() > 1 {
+            return Ok(None);
+        }
+        let backups = self.list(Some(volume)).await?.backups;
+        let Some(backup) = backups.into_iter().find(|backup| backup.term == term) else { return Ok(None) };
+        Ok(Some(Owner {
+            volume: backup.volume,
+            cluster: backup.cluster,
+            term,
+            time: backup.started_ms / 1000,
+        }))
     }
 
     /// Makes `cluster` the owner of a volume's name. Once this returns, no other cluster adds a backup of the
@@ -53,7 +71,7 @@ impl Repository {
     /// [`Error::NotOwner`] if another cluster promoted the volume at the same time and won.
     pub async fn promote(&self, volume: &str, cluster: &str) -> Result<Owner> {
         // A corrupt record is superseded like any other.
-        let current = crate::error::split_damage(self.owner(volume).await)?.ok().flatten();
+        let current = split_damage(self.owner(volume).await)?.ok().flatten();
         if current.is_none_or(|owner| owner.cluster != cluster) {
             let last = self.owner_records(volume).await?.pop().map_or(CLAIMED, |(term, _)| term.max(CLAIMED));
             self.put_owner(volume, cluster, last.saturating_add(1)).await?;
@@ -85,6 +103,19 @@ impl Repository {
         }
         self.put_owner(volume, cluster, CLAIMED).await?;
         self.require_owner(volume, cluster).await
+    }
+
+    /// The clusters that own a name or have owned it, as far as their records are readable.
+    pub(crate) async fn past_owners(&self, volume: &str) -> Result<Vec<String>> {
+        let mut clusters = Vec::new();
+        for (term, name) in self.owner_records(volume).await? {
+            if term > ANNOUNCED
+                && let Ok(Some(owner)) = split_damage(self.load_owner(&name).await)?
+            {
+                clusters.push(owner.cluster);
+            }
+        }
+        Ok(clusters)
     }
 
     fn owner_folder(&self, volume: &str) -> String {

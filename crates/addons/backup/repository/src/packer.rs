@@ -9,11 +9,11 @@ use tokio::sync::{Mutex, MutexGuard, Semaphore};
 use tokio::time::Instant;
 
 use crate::format::index::Ref;
-use crate::format::pack::NewPack;
-use crate::{Control, Error, Repository, Result, to_usize};
+use crate::format::pack::{NewPack, PackTag};
+use crate::{Control, Error, Repository, Result};
 
 /// The number of packs that are uploaded while the next one is filled. It bounds the memory of a backup.
-const UPLOADS: usize = 2;
+const UPLOADS: u32 = 2;
 /// A pack is sent at the speed of the network. To keep the flow even under a bandwidth limit, a pack is therefore
 /// closed when its chunks have waited this long for the limit.
 const BURST: Duration = Duration::from_secs(1);
@@ -23,6 +23,8 @@ const BURST: Duration = Duration::from_secs(1);
 pub(crate) struct Filling {
     pack: NewPack,
     waited: Duration,
+    /// The bytes of the image that count as done once the pack is stored.
+    image_bytes: u64,
     /// The short names of the chunks in this pack and the earlier ones.
     added: HashSet<u128>,
 }
@@ -30,15 +32,16 @@ pub(crate) struct Filling {
 pub(crate) struct Packer<'a> {
     repository: &'a Repository,
     control: &'a Control,
+    tag: Option<PackTag>,
     filling: Mutex<Filling>,
     uploads: Semaphore,
     uploaded: AtomicUsize,
 }
 
 impl<'a> Packer<'a> {
-    pub fn new(repository: &'a Repository, control: &'a Control) -> Self {
-        let uploads = Semaphore::new(UPLOADS);
-        Self { repository, control, filling: Mutex::default(), uploads, uploaded: AtomicUsize::new(0) }
+    pub fn new(repository: &'a Repository, control: &'a Control, tag: Option<PackTag>) -> Self {
+        let uploads = Semaphore::new(UPLOADS as usize);
+        Self { repository, control, tag, filling: Mutex::default(), uploads, uploaded: AtomicUsize::new(0) }
     }
 
     /// Waits for the right to add a chunk. Callers get it in the order in which they asked.
@@ -46,20 +49,31 @@ impl<'a> Packer<'a> {
         self.filling.lock().await
     }
 
-    /// Adds the sealed objects of one entry of a page, unless they were added before. They are durable only after
-    /// [`Packer::finish`].
-    pub async fn add(&self, mut turn: MutexGuard<'_, Filling>, objects: Vec<(Ref, Bytes)>) -> Result<()> {
-        let geometry = self.repository.geometry;
+    /// Adds the sealed objects that hold `image_bytes` of the image, unless they were added before. They are durable only
+    /// after [`Packer::finish`].
+    pub async fn add(
+        &self,
+        mut turn: MutexGuard<'_, Filling>,
+        objects: Vec<(Ref, Bytes)>,
+        image_bytes: u64,
+    ) -> Result<()> {
+        let size_before = turn.pack.size();
         for (object, sealed) in objects {
             if turn.added.insert(object.short_name()) {
                 let start = Instant::now();
-                self.control.transfer(sealed.len()).await;
+                self.control.throttle(sealed.len()).await;
                 turn.waited += start.elapsed();
-                turn.pack.reserve(geometry.pack_capacity());
+                turn.pack.reserve(self.repository.geometry.pack_capacity());
                 turn.pack.push(object, &sealed);
             }
         }
-        if turn.pack.size() >= geometry.pack_size() || turn.waited >= BURST {
+
+        if turn.pack.size() == size_before {
+            self.control.update(|progress| progress.done += image_bytes);
+            return Ok(());
+        }
+        turn.image_bytes += image_bytes;
+        if turn.pack.size() >= self.repository.pack_size() || turn.waited >= BURST {
             self.upload(turn).await?;
         }
         Ok(())
@@ -75,15 +89,17 @@ impl<'a> Packer<'a> {
     }
 
     async fn upload(&self, mut turn: MutexGuard<'_, Filling>) -> Result<()> {
-        let _upload = self.uploads.acquire().await.map_err(|_| Error::Cancelled)?;
+        // A second upload would make each take twice as long, on a link that has not proven that it lasts.
+        let is_unproven = self.repository.pack_size() < 2 * self.repository.geometry.chunk_size;
+        let permits = self.uploads.acquire_many(if is_unproven { UPLOADS } else { 1 });
+        let _upload = permits.await.map_err(|_| Error::Cancelled)?;
         let pack = std::mem::take(&mut turn.pack);
+        let image_bytes = std::mem::take(&mut turn.image_bytes);
         turn.waited = Duration::ZERO;
         drop(turn);
-        let counted = to_usize(pack.size());
-        let (object, bytes) = self.repository.seal_pack(pack).await?;
-        let table = bytes.len() - counted;
-        self.repository.storage.put(&object.name(), bytes).await?;
-        self.control.transfer(table).await;
+
+        self.repository.put_pack(pack, self.tag, false, self.control).await?;
+        self.control.update(|progress| progress.done += image_bytes);
         self.uploaded.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }

@@ -19,6 +19,7 @@ use crate::format::index::{Counted, Ref};
 use crate::format::lists::{Condemned, List};
 use crate::format::pack::{NewPack, Pack, Packs};
 use crate::format::patch::PageEntry;
+use crate::format::spares::spare_name;
 use crate::format::{
     BATCHES, DAMAGED, DATA, DELETIONS, GARBAGE, HEARTBEATS, MANIFESTS, PACKS, RUNS, WAITS, path, unique,
 };
@@ -348,7 +349,7 @@ impl Prune<'_> {
             {
                 is_complete &= found.is_ok();
                 if let Ok(found) = found {
-                    self.control.transfer(found.sealed.len()).await;
+                    self.control.throttle(found.sealed.len()).await;
                     new.push(*chunk, &found.sealed);
                     copied.insert(chunk.short_name());
                 }
@@ -360,13 +361,10 @@ impl Prune<'_> {
     /// Returns false if the storage has no room for the pack.
     async fn put_pack(&mut self, pack: NewPack) -> Result<bool> {
         if pack.size() > 0 {
-            let (object, bytes) = self.repository.seal_pack(pack).await?;
-            let size = bytes.len() as u64;
-            match self.repository.put_from_reserve(&object.name(), bytes).await {
+            match self.repository.put_pack(pack, None, true, self.control).await {
                 Err(error) if error.is_full() => return Ok(false),
-                result => result?,
+                result => self.written_bytes += result?,
             }
-            self.written_bytes += size;
         }
         Ok(true)
     }
@@ -415,13 +413,27 @@ impl Prune<'_> {
     async fn tidy(&self) -> Result<()> {
         let storage = &self.repository.storage;
         for (folder, subjects) in [(WAITS, GARBAGE), (DELETIONS, MANIFESTS)] {
-            for name in storage.names(folder, "").await? {
-                let subject = path(subjects, name.split('.').next().unwrap_or_default());
-                if !storage.exists(&subject).await? {
-                    storage.delete(&path(folder, &name)).await?;
+            for entry in storage.list(folder).await? {
+                let subject = path(subjects, entry.name.split('.').next().unwrap_or_default());
+                if !self.repository.is_recent_receipt(&entry) && !storage.exists(&subject).await? {
+                    storage.delete(&path(folder, &entry.name)).await?;
                 }
             }
         }
+
+        // A running backup may lose its spares here, until the next scrub writes them again.
+        let mut spares = self.repository.list_spares().await?;
+        spares.retain(|object| !self.is_live(*object));
+        if spares.iter().any(|object| object.is_pack()) {
+            let keep = |entry: Entry| {
+                if let Some(pack) = Ref::parse(&entry.name) {
+                    spares.remove(&pack);
+                }
+            };
+            storage.scan(PACKS, keep).await?;
+        }
+        storage.delete_all(spares.into_iter().map(spare_name).collect()).await?;
+
         for name in storage.names(DAMAGED, "").await? {
             if let Some(object) = Ref::parse(&name).filter(|&object| !self.is_live(object))
                 && self.repository.tables.latest().places(object).is_empty()

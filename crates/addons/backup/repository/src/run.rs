@@ -112,7 +112,7 @@ impl<'a> Run<'a> {
         if let Some(until_ms) = manifest.locked_until_ms {
             storage.lock(&name, until_ms).await?;
         }
-        self.repository.put_marker(&path(COMMITS, &self.id)).await?;
+        self.repository.put_commit_marker(manifest).await?;
         // If it is still registered now, no prune has taken the manifest for abandoned.
         if self.is_registered().await? {
             if let Some(until_ms) = manifest.locked_until_ms {

@@ -12,26 +12,31 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use object_store::aws::{AmazonS3, AmazonS3Builder, AwsCredential};
-use object_store::client::{HttpConnector, ReqwestConnector};
+use object_store::client::HttpConnector;
 use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
-use object_store::{ClientOptions, GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt, RetryConfig};
+use object_store::{
+    ClientOptions, GetOptions, GetRange, ObjectMeta, ObjectStore, ObjectStoreExt, RetryConfig,
+};
 use protection_rules::backups::share::Share;
 use serde::{Deserialize, Serialize};
 
 use crate::bucket::{Bucket, Version};
 use crate::directory::Directory;
 use crate::error::{OWN_SHARE, Obstacle};
+use crate::format::size_max;
+use crate::http::{Connector, SILENCE_TIMEOUT, describe_error, is_silence};
+use crate::link::RETRY_PAUSES_MS;
 use crate::loophole::{CONSENT, Loophole, refusal};
 use crate::threads::blocking;
 use crate::workers::{Pulse, Workers};
-use crate::{Error, Result, mount, nas};
+use crate::{Error, Result, mount, nas, to_usize};
 
-/// Long enough for the packs in flight to share an uplink of 1 Mbit/s.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
 /// A failed request is repeated for this long, which covers the restart of a server.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
+/// The most objects in one listing, because a server can make one up without end. 50 TiB of full packs are fewer.
+const LISTED_MAX: usize = 4_000_000;
 /// How the names of the objects begin with which [`Storage::check_lock`] tests a server.
 const PROBE_PREFIX: &str = "lock-probe-";
 /// Part of a server's answer to a read of a version that is encrypted with another client's key.
@@ -124,24 +129,17 @@ impl Location {
                 self.invalid("the access key ID or the region contains a space or a special character")
             );
         }
-        let options = ClientOptions::new().with_allow_http(self.allow_http).with_timeout(REQUEST_TIMEOUT);
-        let connector =
-            self.ca_pem.as_ref().map(|pem| crate::tls::Connector::new(pem, self.allow_http, REQUEST_TIMEOUT));
-        let connector = connector.transpose().map_err(|reason| self.invalid(reason))?;
-        let client = self.needs_versions().then(|| match &connector {
-            Some(connector) => connector.connect(&options),
-            None => ReqwestConnector::default().connect(&options),
-        });
+        let options = ClientOptions::new().with_allow_http(self.allow_http);
+        let connector = Connector::new(self.ca_pem.as_deref(), self.allow_http, SILENCE_TIMEOUT)
+            .map_err(|reason| self.invalid(reason))?;
+        let client = self.needs_versions().then(|| connector.connect(&options));
         let mut builder = AmazonS3Builder::new()
             .with_bucket_name(bucket)
             .with_region(region)
             .with_access_key_id(id)
             .with_secret_access_key(secret)
             .with_client_options(options)
-            .with_retry(RetryConfig { retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() });
-        if let Some(connector) = connector {
-            builder = builder.with_http_connector(connector);
-        }
+            .with_http_connector(connector);
         let mut tls = true;
         if let Some(endpoint) = &self.endpoint {
             let url = url::Url::parse(endpoint).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
@@ -153,7 +151,10 @@ impl Location {
             builder = builder.with_endpoint(url.as_str().trim_end_matches('/'));
         }
         // TLS already protects an upload from corruption in transit, so hashing it again would only cost CPU time.
-        let store = builder.with_unsigned_payload(tls).build().map_err(|error| self.invalid(error))?;
+        let builder = builder.with_unsigned_payload(tls);
+        let build = |retry| builder.clone().with_retry(retry).build().map_err(|error| self.invalid(error));
+        let store = build(RetryConfig { retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() })?;
+        let without_retries = build(RetryConfig { max_retries: 0, ..RetryConfig::default() })?;
         let prefix = Path::parse(prefix).map_err(|error| self.invalid(error))?;
         let endpoint = self.endpoint.clone().unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com"));
         let bucket = client.transpose().map_err(|error| self.invalid(error))?.map(|client| Bucket {
@@ -165,7 +166,8 @@ impl Location {
             location: self.url.clone(),
         });
         let storage = Storage::new(Arc::new(PrefixStore::new(store.clone(), prefix.clone())), &self.url);
-        Ok(Storage { s3: Some((store, prefix)), bucket, lock_ms: self.lock_ms, ..storage })
+        let without_retries = Some(PrefixStore::new(without_retries, prefix.clone()));
+        Ok(Storage { s3: Some((store, prefix)), without_retries, bucket, lock_ms: self.lock_ms, ..storage })
     }
 
     fn needs_versions(&self) -> bool {
@@ -212,8 +214,56 @@ impl Entry {
 
 impl From<ObjectMeta> for Entry {
     fn from(meta: ObjectMeta) -> Self {
-        let name = meta.location.filename().unwrap_or_default().to_owned();
+        // No object of a repository has a longer name than a file may have.
+        let name = meta.location.filename().unwrap_or_default().chars().take(255).collect();
         Self { name, size: meta.size, modified_ms: meta.last_modified.timestamp_millis() }
+    }
+}
+
+/// A download from S3 that may take several requests.
+struct Download {
+    options: GetOptions,
+    range: Range<u64>,
+    /// The first request names no range, because servers refuse one for an empty object.
+    is_whole: bool,
+    content: Vec<u8>,
+    e_tag: Option<String>,
+}
+
+impl Download {
+    /// Requests the bytes that are still missing. The inner error is an interruption after the server had agreed.
+    async fn resume(
+        &mut self,
+        store: &dyn ObjectStore,
+        name: &str,
+    ) -> object_store::Result<object_store::Result<()>> {
+        let rest = self.range.start + self.content.len() as u64..self.range.end;
+        let range = (!self.is_whole || !self.content.is_empty()).then_some(GetRange::Bounded(rest));
+        let response =
+            store.get_opts(&Path::from(name), GetOptions { range, ..self.options.clone() }).await?;
+        let e_tag = response.meta.e_tag.clone();
+        if std::mem::replace(&mut self.e_tag, e_tag) != self.e_tag && !self.content.is_empty() {
+            self.content.clear();
+            let source = "the object was replaced during its download".into();
+            return Ok(Err(object_store::Error::Generic { store: "S3", source }));
+        }
+
+        let length = to_usize(response.meta.size.min(self.range.end).saturating_sub(self.range.start));
+        self.content.reserve_exact(length.saturating_sub(self.content.len()));
+        let mut parts = response.into_stream();
+        while let Some(part) = parts.next().await {
+            let room = length.saturating_sub(self.content.len());
+            match part {
+                Ok(part) if part.len() <= room => self.content.extend_from_slice(&part),
+                Ok(part) => {
+                    self.content.extend_from_slice(&part[..room]);
+                    break;
+                }
+                Err(_) if room == 0 => break,
+                Err(error) => return Ok(Err(error)),
+            }
+        }
+        Ok(Ok(()))
     }
 }
 
@@ -228,6 +278,8 @@ pub(crate) struct Storage {
     url: String,
     /// The bucket behind `backend`, and the repository's prefix in it. `backend` can list only whole folders.
     s3: Option<(AmazonS3, Path)>,
+    /// The same objects as `backend` on S3, for the requests that the caller repeats in its own way.
+    without_retries: Option<PrefixStore<AmazonS3>>,
     /// Present if the location asks for a lock or for an earlier time.
     bucket: Option<Bucket>,
     lock_ms: Option<u64>,
@@ -246,6 +298,7 @@ impl Storage {
             backend,
             url: url.to_owned(),
             s3: None,
+            without_retries: None,
             bucket: None,
             lock_ms: None,
             past: None,
@@ -304,12 +357,7 @@ impl Storage {
         use object_store::Error::{PermissionDenied, Unauthenticated};
         let location = self.url.clone();
         let object = object.to_owned();
-        let mut reason = error.to_string();
-        // The HTTP client keeps the actual cause, such as a refused connection, at the end of the chain.
-        let causes = std::iter::successors(std::error::Error::source(error), |cause| cause.source());
-        if let Some(cause) = causes.last().map(ToString::to_string).filter(|cause| !reason.contains(cause)) {
-            reason = format!("{reason}: {cause}");
-        }
+        let reason = describe_error(error);
         // Servers also answer 403 if a quota is exceeded or a clock is wrong.
         let has_other_cause = matches!(Obstacle::of(&reason), Obstacle::Full | Obstacle::Clock);
         match error {
@@ -326,6 +374,10 @@ impl Storage {
             Err(object_store::Error::NotFound { .. }) => Ok(None),
             Err(error) => Err(self.error("read", name, &error)),
         }
+    }
+
+    pub fn is_s3(&self) -> bool {
+        self.s3.is_some()
     }
 
     pub async fn get(&self, name: &str) -> Result<Option<Bytes>> {
@@ -348,7 +400,13 @@ impl Storage {
     }
 
     pub async fn get_version(&self, name: &str, version: usize) -> Result<Option<Bytes>> {
-        self.read(name, version, None).await
+        self.get_at_most(name, version, size_max(name)).await
+    }
+
+    /// Reads an object, but no more than `max` bytes. The storage chooses its length without any key, so an object that
+    /// is too long is cut off, and then fails its authentication.
+    pub async fn get_at_most(&self, name: &str, version: usize, max: u64) -> Result<Option<Bytes>> {
+        self.read(name, version, 0..max, true).await
     }
 
     /// The result is shorter than `range` if the object ends earlier.
@@ -357,7 +415,7 @@ impl Storage {
         {
             return Ok(Some(Bytes::new()));
         }
-        let result = self.read(name, version, Some(range.clone())).await;
+        let result = self.read(name, version, range.clone(), false).await;
         // A range beyond the end is refused like any other request, but means damage and not an outage.
         if result.is_err()
             && !self.is_past()
@@ -368,17 +426,42 @@ impl Storage {
         result
     }
 
-    async fn read(&self, name: &str, version: usize, range: Option<Range<u64>>) -> Result<Option<Bytes>> {
+    async fn read(
+        &self,
+        name: &str,
+        version: usize,
+        range: Range<u64>,
+        is_whole: bool,
+    ) -> Result<Option<Bytes>> {
         let store = match &self.backend {
             Backend::Objects(store) => store,
-            Backend::Directory(directory) => return directory.read(name, range.unwrap_or(0..u64::MAX)).await,
+            Backend::Directory(directory) => return directory.read(name, range).await,
         };
-        let mut options = GetOptions { range: range.map(Into::into), ..GetOptions::default() };
+        let mut options = GetOptions::default();
         if self.is_past() {
             let Some(version) = self.past_version(name, version) else { return Ok(None) };
             options.version = Some(version.version_id.clone());
         }
-        let result = async { store.get_opts(&Path::from(name), options).await?.bytes().await }.await;
+
+        // An interrupted download continues where it has stopped, so it ends on any link that moves some bytes.
+        let mut download = Download { options, range, is_whole, content: Vec::new(), e_tag: None };
+        let mut pauses = RETRY_PAUSES_MS.iter();
+        let mut was_silent = false;
+        let result = loop {
+            let before = download.content.len();
+            match download.resume(store, name).await {
+                Ok(Ok(())) => break Ok(Bytes::from(download.content)),
+                Ok(Err(_)) if download.content.len() > before => pauses = RETRY_PAUSES_MS.iter(),
+                Ok(Err(error)) => match pauses.next() {
+                    Some(pause_ms) => tokio::time::sleep(Duration::from_millis(*pause_ms)).await,
+                    None => break Err(error),
+                },
+                // One connection may have died unnoticed, and the wait has used up the library's time for retries.
+                Err(error) if is_silence(&error) && !was_silent => was_silent = true,
+                Err(error) => break Err(error),
+            }
+        };
+
         // blockd never has the server encrypt with a client's key (SSE-C), so such a version is an attacker's.
         if self.is_past() && result.as_ref().is_err_and(|error| error.to_string().contains(FOREIGN_KEY)) {
             return Ok(None);
@@ -468,6 +551,14 @@ impl Storage {
         result.map(drop).map_err(|error| self.error("write", name, &error))
     }
 
+    /// Like [`Storage::put`], but does not repeat a request that fails.
+    pub async fn put_once(&self, name: &str, content: Bytes) -> Result<()> {
+        let Some(store) = &self.without_retries else { return self.put(name, content).await };
+        self.check_writable(name)?;
+        let result = store.put(&Path::from(name), content.into()).await;
+        result.map(drop).map_err(|error| self.error("write", name, &error))
+    }
+
     /// Deletes an object if it exists.
     pub async fn delete(&self, name: &str) -> Result<()> {
         self.delete_all(vec![name.to_owned()]).await?;
@@ -515,10 +606,24 @@ impl Storage {
             Backend::Directory(directory) => return directory.scan(folder, visit).await,
         };
         let mut objects = store.list(Some(&Path::from(folder)));
+        let mut count = 0;
         while let Some(object) = objects.next().await {
+            count += 1;
+            self.check_listed(folder, count)?;
             visit(object.map_err(|error| self.error("list", folder, &error))?.into());
         }
         Ok(())
+    }
+
+    fn check_listed(&self, folder: &str, count: usize) -> Result<()> {
+        if count <= LISTED_MAX {
+            return Ok(());
+        }
+        Err(Error::Invalid(format!(
+            "the server lists more than {LISTED_MAX} objects in the folder {folder} of {}. Check the server, or \
+             divide the backups among several repositories",
+            self.url
+        )))
     }
 
     /// The objects below a folder, sorted by name.
@@ -539,6 +644,7 @@ impl Storage {
                 let page = s3.list_paginated(Some(start.trim_start_matches('/')), options.clone()).await;
                 let page = page.map_err(|error| self.error("list", folder, &error))?;
                 entries.extend(page.result.objects.into_iter().map(Entry::from));
+                self.check_listed(folder, entries.len())?;
                 options.page_token = page.page_token.filter(|token| !token.is_empty());
                 if options.page_token.is_none() {
                     break;

@@ -1,16 +1,18 @@
 //! Finding missing and corrupt objects, and the backups that they affect.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
+use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 
 use crate::error::split_damage;
 use crate::format::chunks::GROUP_CONCURRENCY;
-use crate::format::index::Ref;
+use crate::format::index::{Ref, encode_counted, encode_page};
 use crate::format::patch::PageEntry;
 use crate::format::seal::Domain;
 use crate::format::{COMMITS, DAMAGED, DATA, MANIFESTS, config, path};
+use crate::scrub::Scrub;
 use crate::storage::Entry;
 use crate::{CONCURRENCY, Control, Damage, Error, Manifest, Problem, Repository, Result, blocking};
 
@@ -47,6 +49,9 @@ pub struct VerifyReport {
     pub config: Vec<Damage>,
     /// The bytes that were downloaded.
     pub bytes_read: u64,
+    /// For each intact backup, the time since which all its data has been read, in milliseconds since 1970. A backup is
+    /// left out if some of its data is not known to have been read.
+    pub read_since_ms: BTreeMap<String, u64>,
 }
 
 impl VerifyReport {
@@ -70,19 +75,29 @@ impl Repository {
         control: &Control,
     ) -> Result<VerifyReport> {
         let repository = self.without_cached_tables();
-        let mut verify = Verify {
-            repository: &repository,
-            control,
-            depth,
-            applies_all: ids.is_some(),
-            applied: HashSet::new(),
-            suspects: HashSet::new(),
-            good: HashSet::new(),
-            bad: HashMap::new(),
-            pages: HashMap::new(),
-        };
-        control.run(Box::pin(verify.run(ids))).await
+        control.run(Box::pin(Verify::new(&repository, control, depth, ids.is_some()).run(ids))).await
     }
+
+    /// Checks all backups at the end of a scrub. Also returns the fingerprints of their objects that are in no pack.
+    pub(crate) async fn verify_for_scrub(
+        &self,
+        scrub: &Scrub,
+        control: &Control,
+    ) -> Result<(VerifyReport, HashSet<u64>)> {
+        let repository = self.without_cached_tables();
+        let mut verify = Verify::new(&repository, control, Depth::Existence, false);
+        verify.scrub = Some(scrub);
+        let report = Box::pin(verify.run(None)).await?;
+        Ok((report, verify.loose))
+    }
+}
+
+/// The result for a page or a backup.
+#[derive(Clone, Default)]
+struct Finding {
+    damage: Vec<Damage>,
+    /// The time since which all its data has been read, or 0.
+    read_since_ms: u64,
 }
 
 struct Verify<'a> {
@@ -98,11 +113,33 @@ struct Verify<'a> {
     /// The chunks that passed, by [`Ref::short_name`].
     good: HashSet<u128>,
     bad: HashMap<Ref, Damage>,
-    /// The damage in and below each page that was checked.
-    pages: HashMap<Ref, Vec<Damage>>,
+    /// The result for each page that was checked.
+    pages: HashMap<Ref, Finding>,
+    started_ms: u64,
+    /// The scrub of which this is the last step.
+    scrub: Option<&'a Scrub>,
+    /// The fingerprints of the objects that are in no pack.
+    loose: HashSet<u64>,
 }
 
-impl Verify<'_> {
+impl<'a> Verify<'a> {
+    fn new(repository: &'a Repository, control: &'a Control, depth: Depth, applies_all: bool) -> Self {
+        Self {
+            repository,
+            control,
+            depth,
+            applies_all,
+            applied: HashSet::new(),
+            suspects: HashSet::new(),
+            good: HashSet::new(),
+            bad: HashMap::new(),
+            pages: HashMap::new(),
+            started_ms: repository.now_ms(),
+            scrub: None,
+            loose: HashSet::new(),
+        }
+    }
+
     async fn run(&mut self, selection: Option<&[String]>) -> Result<VerifyReport> {
         let repository = self.repository;
         let mut report = VerifyReport::default();
@@ -120,14 +157,22 @@ impl Verify<'_> {
             manifests
                 .sort_by_key(|(_, manifest)| std::cmp::Reverse(manifest.as_ref().ok().map(Manifest::order)));
         }
-        self.control
-            .start(manifests.iter().flat_map(|(_, manifest)| manifest).map(|manifest| manifest.size).sum());
+        self.control.start(
+            manifests
+                .iter()
+                .flat_map(|(_, manifest)| manifest)
+                .map(|manifest| manifest.size)
+                .fold(0, u64::saturating_add),
+        );
         let suspects = repository.storage.names(DAMAGED, "").await?;
         self.suspects = suspects.iter().filter_map(|name| Ref::parse(name)).collect();
+        self.suspects.extend(self.scrub.iter().flat_map(|scrub| &scrub.corrupt));
         if selection.is_none() && self.depth == Depth::Existence {
             // One listing replaces a request for each chunk.
             let visit = |entry: Entry| {
-                let object = Ref::parse(&entry.name).filter(|object| !self.suspects.contains(object));
+                let is_due = |object: &Ref| self.scrub.is_some_and(|scrub| scrub.must_read(*object));
+                let object = Ref::parse(&entry.name)
+                    .filter(|object| !self.suspects.contains(object) && !is_due(object));
                 self.good.extend(object.filter(|_| entry.size > 0).map(Ref::short_name));
             };
             repository.storage.scan(DATA, visit).await?;
@@ -135,11 +180,14 @@ impl Verify<'_> {
         repository.packs_after(&repository.tables.latest()).await?;
         let mut recorded = HashSet::new();
         for (backup, manifest) in manifests {
-            let (volume, damage) = match manifest {
+            let (volume, Finding { damage, read_since_ms }) = match manifest {
                 Ok(manifest) => (Some(manifest.volume.clone()), self.backup(&manifest).await?),
-                Err(damage) => (None, vec![damage]),
+                Err(damage) => (None, Finding { damage: vec![damage], read_since_ms: 0 }),
             };
             if damage.is_empty() {
+                if read_since_ms > 0 {
+                    report.read_since_ms.insert(backup.clone(), read_since_ms);
+                }
                 report.intact.push(backup);
             } else if repository.is_committed(&backup).await? {
                 for damage in &damage {
@@ -177,51 +225,90 @@ impl Verify<'_> {
         stream::iter(ids).map(load).buffered(CONCURRENCY).try_collect().await
     }
 
-    async fn backup(&mut self, manifest: &Manifest) -> Result<Vec<Damage>> {
+    async fn backup(&mut self, manifest: &Manifest) -> Result<Finding> {
         let root = match split_damage(self.repository.load_root(manifest, self.control).await)? {
             Ok(root) => root,
             Err(damage) => {
                 self.control.update(|progress| progress.done += manifest.size);
-                return Ok(vec![damage]);
+                return Ok(Finding { damage: vec![damage], read_since_ms: 0 });
             }
         };
         self.clear_suspicion(manifest.root_ref()?).await;
+        self.ensure_spare(manifest.root_ref()?, || encode_counted(&root)).await?;
+
         let mut damage = BTreeSet::new();
+        let mut read_since_ms = self.started_ms;
         let mut remaining = manifest.size;
         for page in root {
             if !page.object.is_zero() && !self.pages.contains_key(&page.object) {
                 let found = self.page(page.object).await?;
                 self.pages.insert(page.object, found);
             }
-            damage.extend(self.pages.get(&page.object).into_iter().flatten().cloned());
+            if let Some(found) = self.pages.get(&page.object) {
+                damage.extend(found.damage.iter().cloned());
+                read_since_ms = read_since_ms.min(found.read_since_ms);
+            }
             let span = remaining.min(self.repository.geometry.page_span());
             remaining -= span;
             self.control.update(|progress| progress.done += span);
         }
-        Ok(damage.into_iter().collect())
+        Ok(Finding { damage: damage.into_iter().collect(), read_since_ms })
     }
 
-    async fn page(&mut self, page: Ref) -> Result<Vec<Damage>> {
+    async fn page(&mut self, page: Ref) -> Result<Finding> {
         let repository = self.repository;
         let control = self.control;
         let entries = match split_damage(repository.load_page(page, control).await)? {
             Ok(entries) => entries,
-            Err(damage) => return Ok(vec![damage]),
+            Err(damage) => return Ok(Finding { damage: vec![damage], read_since_ms: 0 }),
         };
         self.clear_suspicion(page).await;
+        self.ensure_spare(page, || encode_page(&entries)).await?;
+
         let check = |group: Vec<Check>| check_group(repository, group, control);
         let groups = stream::iter(self.plan(&entries)).chunks(repository.group_length(control));
         let outcomes = groups.map(check).buffer_unordered(GROUP_CONCURRENCY).try_concat().await?;
         for (chunk, outcome) in outcomes {
             if let Err(damage) = outcome {
                 self.bad.insert(chunk, damage);
-            } else {
-                self.good.insert(chunk.short_name());
-                self.clear_suspicion(chunk).await;
+                continue;
+            }
+            self.good.insert(chunk.short_name());
+            self.clear_suspicion(chunk).await;
+            if let Some(scrub) = self.scrub
+                && scrub.must_read(chunk)
+            {
+                scrub.note_read(chunk);
             }
         }
-        let objects = entries.iter().flat_map(PageEntry::objects);
-        Ok(objects.filter_map(|object| self.bad.get(&object)).cloned().collect())
+
+        let objects = || entries.iter().flat_map(PageEntry::objects);
+        self.loose.extend(objects().filter(|object| !object.is_packed()).map(Ref::fingerprint));
+        let packs = repository.tables.latest();
+        let read_since_ms = match (self.depth, self.scrub) {
+            (Depth::Data, _) => self.started_ms,
+            (_, Some(scrub)) => {
+                objects().map(|object| scrub.chunk_read_ms(&packs, object)).min().unwrap_or(0)
+            }
+            (_, None) => 0,
+        };
+        let damage = objects().filter_map(|object| self.bad.get(&object)).cloned().collect();
+        Ok(Finding { damage, read_since_ms })
+    }
+
+    /// During a scrub, writes the spare of a root or a page if it is missing, or if it is due and turns out corrupt.
+    async fn ensure_spare(&mut self, object: Ref, content: impl FnOnce() -> Bytes) -> Result<()> {
+        let Some(scrub) = self.scrub else { return Ok(()) };
+        let has_spare = scrub.spares.contains(&object);
+        // The backups of an idle volume share their root.
+        let is_first_visit = self.loose.insert(object.fingerprint());
+        if !is_first_visit || (has_spare && !scrub.must_read(object)) {
+            return Ok(());
+        }
+
+        self.repository.renew_spare(object, content(), has_spare, self.control).await?;
+        scrub.note_read(object);
+        Ok(())
     }
 
     fn is_checked(&self, object: Ref) -> bool {
@@ -246,7 +333,8 @@ impl Verify<'_> {
             }
             for object in entry.objects() {
                 if !self.is_checked(object) && planned.insert(object) {
-                    let must_read = reads_all || self.suspects.contains(&object);
+                    let is_due = self.scrub.is_some_and(|scrub| scrub.must_read(object));
+                    let must_read = reads_all || is_due || self.suspects.contains(&object);
                     checks.push(if must_read { Check::Read(object) } else { Check::Find(object) });
                 }
             }

@@ -161,7 +161,7 @@ fn a_restore_is_held_and_survives_its_daemon(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn install_hook(cluster: &Cluster, name: &str, script: &str) -> Result<()> {
+pub fn install_hook(cluster: &Cluster, name: &str, script: &str) -> Result<()> {
     let dir = cluster.dir().join("hooks");
     let mode = std::fs::Permissions::from_mode(0o755);
     std::fs::create_dir_all(&dir)?;
@@ -239,7 +239,8 @@ fn a_drill_spares_a_volume_that_has_taken_its_name(cluster: &Cluster) -> Result<
     cluster.ctl(&erase).map(drop)
 }
 
-fn files(dir: &Path) -> Result<BTreeSet<PathBuf>> {
+/// Returns all files below `dir`.
+pub fn files(dir: &Path) -> Result<BTreeSet<PathBuf>> {
     let mut found = BTreeSet::new();
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
@@ -271,11 +272,9 @@ fn damage_is_found_and_repaired(cluster: &Cluster, guest: &mut Guest) -> Result<
             cluster.json("backup show web")?["drill"]["failure"].is_string(),
             "the failure was not recorded"
         );
+        // The volume still has the data.
         let found = cluster.command("backup verify web --format json").outcome()?.exit_code(1)?.json()?;
-        assert_eq!(BTreeSet::from_iter(found.strings("damaged", "backup")?), affected);
-        // The volume still has the data, so its next backup repairs the others.
-        let repairing = back_up(cluster, "backup create web")?;
-        cluster.ctl(&format!("backup delete {repairing} --yes"))?;
+        assert_eq!((found.uint("repaired")?, found.list("damaged")?.len()), (2, 0), "{found}");
         cluster.ctl("backup verify web")?;
     }
     assert_eq!(cluster.json("repository show r")?.list("damaged")?.len(), 0);

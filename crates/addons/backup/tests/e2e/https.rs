@@ -78,7 +78,8 @@ fn the_requests_of_a_backup_grow_with_neither_its_chunks_nor_its_predecessors() 
     guest.client.disconnect();
     cluster.ctl("plan set p --for guest:v --backups yearly --keep-backups last=99")?;
     let run = |mib| measure(&cluster, "garage", "backup create --plan p", mib);
-    ensure!(run(SIZE_MIB)? <= 70);
+    // This includes the spares of the index, and the smaller packs with which a new link is tried.
+    ensure!(run(SIZE_MIB)? <= 76);
     let second = run(0)?;
     (0..20).try_for_each(|_| cluster.ctl("backup create --plan p").map(drop))?;
     ensure!(run(0)? <= second + 10);

@@ -16,7 +16,8 @@ async fn find(control: &Control, choice: &Choice, name: &str) -> Result<(String,
 fn notes(backup: &v1::VolumeBackup) -> String {
     let expiry = Expiry { at_ms: backup.expires_ms, after_backups: backup.expires_after_backups }.describe();
     let notes = [
-        (backup.damaged, "DAMAGED"),
+        (backup.missing, "MISSING"),
+        (backup.damaged && !backup.missing, "DAMAGED"),
         (backup.predecessor, "earlier volume"),
         (backup.pinned, "pinned"),
         (backup.encrypted, "encrypted"),
@@ -34,6 +35,7 @@ fn notes(backup: &v1::VolumeBackup) -> String {
 #[command(after_help = examples!(
     "backup list",
     "backup list web --refresh",
+    "backup list --deleted",
     "backup list --kit blockd-kit.age",
 ))]
 pub struct List {
@@ -42,6 +44,9 @@ pub struct List {
     /// Have a daemon read the list from the repository first.
     #[arg(long, conflicts_with_all = ["url", "kit"])]
     refresh: bool,
+    /// List the volumes of which only backups are left, with the size of those, in all repositories.
+    #[arg(long, conflicts_with_all = ["url", "kit", "volume"])]
+    deleted: bool,
     #[command(flatten)]
     source: Source,
 }
@@ -50,6 +55,9 @@ impl List {
     pub async fn run(self, context: &Context) -> Result<Output> {
         if self.refresh {
             self.source.choice.scan(context).await?;
+        }
+        if self.deleted {
+            return list_deleted(context, self.source.choice.repository.as_deref()).await;
         }
         let listed = if self.source.is_direct() {
             let (opened, _) = self.source.open(context).await?;
@@ -84,6 +92,34 @@ impl List {
             );
         Ok(Output::new("backup.list/2", json, text))
     }
+}
+
+async fn list_deleted(context: &Context, repository: Option<&str>) -> Result<Output> {
+    let mut coverage = context.control()?.call(v1::ListRequest::default(), Rpc::show_coverage).await?;
+    for volume in &mut coverage.volumes {
+        volume.remaining.retain(|remaining| repository.is_none_or(|name| remaining.repository == name));
+    }
+    coverage.volumes.retain(|volume| !volume.remaining.is_empty());
+
+    let rows = coverage.volumes.iter().flat_map(|volume| {
+        volume.remaining.iter().map(|remaining| {
+            [
+                volume.volume.clone(),
+                remaining.repository.clone(),
+                remaining.backups.to_string(),
+                format_size(remaining.bytes),
+                remaining.erased_ms.map(format_date).unwrap_or_default(),
+                remaining.expires_ms.map_or_else(|| "never".into(), format_date),
+            ]
+        })
+    });
+    let text = if coverage.volumes.is_empty() {
+        "Every backup belongs to an existing volume".into()
+    } else {
+        table(&["VOLUME", "REPOSITORY", "BACKUPS", "SIZE", "ERASED", "EXPIRES"], rows)
+            + "\nTo delete a volume's backups, run: blockctl backup delete --volume VOLUME"
+    };
+    Ok(Output::new("backup.list-deleted/1", json::of(&coverage), text))
 }
 
 /// Show a backup, and the latest restore test of its volume.
@@ -125,6 +161,7 @@ impl Show {
             ("Size", exact_size(backup.size)),
             ("Read", format_size(backup.read_bytes)),
             ("Uploaded", format_size(backup.uploaded_bytes)),
+            ("Verified", backup.verified_ms.map_or_else(|| "not yet".into(), format_date)),
             ("Notes", notes(&backup)),
             ("Latest restore test", drill.as_ref().map(describe_drill).unwrap_or_default()),
         ]);

@@ -10,8 +10,9 @@ use schema::rows::Verification;
 
 /// Check that backups are complete and undamaged.
 ///
-/// Every chunk is downloaded once and authenticated. The command names the damaged backups, and then exits with 1.
-/// The next backup of a volume uploads its damaged chunks again if the volume still has that data.
+/// Every chunk is downloaded once and authenticated. The cluster repairs damaged chunks from the volume's snapshots or from
+/// another repository. The command names the backups that remain damaged or have vanished, and exits with 1 if it has found
+/// any damage. Each repository is also verified by itself, a part at a time.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!(
     "backup verify",
@@ -45,7 +46,7 @@ impl Verify {
                 return Ok(output);
             }
             let verify = repository::cluster::verify(&repository, backup.as_deref(), *quick, &control);
-            return Ok(report(&with_progress(&control, verify).await?.0));
+            return Ok(report(&repository::cluster::verification(&with_progress(&control, verify).await?)));
         }
         let change = context.change(&action)?;
         let request = v1::VerifyBackupsRequest {
@@ -77,12 +78,14 @@ fn report(found: &Verification) -> Output {
     let mut lines = found.problems.clone();
     lines.extend((!found.damaged.is_empty()).then(|| table(&["DAMAGED BACKUP", "VOLUME", "PROBLEM"], rows)));
     lines.push(format!(
-        "Verified {} (read {}): {} damaged",
+        "Verified {} (read {}): {}{} damaged",
         count(found.intact + found.damaged_count, "backup"),
         format_size(found.read_bytes),
+        text_if(found.repaired() > 0, format!("{} damaged and repaired, otherwise ", found.repaired())),
         if found.damaged_count == 0 { "none".into() } else { found.damaged_count.to_string() },
     ));
-    Output::new("backup.verify/1", json::of(found), lines.join("\n")).fail_unless(found.is_ok())
+    Output::new("backup.verify/1", json::of(found), lines.join("\n"))
+        .fail_unless(found.is_ok() && found.repaired() == 0)
 }
 
 /// Free the space that no backup uses, and optionally expire a volume's backups first.
@@ -159,11 +162,14 @@ impl Prune {
 #[command(after_help = examples!("backup delete 3fa9c1-5d0e7b2a91c4f688", "backup delete --volume old-web"))]
 pub struct Delete {
     /// IDs of the backups.
-    #[arg(value_name = "BACKUP", required_unless_present = "volume", value_parser = parse_id)]
+    #[arg(value_name = "BACKUP", required_unless_present_any = ["volume", "missing"], value_parser = parse_id)]
     backups: Vec<String>,
     /// Delete all backups of this volume that `backup list` shows.
     #[arg(long, conflicts_with = "backups")]
     volume: Option<String>,
+    /// Give up the backups that have vanished from the repository, which ends the warning about them.
+    #[arg(long, conflicts_with_all = ["backups", "volume"])]
+    missing: bool,
     #[command(flatten)]
     choice: Choice,
     #[command(flatten)]
@@ -197,6 +203,18 @@ impl Delete {
                 return Err(repository::Error::NoSuchBackup { backup: volume.clone() }.into());
             }
             what = format!("{} of {volume}", count(self.backups.len(), "backup"));
+        }
+        if self.missing {
+            // A backup that has returned since the last listing must not be deleted.
+            self.choice.scan(context).await?;
+            let listed = self.choice.backups(&control, None).await?.backups;
+            self.backups =
+                listed.into_iter().filter(|backup| backup.missing).map(|backup| backup.id).collect();
+            if self.backups.is_empty() {
+                let message = format!("no backup is missing from {repository}");
+                return Err(Failure::new(ErrorCode::BACKUP_NOT_FOUND, message).fix("blockctl backup list"));
+            }
+            what = count(self.backups.len(), "missing backup");
         }
         let action = format!("delete {what} from {repository}");
         let change = context.destructive_change(&action, self.volume.as_ref().unwrap_or(&repository))?;

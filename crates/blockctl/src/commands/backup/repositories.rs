@@ -3,6 +3,7 @@
 use super::access::{self, Access};
 use crate::commands::job;
 use crate::prelude::*;
+use proto::text::format_ms;
 
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {
@@ -180,6 +181,33 @@ pub struct Set {
     /// After `kit import`, declare that the old site is gone. This cluster then continues its backups.
     #[arg(long, group = "changes")]
     take_over: bool,
+    /// Period within which all data is read again, such as 30d, or `sample` to read 2 % each month [default: sample on S3,
+    /// and otherwise 30d]
+    #[arg(long, value_name = "PERIOD", value_parser = |text: &str| period(text, "sample"), group = "changes")]
+    verify: Option<u64>,
+    /// How long the backups of a volume are kept after this cluster has erased it, such as 90d, or `forever` [default:
+    /// forever]
+    #[arg(long, value_name = "PERIOD", value_parser = |text: &str| period(text, "forever"), group = "changes")]
+    keep_deleted: Option<u64>,
+}
+
+/// Parses a duration into milliseconds, or the word `zero` into 0.
+fn period(text: &str, zero: &str) -> Result<u64, String> {
+    match proto::text::parse_duration(text) {
+        _ if text == zero => Ok(0),
+        Ok(duration) if !duration.is_zero() => Ok(values::millis(duration)),
+        _ => Err(format!("expected a duration such as 30d, or `{zero}`")),
+    }
+}
+
+/// Describes the scheduled verification of a repository.
+pub fn describe_verification(repository: &v1::Repository) -> String {
+    let Some(bytes) = repository.verify_monthly_bytes else { return String::new() };
+    let scope = match repository.verify_period_ms {
+        Some(period_ms) => format!("reads all data within {}", format_ms(period_ms)),
+        None => "checks weekly that all data exists, and reads a sample".into(),
+    };
+    format!("{scope} (about {} per month)", format_size(bytes))
 }
 
 impl Set {
@@ -187,8 +215,17 @@ impl Set {
         let losing = text_if(self.force, ", even if it loses backups");
         let taking =
             text_if(self.take_over, ", and refuse further backups of the old site's volumes from there");
-        let action = format!("change repository {}{losing}{taking}", self.name);
-        let change = context.risky_change(&action, &self.name, self.force || self.take_over)?;
+        let keep_ms = self.keep_deleted.filter(|period_ms| *period_ms > 0);
+        let expiring = keep_ms.map(|period_ms| {
+            format!(
+                ", and delete the backups of every volume that was erased over {} ago",
+                format_ms(period_ms)
+            )
+        });
+        let action =
+            format!("change repository {}{losing}{taking}{}", self.name, expiring.unwrap_or_default());
+        let change =
+            context.risky_change(&action, &self.name, self.force || self.take_over || keep_ms.is_some())?;
         let credentials = self.credentials_file.map(|file| access::credentials(Some(&file))).transpose()?;
         let request = v1::SetRepositoryRequest {
             name: self.name,
@@ -201,6 +238,8 @@ impl Set {
             ca_pem: self.ca_file.as_deref().map(access::read).transpose()?,
             force: self.force,
             take_over: self.take_over,
+            verify_period_ms: self.verify,
+            keep_deleted_ms: self.keep_deleted,
             request_id: request_id(),
         };
         job::run(&change, "repository.set/1", request, Rpc::set_repository).await
@@ -234,6 +273,7 @@ async fn fetch(control: &Control, name: &str) -> Result<v1::Repository> {
 
 fn show(shown: v1::Repository) -> Output {
     let json = json::of(&shown);
+    let verification = describe_verification(&shown);
     let failure = shown.metadata_failure.map(|failure| format!("; the last attempt failed: {failure}"));
     let text = details(&[
         ("Name", shown.name + &text_if(!shown.connected, " (not connected yet)")),
@@ -249,7 +289,15 @@ fn show(shown: v1::Repository) -> Output {
         ("Damaged", list(&shown.damaged)),
         ("Unusable on", shown.node_failures.join("; ")),
         ("Metadata backed up", when(shown.metadata_ms) + &failure.unwrap_or_default()),
+        ("Verification", verification),
         ("Verified", when(shown.verified_ms)),
+        (
+            "Deleted volumes",
+            shown.keep_deleted_ms.map_or_else(
+                || "kept for ever".into(),
+                |period_ms| format!("kept for {}", format_ms(period_ms)),
+            ),
+        ),
         ("Pruned", when(shown.pruned_ms)),
     ]);
     Output::new("repository.show/2", json, text)

@@ -7,6 +7,9 @@ use crate::commands::job::Waiting;
 use crate::commands::key::export_reminder;
 use crate::prelude::*;
 use import_export::check_creatable;
+use repository::cluster::SKIP_DAMAGED_ADVICE;
+use schema::rows::CatalogEntry;
+use std::ops::Range;
 
 /// Restore a backup into a new volume, or into a file.
 ///
@@ -39,6 +42,10 @@ pub struct Restore {
     /// Property of the new volume that replaces the one in the backup. Repeat for each one.
     #[arg(long, value_name = "KEY=VALUE", value_parser = values::key_value)]
     set: Vec<(String, String)>,
+    /// If the backup is damaged, restore all that is sound or found elsewhere, and list the rest. In a volume, the lost
+    /// ranges read as errors. In a file they are zeroes, and the command exits with 1.
+    #[arg(long)]
+    skip_damaged: bool,
     #[command(flatten)]
     claim: ForKubernetes,
     #[command(flatten)]
@@ -69,6 +76,7 @@ impl Restore {
             size: self.size,
             properties,
             bwlimit: self.limit.bwlimit,
+            skip_damaged: self.skip_damaged,
             request_id: request_id(),
         };
         let mut output = self.waiting.run(&change, "backup.restore/2", request, Rpc::start_restore).await?;
@@ -82,11 +90,15 @@ impl Restore {
         let (repository, kit) = self.source.open(context).await?;
         let mut backup =
             repository::cluster::entry(&repository::cluster::find(&repository, &self.backup).await?, false);
+        if !self.source.is_direct() && !repository::cluster::is_id(&self.backup) {
+            self.check_is_newest(context, &backup).await?;
+        }
         let what = format!("backup {} of {} from {}", backup.id, backup.volume, format_date(backup.taken_ms));
         if let Some(output) = context.preview(&format!("restore {what} to {file}")) {
             return Ok(output);
         }
         let control = repository::Control::new(self.limit.bwlimit);
+        let mut lost = Vec::new();
         if backup.is_metadata {
             let Some(kit) = kit else {
                 return Err(Failure::usage("only the recovery kit opens the metadata", "add --kit FILE"));
@@ -95,13 +107,51 @@ impl Restore {
             let blob = repository::metadata::unseal(&repository::Key::new(&kit.metadata_key)?, &sealed)?;
             crate::commands::key::write_new(path, &blob).map_err(|error| Failure::io(&file, &error))?;
             backup.size = blob.len() as u64;
+        } else if self.skip_damaged {
+            let ranges =
+                with_progress(&control, repository.salvage_to_file(&backup.id, path, &control)).await?;
+            let describe = |range: Range<u64>| v1::LostRange {
+                offset: range.start,
+                length: range.end - range.start,
+                partial: false,
+            };
+            lost.extend(ranges.into_iter().map(describe));
         } else {
-            with_progress(&control, repository.restore_to_file(&backup.id, path, &control)).await?;
+            match with_progress(&control, repository.restore_to_file(&backup.id, path, &control)).await {
+                Err(error) if error.damage().is_some() => {
+                    return Err(Failure::from(error).fix(SKIP_DAMAGED_ADVICE));
+                }
+                result => drop(result?),
+            }
         }
-        let json = json!({"backup": backup.id, "file": file.to_string(), "size_bytes": backup.size});
-        let warning = text_if(backup.encrypted, "\nThe volume was encrypted, but the file is not.");
-        let text = format!("Restored {what} to {file} ({}){warning}", format_size(backup.size));
-        Ok(Output::new("backup.restore-file/1", json, text))
+
+        let ranges = Vec::from_iter(lost.iter().map(json::of));
+        let json =
+            json!({"backup": backup.id, "file": file.to_string(), "size_bytes": backup.size, "lost": ranges});
+        let mut lines = vec![format!("Restored {what} to {file} ({})", format_size(backup.size))];
+        if backup.encrypted {
+            lines.push("The volume was encrypted, but the file is not.".into());
+        }
+        if !lost.is_empty() {
+            lines.push("The backup has lost these ranges, which are zeroes in the file:".into());
+            lines.extend(lost.iter().map(|range| format!("  {range}")));
+        }
+        Ok(Output::new("backup.restore-file/1", json, lines.join("\n")).fail_unless(lost.is_empty()))
+    }
+
+    /// Fails if the cluster knows a newer backup with the requested name than `found`, which the repository has lost.
+    async fn check_is_newest(&self, context: &Context, found: &CatalogEntry) -> Result<()> {
+        let mut known = self.source.choice.backups(&context.control()?, Some(&self.backup)).await?.backups;
+        match known.pop() {
+            Some(newest) if newest.lineage == found.lineage && newest.taken_ms > found.taken_ms => {
+                let message =
+                    format!("the repository lacks backup {}, the newest of {}", newest.id, self.backup);
+                let fix =
+                    format!("run blockctl backup list --refresh, or name the older backup {}", found.id);
+                Err(Failure::new(ErrorCode::BACKUP_DAMAGED, message).fix(fix))
+            }
+            _ => Ok(()),
+        }
     }
 }
 
@@ -121,7 +171,8 @@ async fn check_listed(control: &Control, repository: Option<String>, backup: &st
 /// Test that a backup can be restored, and measure how long that takes.
 ///
 /// The restore test restores the backup into a scratch volume, checks every checksum, optionally runs a command on the
-/// volume, and erases it. The result is recorded, and a failure is a health warning until a restore test passes.
+/// volume, and erases it. If that volume does not fit, the data is only downloaded and checked, and a command gets a thin
+/// clone with the same contents. The result is recorded, and a failure is a health warning until a restore test passes.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!("backup test web", "backup test db --command check-ext4"))]
 pub struct Drill {

@@ -2,6 +2,7 @@
 
 mod set;
 
+use super::backup::repositories::describe_verification;
 use super::job;
 use super::retention::format_rules;
 use crate::prelude::*;
@@ -36,7 +37,9 @@ impl Command {
             }
             Command::List { name: Some(name) } => {
                 let plan = find(&listed, &name)?.clone();
-                let text = format_plan(&plan);
+                // Only administrators of the cluster may list the repositories. Others see the plan without them.
+                let repositories = context.control()?.call(v1::ListRequest {}, Rpc::list_repositories).await;
+                let text = format_plan(&plan, &repositories.unwrap_or_default().repositories);
                 listed.plans = vec![plan];
                 Ok(Output::new("plan.list/1", json::of(&listed), text))
             }
@@ -79,8 +82,15 @@ fn format_list(plans: &[v1::ProtectionPlan]) -> String {
     table(&["PLAN", "FOR", "REWIND", "SNAPSHOTS", "BACKUPS", "GUESTS", "PROBLEMS"], rows)
 }
 
-fn format_plan(plan: &v1::ProtectionPlan) -> String {
-    let mut lines = settings(&plan.spec.clone().unwrap_or_default());
+fn format_plan(plan: &v1::ProtectionPlan, repositories: &[v1::Repository]) -> String {
+    let spec = plan.spec.clone().unwrap_or_default();
+    let mut lines = settings(&spec);
+    for repository in repositories {
+        let verification = describe_verification(repository);
+        if !verification.is_empty() && spec.backups.iter().any(|entry| entry.repository == repository.name) {
+            lines.push(("Verification", format!("of {}: {verification}", repository.name)));
+        }
+    }
     let guests = Vec::from_iter(plan.guests.chunks(8).map(|names| names.join(", ")));
     lines.extend([
         ("Next snapshot", plan.next_snapshot_ms.map(format_date).unwrap_or_default()),
@@ -132,11 +142,14 @@ mod tests {
     fn the_details_name_missing_protections_and_problems() {
         let keep = Some(v1::Retention { last: 2, daily: 7, ..Default::default() });
         let snapshots = Some(v1::PlanSnapshots { schedule: "daily".into(), keep });
-        let text = format_plan(&v1::ProtectionPlan {
-            spec: Some(v1::PlanSpec { name: "nightly".into(), snapshots, ..Default::default() }),
-            problems: vec!["a drive is full".into()],
-            ..Default::default()
-        });
+        let text = format_plan(
+            &v1::ProtectionPlan {
+                spec: Some(v1::PlanSpec { name: "nightly".into(), snapshots, ..Default::default() }),
+                problems: vec!["a drive is full".into()],
+                ..Default::default()
+            },
+            &[],
+        );
         for line in [
             "Rewind:     none\n",
             "Snapshots:  daily (UTC), keeping last=2,daily=7\n",

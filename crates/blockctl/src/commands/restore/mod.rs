@@ -52,6 +52,10 @@ pub struct Restore {
     /// Leave this setting out. Can be repeated.
     #[arg(long, value_name = "ID")]
     omit: Vec<String>,
+    /// If the backup is damaged, restore all that is sound or found elsewhere. The lost ranges are listed, and read as
+    /// errors until they are overwritten.
+    #[arg(long)]
+    skip_damaged: bool,
     /// Grant the disks to this user of a Kubernetes driver, and print the objects for `kubectl create`.
     #[arg(long, value_name = "USER", conflicts_with_all = ["copy", "new_name", "no_wait"])]
     kubernetes: Option<String>,
@@ -85,6 +89,7 @@ impl Restore {
             storage: self.storage.clone().unwrap_or_default(),
             allow: self.allow.clone(),
             omit: self.omit.clone(),
+            skip_damaged: self.skip_damaged,
             ..Default::default()
         };
         let result: v1::GuestRestored = loop {

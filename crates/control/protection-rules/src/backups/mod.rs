@@ -10,6 +10,7 @@ mod pattern;
 mod policy;
 pub mod retention;
 mod schedules;
+pub mod scrub;
 pub mod share;
 mod sharing;
 pub mod state;

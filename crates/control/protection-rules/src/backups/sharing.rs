@@ -4,9 +4,15 @@
 
 use crate::backups::state::BackupState;
 use crate::tiers::Tier;
+use proto::JobId;
 use schema::rows::task_work::Work;
 use schema::rows::{ArchiveWork, ColdVolume, RecallWork, RepositoryConfig, TierConfig};
 use schema::v1::JobState;
+
+/// The number of tasks that upload at once while they take turns. The second uses the link while the first reads.
+const UPLOADERS: u64 = 2;
+/// The length of a turn in milliseconds. Two packs of 1 MiB take 17 s at 1 Mbit/s.
+const TURN_MS: u64 = 20_000;
 
 impl BackupState {
     /// Returns the repository that `work` uses. Unlike [`Work::repository`], this covers standbys and the cold tier.
@@ -67,6 +73,21 @@ impl BackupState {
         }
         Some((left / tasks).max(1))
     }
+
+    /// Returns whether the task `job` may begin an upload over a link that keeps interrupting them. All hosts divide the
+    /// cluster's clock among the running backups in the same way. Other tasks upload little, and always may.
+    #[must_use]
+    pub fn has_turn(&self, repository: &str, job: JobId, now_ms: u64) -> bool {
+        let uploading = self.pending_tasks().filter(|task| {
+            matches!(task.work, Work::Backup(_) | Work::Archive(_) | Work::ArchiveSnapshot(_))
+                && task.state() == JobState::Running
+                && self.repository_of(&task.work) == Some(repository)
+        });
+        let jobs = Vec::from_iter(uploading.map(|task| task.id));
+        let Some(position) = jobs.iter().position(|other| *other == job) else { return true };
+        let first = now_ms / TURN_MS * UPLOADERS;
+        (first..first + UPLOADERS).any(|turn| turn % jobs.len() as u64 == position as u64)
+    }
 }
 
 fn own_limit(work: &Work) -> u64 {
@@ -111,6 +132,20 @@ mod tests {
             assert_eq!(backups.bandwidth_share("r"), Some(share), "with task {id}");
         }
         assert_eq!(backups.bandwidth_share("other"), None);
+    }
+
+    #[test]
+    fn the_running_backups_get_equal_turns() {
+        let mut backups = BackupState::default();
+        for id in 1..=5 {
+            let work = Work::Backup(BackupWork { repository: "r".into(), ..Default::default() });
+            add_task(&mut backups, id, work, JobState::Running);
+        }
+        for id in 1..=5 {
+            let turns = (0..5).filter(|turn| backups.has_turn("r", JobId(id), turn * TURN_MS));
+            assert_eq!(turns.count() as u64, UPLOADERS, "of task {id}");
+        }
+        assert!(backups.has_turn("r", JobId(6), 0), "other tasks need no turn");
     }
 
     #[test]

@@ -161,6 +161,7 @@ backup_tables! {
     saved_kit: SavedKit for OnRequest,
     catalogs: Catalog for OnRequest,
     lineages: Lineage for OnRequest,
+    erased_volumes: ErasedVolume for OnRequest,
     policies: BackupPolicy for Viewers,
     policy_statuses: PolicyStatus for Viewers,
     volume_statuses: VolumeStatus for Viewers,

@@ -16,7 +16,8 @@ impl CatalogEntry {
     /// Returns the lowest feature level at which the entry may be stored.
     #[must_use]
     pub fn level(&self) -> FeatureLevel {
-        if self.is_extra.is_some() || self.local_ms.is_some() || self.slot_ms.is_some() {
+        let numbers = [self.local_ms, self.slot_ms, self.data_bytes, self.verified_ms];
+        if self.is_extra.is_some() || self.is_missing.is_some() || numbers.iter().any(Option::is_some) {
             FeatureLevel::V0_4
         } else {
             FeatureLevel::FIRST
@@ -30,7 +31,16 @@ impl CatalogEntry {
             return self;
         }
         let policy = if self.is_extra() { String::new() } else { self.policy };
-        CatalogEntry { policy, is_extra: None, local_ms: None, slot_ms: None, ..self }
+        CatalogEntry {
+            policy,
+            is_extra: None,
+            local_ms: None,
+            slot_ms: None,
+            data_bytes: None,
+            verified_ms: None,
+            is_missing: None,
+            ..self
+        }
     }
 
     /// Returns whether `name` is the backup's ID, its `VOLUME` or `VOLUME@SNAPSHOT`, or `.metadata` for a backup of any

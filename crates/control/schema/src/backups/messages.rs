@@ -43,6 +43,12 @@ impl crate::rows::RepositoryStatus {
 }
 
 impl CatalogEntry {
+    /// Returns whether the backup is damaged or missing. `damaged` is the sorted list of its repository.
+    #[must_use]
+    pub fn is_damaged(&self, damaged: &[String]) -> bool {
+        self.is_missing() || damaged.binary_search(&self.id).is_ok()
+    }
+
     /// Returns the backup in the API, without its expiry. `damaged` lists the damaged backups of its repository.
     #[must_use]
     pub fn to_api(&self, damaged: &[String]) -> v1::VolumeBackup {
@@ -62,7 +68,9 @@ impl CatalogEntry {
             pinned: self.pinned,
             predecessor: false,
             lineage: self.lineage.clone(),
-            damaged: damaged.contains(&self.id),
+            damaged: self.is_damaged(damaged),
+            missing: self.is_missing(),
+            verified_ms: self.verified_ms,
             extra_run: self.is_extra(),
             expires_ms: None,
             expires_after_backups: None,

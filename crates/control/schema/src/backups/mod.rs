@@ -4,7 +4,8 @@ mod catalog;
 mod messages;
 mod work;
 
-use crate::rows::{Need, NeedKind, Verification};
+use crate::rows::{LostRanges, Need, NeedKind, Verification};
+use proto::text::{format_size, list, text_if};
 use std::fmt;
 
 /// The name by which a user asks for the backups of any cluster's metadata. A repository holds them under this name,
@@ -42,8 +43,17 @@ impl fmt::Display for Need {
     }
 }
 
+/// Names the total and the first three ranges.
+impl fmt::Display for LostRanges {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let named = &self.ranges[..self.ranges.len().min(3)];
+        let more = text_if(self.ranges.len() > named.len(), " and more");
+        write!(f, "{} ({}{more})", format_size(self.bytes), list(named))
+    }
+}
+
 impl Verification {
-    /// Returns whether nothing is damaged.
+    /// Returns whether nothing is damaged now.
     #[must_use]
     pub fn is_ok(&self) -> bool {
         self.damaged_count == 0 && self.problems.is_empty()

@@ -68,6 +68,9 @@ pub async fn change(job: &Job, name: &str, old: RepositoryConfig) -> Result<Outc
         check_complete(job, name, &found).await?;
     }
     let (cluster, _) = repositories::identify_cluster(daemon).await?;
+    if force && !config.is_read_only() {
+        give_up_absent(job, name, &found, &cluster).await?;
+    }
     let mut message = format!("Changed repository {name}, which is at {}", config.url);
     if let Some(lost) = &old.recovered_from
         && config.recovered_from.is_none()
@@ -101,17 +104,32 @@ async fn take_over(job: &Job, repository: &Repository, lost: &str, cluster: &str
     Ok(())
 }
 
+async fn known_backups(job: &Job, name: &str) -> Result<Vec<String>> {
+    let mut catalogs = backup_rows::list::<Catalog>(&job.daemon.control).await?;
+    catalogs.retain(|catalog| catalog.value.repository == name);
+    Ok(catalogs.into_iter().flat_map(|catalog| catalog.value.backups).map(|backup| backup.id).collect())
+}
+
+/// Leaves a receipt for each known backup that `found` lacks, because the administrator has chosen to do without them.
+async fn give_up_absent(job: &Job, name: &str, found: &Repository, cluster: &str) -> Result<()> {
+    let listed = found.backup_ids().await?;
+    for id in known_backups(job, name).await? {
+        if listed.binary_search(&id).is_err() {
+            found.acknowledge_absence(&id, cluster).await?;
+        }
+    }
+    Ok(())
+}
+
 /// Fails unless `found` has every intact backup that the cluster knows. An old or unfinished copy has the right ID too.
 async fn check_complete(job: &Job, name: &str, found: &Repository) -> Result<()> {
     job.step("looking for the backups at the new address");
     let control = Control::default();
-    let (_, intact) =
-        with_progress(job, &control, repository::cluster::verify(found, None, true, &control)).await?;
+    let intact =
+        with_progress(job, &control, repository::cluster::verify(found, None, true, &control)).await?.intact;
     let status: RepositoryStatus = job.daemon.state().value(name).unwrap_or_default();
     let accounted: BTreeSet<String> = intact.into_iter().chain(status.damaged).collect();
-    let mut catalogs = backup_rows::list::<Catalog>(&job.daemon.control).await?;
-    catalogs.retain(|catalog| catalog.value.repository == name);
-    let known = catalogs.into_iter().flat_map(|catalog| catalog.value.backups).map(|backup| backup.id);
+    let known = known_backups(job, name).await?.into_iter();
     let missing = Vec::from_iter(known.filter(|id| !accounted.contains(id)));
     if missing.is_empty() {
         return Ok(());

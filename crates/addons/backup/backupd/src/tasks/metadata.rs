@@ -48,6 +48,7 @@ pub async fn run(job: &Job, repository: &str, only_new_keys: bool) -> Result<Out
     let key = repositories::metadata_key(daemon).await?;
     let file = repository::metadata::seal(&key, &download(daemon).await?);
     let manifest = repo.backup_blob(&request, file.into()).await?;
+    repo.note_backup(daemon, &manifest).await?;
     let succeed = |status: &mut RepositoryStatus| {
         status.metadata_ms = now;
         status.metadata_keys = keys.clone();

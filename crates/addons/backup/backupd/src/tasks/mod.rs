@@ -6,6 +6,7 @@ mod drill;
 mod metadata;
 mod restore;
 mod upkeep;
+mod verify;
 
 use crate::tiers::{archive, lifecycle, recall, standby};
 use crate::{Error, Job, Outcome, Result, guests, volumes};
@@ -51,9 +52,9 @@ pub async fn run(job: &Job, work: &Work) -> Result<Outcome> {
         Work::Restore(work) => Box::pin(restore::run(job, work)).await,
         Work::Guest(work) => Box::pin(guests::restore::run(job, work)).await,
         Work::Drill(work) => Box::pin(drill::run(job, work)).await,
-        Work::Verify(work) => Box::pin(upkeep::verify(job, work)).await,
+        Work::Verify(work) => Box::pin(verify::run(job, work)).await,
         Work::Prune(work) => Box::pin(upkeep::prune(job, work)).await,
-        Work::Delete(work) => Box::pin(upkeep::delete(job, &work.repository, &work.backups)).await,
+        Work::Delete(work) => Box::pin(upkeep::delete(job, work)).await,
         Work::Sync(work) => Box::pin(standby::sync(job, &work.repository, &work.volumes)).await,
         Work::Promote(work) if work.offline => Box::pin(standby::promote_offline(job, &work.volumes)).await,
         Work::Promote(work) => {
@@ -80,6 +81,8 @@ pub async fn clean_up(job: &Job, work: &Work, failure: Option<&Failure>) -> Resu
         Work::Connect(work) => commit = upkeep::forget_unconnected(job, &work.repository).await?,
         Work::Backup(work) => backup::clean_up(job, work, failure).await?,
         Work::Metadata(work) => metadata::clean_up(job, &work.repository, failure).await?,
+        // The recovery returns the volume to its safety snapshot.
+        Work::Restore(work) if work.in_place.is_some() => restore::unpin(job, &work.repository).await,
         Work::Restore(work) => restore::clean_up(job, work).await?,
         // The restore's own job releases the guest, and logs the failure.
         Work::Guest(_) => return Ok(commit),

@@ -1,8 +1,9 @@
-//! Restores a backup into a new volume, which is held until it is complete.
+//! Restores a backup into a new volume, or over the disk from which it was made. The volume is held until it is complete.
 
 use crate::format::{GROUP_MEMBERS, TASK_PIN_PREFIX, tag_suffix};
 use crate::repositories::{self, Repo};
-use crate::volumes::{self, NewVolume};
+use crate::transfer::{Applied, ApplyOptions, UNKNOWN_CONTENTS};
+use crate::volumes::{self, HeldVolume, NewVolume};
 use crate::{Daemon, Error, Job, Outcome, Result, transfer};
 use client::backup_rows::Commit;
 use errors::{ErrorCode, exit};
@@ -10,6 +11,7 @@ use grpc::v1::{self, EventKind};
 use protection_rules::backups::state::Task;
 use proto::names::project_of;
 use proto::text::{abbreviate, format_size};
+use repository::cluster::SKIP_DAMAGED_ADVICE;
 use repository::{Kind, Manifest};
 use schema::rows::{RestoreResult, RestoreWork, Start};
 
@@ -56,8 +58,13 @@ pub async fn find_and_pin(job: &Job, repo: &Repo, name: &str) -> Result<Manifest
         .pin(&manifest.id, &pin_name(job), &format!("cluster {} is restoring it", repo.cluster_name))
         .await
     {
-        // A repository that is read-only or full must still be restorable.
-        Err(error @ (repository::Error::Denied { .. } | repository::Error::Storage { .. })) => {
+        // A repository that is read-only or full must still be restorable. So must a backup that has outlived the
+        // announcement of its deletion, as one does that was given up as missing and has returned.
+        Err(
+            error @ (repository::Error::Denied { .. }
+            | repository::Error::Storage { .. }
+            | repository::Error::BeingDeleted { .. }),
+        ) => {
             tracing::warn!(%error, "restoring without a pin");
         }
         result => result?,
@@ -142,6 +149,45 @@ fn hide_other_projects(volume: &str, names: &mut [String]) {
     }
 }
 
+/// Becomes the writer of a volume that a recovery has saved and put on hold.
+async fn take_over_hold(job: &Job, id: u64, name: &str, reason: &str) -> Result<HeldVolume> {
+    // Without the recovery's hold, a guest may have written data that no snapshot has.
+    let found = volumes::find(&job.daemon, name).await?.filter(|volume| volume.id == id);
+    if found.and_then(|volume| volume.hold).is_none_or(|hold| hold.kind() != v1::HoldKind::Restoring) {
+        let message = format!("volume {name} was deleted or released while it was being restored");
+        return Err(Error::new(ErrorCode::UNUSABLE_RESTORE_TARGET, message).fix("run the command again"));
+    }
+    let volume = volumes::hold(job, Commit::new(), (id, name), v1::HoldKind::Restoring, reason).await?;
+    volumes::wait_until_ready(&job.daemon, name).await?;
+    Ok(volume)
+}
+
+async fn write(
+    job: &Job,
+    repo: &Repo,
+    manifest: &Manifest,
+    volume: &HeldVolume,
+    work: &RestoreWork,
+) -> Result<Applied> {
+    let compares = work.in_place.is_some();
+    let contents = if compares { UNKNOWN_CONTENTS } else { Start::zeroes() };
+    let options = ApplyOptions {
+        bwlimit: work.bwlimit,
+        compares,
+        uses_donors: true,
+        skips_damaged: work.skips_damaged(),
+    };
+    transfer::apply(job, repo, manifest, volume, &contents, options).await.map_err(|error| {
+        if error.failure().code == ErrorCode::BACKUP_DAMAGED && !work.skips_damaged() {
+            error
+                .cause("neither the volume, nor a snapshot, nor another backup has that data")
+                .fix(SKIP_DAMAGED_ADVICE)
+        } else {
+            error
+        }
+    })
+}
+
 pub async fn run(job: &Job, work: &RestoreWork) -> Result<Outcome> {
     if job.task().attempts.revived {
         return Err(Task::revival().into());
@@ -171,15 +217,23 @@ pub async fn run(job: &Job, work: &RestoreWork) -> Result<Outcome> {
     };
     let mut unmatched = unmatched_members(&repo, &manifest).await?;
     hide_other_projects(name, &mut unmatched);
-    let volume = volumes::create_held(job, &new).await?;
-    mark_incomplete(job, name).await?;
-    let applied = transfer::apply(job, &repo, &manifest, &volume, &Start::zeroes(), work.bwlimit).await?;
+    let volume = match work.in_place {
+        Some(id) => take_over_hold(job, id, name, &reason).await?,
+        None => {
+            let volume = volumes::create_held(job, &new).await?;
+            mark_incomplete(job, name).await?;
+            volume
+        }
+    };
+    let applied = write(job, &repo, &manifest, &volume, work).await?;
     job.check_cancelled().await?;
     // A recovery takes the volume over only from a task that is done, so the cleanup must not leave it behind.
     if work.recovery.is_none() {
         job.remember(|saved| saved.is_complete = true).await?;
     }
-    remove_marker(job, name).await?;
+    if work.in_place.is_none() {
+        remove_marker(job, name).await?;
+    }
     unpin(job, &work.repository).await;
     let omitted = volumes::omitted_properties(job);
     let mut message = format!(
@@ -190,6 +244,11 @@ pub async fn run(job: &Job, work: &RestoreWork) -> Result<Outcome> {
     );
     if !omitted.is_empty() {
         message += &format!(", without the properties that this cluster refuses: {}", omitted.join(" "));
+    }
+    if let Some(lost) = &applied.lost {
+        message += &format!(
+            ". Warning: it has lost {lost}. Reads of those bytes, and thus backups, fail until they are overwritten"
+        );
     }
     if !unmatched.is_empty() {
         message += &format!(
@@ -206,6 +265,7 @@ pub async fn run(job: &Job, work: &RestoreWork) -> Result<Outcome> {
         downloaded_bytes: applied.downloaded_bytes,
         omitted_properties: omitted,
         unmatched_volumes: unmatched,
+        lost: applied.lost,
     };
     let mut commit = Commit::new().event(EventKind::BackupRestored, &message);
     if work.recovery.is_none() {

@@ -1,22 +1,21 @@
-//! The tasks that concern a repository as a whole: connecting, listing, verifying, deleting and pruning.
+//! The tasks that concern a repository as a whole: connecting, listing, deleting and pruning.
 
 use crate::format::{ARCHIVED, GROUP_MEMBERS};
 use crate::history::History;
 use crate::repositories::{self, Repo};
-use crate::transfer::with_progress;
 use crate::{Daemon, Error, Job, Outcome, Result, volumes};
 use client::backup_rows::{self, Commit};
 use errors::ErrorCode;
 use grpc::v1::EventKind;
 use protection_rules::backups::retention::{GroupBackup, expired_in_group, pruned_backups};
-use proto::text::{count, format_size};
+use proto::text::{count, format_size, text_if};
 use repository::cluster::lineage;
 use repository::{Manifest, PruneOptions, Repository};
 use schema::rows::{
-    PruneResult, PruneWork, RepositoryConfig, RepositoryResult, RepositorySecret, RepositoryStatus,
-    VerifyWork,
+    CatalogEntry, DeleteWork, PruneResult, PruneWork, RepositoryConfig, RepositoryResult, RepositorySecret,
+    RepositoryStatus,
 };
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The most IDs in a task's result, which must fit into a row.
 const LISTED_MAX: usize = 1000;
@@ -88,33 +87,6 @@ pub async fn scan(job: &Job, name: &str) -> Result<Outcome> {
     Ok(Outcome::new(format!("Repository {name} holds {}", count(found, "backup")), &result))
 }
 
-/// The task is done even if it finds damage. Its result is a [`schema::rows::Verification`].
-pub async fn verify(job: &Job, work: &VerifyWork) -> Result<Outcome> {
-    let daemon = &*job.daemon;
-    let repo = repositories::open(daemon, &work.repository).await?;
-    let control = repo.control(work.bwlimit);
-    job.step("verifying");
-    let verify = repository::cluster::verify(&repo, work.backup.as_deref(), work.quick, &control);
-    let (found, intact) = with_progress(job, &control, verify).await?;
-    let damaged = Vec::from_iter(found.damaged.iter().map(|damaged| damaged.backup.clone()));
-    let now = daemon.now_ms();
-    let update = |status: &mut RepositoryStatus| {
-        status.verified_ms = now;
-        if work.backup.is_none() && !work.quick {
-            status.damaged.clear();
-        }
-    };
-    repo.update_status(daemon, update).await?;
-    repo.note_damage(daemon, &damaged, &intact).await?;
-    let total = count(found.intact + found.damaged_count, "backup");
-    if found.is_ok() {
-        return Ok(Outcome::new(format!("Verified {total} in {}: no damage", repo.name), &found));
-    }
-    let message = format!("Verified {total} in {}: {} damaged", repo.name, found.damaged_count);
-    let event = format!("{message}: {}", [damaged, found.problems.clone()].concat().join(", "));
-    Ok(Outcome::new(message, &found).with(Commit::new().warning(EventKind::BackupDamaged, &event)))
-}
-
 /// Returns the backups of a volume to which a retention rule applies, in one list for each volume that has had the name.
 async fn expirable_backups(
     daemon: &Daemon,
@@ -177,8 +149,8 @@ pub async fn apply_retention(
         for index in expired {
             assert!(index + 1 < backups.len(), "every retention keeps the newest backup");
             let backup = &backups[index];
-            match repo.delete(&backup.id).await {
-                Err(repository::Error::Pinned { .. } | repository::Error::NoSuchBackup { .. }) => {}
+            match repo.delete_backup(&backup.id).await {
+                Err(repository::Error::Pinned { .. }) => {}
                 result => result.map(|()| deleted.push(backup.id.clone()))?,
             }
             if !group.contains(&backup.volume.as_str()) {
@@ -253,31 +225,67 @@ pub async fn prune(job: &Job, work: &PruneWork) -> Result<Outcome> {
     Ok(if result.deleted.is_empty() { outcome } else { outcome.logged(EventKind::BackupDeleted) })
 }
 
-pub async fn delete(job: &Job, repository: &str, ids: &[String]) -> Result<Outcome> {
+/// Returns whether the backup of an erased volume may expire, as far as only the repository can tell.
+async fn may_expire(daemon: &Daemon, repo: &Repo, backup: &CatalogEntry) -> Result<bool> {
+    // Another cluster that has taken the name over may have no backup of its own yet.
+    let is_owned = repo.owner(&backup.volume).await?.is_none_or(|owner| owner.cluster == repo.cluster);
+    let config = backup_rows::get::<RepositoryConfig>(&daemon.control, &repo.name).await?;
+    let has_same_period =
+        config.is_some_and(|config| config.value.keep_deleted_ms == repo.config.keep_deleted_ms);
+    Ok(is_owned && has_same_period && repo.config.keep_deleted_ms.is_some() && daemon.may_expire().await?)
+}
+
+pub async fn delete(job: &Job, work: &DeleteWork) -> Result<Outcome> {
     let daemon = &*job.daemon;
-    let repo = repositories::open(daemon, repository).await?;
+    let repo = repositories::open(daemon, &work.repository).await?;
+    let catalogs = repo.catalogs(daemon, None).await?;
+    let known = BTreeMap::from_iter(
+        catalogs.iter().flat_map(|row| &row.value.backups).map(|entry| (&entry.id, entry)),
+    );
     let is_repeated = job.task().attempts.claims > 1;
+
     let mut volumes = BTreeSet::new();
+    let mut deleted = Vec::new();
     let mut result = Ok(());
-    for id in ids {
-        // `None` refreshes the whole catalog, because a damaged backup does not tell its volume.
-        volumes.insert(repo.manifest(id).await.ok().map(|manifest| manifest.volume));
-        result = match repo.delete(id).await {
-            Err(repository::Error::NoSuchBackup { .. }) if is_repeated => Ok(()),
-            result => result,
-        };
-        if result.is_err() {
-            break;
+    for id in &work.backups {
+        let entry = known.get(id);
+        if work.is_expiry() && !matches!(entry, Some(entry) if may_expire(daemon, &repo, entry).await?) {
+            continue;
         }
-        repo.note_damage(daemon, &[], std::slice::from_ref(id)).await?;
+        // `None` refreshes the whole catalog, because a damaged backup does not tell its volume.
+        volumes.insert(entry.map(|entry| entry.volume.as_str()));
+        let exists = entry.is_some() || is_repeated || repo.is_committed(id).await?;
+        let outcome = if exists {
+            repo.delete_backup(id).await
+        } else {
+            Err(repository::Error::NoSuchBackup { backup: id.clone() })
+        };
+        match outcome {
+            Ok(()) => deleted.push(id.clone()),
+            Err(repository::Error::Pinned { .. }) if work.is_expiry() => {}
+            Err(error) => {
+                result = Err(error);
+                break;
+            }
+        }
     }
+    repo.note_damage(daemon, &[], &deleted).await?;
     for volume in volumes {
-        repo.refresh_catalog(daemon, volume.as_deref()).await?;
+        repo.refresh_catalog(daemon, volume).await?;
     }
     result?;
-    let message =
-        format!("Deleted {} from {repository}; the next prune frees the space", count(ids.len(), "backup"));
-    let event = format!("Deleted from {repository}: {}", ids.join(", "));
-    Ok(Outcome::new(message, &PruneResult { deleted: ids.to_vec(), ..PruneResult::default() })
-        .with(Commit::new().event(EventKind::BackupDeleted, &event)))
+
+    let name = &repo.name;
+    let reason = text_if(work.is_expiry(), " of deleted volumes");
+    let message = format!(
+        "Deleted {}{reason} from {name}; the next prune frees the space",
+        count(deleted.len(), "backup")
+    );
+    let event = format!("Deleted from {name}: {}", deleted.join(", "));
+    let commit = if deleted.is_empty() {
+        Commit::new()
+    } else {
+        Commit::new().event(EventKind::BackupDeleted, &event)
+    };
+    Ok(Outcome::new(message, &PruneResult { deleted, ..PruneResult::default() }).with(commit))
 }

@@ -174,7 +174,8 @@ pub async fn write(
     start: &Start,
 ) -> Result<u64> {
     resize(job, volume, manifest.size).await?;
-    Ok(transfer::apply(job, repo, manifest, volume, start, None).await?.downloaded_bytes)
+    let options = transfer::ApplyOptions { uses_donors: true, ..Default::default() };
+    Ok(transfer::apply(job, repo, manifest, volume, start, options).await?.downloaded_bytes)
 }
 
 /// Returns whether the error says that a backup is gone or damaged.

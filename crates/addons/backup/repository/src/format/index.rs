@@ -3,13 +3,17 @@
 use bytes::Bytes;
 
 use super::patch::{PageEntry, Patch};
-use super::seal::Domain;
+use super::seal::{Domain, TRAILER};
 use super::{DATA, PACKS, is_hex};
 use crate::error::split_damage;
 use crate::{Control, Error, Manifest, Repository, Result, blocking, to_usize};
 
 const REF_SIZE: usize = 36;
 const COUNTED_SIZE: usize = REF_SIZE + 4;
+/// The size of a reference together with the description of its patch.
+const PATCHED_ENTRY_SIZE: u64 = REF_SIZE as u64 + 68;
+/// A root of this size covers 400 TiB by default.
+const ROOT_SIZE_MAX: u64 = 16 << 20;
 
 /// The generation of a chunk that is stored in packs.
 const PACKED: u32 = u32::MAX;
@@ -174,7 +178,16 @@ pub fn page_at(root: &[Counted], page: u64) -> Counted {
 }
 
 impl Repository {
-    /// Downloads the first intact version of a data object, and returns it sealed and unsealed.
+    /// The most bytes that a data object can hold. A patch is smaller than its chunk.
+    pub(crate) fn content_max(&self, domain: Domain) -> u64 {
+        match domain {
+            Domain::Page => self.geometry.page_entries * PATCHED_ENTRY_SIZE,
+            Domain::Root => ROOT_SIZE_MAX,
+            _ => self.geometry.chunk_size,
+        }
+    }
+
+    /// Downloads the first intact version of a data object, or else its spare, and returns it sealed and unsealed.
     pub(crate) async fn download(
         &self,
         object: Ref,
@@ -182,21 +195,30 @@ impl Repository {
         control: &Control,
     ) -> Result<(Bytes, Bytes)> {
         let name = object.name();
+        let max = self.content_max(domain) + TRAILER as u64;
         let mut error = Error::missing(&name);
         for version in self.storage.versions(&name) {
-            let Some(sealed) = self.storage.get_version(&name, version).await? else { continue };
+            let Some(sealed) = self.storage.get_at_most(&name, version, max).await? else { continue };
             control.transfer(sealed.len()).await;
             match split_damage(self.unseal_data(object, domain, sealed.clone()).await)? {
                 Ok(content) => return Ok((sealed, content)),
                 Err(damage) => error = Error::Damaged(damage),
             }
         }
+
+        if domain != Domain::Chunk
+            && let Some((sealed, content)) = self.load_spare(object, self.content_max(domain)).await?
+        {
+            control.transfer(sealed.len()).await;
+            self.replace_from_spare(object, sealed.clone(), &error).await;
+            return Ok((sealed, content));
+        }
         Err(error)
     }
 
     async fn unseal_data(&self, object: Ref, domain: Domain, sealed: Bytes) -> Result<Bytes> {
         let name = object.name();
-        let content = self.unseal(&name, sealed).await?;
+        let content = self.unseal_at_most(&name, sealed, self.content_max(domain)).await?;
         // An attacker with the key can seal any content, but cannot give it the same hash.
         if self.storage.is_past() {
             let keys = self.keys.clone();

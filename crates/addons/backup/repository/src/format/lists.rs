@@ -153,7 +153,7 @@ impl Repository {
     pub(crate) async fn fill_reserve(&self, packed: u64) -> Result<()> {
         let mut parts =
             Vec::from_iter((0..RESERVE_OBJECTS).map(|part| (format!("{part:x}"), RESERVE_OBJECT_SIZE)));
-        if self.is_large(packed) {
+        if self.is_large(packed) && !self.is_link_weak() {
             parts.push(("pack".into(), self.geometry.pack_capacity()));
         }
         let present = self.storage.names(RESERVE, "").await?;
@@ -164,6 +164,10 @@ impl Repository {
             aws_lc_rs::rand::fill(&mut content).expect("the operating system provides random numbers");
             match self.storage.put(&path(RESERVE, &name), content.into()).await {
                 Err(error) if error.is_full() => break,
+                // A link that cannot carry the large part must not fail the backup or the prune.
+                Err(error) if self.storage.is_s3() && size > RESERVE_OBJECT_SIZE => {
+                    self.link.note_failure(&error, size, std::time::Duration::ZERO);
+                }
                 result => result?,
             }
         }

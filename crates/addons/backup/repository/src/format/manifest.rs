@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use super::index::Ref;
 use super::seal::{Domain, random};
-use super::{MANIFESTS, is_hex, path};
+use super::{COMMITS, MANIFESTS, is_hex, path};
+use crate::error::split_damage;
 use crate::{Error, Repository, Result};
 
 /// The digits at the beginning of a backup's ID that depend on its volume's name.
@@ -128,8 +129,27 @@ impl Repository {
         Ok(names)
     }
 
-    /// Reads a manifest, whether or not it is committed.
+    /// Writes the marker that commits a backup. It holds a copy of the manifest, so that one bad sector in that does not
+    /// cost the whole backup.
+    pub(crate) async fn put_commit_marker(&self, manifest: &Manifest) -> Result<()> {
+        self.put_json(&path(COMMITS, &manifest.id), manifest).await
+    }
+
+    /// Reads a manifest, whether or not it is committed. A corrupt one is repaired from its commit marker.
+    ///
+    /// A missing one is not, because a fenced run can leave a marker for a backup whose data a prune has removed.
     pub(crate) async fn load_manifest(&self, id: &str) -> Result<Option<Manifest>> {
-        self.get_json(&path(MANIFESTS, id)).await
+        let name = path(MANIFESTS, id);
+        let damage = match self.get_json(&name).await {
+            Err(error) if error.damage().is_some() => error,
+            result => return result,
+        };
+        // The markers of version 0.3.0 are empty, which counts as damage here.
+        let Ok(Some(copy)) = split_damage(self.get_json::<Manifest>(&path(COMMITS, id)).await)? else {
+            return Err(damage);
+        };
+        let is_repaired = self.put_json(&name, &copy).await.is_ok();
+        tracing::warn!(%damage, is_repaired, "reading the copy of a manifest");
+        Ok(Some(copy))
     }
 }

@@ -9,6 +9,7 @@ mod objects;
 pub mod pack;
 pub mod patch;
 pub mod seal;
+pub mod spares;
 
 /// Chunks, index pages and index roots.
 pub const DATA: &str = "data";
@@ -44,6 +45,25 @@ pub const BATCHES: &str = "batches";
 pub const DAMAGED: &str = "damaged";
 /// The receipts for renewed locks, named after their date.
 pub const LOCKS: &str = "locks";
+
+/// Second copies of roots, index pages and the tables of packs.
+pub const SPARES: &str = "spares";
+/// The object that records when each pack was last read.
+pub const READ_TIMES: &str = "verification/read-times";
+
+/// The most bytes that are read of an object with this name. Data objects have exact bounds, which depend on the geometry.
+pub fn size_max(name: &str) -> u64 {
+    match name.split('/').next() {
+        // A garbage list has up to 4 MB.
+        Some(GARBAGE) => 5 << 20,
+        // These are caches, so one that exceeds its bound only costs requests.
+        Some(SUMMARIES) => 8 << 20,
+        Some(TABLES) => 64 << 20,
+        _ if name == READ_TIMES => 64 << 20,
+        // The largest of the others is a manifest with the configuration of its guest.
+        _ => 1 << 20,
+    }
+}
 
 /// The name of an object in a folder.
 pub fn path(folder: &str, name: &str) -> String {

@@ -4,8 +4,12 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::size_max;
 use crate::error::split_damage;
 use crate::{Error, Repository, Result, blocking};
+
+/// The factor by which the content of an object may exceed [`size_max`]. JSON compresses well.
+const EXPANSION_MAX: u64 = 4;
 
 impl Repository {
     pub(crate) async fn seal(&self, name: &str, content: Bytes) -> Result<Bytes> {
@@ -15,9 +19,13 @@ impl Repository {
     }
 
     pub(crate) async fn unseal(&self, name: &str, sealed: Bytes) -> Result<Bytes> {
+        self.unseal_at_most(name, sealed, EXPANSION_MAX * size_max(name)).await
+    }
+
+    pub(crate) async fn unseal_at_most(&self, name: &str, sealed: Bytes, max: u64) -> Result<Bytes> {
         let keys = self.keys.clone();
         let name = name.to_owned();
-        blocking(move || keys.unseal(&name, sealed).ok_or_else(|| Error::corrupt(&name))).await
+        blocking(move || keys.unseal_at_most(&name, sealed, max).ok_or_else(|| Error::corrupt(&name))).await
     }
 
     pub(crate) async fn put_sealed(&self, name: &str, content: Bytes) -> Result<()> {

@@ -11,11 +11,11 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::index::Ref;
-use super::seal::{TRAILER, random};
+use super::seal::{Domain, TRAILER, random};
 use super::{PACKS, TABLES};
 use crate::error::split_damage;
 use crate::storage::Entry;
-use crate::{CONCURRENCY, Repository, Result, blocking, lock, to_usize};
+use crate::{CONCURRENCY, Geometry, Repository, Result, blocking, lock, to_usize};
 
 /// A row of a table: the ID of a chunk, and the offset at which the chunk ends.
 const ROW_SIZE: usize = 36;
@@ -23,6 +23,15 @@ const ROW_SIZE: usize = 36;
 const SHARDS: usize = 16;
 /// Fewer tables than this are not worth reading or writing a shard.
 const SHARD_MIN: usize = 4;
+/// Larger tables are read one at a time, because the storage can list many packs that claim to have one.
+const TABLE_SIZE_USUAL: u64 = 1 << 20;
+/// The bytes of a pack's ID that are random, and those that hold its tag.
+const NONCE_BYTES: Range<usize> = 0..20;
+const TAG_BYTES: Range<usize> = 20..28;
+
+/// Identifies the project whose backup has uploaded a pack. Only a holder of the key can recognize it in the pack's ID.
+#[derive(Clone, Copy)]
+pub struct PackTag([u8; 32]);
 
 fn to_u32(value: usize) -> u32 {
     u32::try_from(value).expect("the geometry bounds a pack")
@@ -52,6 +61,27 @@ impl NewPack {
         self.table.extend_from_slice(&to_u32(self.chunks.len()).to_le_bytes());
     }
 
+    /// A copy of its table, for [`NewPack::divide`].
+    pub fn rows(&self) -> Vec<u8> {
+        self.table.clone()
+    }
+
+    /// Divides a sealed pack with these `rows` into packs that are closed at `size` bytes.
+    pub fn divide(rows: &[u8], sealed: &[u8], size: u64) -> Vec<Self> {
+        let mut parts = Vec::<Self>::new();
+        let mut start = 0;
+        for row in rows.chunks(ROW_SIZE) {
+            if parts.last().is_none_or(|part| part.size() >= size) {
+                parts.push(Self::default());
+            }
+            let chunk = Ref::packed(*row.first_chunk().expect("a row begins with an ID"));
+            let end = last_word(row) as usize;
+            parts.last_mut().expect("one was just added").push(chunk, &sealed[start..end]);
+            start = end;
+        }
+        parts
+    }
+
     /// Allocates at once, because growing by doubling would take twice the memory.
     pub fn reserve(&mut self, total: u64) {
         self.chunks.reserve_exact(to_usize(total.saturating_sub(self.size())));
@@ -63,7 +93,7 @@ impl NewPack {
 pub struct Place {
     pub pack: Ref,
     pub range: Range<u64>,
-    /// Whether the pack has lost its end. Only a cached table then leads to this copy, so nothing may rely on it.
+    /// Whether the pack has lost its table. Only a cached table or a spare then leads to this copy, so nothing may rely on it.
     pub is_truncated: bool,
 }
 
@@ -72,8 +102,9 @@ pub struct Pack {
     pub object: Ref,
     pub size: u64,
     pub modified_ms: i64,
-    table: Bytes,
-    is_truncated: bool,
+    pub table: Bytes,
+    /// See [`Place::is_truncated`].
+    pub is_truncated: bool,
 }
 
 impl Pack {
@@ -154,6 +185,7 @@ impl Packs {
 pub struct TableCache {
     packs: Arc<Mutex<Arc<Packs>>>,
     listing: Arc<tokio::sync::Mutex<()>>,
+    large_table: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl TableCache {
@@ -163,17 +195,23 @@ impl TableCache {
     }
 }
 
-fn is_table(table: &[u8]) -> bool {
-    table.len().is_multiple_of(ROW_SIZE) && table.chunks(ROW_SIZE).map(last_word).is_sorted_by(|a, b| a < b)
+/// Whether the rows ascend, and none describes more bytes than a sealed chunk can have.
+fn is_table(table: &[u8], geometry: Geometry) -> bool {
+    let offsets = std::iter::once(0).chain(table.chunks(ROW_SIZE).map(last_word));
+    let chunk_max = geometry.chunk_size + TRAILER as u64;
+    table.len().is_multiple_of(ROW_SIZE)
+        && offsets.is_sorted_by(|a, b| a < b && u64::from(b - a) <= chunk_max)
 }
 
-fn decode_shard(mut bytes: &[u8]) -> Option<HashMap<Ref, Bytes>> {
+fn decode_shard(mut bytes: &[u8], geometry: Geometry) -> Option<HashMap<Ref, Bytes>> {
     let mut tables = HashMap::new();
     while !bytes.is_empty() {
         let (head, rest) = bytes.split_at_checked(ROW_SIZE)?;
         let (table, rest) = rest.split_at_checked(last_word(head) as usize)?;
-        tables
-            .insert(Ref::pack(*head.first_chunk()?), is_table(table).then(|| Bytes::copy_from_slice(table))?);
+        tables.insert(
+            Ref::pack(*head.first_chunk()?),
+            is_table(table, geometry).then(|| Bytes::copy_from_slice(table))?,
+        );
         bytes = rest;
     }
     Some(tables)
@@ -191,13 +229,29 @@ fn encode_shard(packs: &[Pack]) -> Bytes {
 
 impl Repository {
     /// Returns the name and the bytes of a finished pack.
-    pub(crate) async fn seal_pack(&self, pack: NewPack) -> Result<(Ref, Bytes)> {
+    pub(crate) async fn seal_pack(&self, pack: NewPack, tag: Option<PackTag>) -> Result<(Ref, Bytes)> {
         let NewPack { mut chunks, table } = pack;
         let mut id = random::<32>();
+        if let Some(tag) = tag {
+            let mark = self.mark_of(tag, id);
+            id[TAG_BYTES].copy_from_slice(&mark[TAG_BYTES]);
+        }
         id[28..].copy_from_slice(&to_u32(chunks.len()).to_le_bytes());
         let object = Ref::pack(id);
         chunks.extend_from_slice(&self.seal(&object.name(), table.into()).await?);
         Ok((object, chunks.into()))
+    }
+
+    pub(crate) fn pack_tag(&self, project: &str) -> PackTag {
+        PackTag(self.keys.hash(Domain::Project, project.as_bytes()))
+    }
+
+    pub(crate) fn has_tag(&self, pack: Ref, tag: PackTag) -> bool {
+        pack.id[TAG_BYTES] == self.mark_of(tag, pack.id)[TAG_BYTES]
+    }
+
+    fn mark_of(&self, tag: PackTag, pack: [u8; 32]) -> [u8; 32] {
+        self.keys.hash(Domain::Project, &[&tag.0[..], &pack[NONCE_BYTES]].concat())
     }
 
     /// A handle that knows no tables, so that it finds only what a restore on a new host would find.
@@ -238,7 +292,7 @@ impl Repository {
             unsaved[shard] += unknown;
             if unknown >= SHARD_MIN {
                 let bytes = split_damage(self.get_sealed(&name).await)?.ok().flatten();
-                let saved = bytes.and_then(|bytes| decode_shard(&bytes)).unwrap_or_default();
+                let saved = bytes.and_then(|bytes| decode_shard(&bytes, self.geometry)).unwrap_or_default();
                 let common = listed.iter().filter(|(object, _)| saved.contains_key(object)).count();
                 unsaved[shard] = listed.len() - common + saved.len().saturating_sub(common);
                 known.extend(saved);
@@ -274,7 +328,7 @@ impl Repository {
         let has_one_version = self.storage.versions(&object.name()).len() == 1;
         let table = match table {
             Some(table) if has_one_version => table,
-            _ => return self.read_tables(object, &entry).await,
+            _ => return self.read_tables_or_spare(object, &entry).await,
         };
         // A table consists mostly of hashes, so it is rarely compressed. Only then does its length take a request.
         let uncompressed_size = u64::from(last_word(&object.id)) + (table.len() + TRAILER) as u64;
@@ -286,7 +340,34 @@ impl Repository {
         Ok(vec![Pack { object, size: entry.size, modified_ms: entry.modified_ms, table, is_truncated }])
     }
 
-    /// Returns nothing if the table is unreadable. No backup then relies on the pack, and no prune deletes it.
+    /// Returns nothing if the table and its spare are unreadable. No backup then relies on the pack, and no prune
+    /// deletes it.
+    async fn read_tables_or_spare(&self, object: Ref, entry: &Entry) -> Result<Vec<Pack>> {
+        let mut packs = self.read_tables(object, entry).await?;
+        if packs.is_empty() {
+            let _large = self.tables.large_table.lock().await;
+            if let Some((_, table)) = self.load_spare(object, self.table_max()).await?
+                && is_table(&table, self.geometry)
+            {
+                let Entry { size, modified_ms, .. } = *entry;
+                packs.push(Pack { object, size, modified_ms, table, is_truncated: true });
+            }
+        }
+        Ok(packs)
+    }
+
+    /// Whether the table at the end of a pack can be read now.
+    pub(crate) async fn has_own_table(&self, pack: &Pack) -> Result<bool> {
+        let entry = Entry { name: String::new(), size: pack.size, modified_ms: pack.modified_ms };
+        Ok(!self.read_tables(pack.object, &entry).await?.is_empty())
+    }
+
+    /// The most bytes of a table. A row is shorter than the smallest sealed chunk.
+    fn table_max(&self) -> u64 {
+        self.geometry.pack_capacity()
+    }
+
+    /// Returns nothing if the table is unreadable.
     ///
     /// Each version with a readable table counts as a pack, because only reading the chunks shows which is genuine.
     async fn read_tables(&self, object: Ref, entry: &Entry) -> Result<Vec<Pack>> {
@@ -296,10 +377,13 @@ impl Repository {
         let mut packs = Vec::new();
         for version in versions {
             let size = self.storage.past_version(&name, version).map_or(entry.size, |found| found.size);
-            let range = last_word(&object.id).into()..size;
+            let start = u64::from(last_word(&object.id));
+            let range = start..size.min(start + self.table_max() + TRAILER as u64);
+            let is_large = range.end.saturating_sub(start) > TABLE_SIZE_USUAL;
+            let _large = if is_large { Some(self.tables.large_table.lock().await) } else { None };
             let Some(sealed) = self.storage.get_range(&name, version, range).await? else { continue };
-            match split_damage(self.unseal(&name, sealed).await)? {
-                Ok(table) if is_table(&table) => {
+            match split_damage(self.unseal_at_most(&name, sealed, self.table_max()).await)? {
+                Ok(table) if is_table(&table, self.geometry) => {
                     packs.push(Pack { object, size, modified_ms, table, is_truncated: false });
                 }
                 _ => tracing::warn!(pack = %name, "the table of a pack is corrupt"),

@@ -35,6 +35,8 @@ pub enum Domain {
     Root = 2,
     Volume = 3,
     Pin = 4,
+    Receipt = 5,
+    Project = 6,
 }
 
 /// The keys that are derived from one secret.
@@ -86,6 +88,11 @@ impl Keys {
 
     /// Reverses [`Keys::seal`]. Returns `None` unless `sealed` was written with this key under this name.
     pub fn unseal(&self, name: &str, sealed: Bytes) -> Option<Bytes> {
+        self.unseal_at_most(name, sealed, u64::MAX)
+    }
+
+    /// Like [`Keys::unseal`], but also refuses to decompress more than `max` bytes. Another cluster has the key too.
+    pub fn unseal_at_most(&self, name: &str, sealed: Bytes, max: u64) -> Option<Bytes> {
         let mut buffer = Vec::from(sealed);
         let split = buffer.len().checked_sub(NONCE_LEN)?;
         let (ciphertext, nonce) = buffer.split_at_mut(split);
@@ -95,7 +102,8 @@ impl Keys {
         match buffer.pop()? {
             RAW => Some(buffer.into()),
             ZSTD => {
-                let size = usize::try_from(zstd::zstd_safe::get_frame_content_size(&buffer).ok()??).ok()?;
+                let size = zstd::zstd_safe::get_frame_content_size(&buffer).ok()??;
+                let size = usize::try_from(size).ok().filter(|_| size <= max)?;
                 DECOMPRESSOR.with_borrow_mut(|zstd| zstd.decompress(&buffer, size)).ok().map(Bytes::from)
             }
             _ => None,

@@ -126,7 +126,7 @@ impl Site {
             }
             *page = Counted { object: put(Domain::Page, encode_page(&entries)), count: 1024 };
         }
-        let (object, bytes) = complete(repository.seal_pack(pack)).unwrap();
+        let (object, bytes) = complete(repository.seal_pack(pack, None)).unwrap();
         complete(repository.storage.put(&object.name(), bytes)).unwrap();
         backup.root = put(Domain::Root, encode_counted(&root)).file_name();
         complete(repository.put_json(&format::path(format::MANIFESTS, &backup.id), backup)).unwrap();

@@ -44,6 +44,7 @@ async fn verify_names_exactly_the_backups_that_need_a_damaged_object() {
         let file = fixture.file(object);
         let original = std::fs::read(fixture.file(object)).unwrap();
         for (problem, depth) in [(Problem::Corrupt, Depth::Data), (Problem::Missing, Depth::Existence)] {
+            fixture.remove_spare(object);
             match problem {
                 Problem::Corrupt => flip_a_bit(&file, &mut rng),
                 Problem::Missing => std::fs::remove_file(&file).unwrap(),
@@ -79,6 +80,7 @@ async fn the_next_backup_repairs_what_verify_found() {
     let names = objects(repository, &last).await;
     // A chunk, a page and the root. Only the data below the object is read again.
     for (object, chunks_read) in [(&names[2], 1), (&names[1], 16), (&names[0], 40)] {
+        fixture.remove_spare(object);
         flip_a_bit(&fixture.file(object), &mut rng);
         assert!(verify(repository, Depth::Data).await.intact.is_empty());
         assert!(verify(repository, Depth::Existence).await.intact.is_empty());
@@ -98,6 +100,7 @@ async fn prune_frees_nothing_while_an_index_is_unreadable() {
         let backup = back_up(repository, "v", &rng.bytes(3 * CHUNK), None).await;
         let page = objects(repository, &backup).await.swap_remove(1);
         let object = if damage_manifest { path(MANIFESTS, &backup.id) } else { page };
+        fixture.remove_spare(&object);
         flip_a_bit(&fixture.file(&object), &mut rng);
         assert_eq!(repository.list(Some("v")).await.unwrap().unreadable.len(), usize::from(damage_manifest));
         let error = prune(repository, &[]).await.unwrap_err();
@@ -106,6 +109,19 @@ async fn prune_frees_nothing_while_an_index_is_unreadable() {
         assert_eq!(prune(repository, &[&backup]).await.unwrap().freed_objects, 5);
         assert!(repository.storage.list(format::DAMAGED).await.unwrap().is_empty());
     }
+}
+
+#[tokio::test]
+async fn a_corrupt_manifest_is_repaired_from_its_commit_marker() {
+    let fixture = Fixture::with(Format::Loose).await;
+    let repository = &fixture.repository;
+    let backup = back_up(repository, "v", &[1; 100], None).await;
+    let manifest = path(MANIFESTS, &backup.id);
+    flip_a_bit(&fixture.file(&manifest), &mut Rng::new(11));
+    assert!(verify(repository, Depth::Data).await.is_ok());
+
+    fixture.remove_spare(&manifest);
+    assert_eq!(restored(repository, &backup).await.unwrap(), [1; 100]);
 }
 
 #[tokio::test]

@@ -5,6 +5,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use super::proxy::WeakLink;
 use super::*;
 
 const KEY_ID: &str = "GK0123456789abcdef01234567";
@@ -128,6 +129,59 @@ async fn a_bucket_far_above_its_quota_can_be_pruned() {
     }
     prune(&repository, &[&backup]).await.unwrap();
     assert_eq!(repository.usage().await.unwrap(), Usage::default());
+}
+
+#[tokio::test]
+#[ignore = "needs garage"]
+async fn every_backup_in_a_rotting_bucket_restores_or_is_reported() {
+    let garage = Garage::new();
+    let mut tally = rot::Tally::new();
+    for seed in rot::seeds(3) {
+        rot::survive_faults(&garage.location(&format!("s3://backups/{seed}")), seed, &mut tally).await;
+    }
+    println!("{tally:?}");
+}
+
+/// Compared with a chunk, the link lasts as long as one of 4 Mbit/s that is reset every 30 s. A full pack never fits.
+#[tokio::test]
+#[ignore = "needs garage"]
+async fn backups_and_restores_advance_over_a_link_that_keeps_resetting() {
+    const GEOMETRY: Geometry = Geometry { chunk_size: 256 << 10, page_entries: 1024 };
+    let garage = Garage::new();
+    let key = Key::generate();
+    let direct = garage.location("s3://backups");
+    let observer = Repository::init_with(&direct, &key, GEOMETRY, Format::Patched).await.unwrap();
+    let (link, endpoint) = WeakLink::start(garage.port, 14 * GEOMETRY.chunk_size);
+    let repository = Repository::open(&Location { endpoint: Some(endpoint), ..direct }, &key).await.unwrap();
+
+    let data = Rng::new(1).bytes(192 * to_usize(GEOMETRY.chunk_size));
+    let size = data.len() as u64;
+    let (request, image) = (request("v", data.len(), None), Image::new(&data, &[]));
+    let control = Control::default();
+    let watch = async {
+        loop {
+            // The progress is read first, and stored data only grows.
+            let done = control.progress().done;
+            assert!(
+                done <= observer.usage().await.unwrap().bytes,
+                "the progress counts data that is not stored"
+            );
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    let backup = tokio::select! {
+        result = repository.backup(&request, &image, &control) => result.unwrap(),
+        _ = watch => unreachable!("the loop has no end"),
+    };
+    let sent = link.sent.load(Ordering::Relaxed);
+    println!("sent {sent} bytes for {size}, with {} resets", link.resets());
+    assert!(link.resets() >= 10 && sent < size * 3 / 2);
+    assert!((size..size * 101 / 100).contains(&backup.bytes_uploaded), "{backup:?}");
+
+    assert!(restored(&repository, &backup).await.unwrap() == data);
+    let received = link.received.load(Ordering::Relaxed);
+    println!("received {received} bytes");
+    assert!(received < size * 3 / 2);
 }
 
 /// Backs up a changing image, and abandons some attempts. Returns the acknowledged backups with their content.

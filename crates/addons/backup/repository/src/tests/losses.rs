@@ -48,6 +48,7 @@ async fn a_backup_relies_on_no_object_that_is_missing_or_truncated() {
                 assert_eq!(objects.len(), 5, "a root, two pages, and two packs or chunks");
                 objects.sort_by_key(|name| fixture.file(name).metadata().unwrap().len());
                 let case = format!("{format:?}, {} {fault}, incremental: {is_incremental}", objects[victim]);
+                fixture.remove_spare(&objects[victim]);
                 let file = fixture.file(&objects[victim]);
                 let bytes = std::fs::read(&file).unwrap();
                 match fault {

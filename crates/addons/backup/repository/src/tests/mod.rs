@@ -25,6 +25,7 @@ use crate::backup::is_zero;
 use crate::*;
 
 const CHUNK: usize = 4096;
+const DAY_MS: u64 = 24 * 3600 * 1000;
 const SMALL: Geometry = Geometry { chunk_size: CHUNK as u64, page_entries: 16 };
 
 struct Rng(Xoshiro256PlusPlus);
@@ -198,6 +199,40 @@ impl Fixture {
     fn file(&self, object: &str) -> PathBuf {
         PathBuf::from(&self.location.url).join(object)
     }
+
+    /// Removes the spare of an object if it has one, so that damage to the object has an effect.
+    fn remove_spare(&self, object: &str) {
+        if let Some(id) = object.strip_prefix("manifests/") {
+            return std::fs::write(self.file(&format::path(format::COMMITS, id)), []).unwrap();
+        }
+        let spare = self.file(format::SPARES).join(object.rsplit('/').next().unwrap());
+        if spare.exists() {
+            std::fs::remove_file(spare).unwrap();
+        }
+    }
+}
+
+/// Corrupts one byte of a file. The file keeps its date, as it does when a sector goes bad.
+fn flip_byte(file: &std::path::Path, position: usize) {
+    let date = file.metadata().unwrap().modified().unwrap();
+    let mut content = std::fs::read(file).unwrap();
+    content[position] ^= 1;
+    std::fs::write(file, content).unwrap();
+    std::fs::File::open(file).unwrap().set_modified(date).unwrap();
+}
+
+/// The relative paths of all files below a folder.
+fn file_names(folder: &std::path::Path) -> Vec<String> {
+    let mut names = Vec::new();
+    for entry in std::fs::read_dir(folder).unwrap().map(Result::unwrap) {
+        let name = entry.file_name().into_string().unwrap();
+        if entry.path().is_dir() {
+            names.extend(file_names(&entry.path()).iter().map(|inner| format!("{name}/{inner}")));
+        } else {
+            names.push(name);
+        }
+    }
+    names
 }
 
 /// Takes twenty backups of a changing image while pruning, and checks each survivor in every way of reading it.

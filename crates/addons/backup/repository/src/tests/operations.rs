@@ -155,7 +155,7 @@ async fn a_restore_overwrites_resumes_and_survives_the_loss_of_its_base() {
     let options = RestoreOptions { base: Some(first.id), ..RestoreOptions::default() };
     assert!(restore_over(&repository, &second, old, &options).await.unwrap().0 == new);
     let start = 18 * CHUNK;
-    let options = RestoreOptions { overwrite: true, start: start as u64, base: None };
+    let options = RestoreOptions { overwrite: true, start: start as u64, ..RestoreOptions::default() };
     let (data, _) = restore_over(&repository, &second, vec![9; new.len()], &options).await.unwrap();
     assert!(data[..start] == vec![9; start] && data[start..] == new[start..]);
 }

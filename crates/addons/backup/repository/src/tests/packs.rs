@@ -34,7 +34,8 @@ fn requests_do_not_grow_with_the_chunks_or_the_backups() {
         };
         let counts = Vec::from_iter((0..12).map(|_| run()));
         // Six of them check the base: its page, the listing of the packs, and the tables that a new process lacks.
-        assert!(counts[0] <= 30 && counts[3] <= 34 && counts[11] == counts[3], "{counts:?}");
+        // Only the first backup writes an index, and so the spares of its page and its root.
+        assert!(counts[0] <= 31 && counts[3] <= 33 && counts[11] == counts[3], "{counts:?}");
         let restore = count_requests(&repository, &memory, async move |repository| {
             let backup = repository.latest("v").await.unwrap().unwrap();
             assert!(restored(&repository, &backup).await.unwrap() == data());

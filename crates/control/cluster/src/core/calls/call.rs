@@ -36,7 +36,7 @@ pub struct Inputs {
     pub new_key: Option<WrappedKey>,
     /// Likewise after `KeysNeeded`, for a call that creates several volumes.
     pub new_keys: Vec<WrappedKey>,
-    /// The bytes that one copy of each volume occupies. Only the calls about tiers and costs need them.
+    /// The bytes that one copy of each volume occupies. Only the calls about tiers, costs and restores need them.
     pub used: BTreeMap<VolumeId, u64>,
     /// The program of each metad, or `None` if it did not respond. Only `ListVersions` needs them.
     pub metads: BTreeMap<u64, Option<Build>>,

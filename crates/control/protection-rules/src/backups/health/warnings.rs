@@ -8,13 +8,13 @@ use crate::backups::plan_of_policy;
 use crate::backups::state::{BackupState, Task};
 use crate::tiers::StandbyLag;
 use errors::health_codes;
-use proto::text::{abbreviate, format_date, format_ms, format_size};
+use proto::text::{abbreviate, count, format_date, format_ms, format_size};
 use schedule::calendar::MINUTE;
 use schema::rows::{
-    ColdState, ColdVolume, DaemonStatus, DrillResult, Need, NeedKind, RepositoryStatus, Standby,
+    Catalog, ColdState, ColdVolume, DaemonStatus, DrillResult, Need, NeedKind, RepositoryStatus, Standby,
 };
 use schema::v1::{ErrorDetail, HealthCheck, JobState, ProblemSubject};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A daemon rewrites a running task every few seconds, and claims a queued one at once.
 const STALLED_AFTER_MS: u64 = 2 * MINUTE;
@@ -69,7 +69,12 @@ impl BackupState {
             self.incompatible_proxmox(),
         ];
         let lacks = self.needs().into_keys().filter_map(|need| self.lack_of(&need));
-        all.into_iter().flatten().chain(lacks).chain(tiers.iter().filter_map(overfull)).collect()
+        all.into_iter()
+            .flatten()
+            .chain(self.vanished_backups())
+            .chain(lacks)
+            .chain(tiers.iter().filter_map(overfull))
+            .collect()
     }
 
     /// Returns the warning that names the nodes that cannot use `need`, if there are any.
@@ -170,15 +175,48 @@ impl BackupState {
     }
 
     fn damage(&self) -> Option<HealthCheck> {
+        let entries = self.values::<Catalog>().flat_map(|catalog| &catalog.backups);
+        let missing = BTreeSet::from_iter(entries.filter(|entry| entry.is_missing()).map(|entry| &entry.id));
         let damaged = self
             .named::<RepositoryStatus>()
-            .flat_map(|(name, status)| status.damaged.iter().map(move |id| (name, id)));
+            .flat_map(|(name, status)| status.damaged.iter().map(move |id| (name, id)))
+            .filter(|(_, id)| !missing.contains(id));
         summarize(damaged.map(|(repository, id)| {
             let action =
                 format!("make new backups, and run blockctl backup verify --repository {repository}");
             let text = format!("Backup {id} in {repository} is damaged");
             HealthCheck::warning(health_codes::BACKUP_DAMAGED, text, action)
         }))
+    }
+
+    /// Returns a warning for each repository from which backups have vanished, so that other damage does not hide it.
+    fn vanished_backups(&self) -> Vec<HealthCheck> {
+        let mut by_repository = BTreeMap::<&str, (usize, Vec<String>)>::new();
+        for catalog in self.values::<Catalog>() {
+            let missing = catalog.backups.iter().filter(|entry| entry.is_missing()).count();
+            if missing > 0 {
+                let (total, volumes) = by_repository.entry(&catalog.repository).or_default();
+                *total += missing;
+                volumes.push(catalog.volume.clone());
+            }
+        }
+        let describe = |(repository, (total, volumes)): (&str, (usize, Vec<String>))| {
+            let text = format!(
+                "Repository {repository} has lost {} of {}, which this cluster has not deleted",
+                count(total, "backup"),
+                abbreviate(&volumes)
+            );
+            let action = format!(
+                "check whether its storage was rolled back or cleaned, and make new backups; to give the lost ones up, \
+                 run blockctl backup delete --missing --repository {repository}"
+            );
+            HealthCheck {
+                instance: Some(format!("missing from {repository}")),
+                ..HealthCheck::warning(health_codes::BACKUP_DAMAGED, text, action)
+                    .about(ProblemSubject::of_repository(repository))
+            }
+        };
+        by_repository.into_iter().map(describe).collect()
     }
 
     fn drill_failures(&self) -> Option<HealthCheck> {

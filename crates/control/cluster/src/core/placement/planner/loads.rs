@@ -451,7 +451,7 @@ impl<'a> Loads<'a> {
     /// Returns the node's emptiest drive that stays within the fill level `limit` with `bytes` more, beside the space that
     /// jobs have reserved.
     fn target_on(&self, node: NodeId, destination: &Destination, bytes: u64, limit: u64) -> Option<Load<'a>> {
-        let Destination { placement, avoided } = destination;
+        let Destination { placement, avoided, .. } = destination;
         let fill =
             |load: &Load| load.fill_with(bytes.saturating_add(self.core.granted(self.state, load.drive)));
         self.drives
@@ -510,7 +510,7 @@ impl Core {
 
     /// Returns the bytes that the node can still take for a new volume of a local guest.
     pub(crate) fn room_for_guest(&self, state: &MetaState, node: NodeId, destination: &Destination) -> u64 {
-        let Destination { placement, avoided } = destination;
+        let Destination { placement, avoided, .. } = destination;
         let limit = self.fill_limit_for_guests(state, node, &placement.pool);
         let drives = state.drives().iter().filter(|(drive, row)| {
             let is_usable =

@@ -32,7 +32,7 @@ impl Core {
         state: &MetaState,
         class: Class,
         chunks: u32,
-        Destination { placement, avoided }: &Destination,
+        Destination { placement, avoided, admits_full }: &Destination,
         place: impl FnOnce(&mut Placer) -> Result<Plan, TooFewNodes>,
     ) -> Result<Plan, AdminRefusal> {
         if !placement.is_default() {
@@ -41,7 +41,8 @@ impl Core {
         let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
         let allowed = || state.drives().keys().filter(|d| state.allows(placement, **d));
         let replicas = replicas_per_drive(allowed().count(), chunks, class.copies());
-        let mut candidates = self.running_candidates(state, placement, replicas, class.copies());
+        let mut candidates =
+            self.running_candidates(state, placement, replicas, class.copies(), *admits_full);
         let drives_up = allowed().filter(|d| !state.drive_down(**d)).count();
         let full = count(drives_up.saturating_sub(candidates.len()));
 
@@ -75,6 +76,7 @@ impl Core {
         placement: &Placement,
         replicas: u32,
         copies: u8,
+        admits_full: bool,
     ) -> Vec<Candidate> {
         let mut candidates = self.candidates(state, replicas);
         candidates.retain(|candidate| state.allows(placement, candidate.drive));
@@ -87,8 +89,8 @@ impl Core {
 
         // Full drives count too if volumes in the trash take their space. The trash is purged only for a
         // write that needs the space, and there can be no write until the volume exists.
-        let has_trash = |drive| !state.evictable_trash(self.stamp_ms(), drive).is_empty();
-        let mut candidates = self.drives_with_space_or(state, replicas, Presence::Up, has_trash);
+        let can_free = |drive| admits_full || !state.evictable_trash(self.stamp_ms(), drive).is_empty();
+        let mut candidates = self.drives_with_space_or(state, replicas, Presence::Up, can_free);
         candidates.retain(|candidate| state.allows(placement, candidate.drive));
         candidates
     }

@@ -28,6 +28,8 @@ pub struct Destination {
     pub placement: Placement,
     /// The drives to use only if the others are too few.
     pub avoided: BTreeSet<DriveId>,
+    /// Whether full drives may take the chunks of a new branch, because that replaces one which frees their space.
+    pub admits_full: bool,
 }
 
 impl MetaState {
@@ -52,13 +54,17 @@ impl MetaState {
 
     /// Returns the destination of an existing volume.
     pub fn destination(&self, volume: VolumeId) -> Destination {
-        Destination { placement: self.placement(volume), avoided: self.avoided_by(&self.layers_of(volume)) }
+        Destination {
+            placement: self.placement(volume),
+            avoided: self.avoided_by(&self.layers_of(volume)),
+            admits_full: false,
+        }
     }
 
     /// Returns the destination of the volume `name`, which is about to be created with its own properties `local`.
     pub fn new_destination(&self, name: &str, placement: &Placement, local: &Properties) -> Destination {
         let avoided = self.avoided_by(&self.layers(name, Some(local)));
-        Destination { placement: placement.clone(), avoided }
+        Destination { placement: placement.clone(), avoided, admits_full: false }
     }
 
     /// Returns the branches that have `latency=low` and a replica on a slow drive. Branches in the trash or from before

@@ -21,8 +21,9 @@ use schema::Any;
 use schema::refusal::{AdminRefusal, ObjectKind, RecordRefusal};
 use schema::rows::task_work::Work;
 use schema::rows::{
-    BackupPolicy, BackupResult, Catalog, CatalogEntry, Checkpoint, ColdState, ColdVolume, NewEvent,
-    PolicyStatus, ReadCache, Rule, StartBackups, TaskWork, VolumeStatus,
+    BackupPolicy, BackupResult, Catalog, CatalogEntry, Checkpoint, ColdState, ColdVolume, ErasedVolume,
+    NewEvent, PolicyStatus, ReadCache, RepositoryConfig, RepositorySecret, RepositoryStatus, RestoreResult,
+    Rule, StartBackups, TaskWork, Verification, VolumeStatus,
 };
 use schema::v1::{self, HoldKind, JobState};
 use std::collections::BTreeMap;
@@ -39,15 +40,32 @@ pub(super) fn malformed(problem: &str) -> AdminRefusal {
 
 /// Returns the lowest feature level that knows all fields of a row or of a part of a task.
 fn level_of(value: &Any) -> FeatureLevel {
-    let work = value.get::<TaskWork>().and_then(|task| task.work);
-    if matches!(work, Some(Work::Backup(work)) if work.extra_run_of.is_some())
+    let is_new_work = match value.get::<TaskWork>().and_then(|task| task.work) {
+        Some(Work::Backup(work)) => work.extra_run_of.is_some(),
+        Some(Work::Restore(work)) => work.in_place.is_some() || work.skips_damaged.is_some(),
+        Some(Work::Verify(work)) => work.is_scrub.is_some(),
+        Some(Work::Delete(work)) => work.is_expiry.is_some(),
+        _ => false,
+    };
+    let proposed = value.get::<RepositorySecret>().and_then(|secret| Some(secret.proposed?.config));
+    let config = value.get::<RepositoryConfig>().or(proposed).unwrap_or_default();
+    let checkpoint = value.get::<Checkpoint>().unwrap_or_default();
+    if is_new_work
+        || config.verify_period_ms.is_some()
+        || config.keep_deleted_ms.is_some()
+        || checkpoint.restored.is_some_and(|restored| restored.lost.is_some())
+        || value.is::<ErasedVolume>()
         || value.get::<PolicyStatus>().is_some_and(|run| run.is_extra.is_some())
+        || value.get::<RepositoryStatus>().is_some_and(|status| status.scrub.is_some())
+        || value.get::<RestoreResult>().is_some_and(|result| result.lost.is_some())
+        || value.get::<Verification>().is_some_and(|result| result.repaired.is_some())
     {
         return FeatureLevel::V0_4;
     }
+
     let mut entries = Vec::from_iter(value.get::<VolumeStatus>().and_then(|status| status.last));
     entries.extend(value.get::<Catalog>().unwrap_or_default().backups);
-    entries.extend(value.get::<Checkpoint>().unwrap_or_default().complete_backups);
+    entries.extend(checkpoint.complete_backups);
     entries.extend(value.get::<BackupResult>().unwrap_or_default().backups);
     entries.iter().map(CatalogEntry::level).max().unwrap_or(FeatureLevel::FIRST)
 }

@@ -1,12 +1,13 @@
 //! Which volumes their backups protect, and which deleted volumes can be restored.
 
 use super::context::BackupContext;
+use super::erased::{self, Expiring};
 use super::order::Found;
 use crate::core::calls::call::Result;
 use crate::features::protection::plans;
 use protection_rules::backups::plan_of_policy;
 use proto::VolumeId;
-use schema::rows::Catalog;
+use schema::rows::{Catalog, RepositoryConfig};
 use schema::v1::{self, CoverageState};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,24 +17,50 @@ fn row(cx: &BackupContext, volume: &str, state: CoverageState, newest: Option<Fo
         state: state.into(),
         policies: Vec::new(),
         repository: newest.map(|found| found.repository.into()),
+        remaining: Vec::new(),
         backup: newest.map(|found| cx.describe(found.repository, found.backup)),
     }
 }
 
+/// Describes a volume of which only `backups` are left. These are ordered by repository, and then from old to new.
+fn absent_row(
+    cx: &BackupContext,
+    name: &str,
+    backups: &[Found],
+    expiring: &BTreeMap<&str, Expiring>,
+) -> v1::VolumeCoverage {
+    let intact =
+        backups.iter().copied().filter(|found| !found.backup.is_damaged(cx.damaged(found.repository)));
+    let newest = intact.reduce(|newest, found| if found.seems_newer_than(&newest) { found } else { newest });
+
+    let mut remaining = Vec::new();
+    for group in backups.chunk_by(|a, b| a.repository == b.repository) {
+        let repository = group[0].repository;
+        let entries = Vec::from_iter(group.iter().map(|found| found.backup));
+        remaining
+            .extend(expiring.get(repository).map(|rule| erased::describe(cx, repository, rule, &entries)));
+    }
+    v1::VolumeCoverage { remaining, ..row(cx, name, CoverageState::Absent, newest) }
+}
+
 pub fn show_coverage(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::Coverage> {
     let mut owned = BTreeMap::new();
-    let mut absent = BTreeMap::new();
+    let mut absent = BTreeMap::<_, Vec<Found>>::new();
     for catalog in cx.tables.values::<Catalog>().filter(|catalog| !catalog.is_metadata()) {
         let damaged = cx.damaged(&catalog.repository);
-        for backup in catalog.backups.iter().filter(|backup| cx.sees(backup) && !damaged.contains(&backup.id))
-        {
+        for backup in catalog.backups.iter().filter(|backup| cx.sees(backup)) {
             let found = Found { repository: &catalog.repository, backup };
-            let newest = match cx.owner(backup) {
-                Some(volume) => owned.entry(volume).or_insert(found),
-                None => absent.entry((backup.volume.as_str(), backup.lineage.as_str())).or_insert(found),
-            };
-            if found.seems_newer_than(newest) {
-                *newest = found;
+            match cx.owner(backup) {
+                None => {
+                    absent.entry((backup.volume.as_str(), backup.lineage.as_str())).or_default().push(found)
+                }
+                Some(_) if backup.is_damaged(damaged) => {}
+                Some(volume) => {
+                    let newest = owned.entry(volume).or_insert(found);
+                    if found.seems_newer_than(newest) {
+                        *newest = found;
+                    }
+                }
             }
         }
     }
@@ -62,7 +89,8 @@ pub fn show_coverage(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::Cover
         };
         v1::VolumeCoverage { policies, ..row(cx, name, state, newest) }
     });
-    let absent =
-        absent.into_iter().map(|((name, _), found)| row(cx, name, CoverageState::Absent, Some(found)));
+    let repositories = cx.tables.named::<RepositoryConfig>();
+    let expiring = BTreeMap::from_iter(repositories.map(|(name, _)| (name, Expiring::find(cx, name))));
+    let absent = absent.into_iter().map(|((name, _), backups)| absent_row(cx, name, &backups, &expiring));
     Ok(v1::Coverage { volumes: rows.chain(absent).collect() })
 }

@@ -4,7 +4,7 @@
 use super::context::BackupContext;
 use super::schedules::PLAN_INTERVAL;
 use super::transaction::Transaction;
-use super::{policies, upkeep};
+use super::{erased, policies, upkeep};
 use crate::core::calls::ids::ProposalKey;
 use crate::core::leader::Core;
 use crate::state::MetaState;
@@ -86,6 +86,7 @@ fn clean_up<'a>(cx: &'a BackupContext) -> Transaction<'a> {
     let transaction = delete_outdated(cx, Transaction::new(cx), |_, status: &VolumeStatus| {
         cx.is_misplaced(status) || !has_repository(&status.repository)
     });
+    let transaction = erased::record_erasures(cx, transaction);
     let transaction = delete_outdated(cx, transaction, |id, _: &Lineage| {
         id.parse().is_ok_and(|id| cx.state.any_volume(proto::VolumeId(id)).is_none())
     });

@@ -9,8 +9,8 @@ use crate::core::calls::scope::changes_readers;
 use crate::features::projects;
 use errors::{ErrorCode, Failure, exit};
 use protection_rules::backups::Retention;
-use proto::JobId;
 use proto::names::project_of;
+use proto::{JobId, VolumeId};
 use schedule::calendar::HOUR;
 use schema::properties::Property;
 use schema::roles::Callers;
@@ -131,17 +131,26 @@ fn find_backup<'a>(cx: &'a BackupContext, repository: &str, name: &str) -> Resul
 }
 
 pub fn start_restore<'a>(cx: &'a BackupContext, request: v1::StartRestoreRequest) -> Result<Transaction<'a>> {
-    start(cx, vec![Work::Restore(plan_restore(cx, request, None)?)])
+    start(cx, vec![Work::Restore(plan_restore(cx, request, None, None)?)])
 }
 
-/// Checks and authorizes a restore, which may be a step of the job `recovery`.
+/// Checks and authorizes a restore, which may be a step of the job `recovery`. That job may overwrite the volume
+/// `in_place`, which takes neither a name nor any quota.
 pub fn plan_restore(
     cx: &BackupContext,
     request: v1::StartRestoreRequest,
     recovery: Option<JobId>,
+    in_place: Option<VolumeId>,
 ) -> Result<RestoreWork> {
     let v1::StartRestoreRequest {
-        repository, mut backup, name: volume, size, mut properties, bwlimit, ..
+        repository,
+        mut backup,
+        name: volume,
+        size,
+        mut properties,
+        bwlimit,
+        skip_damaged,
+        ..
     } = request;
     if !properties.is_empty() || bwlimit.is_some() {
         cx.require(DIRECT_BACKUPS)?;
@@ -178,7 +187,30 @@ pub fn plan_restore(
             }
         }
     }
-    if cx.state.volume_named(&volume).is_some() {
+    if in_place.is_none() {
+        check_new_volume(
+            cx,
+            &volume,
+            size.or_else(|| Some(find_backup(cx, &repository, &backup).ok()?.size)),
+        )?;
+    }
+    let in_place = in_place.map(|volume| volume.0);
+    let skips_damaged = skip_damaged.then_some(true);
+    Ok(RestoreWork {
+        repository,
+        backup,
+        volume,
+        recovery,
+        size,
+        properties,
+        bwlimit,
+        in_place,
+        skips_damaged,
+    })
+}
+
+fn check_new_volume(cx: &BackupContext, volume: &str, size: Option<u64>) -> Result<()> {
+    if cx.state.volume_named(volume).is_some() {
         let failure =
             Failure::new(ErrorCode::UNUSABLE_RESTORE_TARGET, format!("volume {volume} already exists"))
                 .with_exit(exit::CONFLICT);
@@ -187,15 +219,12 @@ pub fn plan_restore(
             .fix("restore under another name, or replace its contents with blockctl restore GUEST POINT")
             .into());
     }
-    projects::check_new_name(cx.state, &volume)?;
+    projects::check_new_name(cx.state, volume)?;
     if cx.is_confined() {
-        check_leftovers(cx, &volume)?;
+        check_leftovers(cx, volume)?;
     }
     // Creating the volume checks the quotas too, but a dry run never gets there.
-    if let Some(size) = size.or_else(|| Some(find_backup(cx, &repository, &backup).ok()?.size)) {
-        projects::check_new_size(cx.state, &volume, size)?;
-    }
-    Ok(RestoreWork { repository, backup, volume, recovery, size, properties, bwlimit })
+    size.map_or(Ok(()), |size| projects::check_new_size(cx.state, volume, size))
 }
 
 pub fn start_drill<'a>(cx: &'a BackupContext, request: v1::StartDrillRequest) -> Result<Transaction<'a>> {
@@ -218,7 +247,13 @@ pub fn verify_backups<'a>(
 ) -> Result<Transaction<'a>> {
     let v1::VerifyBackupsRequest { repository, backup, quick, bwlimit, .. } = request;
     let repository = cx.repository(repository.as_deref())?;
-    Ok(Transaction::new(cx).start([Work::Verify(VerifyWork { repository, backup, quick, bwlimit })]))
+    Ok(Transaction::new(cx).start([Work::Verify(VerifyWork {
+        repository,
+        backup,
+        quick,
+        bwlimit,
+        is_scrub: None,
+    })]))
 }
 
 pub fn prune_backups<'a>(cx: &'a BackupContext, request: v1::PruneBackupsRequest) -> Result<Transaction<'a>> {
@@ -241,5 +276,9 @@ pub fn delete_backups<'a>(
 ) -> Result<Transaction<'a>> {
     let repository = cx.repository(request.repository.as_deref())?;
     request.backups.iter().try_for_each(|id| check_name(id))?;
-    Ok(Transaction::new(cx).start([Work::Delete(DeleteWork { repository, backups: request.backups })]))
+    Ok(Transaction::new(cx).start([Work::Delete(DeleteWork {
+        repository,
+        backups: request.backups,
+        is_expiry: None,
+    })]))
 }

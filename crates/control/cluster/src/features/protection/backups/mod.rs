@@ -22,6 +22,7 @@ mod commands;
 pub(super) mod context;
 mod coverage;
 mod daemons;
+mod erased;
 mod housekeeping;
 pub(super) mod jobs;
 pub mod kit;

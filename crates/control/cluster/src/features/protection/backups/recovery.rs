@@ -58,6 +58,19 @@ pub(crate) fn cancel_task(state: &mut MetaState, at: u64, task: JobId) {
     super::tasks::cancel_if_pending(state, at, task);
 }
 
+/// Returns the change that holds a volume for the restore `job`, which overwrites it. A new `ticket` disconnects any writer.
+pub(crate) fn hold_for_restore(volume: VolumeId, job: JobId, ticket: u64) -> BackupChange {
+    let mut change = BackupChange::default();
+    change.commit.holds.push(v1::HoldChange {
+        volume: volume.0,
+        kind: v1::HoldKind::Restoring.into(),
+        reason: format!("being restored; to follow that, run: blockctl job wait {job}"),
+        ticket,
+        ..Default::default()
+    });
+    change
+}
+
 /// Ends the hold that a complete restore has left on its volume for a recovery, if that hold still exists.
 pub(crate) fn release_restored(state: &mut MetaState, at: u64, volume: VolumeId) {
     if state.hold(volume).is_some_and(|hold| hold.kind() == v1::HoldKind::Restoring) {

@@ -4,26 +4,69 @@ use super::context::{BackupContext, check_name, invalid};
 use super::transaction::Transaction;
 use super::{kit, upkeep};
 use crate::core::calls::call::Result;
+use crate::core::commands::total;
 use errors::{ErrorCode, Failure, exit};
+use protection_rules::backups::scrub::ScrubPlan;
 use protection_rules::backups::share::{SMB_SCHEME, Share};
 use protection_rules::backups::state::{BackupState, Task};
 use protection_rules::backups::volume_record_name;
 use protection_rules::tiers::Tier;
+use proto::compat::FeatureLevel;
+use schedule::calendar::DAY;
 use schema::rows::task_work::Work;
 use schema::rows::{
-    BackupPolicy, Catalog, ColdVolume, ConnectWork, Need, ProposedAccess, RepositoryConfig, RepositorySecret,
-    RepositoryStatus, ScanWork, Standby, StandbySource, StartUpkeep, TierConfig,
+    BackupPolicy, Catalog, ColdVolume, ConnectWork, LatestScrub, Need, ProposedAccess, RepositoryConfig,
+    RepositorySecret, RepositoryStatus, ScanWork, Standby, StandbySource, StartUpkeep, TierConfig,
 };
 use schema::v1::{self, EventKind};
 
 /// The durations of S3 Object Lock. A lock cannot be shortened, so a typing error must not last beyond ten years.
 const LOCK_RANGE_MS: std::ops::RangeInclusive<u64> = 10_000..=3653 * 86_400_000;
 
+/// The periods in which a repository's data can be read again, and for which an erased volume's backups can be kept.
+const VERIFY_RANGE_MS: std::ops::RangeInclusive<u64> = DAY..=366 * DAY;
+const KEEP_DELETED_RANGE_MS: std::ops::RangeInclusive<u64> = DAY..=36_525 * DAY;
+
+/// Estimates the downloads of the scheduled verification. Before its first run, only the catalogs tell the size.
+fn monthly_bytes(cx: &BackupContext, name: &str, plan: ScrubPlan, latest: Option<LatestScrub>) -> u64 {
+    let backups = || cx.catalogs(name).flat_map(|catalog| &catalog.backups);
+    let Some(latest) = latest else {
+        let stored_bytes = total(backups().map(|backup| backup.uploaded_bytes));
+        return plan.monthly_bytes(LatestScrub { stored_bytes, ..LatestScrub::default() }, 0);
+    };
+    let recent = backups().filter(|backup| cx.now_ms.saturating_sub(backup.taken_ms) < 30 * DAY);
+    plan.monthly_bytes(latest, total(recent.map(|backup| backup.uploaded_bytes)))
+}
+
+/// Applies the periods of a request.
+fn set_periods(config: &mut RepositoryConfig, request: &v1::SetRepositoryRequest) -> Result<()> {
+    if request.verify_period_ms.is_some_and(|period| period != 0 && !VERIFY_RANGE_MS.contains(&period)) {
+        return Err(invalid(
+            "the period of the verification is out of range",
+            "give between 1d and 366d, or sample",
+        ));
+    }
+    if request.keep_deleted_ms.is_some_and(|period| period != 0 && !KEEP_DELETED_RANGE_MS.contains(&period)) {
+        return Err(invalid(
+            "the period for the backups of deleted volumes is out of range",
+            "give between a day and a hundred years, or forever",
+        ));
+    }
+    config.verify_period_ms = request.verify_period_ms.or(config.verify_period_ms);
+    config.keep_deleted_ms = request.keep_deleted_ms.or(config.keep_deleted_ms).filter(|period| *period > 0);
+    Ok(())
+}
+
 pub fn list_repositories(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::Repositories> {
     let describe = |(name, config): (&str, &RepositoryConfig)| {
         let status: RepositoryStatus = cx.tables.value(name).unwrap_or_default();
         let lacking = cx.tables.lacking(&Need::repository(name)).into_iter();
+        let is_scrubbed = !config.is_read_only() && cx.state.level() >= FeatureLevel::V0_4;
+        let scrub = is_scrubbed.then(|| ScrubPlan::of(config));
         v1::Repository {
+            verify_period_ms: scrub.and_then(|plan| plan.period_ms),
+            verify_monthly_bytes: scrub.map(|plan| monthly_bytes(cx, name, plan, status.scrub)),
+            keep_deleted_ms: config.keep_deleted_ms,
             name: name.into(),
             url: config.url.clone(),
             s3_endpoint: config.endpoint.clone(),
@@ -170,6 +213,7 @@ pub fn set_repository<'a>(
         return Err(failure.fix("wait for that job, or cancel it: blockctl job list").into());
     }
     config.bwlimit = request.bwlimit.or(config.bwlimit).filter(|limit| *limit > 0);
+    set_periods(&mut config, &request)?;
     let was_smb = config.url.starts_with(SMB_SCHEME);
     let has_address = set_address(&mut config, &request)?;
     if request.take_over && config.recovered_from.take().is_none() {

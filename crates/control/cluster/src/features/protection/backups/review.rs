@@ -11,7 +11,7 @@ use protection_rules::tiers::RuleMeaning;
 use proto::VolumeId;
 use proto::text::format_ms;
 use schema::rows::task_work::Work;
-use schema::rows::{Rule, Standby, StandbySource};
+use schema::rows::{RepositoryConfig, Rule, Standby, StandbySource};
 use schema::v1::{self, EventKind, HoldKind};
 
 fn paused_since_ms(cx: &BackupContext) -> Option<u64> {
@@ -93,6 +93,15 @@ pub fn show_review(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::Review>
             (false, false) => continue,
         };
         add(format!("plan {name}"), effect, format!("blockctl plan list {name}"));
+    }
+    for (name, repository) in cx.tables.named::<RepositoryConfig>() {
+        if let Some(period_ms) = repository.keep_deleted_ms {
+            add(
+                format!("repository {name}"),
+                &format!("deletes the backups of erased volumes after {}", format_ms(period_ms)),
+                format!("blockctl repository set {name} --keep-deleted forever"),
+            );
+        }
     }
     for (name, rule) in cx.tables.named::<Rule>().filter(|(_, rule)| rule.spec.enabled) {
         add(

@@ -1,5 +1,5 @@
-//! The daily upkeep of a repository. It backs up the metadata, removes the data that deleted backups have left, and
-//! renews the locks. New keys of volumes do not wait for it.
+//! The daily upkeep of a repository. It backs up the metadata, deletes the expired backups of erased volumes, removes the
+//! data that deleted backups have left, renews the locks, and verifies. New keys of volumes do not wait for it.
 
 use super::Leader;
 use super::context::BackupContext;
@@ -7,12 +7,16 @@ use super::transaction::Transaction;
 use crate::core::schedules::action::{Action, Run, Slot};
 use crate::features::keys;
 use crate::registry::Context;
+use protection_rules::backups::scrub::ScrubPlan;
 use proto::Span;
 use proto::checksum::xxh3;
+use proto::compat::FeatureLevel;
 use schedule::Schedule;
 use schedule::calendar::{DAY, HOUR, MINUTE};
 use schema::rows::task_work::Work;
-use schema::rows::{MetadataWork, PruneWork, RepositoryConfig, RepositoryStatus, ScheduleRow, StartUpkeep};
+use schema::rows::{
+    MetadataWork, PruneWork, RepositoryConfig, RepositoryStatus, ScheduleRow, StartUpkeep, VerifyWork,
+};
 
 /// The least time between two backups of the metadata for new keys, because volumes are often created in bursts.
 const NEW_KEYS_INTERVAL_MS: u64 = 5 * MINUTE;
@@ -52,10 +56,16 @@ fn start_upkeep(cx: &BackupContext, slot: &Slot) -> Run {
     if is_first_day || !config.connected || config.is_read_only() {
         return Run::Wait { retry: Span::millis(MINUTE), reason: None };
     }
-    let works = [
+    let mut works = vec![
         Work::Metadata(MetadataWork { repository: name.clone(), only_new_keys: false }),
         Work::Prune(PruneWork { repository: name.clone(), ..PruneWork::default() }),
     ];
+    let status: RepositoryStatus = cx.tables.value(name).unwrap_or_default();
+    if cx.state.level() >= FeatureLevel::V0_4 && ScrubPlan::of(config).is_due(&status, cx.now_ms) {
+        let scrub = VerifyWork { repository: name.clone(), is_scrub: Some(true), ..VerifyWork::default() };
+        works.push(Work::Verify(scrub));
+    }
+    works.extend(super::erased::expiry(cx, name));
     Transaction::new(cx).start_unless_pending(works).claim(slot).into_run()
 }
 

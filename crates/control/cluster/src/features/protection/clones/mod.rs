@@ -337,10 +337,19 @@ pub(super) fn safety_name(id: u128) -> String {
 }
 
 pub(super) fn plan_rollback(cx: &Context, volume: VolumeId, point: Point) -> Result<Plan> {
+    plan_return(cx, volume, point, &cx.state.destination(volume))
+}
+
+/// Plans a rollback that discards what a job has written. That data may have filled the drives.
+pub(super) fn plan_undo(cx: &Context, volume: VolumeId, point: Point) -> Result<Plan> {
+    plan_return(cx, volume, point, &Destination { admits_full: true, ..cx.state.destination(volume) })
+}
+
+fn plan_return(cx: &Context, volume: VolumeId, point: Point, destination: &Destination) -> Result<Plan> {
     let state = cx.state;
     let old = state.volumes()[&volume].branch;
     let geometry = rollback_geometry(state, old, point);
-    plan_like(cx, point.0, state.branches()[&old].class, geometry, None, &state.destination(volume))
+    plan_like(cx, point.0, state.branches()[&old].class, geometry, None, destination)
 }
 
 /// Plans the new branch so that each chunk is on the same drives as the parent's replicas, where those drives

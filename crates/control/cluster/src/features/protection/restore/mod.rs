@@ -3,7 +3,8 @@
 //! | Point | In place | As a copy |
 //! | --- | --- | --- |
 //! | Minute, snapshot | Safety snapshots, rollback | Clones |
-//! | Backup | Restore under temporary names, verification, swap | The same, with free names |
+//! | Backup of the present disk | Safety snapshots, writing the difference, verification | Restore under free names, verification |
+//! | Other backup | Restore under temporary names, verification, swap | The same, with free names |
 //! | Trash, replaced state | Undelete or rename, swap | Fork points, clones |
 //!
 //! A host of Proxmox VE locks its guest before these steps, and writes the configuration after them.
@@ -18,10 +19,12 @@
 //! - One command gives all disks their names, and one rolls all of them back.
 //! - A volume is replaced only if no guest has opened it, or another disk of its guest, since the start.
 //! - A restored backup stays on hold until the switch or the job's failure, and no longer.
+//! - A disk that is being overwritten stays on hold until the switch, or until it has its previous contents again.
 //! - A volume has at most one pending restore.
 //! - Grants and shares pass only to an earlier state of the same disk, as `rights.rs` records it.
 
 pub(crate) mod lost_data;
+mod overwrite;
 mod points;
 mod rights;
 mod runner;
@@ -33,7 +36,7 @@ mod swap;
 mod tests;
 mod timeline;
 
-pub(crate) use subject::is_replaced;
+pub(crate) use subject::{identity, is_replaced};
 pub(crate) use timeline::absent_guests;
 
 use crate::core::branches::verbs::NO_NODE;
@@ -215,7 +218,9 @@ impl RecoverJob {
 
     /// Returns the first stage that concerns the disks.
     fn first_stage(&self) -> RecoverStage {
-        if self.reads_backups() {
+        if self.overwrites() {
+            RecoverStage::Save
+        } else if self.reads_backups() {
             RecoverStage::Restore
         } else if self.disks.iter().any(RecoverDisk::lacks_fork_point) {
             RecoverStage::Fork
@@ -341,7 +346,10 @@ impl JobType for RecoverJob {
             RecoverStage::Prepare => "checking and locking the guest in Proxmox VE",
             RecoverStage::Restore => "reading the backup",
             RecoverStage::Verify => "verifying the copies",
-            RecoverStage::Save | RecoverStage::RollBack => "taking a safety snapshot",
+            RecoverStage::Save | RecoverStage::RollBack | RecoverStage::Overwrite => {
+                "taking a safety snapshot"
+            }
+            RecoverStage::Undo => "returning the disks to their previous state",
             RecoverStage::Fork | RecoverStage::Switch | RecoverStage::Ready => "putting the disks in place",
             RecoverStage::Finish => "updating the guest in Proxmox VE",
             RecoverStage::Abort | RecoverStage::Fail => "unlocking the guest in Proxmox VE",

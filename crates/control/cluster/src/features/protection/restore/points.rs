@@ -12,7 +12,7 @@ use proto::names::project_of;
 use proto::text::{abbreviate, format_minute};
 use proto::{BranchId, Generation, VolumeId};
 use schedule::calendar::MINUTE;
-use schema::rows::{Position, RecordedDisk};
+use schema::rows::{CatalogEntry, Position, RecordedDisk};
 use schema::v1::{self, GuestKind, PointKind, SnapshotPurpose};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -351,10 +351,7 @@ impl<'a> Finder<'a> {
             point.shown.repository = Some(repository.into());
             point.shown.frozen =
                 all.iter().any(|entry| entry.guest.as_ref().is_some_and(|guest| guest.frozen));
-            if let Some(damaged) = all.iter().find(|entry| cx.damaged(repository).contains(&entry.id)) {
-                point.problem =
-                    Some(self.problem(ErrorCode::NOT_RECOVERED, format!("backup {} is damaged", damaged.id)));
-            }
+            point.shown.verified_ms = all.iter().map(|entry| entry.verified_ms).min().flatten();
             let guest =
                 backup.guest.as_ref().filter(|guest| !subject.is_disk && guest.name == subject.key.name);
             if let Some(guest) = guest {
@@ -367,6 +364,7 @@ impl<'a> Finder<'a> {
                 self.require_contemporaries(&mut point);
             }
             point.shown.other_guest = self.is_other_guest(&point, guest.map_or("", |guest| &guest.uuid));
+            self.mark_damaged(&mut point, &all, cx.damaged(repository));
             points.push(point);
         }
         let mut points = order::newest_first(points, Point::first_backup);
@@ -376,6 +374,24 @@ impl<'a> Finder<'a> {
             points[index].is_latest = true;
         }
         points
+    }
+
+    /// Adds the problem of a point whose backups are among the `damaged` ones of their repository, or have vanished.
+    fn mark_damaged(&self, point: &mut Point, backups: &[&CatalogEntry], damaged: &[String]) {
+        if point.problem.is_some() {
+            return;
+        }
+        if let Some(missing) = backups.iter().find(|entry| entry.is_missing()) {
+            let cause = format!("backup {} has vanished from its repository", missing.id);
+            point.problem = Some(self.problem(ErrorCode::BACKUP_DAMAGED, cause));
+        } else if let Some(entry) = backups.iter().find(|entry| entry.is_damaged(damaged)) {
+            let fix =
+                "choose another point, or add --skip-damaged to restore all that is sound or found elsewhere";
+            point.problem = Some(
+                self.problem(ErrorCode::BACKUP_DAMAGED, format!("backup {} is damaged", entry.id)).fix(fix),
+            );
+            point.shown.damaged = true;
+        }
     }
 
     /// Adds the configuration and the problem of a point within the cluster.

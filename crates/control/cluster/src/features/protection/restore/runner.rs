@@ -7,7 +7,7 @@ use super::{pending, swap};
 use crate::core::calls::call::Result;
 use crate::core::calls::ids::ProposalKey;
 use crate::core::placement::new_chunks::Plan;
-use crate::features::protection::clones::plan_rollback;
+use crate::features::protection::clones::{check_rollback, plan_rollback, plan_undo};
 use crate::registry::Context;
 use crate::stored::{
     Phase, RecoverJob, RecoverProgress, RecoverStage, RecoverStep, SnapshotState, VolumeCreate,
@@ -130,9 +130,12 @@ impl Run {
                 Ok(if has_ended { Next::Step } else { Next::Wait })
             }
             RecoverStage::Verify => self.verify(cx),
-            RecoverStage::Fork | RecoverStage::Save | RecoverStage::Switch | RecoverStage::RollBack => {
-                self.prepare_change(cx)
-            }
+            RecoverStage::Fork
+            | RecoverStage::Save
+            | RecoverStage::Switch
+            | RecoverStage::RollBack
+            | RecoverStage::Overwrite => self.prepare_change(cx),
+            RecoverStage::Undo => Ok(self.prepare_undo(cx)),
             RecoverStage::Ready => {
                 let mut volumes =
                     self.work.disks.iter().filter_map(|disk| cx.state.volumes().get(&disk.volume?));
@@ -184,7 +187,8 @@ impl Run {
         let is_sealing = |branch: BranchId| {
             state.branches()[&branch].sealing.is_some() || cx.core.is_recording(state, branch)
         };
-        if self.work.has_views() && self.work.guarded.iter().any(|guarded| is_sealing(guarded.branch)) {
+        let needs_safety = self.work.has_views() || self.work.overwrites();
+        if needs_safety && self.work.guarded.iter().any(|guarded| is_sealing(guarded.branch)) {
             return Ok(Next::Wait);
         }
         let unforked = self.work.disks.iter().filter(|disk| disk.lacks_fork_point());
@@ -204,12 +208,46 @@ impl Run {
                 let plans = views.map(|(volume, view)| plan_rollback(cx, volume, view.key()));
                 plans.collect::<Result<Vec<_>>>().map(Next::RollBack)
             }
+            RecoverStage::Overwrite => {
+                let starts = self
+                    .work
+                    .overwrite_starts()
+                    .into_iter()
+                    .filter_map(|(volume, _, start)| Some((volume, start?)));
+                let plans = starts.map(|(volume, start)| {
+                    if !state.snapshots().contains_key(&start.key()) {
+                        return Err(self.work.outdated("a snapshot was deleted or could not be taken"));
+                    }
+                    plan_rollback(cx, volume, start.key())
+                });
+                plans.collect::<Result<Vec<_>>>().map(Next::RollBack)
+            }
             _ => Ok(Next::Step),
         };
         match planned {
             // A new leader may not have heard of the drives yet.
             Err(_) if !cx.core.has_listened_full_period(state) => Ok(Next::Pause(POLL_INTERVAL)),
             planned => planned,
+        }
+    }
+
+    fn prepare_undo(&mut self, cx: &Context) -> Next {
+        let state = cx.state;
+        // A daemon that has not seen the cancellation yet could hold the volume again, and write to it.
+        if self.work.disks.iter().any(|disk| pending(state, disk.task).is_some()) {
+            self.problem = "waiting for a backup daemon to stop the restore".into();
+            return Next::Wait;
+        }
+        let plans = self.work.to_undo(state).into_iter().map(|(volume, saved)| {
+            check_rollback(state, volume, state.volumes()[&volume].branch, saved.key())?;
+            plan_undo(cx, volume, saved.key())
+        });
+        match plans.collect::<Result<Vec<_>>>() {
+            Ok(plans) => Next::RollBack(plans),
+            Err(refusal) => {
+                self.problem = refusal.failure().summary();
+                Next::Pause(POLL_INTERVAL)
+            }
         }
     }
 
@@ -228,6 +266,11 @@ impl Run {
         else {
             return Err(self.work.outdated(format!("volume {name} was deleted before it was verified")));
         };
+        // A verification would read the whole disk again, and would fail on a bad block in any old snapshot. The daemon has
+        // compared every chunk, and has read back those that it wrote.
+        if disk.shares_branch(branch) {
+            return Ok(Next::Step);
+        }
         self.verification = cx.core.verify(cx.state, branch, self.verification_id(branch), false)?;
         let v1::Verification { started, finished, ref faulty, ref error, .. } = self.verification;
         if started {

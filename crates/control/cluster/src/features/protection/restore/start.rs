@@ -57,7 +57,7 @@ pub(super) fn restore(
 
     let backups = BackupContext::new(cx.core, state, Some(call));
     let subject = Subject::find(&backups, &request.name)?;
-    let point = timeline::select(&backups, &subject, &request.point)?;
+    let point = timeline::select(&backups, &subject, &request.point, request.skip_damaged)?;
     let is_configured = point.shown.has_configuration && !request.disks_only;
     if is_configured {
         call.require(CONFIGURE)?;
@@ -73,7 +73,7 @@ pub(super) fn restore(
         source: subject.name.clone(),
         point: point.shown.id.clone(),
         copy,
-        disks: point.disks.iter().map(|disk| new_disk(state, disk)).collect(),
+        disks: point.disks.iter().map(|disk| new_disk(state, disk, request.skip_damaged)).collect(),
         safety_id: SnapshotId(call.implicit_snapshot_id()),
         ..RecoverJob::default()
     };
@@ -86,6 +86,7 @@ pub(super) fn restore(
         draft.aim_at_copy(&request.new_name, is_configured)?;
     } else {
         draft.aim_in_place()?;
+        draft.work.disks.iter_mut().for_each(|disk| disk.prefer_overwrite(&backups));
     }
     draft.involve_proxmox(&backups, request, is_configured)?;
     let Draft { mut work, notes, .. } = draft;
@@ -111,7 +112,7 @@ pub(super) fn restore(
     Ok(Reply::propose(RecoverStart { work, clones, notes }))
 }
 
-fn new_disk(state: &MetaState, disk: &Disk) -> RecoverDisk {
+fn new_disk(state: &MetaState, disk: &Disk, skips_damaged: bool) -> RecoverDisk {
     let found = disk.backup();
     let volume = disk.member.filter(|_| found.is_none()).map(|member| member.volume);
     RecoverDisk {
@@ -126,6 +127,7 @@ fn new_disk(state: &MetaState, disk: &Disk) -> RecoverDisk {
         restore: found.map(|found| RestoreWork {
             repository: found.repository.into(),
             backup: found.backup.id.clone(),
+            skips_damaged: skips_damaged.then_some(true),
             ..RestoreWork::default()
         }),
         ..RecoverDisk::default()
@@ -228,7 +230,8 @@ impl Draft<'_> {
             }
         }
         self.work.guarded = guarded.into_iter().map(|volume| GuardedVolume::of(state, volume)).collect();
-        self.work.check_returning_grants(state)
+        self.work.check_returning_grants(state)?;
+        Ok(())
     }
 
     /// Adds the steps of Proxmox VE, if a configuration is restored or if a guest must be kept from starting.
@@ -344,11 +347,22 @@ fn authorize_backups(cx: &BackupContext, work: &mut RecoverJob) -> Result<()> {
     let job = JobId(cx.state.header().last_job + 1);
     let mut works = Vec::new();
     for (index, disk) in work.disks.iter_mut().enumerate() {
-        let Some(RestoreWork { repository, backup, .. }) = disk.restore.take() else { continue };
-        let name = swap::side_name(&disk.name, index, "restored", job)?;
-        let request =
-            v1::StartRestoreRequest { repository: Some(repository), backup, name, ..Default::default() };
-        let restore = plan_restore(cx, request, Some(job))?;
+        let Some(RestoreWork { repository, backup, skips_damaged, .. }) = disk.restore.take() else {
+            continue;
+        };
+        let in_place = disk.overwrite.and(disk.volume);
+        let name = match in_place {
+            Some(_) => disk.name.clone(),
+            None => swap::side_name(&disk.name, index, "restored", job)?,
+        };
+        let request = v1::StartRestoreRequest {
+            repository: Some(repository),
+            backup,
+            name,
+            skip_damaged: skips_damaged.is_some(),
+            ..Default::default()
+        };
+        let restore = plan_restore(cx, request, Some(job), in_place)?;
         works.push(Work::Restore(restore.clone()));
         disk.restore = Some(restore);
     }
@@ -390,6 +404,12 @@ impl Apply for RecoverStart {
     }
 
     fn level(&self) -> FeatureLevel {
+        let mut restores = self.work.disks.iter().filter_map(|disk| disk.restore.as_ref());
+        if self.work.overwrites()
+            || restores.any(|work| work.in_place.is_some() || work.skips_damaged.is_some())
+        {
+            return FeatureLevel::V0_4;
+        }
         let backups = self.work.disks.iter().filter_map(|disk| disk.backup.as_ref()).map(CatalogEntry::level);
         self.clones.iter().map(Apply::level).chain(backups).max().unwrap_or(FeatureLevel::FIRST)
     }

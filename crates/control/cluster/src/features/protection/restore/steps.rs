@@ -12,8 +12,8 @@ use crate::features::protection::clones::safety_name;
 use crate::features::shares;
 use crate::state::MetaState;
 use crate::stored::{
-    DiskRoute, GuardedVolume, RecoverJob, RecoverProgress, RecoverStage, RecoverStep, Rewind, RewindItem,
-    SnapshotItem, ViewId, VolumeCreate,
+    DiskRoute, GuardedVolume, RecoverDisk, RecoverJob, RecoverProgress, RecoverStage, RecoverStep, Rewind,
+    RewindItem, SnapshotItem, ViewId, VolumeCreate,
 };
 use errors::{ErrorCode, Failure};
 use protection_rules::backups::state::Task;
@@ -103,6 +103,8 @@ impl Restore {
             RecoverStage::Save => self.save(state)?,
             RecoverStage::Switch => self.switch(state, &step.clones)?,
             RecoverStage::RollBack => self.roll_back(state, &step.plans)?,
+            RecoverStage::Overwrite => self.begin_overwrite(state, &step.plans)?,
+            RecoverStage::Undo => self.undo(state, &step.plans)?,
             RecoverStage::Ready if self.work.guest.is_some() => {
                 self.ask_host(state, GuestStep::Finish, RecoverStage::Finish);
             }
@@ -130,6 +132,8 @@ impl Restore {
             Ok(()) | Err(AdminRefusal::SealBusy { .. } | AdminRefusal::PlacementOutdated) => {
                 self.store(state)
             }
+            // An undo is repeated until it succeeds, because the disks are useless without it.
+            Err(_) if self.progress.stage() == RecoverStage::Undo => self.store(state),
             Err(refusal) => self.stop(state, refusal.failure()),
         }
     }
@@ -217,13 +221,26 @@ impl Restore {
 
     fn begin_disks(&mut self, state: &mut MetaState) -> Result<()> {
         self.work.check_names(state)?;
+        match self.work.first_stage() {
+            RecoverStage::Restore => self.read_backups(state)?,
+            stage => self.progress.set_stage(stage),
+        }
+        Ok(())
+    }
+
+    /// Queues a task for each disk that comes from a backup.
+    pub fn read_backups(&mut self, state: &mut MetaState) -> Result<()> {
         for (index, disk) in self.work.disks.iter_mut().enumerate() {
             let Some(model) = disk.restore.take() else { continue };
-            disk.source = swap::side_name(&disk.name, index, "restored", self.job)?;
-            let work = RestoreWork { volume: disk.source.clone(), recovery: Some(self.job), ..model };
+            let in_place = disk.saved().map(|(volume, _)| volume.0);
+            if in_place.is_none() {
+                disk.source = swap::side_name(&disk.name, index, "restored", self.job)?;
+            }
+            let work =
+                RestoreWork { volume: disk.source.clone(), recovery: Some(self.job), in_place, ..model };
             disk.task = Some(queue_task(state, self.at, Work::Restore(work)));
         }
-        self.progress.set_stage(self.work.first_stage());
+        self.progress.set_stage(RecoverStage::Restore);
         Ok(())
     }
 
@@ -243,6 +260,11 @@ impl Restore {
             if !result.omitted_properties.is_empty() {
                 let omitted = result.omitted_properties.join(" ");
                 notes.push(format!("Disk {name} lacks the properties that this cluster refuses: {omitted}"));
+            }
+            if let Some(lost) = &result.lost {
+                notes.push(format!(
+                    "Disk {name} has lost {lost}. Reads of those bytes, and thus backups, fail until they are overwritten"
+                ));
             }
             if !result.unmatched_volumes.is_empty() {
                 // Those volumes may be in other projects.
@@ -302,7 +324,11 @@ impl Restore {
         state.begin_seal(self.at, &items, &BTreeMap::new(), 0, SnapshotOwner::Rollback)?;
         self.work.guarded = saved;
         let have_names = self.work.disks.iter().all(|disk| disk.route() == DiskRoute::Stay);
-        self.progress.set_stage(if have_names { RecoverStage::RollBack } else { RecoverStage::Switch });
+        self.progress.set_stage(match have_names {
+            _ if self.work.overwrites() => RecoverStage::Overwrite,
+            true => RecoverStage::RollBack,
+            false => RecoverStage::Switch,
+        });
         Ok(())
     }
 
@@ -375,13 +401,13 @@ impl Restore {
         });
     }
 
-    /// Forgets the unused keys, and releases the volumes that were read from backups. Returns their names.
+    /// Forgets the unused keys, and releases the new volumes that were read from backups. Returns their names.
     fn release(&mut self, state: &mut MetaState) -> Vec<String> {
         for disk in &mut self.work.disks {
             disk.key = None;
         }
         let mut names = Vec::new();
-        for disk in self.work.disks.iter().filter(|disk| disk.backup.is_some()) {
+        for disk in self.work.disks.iter().filter(|disk| disk.backup.is_some() && disk.overwrite.is_none()) {
             // A task may be done although the step that takes its volume over has not been applied.
             let delivered = self.result_of::<RestoreResult>(state, disk.task).ok();
             if let Some(volume) = disk.volume.or(delivered.map(|result| VolumeId(result.volume_id))) {
@@ -407,7 +433,9 @@ impl Restore {
                 failure = failure.cause(format!("the previous state is the point {previous}"));
             }
         } else {
-            if !self.work.guarded.is_empty() {
+            let is_undoable = self.work.to_undo(state).len()
+                == self.work.disks.iter().filter_map(RecoverDisk::saved).count();
+            if (self.work.overwrites() || !self.work.guarded.is_empty()) && is_undoable {
                 failure = failure.cause(format!("the job has not changed {}", self.work.name));
             }
             if !delivered.is_empty() {
@@ -415,6 +443,17 @@ impl Restore {
             }
         }
 
+        if self.work.to_undo(state).is_empty() {
+            self.end_after_failure(state, failure);
+        } else {
+            self.begin_undo(state, failure);
+            self.store(state);
+        }
+    }
+
+    /// Fails the job, or first has its guest unlocked.
+    pub fn end_after_failure(&mut self, state: &mut MetaState, failure: Failure) {
+        let failure = self.name_mixed_disks(state, failure);
         let prepare = self.progress.prepare.and_then(|task| state.jobs().get(&task));
         let is_unclaimed =
             prepare.is_some_and(|row| row.state() == JobState::Cancelled && row.attempts.claims == 0);
@@ -432,7 +471,7 @@ impl Restore {
     pub fn abandon(mut self, state: &mut MetaState) {
         self.release(state);
         let failure = Task::revival().cause(text_if(self.work.guest.is_some(), MAY_BE_LOCKED));
-        self.fail(state, failure, JobState::Aborted);
+        self.fail(state, self.name_mixed_disks(state, failure), JobState::Aborted);
     }
 
     fn fail(&self, state: &mut MetaState, failure: Failure, end: JobState) {

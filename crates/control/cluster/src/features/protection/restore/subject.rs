@@ -63,7 +63,7 @@ pub(crate) fn is_replaced(state: &MetaState, volume: VolumeId) -> bool {
 }
 
 /// Returns a text that the volume shares with those that restores have exchanged for it.
-pub(super) fn identity(state: &MetaState, volume: VolumeId) -> String {
+pub(crate) fn identity(state: &MetaState, volume: VolumeId) -> String {
     match state.features.restore.identities.get(&volume) {
         Some(row) => row.lineage.clone(),
         None => Lineage::hash(&lineage_of(state, volume).id),

@@ -167,6 +167,7 @@ impl Restore {
             self.settle(state, disk);
         }
         self.work.disks = disks;
+        self.end_overwrite(state);
         self.progress.is_switched = true;
         self.progress.set_stage(if self.work.has_views() { RecoverStage::Save } else { RecoverStage::Ready });
         Ok(())

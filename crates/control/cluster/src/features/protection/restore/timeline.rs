@@ -2,7 +2,7 @@
 
 use super::pending_restores;
 use super::points::{self, Disk, Point, is_unreadable};
-use super::subject::{Subject, guest_of_backup, last_guest, replaced, slot_of};
+use super::subject::{Standing, Subject, guest_of_backup, last_guest, replaced, slot_of};
 use crate::core::calls::call::{Call, Result};
 use crate::features::protection::backups::context::BackupContext;
 use crate::features::protection::backups::order::Found;
@@ -118,9 +118,37 @@ fn continues(later: &v1::TimelinePoint, earlier: &v1::TimelinePoint) -> bool {
         && later.other_guest == earlier.other_guest
 }
 
-/// Returns the point that `word` denotes, unless it has a problem.
-pub(super) fn select<'a>(cx: &BackupContext<'a>, subject: &'a Subject<'a>, word: &str) -> Result<Point<'a>> {
+/// Returns whether a volume or a second repository may have the data that a damaged backup has lost.
+fn may_have_donors(subject: &Subject) -> bool {
+    let repository_of = |index: usize| subject.backups[index].0.repository;
+    subject.members.iter().any(|member| member.standing != Standing::Trashed)
+        || (1..subject.backups.len()).any(|index| repository_of(index) != repository_of(0))
+}
+
+/// Returns the point that `word` denotes, unless it has a problem. A damaged backup is accepted with `skips_damaged`, or
+/// if its restore may find the lost data elsewhere.
+pub(super) fn select<'a>(
+    cx: &BackupContext<'a>,
+    subject: &'a Subject<'a>,
+    word: &str,
+    skips_damaged: bool,
+) -> Result<Point<'a>> {
     check_known(subject)?;
+    let accepts_damaged = skips_damaged || may_have_donors(subject);
+    let mut points = points::collect(cx, subject);
+    if word == "latest-backup"
+        && let Some(index) = newer_damaged_backup(&points)
+    {
+        let latest = points.iter().find(|point| is_latest_backup(point)).map(|point| point.shown.clone());
+        return match (accept(points.swap_remove(index), accepts_damaged), latest) {
+            (Err(problem), Some(v1::TimelinePoint { id, taken_ms, .. })) => {
+                let cause = format!("the newest intact backup is {id} from {}", format_date(taken_ms));
+                Err(problem.cause(cause).into())
+            }
+            (accepted, _) => Ok(accepted?),
+        };
+    }
+
     let minute_ms = parse_date(word).ok().filter(|_| word.contains(':'));
     let (base, qualifier) = word.split_once(':').map_or((word, None), |(base, rest)| (base, Some(rest)));
     let is_named = |point: &Point| {
@@ -129,7 +157,7 @@ pub(super) fn select<'a>(cx: &BackupContext<'a>, subject: &'a Subject<'a>, word:
             (_, Some(first_ms)) => minute_ms
                 .is_some_and(|ms| ms.is_multiple_of(MINUTE) && (first_ms..=shown.taken_ms).contains(&ms)),
             ("latest-snapshot", _) => point.is_latest && shown.kind() == PointKind::Snapshot,
-            ("latest-backup", _) => point.is_latest && shown.kind() == PointKind::Backup,
+            ("latest-backup", _) => is_latest_backup(point),
             _ => {
                 let mut backups = point.disks.iter().filter_map(Disk::backup);
                 let has_base =
@@ -138,7 +166,7 @@ pub(super) fn select<'a>(cx: &BackupContext<'a>, subject: &'a Subject<'a>, word:
             }
         }
     };
-    let (mut named, others): (Vec<_>, Vec<_>) = points::collect(cx, subject).into_iter().partition(is_named);
+    let (mut named, others): (Vec<_>, Vec<_>) = points.into_iter().partition(is_named);
     if minute_ms.is_some() {
         check_minute(cx.state, subject, word, !named.is_empty())?;
     }
@@ -157,14 +185,32 @@ pub(super) fn select<'a>(cx: &BackupContext<'a>, subject: &'a Subject<'a>, word:
             Failure::new(ErrorCode::NOT_RECOVERED, format!("{} has several points {word}", subject.name));
         return Err(failure.fix(format!("name one disk, or choose one of {}", abbreviate(&ids))).into());
     }
-    let mut point = named.into_iter().next().ok_or_else(|| unknown_point(subject, word, &others))?;
-    if let Some(problem) = point.problem.take() {
-        return Err(problem.into());
-    }
+    let point = named.into_iter().next().ok_or_else(|| unknown_point(subject, word, &others))?;
+    let mut point = accept(point, accepts_damaged)?;
     if let Some(minute_ms) = minute_ms {
         point.shown.id = format_minute(minute_ms);
     }
     Ok(point)
+}
+
+fn accept(mut point: Point, accepts_damaged: bool) -> Result<Point, Failure> {
+    match point.problem.take() {
+        Some(problem) if !(accepts_damaged && point.shown.damaged) => Err(problem),
+        _ => Ok(point),
+    }
+}
+
+fn is_latest_backup(point: &Point) -> bool {
+    point.is_latest && point.shown.kind() == PointKind::Backup
+}
+
+/// Returns the position of the newest backup if that is damaged or has vanished. An older one must not be restored
+/// unnoticed in its place.
+fn newer_damaged_backup(points: &[Point]) -> Option<usize> {
+    points.iter().take_while(|point| !is_latest_backup(point)).position(|point| {
+        !point.shown.other_guest
+            && point.problem.as_ref().is_some_and(|problem| problem.code == ErrorCode::BACKUP_DAMAGED)
+    })
 }
 
 /// Refuses a minute that the clock has repeated, and explains one that is missing.

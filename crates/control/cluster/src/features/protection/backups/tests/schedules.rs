@@ -225,12 +225,13 @@ fn add_repository(fleet: &mut Fleet, name: &str, as_of_ms: Option<u64>, outcome:
 #[test]
 fn upkeep_begins_after_one_day_and_then_runs_daily() {
     let mut fleet = fleet();
+    fleet.raise_level();
     add_repository(&mut fleet, "nas", None, v1::JobState::Done);
     skip(&mut fleet, DAY - 2 * MINUTE);
     assert!(pending(&fleet).is_empty());
     assert!(!backup_state(&fleet.state).owes_prune("nas"));
     fleet.run(Span::secs(130));
-    assert_eq!(pending(&fleet), ["metadata", "repository nas"]);
+    assert_eq!(pending(&fleet), ["metadata", "repository nas", "repository nas"]);
 
     cancel_all(&mut fleet);
     assert!(backup_state(&fleet.state).owes_prune("nas"));
@@ -242,7 +243,7 @@ fn upkeep_begins_after_one_day_and_then_runs_daily() {
         skip(&mut fleet, DAY / 2);
         cancel_all(&mut fleet);
     }
-    assert_eq!(jobs(&fleet, JobKind::Prune), 2);
+    assert_eq!((jobs(&fleet, JobKind::Prune), jobs(&fleet, JobKind::Verify)), (2, 2));
 }
 
 #[test]

@@ -25,7 +25,7 @@ use schema::rows::task_work::Work;
 use schema::v1::{self, JobState};
 use schema::{Any, rpc};
 
-/// Like [`site`], with the backup `b`.
+/// Like [`site`], with the backup `b`. At its feature level, a backup is always restored into a new volume.
 fn site_with_backup(volume: &str) -> Fleet {
     let mut fleet = site(volume);
     let entry = backup(&fleet, volume, "b", 5);
@@ -60,7 +60,7 @@ pub(super) fn branch_of(fleet: &Fleet, name: &str) -> BranchId {
 }
 
 /// Returns the first task whose volume the job has not taken over.
-fn restore_task(fleet: &Fleet, job: JobId) -> Task {
+pub(super) fn restore_task(fleet: &Fleet, job: JobId) -> Task {
     let work: RecoverJob = fleet.state.jobs()[&job].work.get().unwrap();
     Task::of(&fleet.state.jobs()[&work.disks.iter().find_map(|disk| disk.task).unwrap()]).unwrap()
 }
@@ -91,7 +91,7 @@ pub(super) fn complete_restore(fleet: &mut Fleet, job: JobId) {
 }
 
 /// Waits for the order to verify, and reports `outcome` as its result. Returns the order's ID.
-fn answer_verification(fleet: &mut Fleet, outcome: VerifyStatus) -> RequestId {
+pub(super) fn answer_verification(fleet: &mut Fleet, outcome: VerifyStatus) -> RequestId {
     for _ in 0..100 {
         fleet.run(Span::millis(100));
         // The fake nodes discard the order in their next tick, so the leader must send it between two ticks.

@@ -44,7 +44,7 @@ fn no_backup_is_the_latest_if_only_dates_could_tell() {
 }
 
 #[test]
-fn neither_a_damaged_backup_nor_that_of_a_safety_snapshot_is_the_latest() {
+fn the_latest_backup_is_not_that_of_a_safety_snapshot_and_no_damaged_one_is_skipped() {
     let mut fleet = site("v");
     let historical = CatalogEntry { sequence: 0, ..backup(&fleet, "v", "safety", 7) };
     store(&mut fleet, "offsite", vec![historical]);
@@ -54,10 +54,22 @@ fn neither_a_damaged_backup_nor_that_of_a_safety_snapshot_is_the_latest() {
     store(&mut fleet, "nas", backups);
     let status = RepositoryStatus { damaged: vec!["broken".into()], ..Default::default() };
     fleet.code(row_request("nas", &status)).unwrap();
-    assert_eq!(selected(&mut fleet, "v", "latest-backup").unwrap(), "good");
     assert_eq!(names(&mut fleet, "v"), ["broken", "good", "safety", "@s"]);
     assert!(listed(&mut fleet, "v")[0].problem.contains("damaged"));
+    // The restore may find the lost data in the volume.
+    assert_eq!(selected(&mut fleet, "v", "latest-backup").unwrap(), "broken");
+}
+
+#[test]
+fn a_damaged_backup_is_refused_at_once_if_nothing_else_can_have_its_data() {
+    let mut fleet = site("v");
+    let backups = vec![backup(&fleet, "v", "good", 5), backup(&fleet, "v", "broken", 6)];
+    store(&mut fleet, "nas", backups);
+    let status = RepositoryStatus { damaged: vec!["broken".into()], ..Default::default() };
+    fleet.code(row_request("nas", &status)).unwrap();
+    fleet.code(delete_request("v", true, false)).unwrap();
     assert_eq!(selected(&mut fleet, "v", "broken").unwrap_err(), "backup broken is damaged");
+    assert!(selected(&mut fleet, "v", "latest-backup").unwrap_err().contains("intact backup is good"));
 }
 
 #[test]

@@ -2,11 +2,12 @@
 
 use super::guests::{add_disk, id_of, snapshot_all};
 use super::jobs::{branch_of, complete_restore, ended, finish, pass_verifications, request, start};
-use super::{backup, site, store};
+use super::{site, store};
 use crate::Request;
 use crate::features::protection::backups::recovery::lineage_of;
 use crate::features::{access, shares};
 use crate::stored::{ShareCreate, ShareSet, User, UserCreate, VolumeGrant};
+use crate::testing::MIB;
 use crate::testing::fleet::Fleet;
 use crate::testing::requests::{
     clone_message, commit_request, delete_request, rename_request, snapshot_request,
@@ -20,6 +21,11 @@ use schema::v1::{self, JobState};
 
 const DISKS: [&str; 2] = ["shop-disk-0", "shop-disk-1"];
 const TOO_EARLY: Result<(), ErrorCode> = Err(ErrorCode::FEATURE_LEVEL_TOO_LOW);
+
+/// Describes a backup from before the volume grew. Its restore therefore replaces the volume instead of overwriting it.
+fn backup(fleet: &Fleet, volume: &str, id: &str, generation: u32) -> CatalogEntry {
+    CatalogEntry { size: 4 * MIB, ..super::backup(fleet, volume, id, generation) }
+}
 
 /// Returns a cluster at level 14 with the provisioner `k8s`, and with the volume `v` and its backup `b`.
 fn old_site() -> Fleet {
