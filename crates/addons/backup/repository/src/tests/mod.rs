@@ -1,14 +1,21 @@
 //! Tests of the whole crate, and what they share.
 
+mod bounds;
 mod costs;
 mod damage;
 mod escapes;
 mod garage;
+mod healing;
 mod losses;
 mod operations;
 mod packs;
 mod patches;
+mod projects;
+mod proxy;
 mod races;
+mod receipts;
+mod rot;
+mod scrubs;
 mod stepper;
 
 use std::io;
