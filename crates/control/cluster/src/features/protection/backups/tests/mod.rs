@@ -1,6 +1,7 @@
 //! Tests of backups.
 
 mod decisions;
+mod erased;
 mod extra_runs;
 mod kit;
 mod quota;

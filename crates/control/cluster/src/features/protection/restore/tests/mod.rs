@@ -3,6 +3,7 @@
 mod guests;
 mod jobs;
 mod lost_data;
+mod overwrite;
 mod points;
 mod proxmox;
 mod rights;
