@@ -1,8 +1,10 @@
 //! Backups, restores, plans and drills.
 
+mod damage;
 mod directory;
 mod guests;
 mod https;
+mod in_place;
 pub mod kit;
 mod memory;
 mod nas;
@@ -12,6 +14,7 @@ mod retention;
 pub mod s3;
 mod standby;
 mod tiers;
+mod weak_link;
 
 use crate::{MIB, TestRng};
 use anyhow::{Context, Result, ensure};

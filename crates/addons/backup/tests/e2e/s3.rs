@@ -112,3 +112,22 @@ fn backups_on_s3_survive_the_death_of_nodes_and_of_the_server() -> Result<()> {
     drop(garage);
     cluster.destroy()
 }
+
+#[test]
+#[ignore = "needs garage"]
+fn backups_that_vanish_from_s3_are_an_incident() -> Result<()> {
+    let cluster = Host::shared()?.cluster(1).start()?;
+    cluster.ctl("dev up --backup")?;
+    let mut garage = Garage::start(&cluster)?;
+    add_repository(&cluster, &garage.access)?;
+    super::damage::a_rollback_is_an_incident(&cluster, |from, to| {
+        garage.process = None;
+        for part in ["meta", "data"] {
+            let directory = |state: &str| format!("{}-{part}", state.replace("current", "garage"));
+            super::damage::copy_directory(&cluster, &directory(from), &directory(to))?;
+        }
+        garage.restart()
+    })?;
+    drop(garage);
+    cluster.destroy()
+}
