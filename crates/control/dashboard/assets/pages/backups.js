@@ -174,6 +174,14 @@ const DELETED = [
       h('small', `${format.bytes(backup.size)}, from cluster ${backup.cluster}`),
     ],
   },
+  {
+    title: 'Backups',
+    cell: ({ remaining }) =>
+      remaining.map(({ repository, backups, bytes, expires_ms: expires }) => [
+        `${format.count(backups, 'backup')} in ${repository}, about ${format.bytes(bytes)}`,
+        h('small', expires ? `Kept until ${format.timestamp(expires)}` : 'Kept for ever'),
+      ]),
+  },
   NEWEST,
   actionColumn(restoreButton),
 ];

@@ -39,6 +39,11 @@ const DISKS = [
   { title: 'Size', class: 'number', cell: (disk) => format.bytes(disk.size_bytes) },
 ];
 
+/** @param {Api.TimelinePoint} point */
+function describeVerification({ verified_ms }) {
+  return verified_ms ? `verified ${format.timestamp(verified_ms)}` : 'not verified yet';
+}
+
 /**
  * @param {string} name
  * @param {Api.TimelinePoint} point
@@ -49,6 +54,7 @@ function describePoint(name, point) {
     format.count(point.disks.length, 'disk'),
     point.has_configuration && 'with configuration',
     point.frozen && 'file systems frozen',
+    point.repository && !point.problem && describeVerification(point),
     point.other_guest && 'of an earlier guest with this name',
     point.expires_ms && `expires ${format.timestamp(point.expires_ms)}`,
     point.expires_after_backups && `kept for ${format.count(point.expires_after_backups, 'more backup')}`,
