@@ -95,7 +95,7 @@ fn backups_and_standbys_follow_the_volume_and_not_its_name() -> Result<()> {
     let old = backup_ids(&first, "vm-2")?;
     assert_eq!((old.len(), backup_ids(&first, "vm-1")?.len()), (2, 0), "one retention covers both names");
 
-    first.ctl("volume delete vm-2 --yes")?;
+    first.ctl("volume delete vm-2 --with-snapshots --yes")?;
     first.create_volume("vm-2", "1MiB")?;
     first.refused("restore vm-2 latest-backup --yes", "E2859")?;
     first.refused(&format!("restore vm-2 {} --yes", old[1]), "E2860")?;
@@ -131,6 +131,8 @@ fn a_volume_keeps_its_backups_if_its_recovery_is_cancelled_or_interrupted() -> R
     cluster.ctl(&format!("backup restore {} --as w --dry-run", backups[0]))?;
     cluster.command("backup restore unknown --as w --dry-run").outcome()?.mentions(&["lists no backup"])?;
     fill(&cluster, "v", damaged)?;
+    // The restore would otherwise begin at the backup's snapshot, and have nothing to download.
+    cluster.ctl(&format!("snapshot delete {} --yes", cluster.snapshots("v")?[0]))?;
     cluster.ctl("repository set r --bwlimit 200KB/s")?;
     let start_recovery = || {
         let command = cluster.command("restore v latest-backup --yes").start()?;
@@ -152,11 +154,11 @@ fn a_volume_keeps_its_backups_if_its_recovery_is_cancelled_or_interrupted() -> R
     let (command, job) = start_recovery()?;
     drop(command);
     assert_eq!(ended(&cluster, &job)?["state"], "done");
-    // The recovery outlasts its restore, and needs no client for the verification and the swap.
+    // The recovery outlasts its restore, and needs no client to release the volume.
     cluster.ctl("job wait")?;
     check(&cluster, "v", good)?;
     assert_eq!(backup_ids(&cluster, "v")?, backups);
-    let previous = cluster.volumes()?.into_iter().find(|name| name.starts_with("v-before-"));
+    let previous = cluster.snapshots("v")?.into_iter().rfind(|name| name.starts_with("v@before-"));
     check(&cluster, &previous.context("the previous contents are gone")?, damaged)?;
     cluster.destroy()
 }

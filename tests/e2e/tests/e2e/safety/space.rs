@@ -24,12 +24,12 @@ fn trash(cluster: &Cluster) -> Result<Vec<String>> {
 
 #[test]
 #[ignore = "starts a cluster of its own"]
-fn a_drill_or_restore_that_does_not_fit_is_refused_and_leaves_nothing() -> Result<()> {
+fn without_space_a_drill_only_downloads_and_a_copy_is_refused_and_neither_leaves_anything() -> Result<()> {
     let cluster = start()?;
     fill(&cluster, "big", 270)?;
     cluster.ctl("backup create big")?;
     wait_until("the usage to be reported", 60, || Ok(cluster.used_bytes()? >= 270 * MIB))?;
-    cluster.refused("backup test big", "E2747")?;
+    ensure!(cluster.ctl("backup test big")?.contains("only downloaded and checked"));
     cluster.refused("backup restore big --as back", "E2747")?;
     assert_eq!(cluster.volumes()?, ["big"]);
     ensure!(trash(&cluster)?.is_empty());
