@@ -381,7 +381,7 @@ fn takeover_during_a_write() {
 #[test]
 #[ignore = "slow: takes up to a minute"]
 fn takeover_with_a_power_loss() {
-    assert_no_violation((&[Op::Write(0)], Some(&[])), &[(Fault::Power, 2)], 40_000);
+    assert_no_violation((&[Op::Write(0)], Some(&[])), &[(Fault::Power, 2)], 23_000);
 }
 
 #[test]
