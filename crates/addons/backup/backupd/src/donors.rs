@@ -28,9 +28,9 @@ async fn own_volumes(daemon: &Daemon, repo: &Repo, backup: &Manifest) -> Result<
     if backup.cluster != repo.cluster {
         return Ok(Vec::new());
     }
-    let heirs = backup_rows::list::<Lineage>(&daemon.control).await?;
-    let heirs = heirs.into_iter().filter(|row| row.value.id == lineage(backup)).map(|row| row.name);
-    let ids = BTreeSet::from_iter(heirs.chain(backup.properties.get(VOLUME_ID).cloned()));
+    let rows = backup_rows::list::<Lineage>(&daemon.control).await?;
+    let rows = rows.into_iter().filter(|row| row.value.id == lineage(backup)).map(|row| row.name);
+    let ids = BTreeSet::from_iter(rows.chain(backup.properties.get(VOLUME_ID).cloned()));
     let mut volumes = volumes::list(daemon).await?;
     volumes.retain(|volume| ids.contains(&volume.id.to_string()));
     Ok(volumes)

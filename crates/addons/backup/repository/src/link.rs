@@ -2,7 +2,7 @@
 //!
 //! An interrupted upload stores nothing. If the link drops its connections every 30 s and a pack takes 60 s, no backup
 //! ever advances. A pack therefore holds only a fraction of the bytes that have been stored since the last failure, which
-//! bounds the share that is sent in vain. A stable link soon gets full packs, however slow it is.
+//! bounds the share that is sent twice. A stable link soon gets full packs, however slow it is.
 //!
 //! A pack holds at least one chunk. If even those fail because many hosts share the link, the hosts take turns.
 

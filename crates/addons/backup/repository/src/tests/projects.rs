@@ -1,4 +1,4 @@
-//! What the backups of one project reveal about the data of another.
+//! The backups of one project must not reveal the data of another.
 
 use super::packs::in_memory;
 use super::stepper::{count_requests, single_stepped};

@@ -60,7 +60,7 @@ async fn a_forged_receipt_explains_nothing() {
         repository.storage.put(&path(DELETIONS, &name), Bytes::new()).await.unwrap();
     }
     // This cluster has the key, but has never owned the name.
-    repository.delete_with_receipt(id, "stranger").await.unwrap();
+    repository.delete_with_receipt(id, "outsider").await.unwrap();
     assert_eq!(absence(&fixture, &backup).await, Absence::Vanished);
 }
 
