@@ -1,4 +1,4 @@
-//! Repositories that rot, forget and lie.
+//! Repositories that corrupt or lose objects, or are rolled back.
 
 use super::directory::files;
 use super::*;
@@ -18,7 +18,7 @@ fn flip_bit(path: &Path, offset: u64) -> Result<()> {
 }
 
 /// Damages one chunk in the largest pack of the repository `r`.
-fn rot(cluster: &Cluster) -> Result<()> {
+fn corrupt_an_object(cluster: &Cluster) -> Result<()> {
     let size = |path: &PathBuf| path.metadata().map_or(0, |metadata| metadata.len());
     let largest = site::data_objects(cluster)?.into_iter().max_by_key(size).context("there is no pack")?;
     flip_bit(&largest, size(&largest) / 2 + 4096)
@@ -124,7 +124,7 @@ fn one_bad_bit_costs_one_chunk() -> Result<()> {
     back_up(&cluster, "backup create shop")?;
     let id = back_up(&cluster, "backup create shop")?;
     erase(&cluster, "shop-disk-0")?;
-    rot(&cluster)?;
+    corrupt_an_object(&cluster)?;
     // Another guest's copy of the data must not be used, or a restore would reveal that it exists.
     cluster.create_volume("stranger", "8MiB")?;
     site::fill(&cluster, "stranger", &image)?;
@@ -166,7 +166,7 @@ fn another_repository_supplies_a_damaged_chunk() -> Result<()> {
     let id = back_up(&cluster, "backup create db --repository r")?;
     back_up(&cluster, "backup create db --repository far")?;
     erase(&cluster, "db")?;
-    rot(&cluster)?;
+    corrupt_an_object(&cluster)?;
 
     cluster.refused(&format!("backup test {id} --repository r"), "E2825")?;
     cluster.ctl(&format!("backup restore {id} --repository r --as copy"))?;
@@ -184,7 +184,7 @@ fn the_attached_volume_supplies_a_damaged_chunk() -> Result<()> {
     let guest = Guest::start(&cluster, "n1", "db", 4, "")?;
     let id = back_up(&cluster, "backup create db")?;
     cluster.ctl(&format!("snapshot delete {} --yes", cluster.snapshots("db")?[0]))?;
-    rot(&cluster)?;
+    corrupt_an_object(&cluster)?;
 
     check_restore(&cluster, &id, &guest.image)?;
     ensure!(warns(&cluster)?, "the repository is still damaged");
@@ -198,7 +198,7 @@ fn the_attached_volume_supplies_a_damaged_chunk() -> Result<()> {
 }
 
 #[test]
-fn the_daily_upkeep_heals_rot_and_ends_only_the_backups_of_erased_volumes() -> Result<()> {
+fn the_daily_upkeep_heals_corruption_and_ends_only_the_backups_of_erased_volumes() -> Result<()> {
     let mut host = Host::shared()?;
     let clock = Clock::install(&mut host)?;
     let cluster = host.cluster(1).set("trash=30d").start()?;
@@ -217,7 +217,7 @@ fn the_daily_upkeep_heals_rot_and_ends_only_the_backups_of_erased_volumes() -> R
     eventually(120, || cluster.json("backup list --deleted")?.uint("volumes/0/remaining/0/erased_ms"))?;
     assert_eq!(cluster.json("backup list --deleted")?.uint("volumes/0/remaining/0/bytes")?, MIB);
     cluster.ctl("repository set r --keep-deleted 1d --yes")?;
-    rot(&cluster)?;
+    corrupt_an_object(&cluster)?;
 
     clock.set_date_offset(3 * DAY as i64);
     clock.catch_up();

@@ -133,11 +133,11 @@ async fn a_bucket_far_above_its_quota_can_be_pruned() {
 
 #[tokio::test]
 #[ignore = "needs garage"]
-async fn every_backup_in_a_rotting_bucket_restores_or_is_reported() {
+async fn every_backup_in_a_faulty_bucket_restores_or_is_reported() {
     let garage = Garage::new();
-    let mut tally = rot::Tally::new();
-    for seed in rot::seeds(3) {
-        rot::survive_faults(&garage.location(&format!("s3://backups/{seed}")), seed, &mut tally).await;
+    let mut tally = corruption::Tally::new();
+    for seed in corruption::seeds(3) {
+        corruption::survive_faults(&garage.location(&format!("s3://backups/{seed}")), seed, &mut tally).await;
     }
     println!("{tally:?}");
 }

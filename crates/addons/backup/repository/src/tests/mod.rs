@@ -1,6 +1,7 @@
 //! Tests of the whole crate, and what they share.
 
 mod bounds;
+mod corruption;
 mod costs;
 mod damage;
 mod escapes;
@@ -14,7 +15,6 @@ mod projects;
 mod proxy;
 mod races;
 mod receipts;
-mod rot;
 mod scrubs;
 mod stepper;
 

@@ -28,7 +28,7 @@ async fn fourteen_backups(format: Format) -> Fixture {
 }
 
 #[tokio::test]
-async fn scrubs_spread_their_reads_and_find_all_rot_within_the_period() {
+async fn scrubs_spread_their_reads_and_find_all_corruption_within_the_period() {
     let fixture = fourteen_backups(Format::Patched).await;
     assert_eq!(scrub_on(&fixture, 0, WEEKLY).await.backups.read_since_ms.len(), 14, "new packs are due");
 

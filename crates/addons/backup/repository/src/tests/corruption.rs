@@ -508,15 +508,15 @@ pub async fn survive_faults(location: &Location, seed: u64, tally: &mut Tally) {
     }
 }
 
-/// The seeds in `BLOCKD_ROT_SEEDS`, such as `100..400`, or else the first `count`.
+/// The seeds in `BLOCKD_CORRUPTION_SEEDS`, such as `100..400`, or else the first `count`.
 pub fn seeds(count: u64) -> Range<u64> {
-    let Ok(text) = std::env::var("BLOCKD_ROT_SEEDS") else { return 0..count };
+    let Ok(text) = std::env::var("BLOCKD_CORRUPTION_SEEDS") else { return 0..count };
     let (start, end) = text.split_once("..").expect("give the seeds as START..END");
     start.parse().unwrap()..end.parse().unwrap()
 }
 
 #[tokio::test]
-async fn every_backup_in_a_rotting_directory_restores_or_is_reported() {
+async fn every_backup_in_a_faulty_directory_restores_or_is_reported() {
     let mut tally = Tally::new();
     for seed in seeds(4) {
         let temporary = TempDir::new().unwrap();
