@@ -65,6 +65,8 @@ pub use refusal::Refusal;
 pub use shard::ShardId;
 pub use time::{Span, Time};
 pub use units::{BlockRange, Geometry};
-pub use views::{BranchViews, CommitIndex, Level, Relink, RetentionList, Sealing, VolumeLabel};
+pub use views::{
+    BranchViews, CommitIndex, Level, Relink, RetentionList, Sealing, VolumeCondition, VolumeLabel,
+};
 pub use watermarks::{Version, Watermarks};
 pub use wire::Frames;

@@ -164,7 +164,7 @@ fn describe_branch(branch: &Branch) -> Value {
     json!({
         "branch": branch.id.to_string(),
         "name": branch.label.name,
-        "in_trash": branch.label.in_trash,
+        "in_trash": branch.label.in_trash(),
         "size": branch.geometry.size,
         "key": branch.label.key.map(|key| key.to_string()),
         "is_volume": branch.is_volume,

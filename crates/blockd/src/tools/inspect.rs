@@ -100,7 +100,7 @@ fn branch(record: &BranchRecord) -> Value {
         "kind": "branch",
         "branch": record.branch.0,
         "name": record.label.name,
-        "in_trash": record.label.in_trash,
+        "in_trash": record.label.in_trash(),
         "epoch": record.epoch.0,
         "holder": record.holder.0,
         "generation": record.generation.0,

@@ -427,8 +427,8 @@ impl Salvage {
     pub fn find(&self, name: &str) -> anyhow::Result<&Branch> {
         let mut named: Vec<&Branch> =
             self.branches().filter(|b| b.is_volume && b.label.name == name).collect();
-        if named.iter().any(|b| !b.label.in_trash) {
-            named.retain(|b| !b.label.in_trash);
+        if named.iter().any(|b| !b.label.in_trash()) {
+            named.retain(|b| !b.label.in_trash());
         }
         match named[..] {
             [one] => Ok(one),

@@ -747,8 +747,8 @@ pub struct Attached {
     pub volume: VolumeId,
     /// The volume's name.
     pub name: String,
-    /// Whether the volume is in the trash. Only a maintenance session can attach it then.
-    pub in_trash: bool,
+    /// Whether the volume is live, in the trash or being restored. The drives record it before the first write.
+    pub condition: crate::VolumeCondition,
     /// The branch that the session writes.
     pub branch: BranchId,
     /// The epoch assigned to the session.

@@ -31,7 +31,21 @@ impl CommitIndex {
     }
 }
 
-/// The name, trash state, key and compression of a branch's volume. Drives store it for recovery without metad.
+/// Whether guests may use a volume. Drives store it in the [`VolumeLabel`].
+///
+/// The first two variants have the encoding of a `bool`, which is what feature level 14 sends in this place.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+pub enum VolumeCondition {
+    /// The volume has its name, and its contents are complete.
+    #[default]
+    Live,
+    /// The volume is in the trash, where it does not occupy its name. Only a maintenance session can attach it.
+    InTrash,
+    /// A restore is writing the volume, so its contents may be a mixture of two states. Needs feature level 15.
+    Restoring,
+}
+
+/// The name, condition, key and compression of a branch's volume. Drives store it for recovery without metad.
 ///
 /// Names are reused, so only the newest label of a branch counts, and of two branches with the same name,
 /// only the one with the newer label can still have it.
@@ -39,8 +53,8 @@ impl CommitIndex {
 pub struct VolumeLabel {
     /// The volume's name.
     pub name: String,
-    /// Whether the volume is in the trash, where it does not occupy its name.
-    pub in_trash: bool,
+    /// Whether the volume is live, in the trash or being restored.
+    pub condition: VolumeCondition,
     /// A commit index at which the other fields were true.
     pub as_of: CommitIndex,
     /// The data key of an encrypted branch, which never changes. Without it, a branch that is recovered from the drives
@@ -51,6 +65,11 @@ pub struct VolumeLabel {
 }
 
 impl VolumeLabel {
+    /// Returns whether the volume is in the trash.
+    pub fn in_trash(&self) -> bool {
+        self.condition == VolumeCondition::InTrash
+    }
+
     /// Replaces this label with `other` if that is newer. A key that either of them names is kept.
     pub fn update(&mut self, other: &VolumeLabel) {
         let key = self.key.or(other.key);

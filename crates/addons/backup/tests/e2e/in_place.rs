@@ -3,6 +3,7 @@
 use super::damage::create_filled;
 use super::directory::install_hook;
 use super::*;
+use crate::faults::metadata_loss::wipe;
 use crate::safety::site;
 use e2e::{Host, eventually, settled, wait_until};
 
@@ -122,6 +123,40 @@ fn a_large_disk_is_restored_at_the_cost_of_its_difference() -> Result<()> {
         cluster.destroy()?;
     }
     Ok(())
+}
+
+#[test]
+fn a_partly_restored_disk_is_on_hold_after_the_loss_of_the_metadata() -> Result<()> {
+    let cluster = site::start(1)?;
+    cluster.create_volume("db", "32MiB")?;
+    write_chunks(&cluster, 0..32, 0)?;
+    cluster.ctl("backup create db")?;
+    write_chunks(&cluster, 0..32, 1)?;
+    for snapshot in cluster.snapshots("db")? {
+        cluster.ctl(&format!("snapshot delete {snapshot} --yes"))?;
+    }
+    cluster.ctl("cluster backup metadata")?;
+
+    begin_slow_restore(&cluster)?;
+    cluster.kill("m1")?;
+    wipe(&cluster, "m1")?;
+    cluster.start("m1")?;
+    cluster.ctl("recovery restore-metadata metadata --yes")?;
+    let is_listed = || Ok(cluster.ctl("recovery review")?.contains("--release db"));
+    wait_until("the drives to report the unfinished restore", 120, is_listed)?;
+    ensure!(site::open(&cluster, "db").is_err(), "a guest has opened the mixture");
+
+    cluster.ctl("recovery resume --release db --yes")?;
+    cluster.ctl("restore db latest-backup --yes")?;
+    check_chunks(&cluster, "db", |_| 0)?;
+
+    // The drives learn that a restore has ended, so the next loss leaves the disk usable.
+    cluster.kill("m1")?;
+    wipe(&cluster, "m1")?;
+    cluster.start("m1")?;
+    cluster.ctl("recovery restore-metadata metadata --yes")?;
+    eventually(120, || check_chunks(&cluster, "db", |_| 0))?;
+    cluster.destroy()
 }
 
 #[test]

@@ -166,7 +166,7 @@ impl Provisioner {
             branch: cx.branch,
             label: VolumeLabel {
                 name: cx.attached.name.clone(),
-                in_trash: cx.attached.in_trash,
+                condition: cx.attached.condition,
                 as_of: self.attached_at,
                 key: cx.keys.key_of(cx.branch),
                 compression: cx.attached.settings.compression,

@@ -14,8 +14,8 @@
 use proto::limits::NAME_MAX;
 use proto::{
     BranchId, ChunkIndex, CommitIndex, ConfigNumber, Configuration, DriveId, Epoch, Generation, Generations,
-    Geometry, Incarnation, Level, Member, MemberState, NodeId, Relink, ReplicaLocation, Version, VolumeLabel,
-    Watermarks,
+    Geometry, Incarnation, Level, Member, MemberState, NodeId, Relink, ReplicaLocation, Version,
+    VolumeCondition, VolumeLabel, Watermarks,
 };
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -162,7 +162,7 @@ struct RawBranch {
     kind: u8,
     chunk_shift: u8,
     name_length: u8,
-    /// [`FLAG_IN_TRASH`], [`FLAG_HAS_VOLUME`] and [`FLAG_COMPRESSION`].
+    /// [`FLAG_IN_TRASH`], [`FLAG_HAS_VOLUME`], [`FLAG_COMPRESSION`] and [`FLAG_RESTORING`].
     flags: u8,
     epoch: U32,
     branch: U64,
@@ -256,6 +256,7 @@ const KIND_ZEROES: u8 = 4;
 const FLAG_IN_TRASH: u8 = 1;
 const FLAG_HAS_VOLUME: u8 = 2;
 const FLAG_COMPRESSION: u8 = 4;
+const FLAG_RESTORING: u8 = 8;
 
 impl Slot {
     /// Encodes the slot. Unused bytes are zero.
@@ -319,7 +320,12 @@ impl RawBranch {
         raw.kind = KIND_BRANCH;
         raw.chunk_shift = branch.geometry.chunk_shift;
         raw.name_length = u8::try_from(length).expect("at most NAME_MAX");
-        raw.flags = (u8::from(branch.label.in_trash) * FLAG_IN_TRASH)
+        let condition = match branch.label.condition {
+            VolumeCondition::Live => 0,
+            VolumeCondition::InTrash => FLAG_IN_TRASH,
+            VolumeCondition::Restoring => FLAG_RESTORING,
+        };
+        raw.flags = condition
             | (u8::from(branch.retention.has_volume) * FLAG_HAS_VOLUME)
             | (u8::from(branch.label.compression) * FLAG_COMPRESSION);
         raw.label_index = branch.label.as_of.0.into();
@@ -383,7 +389,11 @@ impl RawBranch {
             geometry: Geometry { size: self.size.get(), chunk_shift: self.chunk_shift },
             label: VolumeLabel {
                 name: std::str::from_utf8(name).ok()?.to_owned(),
-                in_trash: self.flags & FLAG_IN_TRASH != 0,
+                condition: match self.flags & (FLAG_IN_TRASH | FLAG_RESTORING) {
+                    0 => VolumeCondition::Live,
+                    FLAG_RESTORING => VolumeCondition::Restoring,
+                    _ => VolumeCondition::InTrash,
+                },
                 as_of: CommitIndex(self.label_index.get()),
                 key: (self.key.get() != 0).then(|| proto::keys::DataKeyId(self.key.get())),
                 compression: self.flags & FLAG_COMPRESSION != 0,
@@ -548,7 +558,8 @@ mod tests {
                     branch: BranchId(numbers[1]), generation: Generation(small[2].max(1)), size: if parent { VOLUME_SIZE_MAX } else { (numbers[4] % VOLUME_SIZE_MAX) & !511 },
                 }) }),
                 geometry: Geometry { size: numbers[7] % VOLUME_SIZE_MAX, chunk_shift: 24 }, retention,
-                label: VolumeLabel { name: "v".repeat(NAME_MAX), in_trash: parent, as_of: CommitIndex(numbers[5]),
+                label: VolumeLabel { name: "v".repeat(NAME_MAX), as_of: CommitIndex(numbers[5]),
+                    condition: [VolumeCondition::Live, VolumeCondition::InTrash, VolumeCondition::Restoring][small[1] as usize % 3],
                     key: has_volume.then(|| proto::keys::DataKeyId(numbers[2].max(1))), compression: numbers[5] % 2 == 0 },
             });
             let location = ReplicaLocation { node: NodeId(small[3]), drive: DriveId(numbers[3]), incarnation: Incarnation(numbers[4]) };

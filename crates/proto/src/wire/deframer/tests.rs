@@ -98,7 +98,11 @@ fn info() -> impl Strategy<Value = BranchInfo> {
             branch: BranchId(branch),
             label: crate::VolumeLabel {
                 name,
-                in_trash: branch % 2 == 0,
+                condition: if branch % 2 == 0 {
+                    crate::VolumeCondition::InTrash
+                } else {
+                    crate::VolumeCondition::Restoring
+                },
                 as_of: crate::CommitIndex(branch),
                 key: (branch % 3 == 1).then_some(crate::keys::DataKeyId(branch)),
                 compression: branch % 3 == 2,

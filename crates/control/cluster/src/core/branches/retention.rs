@@ -18,13 +18,15 @@ use crate::core::commands::op::{Apply, HoldRule};
 use crate::core::tables::changelog::Change;
 use crate::state::MetaState;
 use crate::stored::{Branch, RetentionListsAcked, Seal};
+use proto::compat::FeatureLevel;
 use proto::control::{MetaRefusal, MetaResponse};
 use proto::pages::{ChunkPage, PAGE_CHUNKS};
 use proto::work::Unit;
 use proto::{
     BranchId, BranchViews, ChunkIndex, CommitIndex, Configuration, DriveId, Generation, Generations,
-    Incarnation, MountId, RetentionList, Sealing, VolumeLabel,
+    Incarnation, MountId, RetentionList, Sealing, VolumeCondition, VolumeId, VolumeLabel,
 };
+use schema::v1::HoldKind;
 use std::collections::BTreeSet;
 
 /// The upper bound for range queries over a branch's generations.
@@ -199,6 +201,18 @@ impl MetaState {
         volume.is_some_and(|v| v.branch == branch)
     }
 
+    /// Returns the condition that the volume's drives record.
+    pub(crate) fn condition_of(&self, volume: VolumeId) -> VolumeCondition {
+        let is_being_restored = self.hold(volume).is_some_and(|hold| hold.kind() == HoldKind::Restoring);
+        if self.trash.contains_key(&volume) {
+            VolumeCondition::InTrash
+        } else if is_being_restored && self.level() >= FeatureLevel::V0_4 {
+            VolumeCondition::Restoring
+        } else {
+            VolumeCondition::Live
+        }
+    }
+
     /// Returns the current label of the branch's volume. The name is the branch's ID if there is no volume.
     pub fn label(&self, branch: BranchId) -> VolumeLabel {
         let volume = self.branches.get(&branch).map(|row| row.volume);
@@ -206,7 +220,7 @@ impl MetaState {
             volume.and_then(|id| self.any_volume(id)).map_or_else(|| branch.to_string(), |v| v.name.clone());
         VolumeLabel {
             name,
-            in_trash: volume.is_some_and(|id| self.trash.contains_key(&id)),
+            condition: volume.map_or(VolumeCondition::Live, |id| self.condition_of(id)),
             as_of: self.list_index(),
             key: self.key_of(branch),
             compression: self.branches.get(&branch).is_some_and(Branch::compression),

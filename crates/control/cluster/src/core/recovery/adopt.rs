@@ -70,6 +70,7 @@ impl MetaState {
         for (found, reconstructed) in adoption.new.into_iter().rev() {
             self.insert_found(at, found, volume, reconstructed);
         }
+        self.hold_if_incomplete(at, volume, &recorded);
         self.announce(Fact::CompressionFound { volume, is_on: recorded.compression });
         self.correct_label(branch, &recorded);
         self.log_event(at, EventKind::Adopted { name: self.branch_name(branch), branch });
@@ -293,7 +294,7 @@ impl Apply for Adopt {
 
         let replaced = adoption.replaced_volume(state);
         let holder = state.index.volume_names.get(&label.name).copied();
-        if !label.in_trash && holder.is_some() && holder != replaced {
+        if !label.in_trash() && holder.is_some() && holder != replaced {
             return Err(AdminRefusal::Exists { noun: ObjectKind::Volume, name: label.name });
         }
         if name.is_some() && replaced.is_some() && holder != replaced {

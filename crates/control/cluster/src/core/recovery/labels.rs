@@ -11,10 +11,12 @@ use crate::core::commands::validate::check_volume_name;
 use crate::core::hooks::Fact;
 use crate::core::tables::changelog::Change;
 use crate::state::MetaState;
-use crate::stored::{Trashed, Volume};
+use crate::stored::{Hold, Trashed, Volume};
+use proto::checksum::xxh3;
 use proto::limits::NAME_MAX;
-use proto::{BranchId, CommitIndex, VolumeId, VolumeLabel};
+use proto::{BranchId, CommitIndex, VolumeCondition, VolumeId, VolumeLabel};
 use schema::event::EventKind;
+use schema::v1::HoldKind;
 
 /// The minimum retention of a volume that recovery puts in the trash. Its real deadline is lost, and so may
 /// be the cluster's setting.
@@ -44,7 +46,7 @@ impl MetaState {
         let suspended = self.frozen.keys().filter(|branch| !self.drafted.contains_key(*branch));
         let mut labels = waiting.chain(suspended).filter_map(|branch| self.found_label(*branch));
         labels.any(|label| {
-            label.name == name && !label.in_trash && self.is_newer_than_label(label.as_of, *holder)
+            label.name == name && !label.in_trash() && self.is_newer_than_label(label.as_of, *holder)
         })
     }
 
@@ -69,9 +71,26 @@ impl MetaState {
         }
         if self.is_newer_than_label(recorded.as_of, id) && check_volume_name(&recorded.name).is_ok() {
             self.place_volume(at, id, volume, recorded);
+            self.hold_if_incomplete(at, id, recorded);
             self.announce(Fact::CompressionFound { volume: id, is_on: recorded.compression });
         }
         self.correct_label(branch, recorded);
+    }
+
+    /// Puts a volume on hold if its drives have `recorded` that a restore was writing it. The restored metadata may
+    /// predate that restore, and a guest would then start from a mixture of two states.
+    pub(super) fn hold_if_incomplete(&mut self, at: u64, id: VolumeId, recorded: &VolumeLabel) {
+        if recorded.condition != VolumeCondition::Restoring || self.hold(id).is_some() {
+            return;
+        }
+        let hold = Hold {
+            kind: HoldKind::Restoring.into(),
+            reason: "left over from a restore that may be incomplete; see: blockctl recovery review".into(),
+            // No job holds the volume. The ticket only has to differ from that of the restore's daemon.
+            ticket: xxh3(at, &recorded.as_of.0.to_le_bytes()),
+            imported_snapshot: None,
+        };
+        self.replace_hold(at, id, Some(hold));
     }
 
     /// Sends the volume's label to its drives if they have `recorded` a different one.
@@ -90,7 +109,7 @@ impl MetaState {
         volume.name.clone_from(&label.name);
         self.record_change(Change::Branch(volume.branch));
 
-        if label.in_trash {
+        if label.in_trash() {
             self.place_in_trash(at, id, volume, trashed);
         } else {
             self.place_under_name(at, id, volume, label.as_of);

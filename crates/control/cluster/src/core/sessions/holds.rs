@@ -39,10 +39,14 @@ impl MetaState {
         }
 
         let kind = hold.as_ref().map(Hold::kind);
+        let condition = self.condition_of(volume);
         let previous = match hold {
             Some(hold) => self.holds.insert(volume, hold),
             None => self.holds.remove(&volume),
         };
+        if self.condition_of(volume) != condition {
+            self.queue_retention_lists(self.any_volume(volume).expect("the caller looked it up").branch);
+        }
         if let Some(kind) = kind
             && previous.is_none_or(|previous| previous.kind() != kind)
         {

@@ -544,7 +544,7 @@ impl MetaState {
             volume: row.volume,
             // Replica records store this name, so it must be the plain volume name, within the length limit.
             name: self.any_volume(row.volume).map_or_else(|| branch.to_string(), |v| v.name.clone()),
-            in_trash: self.trash.contains_key(&row.volume),
+            condition: self.condition_of(row.volume),
             branch,
             epoch: row.epoch,
             kind: row.session.map_or(SessionKind::Guest, |s| s.kind),

@@ -60,7 +60,7 @@ impl Metad {
             keys: None,
             volume: VolumeId(1),
             name: "v1".into(),
-            in_trash: false,
+            condition: proto::VolumeCondition::Live,
             branch: BRANCH,
             epoch: Epoch(0),
             kind: SessionKind::Guest,
