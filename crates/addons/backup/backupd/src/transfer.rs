@@ -35,6 +35,8 @@ use std::time::Duration;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// How often a restore flushes the volume and notes how far it has come.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5);
+/// The length of one request that zeroes the end of a disk. NBD limits it to 32 bits.
+const ZEROING_BYTES: usize = 1 << 30;
 /// Contents that may be anything, so that [`apply`] must overwrite all of them.
 pub const UNKNOWN_CONTENTS: Start = Start { is_zeroes: false, backup: None };
 
@@ -467,6 +469,17 @@ pub async fn apply(
     if connection.size < manifest.size {
         let message = format!("volume {} is smaller than backup {}", volume.name, manifest.id);
         return Err(Error::new(ErrorCode::UNUSABLE_RESTORE_TARGET, message).temporary());
+    }
+    if options.compares {
+        // A disk that has grown since its backup must not keep newer data beyond the backup's end.
+        for offset in (manifest.size..connection.size).step_by(ZEROING_BYTES) {
+            let len = (connection.size - offset).min(ZEROING_BYTES as u64);
+            let failed = |error: std::io::Error| repository::Error::Sink {
+                kind: error.kind(),
+                reason: error.to_string(),
+            };
+            connection.zero(offset, len).await.map_err(failed)?;
+        }
     }
     let base = usable_base(repo, contents).await?;
     let space =

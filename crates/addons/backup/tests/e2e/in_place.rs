@@ -160,6 +160,27 @@ fn a_partly_restored_disk_is_on_hold_after_the_loss_of_the_metadata() -> Result<
 }
 
 #[test]
+fn a_grown_disk_keeps_its_size_if_a_second_copy_does_not_fit() -> Result<()> {
+    let cluster = site::start(1)?;
+    cluster.create_volume("db", "144MiB")?;
+    write_chunks(&cluster, 0..144, 0)?;
+    cluster.ctl("backup create db")?;
+    cluster.ctl("volume resize db --size +8MiB --wait")?;
+    write_chunks(&cluster, 140..152, 1)?;
+    for snapshot in cluster.snapshots("db")? {
+        cluster.ctl(&format!("snapshot delete {snapshot} --yes"))?;
+    }
+    used_bytes(&cluster)?;
+
+    let restored = cluster.ctl("restore db latest-backup --yes")?;
+    ensure!(restored.contains("keeps its size of 152 MiB"), "{restored}");
+    let mut expected = Vec::from_iter((0..144).flat_map(|index| chunk(index, 0)));
+    expected.resize(152 * CHUNK, 0);
+    site::check(&cluster, "db", &expected)?;
+    cluster.destroy()
+}
+
+#[test]
 fn a_cancelled_restore_leaves_the_disk_as_it_was() -> Result<()> {
     let cluster = site::start(1)?;
     cluster.create_volume("db", "32MiB")?;

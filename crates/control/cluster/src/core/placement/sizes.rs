@@ -83,6 +83,14 @@ impl Core {
         self.check_fits(state, to, &BTreeSet::new(), Demand { need, per_domain: one_copy, promised })
     }
 
+    /// Returns whether `one_copy` more bytes fit beside the volume, with as many copies as it has.
+    pub(crate) fn has_room_beside(&self, state: &MetaState, volume: VolumeId, one_copy: u64) -> bool {
+        let copies = state.chunks(state.volumes()[&volume].branch).map_or(1, |chunks| chunks.copies());
+        let demand =
+            Demand { need: one_copy.saturating_mul(copies.into()), per_domain: one_copy, promised: 0 };
+        self.check_fits(state, &state.placement(volume), &BTreeSet::new(), demand).is_ok()
+    }
+
     /// Checks that the replicas on drives that are to join `pool` fit on the remaining drives of their own pools.
     pub(crate) fn check_displaced(
         &self,

@@ -21,6 +21,7 @@ use crate::stored::{
 use errors::Failure;
 use proto::checksum::xxh3;
 use proto::compat::FeatureLevel;
+use proto::text::format_size;
 use proto::{BranchId, VolumeId};
 use schema::rows::CatalogEntry;
 use schema::v1::SnapshotPurpose;
@@ -69,26 +70,45 @@ fn choose_start(
 
 impl RecoverDisk {
     /// Decides to write the disk's backup over its occupant, if that is the same disk and can be read and saved.
-    pub(super) fn prefer_overwrite(&mut self, cx: &BackupContext) {
+    /// Returns a note for the user if the disk will then be larger than its backup.
+    pub(super) fn prefer_overwrite(&mut self, cx: &BackupContext) -> Option<String> {
         let state = cx.state;
-        let (Some(backup), Some(work), Some(volume)) = (&self.backup, &self.restore, self.occupant) else {
-            return;
-        };
+        let (backup, work, volume) = (self.backup.as_ref()?, self.restore.as_ref()?, self.occupant?);
         let is_suitable = state.level() >= FeatureLevel::V0_4
             && self.is_past_of(state, volume)
             && !is_unreadable(state, volume)
             && !state.is_being_rescued(state.volumes()[&volume].branch)
             && keys::key_of_volume(state, volume).is_some() == backup.encrypted
             && shares::check_replacement(state, volume, volume, Some(backup)).is_ok();
-        if is_suitable
-            && let Some(overwrite) =
-                choose_start(state, volume, &work.repository, backup, cx.volume(volume).used)
-        {
-            self.overwrite = Some(overwrite);
-            self.volume = Some(volume);
-            self.source.clone_from(&self.name);
-            self.set_route(DiskRoute::Stay);
+        if !is_suitable {
+            return None;
         }
+
+        let mut note = None;
+        let overwrite = match choose_start(state, volume, &work.repository, backup, cx.volume(volume).used) {
+            Some(overwrite) => overwrite,
+            None => {
+                // A second volume has the backup's exact size, so it is preferred as long as it fits.
+                let size = state.size_of(volume);
+                let data_bytes = backup.data_bytes.unwrap_or(backup.size);
+                if size < backup.size || cx.core.has_room_beside(state, volume, data_bytes) {
+                    return None;
+                }
+                note = Some(format!(
+                    "Disk {} keeps its size of {}, because a second copy does not fit. It reads as zeroes beyond the backup's {}",
+                    self.name,
+                    format_size(size),
+                    format_size(backup.size)
+                ));
+                self.size = size;
+                Overwrite::default()
+            }
+        };
+        self.overwrite = Some(overwrite);
+        self.volume = Some(volume);
+        self.source.clone_from(&self.name);
+        self.set_route(DiskRoute::Stay);
+        note
     }
 
     /// Returns the volume and its safety snapshot, while the volume may be partly overwritten.

@@ -86,7 +86,9 @@ pub(super) fn restore(
         draft.aim_at_copy(&request.new_name, is_configured)?;
     } else {
         draft.aim_in_place()?;
-        draft.work.disks.iter_mut().for_each(|disk| disk.prefer_overwrite(&backups));
+        for disk in &mut draft.work.disks {
+            draft.notes.extend(disk.prefer_overwrite(&backups));
+        }
     }
     draft.involve_proxmox(&backups, request, is_configured)?;
     let Draft { mut work, notes, .. } = draft;
