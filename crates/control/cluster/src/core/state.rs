@@ -7,7 +7,7 @@
 //! The state is a set of [tables](schema::table) plus an index derived from them. The core's tables are declared here,
 //! and each feature declares its own. [`crate::core::commands::op`] has the rules for the commands that change them.
 //! A feature reads the core's tables through accessors, and changes them only through the core's methods. The core
-//! reaches the features through [hooks](crate::core::hooks) and the methods in `features/forwarding.rs`.
+//! reaches the features through `core/hooks.rs` and the methods in `features/forwarding.rs`.
 //!
 //! # Invariants
 //!

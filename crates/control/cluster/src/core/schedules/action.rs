@@ -1,7 +1,7 @@
 //! The trait that a feature implements in order to have work done on a schedule.
 //!
 //! A schedule has times, called *slots*, and is *attached* to volumes or to the whole cluster. When a slot is due, the
-//! leader's scheduler calls [`Action::run`], and repeats that until the slot is done or a command has *claimed* it.
+//! leader's scheduler calls `Action::run`, and repeats that until the slot is done or a command has *claimed* it.
 //! Runs follow their slot by a fixed delay, the *jitter*, so that not all guests start at once.
 
 use crate::core::commands::op::Op;
