@@ -3,7 +3,7 @@
 use super::damage::create_filled;
 use super::directory::install_hook;
 use super::*;
-use crate::faults::metadata_loss::wipe;
+use crate::faults::metadata_loss::replace_all_metads;
 use crate::safety::site;
 use e2e::{Host, eventually, settled, wait_until};
 
@@ -138,10 +138,7 @@ fn a_partly_restored_disk_is_on_hold_after_the_loss_of_the_metadata() -> Result<
     cluster.ctl("cluster backup metadata")?;
 
     begin_slow_restore(&cluster)?;
-    cluster.kill("m1")?;
-    wipe(&cluster, "m1")?;
-    cluster.start("m1")?;
-    cluster.ctl("recovery restore-metadata metadata --yes")?;
+    replace_all_metads(&cluster, "m1 m2 m3", "recovery restore-metadata metadata")?;
     let is_listed = || Ok(cluster.ctl("recovery review")?.contains("--release db"));
     wait_until("the drives to report the unfinished restore", 120, is_listed)?;
     ensure!(site::open(&cluster, "db").is_err(), "a guest has opened the mixture");
@@ -151,11 +148,17 @@ fn a_partly_restored_disk_is_on_hold_after_the_loss_of_the_metadata() -> Result<
     check_chunks(&cluster, "db", |_| 0)?;
 
     // The drives learn that a restore has ended, so the next loss leaves the disk usable.
-    cluster.kill("m1")?;
-    wipe(&cluster, "m1")?;
-    cluster.start("m1")?;
-    cluster.ctl("recovery restore-metadata metadata --yes")?;
-    eventually(120, || check_chunks(&cluster, "db", |_| 0))?;
+    replace_all_metads(&cluster, "m1 m2 m3", "recovery restore-metadata metadata")?;
+    eventually(120, || {
+        // The restore has rolled the disk back, which this metadata does not know.
+        let orphans = cluster.json("drive list --orphans")?;
+        for orphan in orphans.strings("found", "found")? {
+            cluster.ctl(&format!("recovery adopt {orphan}"))?;
+        }
+        ensure!(cluster.show("db")?["state"] == "healthy", "{orphans}");
+        Ok(())
+    })?;
+    check_chunks(&cluster, "db", |_| 0)?;
     cluster.destroy()
 }
 
