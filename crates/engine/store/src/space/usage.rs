@@ -116,6 +116,8 @@ impl UsageCounter {
         for (view, delta) in self.usage.views.iter_mut().zip(self.deltas) {
             seen += delta;
             view.referenced = u64::try_from(seen).expect("a count is never negative");
+            // The gain from compression is an estimate.
+            view.exclusive = view.exclusive.min(view.referenced);
         }
         self.usage
     }
@@ -209,9 +211,57 @@ impl Disk {
                 return Some(extent);
             }
             *budget = budget.saturating_sub(self.count_chain(newest, counter));
+            self.count_compression_by_merges(newest, counter);
             counter.savings.memory += self.memory_saved_by_merges(newest, counter);
         }
         None
+    }
+
+    /// Counts the pages that a merge frees because it joins layers that are too small to be compressed alone.
+    ///
+    /// This is an estimate, which assumes that their blocks compress as well as those of the chain's oldest layer. Merges into
+    /// that layer are left to [`ChainCount::add_packed`].
+    fn count_compression_by_merges(&self, newest: LayerId, counter: &mut UsageCounter) {
+        let Some((base, base_entry)) = self.table.walk(newest).last() else { return };
+        if base.kind() != Kind::Packed || base_entry.states.data_blocks() == 0 {
+            return;
+        }
+        let ratio =
+            (u32::from(self.table.pages(base, &base_entry)), u32::from(base_entry.states.data_blocks()));
+        let next_view = |counter: &UsageCounter, entry: &TableEntry| {
+            counter.retained.partition_point(|view| *view < entry.generation)
+        };
+        let base_view = next_view(counter, &base_entry);
+
+        let mut layers = self.table.walk(newest).peekable();
+        let mut newer: Option<(usize, MergedLayers)> = None;
+        while let Some(view) =
+            layers.peek().map(|(_, entry)| next_view(counter, entry)).filter(|view| *view > base_view)
+        {
+            let mut own = MergedLayers::default();
+            let mut oldest = base_entry.generation;
+            while let Some((layer, entry)) = layers.next_if(|(_, entry)| next_view(counter, entry) == view) {
+                own = own.over(MergedLayers::of(layer, &entry));
+                oldest = entry.generation;
+            }
+            counter.usage.unreferenced += u64::from(own.pages_saved(ratio));
+
+            // Deleting this view merges its layers with those of the next one, unless rewind points keep them apart.
+            let is_kept_apart = counter
+                .survivors
+                .points
+                .at_or_above(oldest)
+                .is_some_and(|point| counter.retained.get(view + 1).is_none_or(|next| point < *next));
+            if let Some((next_view, next)) = newer
+                && next_view == view + 1
+                && !is_kept_apart
+            {
+                let apart = own.pages_saved(ratio) + next.pages_saved(ratio);
+                counter.usage.views[view].exclusive +=
+                    u64::from(next.over(own).pages_saved(ratio).saturating_sub(apart));
+            }
+            newer = Some((view, own));
+        }
     }
 
     /// Returns the bytes of history memory that a chain gives up if the layers between neighboring views are
@@ -262,6 +312,47 @@ impl Disk {
         }
         chain.finish(counter);
         length
+    }
+}
+
+/// The result of merging neighboring layers. Each mask has a bit for each block of the extent.
+#[derive(Clone, Copy, Default)]
+struct MergedLayers {
+    count: u32,
+    present: u16,
+    /// The blocks with data that are compressed already, and those that take a whole page.
+    compressed: u16,
+    uncompressed: u16,
+}
+
+impl MergedLayers {
+    fn of(layer: LayerId, entry: &TableEntry) -> MergedLayers {
+        let data = entry.states.data_mask();
+        let compressed = if layer.kind() == Kind::Packed { data } else { 0 };
+        MergedLayers {
+            count: 1,
+            present: entry.states.present_mask(),
+            compressed,
+            uncompressed: data & !compressed,
+        }
+    }
+
+    fn over(self, older: MergedLayers) -> MergedLayers {
+        MergedLayers {
+            count: self.count + older.count,
+            present: self.present | older.present,
+            compressed: self.compressed | (older.compressed & !self.present),
+            uncompressed: self.uncompressed | (older.uncompressed & !self.present),
+        }
+    }
+
+    /// Returns the pages that compressing the result frees, if `blocks` blocks shrink to `pages` pages.
+    fn pages_saved(self, (pages, blocks): (u32, u32)) -> u32 {
+        let packed = |mask: u16| (mask.count_ones() * pages).div_ceil(blocks);
+        let before = packed(self.compressed) + self.uncompressed.count_ones();
+        let saved = before.saturating_sub(packed(self.compressed | self.uncompressed));
+        let is_rewritten = self.count > 1 && saved >= u32::from(PAGES_SAVED_MIN);
+        if is_rewritten { saved } else { 0 }
     }
 }
 

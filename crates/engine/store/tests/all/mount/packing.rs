@@ -497,6 +497,32 @@ fn a_snapshot_of_compressed_data_costs_what_its_deletion_frees() {
 }
 
 #[test]
+fn the_cost_of_a_snapshot_includes_the_compression_of_the_changes_around_it() {
+    let mut volume = Volume::new(48, true);
+    volume.fill(0..100, QUARTER);
+    // Two blocks are too few to be compressed, but four are not.
+    for first in [0, 2] {
+        volume.snapshot();
+        (0..100).for_each(|extent| volume.write(extent * 16 + first, 2, QUARTER));
+    }
+    volume.bench.rest();
+    let before = volume.used_pages();
+    let mut counter = UsageCounter::new(&volume.retained, true);
+    volume
+        .bench
+        .store
+        .count_usage((BRANCH, CHUNK, INCARNATION), 0, &mut { usize::MAX }, &mut counter)
+        .unwrap();
+    let cost = counter.usage().views[1].exclusive;
+
+    volume.retained = Generations::from_iter([Generation(1)]);
+    volume.send_list();
+    volume.bench.rest();
+    let freed = before - volume.used_pages();
+    assert!(freed > 0 && cost.abs_diff(freed) <= freed / 10, "said {cost}, freed {freed}");
+}
+
+#[test]
 fn skewed_overwrites_keep_most_of_the_saving_at_a_bounded_cost() {
     const EXTENTS: u32 = 400;
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
