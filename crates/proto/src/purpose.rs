@@ -12,7 +12,7 @@ pub enum ReaderPurpose {
     /// It uses the data as a disk, or has declared no purpose.
     #[default]
     Guest,
-    /// A job copies the data to or from a backup repository.
+    /// blockd copies the data for an administrator: to or from a backup repository, a file or a stream.
     Backup,
 }
 
@@ -40,7 +40,7 @@ impl ReaderPurpose {
     pub fn is_throttled(self) -> bool {
         match self {
             ReaderPurpose::Guest => true,
-            // The bandwidth limit of its repository bounds it instead.
+            // It would take the guest's allowance. A repository has a bandwidth limit of its own.
             ReaderPurpose::Backup => false,
         }
     }

@@ -8,6 +8,7 @@ use client::uri::Uri;
 use errors::{ErrorCode, Failure, exit};
 use grpc::v1::{self, SnapshotName};
 use nbd::client::Outcome;
+use proto::ReaderPurpose;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -112,15 +113,19 @@ impl Cluster {
             .map_err(nbd_error(export))
     }
 
+    /// Returns the address of an export for a transfer, which must not use up the guest's limits on IOPS and throughput.
+    fn uri(&self, export: &str) -> Uri {
+        Uri::unix(&self.socket, ReaderPurpose::Backup.declare(export))
+    }
+
     /// Opens an export. Its block status reports holes and zeroes.
     pub(crate) fn connect(&self, export: &str) -> Result<Client> {
-        Client::connect(&Uri::unix(&self.socket, export), Settings::default()).map_err(nbd_error(export))
+        Client::connect(&self.uri(export), Settings::default()).map_err(nbd_error(export))
     }
 
     /// Like [`Cluster::connect`], for the commands that have no `--nbd` option.
     pub(crate) fn connect_locally(&self, export: &str) -> Result<Client> {
-        Client::connect(&Uri::unix(&self.socket, export), Settings::default())
-            .map_err(local_nbd_error(export))
+        Client::connect(&self.uri(export), Settings::default()).map_err(local_nbd_error(export))
     }
 
     /// Opens an export. Its block status reports the changes since the snapshot `base` of the same volume.
