@@ -77,8 +77,21 @@ fn points_text(name: &str, timeline: &v1::GuestTimeline) -> String {
     let guest = timeline.guest.clone().unwrap_or_default();
     let plan = text_if(!guest.plan.is_empty(), format!(", plan {}", guest.plan));
     let mut lines = vec![format!("{name}: {}{plan}", guest.state())];
+    if guest.state() != v1::GuestState::Absent {
+        let age = |time_ms: Option<u64>| time_ms.map_or_else(|| "none".into(), ago);
+        lines.push(format!(
+            "Newest minute: {}; snapshot: {}; backup: {}; verified backup: {}",
+            age(guest.last_minute_ms),
+            age(guest.last_snapshot_ms),
+            age(guest.last_backup_ms),
+            age(guest.last_verified_backup_ms)
+        ));
+    }
     if guest.state() == v1::GuestState::Waiting {
-        lines.push("- Its plan has yet to take the first snapshot or backup".into());
+        lines.push("- It does not have every kind of point yet that its plan asks for".into());
+    }
+    if guest.state() == v1::GuestState::LocalOnly && !guest.needs_no_backup {
+        lines.push("- Its plan makes no backups, so it would be lost with the cluster".into());
     }
     if !guest.unprotected_disks.is_empty() {
         lines.push(format!("- These disks are not protected: {}", list(&guest.unprotected_disks)));
@@ -106,7 +119,7 @@ mod tests {
         for (state, is_explained) in [(v1::GuestState::Waiting, true), (v1::GuestState::Protected, false)] {
             let guest = Some(v1::GuestSummary { state: state.into(), ..Default::default() });
             let text = points_text("web", &v1::GuestTimeline { guest, ..Default::default() });
-            assert_eq!(text.contains("has yet to take"), is_explained, "{text}");
+            assert_eq!(text.contains("every kind of point yet"), is_explained, "{text}");
         }
     }
 }

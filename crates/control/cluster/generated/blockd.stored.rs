@@ -936,6 +936,9 @@ pub struct Requester {
     /// The name of the user, if it is one.
     #[prost(string, optional, tag = "6")]
     pub user: ::core::option::Option<::prost::alloc::string::String>,
+    /// Its role, unless it is a daemon or an administrator of the cluster. It is set from feature level 15.
+    #[prost(string, optional, tag = "7")]
+    pub role: ::core::option::Option<::prost::alloc::string::String>,
 }
 impl ::prost::Name for Requester {
     const NAME: &'static str = "Requester";
@@ -5484,6 +5487,107 @@ impl ::prost::Name for GuestRecordsDrop {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.stored.GuestRecordsDrop".into()
+    }
+}
+/// A guest. Its key in the table is its ID, which no rename changes.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Guest {
+    /// Its name, which begins with the project like that of a volume.
+    #[prost(string, required, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The Proxmox VE cluster that has it.
+    #[prost(string, optional, tag = "2")]
+    pub owner: ::core::option::Option<::prost::alloc::string::String>,
+    /// The latest disks that it has lost, oldest first. A point of their time is incomplete without them.
+    #[prost(message, repeated, tag = "3")]
+    pub former_disks: ::prost::alloc::vec::Vec<FormerDisk>,
+}
+impl ::prost::Name for Guest {
+    const NAME: &'static str = "Guest";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.Guest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.Guest".into()
+    }
+}
+/// A volume that was a disk of a guest for some time. Times are in Unix milliseconds.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct FormerDisk {
+    /// It may have been erased since.
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+    /// Its name at that time.
+    #[prost(string, required, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(uint64, required, tag = "3")]
+    pub joined_ms: u64,
+    #[prost(uint64, required, tag = "4")]
+    pub left_ms: u64,
+}
+impl ::prost::Name for FormerDisk {
+    const NAME: &'static str = "FormerDisk";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.FormerDisk".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.FormerDisk".into()
+    }
+}
+/// The relation of a volume to its guest.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct GuestMember {
+    /// The ID of the guest to which it belongs, or belonged last. Unset if it has never been a disk.
+    #[prost(fixed64, optional, tag = "1")]
+    pub guest: ::core::option::Option<u64>,
+    /// The volume's name when this row was written, by which a rename is recognized.
+    #[prost(string, required, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// Whether Proxmox VE has created it for its own use or is still filling it, so that it holds no data of a guest.
+    #[prost(bool, required, tag = "3")]
+    pub is_temporary: bool,
+    /// Whether it is no disk at present: it is in the trash, temporary, a job's, or kept only for its past.
+    #[prost(bool, required, tag = "4")]
+    pub is_former: bool,
+    /// Who has created or named it, unless that was an administrator of the cluster or one has given it an owner since.
+    #[prost(message, optional, tag = "5")]
+    pub creator: ::core::option::Option<Creator>,
+    /// Whether its name or its labels ask for another guest, which it may join only after a confirmation.
+    #[prost(bool, required, tag = "6")]
+    pub is_unconfirmed: bool,
+    /// When it became a disk of its guest, in Unix milliseconds.
+    #[prost(uint64, required, tag = "7")]
+    pub joined_ms: u64,
+}
+impl ::prost::Name for GuestMember {
+    const NAME: &'static str = "GuestMember";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.GuestMember".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.GuestMember".into()
+    }
+}
+/// A caller below an administrator of the cluster.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct Creator {
+    /// The name of the user or the token, for messages. No right depends on it.
+    #[prost(string, required, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(bool, required, tag = "2")]
+    pub is_provisioner: bool,
+}
+impl ::prost::Name for Creator {
+    const NAME: &'static str = "Creator";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.Creator".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.Creator".into()
     }
 }
 /// The protection of one volume. It stays as it is while the volume is in the trash.

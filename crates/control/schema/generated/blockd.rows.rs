@@ -391,6 +391,9 @@ pub struct BackupGuest {
     /// Whether the backup contains a `GuestRecord`.
     #[prost(bool, required, tag = "9")]
     pub has_configuration: bool,
+    /// The guest's ID in the cluster that has made the backup. It only finds the backups of a renamed guest, and grants nothing.
+    #[prost(uint64, optional, tag = "10")]
+    pub id: ::core::option::Option<u64>,
 }
 impl ::prost::Name for BackupGuest {
     const NAME: &'static str = "BackupGuest";
@@ -450,6 +453,9 @@ pub struct GuestWork {
     /// Whether other volumes have taken the disks' names, so that the snapshots of Proxmox VE no longer exist on them.
     #[prost(bool, required, tag = "15")]
     pub swapped: bool,
+    /// Set if the point is an update of a standby, so that the record is from a repository. A copy of it is a rehearsal.
+    #[prost(bool, optional, tag = "16")]
+    pub is_standby: ::core::option::Option<bool>,
 }
 impl ::prost::Name for GuestWork {
     const NAME: &'static str = "GuestWork";
@@ -1340,6 +1346,9 @@ pub struct Standby {
     /// Whether the other cluster now backs up a different volume under the name of the one that the standby follows.
     #[prost(bool, required, tag = "9")]
     pub replaced: bool,
+    /// Set if its guest's newer backups no longer have the disk, so that it gets no more updates and does not lag.
+    #[prost(bool, optional, tag = "10")]
+    pub is_detached: ::core::option::Option<bool>,
 }
 impl ::prost::Name for Standby {
     const NAME: &'static str = "Standby";

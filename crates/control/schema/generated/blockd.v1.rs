@@ -944,6 +944,8 @@ pub enum HoldKind {
     Drill = 4,
     /// An incremental stream is being written to it, or was interrupted.
     Importing = 5,
+    /// Another site has promoted its standby of the volume, so the guest may be running there.
+    Promoted = 6,
 }
 impl HoldKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -958,6 +960,7 @@ impl HoldKind {
             Self::Restoring => "HOLD_KIND_RESTORING",
             Self::Drill => "HOLD_KIND_DRILL",
             Self::Importing => "HOLD_KIND_IMPORTING",
+            Self::Promoted => "HOLD_KIND_PROMOTED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -969,6 +972,7 @@ impl HoldKind {
             "HOLD_KIND_RESTORING" => Some(Self::Restoring),
             "HOLD_KIND_DRILL" => Some(Self::Drill),
             "HOLD_KIND_IMPORTING" => Some(Self::Importing),
+            "HOLD_KIND_PROMOTED" => Some(Self::Promoted),
             _ => None,
         }
     }
@@ -1158,6 +1162,8 @@ pub enum EventKind {
     VolumeRestored = 41,
     /// "Deleted ...: expired by the plan".
     PolicyPruned = 46,
+    /// A volume has not joined the guest for which it asks, or a guest has had to give up its name.
+    GuestChanged = 903,
     /// A plan was created or changed.
     PlanSet = 600,
     /// A plan was deleted.
@@ -1430,6 +1436,7 @@ impl EventKind {
             Self::VolumeTrashed => "EVENT_KIND_VOLUME_TRASHED",
             Self::VolumeRestored => "EVENT_KIND_VOLUME_RESTORED",
             Self::PolicyPruned => "EVENT_KIND_POLICY_PRUNED",
+            Self::GuestChanged => "EVENT_KIND_GUEST_CHANGED",
             Self::PlanSet => "EVENT_KIND_PLAN_SET",
             Self::PlanDeleted => "EVENT_KIND_PLAN_DELETED",
             Self::QuotaSet => "EVENT_KIND_QUOTA_SET",
@@ -1588,6 +1595,7 @@ impl EventKind {
             "EVENT_KIND_VOLUME_TRASHED" => Some(Self::VolumeTrashed),
             "EVENT_KIND_VOLUME_RESTORED" => Some(Self::VolumeRestored),
             "EVENT_KIND_POLICY_PRUNED" => Some(Self::PolicyPruned),
+            "EVENT_KIND_GUEST_CHANGED" => Some(Self::GuestChanged),
             "EVENT_KIND_PLAN_SET" => Some(Self::PlanSet),
             "EVENT_KIND_PLAN_DELETED" => Some(Self::PlanDeleted),
             "EVENT_KIND_QUOTA_SET" => Some(Self::QuotaSet),
@@ -7762,6 +7770,10 @@ pub struct Volume {
     /// The tag of the job that has created it and still uses it. Plans skip such a volume.
     #[prost(string, optional, tag = "201")]
     pub created_by_job: ::core::option::Option<::prost::alloc::string::String>,
+    /// The user or token below an administrator of the cluster that has created or named it. Proxmox VE does not use such a
+    /// volume until an administrator sets its label `pve.owner`, which clears this field.
+    #[prost(string, optional, tag = "950")]
+    pub created_by: ::core::option::Option<::prost::alloc::string::String>,
     /// Its rewind history, if it has one or is meant to.
     #[prost(message, optional, tag = "321")]
     pub rewind: ::core::option::Option<RewindHistory>,
@@ -7923,6 +7935,10 @@ pub struct VolumeSummary {
     /// The tag of the job that has created it and still uses it. Plans skip such a volume.
     #[prost(string, optional, tag = "203")]
     pub created_by_job: ::core::option::Option<::prost::alloc::string::String>,
+    /// The user or token below an administrator of the cluster that has created or named it. Proxmox VE does not use such a
+    /// volume until an administrator sets its label `pve.owner`, which clears this field.
+    #[prost(string, optional, tag = "950")]
+    pub created_by: ::core::option::Option<::prost::alloc::string::String>,
     /// Whether it is attached or published, or a guest is expected to reconnect to it.
     #[prost(bool, tag = "204")]
     pub in_use: bool,
@@ -9704,6 +9720,12 @@ pub struct Standby {
     /// When the standby had that backup completely.
     #[prost(uint64, optional, tag = "10")]
     pub synced_ms: ::core::option::Option<u64>,
+    /// The name of its guest.
+    #[prost(string, tag = "11")]
+    pub guest: ::prost::alloc::string::String,
+    /// Whether that guest no longer has the disk in the other cluster.
+    #[prost(bool, tag = "12")]
+    pub detached: bool,
 }
 impl ::prost::Name for Standby {
     const NAME: &'static str = "Standby";
@@ -9747,7 +9769,7 @@ pub struct AddStandbysRequest {
     /// Name of the repository. The default is the only one.
     #[prost(string, optional, tag = "1")]
     pub repository: ::core::option::Option<::prost::alloc::string::String>,
-    /// Names of volumes, or patterns with `*` and `?`.
+    /// Names of guests or of their disks, or patterns with `*` and `?`. A disk selects its whole guest.
     #[prost(string, repeated, tag = "2")]
     pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// The volumes of this cluster that may become standbys. Their contents are kept in a snapshot and then replaced.
@@ -9777,7 +9799,7 @@ impl ::prost::Name for AddStandbysRequest {
 /// Request of the `SyncStandbys` and `RemoveStandbys` calls.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StandbysRequest {
-    /// Names or patterns of standbys. Each must match one, and `*` matches all.
+    /// Names or patterns of standbys or of their guests. Each must match one, and `*` matches all.
     #[prost(string, repeated, tag = "1")]
     pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Request id, 16 random bytes. A retry with the same id returns the original response.
@@ -9797,13 +9819,14 @@ impl ::prost::Name for StandbysRequest {
 /// Request of the `PromoteStandbys` call.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PromoteStandbysRequest {
-    /// Names or patterns of standbys. Each must match one, and `*` matches all.
+    /// Names or patterns of standbys or of their guests. Each must match one, and `*` matches all.
     #[prost(string, repeated, tag = "1")]
     pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Whether to do without the repository. The other cluster then remains the owner of the backups.
     #[prost(bool, tag = "2")]
     pub offline: bool,
-    /// Whether each gets its newest backup, even if the other members of its group lack theirs.
+    /// Whether each gets its newest backup, even if the other disks of its guest lack theirs. With `offline`, it accepts a guest
+    /// that lacks a disk.
     #[prost(bool, tag = "3")]
     pub latest: bool,
     /// Request id, 16 random bytes. A retry with the same id returns the original response.
@@ -11158,6 +11181,21 @@ pub struct GuestSummary {
     /// A sentence for each problem of its protection.
     #[prost(string, repeated, tag = "11")]
     pub problems: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The start of the newest minute that the rewind history has of all its disks.
+    #[prost(uint64, optional, tag = "12")]
+    pub last_minute_ms: ::core::option::Option<u64>,
+    /// The time of the newest snapshot of all its disks.
+    #[prost(uint64, optional, tag = "13")]
+    pub last_snapshot_ms: ::core::option::Option<u64>,
+    /// The time of the newest backup of all its disks whose data has been read back intact.
+    #[prost(uint64, optional, tag = "14")]
+    pub last_verified_backup_ms: ::core::option::Option<u64>,
+    /// Whether each repository of its plan has an intact backup of all its disks, and none is overdue.
+    #[prost(bool, tag = "15")]
+    pub is_backed_up: bool,
+    /// Whether its plan says that it needs no backup.
+    #[prost(bool, tag = "16")]
+    pub needs_no_backup: bool,
 }
 impl ::prost::Name for GuestSummary {
     const NAME: &'static str = "GuestSummary";
@@ -11167,6 +11205,44 @@ impl ::prost::Name for GuestSummary {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.GuestSummary".into()
+    }
+}
+/// How many guests would survive the loss of the cluster. It does not affect the cluster's health.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ProtectionSummary {
+    /// One line, such as "25 of 27 guests backed up; alerts are not set up".
+    #[prost(string, tag = "1")]
+    pub text: ::prost::alloc::string::String,
+    /// A line for each of the lists below that is not empty.
+    #[prost(string, repeated, tag = "2")]
+    pub details: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The number of guests that are backed up as their plans ask.
+    #[prost(uint32, tag = "3")]
+    pub backed_up: u32,
+    /// The other guests that need a backup.
+    #[prost(string, repeated, tag = "4")]
+    pub not_backed_up: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The number of guests that need none, including standbys and cold guests.
+    #[prost(uint32, tag = "5")]
+    pub exempt: u32,
+    /// The plans that apply to no guest. Empty for a project's members.
+    #[prost(string, repeated, tag = "6")]
+    pub idle_plans: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The volumes that join another guest only once an administrator confirms it. Their timelines say how.
+    #[prost(string, repeated, tag = "7")]
+    pub unconfirmed_volumes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether the cluster has no target for alerts. False for a project's members.
+    #[prost(bool, tag = "8")]
+    pub lacks_alerts: bool,
+}
+impl ::prost::Name for ProtectionSummary {
+    const NAME: &'static str = "ProtectionSummary";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ProtectionSummary".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ProtectionSummary".into()
     }
 }
 /// A disk of a guest.
@@ -11310,7 +11386,8 @@ pub struct RestoreGuestRequest {
     /// The Proxmox VE storage for new disks. The default is the original one, or else the only one of blockd.
     #[prost(string, tag = "6")]
     pub storage: ::prost::alloc::string::String,
-    /// The ids of the `HostSetting`s to restore.
+    /// The ids of the `HostSetting`s to restore. `networks`, `firewall` and `onboot` stand for all changes of that kind, and
+    /// `missing-disks` accepts a point that lacks a disk.
     #[prost(string, repeated, tag = "7")]
     pub allow: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// The ids of those to leave out.
@@ -11319,6 +11396,9 @@ pub struct RestoreGuestRequest {
     /// Whether data of a backup that is damaged and found nowhere else reads as errors, instead of failing the restore.
     #[prost(bool, tag = "10")]
     pub skip_damaged: bool,
+    /// Whether to leave the disks as they are, and restore only the configuration of a minute or a snapshot.
+    #[prost(bool, tag = "11")]
+    pub configuration_only: bool,
     /// Request id, 16 random bytes. A retry with the same id returns the original response.
     #[prost(bytes = "vec", tag = "9")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,
@@ -11396,7 +11476,8 @@ impl ::prost::Name for HostSettings {
         "/blockd.v1.HostSettings".into()
     }
 }
-/// A setting in a stored configuration that gives the guest access to its host.
+/// A setting in a stored configuration that gives the guest access to its host, or changes its networks, its firewall or its
+/// start at boot.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 #[prost(skip_debug)]
 pub struct HostSetting {
@@ -11470,7 +11551,7 @@ impl GuestKind {
 pub enum GuestState {
     /// Not set, or a value of a later release.
     Unspecified = 0,
-    /// Its plan is up to date.
+    /// All its disks have the points that its plan asks for, including an intact backup.
     Protected = 1,
     /// Its plan has yet to take the first snapshot or backup.
     Waiting = 2,
@@ -11478,10 +11559,16 @@ pub enum GuestState {
     Behind = 3,
     /// Its plan is up to date, but some of its disks are outside blockd.
     Partial = 4,
-    /// It has no plan, or one that keeps nothing.
+    /// It has no plan, or its plan captures none of its disks.
     Unprotected = 5,
     /// It exists only in the trash or in backups.
     Absent = 6,
+    /// Its plan is up to date, but makes no backups. It would be lost with the cluster.
+    LocalOnly = 7,
+    /// An administrator has given it a plan that keeps nothing.
+    Exempt = 8,
+    /// It follows the backups of another cluster, so no plan runs on it here.
+    Standby = 9,
 }
 impl GuestState {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -11497,6 +11584,9 @@ impl GuestState {
             Self::Partial => "GUEST_STATE_PARTIAL",
             Self::Unprotected => "GUEST_STATE_UNPROTECTED",
             Self::Absent => "GUEST_STATE_ABSENT",
+            Self::LocalOnly => "GUEST_STATE_LOCAL_ONLY",
+            Self::Exempt => "GUEST_STATE_EXEMPT",
+            Self::Standby => "GUEST_STATE_STANDBY",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -11509,6 +11599,9 @@ impl GuestState {
             "GUEST_STATE_PARTIAL" => Some(Self::Partial),
             "GUEST_STATE_UNPROTECTED" => Some(Self::Unprotected),
             "GUEST_STATE_ABSENT" => Some(Self::Absent),
+            "GUEST_STATE_LOCAL_ONLY" => Some(Self::LocalOnly),
+            "GUEST_STATE_EXEMPT" => Some(Self::Exempt),
+            "GUEST_STATE_STANDBY" => Some(Self::Standby),
             _ => None,
         }
     }
@@ -14244,6 +14337,9 @@ pub struct ClusterStatus {
     /// The share of the time in which resyncs copy, in percent.
     #[prost(uint32, tag = "31")]
     pub rebuild_share_percent: u32,
+    /// How well the guests are protected.
+    #[prost(message, optional, tag = "32")]
+    pub protection: ::core::option::Option<ProtectionSummary>,
 }
 impl ::prost::Name for ClusterStatus {
     const NAME: &'static str = "ClusterStatus";
@@ -15926,6 +16022,9 @@ pub struct PlanSpec {
     /// The backups, with at most one entry for each repository.
     #[prost(message, repeated, tag = "5")]
     pub backups: ::prost::alloc::vec::Vec<PlanBackups>,
+    /// Whether its guests need no backup, so that the cluster's status does not count them. It excludes `backups`.
+    #[prost(bool, tag = "6")]
+    pub needs_no_backups: bool,
 }
 impl ::prost::Name for PlanSpec {
     const NAME: &'static str = "PlanSpec";

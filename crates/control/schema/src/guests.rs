@@ -6,7 +6,10 @@ use std::collections::BTreeMap;
 /// The label that makes the volumes of a project with the same value one guest.
 pub const LABEL: &str = "guest";
 
-/// Identifies a guest. A guest never spans projects, because its disks wait for each other.
+/// The labels with which a volume asks for a guest.
+pub const TIES: [&str; 3] = [LABEL, PVE_OWNER, PVE_GUEST];
+
+/// The present name of a guest. A guest never spans projects, because its disks wait for each other.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct GuestKey {
     /// Its name, which begins with the project like that of a volume.
@@ -33,7 +36,7 @@ fn is_number(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// Returns the guest of a volume with this name and these labels.
+/// Returns the guest for which a volume with this name and these labels asks. The cluster decides whether it joins.
 #[must_use]
 pub fn key_of(volume: &str, labels: &BTreeMap<String, String>) -> GuestKey {
     let project = volume.find('/').map_or("", |slash| &volume[..=slash]);

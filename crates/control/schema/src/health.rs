@@ -22,6 +22,13 @@ impl HealthCheck {
         Self { subject: Some(subject), ..self }
     }
 
+    /// Makes the check an incident of its own among those with its code, so that it gets its own alert. `name` must stay
+    /// the same while the problem lasts.
+    #[must_use]
+    pub fn incident(self, name: impl Into<String>) -> Self {
+        Self { instance: Some(name.into()), ..self }
+    }
+
     /// Sets the start of the problem, in Unix milliseconds.
     #[must_use]
     pub fn since(self, time_ms: u64) -> Self {

@@ -65,6 +65,7 @@ fn plan_request(keep: Retention) -> v1::SetPlanRequest {
         ..Default::default()
     };
     let spec = v1::PlanSpec {
+        needs_no_backups: false,
         name: PLAN.into(),
         applies_to: vec!["cluster".into()],
         rewind_ms: 0,

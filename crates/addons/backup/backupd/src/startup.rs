@@ -84,6 +84,7 @@ pub async fn run(mut options: Options) -> anyhow::Result<()> {
     options.socket = std::path::absolute(&options.socket)?;
     let listener = export::listen(&options.socket)
         .with_context(|| format!("cannot listen on {}", options.socket.display()))?;
+    crate::tiers::promoted::announce_pending(&options.socket);
     os::notify_ready();
     // An application may still be frozen, so this does not wait for the cluster.
     tokio::join!(guests::thaw_leftovers(&options), hooks::thaw_leftovers(&options));

@@ -32,14 +32,18 @@ struct Guest {
     disks: u32,
     frozen: bool,
     has_configuration: bool,
+    /// In hexadecimal, because many readers of JSON round large numbers.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    id: Option<String>,
 }
 
 /// Returns the value for [`GUEST`].
 #[must_use]
 pub fn encode(guest: BackupGuest) -> String {
     let kind = KINDS.iter().find(|(_, kind)| *kind == guest.kind()).map_or("", |(word, _)| *word).to_owned();
+    let id = guest.id.map(|id| format!("{id:016x}"));
     let BackupGuest { name, owner, uuid, title, slot, disks, frozen, has_configuration, .. } = guest;
-    let stored = Guest { name, kind, owner, uuid, title, slot, disks, frozen, has_configuration };
+    let stored = Guest { name, kind, owner, uuid, title, slot, disks, frozen, has_configuration, id };
     serde_json::json!(stored).to_string()
 }
 
@@ -52,7 +56,9 @@ fn project(name: &str) -> Option<&str> {
     name.split_once('/').map(|(project, _)| project)
 }
 
-pub(crate) fn decode(manifest: &Manifest) -> Option<BackupGuest> {
+/// Returns the guest of a backup. Those of version 0.2.0 describe none.
+#[must_use]
+pub fn decode(manifest: &Manifest) -> Option<BackupGuest> {
     let stored: Guest = serde_json::from_str(manifest.properties.get(GUEST)?).ok()?;
     // Otherwise, the backup would appear in the timeline of another project's guest.
     if stored.name.is_empty() || project(&stored.name) != project(&manifest.volume) {
@@ -70,10 +76,13 @@ pub(crate) fn decode(manifest: &Manifest) -> Option<BackupGuest> {
         disks: stored.disks,
         frozen: stored.frozen,
         has_configuration: stored.has_configuration,
+        id: stored.id.and_then(|id| u64::from_str_radix(&id, 16).ok()),
     })
 }
 
-pub(crate) fn instant(manifest: &Manifest) -> Option<String> {
+/// Returns the text that a cluster's backups share if they show the same instant.
+#[must_use]
+pub fn instant(manifest: &Manifest) -> Option<String> {
     // 0.2.0 recorded only the name of the snapshots, which can be used again.
     let derived = || Some(format!("{}/{}", manifest.group.as_ref()?, manifest.time));
     manifest.properties.get(INSTANT).cloned().or_else(derived).as_deref().map(bounded)

@@ -133,6 +133,11 @@ impl Add {
         if new_key.is_some() {
             text += "\nOnly this cluster has its key. To keep it safe, run: blockctl kit save FILE";
         }
+        if !context.dry_run {
+            text += &offer_to_use(context, &name)
+                .await
+                .unwrap_or_else(|failure| format!("\nNo plan was changed: {}", failure.summary()));
+        }
         // The job replaces the name of a Proxmox VE storage by the address of its share.
         let url = json.get("url").and_then(|stored| stored.as_str()).unwrap_or(&url);
         let created = json.get("created");
@@ -141,6 +146,40 @@ impl Add {
             json!({"repository": name, "url": url, "created": created, "backups": backups, "key": new_key});
         Ok(change.report(Output::new("repository.add/1", json, text)))
     }
+}
+
+/// Offers to back up to a new repository, because nothing does by itself. Without a terminal, returns the command for that.
+async fn offer_to_use(context: &Context, repository: &str) -> Result<String> {
+    let control = context.control()?;
+    let listed = control.call(v1::ListRequest::default(), Rpc::list_plans).await?;
+    let suggested = listed.suggested.unwrap_or_default();
+    let mut specs = listed.plans.into_iter().filter_map(|plan| plan.spec);
+    let existing = specs.find(|spec| spec.applies_to.iter().any(|target| target == "cluster"));
+    // A read-only repository takes no backups.
+    let Some(entry) = suggested.backups.first() else { return Ok(String::new()) };
+    let entry = v1::PlanBackups { repository: repository.into(), ..entry.clone() };
+
+    let command = match &existing {
+        Some(spec) => format!(
+            "blockctl plan set {} --repository {repository} --backups daily --keep-backups daily=14,weekly=8,monthly=6",
+            spec.name
+        ),
+        None => "blockctl plan set default --for cluster".to_owned(),
+    };
+    let advice = format!("\nNo plan backs up to it yet. To back up all guests daily, run: {command}");
+    let mut spec = existing.unwrap_or(v1::PlanSpec { backups: Vec::new(), ..suggested });
+    if !context.asks() || !spec.backups.is_empty() || spec.needs_no_backups {
+        return Ok(advice);
+    }
+
+    eprint!("Back up all guests to {repository} daily, with plan {}? [Y/n] ", spec.name);
+    if !matches!(read_line("the terminal")?.trim(), "" | "y" | "Y" | "yes") {
+        return Ok(advice);
+    }
+    spec.backups.push(entry);
+    let request =
+        v1::SetPlanRequest { spec: Some(spec), confirmation: String::new(), request_id: request_id() };
+    Ok(format!("\n{}", control.call(request, Rpc::set_plan).await?.message))
 }
 
 /// Change the address, the credentials or the bandwidth limit of a repository.

@@ -67,7 +67,9 @@ fn to_text(status: &v1::ClusterStatus, capacity: Option<&v1::CapacitySummary>) -
     let volumes = status.volumes;
     let unhealthy = status.volumes_unhealthy;
     let survives = if status.survives_one_node { "can" } else { "cannot" };
+    let protection = status.protection.clone().unwrap_or_default();
     let details = details(&[
+        ("Protection", protection.text),
         ("Cluster", format!("{} ({})", status.name, hex::encode(&status.cluster))),
         ("Redundancy", format!("{survives} survive the loss of one host")),
         ("Metadata", hosts(true)),
@@ -82,5 +84,12 @@ fn to_text(status: &v1::ClusterStatus, capacity: Option<&v1::CapacitySummary>) -
         ),
         ("Resync", text_if(status.resync_left > 0, resync_text(status))),
     ]);
-    format!("{text}\n{details}")
+    let mut lines = vec![text, details];
+    if !protection.details.is_empty() {
+        lines.push(format!(
+            "\n{}\nFor each guest's state, run: blockctl timeline",
+            protection.details.join("\n")
+        ));
+    }
+    lines.join("\n")
 }

@@ -9,6 +9,8 @@ use proto::text::abbreviate;
 
 /// The value that switches a part of a plan off.
 const NONE: &str = "none";
+/// The value of `--backups` that also marks the plan's guests as needing none.
+const NOT_NEEDED: &str = "not-needed";
 
 /// Create or change a plan.
 ///
@@ -44,7 +46,7 @@ pub struct Set {
     /// yearly. Each skips the periods that the earlier ones cover, so it reaches further back.
     #[arg(long, value_name = "RULES", value_parser = parse_rules)]
     keep_snapshots: Option<v1::Retention>,
-    /// When to make backups, as for `--snapshots`.
+    /// When to make backups, as for `--snapshots`. With not-needed, there are none, and `status` does not ask for any.
     #[arg(long, value_name = "SCHEDULE")]
     backups: Option<String>,
     /// Which backups to keep, as for `--keep-snapshots`.
@@ -137,7 +139,7 @@ impl Set {
     }
 
     fn stops_backups(&self) -> bool {
-        self.backups.as_deref() == Some(NONE) && !self.needs_backups()
+        matches!(self.backups.as_deref(), Some(NONE | NOT_NEEDED)) && !self.needs_backups()
     }
 
     /// Returns the settings to which the options apply.
@@ -161,6 +163,9 @@ impl Set {
             spec.applies_to.clone_from(&self.targets);
         }
         spec.rewind_ms = self.rewind.unwrap_or(spec.rewind_ms);
+        if let Some(schedule) = &self.backups {
+            spec.needs_no_backups = schedule == NOT_NEEDED;
+        }
         if self.snapshots.as_deref() == Some(NONE) && self.keep_snapshots.is_none() {
             spec.snapshots = None;
         } else if self.has_snapshot_options() {
@@ -227,7 +232,7 @@ impl Set {
 
     /// The leader checks this too, but cannot name the option. `part` is `snapshots` or `backups`.
     fn check_complete(&self, part: &str, schedule: &str, keep: Option<v1::Retention>) -> Result<()> {
-        let (missing, example) = if schedule.is_empty() || schedule == NONE {
+        let (missing, example) = if ["", NONE, NOT_NEEDED].contains(&schedule) {
             ("schedule", format!("--{part} daily"))
         } else if keep.is_none() {
             ("retention", format!("--keep-{part} daily=14"))

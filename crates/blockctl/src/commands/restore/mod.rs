@@ -19,7 +19,8 @@ const SCHEMA: &str = "guest.restore/1";
 /// All disks return to the same instant, and a guest of Proxmox VE gets its configuration back. In place, the guest
 /// must be stopped, and its present state is kept as a new point. The guest is never started.
 ///
-/// Stored settings that reach the host, such as a hook script, each need a decision. `--yes` allows none of them.
+/// Stored settings that reach the host, such as a hook script, each need a decision. So do changes of the networks, the
+/// firewall and the start at boot. `--yes` allows none of them.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!(
     "restore vm-100 14:32",
@@ -41,17 +42,16 @@ pub struct Restore {
     #[arg(long = "as", value_name = "NAME", conflicts_with = "copy", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     new_name: Option<String>,
     /// Leave the stored configuration out.
-    #[arg(long, conflicts_with_all = ["storage", "allow", "omit"])]
+    #[arg(long, conflicts_with = "storage")]
     disks_only: bool,
+    /// Leave the disks as they are, and restore only the configuration of a minute or a snapshot.
+    #[arg(long, conflicts_with_all = ["disks_only", "copy", "new_name"])]
+    configuration_only: bool,
     /// Proxmox VE storage for new disks [default: the original one]
     #[arg(long, value_name = "ID")]
     storage: Option<String>,
-    /// Restore this setting, which reaches the host. A first attempt lists the ids. Can be repeated.
-    #[arg(long, value_name = "ID")]
-    allow: Vec<String>,
-    /// Leave this setting out. Can be repeated.
-    #[arg(long, value_name = "ID")]
-    omit: Vec<String>,
+    #[command(flatten)]
+    decisions: Decisions,
     /// If the backup is damaged, restore all that is sound or found elsewhere. The lost ranges are listed, and read as
     /// errors until they are overwritten.
     #[arg(long)]
@@ -61,6 +61,51 @@ pub struct Restore {
     kubernetes: Option<String>,
     #[command(flatten)]
     waiting: job::Waiting,
+}
+
+/// The answers, given in advance, to the questions that a restore asks.
+#[derive(clap::Args, Debug)]
+pub struct Decisions {
+    /// Restore this setting. A first attempt lists the ids. Also accepts networks, firewall, onboot, and missing-disks for
+    /// a point that lacks a disk. Can be repeated.
+    #[arg(long, value_name = "ID")]
+    allow: Vec<String>,
+    /// Leave this setting out, or as it is now. Can be repeated.
+    #[arg(long, value_name = "ID")]
+    omit: Vec<String>,
+}
+
+impl Decisions {
+    /// Returns a request that has only these answers.
+    pub fn request(&self) -> v1::RestoreGuestRequest {
+        v1::RestoreGuestRequest { allow: self.allow.clone(), omit: self.omit.clone(), ..Default::default() }
+    }
+}
+
+/// Restores a point. At a terminal, it asks about the settings that need a decision, and tries again. Returns `None` for a
+/// dry run.
+pub async fn run_until_decided(
+    change: &Change,
+    mut request: v1::RestoreGuestRequest,
+) -> Result<Option<v1::GuestRestored>> {
+    let control = change.control();
+    loop {
+        request.request_id = request_id();
+        let Some(started) = change.send(request.clone(), Rpc::restore_guest).await? else { return Ok(None) };
+        match job::succeed(control, started.id).await {
+            Err(failure) if failure.code == ErrorCode::HOST_SETTINGS_UNCONFIRMED => {
+                let query = v1::ListHostSettingsRequest { job: started.id };
+                let settings = control.call(query, Rpc::list_host_settings).await?.settings;
+                if settings.is_empty() || !std::io::stdin().is_terminal() {
+                    return Err(settings
+                        .iter()
+                        .fold(failure, |failure, setting| failure.cause(describe(setting))));
+                }
+                decide(settings, &mut request)?;
+            }
+            ended => return Ok(Some(ended?.result().unwrap_or_default())),
+        }
+    }
 }
 
 impl Restore {
@@ -80,40 +125,23 @@ impl Restore {
         if let Some(user) = &self.kubernetes {
             claim::objects::check_driver(control, user, Some(guest.as_str())).await?;
         }
-        let mut request = v1::RestoreGuestRequest {
+        let request = v1::RestoreGuestRequest {
             name: guest.clone(),
             point: point.clone(),
             copy,
             new_name: self.new_name.clone().unwrap_or_default(),
             disks_only: self.disks_only,
             storage: self.storage.clone().unwrap_or_default(),
-            allow: self.allow.clone(),
-            omit: self.omit.clone(),
+            configuration_only: self.configuration_only,
             skip_damaged: self.skip_damaged,
-            ..Default::default()
+            request_id: request_id(),
+            ..self.decisions.request()
         };
-        let result: v1::GuestRestored = loop {
-            request.request_id = request_id();
-            let Some(started) = change.send(request.clone(), Rpc::restore_guest).await? else {
-                return Ok(change.preview());
-            };
-            if self.waiting.no_wait {
-                return Ok(job::started(SCHEMA, &started));
-            }
-            match job::succeed(control, started.id).await {
-                Err(failure) if failure.code == ErrorCode::HOST_SETTINGS_UNCONFIRMED => {
-                    let query = v1::ListHostSettingsRequest { job: started.id };
-                    let settings = control.call(query, Rpc::list_host_settings).await?.settings;
-                    if settings.is_empty() || !std::io::stdin().is_terminal() {
-                        return Err(settings
-                            .iter()
-                            .fold(failure, |failure, setting| failure.cause(describe(setting))));
-                    }
-                    decide(settings, &mut request)?;
-                }
-                ended => break ended?.result().unwrap_or_default(),
-            }
-        };
+        if self.waiting.no_wait {
+            let started = change.send(request, Rpc::restore_guest).await?;
+            return Ok(started.map_or_else(|| change.preview(), |started| job::started(SCHEMA, &started)));
+        }
+        let Some(result) = run_until_decided(&change, request).await? else { return Ok(change.preview()) };
 
         let v1::GuestRestored { guest: restored, point, previous, notes, disks } = &result;
         let mut lines = vec![if copy {
@@ -191,7 +219,7 @@ fn describe(setting: &v1::HostSetting) -> String {
 /// Asks about each setting, and adds the answers to the request.
 fn decide(settings: Vec<v1::HostSetting>, request: &mut v1::RestoreGuestRequest) -> Result<()> {
     for setting in settings {
-        eprint!("This setting reaches the host: {}\nType allow or omit: ", describe(&setting));
+        eprint!("This setting needs a decision: {}\nType allow or omit: ", describe(&setting));
         match read_line("the terminal")?.trim() {
             "allow" => request.allow.push(setting.id),
             "omit" => request.omit.push(setting.id),

@@ -2,10 +2,11 @@
 
 use crate::commands::backup::access::Choice;
 use crate::commands::job::{self, Waiting};
+use crate::commands::restore::{Decisions, run_until_decided};
 use crate::commands::volume::select::describe;
 use crate::prelude::*;
 use protection_rules::backups::matches_pattern;
-use protection_rules::tiers::is_pattern;
+use std::collections::BTreeSet;
 
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {
@@ -15,11 +16,11 @@ pub enum Command {
     /// The lag is the age of the newest backup that a standby holds, so it is what a failover would lose now.
     #[command(visible_alias = "ls", after_help = examples!("standby list"))]
     List,
-    /// Update standbys now, together with the other members of their groups.
+    /// Update standbys now, with all disks of their guests.
     #[command(after_help = examples!("standby sync", "standby sync db"))]
     Sync {
-        /// Names or patterns of the standbys [default: all]
-        #[arg(value_name = "VOLUME")]
+        /// Names or patterns of guests, or of their disks [default: all]
+        #[arg(value_name = "GUEST")]
         names: Vec<String>,
         #[command(flatten)]
         waiting: Waiting,
@@ -30,8 +31,8 @@ pub enum Command {
     /// The other cluster remains the owner of the backups. A pattern that `standby add` was given is removed too.
     #[command(visible_alias = "rm", after_help = examples!("standby remove db", "standby remove 'vm-*'"))]
     Remove {
-        /// Names or patterns of the standbys.
-        #[arg(value_name = "VOLUME", required = true)]
+        /// Names or patterns of guests, or of their disks.
+        #[arg(value_name = "GUEST", required = true)]
         names: Vec<String>,
     },
 }
@@ -48,18 +49,18 @@ impl Command {
     }
 }
 
-/// Keep volumes current from the backups that another cluster makes.
+/// Keep guests current from the backups that another cluster makes.
 ///
-/// A standby has the name of the original volume, and cannot be attached until it is promoted. With a pattern, each
-/// matching volume gets a standby as soon as it has a backup.
+/// A standby has all disks of its guest, under their original names, and follows the disks that are added or removed. It
+/// cannot be attached until it is promoted. With a pattern, each matching guest gets a standby as soon as it has a backup.
 ///
 /// If this cluster has such a volume, as it does on the way back after a failover, that volume becomes the standby. It
 /// must be detached. Data that the backups lack is first kept in a snapshot.
 #[derive(clap::Args, Debug)]
-#[command(after_help = examples!("standby add db db-wal", "standby add 'vm-*' --max-lag 26h --no-wait"))]
+#[command(after_help = examples!("standby add db", "standby add 'vm-*' --max-lag 26h --no-wait"))]
 pub struct Add {
-    /// Names of volumes, or patterns in which * stands for any text and ? for any character.
-    #[arg(value_name = "VOLUME", required = true)]
+    /// Names of guests, or patterns in which * stands for any text and ? for any character.
+    #[arg(value_name = "GUEST", required = true)]
     names: Vec<String>,
     /// Lag above which the cluster warns [default: 45m]
     #[arg(long, value_name = "DURATION", value_parser = values::duration)]
@@ -75,18 +76,16 @@ pub struct Add {
 
 impl Add {
     async fn run(self, context: &Context) -> Result<Output> {
-        if self.names.iter().any(|name| is_pattern(name)) {
-            self.choice.scan(context).await?;
-        }
+        self.choice.scan(context).await?;
         let control = context.control()?;
         let v1::Backups { repository, backups, .. } = self.choice.backups(&control, None).await?;
         let standbys = control.call(v1::ListRequest {}, Rpc::list_standbys).await?.standbys;
-        let is_selected = |name: &String| {
-            self.names.contains(name)
-                || (matches(&self.names, name) && backups.iter().any(|backup| backup.volume == *name))
-        };
-        let volumes = control.call(v1::ListVolumesRequest {}, Rpc::list_volumes).await?.volumes;
-        let mut replace = Vec::from_iter(volumes.into_iter().map(|volume| volume.name).filter(is_selected));
+        let mut volumes = control.call(v1::ListVolumesRequest {}, Rpc::list_volumes).await?.volumes;
+        volumes.retain(|volume| backups.iter().any(|backup| backup.volume == volume.name));
+        let selected = volumes.iter().filter(|volume| matches(&self.names, &volume.name, &volume.guest));
+        let guests = BTreeSet::from_iter(selected.map(|volume| volume.guest.clone()));
+        volumes.retain(|volume| guests.contains(&volume.guest));
+        let mut replace = Vec::from_iter(volumes.into_iter().map(|volume| volume.name));
         replace.retain(|name| standbys.iter().all(|standby| standby.volume != *name));
         let action = format!("keep {} current from {repository}", list(&self.names));
         let change = if replace.is_empty() {
@@ -109,8 +108,10 @@ impl Add {
     }
 }
 
-fn matches(patterns: &[String], name: &str) -> bool {
-    patterns.iter().any(|pattern| matches_pattern(pattern, name))
+/// Returns whether a pattern matches a volume or its guest, whose name may end with an owner.
+fn matches(patterns: &[String], volume: &str, guest: &str) -> bool {
+    let guest = guest.split(':').next().unwrap_or_default();
+    patterns.iter().any(|pattern| matches_pattern(pattern, volume) || matches_pattern(pattern, guest))
 }
 
 async fn sync(context: &Context, names: &[String], waiting: Waiting) -> Result<Output> {
@@ -123,12 +124,13 @@ async fn sync(context: &Context, names: &[String], waiting: Waiting) -> Result<O
 /// Fail over: take standbys over from the other cluster, and make them writable.
 ///
 /// This records the cluster as the volumes' owner in the repository, which then refuses the other cluster's backups of
-/// them. It applies the last backup, and releases the volumes. It does not stop guests in the other cluster.
+/// them. It applies the last backup of all disks, releases them, and creates the VM or container in Proxmox VE. It starts
+/// no guest here, and stops none in the other cluster.
 #[derive(clap::Args, Debug)]
-#[command(after_help = examples!("standby promote db db-wal", "standby promote --all --yes", "standby promote db --offline"))]
+#[command(after_help = examples!("standby promote vm-100 --allow networks", "standby promote --all --yes", "standby promote db --offline"))]
 pub struct Promote {
-    /// Names or patterns of the standbys.
-    #[arg(value_name = "VOLUME", required_unless_present = "all")]
+    /// Names or patterns of guests, or of their disks.
+    #[arg(value_name = "GUEST", required_unless_present = "all")]
     names: Vec<String>,
     /// Promote all standbys.
     #[arg(long, conflicts_with = "names")]
@@ -136,9 +138,14 @@ pub struct Promote {
     /// Do not use the repository. Each volume gets its latest complete update, and the other cluster remains the owner.
     #[arg(long)]
     offline: bool,
-    /// Give each volume its newest backup, even if the other members of its group lack theirs.
-    #[arg(long, conflicts_with = "offline")]
+    /// Give each disk its newest backup, even if the other disks of its guest lack theirs.
+    #[arg(long)]
     latest: bool,
+    /// Do not create the guests in Proxmox VE.
+    #[arg(long)]
+    disks_only: bool,
+    #[command(flatten)]
+    decisions: Decisions,
     #[command(flatten)]
     waiting: Waiting,
 }
@@ -148,16 +155,21 @@ impl Promote {
         let Promote { offline, latest, .. } = self;
         let control = context.control()?;
         let patterns = if self.all { vec!["*".into()] } else { self.names };
-        let standbys = control.call(v1::ListRequest {}, Rpc::list_standbys).await?.standbys.into_iter();
-        // The request names the standbys that the user confirms, even if more appear meanwhile.
-        let names =
-            Vec::from_iter(standbys.map(|standby| standby.volume).filter(|name| matches(&patterns, name)));
-        if let Some(pattern) =
-            patterns.iter().find(|pattern| !names.iter().any(|name| matches_pattern(pattern, name)))
-        {
-            return Err(Failure::new(ErrorCode::NOT_A_STANDBY, format!("no standby matches {pattern}"))
-                .fix("blockctl standby list"));
+        let standbys = control.call(v1::ListRequest {}, Rpc::list_standbys).await?.standbys;
+        let mut guests = BTreeSet::new();
+        for pattern in &patterns {
+            let is_match = |standby: &&v1::Standby| {
+                matches(std::slice::from_ref(pattern), &standby.volume, &standby.guest)
+            };
+            if !standbys.iter().any(|standby| is_match(&standby)) {
+                return Err(Failure::new(ErrorCode::NOT_A_STANDBY, format!("no standby matches {pattern}"))
+                    .fix("blockctl standby list"));
+            }
+            guests.extend(standbys.iter().filter(is_match).map(|standby| &standby.guest));
         }
+        // The request names the standbys that the user confirms, even if more appear meanwhile.
+        let disks = standbys.iter().filter(|standby| guests.contains(&standby.guest));
+        let names = Vec::from_iter(disks.map(|standby| standby.volume.clone()));
         let (objects, word) = describe(&names);
         let consequence = match offline {
             true => "without any backup that has not been applied yet",
@@ -167,9 +179,71 @@ impl Promote {
             "guests that still run at the other site are not stopped, and their writes will be missing here";
         let change =
             context.destructive_change(&format!("make {objects} writable, {consequence} ({risk})"), &word)?;
-        let request = v1::PromoteStandbysRequest { names, offline, latest, request_id: request_id() };
-        self.waiting.run(&change, "standby.promote/1", request, Rpc::promote_standbys).await
+        let request =
+            v1::PromoteStandbysRequest { names: names.clone(), offline, latest, request_id: request_id() };
+        let promoted = self.waiting.run(&change, "standby.promote/1", request, Rpc::promote_standbys).await;
+        if self.disks_only || context.dry_run {
+            return promoted;
+        }
+        if self.waiting.no_wait {
+            let mut output = promoted?;
+            output.text += "\nThen create each guest of Proxmox VE with: blockctl restore GUEST latest-snapshot --configuration-only";
+            return Ok(output);
+        }
+
+        // The failure of one guest must not keep the others from being created.
+        let (lines, are_created) = create_guests(&change, &names, &self.decisions).await?;
+        let mut output = promoted.map_err(|failure| lines.iter().fold(failure, Failure::cause))?;
+        output.text.extend(lines.iter().map(|line| format!("\n{line}")));
+        output.json.insert("guests".into(), json!(lines));
+        Ok(output.fail_unless(are_created))
     }
+}
+
+/// Creates the guests of the promoted disks in Proxmox VE. Returns a line for each, and whether none has failed.
+async fn create_guests(
+    change: &Change,
+    disks: &[String],
+    decisions: &Decisions,
+) -> Result<(Vec<String>, bool)> {
+    let control = change.control();
+    let mut volumes = control.call(v1::ListVolumesRequest {}, Rpc::list_volumes).await?.volumes;
+    volumes.retain(|volume| disks.contains(&volume.name) && volume.hold.is_none());
+    let mut lines = Vec::new();
+    let mut are_created = true;
+    for guest in BTreeSet::from_iter(volumes.into_iter().map(|volume| volume.guest)) {
+        let timeline =
+            control.call(v1::ShowTimelineRequest { name: guest.clone() }, Rpc::show_timeline).await?;
+        let mut snapshots =
+            timeline.points.into_iter().filter(|point| point.kind() == v1::PointKind::Snapshot);
+        let Some(point) = snapshots.next().filter(|point| point.has_configuration) else { continue };
+
+        let request = v1::RestoreGuestRequest {
+            name: guest.clone(),
+            point: point.id.clone(),
+            configuration_only: true,
+            ..decisions.request()
+        };
+        match run_until_decided(change, request).await {
+            Ok(restored) => {
+                lines.push(format!("Created {guest} in Proxmox VE. It was not started"));
+                lines.extend(
+                    restored.unwrap_or_default().notes.iter().map(|note| note.replace(char::is_control, " ")),
+                );
+            }
+            Err(failure) => {
+                are_created = false;
+                lines.push(format!(
+                    "The disks of {guest} are promoted, but Proxmox VE does not have it: {}\n  Fix: {}\n  \
+                     Then run: blockctl restore {guest} {} --configuration-only",
+                    failure.summary(),
+                    failure.fix,
+                    point.id
+                ));
+            }
+        }
+    }
+    Ok((lines, are_created))
 }
 
 async fn remove(context: &Context, names: &[String]) -> Result<Output> {
@@ -181,9 +255,10 @@ async fn remove(context: &Context, names: &[String]) -> Result<Output> {
 async fn list_standbys(control: &Control) -> Result<Output> {
     let listed = control.call(v1::ListRequest {}, Rpc::list_standbys).await?;
     let mut text = columns!(for standby in listed.standbys.iter() => {
+        "GUEST" => standby.guest,
         "VOLUME" => standby.volume,
         "REPOSITORY" => standby.repository,
-        "STATE" => standby.state(),
+        "STATE" => if standby.detached { "detached".to_owned() } else { standby.state().to_string() },
         "LAG" => text_if(standby.backup.is_some(), approximate_duration(standby.lag_ms / 1000)),
         "DATA FROM" => standby.taken_ms.map(format_date).unwrap_or_default(),
         "CLUSTER" => standby.cluster(),
@@ -197,7 +272,7 @@ async fn list_standbys(control: &Control) -> Result<Output> {
     {
         let except = text_if(!excluded.is_empty(), format!(", except {}", list(excluded)));
         text +=
-            &format!("\nNew volumes in {repository} get a standby if they match {}{except}", list(patterns));
+            &format!("\nNew guests in {repository} get a standby if they match {}{except}", list(patterns));
     }
     Ok(Output::new("standby.list/2", json::of(&listed), text))
 }

@@ -89,7 +89,7 @@ impl Command {
 
 /// Rename a detached volume.
 ///
-/// Its snapshots, clones and quota follow. An attached volume cannot be renamed, because NBD
+/// Its snapshots, clones, quota and plan follow, and a disk stays in its guest. An attached volume cannot be renamed, because NBD
 /// clients reconnect by name.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!("volume rename vm-100-disk-0 base-100-disk-0"))]

@@ -13,7 +13,7 @@
 
 use crate::registry::REGISTERED;
 use crate::state::MetaState;
-use crate::stored::RunOrigin;
+use crate::stored::{Requester, RunOrigin};
 use proto::compat::FeatureLevel;
 use proto::{BranchId, Generation, NodeId, VolumeId};
 use schema::refusal::AdminRefusal;
@@ -32,6 +32,7 @@ pub(crate) enum Fact<'a> {
     MetadataRestored,
     /// The feature level has risen. A feature now derives the rows that the lower level could not store.
     LevelRaised {
+        at: u64,
         from: FeatureLevel,
     },
     NodeRenamed {
@@ -56,6 +57,8 @@ pub(crate) enum Fact<'a> {
     GuestsInvalidated(BranchId),
     /// A volume was added, renamed, removed or undeleted, or its labels or properties have changed.
     VolumeChanged(VolumeId),
+    /// A label that names the volume's guest was removed or set, perhaps to the value that it had.
+    GuestNamed(VolumeId),
     /// Recovery has found the volume's compression on the drives, in a label that is newer than the rows.
     CompressionFound {
         volume: VolumeId,
@@ -64,6 +67,8 @@ pub(crate) enum Fact<'a> {
     /// The command has made all its other changes, so a feature sees none of its intermediate states.
     CommandEnded {
         at: u64,
+        /// `None` if the cluster acts by itself.
+        caller: Option<&'a Requester>,
     },
     /// A volume is gone for good. A feature now removes its rows for that volume.
     VolumeErased(VolumeId),

@@ -165,7 +165,7 @@ impl MetaState {
                 // A command may drop the found replicas of many branches, and takes one step for all of them.
                 self.work_on_backlog(command.at_ms);
             }
-            self.announce(Fact::CommandEnded { at: command.at_ms });
+            self.announce(Fact::CommandEnded { at: command.at_ms, caller: command.caller.as_ref() });
             self.audit_command(command, &response, last_event, &project);
             self.grant_to_creator(command, &response);
             self.attribute_events(command, &response, last_event, &project);

@@ -110,6 +110,8 @@ fn new_fields(message: &MessageDescriptor, recorded: &BTreeSet<String>) -> Vec<(
             let zero: &[u8] = match wire_type {
                 WireType::SixtyFourBit => &[0; 8],
                 WireType::ThirtyTwoBit => &[0; 4],
+                // A field without presence is not sent while it is zero.
+                WireType::Varint if !field.supports_presence() && !field.is_list() => &[1],
                 _ => &[0],
             };
             let mut bytes = Vec::new();

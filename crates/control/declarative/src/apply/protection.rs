@@ -20,6 +20,8 @@ pub struct PlanEntry {
     snapshots: Option<Snapshots>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     backups: Vec<Backups>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    needs_no_backups: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -110,6 +112,7 @@ impl PlanEntry {
                 .snapshots
                 .map(|part| Snapshots { schedule: part.schedule, keep: Keep::of(part.keep) }),
             backups: backups.collect(),
+            needs_no_backups: spec.needs_no_backups,
         }
     }
 
@@ -146,6 +149,7 @@ impl PlanEntry {
             rewind_ms,
             snapshots,
             backups: backups.collect(),
+            needs_no_backups: self.needs_no_backups,
         })
     }
 }

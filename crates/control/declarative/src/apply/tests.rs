@@ -55,6 +55,7 @@ fn cluster() -> State {
     };
     let keep = Some(v1::Retention { daily: 7, ..Default::default() });
     let nightly = v1::PlanSpec {
+        needs_no_backups: false,
         name: "nightly".into(),
         applies_to: vec!["guest:db".into(), "class:temporary".into()],
         rewind_ms: 7_200_000,

@@ -145,14 +145,6 @@ fn scope_of(subject: Option<&ProblemSubject>) -> Scope {
 }
 
 /// Returns the part of a check's key that its scope does not provide.
-fn object_of(check: &HealthCheck) -> Option<&str> {
-    match check.code.as_str() {
-        // One check stands for all cases, and the case that it describes changes.
-        health_codes::BACKUP_FAILED | health_codes::BACKUP_JOB_WAITING => Some(""),
-        _ => check.instance.as_deref(),
-    }
-}
-
 pub fn convert(check: &HealthCheck) -> Finding {
     let (area, rank) = classify(&check.code);
     let severity = if check.health() == Health::Err { Grade::Error } else { Grade::Warning };
@@ -162,7 +154,7 @@ pub fn convert(check: &HealthCheck) -> Finding {
         .plan(&check.plan)
         .remedy(&check.action);
     finding.since_ms = check.since_ms;
-    Finding { object: object_of(check).map(String::from), check: Some(check.clone()), ..finding }
+    Finding { object: check.instance.clone(), check: Some(check.clone()), ..finding }
 }
 
 /// Summarizes the sessions and their oldest request. The leader reports a request that has stalled.

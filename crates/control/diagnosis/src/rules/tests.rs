@@ -643,7 +643,7 @@ fn a_node_that_has_returned_since_the_tests_is_no_broken_link() {
 
 #[test]
 fn a_repository_explains_its_own_backups_and_keeps_its_key() {
-    for (repository, failed) in [("nas", "+BACKUP_FAILED"), ("s3", "BACKUP_FAILED")] {
+    for (repository, failed) in [("nas", "+BACKUP_FAILED/nas"), ("s3", "BACKUP_FAILED/s3")] {
         let mut evidence = healthy();
         evidence.add_check(
             Health::Warn,

@@ -6,5 +6,5 @@ mod standby;
 mod tier;
 
 pub use lifecycle::{Action, RuleMeaning};
-pub use standby::{StandbyLag, StandbySelection, is_pattern};
+pub use standby::{StandbyLag, StandbySelection, guest_of, is_pattern};
 pub use tier::Tier;

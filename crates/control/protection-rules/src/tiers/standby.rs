@@ -1,8 +1,10 @@
 //! Standbys: held volumes that follow the backups which another cluster makes.
 
 use crate::backups::matches_pattern;
-use schema::rows::{RecoveryPoint, Standby, StandbySource};
+use schema::guests::key_of;
+use schema::rows::{CatalogEntry, RecoveryPoint, Standby, StandbySource};
 use schema::v1::StandbyState;
+use std::collections::BTreeMap;
 
 /// Returns whether `text` has a wildcard, as opposed to being the name of a volume.
 #[must_use]
@@ -12,24 +14,31 @@ pub fn is_pattern(text: &str) -> bool {
 
 /// The choice of the volumes that get a standby.
 pub trait StandbySelection {
-    /// Returns whether the patterns ask for a standby of this volume.
+    /// Returns whether the patterns ask for a standby of this volume, by its own name or by that of its guest.
     #[must_use]
-    fn selects(&self, volume: &str) -> bool;
+    fn selects(&self, volume: &str, guest: &str) -> bool;
 
-    /// Keeps the patterns from selecting this volume again.
+    /// Keeps the volume from getting a standby again, through a pattern or through its guest.
     fn exclude(&mut self, volume: &str);
 }
 
 impl StandbySelection for StandbySource {
-    fn selects(&self, volume: &str) -> bool {
-        !self.excluded.contains(volume)
-            && self.patterns.iter().any(|pattern| matches_pattern(pattern, volume))
+    fn selects(&self, volume: &str, guest: &str) -> bool {
+        let matches = |pattern: &String| matches_pattern(pattern, volume) || matches_pattern(pattern, guest);
+        !self.excluded.contains(volume) && self.patterns.iter().any(matches)
     }
 
     fn exclude(&mut self, volume: &str) {
-        if self.selects(volume) {
-            self.excluded.insert(volume.into());
-        }
+        self.excluded.insert(volume.into());
+    }
+}
+
+/// Returns the name of the guest to which a backup's volume belonged.
+#[must_use]
+pub fn guest_of(backup: &CatalogEntry) -> String {
+    match &backup.guest {
+        Some(guest) => guest.name.clone(),
+        None => key_of(&backup.volume, &BTreeMap::new()).name,
     }
 }
 
@@ -55,7 +64,7 @@ impl StandbyLag for Standby {
     }
 
     fn is_lagging(&self, now_ms: u64) -> bool {
-        self.replaced || self.lag_ms(now_ms) > self.max_lag_ms
+        !self.is_detached() && (self.replaced || self.lag_ms(now_ms) > self.max_lag_ms)
     }
 
     fn state(&self, now_ms: u64) -> StandbyState {

@@ -17,7 +17,12 @@ impl CatalogEntry {
     #[must_use]
     pub fn level(&self) -> FeatureLevel {
         let numbers = [self.local_ms, self.slot_ms, self.data_bytes, self.verified_ms];
-        if self.is_extra.is_some() || self.is_missing.is_some() || numbers.iter().any(Option::is_some) {
+        let has_guest_id = self.guest.as_ref().is_some_and(|guest| guest.id.is_some());
+        if has_guest_id
+            || self.is_extra.is_some()
+            || self.is_missing.is_some()
+            || numbers.iter().any(Option::is_some)
+        {
             FeatureLevel::V0_4
         } else {
             FeatureLevel::FIRST
@@ -36,6 +41,7 @@ impl CatalogEntry {
             is_extra: None,
             local_ms: None,
             slot_ms: None,
+            guest: self.guest.map(|guest| crate::rows::BackupGuest { id: None, ..guest }),
             data_bytes: None,
             verified_ms: None,
             is_missing: None,

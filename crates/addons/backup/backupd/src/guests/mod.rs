@@ -66,6 +66,11 @@ impl Guests {
         site.owner.as_deref().is_some_and(is_owner) && !is_elsewhere
     }
 
+    /// Returns whether this host is in the cluster of Proxmox VE with this identity.
+    pub fn is_local_owner(&self, owner: &str) -> bool {
+        self.site.borrow().owner.as_deref() == Some(owner)
+    }
+
     /// Waits briefly until the leader has the present configurations.
     async fn catch_up(&self) {
         let now = Some(Instant::now());

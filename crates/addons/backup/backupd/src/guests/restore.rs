@@ -83,6 +83,8 @@ async fn input(daemon: &Daemon, work: &GuestWork) -> Result<Value> {
         "restore": work.restore,
         "record": record,
         "copy": work.copy,
+        "is_standby": work.is_standby(),
+        "is_own_record": work.record.is_some() && !work.is_standby(),
         "vmid": vmid(work),
         "owner": owner(work),
         "storage": work.storage,
@@ -103,7 +105,7 @@ fn unconfirmed(job: &Job, undecided: Vec<HostSetting>) -> Error {
     let convert = |HostSetting { id, name, value, reason }| v1::HostSetting { id, name, value, reason };
     job.note(|saved| saved.host_settings = undecided.into_iter().map(convert).collect());
     let message =
-        format!("the stored configuration has settings that reach the host: {}", abbreviate(&names));
+        format!("the stored configuration has settings that need a decision: {}", abbreviate(&names));
     Error::new(ErrorCode::HOST_SETTINGS_UNCONFIRMED, message)
         .fix("repeat the restore with --allow or --omit for each")
 }

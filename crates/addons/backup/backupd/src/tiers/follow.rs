@@ -10,7 +10,8 @@ use crate::tiers::pending::{TICK, is_busy, log_failure, pending};
 use crate::{Daemon, Result, history, volumes};
 use client::backup_rows::Commit;
 use protection_rules::backups::state::{BackupState, Stored};
-use protection_rules::tiers::StandbySelection;
+use protection_rules::tiers::{StandbySelection, guest_of};
+use proto::compat::FeatureLevel;
 use repository::cluster::{LINEAGE, lineage};
 use repository::{Kind, Manifest};
 use schema::rows::task_work::Work;
@@ -62,6 +63,31 @@ pub struct Index<'a> {
     lineages: BTreeMap<String, Vec<&'a Manifest>>,
     /// The newest backup under each name.
     newest: BTreeMap<&'a str, &'a Manifest>,
+    /// The backups of each capture that has all disks of its guest.
+    captures: BTreeMap<Capture, Vec<&'a Manifest>>,
+}
+
+/// One instant of one guest.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Capture {
+    cluster: String,
+    guest: String,
+    instant: String,
+}
+
+impl Capture {
+    /// Also returns the number of the guest's disks. Backups that describe no guest have no capture.
+    fn of(manifest: &Manifest) -> Option<(Capture, usize)> {
+        let guest = repository::guest::decode(manifest)?;
+        let instant = repository::guest::instant(manifest).unwrap_or_else(|| manifest.id.clone());
+        let name = format!("{}:{}", guest.name, guest.owner);
+        Some((Capture { cluster: manifest.cluster.clone(), guest: name, instant }, guest.disks as usize))
+    }
+}
+
+/// Returns the number of disks that the backup's guest had, or 1 if that is unknown.
+pub fn disks_of_guest(manifest: &Manifest) -> usize {
+    Capture::of(manifest).map_or(1, |(_, disks)| disks)
 }
 
 impl<'a> Index<'a> {
@@ -70,9 +96,75 @@ impl<'a> Index<'a> {
         all.sort_by_key(|manifest| manifest.order());
         let newest = all.iter().map(|manifest| (&*manifest.volume, *manifest)).collect();
         all.sort_by_key(|manifest| history::order(manifest));
+
+        let mut captures = BTreeMap::<_, Vec<_>>::new();
+        for manifest in &all {
+            if let Some((capture, _)) = Capture::of(manifest) {
+                captures.entry(capture).or_default().push(*manifest);
+            }
+        }
+        captures.retain(|_, backups| backups.len() >= disks_of_guest(backups[0]));
+
         let mut lineages = BTreeMap::<_, Vec<_>>::new();
         all.into_iter().for_each(|manifest| lineages.entry(lineage(manifest)).or_default().push(manifest));
-        Index { lineages, newest }
+        Index { lineages, newest, captures }
+    }
+
+    /// Returns whether the repository has all disks of the backup's guest at its instant.
+    fn is_whole(&self, manifest: &Manifest) -> bool {
+        Capture::of(manifest).is_none_or(|(capture, _)| self.captures.contains_key(&capture))
+    }
+
+    /// Returns the backups of the newest whole capture of the standby's guest.
+    fn newest_capture(&self, name: &str, standby: &Standby) -> &[&'a Manifest] {
+        let Some((last, _)) = self.followed(name, standby).last().and_then(|last| Capture::of(last)) else {
+            return &[];
+        };
+        let first =
+            Capture { instant: String::new(), cluster: last.cluster.clone(), guest: last.guest.clone() };
+        let own = self
+            .captures
+            .range(first..)
+            .take_while(|(capture, _)| capture.cluster == last.cluster && capture.guest == last.guest);
+        // The backups of one disk have an order that does not depend on the clock.
+        let is_superseded = |backups: &Vec<&Manifest>| {
+            backups.iter().any(|backup| {
+                let later =
+                    self.lineages[&lineage(backup)].iter().rev().take_while(|other| other.id != backup.id);
+                later
+                    .filter_map(|other| Capture::of(other))
+                    .any(|(capture, _)| capture.guest == last.guest && self.captures.contains_key(&capture))
+            })
+        };
+        let newest = own
+            .map(|(_, backups)| backups)
+            .filter(|backups| !is_superseded(backups))
+            .max_by_key(|backups| backups[0].time);
+        newest.map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns whether the standby's guest has been backed up without it since its own last backup.
+    pub fn is_detached(&self, name: &str, standby: &Standby) -> bool {
+        let Some(last) = self.followed(name, standby).last() else { return false };
+        let capture = self.newest_capture(name, standby);
+        self.is_whole(last)
+            && !capture.is_empty()
+            && capture.iter().all(|backup| lineage(backup) != lineage(last))
+    }
+
+    /// Returns the disks that the guests of `wanted` have gained, and that none of the `standbys` follows.
+    pub fn gained_disks(
+        &self,
+        standbys: &BTreeMap<String, Standby>,
+        wanted: impl Fn(&str) -> bool,
+    ) -> BTreeSet<String> {
+        let followed = BTreeSet::from_iter(
+            standbys.iter().filter_map(|(name, standby)| Some(lineage(self.followed(name, standby).last()?))),
+        );
+        let chosen = standbys.iter().filter(|(name, _)| wanted(name));
+        let siblings = chosen.flat_map(|(name, standby)| self.newest_capture(name, standby));
+        let gained = siblings.filter(|backup| !followed.contains(&lineage(backup)));
+        gained.map(|backup| backup.volume.clone()).filter(|name| !standbys.contains_key(name)).collect()
     }
 
     /// Returns the backups of the volume that a standby follows. Until its first update, the name decides.
@@ -103,13 +195,17 @@ impl<'a> Index<'a> {
             .is_some_and(|last| lineage(self.newest[&*last.volume]) != lineage(last))
     }
 
-    /// Returns the backups of these standbys.
-    pub fn backups(&self, standbys: &BTreeMap<String, Standby>) -> Backups {
-        let followed = || {
-            standbys.iter().flat_map(|(name, standby)| {
-                self.followed(name, standby).iter().map(move |backup| (name, *backup))
-            })
-        };
+    /// Returns the backups of these standbys. Unless `accepts_partial` is set, it omits the new ones that lack a disk of
+    /// their guest, for example because that is still being uploaded.
+    pub fn backups(&self, standbys: &BTreeMap<String, Standby>, accepts_partial: bool) -> Backups {
+        let mut usable = Vec::new();
+        for (name, standby) in standbys {
+            let counts = |backup: &&&Manifest| {
+                accepts_partial || current(standby) == Some(&backup.id) || self.is_whole(backup)
+            };
+            usable.extend(self.followed(name, standby).iter().filter(counts).map(|backup| (name, *backup)));
+        }
+        let followed = || usable.iter().copied();
         // A member without a backup in the group is known by the latest name of its original.
         let latest = BTreeMap::from_iter(
             standbys
@@ -140,8 +236,8 @@ impl<'a> Index<'a> {
         backups
     }
 
-    /// Returns the latest names of the volumes of other clusters that no standby follows.
-    fn unfollowed(&self, standbys: &BTreeMap<String, Standby>, cluster: &str) -> Vec<String> {
+    /// Returns the latest backups of the volumes of other clusters that no standby follows.
+    fn unfollowed(&self, standbys: &BTreeMap<String, Standby>, cluster: &str) -> Vec<&'a Manifest> {
         let followed = BTreeSet::from_iter(
             standbys.iter().filter_map(|(name, standby)| Some(&self.followed(name, standby).last()?.id)),
         );
@@ -151,7 +247,7 @@ impl<'a> Index<'a> {
                 && !followed.contains(&last.id)
                 && self.newest[&*last.volume].id == last.id
         });
-        free.map(|last| last.volume.clone()).collect()
+        free.copied().collect()
     }
 }
 
@@ -231,8 +327,17 @@ impl Watcher {
         let index = Index::new(self.manifests.values());
         let mut standbys: BTreeMap<_, _> =
             state.all::<Standby>().into_iter().map(|found| (found.name, found.value)).collect();
-        let mut new = index.unfollowed(&standbys, cluster);
-        new.retain(|name| !standbys.contains_key(name) && source.value.selects(name));
+        let mut new = index.gained_disks(&standbys, |name| standbys[name].repository == source.name);
+        new.retain(|name| !source.value.excluded.contains(name));
+        for backup in index.unfollowed(&standbys, cluster) {
+            let guest = guest_of(&repository::cluster::entry(backup, false));
+            if !standbys.contains_key(&backup.volume)
+                && source.value.selects(&backup.volume, &guest)
+                && !index.is_detached(&backup.volume, &Standby::default())
+            {
+                new.insert(backup.volume.clone());
+            }
+        }
         if !new.is_empty() {
             // A pattern never takes a volume that this cluster has.
             let local = volumes::list(daemon).await?;
@@ -243,15 +348,18 @@ impl Watcher {
         let fresh = Standby { repository, added_ms: now, max_lag_ms, ..Standby::default() };
         standbys.extend(new.into_iter().map(|name| (name, fresh.clone())));
         standbys.retain(|_, standby| standby.repository == source.name);
-        let backups = index.backups(&standbys);
-        for (name, standby) in
-            standbys.iter().filter(|(name, standby)| standby.replaced != index.is_replaced(name, standby))
-        {
-            let changed = Standby { replaced: !standby.replaced, ..standby.clone() };
-            Commit::new()
-                .replace(name, state.version::<Standby>(name), &changed)
-                .try_send(&daemon.control)
-                .await?;
+        let backups = index.backups(&standbys, false);
+        for (name, standby) in &standbys {
+            let is_detached = state.level >= FeatureLevel::V0_4 && index.is_detached(name, standby);
+            let changed = Standby {
+                replaced: index.is_replaced(name, standby),
+                is_detached: is_detached.then_some(true),
+                ..standby.clone()
+            };
+            if changed != *standby {
+                let commit = Commit::new().replace(name, state.version::<Standby>(name), &changed);
+                commit.try_send(&daemon.control).await?;
+            }
         }
 
         let pending = pending(&state);

@@ -7,6 +7,7 @@
 //! | --- | --- |
 //! | `follow` | choosing the backup that each standby should hold, and starting its updates |
 //! | `standby` | updating, promoting and removing standbys |
+//! | `promoted` | holding the volumes that another site has promoted |
 //! | `cold_copy` | the pins that describe a cold volume |
 //! | `archive`, `recall` | moving a volume to the cold tier, and back |
 //! | `lifecycle` | applying the rules |
@@ -19,6 +20,7 @@ mod follow;
 mod held;
 pub(crate) mod lifecycle;
 pub(crate) mod pending;
+pub(crate) mod promoted;
 pub(crate) mod recall;
 mod reconcile;
 pub(crate) mod standby;
@@ -28,5 +30,5 @@ use std::sync::Arc;
 
 /// Starts the tasks that are due, for as long as the daemon runs.
 pub(crate) async fn schedule(daemon: &Arc<Daemon>) {
-    tokio::join!(follow::schedule(daemon), reconcile::schedule(daemon));
+    tokio::join!(follow::schedule(daemon), reconcile::schedule(daemon), promoted::schedule(daemon));
 }

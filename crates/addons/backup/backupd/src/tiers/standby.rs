@@ -2,7 +2,8 @@
 //!
 //! # Invariants
 //!
-//! - The recovery point of a standby is a snapshot. The points of a group change in one commit.
+//! - The recovery point of a standby is a snapshot. The disks of a guest get theirs as one group snapshot, after their
+//!   labels and the guest's configuration have been stored, and their rows change in one commit.
 //! - Before an update first writes, the row describes it. A later update completes it, and a release without an
 //!   update rolls it back, so a guest never sees a mixture of two backups.
 //! - Contents that no update has written are kept in a snapshot before they are replaced. This covers the way back
@@ -10,25 +11,29 @@
 
 use super::follow::{self, Backups, Index};
 use super::{held, pending};
-use crate::format::{failback_pin_prefix, standby_pin_prefix};
+use crate::format::{GUEST_RECORD, GuestRecord, failback_pin_prefix, standby_pin_prefix};
 use crate::repositories::{self, Repo};
 use crate::transfer::UNKNOWN_CONTENTS;
 use crate::volumes::{self, HeldVolume, NewVolume};
 use crate::{Daemon, Error, Job, Outcome, Result, history, transfer};
 use client::backup_rows::{self, Commit};
+use client::control::{Rpc, request_id};
 use errors::{ErrorCode, Failure, exit};
 use grpc::v1::{self, EventKind, HoldKind, Marks, SnapshotPurpose};
 use protection_rules::backups::state::Stored;
 use protection_rules::backups::volume_record_name;
 use protection_rules::tiers::StandbySelection;
+use proto::compat::FeatureLevel;
 use proto::text::{format_date, format_size};
 use repository::Manifest;
 use repository::cluster::lineage;
+use schema::guests::{LABEL, TIES, key_of};
 use schema::rows::{
-    Checkpoint, Incident, RecoveryPoint, Standby, StandbyFailures, StandbyReport, StandbySource,
-    StandbysResult, Start, Update, VolumeStatus,
+    Checkpoint, Incident, RecordedDisk, RecoveryPoint, Standby, StandbyFailures, StandbyReport,
+    StandbySource, StandbysResult, Start, Update, VolumeStatus,
 };
-use std::collections::BTreeMap;
+use schema::selector::PVE_GUEST;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The most standbys that the message of a task describes.
 const LINES_MAX: usize = 200;
@@ -130,13 +135,69 @@ async fn is_owner(repo: &Repo, name: &str) -> Result<bool> {
 }
 
 /// Lists the backups of all standbys of a repository.
-async fn list_backups(daemon: &Daemon, repo: &Repo, index: &Index<'_>) -> Result<Backups> {
+async fn list_backups(
+    daemon: &Daemon,
+    repo: &Repo,
+    index: &Index<'_>,
+    accepts_partial: bool,
+) -> Result<Backups> {
     let standbys = backup_rows::list::<Standby>(&daemon.control)
         .await?
         .into_iter()
         .filter(|standby| standby.value.repository == repo.name);
     let standbys = standbys.map(|standby| (standby.name, standby.value)).collect();
-    Ok(index.backups(&standbys))
+    Ok(index.backups(&standbys, accepts_partial))
+}
+
+/// Returns `names` with the disks that their guests have gained, after adding standbys for those.
+async fn add_gained_disks(
+    job: &Job,
+    repo: &Repo,
+    index: &Index<'_>,
+    names: &[String],
+) -> Result<Vec<String>> {
+    let daemon = &*job.daemon;
+    let listed = backup_rows::list::<Standby>(&daemon.control).await?;
+    let standbys = BTreeMap::from_iter(listed.into_iter().map(|standby| (standby.name, standby.value)));
+    let source = backup_rows::get::<StandbySource>(&daemon.control, &repo.name).await?;
+    let source = source.map(|source| source.value).unwrap_or_default();
+
+    let mut all = BTreeSet::from_iter(names.iter().cloned());
+    for name in index.gained_disks(&standbys, |name| names.iter().any(|own| own == name)) {
+        if source.excluded.contains(&name) || volumes::find(daemon, &name).await?.is_some() {
+            continue;
+        }
+        let max_lag_ms = source.max_lag_ms;
+        let standby = Standby {
+            repository: repo.name.clone(),
+            added_ms: daemon.now_ms(),
+            max_lag_ms,
+            ..Standby::default()
+        };
+        job.commit(Commit::new().replace(&name, 0, &standby)).await?;
+        all.insert(name);
+    }
+    // An earlier attempt, or the daemon that watches the repository, may have added them.
+    let others = BTreeMap::from_iter(standbys.clone().into_iter().filter(|(name, _)| names.contains(name)));
+    all.extend(index.gained_disks(&others, |_| true).into_iter().filter(|name| standbys.contains_key(name)));
+    Ok(Vec::from_iter(all))
+}
+
+/// Refuses a standby whose guest has a disk that cannot follow, because a volume of this cluster has its name.
+async fn check_all_disks_follow(daemon: &Daemon, index: &Index<'_>, standby: &Stored<Standby>) -> Result<()> {
+    let all = backup_rows::list::<Standby>(&daemon.control).await?;
+    let all = BTreeMap::from_iter(all.into_iter().map(|standby| (standby.name, standby.value)));
+    let source = backup_rows::get::<StandbySource>(&daemon.control, &standby.value.repository).await?;
+    let excluded = source.map(|source| source.value.excluded).unwrap_or_default();
+
+    let lacking = index.gained_disks(&all, |name| name == standby.name);
+    let Some(disk) = lacking.iter().find(|disk| !excluded.contains(*disk)) else { return Ok(()) };
+    Err(Error::new(
+        ErrorCode::STANDBY_INCOMPLETE,
+        format!("the guest of {} lacks its disk {disk}", standby.name),
+    )
+    .cause("another volume of this cluster has that name")
+    .fix(format!("rename volume {disk}, and repeat the command")))
 }
 
 /// Holds the volume of a standby with a new ticket. It is created if it does not exist yet.
@@ -171,7 +232,12 @@ async fn acquire(job: &Job, repo: &Repo, standby: &Standby, target: &Manifest) -
                 "rename it, or add the standby again",
             );
         }
-        Some(volume) if volume.hold.is_some() && !is_standby(&volume) => {
+        Some(volume)
+            if volume
+                .hold
+                .as_ref()
+                .is_some_and(|hold| !matches!(hold.kind(), HoldKind::Standby | HoldKind::Promoted)) =>
+        {
             return refuse("it is on hold for another reason", &format!("blockctl volume show {name}"));
         }
         Some(volume) if spec.encrypted && !volume.encrypted => {
@@ -229,7 +295,14 @@ async fn find_start(
             .cause("it may have been promoted, and an update would replace its guest's data")
             .fix(fix));
     }
-    held::preserve(job, volume, "diverged").await?;
+    // An update that was interrupted just after its snapshot has left no contents that need another one.
+    let is_kept = match snapshots.last().filter(|newest| is_update_snapshot(newest)) {
+        Some(newest) => held::equals(daemon, volume, newest).await?,
+        None => false,
+    };
+    if !is_kept {
+        held::preserve(job, volume, "diverged").await?;
+    }
     let Some((snapshot, id)) = base else { return Ok((UNKNOWN_CONTENTS, None)) };
     held::roll_back(job, volume, snapshot).await?;
     Ok((Start::of_backup(&id), None))
@@ -255,14 +328,23 @@ async fn resume(
     }
 }
 
-/// Makes a standby equal to `target`, and snapshots it. The caller records the new recovery point.
-async fn update(job: &Job, repo: &Repo, target: &Manifest) -> Result<(HeldVolume, StandbyReport)> {
+/// A standby that has the contents of its target.
+struct Written {
+    volume: HeldVolume,
+    /// The snapshot of an earlier update, if it has those contents already.
+    snapshot: Option<String>,
+    downloaded_bytes: u64,
+}
+
+/// Makes a standby equal to `target`.
+async fn update(job: &Job, repo: &Repo, target: &Manifest) -> Result<Written> {
     let daemon = &*job.daemon;
     let name = &target.volume;
     let standby = load(daemon, name).await?.value;
     let volume = acquire(job, repo, &standby, target).await?;
     let note = format!("the base of a standby in cluster {}", repo.cluster_name);
     repo.pin(&target.id, &(standby_pin_prefix(&repo.cluster) + name), &note).await?;
+
     let at = position(daemon, name).await?;
     let (from, equal) = match standby.update.filter(|update| update.position == at) {
         Some(update) => (resume(job, repo, &volume, update, target).await?, None),
@@ -270,61 +352,119 @@ async fn update(job: &Job, repo: &Repo, target: &Manifest) -> Result<(HeldVolume
     };
     let is_done =
         |snapshot: &v1::Snapshot| is_update_snapshot(snapshot) && from == Start::of_backup(&target.id);
-    let (snapshot, downloaded_bytes) = match equal.filter(is_done) {
-        Some(snapshot) => (snapshot, 0),
-        None => write(job, repo, &volume, from, target).await?,
-    };
+    let snapshot = equal.filter(is_done).map(|snapshot| volumes::names(&snapshot).1.to_owned());
+    let mut downloaded_bytes = 0;
+    if snapshot.is_none() {
+        let update =
+            Update { from: from.clone(), to: target.id.clone(), position: position(daemon, name).await? };
+        store(job, name, |standby| standby.update = Some(update)).await?;
+        downloaded_bytes = held::write(job, repo, target, &volume, &from).await?;
+    }
+
     history::inherit(job, volume.id, &repo.manifest(&target.id).await?).await?;
-    let point = RecoveryPoint {
-        backup: target.id.clone(),
-        snapshot: volumes::names(&snapshot).1.into(),
-        cluster: repository::cluster::entry(target, true).cluster,
-        group: target.group.clone(),
-        taken_ms: target.time.saturating_mul(1000),
-        synced_ms: daemon.now_ms(),
-        lineage: lineage(target),
-    };
-    Ok((volume, StandbyReport { volume: name.clone(), point: Some(point), downloaded_bytes }))
+    pending::log_failure(copy_labels(daemon, target).await, "copy labels");
+    Ok(Written { volume, snapshot, downloaded_bytes })
 }
 
-/// Writes `target` over `from`. Returns the snapshot of the result, and the bytes that were downloaded.
-async fn write(
+/// Gives a standby the labels of its original, and makes it ask for the guest that the original had.
+async fn copy_labels(daemon: &Daemon, target: &Manifest) -> Result<()> {
+    let name = &target.volume;
+    let mut labels = transfer::spec_of(target).labels;
+    // The other cluster's stored guest need not be the one that the original's name and labels give.
+    if let Some(guest) = repository::guest::decode(target).filter(|guest| guest.owner.is_empty()) {
+        labels.remove(PVE_GUEST);
+        if key_of(name, &labels).name != guest.name {
+            labels.insert(LABEL.into(), guest.name.rsplit('/').next().unwrap_or_default().into());
+        }
+    }
+
+    let current = volumes::show(daemon, name).await?.labels;
+    let stale = TIES.into_iter().filter(|key| current.contains_key(*key) && !labels.contains_key(*key));
+    let remove_labels = Vec::from_iter(stale.map(String::from));
+    labels.retain(|key, value| current.get(key) != Some(value));
+    if labels.is_empty() && remove_labels.is_empty() {
+        return Ok(());
+    }
+    volumes::configure(daemon, name, v1::VolumeConfig { labels, remove_labels, ..Default::default() }).await
+}
+
+/// Stores the configurations of the targets' guests, so that a rehearsal and an offline promotion need no repository.
+async fn record_guests(daemon: &Daemon, targets: &[&Manifest]) -> Result<()> {
+    let mut records = BTreeMap::new();
+    for target in targets.iter().filter(|_| daemon.state().level >= FeatureLevel::V0_4) {
+        let text = target.properties.get(GUEST_RECORD);
+        let stored = text.and_then(|text| serde_json::from_str::<GuestRecord>(text).ok());
+        let Some((stored, guest)) = stored.zip(repository::guest::decode(target)) else { continue };
+        let record = schema::rows::GuestRecord { disks: Vec::new(), ..stored.into() };
+        let disk = RecordedDisk { slot: guest.slot, volume: target.volume.clone(), volume_id: 0 };
+        records.entry((record.owner.clone(), record.vmid)).or_insert(record).disks.push(disk);
+    }
+    // A repository must not replace the configuration of a guest that this site's hosts report.
+    for mut record in records.into_values().filter(|record| !daemon.guests.is_local_owner(&record.owner)) {
+        record.disks.sort_by(|a, b| a.slot.cmp(&b.slot));
+        let request = v1::ReportGuestRequest { record: Some(record), request_id: request_id() };
+        daemon.control.call(request, Rpc::report_guest).await?;
+    }
+    Ok(())
+}
+
+/// Takes one snapshot of all standbys of a group, unless they have one of these contents. Returns its name.
+async fn snapshot_group(
     job: &Job,
     repo: &Repo,
-    volume: &HeldVolume,
-    from: Start,
-    target: &Manifest,
-) -> Result<(v1::Snapshot, u64)> {
+    targets: &[&Manifest],
+    written: &[Written],
+) -> Result<String> {
     let daemon = &*job.daemon;
-    let name = &volume.name;
-    let update =
-        Update { from: from.clone(), to: target.id.clone(), position: position(daemon, name).await? };
-    store(job, name, |standby| standby.update = Some(update)).await?;
-    let downloaded_bytes = held::write(job, repo, target, volume, &from).await?;
-    // After a promotion, the backups continue from this snapshot and delete it when they have a newer base.
-    let marks = Marks { repository: Some(repo.name.clone()), ..Marks::equal_to(&repo.name, &target.id) };
-    let snapshot_name = format!("standby-{}-{}", job.tag(), &target.id[target.id.len().saturating_sub(6)..]);
-    let snapshot =
-        held::ensure_snapshot(job, volume, &snapshot_name, SnapshotPurpose::Standby, marks).await?;
-    // The labels say to which guest the volume belongs, and may have changed in the other cluster.
-    let labels = transfer::spec_of(target).labels;
-    let config = v1::VolumeConfig { labels, ..Default::default() };
-    let current = volumes::show(daemon, name).await?.labels;
-    if config.labels.iter().any(|(key, value)| current.get(key) != Some(value)) {
-        pending::log_failure(volumes::configure(daemon, name, config).await, "copy labels");
+    if let Some(name) = &written[0].snapshot
+        && written.iter().all(|other| other.snapshot.as_ref() == Some(name))
+    {
+        return Ok(name.clone());
     }
-    Ok((snapshot, downloaded_bytes))
+    record_guests(daemon, targets).await?;
+
+    // An earlier attempt may have taken a snapshot whose marks are missing, so each gets its own name.
+    let random = os::random_u64().map_err(|error| Error::io("the random source", &error))?;
+    let name = format!("standby-{}-{:06x}", job.tag(), random >> 40);
+    // After a promotion, the backups continue from this snapshot and delete it when they have a newer base.
+    let mut marks = Marks { repository: Some(repo.name.clone()), ..Marks::default() };
+    if let [only] = targets {
+        marks.backups = Marks::equal_to(&repo.name, &only.id).backups;
+    }
+    // Unlike a write, the request does not carry the tickets, so a daemon that has lost the task must stop here.
+    job.commit(Commit::new()).await?;
+    let snapshots =
+        volumes::create_snapshots(daemon, &names_of(targets), &name, SnapshotPurpose::Standby, marks).await?;
+    for snapshot in snapshots.iter().filter(|_| targets.len() > 1) {
+        let target = targets.iter().find(|target| target.volume == volumes::names(snapshot).0);
+        volumes::set_backup_of(daemon, snapshot, &repo.name, target.map(|target| &*target.id)).await?;
+    }
+    Ok(name)
 }
 
 /// Updates the members of a group, and then moves their recovery points together.
 async fn update_group(job: &Job, repo: &Repo, targets: &[&Manifest]) -> Result<Vec<HeldVolume>> {
     let daemon = &*job.daemon;
+    let mut written = Vec::new();
+    for target in targets {
+        written.push(Box::pin(update(job, repo, target)).await?);
+    }
+    let snapshot = snapshot_group(job, repo, targets, &written).await?;
+
     let mut held = Vec::new();
     let mut reports = Vec::new();
-    for target in targets {
-        let (volume, report) = Box::pin(update(job, repo, target)).await?;
+    for (target, Written { volume, downloaded_bytes, .. }) in targets.iter().zip(written) {
+        let point = RecoveryPoint {
+            backup: target.id.clone(),
+            snapshot: snapshot.clone(),
+            cluster: repository::cluster::entry(target, true).cluster,
+            group: target.group.clone(),
+            taken_ms: target.time.saturating_mul(1000),
+            synced_ms: daemon.now_ms(),
+            lineage: lineage(target),
+        };
+        reports.push(StandbyReport { volume: volume.name.clone(), point: Some(point), downloaded_bytes });
         held.push(volume);
-        reports.push(report);
     }
     let mut commit = Commit::new();
     let mut outdated = Vec::new();
@@ -420,15 +560,20 @@ async fn check_foreign(job: &Job, repo: &Repo, standby: &Stored<Standby>, index:
 pub async fn sync(job: &Job, repository: &str, names: &[String]) -> Result<Outcome> {
     let daemon = &*job.daemon;
     let repo = repositories::open(daemon, repository).await?;
-    let mut standbys = load_all(daemon, names).await?;
-    standbys.retain(|standby| !standby.value.promoting && standby.value.repository == repository);
     let listing = repo.list(None).await?;
     let index = Index::new(listing.backups.iter());
-    let backups = list_backups(daemon, &repo, &index).await?;
+    let names = &add_gained_disks(job, &repo, &index, names).await?;
+    let mut standbys = load_all(daemon, names).await?;
+    standbys.retain(|standby| !standby.value.promoting && standby.value.repository == repository);
+    let backups = list_backups(daemon, &repo, &index, false).await?;
     let mut failures = Failures::default();
     let mut targets = Vec::new();
     for standby in &standbys {
-        let checked = check_foreign(job, &repo, standby, &index).await;
+        let checked = async {
+            check_foreign(job, &repo, standby, &index).await?;
+            check_all_disks_follow(daemon, &index, standby).await
+        }
+        .await;
         if failures.note(vec![standby.name.clone()], checked)?.is_some() {
             match follow::target(&backups, &standby.name, follow::current(&standby.value)) {
                 Some(target) => targets.push(target),
@@ -498,8 +643,16 @@ async fn promote_online(job: &Job, repository: &str, names: &[String], latest: b
     let mut taken = Vec::new();
     let listing = repo.list(None).await?;
     let index = Index::new(listing.backups.iter());
+    let names = &add_gained_disks(job, &repo, &index, names).await?;
     // All are taken over before any is listed, so that no further backup can complete a group.
     for standby in load_all(daemon, names).await? {
+        // A promotion that is refused after the takeover would leave the guest running at neither site.
+        if !latest && !standby.value.promoting {
+            let checked = check_all_disks_follow(daemon, &index, &standby).await;
+            if failures.note(vec![standby.name.clone()], checked)?.is_none() {
+                continue;
+            }
+        }
         match failures.note(vec![standby.name.clone()], take_over(job, &repo, &index, &standby).await)? {
             Some(true) => taken.push(standby),
             // The metadata is older than the promotion, so the volume is newer than any backup.
@@ -510,18 +663,39 @@ async fn promote_online(job: &Job, repository: &str, names: &[String], latest: b
         }
     }
     let listing = repo.list(None).await?;
-    let backups = list_backups(daemon, &repo, &Index::new(listing.backups.iter())).await?;
+    let index = Index::new(listing.backups.iter());
+    let backups = list_backups(daemon, &repo, &index, latest).await?;
     let mut targets = Vec::new();
+    let mut detached = BTreeSet::new();
     for Stored { name, value, .. } in &taken {
+        detached.extend(index.is_detached(name, value).then_some(name));
         let complete = follow::target(&backups, name, follow::current(value)).filter(|_| !latest);
         let target =
             complete.or(backups.get(name).and_then(|own| own.last())).ok_or_else(|| nothing_to_promote(name));
         targets.extend(failures.note(vec![name.clone()], target)?);
     }
     for group in follow::by_group(targets) {
-        failures.note(names_of(&group), promote_group(job, &repo, &group).await)?;
+        let expected = group.iter().map(|target| follow::disks_of_guest(target)).max().unwrap_or(0);
+        let is_whole =
+            group.len() >= expected || group.iter().all(|target| detached.contains(&target.volume));
+        let promoted = match is_whole || latest {
+            true => promote_group(job, &repo, &group).await,
+            false => Err(lacks_disks(&group, expected)),
+        };
+        failures.note(names_of(&group), promoted)?;
     }
     failures.into_result(job, names.len())
+}
+
+fn lacks_disks(group: &[&Manifest], expected: usize) -> Error {
+    let message = format!(
+        "the guest of {} has {expected} disks, but only {} are standbys",
+        group[0].volume,
+        group.len()
+    );
+    Error::new(ErrorCode::STANDBY_INCOMPLETE, message).fix(
+        "add the guest again with `blockctl standby add GUEST`, or add --latest to do without the others",
+    )
 }
 
 async fn promote_group(job: &Job, repo: &Repo, targets: &[&Manifest]) -> Result<()> {

@@ -9,6 +9,7 @@
 
 use crate::core::calls::call::invalid;
 use crate::core::calls::ids::{Proposal, ProposalKey, Token};
+use crate::core::calls::scope::Scope;
 use crate::core::commands::command::Command;
 use crate::core::commands::op::Op;
 use crate::core::leader::Core;
@@ -52,7 +53,10 @@ impl Core {
         {
             entry = schema::audit::Entry { object, detail, ..entry };
         }
+        let role =
+            Scope::of(caller).filter(|_| self.level >= Some(FeatureLevel::V0_4)).map(|scope| scope.role());
         Some(Requester {
+            role: role.map(|role| role.as_str().into()),
             name: is_named.then(|| caller.entry.caller.clone()),
             user: caller.identity.user().map(String::from),
             project: caller.principal.project().map(String::from),

@@ -84,6 +84,10 @@ impl<'a> Scope<'a> {
         id.0 = u128::from_be_bytes(*hash.first_chunk().expect("the hash has 32 bytes"));
     }
 
+    pub(crate) fn role(&self) -> Role {
+        self.rights.role
+    }
+
     /// Returns whether the caller is limited to a project or to its grants.
     fn is_limited(&self) -> bool {
         self.is_confined() || self.rights.role == Role::Provisioner

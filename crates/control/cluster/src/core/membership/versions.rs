@@ -99,7 +99,7 @@ impl Apply for LevelRaise {
         if !is_first_level {
             state.log_event(at, EventKind::LevelRaised { from, to });
         }
-        state.announce(Fact::LevelRaised { from });
+        state.announce(Fact::LevelRaised { at, from });
         state.record_change(Change::Settings);
         true
     }

@@ -62,7 +62,7 @@ impl MetaState {
         // The jobs and the features come first, because the later steps leave the index outdated until it is rebuilt.
         self.restore_jobs(at_ms);
         self.announce(Fact::MetadataRestored);
-        self.announce(Fact::CommandEnded { at: at_ms });
+        self.announce(Fact::CommandEnded { at: at_ms, caller: None });
         self.abort_sessions_and_seals();
         self.name_hidden();
 

@@ -99,7 +99,8 @@ fn check_names(state: &MetaState, volume: &str, user: &str) -> Result<VolumeId, 
     Ok(id)
 }
 
-fn is_provisioner(state: &MetaState, name: &str) -> bool {
+/// Returns whether the user exists and has that role.
+pub(crate) fn is_provisioner(state: &MetaState, name: &str) -> bool {
     state.access().users.get(name).is_some_and(|user| user.role.role == Role::Provisioner)
 }
 

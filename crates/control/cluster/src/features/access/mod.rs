@@ -26,7 +26,7 @@ pub use daemons::{found, may_rejoin};
 pub use departure::{Host, find_host};
 pub(crate) use grants::grant_to_creator;
 pub use grants::{access_list, grants_for};
-pub(crate) use grants::{check_may_become_standby, move_grants, writer_key};
+pub(crate) use grants::{check_may_become_standby, is_provisioner, move_grants, writer_key};
 pub use login::INVITATION_TTL_MS;
 
 use crate::core::commands::answer::AdminResponse;

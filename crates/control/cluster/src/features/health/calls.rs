@@ -14,6 +14,8 @@ pub(super) fn register(registry: &mut Registry<Leader>) {
 
 fn status(view: &View, call: &Call, _: v1::StatusRequest) -> Result<v1::ClusterStatus> {
     let mut status = cluster_view(view)?;
+    let has_alerts = !crate::features::alerts::targets(view.state).is_empty();
+    status.protection = Some(crate::features::protection::protection_summary(view, call, has_alerts));
     if call.project().is_some() {
         limit_to_project(view.state, call, &mut status);
     }

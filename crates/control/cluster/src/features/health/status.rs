@@ -82,7 +82,7 @@ pub(super) fn cluster_view(view: &View) -> Result<v1::ClusterStatus, AdminRefusa
     core.clone_checks(state, &mut checks);
     drive_checks(core, state, &conditions, &placements, &mut checks);
     checks.extend(state.whole_drives().filter_map(|drive| error_check(core, state, drive)));
-    checks.extend(scrub_check(state));
+    checks.extend(scrub_checks(state));
     growth_checks(core, state, &mut checks);
     report_checks(core, state, &mut checks);
     core.comparison_checks(state, &mut checks);
@@ -317,10 +317,10 @@ fn error_check(core: &Core, state: &MetaState, drive: DriveId) -> Option<HealthC
 }
 
 /// Warns of the drives that have completed no scrub for two periods. A pass takes one, or longer on a busy drive.
-fn scrub_check(state: &MetaState) -> Option<HealthCheck> {
+fn scrub_checks(state: &MetaState) -> Vec<HealthCheck> {
     let period_ms = state.settings().scrub_ms;
     if period_ms == 0 {
-        return None;
+        return Vec::new();
     }
     let limit_ms = period_ms.saturating_mul(2).max(SCRUB_OVERDUE_MIN_MS);
     let timeline = state.timeline();
@@ -331,17 +331,14 @@ fn scrub_check(state: &MetaState) -> Option<HealthCheck> {
         let since_ms = state.last_scrub(*id).map_or(drive.added_ms, |scrub| scrub.ended_ms);
         drive.down.is_none() && timeline.age_ms(since_ms, now_ms) > limit_ms
     };
-    let overdue = Vec::from_iter(state.whole_drives().filter(is_overdue));
-    let first = overdue.first()?;
-    let name = |id: &DriveId| format!("{id} on {}", state.node_name(state.drives()[id].node));
-    let text = format!(
-        "{} without a complete scrub for over {}: {}",
-        counted(overdue.len(), "drive"),
-        format_ms(limit_ms),
-        abbreviate(&Vec::from_iter(overdue.iter().map(name)))
-    );
-    let action = format!("scrub each of them, beginning with `blockctl drive scrub {first}`");
-    Some(HealthCheck::warning(health_codes::DRIVE_SCRUB_OVERDUE, text, action))
+    let warn = |drive: DriveId| {
+        let host = state.node_name(state.drives()[&drive].node);
+        let text =
+            format!("Drive {drive} on {host} has had no complete scrub for over {}", format_ms(limit_ms));
+        let action = format!("scrub it with `blockctl drive scrub {drive}`");
+        HealthCheck::warning(health_codes::DRIVE_SCRUB_OVERDUE, text, action).incident(drive.to_string())
+    };
+    state.whole_drives().filter(is_overdue).map(warn).collect()
 }
 
 /// Adds a check for each drive whose device has been enlarged.

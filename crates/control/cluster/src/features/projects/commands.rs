@@ -189,7 +189,18 @@ pub(crate) fn check_creation(
     let layers = layers(state, name, Some(local));
     let size = create.geometry.size;
     let copies = create.class.copies();
-    check_demand(state, &Demand { volume: None, name, size, copies, pool: &placement.pool, layers })
+    check_demand(
+        state,
+        &Demand {
+            volume: None,
+            name,
+            size,
+            added_chunks: create.geometry.chunks(),
+            copies,
+            pool: &placement.pool,
+            layers,
+        },
+    )
 }
 
 /// Stores the properties, the labels and the expiry of a new volume.
@@ -259,6 +270,10 @@ pub(crate) fn edited_settings(
 /// Stores the row that [`edited_settings`] has returned for `set`, and logs the edits if they have changed it.
 pub(crate) fn catalog_edited(state: &mut MetaState, at: u64, set: &VolumeSet, entry: VolumeConfig) {
     let old = catalog_entry(state, set.volume).cloned().unwrap_or_default();
+    let is_removed = |key: &str| old.labels.contains_key(key) && !entry.labels.contains_key(key);
+    if schema::guests::TIES.iter().any(|key| set.labels.contains_key(*key) || is_removed(key)) {
+        state.announce(Fact::GuestNamed(set.volume));
+    }
     if entry == old {
         return;
     }

@@ -40,7 +40,9 @@ pub(crate) use old_data::{
     check_old_data, keeps_too_much, project_of_volume, quota as quota_of, surplus, with_quota,
 };
 pub(crate) use privileges::{changes_limits, default_class};
-pub(crate) use quota::{NewVolume, check_arrival, check_growth, check_joint_demand, check_rename};
+pub(crate) use quota::{
+    NewVolume, check_arrival, check_growth, check_joint_demand, check_rename, check_rollback_chunks,
+};
 pub use quota::{check_new_name, check_new_size};
 pub use resolve::{
     catalog_entry, class_named, class_of, expiries, follow_after, followed_guest, growth_ceiling, limits,

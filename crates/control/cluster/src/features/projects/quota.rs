@@ -10,8 +10,10 @@ use crate::core::commands::validate::check_volume_name;
 use crate::state::MetaState;
 use crate::stored::VolumeCreate;
 use errors::{ErrorCode, Failure};
-use proto::VolumeId;
+use proto::compat::FeatureLevel;
+use proto::limits::CHUNK_SHIFT_MIN;
 use proto::names::project_of;
+use proto::{Geometry, VolumeId};
 use schema::catalog::{CatalogRefusal, Layers};
 use schema::properties::Property;
 use schema::refusal::AdminRefusal;
@@ -21,12 +23,29 @@ use schema::v1::HoldKind;
 /// A project with a quota may have this many volumes, and one more for each GiB of it.
 const VOLUMES_GRANTED: u64 = 1000;
 
+/// A project with a quota may have one chunk for each this many bytes of it, and one for each volume that it may have. The
+/// whole quota thus fits into the smallest chunks, and takes half of the records that a drive of 2 TiB has for that space.
+const QUOTA_PER_CHUNK: u64 = 1 << CHUNK_SHIFT_MIN;
+
+/// What a volume uses up of something that the cluster has only so much of.
+#[derive(Clone, Copy)]
+enum Resource {
+    /// Space on the drives.
+    Size,
+    /// Rows of the metadata.
+    Volumes,
+    /// The drives' records of replicas, of which even an empty chunk takes one.
+    Chunks,
+}
+
 /// A volume as a command would leave it.
 pub(super) struct Demand<'a> {
     /// The volume, unless it is new.
     pub volume: Option<VolumeId>,
     pub name: &'a str,
     pub size: u64,
+    /// The number of chunks that the command adds.
+    pub added_chunks: u32,
     pub copies: u8,
     pub pool: &'a str,
     pub layers: Layers<'a>,
@@ -85,10 +104,10 @@ fn check_change(
     let name = name.unwrap_or(&row.name);
     let copies = state.branches()[&row.branch].class.copies();
     let layers = layers(state, name, own_properties(state, volume));
-    check_demand(
-        state,
-        &Demand { volume: Some(volume), name, size, copies, pool: &state.placement(volume).pool, layers },
-    )
+    let geometry = state.branches()[&row.branch].geometry;
+    let added_chunks = Geometry { size, ..geometry }.chunks().saturating_sub(geometry.chunks());
+    let pool = &state.placement(volume).pool;
+    check_demand(state, &Demand { volume: Some(volume), name, size, added_chunks, copies, pool, layers })
 }
 
 /// Checks the limits of its project on the size of a new volume whose other settings are not known yet.
@@ -96,7 +115,15 @@ pub fn check_new_size(state: &MetaState, name: &str, size: u64) -> Result<(), Ad
     // Without copies and a pool, the volume adds nothing to the overcommitment.
     check_demand(
         state,
-        &Demand { volume: None, name, size, copies: 0, pool: "", layers: layers(state, name, None) },
+        &Demand {
+            volume: None,
+            name,
+            size,
+            added_chunks: 0,
+            copies: 0,
+            pool: "",
+            layers: layers(state, name, None),
+        },
     )
 }
 
@@ -108,8 +135,15 @@ pub(crate) fn check_joint_demand(
 ) -> Result<(), AdminRefusal> {
     let VolumeCreate { name, geometry, class, config, .. } = new.create;
     let layers = layers(state, name, Some(&config.local));
-    let demand =
-        Demand { volume: None, name, size: geometry.size, copies: class.copies(), pool: &new.pool, layers };
+    let demand = Demand {
+        volume: None,
+        name,
+        size: geometry.size,
+        added_chunks: geometry.chunks(),
+        copies: class.copies(),
+        pool: &new.pool,
+        layers,
+    };
     check_demand_after(state, &demand, earlier)
 }
 
@@ -125,17 +159,19 @@ fn check_demand_after(state: &MetaState, demand: &Demand, earlier: &[NewVolume])
         return Err(CatalogRefusal::TooLarge { name: name.into(), size, limit, source }.into());
     }
     if let Some((quota, _)) = layers.number(Property::Quota) {
-        let others = volumes_of_project(state, &project).filter(is_other).map(|volume| state.size_of(volume));
-        let in_project = earlier.iter().filter(|new| project_of(&new.create.name) == Some(project.as_str()));
-        let others =
-            others.chain(in_project.map(|new| new.create.geometry.size)).fold(0, u64::saturating_add);
-        if others.saturating_add(size) > quota {
-            return Err(
-                CatalogRefusal::QuotaExceeded { name: name.into(), size, project, others, quota }.into()
-            );
-        }
-        if demand.volume.is_none() {
-            check_count(state, &project, quota, earlier.len())?;
+        for resource in [Resource::Size, Resource::Volumes, Resource::Chunks] {
+            match resource {
+                Resource::Size => check_size(state, &project, quota, demand, earlier)?,
+                Resource::Volumes if demand.volume.is_some() => {}
+                Resource::Volumes => check_count(state, &project, quota, earlier.len())?,
+                // The effect of the commands at level 14 is frozen.
+                Resource::Chunks if demand.added_chunks == 0 || state.level() < FeatureLevel::V0_4 => {}
+                Resource::Chunks => {
+                    let added =
+                        earlier.iter().map(|new| new.create.geometry.chunks()).chain([demand.added_chunks]);
+                    check_chunks(state, &project, max_chunks(quota), added.map(u64::from).sum())?;
+                }
+            }
         }
     }
     if demand.volume.is_none() {
@@ -167,6 +203,60 @@ fn check_demand_after(state: &MetaState, demand: &Demand, earlier: &[NewVolume])
     Ok(())
 }
 
+fn check_size(
+    state: &MetaState,
+    project: &str,
+    quota: u64,
+    demand: &Demand,
+    earlier: &[NewVolume],
+) -> Result<(), AdminRefusal> {
+    let Demand { name, size, .. } = *demand;
+    let others = volumes_of_project(state, project).filter(|volume| Some(*volume) != demand.volume);
+    let in_project = earlier.iter().filter(|new| project_of(&new.create.name) == Some(project));
+    let sizes =
+        others.map(|volume| state.size_of(volume)).chain(in_project.map(|new| new.create.geometry.size));
+    let others = sizes.fold(0, u64::saturating_add);
+    if others.saturating_add(size) <= quota {
+        return Ok(());
+    }
+    Err(CatalogRefusal::QuotaExceeded { name: name.into(), size, project: project.into(), others, quota }
+        .into())
+}
+
+fn max_chunks(quota: u64) -> u64 {
+    quota / QUOTA_PER_CHUNK + VOLUMES_GRANTED + (quota >> 30)
+}
+
+/// Bounds the chunks of a project, including those of its deleted and rolled-back volumes, which need hold no data.
+fn check_chunks(state: &MetaState, project: &str, max: u64, added: u64) -> Result<(), AdminRefusal> {
+    let trashed = state.trash().iter().filter(|(_, row)| project_of(&row.volume.name) == Some(project));
+    let volumes = volumes_of_project(state, project).chain(trashed.map(|(volume, _)| *volume));
+    let layouts =
+        volumes.flat_map(|volume| state.branches_of(volume)).filter_map(|branch| state.chunks(branch));
+    let present: u64 = layouts.map(|chunks| u64::from(chunks.count())).sum();
+    if present + added <= max {
+        return Ok(());
+    }
+    Err(Failure::new(ErrorCode::PROJECT_QUOTA, format!("Project {project} has too many chunks"))
+        .cause(format!("its quota allows {max}, and it has {present}, including those of the trash and from before rollbacks"))
+        .fix("purge the trash, delete old snapshots, choose a larger chunk size, or raise the quota")
+        .into())
+}
+
+/// Refuses to roll a volume back, which adds all its chunks again, if its project has far too many. The limit is higher
+/// than for a new volume, so that a project at its quota can still restore.
+pub(crate) fn check_rollback_chunks(state: &MetaState, volume: VolumeId) -> Result<(), AdminRefusal> {
+    let row = &state.volumes()[&volume];
+    let quota = layers(state, &row.name, None).number(Property::Quota);
+    let Some((project, (quota, _))) = project_of(&row.name).zip(quota) else { return Ok(()) };
+    check_chunks(
+        state,
+        project,
+        2 * max_chunks(quota),
+        state.branches()[&row.branch].geometry.chunks().into(),
+    )
+}
+
 /// Bounds the metadata of a project, which the sizes of tiny or deleted volumes would not.
 fn check_count(state: &MetaState, project: &str, quota: u64, earlier: usize) -> Result<(), AdminRefusal> {
     let trashed = state.trash().values().filter(|row| project_of(&row.volume.name) == Some(project));
@@ -185,7 +275,20 @@ fn check_count(state: &MetaState, project: &str, quota: u64, earlier: usize) -> 
 mod tests {
     use super::*;
     use crate::testing::fleet::Fleet;
-    use crate::testing::requests::delete_request;
+    use crate::testing::requests::{create_request, delete_request};
+
+    #[test]
+    fn empty_volumes_in_the_trash_cannot_use_up_the_records_of_the_drives() {
+        let mut fleet = Fleet::new(3);
+        fleet.raise_level();
+        fleet.define(Owner::Project, "ci", "quota=16GiB").unwrap();
+        let create = |fleet: &mut Fleet, name: &str| fleet.code(create_request(name, 16 << 30, Some(24), 3));
+        create(&mut fleet, "ci/empty").unwrap();
+        fleet.run(proto::Span::secs(10));
+        fleet.code(delete_request("ci/empty", false, false)).unwrap();
+        assert_eq!(create(&mut fleet, "ci/empty").unwrap_err(), ErrorCode::PROJECT_QUOTA);
+        create(&mut fleet, "other").unwrap();
+    }
 
     #[test]
     fn a_quota_bounds_the_number_of_live_and_deleted_volumes() {

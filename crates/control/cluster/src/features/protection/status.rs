@@ -63,6 +63,7 @@ pub(super) fn volume_view(view: &View, id: VolumeId) -> v1::Volume {
         hold: hold(state, id),
         plan: plans::plan_of(state, id).map(|plan| plan.name.clone()).unwrap_or_default(),
         guest: plans::guest_name(state, id),
+        created_by: plans::created_by(state, id).map(String::from),
         snapshot_quota: snapshots::quota(state, id).map(|quota| quota.max),
         quota_manual_only: snapshots::quota(state, id).is_some_and(|quota| quota.manual_only),
         publication: state.publication(id).map(publication),
@@ -81,6 +82,7 @@ pub(super) fn volume_line(state: &MetaState, id: VolumeId) -> v1::VolumeSummary 
         hold: hold(state, id),
         is_share: shares::is_share(state, id),
         guest: plans::guest_name(state, id),
+        created_by: plans::created_by(state, id).map(String::from),
         usage: Some(v1::VolumeUse {
             created_ms: volume.created_ms,
             last_used_ms: activity.last_used_ms,

@@ -26,7 +26,10 @@ fn publish(
     request: v1::PublishVolumeRequest,
 ) -> Result<Reply<v1::Done>> {
     let volume = find_volume(cx.state, &request.name)?;
-    if let Some(until) = cx.core.wait_for_clients(cx.state, call, &[volume], Part::Contents) {
+    // Only the first publication needs a detached volume.
+    if cx.state.publication(volume).is_none()
+        && let Some(until) = cx.core.wait_for_guests(cx.state, call, &[volume], Part::Contents)
+    {
         return Ok(Reply::Wait(until));
     }
     let v1::PublishVolumeRequest { host, read_only, migratable, .. } = request;

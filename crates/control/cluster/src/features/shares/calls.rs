@@ -139,7 +139,7 @@ fn create(
     if leader.chooser.candidates(state, now).next().is_none() && now.since(call.since) < REPORT_WAIT {
         return Ok(Reply::Wait(now + LISTEN_POLL));
     }
-    if let Some(until) = cx.core.wait_for_clients(state, call, &[volume], Part::Contents) {
+    if let Some(until) = cx.core.wait_for_guests(state, call, &[volume], Part::Contents) {
         return Ok(Reply::Wait(until));
     }
     Ok(Reply::propose(ShareCreate { volume, nodes, floating, existing: request.existing }))

@@ -110,7 +110,7 @@ pub(crate) fn check_may_rewrite(state: &MetaState, volume: VolumeId) -> Result<(
 /// Keeps the record true.
 pub(super) fn follow(state: &mut MetaState, fact: Fact) {
     match fact {
-        Fact::LevelRaised { from } if from < FeatureLevel::V0_4 => trust_existing_shares(state),
+        Fact::LevelRaised { from, .. } if from < FeatureLevel::V0_4 => trust_existing_shares(state),
         Fact::BranchAdded(branch) if has_trusted_source(state, branch) => trust_head(state, branch),
         Fact::GuestAttached(branch) if !admits_only_trusted_writers(state, branch) => distrust(state, branch),
         // A shrink changes the contents without a guest. A share cannot shrink, and fences its servers in this way.

@@ -19,6 +19,13 @@ use schema::v1;
 const ASSIGN_TO_JOB: Privilege =
     Privilege { callers: Callers::CLUSTER_ADMINS, action: "assign a volume to a job" };
 
+/// Setting or removing a label that begins with `pve.`. Proxmox VE uses the volume because of them, and they can end its
+/// backups.
+const LABEL_FOR_PROXMOX: Privilege = Privilege {
+    callers: Callers::CLUSTER_ADMINS,
+    action: "change the labels of Proxmox VE, which begin with pve.",
+};
+
 /// Converts a chunk size in bytes to its base-2 logarithm. Zero selects the default.
 pub(super) fn chunk_shift(bytes: u64) -> Result<u8> {
     if bytes == 0 {
@@ -57,6 +64,9 @@ fn parse_config(call: &Call, config: Option<&v1::VolumeConfig>) -> Result<Config
     let Some(config) = config else { return Ok(Config::default()) };
     if config.created_by_job.is_some() {
         call.require(ASSIGN_TO_JOB)?;
+    }
+    if config.labels.keys().chain(&config.remove_labels).any(|key| key.starts_with("pve.")) {
+        call.require(LABEL_FOR_PROXMOX)?;
     }
     Ok(Config {
         properties: projects::parse_edits(Owner::Volume, &config.properties)?,

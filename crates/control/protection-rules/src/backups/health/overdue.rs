@@ -9,7 +9,8 @@ use schedule::calendar::{DAY, HOUR, MINUTE};
 use schema::clock::is_in_future;
 use schema::rows::task_work::Work;
 use schema::rows::{
-    BackupPolicy, DrillResult, PolicyStatus, ScheduleRow, StartBackups, StartDrills, VolumeStatus,
+    BackupPolicy, DrillResult, PolicyStatus, RepositoryConfig, ScheduleRow, StartBackups, StartDrills,
+    VolumeStatus,
 };
 use std::collections::BTreeMap;
 
@@ -62,6 +63,15 @@ impl BackupState {
         })
     }
 
+    /// Returns the first slot of `policy` that is overdue if its newest backup was taken at `taken_ms`.
+    #[must_use]
+    pub fn missed_backup_ms(&self, policy: &str, taken_ms: u64, now_ms: u64) -> Option<u64> {
+        let row = &self.schedule::<StartBackups>(policy)?.row;
+        let last_due = last_slot_until(row, deadline_ms(row, BACKUP_GRACE_MAX_MS, now_ms)?)?;
+        let since = owed_since_ms(row, taken_ms.saturating_add(CLOCK_TOLERANCE_MS), now_ms);
+        if since < last_due { row.next_slot_after(since) } else { None }
+    }
+
     /// Returns the overdue drills, by policy and volume. A drill that has failed is not overdue.
     #[must_use]
     pub fn overdue_drills(&self, now_ms: u64) -> Vec<Overdue<'_>> {
@@ -95,6 +105,11 @@ impl BackupState {
         for (name, policy) in self.named::<BackupPolicy>() {
             let run = self.find::<PolicyStatus>(name);
             let repository = policy.repository.as_str();
+            // The policy is paused until the take-over, which has its own warning.
+            if self.find::<RepositoryConfig>(repository).is_some_and(|config| config.recovered_from.is_some())
+            {
+                continue;
+            }
             let Some(schedule) = self.schedule::<A>(name) else { continue };
             let row = &schedule.row;
             let Some(deadline) = deadline_ms(row, grace_max_ms, now_ms) else { continue };

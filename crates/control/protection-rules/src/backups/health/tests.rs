@@ -141,15 +141,16 @@ fn a_new_volume_is_overdue_only_if_its_first_backup_takes_too_long() {
 }
 
 #[test]
-fn many_failures_are_one_warning_without_cold_volumes_and_standbys() {
+fn each_failure_has_its_warning_except_those_of_cold_volumes_and_standbys() {
     let mut cluster = Cluster::default();
-    (0..5000).for_each(|n| cluster.back_up(&format!("v{n}"), START + n, Some("no route")));
+    (0..50).for_each(|n| cluster.back_up(&format!("v{n}"), START + n, Some("no route")));
     cluster.put("1", &cold("v0", ColdState::Cold));
     cluster.put("v1", &Standby { max_lag_ms: u64::MAX, ..Standby::default() });
-    let [warning] = &cluster.warnings(0)[..] else { panic!("expected one warning") };
-    assert_eq!(warning.text, "The backup of volume v2 to r failed: no route (and 4997 more)");
+    let warnings = cluster.warnings(0);
+    assert_eq!(warnings.len(), 48);
     let subject = ProblemSubject { volume: Some("v2".into()), ..ProblemSubject::of_repository("r") };
-    assert_eq!(warning.subject, Some(subject));
+    let warning = warnings.iter().find(|warning| warning.subject.as_ref() == Some(&subject)).unwrap();
+    assert_eq!(warning.text, "The backup of volume v2 to r failed: no route");
     for status in cluster.state.all::<VolumeStatus>() {
         cluster.state.tables.delete(&VolumeStatus::row_id(&status.name));
     }

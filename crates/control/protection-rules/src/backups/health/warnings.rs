@@ -1,7 +1,7 @@
 //! The warnings for the cluster's status.
 //!
-//! An outage of a repository affects all volumes at once, so a code about volumes yields at most one warning. It
-//! describes the oldest case, and counts the others.
+//! Each case is an incident of its own, so that a failure which is being ignored hides no later one. If many have one
+//! cause, such as an outage of a repository, the diagnosis lists them as its consequences.
 
 use super::{Overdue, TierUsage};
 use crate::backups::plan_of_policy;
@@ -14,7 +14,7 @@ use schema::rows::{
     Catalog, ColdState, ColdVolume, DaemonStatus, DrillResult, Need, NeedKind, RepositoryStatus, Standby,
 };
 use schema::v1::{ErrorDetail, HealthCheck, JobState, ProblemSubject};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// A daemon rewrites a running task every few seconds, and claims a queued one at once.
 const STALLED_AFTER_MS: u64 = 2 * MINUTE;
@@ -28,14 +28,9 @@ pub struct Progress {
     seen_ms: u64,
 }
 
-/// Returns the earliest of `cases`, with the number of the others added to its text.
-fn summarize(cases: impl Iterator<Item = HealthCheck>) -> Option<HealthCheck> {
-    let mut count = 0;
-    let mut warning = cases.inspect(|_| count += 1).min_by_key(|case| case.since_ms)?;
-    if count > 1 {
-        warning.text = format!("{} (and {} more)", warning.text, count - 1);
-    }
-    Some(warning)
+/// Names the incident of a volume in a repository.
+fn incident_of(volume: &str, repository: &str) -> String {
+    format!("{volume} in {repository}")
 }
 
 fn describe_overdue(code: &'static str, noun: &str, overdue: &Overdue) -> HealthCheck {
@@ -46,6 +41,7 @@ fn describe_overdue(code: &'static str, noun: &str, overdue: &Overdue) -> Health
         None => format!("Plan {plan} has not started the {noun}s that were due at {due}"),
     };
     HealthCheck::warning(code, text, format!("blockctl plan list {plan}; blockctl job list"))
+        .incident(incident_of(overdue.volume.unwrap_or(overdue.policy), overdue.repository))
         .since(overdue.due_ms)
 }
 
@@ -54,10 +50,10 @@ impl BackupState {
     #[must_use]
     pub fn warnings(&self, tiers: &[TierUsage], progress: &mut Progress, now_ms: u64) -> Vec<HealthCheck> {
         let overdue = |code, noun, cases: Vec<Overdue>| {
-            summarize(cases.iter().map(|case| describe_overdue(code, noun, case)))
+            Vec::from_iter(cases.iter().map(|case| describe_overdue(code, noun, case)))
         };
         let all = [
-            self.stalled_tasks(progress, now_ms),
+            Vec::from_iter(self.stalled_tasks(progress, now_ms)),
             self.waiting_tasks(),
             self.backup_failures(),
             overdue(health_codes::BACKUP_OVERDUE, "backup", self.overdue_backups(now_ms)),
@@ -66,7 +62,7 @@ impl BackupState {
             overdue(health_codes::RESTORE_TEST_OVERDUE, "restore test", self.overdue_drills(now_ms)),
             self.lag(now_ms),
             self.cold_conflicts(),
-            self.incompatible_proxmox(),
+            Vec::from_iter(self.incompatible_proxmox()),
         ];
         let lacks = self.needs().into_keys().filter_map(|need| self.lack_of(&need));
         all.into_iter()
@@ -124,16 +120,20 @@ impl BackupState {
             self.pending_tasks().any(|task| task.state() == JobState::Queued && task.attempts.failures > 0);
         let limit = if is_pausing { RETRY_STALLED_AFTER_MS } else { STALLED_AFTER_MS };
         let since = |task: &Task| task.created_ms.max(progress.seen_ms);
-        let stalled = self.pending_tasks().filter(|task| now_ms.saturating_sub(since(task)) > limit);
-        summarize(stalled.map(|task| {
-            let text = format!("No backup daemon is working on job {} ({})", task.id, task.work.describe());
-            let action = "on each host: systemctl start blockd-backup";
-            HealthCheck::warning(health_codes::BACKUP_TASKS_STALLED, text, action).since(since(task))
-        }))
+        let stalled =
+            Vec::from_iter(self.pending_tasks().filter(|task| now_ms.saturating_sub(since(task)) > limit));
+
+        // This is one incident, because no daemon is working on any task.
+        let oldest = stalled.iter().min_by_key(|task| since(task))?;
+        let jobs =
+            Vec::from_iter(stalled.iter().map(|task| format!("job {} ({})", task.id, task.work.describe())));
+        let text = format!("No backup daemon is working on {}", abbreviate(&jobs));
+        let action = "on each host: systemctl start blockd-backup";
+        Some(HealthCheck::warning(health_codes::BACKUP_TASKS_STALLED, text, action).since(since(oldest)))
     }
 
-    fn waiting_tasks(&self) -> Option<HealthCheck> {
-        summarize(self.pending_tasks().filter(|task| task.attempts.waits > 0).filter_map(|task| {
+    fn waiting_tasks(&self) -> Vec<HealthCheck> {
+        Vec::from_iter(self.pending_tasks().filter(|task| task.attempts.waits > 0).filter_map(|task| {
             let failure = task.failure.as_ref()?;
             let id = task.id;
             let repository =
@@ -146,18 +146,22 @@ impl BackupState {
                 job: Some(id.0),
                 ..ProblemSubject::default()
             };
-            Some(HealthCheck::warning(health_codes::BACKUP_JOB_WAITING, text, action).about(subject))
+            Some(
+                HealthCheck::warning(health_codes::BACKUP_JOB_WAITING, text, action)
+                    .about(subject)
+                    .incident(id.to_string()),
+            )
         }))
     }
 
-    fn backup_failures(&self) -> Option<HealthCheck> {
+    fn backup_failures(&self) -> Vec<HealthCheck> {
         let volumes = self.failed_backups().filter_map(|status| {
             Some((Some(status.volume.as_str()), status.repository.as_str(), status.failure.as_ref()?))
         });
         let metadata = self
             .named::<RepositoryStatus>()
             .filter_map(|(name, status)| Some((None, name, status.metadata_failure.as_ref()?)));
-        summarize(volumes.chain(metadata).map(|(volume, repository, incident)| {
+        Vec::from_iter(volumes.chain(metadata).map(|(volume, repository, incident)| {
             let source = volume.map_or_else(|| "the metadata".into(), |volume| format!("volume {volume}"));
             let text = format!("The backup of {source} to {repository} failed: {}", incident.message);
             let argument = volume.unwrap_or("--metadata");
@@ -170,58 +174,65 @@ impl BackupState {
             };
             HealthCheck::warning(health_codes::BACKUP_FAILED, text, action)
                 .about(subject)
+                .incident(incident_of(volume.unwrap_or("the metadata"), repository))
                 .since(incident.time_ms)
         }))
     }
 
-    fn damage(&self) -> Option<HealthCheck> {
-        let entries = self.values::<Catalog>().flat_map(|catalog| &catalog.backups);
-        let missing = BTreeSet::from_iter(entries.filter(|entry| entry.is_missing()).map(|entry| &entry.id));
-        let damaged = self
-            .named::<RepositoryStatus>()
-            .flat_map(|(name, status)| status.damaged.iter().map(move |id| (name, id)))
-            .filter(|(_, id)| !missing.contains(id));
-        summarize(damaged.map(|(repository, id)| {
-            let action =
-                format!("make new backups, and run blockctl backup verify --repository {repository}");
-            let text = format!("Backup {id} in {repository} is damaged");
-            HealthCheck::warning(health_codes::BACKUP_DAMAGED, text, action)
-        }))
-    }
-
-    /// Returns a warning for each repository from which backups have vanished, so that other damage does not hide it.
-    fn vanished_backups(&self) -> Vec<HealthCheck> {
-        let mut by_repository = BTreeMap::<&str, (usize, Vec<String>)>::new();
+    /// Returns a warning for each volume with damaged backups. One bad object can damage hundreds of them.
+    fn damage(&self) -> Vec<HealthCheck> {
+        let mut entries = BTreeMap::new();
         for catalog in self.values::<Catalog>() {
-            let missing = catalog.backups.iter().filter(|entry| entry.is_missing()).count();
-            if missing > 0 {
-                let (total, volumes) = by_repository.entry(&catalog.repository).or_default();
-                *total += missing;
-                volumes.push(catalog.volume.clone());
+            entries.extend(catalog.backups.iter().map(|entry| ((&*catalog.repository, &*entry.id), entry)));
+        }
+        let mut by_volume = BTreeMap::<_, Vec<String>>::new();
+        for (repository, status) in self.named::<RepositoryStatus>() {
+            for id in &status.damaged {
+                let entry = entries.get(&(repository, id.as_str()));
+                if !entry.is_some_and(|entry| entry.is_missing()) {
+                    // The catalog lacks a backup whose description is unreadable.
+                    let volume = entry.map(|entry| entry.volume.as_str());
+                    by_volume.entry((repository, volume.ok_or(id.as_str()))).or_default().push(id.clone());
+                }
             }
         }
-        let describe = |(repository, (total, volumes)): (&str, (usize, Vec<String>))| {
+
+        let describe = |((repository, volume), ids): ((&str, Result<&str, &str>), Vec<String>)| {
+            let (noun, verb) = if ids.len() == 1 { ("Backup", "is") } else { ("Backups", "are") };
+            let of = volume.map(|name| format!(" of {name}")).unwrap_or_default();
+            let text = format!("{noun} {}{of} in {repository} {verb} damaged", abbreviate(&ids));
+            let action =
+                format!("make new backups, and run blockctl backup verify --repository {repository}");
+            HealthCheck::warning(health_codes::BACKUP_DAMAGED, text, action)
+                .incident(incident_of(volume.unwrap_or_else(|id| id), repository))
+        };
+        by_volume.into_iter().map(describe).collect()
+    }
+
+    /// Returns a warning for each volume whose backups have vanished, so that other damage does not hide it.
+    fn vanished_backups(&self) -> Vec<HealthCheck> {
+        let describe = |catalog: &Catalog| {
+            let Catalog { repository, volume, backups, .. } = catalog;
+            let missing = backups.iter().filter(|entry| entry.is_missing()).count();
             let text = format!(
-                "Repository {repository} has lost {} of {}, which this cluster has not deleted",
-                count(total, "backup"),
-                abbreviate(&volumes)
+                "Repository {repository} has lost {} of {volume}, which this cluster has not deleted",
+                count(missing, "backup")
             );
             let action = format!(
                 "check whether its storage was rolled back or cleaned, and make new backups; to give the lost ones up, \
                  run blockctl backup delete --missing --repository {repository}"
             );
-            HealthCheck {
-                instance: Some(format!("missing from {repository}")),
-                ..HealthCheck::warning(health_codes::BACKUP_DAMAGED, text, action)
-                    .about(ProblemSubject::of_repository(repository))
-            }
+            let warning = HealthCheck::warning(health_codes::BACKUP_DAMAGED, text, action)
+                .about(ProblemSubject::of_repository(repository))
+                .incident(format!("{volume} missing from {repository}"));
+            (missing > 0).then_some(warning)
         };
-        by_repository.into_iter().map(describe).collect()
+        self.values::<Catalog>().filter_map(describe).collect()
     }
 
-    fn drill_failures(&self) -> Option<HealthCheck> {
+    fn drill_failures(&self) -> Vec<HealthCheck> {
         let failed = self.values::<DrillResult>().filter_map(|drill| Some((drill, drill.failure.as_ref()?)));
-        summarize(failed.map(|(drill, failure)| {
+        Vec::from_iter(failed.map(|(drill, failure)| {
             let volume = &drill.volume;
             let repository = &drill.repository;
             let text = format!("The restore test of volume {volume} from {repository} failed: {failure}");
@@ -229,13 +240,15 @@ impl BackupState {
             let action = format!(
                 "remove the cause, and run blockctl backup test {volume} --repository {repository}{command}"
             );
-            HealthCheck::warning(health_codes::RESTORE_TEST_FAILED, text, action).since(drill.finished_ms)
+            HealthCheck::warning(health_codes::RESTORE_TEST_FAILED, text, action)
+                .incident(incident_of(volume, repository))
+                .since(drill.finished_ms)
         }))
     }
 
-    fn lag(&self, now_ms: u64) -> Option<HealthCheck> {
+    fn lag(&self, now_ms: u64) -> Vec<HealthCheck> {
         let lagging = self.named::<Standby>().filter(|(_, standby)| standby.is_lagging(now_ms));
-        summarize(lagging.map(|(name, standby)| {
+        Vec::from_iter(lagging.map(|(name, standby)| {
             if standby.replaced {
                 let text = format!(
                     "Standby {name} is no longer updated, because its name now belongs to another volume"
@@ -244,7 +257,7 @@ impl BackupState {
                     "to follow that one: blockctl standby remove {name}, rename the volume, and add the \
                      standby again"
                 );
-                return HealthCheck::warning(health_codes::STANDBY_LAGGING, text, action);
+                return HealthCheck::warning(health_codes::STANDBY_LAGGING, text, action).incident(name);
             }
             let since = now_ms - (standby.lag_ms(now_ms) - standby.max_lag_ms);
             let limit = format_ms(standby.max_lag_ms);
@@ -258,17 +271,17 @@ impl BackupState {
                 ),
             };
             let text = format!("Standby {name} is more than {limit} behind{cause}");
-            HealthCheck::warning(health_codes::STANDBY_LAGGING, text, action).since(since)
+            HealthCheck::warning(health_codes::STANDBY_LAGGING, text, action).incident(name).since(since)
         }))
     }
 
-    fn cold_conflicts(&self) -> Option<HealthCheck> {
+    fn cold_conflicts(&self) -> Vec<HealthCheck> {
         let mut cold = Vec::from_iter(self.values::<ColdVolume>());
         cold.sort_by_key(|cold| cold.since_ms);
-        summarize(cold.iter().filter(|cold| cold.state() == ColdState::Conflict).map(|cold| {
+        Vec::from_iter(cold.iter().filter(|cold| cold.state() == ColdState::Conflict).map(|cold| {
             let text = format!("Volume {} has been used although its data is in the cold tier", cold.volume);
             let action = "stop its guest, and see blockctl explain TIER_CONFLICT";
-            HealthCheck::warning(health_codes::TIER_CONFLICT, text, action)
+            HealthCheck::warning(health_codes::TIER_CONFLICT, text, action).incident(&cold.volume)
         }))
     }
 }

@@ -40,6 +40,8 @@ impl Core {
     }
 
     /// Returns until when the call should wait for the guests of live volumes to stop, and for the clients of `part`.
+    ///
+    /// Every handler whose command checks [`MetaState::check_unused`] calls this first.
     pub(crate) fn wait_for_guests(
         &mut self,
         state: &MetaState,
@@ -47,6 +49,11 @@ impl Core {
         volumes: &[VolumeId],
         part: Part,
     ) -> Option<Time> {
+        // A guest that writes the volume does not use its snapshots.
+        if matches!(part, Part::Snapshot(_)) {
+            return self.wait_for_clients(state, call, volumes, part);
+        }
+
         let branches = Vec::from_iter(volumes.iter().map(|volume| state.volumes()[volume].branch));
         let may_be_stopping = branches.iter().any(|branch| self.guest_may_be_stopping(state, call, *branch));
         // The user has not asked for the snapshot that the rewind history takes each minute, so it must not make the
@@ -102,7 +109,7 @@ impl Core {
     }
 
     /// Returns until when the call should wait for the report that the clients of `part` of live volumes have left.
-    pub(crate) fn wait_for_clients(
+    fn wait_for_clients(
         &mut self,
         state: &MetaState,
         call: &Call,

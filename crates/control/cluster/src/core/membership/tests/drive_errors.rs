@@ -86,17 +86,16 @@ fn a_scrub_is_overdue_after_two_periods_that_have_really_passed() {
         fleet.now = fleet.now + Span::secs(days * 86_400);
         // The leader commits its clocks once a minute.
         fleet.run(Span::secs(70));
-        let check = fleet.status().checks.into_iter().find(|check| check.code == "DRIVE_SCRUB_OVERDUE");
-        check.map(|check| check.text)
+        fleet.status().checks.iter().filter(|check| check.code == "DRIVE_SCRUB_OVERDUE").count()
     };
     let mut fleet = Fleet::new(3);
     fleet.clock_ahead_ms = 400 * 86_400_000;
-    assert_eq!(overdue_after(&mut fleet, 27), None);
-    assert!(overdue_after(&mut fleet, 2).unwrap().starts_with("3 drives"));
+    assert_eq!(overdue_after(&mut fleet, 27), 0);
+    assert_eq!(overdue_after(&mut fleet, 2), 3);
     assert_eq!(fleet.status().health(), v1::Health::Warn);
 
     report(&mut fleet, 1, DriveCounts { scrub_passes: 1, ..Default::default() });
-    assert!(overdue_after(&mut fleet, 0).unwrap().starts_with("2 drives"));
+    assert_eq!(overdue_after(&mut fleet, 0), 2);
     fleet.set("scrub", "0");
-    assert_eq!(overdue_after(&mut fleet, 0), None);
+    assert_eq!(overdue_after(&mut fleet, 0), 0);
 }

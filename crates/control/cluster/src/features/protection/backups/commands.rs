@@ -43,6 +43,7 @@ fn level_of(value: &Any) -> FeatureLevel {
     let is_new_work = match value.get::<TaskWork>().and_then(|task| task.work) {
         Some(Work::Backup(work)) => work.extra_run_of.is_some(),
         Some(Work::Restore(work)) => work.in_place.is_some() || work.skips_damaged.is_some(),
+        Some(Work::Guest(work)) => work.is_standby.is_some(),
         Some(Work::Verify(work)) => work.is_scrub.is_some(),
         Some(Work::Delete(work)) => work.is_expiry.is_some(),
         _ => false,
@@ -55,6 +56,7 @@ fn level_of(value: &Any) -> FeatureLevel {
         || config.keep_deleted_ms.is_some()
         || checkpoint.restored.is_some_and(|restored| restored.lost.is_some())
         || value.is::<ErasedVolume>()
+        || value.get::<schema::rows::Standby>().is_some_and(|standby| standby.is_detached.is_some())
         || value.get::<PolicyStatus>().is_some_and(|run| run.is_extra.is_some())
         || value.get::<RepositoryStatus>().is_some_and(|status| status.scrub.is_some())
         || value.get::<RestoreResult>().is_some_and(|result| result.lost.is_some())
@@ -83,6 +85,9 @@ impl Apply for BackupChange {
     }
 
     fn level(&self) -> FeatureLevel {
+        if self.commit.holds.iter().any(|hold| hold.kind() == HoldKind::Promoted) {
+            return FeatureLevel::V0_4;
+        }
         let rows = self.commit.put.iter().filter_map(|row| row.value.as_ref());
         let tasks = self.commit.task.iter().chain(&self.start);
         let parts = tasks.flat_map(|task| task.checkpoint.iter().chain(&task.result).chain([&task.work]));
@@ -334,7 +339,7 @@ pub(crate) fn check_may_hold(state: &MetaState, volume: VolumeId, kind: HoldKind
     if kind == HoldKind::Standby {
         access::check_may_become_standby(state, volume)?;
     }
-    if kind != HoldKind::Cold {
+    if !matches!(kind, HoldKind::Cold | HoldKind::Promoted) {
         shares::check_may_rewrite(state, volume)?;
     }
     Ok(())

@@ -6,18 +6,29 @@ use super::context::{BackupContext, invalid};
 use super::transaction::Transaction;
 use crate::core::calls::call::{Call, Reply, Result};
 use crate::core::commands::answer::AdminResponse;
+use crate::core::sessions::in_use::Part;
 use crate::registry::{Context, View};
 use crate::stored::BackupChange;
+use proto::VolumeId;
 use schema::v1;
 
 pub fn commit_rows(
     _: &mut Leader,
-    _: &mut Context,
-    _: &Call,
+    cx: &mut Context,
+    call: &Call,
     request: v1::CommitBackupRowsRequest,
 ) -> Result<Reply<v1::Committed>> {
+    let commit = request.commit.unwrap_or_default();
+    let placed = commit.holds.iter().filter(|hold| !hold.reason.is_empty()).map(|hold| VolumeId(hold.volume));
+    let is_unheld =
+        |volume: &VolumeId| cx.state.volumes().contains_key(volume) && cx.state.hold(*volume).is_none();
+    let unheld = Vec::from_iter(placed.filter(is_unheld));
+    if let Some(until) = cx.core.wait_for_guests(cx.state, call, &unheld, Part::Contents) {
+        return Ok(Reply::Wait(until));
+    }
+
     // This is not a transaction: the daemon has chosen the expected versions, so only the daemon can resolve a conflict.
-    Ok(Reply::propose(BackupChange { commit: request.commit.unwrap_or_default(), ..BackupChange::default() }))
+    Ok(Reply::propose(BackupChange { commit, ..BackupChange::default() }))
 }
 
 pub fn committed(_: &View, _: &Call, output: &AdminResponse) -> Result<Option<v1::Committed>> {

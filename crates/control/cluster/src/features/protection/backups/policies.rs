@@ -2,6 +2,7 @@
 //! repository. `features/protection/plans/` decides which guests it has.
 
 use super::Leader;
+use super::check_writable;
 use super::context::BackupContext;
 use super::schedules::WAIT_INTERVAL;
 use super::transaction::Transaction;
@@ -44,6 +45,11 @@ impl<'a> Policy<'a> {
             schedule,
             last_slot_ms: cx.state.schedule_run(id, WHOLE_CLUSTER)?.last_slot_ms,
         })
+    }
+
+    /// Returns whether the repository comes from a recovery kit, and the old site may still be using it.
+    pub fn is_paused(&self, cx: &BackupContext) -> bool {
+        check_writable(cx, &self.settings.repository).is_err()
     }
 
     /// Returns the first slot that has not been run. It is in the past if the backups are late.
@@ -224,6 +230,9 @@ impl Action for StartBackups {
 
 fn start_backups(cx: &BackupContext, slot: &Slot) -> Run {
     let Some(policy) = policy_of::<StartBackups>(cx, slot) else { return Run::Done };
+    if policy.is_paused(cx) {
+        return Run::Wait { retry: WAIT_INTERVAL, reason: None };
+    }
     // A new run would replace the list of the volumes that the previous one has not reached.
     if cx.tables.find::<PolicyStatus>(policy.name).is_some_and(|run| run.unsubmitted > 0) {
         return Run::Wait { retry: WAIT_INTERVAL, reason: None };
@@ -242,7 +251,9 @@ impl Action for StartDrills {
 }
 
 fn start_drills(cx: &BackupContext, slot: &Slot) -> Run {
-    let Some(policy) = policy_of::<StartDrills>(cx, slot) else { return Run::Done };
+    let Some(policy) = policy_of::<StartDrills>(cx, slot).filter(|policy| !policy.is_paused(cx)) else {
+        return Run::Done;
+    };
     let Some(drills) = &policy.settings.drills else { return Run::Done };
     let name = policy.name;
     let repository = &policy.settings.repository;

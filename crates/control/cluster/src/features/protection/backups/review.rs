@@ -28,12 +28,13 @@ pub fn warning(cx: &BackupContext) -> Option<v1::HealthCheck> {
     })
 }
 
-/// Returns whether a restore or a drill has ended and has left its volume on hold.
+/// Returns whether only an administrator can end the volume's hold, as after a restore or a drill that has left it behind.
 fn is_left_behind(cx: &BackupContext, volume: &v1::VolumeSummary) -> bool {
     let mut works = cx.backups().pending_tasks().map(|task| &task.work);
     match volume.hold.as_ref().map(|hold| hold.kind()) {
         Some(HoldKind::Restoring) => cx.state.job_locking(&volume.name).is_none(),
         Some(HoldKind::Drill) => !works.any(|work| matches!(work, Work::Drill(_))),
+        Some(HoldKind::Promoted) => true,
         _ => false,
     }
 }
@@ -60,12 +61,14 @@ pub fn show_review(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::Review>
             format!("blockctl volume set {name} expires=never"),
         );
     }
-    for v1::VolumeSummary { name, .. } in cx.volumes().iter().filter(|volume| is_left_behind(cx, volume)) {
-        add(
-            format!("volume {name}"),
-            "stays on hold, because it may be incomplete",
-            format!("blockctl recovery resume --release {name}"),
-        );
+    for v1::VolumeSummary { name, hold, .. } in
+        cx.volumes().iter().filter(|volume| is_left_behind(cx, volume))
+    {
+        let effect = match hold.as_ref().map(v1::Hold::kind) {
+            Some(HoldKind::Promoted) => "stays on hold, because another site has promoted it",
+            _ => "stays on hold, because it may be incomplete",
+        };
+        add(format!("volume {name}"), effect, format!("blockctl recovery resume --release {name}"));
     }
     for (name, &id) in &cx.state.index().volume_names {
         let effect = match plans::history_lifetime_ms(cx.state, id) {

@@ -118,6 +118,9 @@ fn roll_back(
     if cx.state.hold(volume).is_none() {
         shares::check_may_rewrite(cx.state, volume)?;
     }
+    if call.project().is_some() {
+        crate::features::projects::check_rollback_chunks(cx.state, volume)?;
+    }
     if let Some(until) = cx.core.wait_for_guests(cx.state, call, &[volume], Part::Contents) {
         return Ok(Reply::Wait(until));
     }

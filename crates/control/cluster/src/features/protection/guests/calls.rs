@@ -67,6 +67,7 @@ fn describe(view: &View, snapshot: &Snapshot, record: Option<&GuestRecord>) -> O
         None => from_labels(view.state, snapshot, &key, volume),
     };
     let guest = BackupGuest {
+        id: plans::guest_id(view.state, snapshot.volume),
         name: key.name,
         owner: key.owner.unwrap_or_default(),
         frozen: snapshot.marks.as_ref().is_some_and(|marks| marks.quiesced),

@@ -4,7 +4,7 @@ use super::{END, PeriodKey, record_at};
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::features::projects;
-use crate::features::protection::restore;
+use crate::features::protection::{plans, restore};
 use crate::state::MetaState;
 use crate::stored::{GuestRecordsDrop, GuestReport, RecordPeriod, RecordPeriodId, VolumeSet};
 use proto::{Generation, VolumeId};
@@ -22,6 +22,7 @@ fn label<'a>(state: &'a MetaState, volume: VolumeId, key: &str) -> Option<&'a st
 /// Returns whether the volume may be captured with the record's guest. A shared disk belongs to only one guest.
 fn may_belong(state: &MetaState, volume: VolumeId, record: &GuestRecord) -> bool {
     label(state, volume, PVE_OWNER) == Some(record.owner.as_str())
+        && plans::created_by(state, volume).is_none()
         && label(state, volume, PVE_GUEST).is_none_or(|guest| guest.parse::<u32>() == Ok(record.vmid))
 }
 

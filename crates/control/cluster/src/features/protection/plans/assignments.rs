@@ -13,6 +13,7 @@ use crate::stored::{FormerWindow, PlanAssignment, PlanChange, TakeSnapshots, Vie
 use prost::Message;
 use proto::VolumeId;
 use proto::checksum::xxh3;
+use proto::compat::FeatureLevel;
 use proto::names::project_of;
 use schema::guests::GuestKey;
 use schema::refusal::{AdminRefusal, RecordRefusal};
@@ -63,16 +64,32 @@ impl<'a> Targets<'a> {
         self.0.get_key_value(target).map(|(target, plan)| (*target, *plan))
     }
 
+    /// Returns the target that names the guest, and its plan.
+    pub fn own(&self, guest: &GuestKey) -> Option<(&'a str, &'a PlanSpec)> {
+        self.get(&format!("guest:{}", guest.full_name()))
+            .or_else(|| self.get(&format!("guest:{}", guest.name)))
+    }
+
     /// Returns the target through which a guest gets its plan, and that plan.
     pub fn resolve(&self, state: &MetaState, guest: &GuestKey) -> Option<(&'a str, &'a PlanSpec)> {
+        self.resolve_for(state, guest, labelled(state).get(guest)?.iter().copied())
+    }
+
+    /// Like [`Targets::resolve`], as if the guest had these volumes, from the oldest to the newest.
+    pub fn resolve_for(
+        &self,
+        state: &MetaState,
+        guest: &GuestKey,
+        volumes: impl DoubleEndedIterator<Item = VolumeId>,
+    ) -> Option<(&'a str, &'a PlanSpec)> {
         let find = |kind: &str, name: &str| self.get(&format!("{kind}:{name}"));
-        let own = find("guest", &guest.full_name()).or_else(|| find("guest", &guest.name));
+        let own = self.own(guest);
         let inherited =
             project_of(&guest.name).and_then(|name| find("project", name)).or_else(|| self.get("cluster"));
         // Of equal offers the last one wins, which is that of the oldest disk.
-        let disks = labelled(state).get(guest)?.iter().rev().filter(|disk| takes_plan(state, **disk));
+        let disks = volumes.rev().filter(|disk| takes_plan(state, *disk));
         let offers = disks.filter_map(|disk| {
-            let by_class = projects::class_of(state, *disk).and_then(|name| find("class", name));
+            let by_class = projects::class_of(state, disk).and_then(|name| find("class", name));
             Some((own.or(by_class).or(inherited)?, by_class.is_some()))
         });
         // A scratch disk must not take the protection away from the rest of its guest.
@@ -193,6 +210,11 @@ impl Apply for PlanChange {
         let guests = BTreeSet::from_iter(labelled(state).keys().cloned());
         reassign(state, at, &guests, Some(self));
         Ok(AdminResponse::of(&self.backups.write(state, at)))
+    }
+
+    fn level(&self) -> FeatureLevel {
+        let has_new_field = self.spec.as_ref().is_some_and(|spec| spec.needs_no_backups);
+        if has_new_field { FeatureLevel::V0_4 } else { FeatureLevel::FIRST }
     }
 
     fn is_retried_after(&self, refusal: &AdminRefusal) -> bool {

@@ -1,5 +1,6 @@
 //! Finds the guest of a volume, and the disks of a guest.
 
+use super::identity::{guest_id, guest_with_id, member};
 use crate::core::calls::call::Result;
 use crate::features::protection::restore;
 use crate::features::{projects, publications};
@@ -12,7 +13,7 @@ use schema::selector::PVE_NEW;
 use schema::v1::HoldKind;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The volumes outside the trash, by the guest that their names and labels give. It is derived from the rows.
+/// The volumes outside the trash, by their guests. It is derived from the rows.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub(super) struct Members {
     by_guest: BTreeMap<GuestKey, BTreeSet<VolumeId>>,
@@ -38,27 +39,43 @@ pub(super) fn index(state: &mut MetaState, volume: VolumeId) {
     }
 }
 
+/// Returns the volume's stored guest. A volume without one is filed under the guest for which it asks.
 fn labelled_guest(state: &MetaState, volume: VolumeId, name: &str) -> GuestKey {
+    let stored = guest_id(state, volume).and_then(|id| guest_with_id(state, id));
+    stored.unwrap_or_else(|| asked_guest(state, volume, name))
+}
+
+/// Returns the guest that the volume's name and labels give.
+pub(super) fn asked_guest(state: &MetaState, volume: VolumeId, name: &str) -> GuestKey {
     match projects::catalog_entry(state, volume) {
         Some(entry) => key_of(name, &entry.labels),
         None => key_of(name, &BTreeMap::new()),
     }
 }
 
-/// Returns the guests that names and labels give, each with all such volumes outside the trash.
+/// Returns the guests, each with its volumes outside the trash. Some of those may [stand alone](stands_alone).
 pub(super) fn labelled(state: &MetaState) -> &BTreeMap<GuestKey, BTreeSet<VolumeId>> {
     &state.features.plans.members.by_guest
 }
 
-/// Returns whether a volume holds none of a guest's present data, whatever its labels say.
-fn stands_alone(state: &MetaState, volume: VolumeId, name: &str) -> bool {
-    restore::is_replaced(state, volume)
-        || publications::retired_name(state, volume).is_some()
-        || is_temporary(name)
+/// Returns whether a restore has replaced the volume, or it remains only for its snapshots.
+pub(super) fn is_kept_for_its_past(state: &MetaState, volume: VolumeId) -> bool {
+    restore::is_replaced(state, volume) || publications::retired_name(state, volume).is_some()
+}
+
+/// Returns whether the volume has the name or the label that Proxmox VE gives to a volume without a guest's data.
+pub(super) fn looks_temporary(state: &MetaState, volume: VolumeId, name: &str) -> bool {
+    is_temporary(name)
         || projects::catalog_entry(state, volume).is_some_and(|entry| entry.labels.contains_key(PVE_NEW))
 }
 
-fn belongs_to_job(state: &MetaState, volume: VolumeId) -> bool {
+/// Returns whether a volume holds none of a guest's present data.
+fn stands_alone(state: &MetaState, volume: VolumeId, name: &str) -> bool {
+    is_kept_for_its_past(state, volume)
+        || member(state, volume).map_or_else(|| looks_temporary(state, volume, name), |row| row.is_temporary)
+}
+
+pub(super) fn belongs_to_job(state: &MetaState, volume: VolumeId) -> bool {
     projects::catalog_entry(state, volume).is_some_and(|entry| entry.created_by_job.is_some())
 }
 

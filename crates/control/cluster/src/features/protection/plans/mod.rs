@@ -12,25 +12,31 @@
 mod assignments;
 mod calls;
 mod cost;
+mod identity;
 mod losses;
 mod members;
 mod preview;
 mod spec;
 mod status;
+mod summary;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use assignments::assignment;
 pub use assignments::{history_lifetime_ms, plan_of, plans_hash};
+pub(crate) use identity::{created_by, former_disks, guest_id, guest_with_id, note_restored};
 pub(crate) use members::{captured_with, find_guest, guest_name, is_captured};
 pub use members::{disks_of, guest_of};
 pub(crate) use status::summary;
+pub(crate) use summary::protection_summary;
 
 use crate::core::hooks::{Fact, Hooks};
 use crate::registry::{Feature, Registry, View};
 use crate::state::MetaState;
-use crate::stored::{PlanAssignment, PlanChange};
-use proto::VolumeId;
+use crate::stored::{Creator, Guest, GuestMember, PlanAssignment, PlanChange};
+use identity::Cause;
+use proto::compat::FeatureLevel;
+use proto::{JobId, VolumeId};
 use schema::guests::GuestKey;
 use schema::table::Table;
 use schema::v1::{HealthCheck, PlanSpec};
@@ -41,7 +47,12 @@ schema::tables! {
     pub(crate) struct Tables in "plans" {
         specs: Table<String, PlanSpec>,
         assignments: Table<VolumeId, PlanAssignment>,
+        guests: Table<u64, Guest>,
+        guest_members: Table<VolumeId, GuestMember>,
+        job_creators: Table<JobId, Creator>,
     } and {
+        /// The volumes that the current command has changed.
+        touched: BTreeMap<VolumeId, Cause>,
         members: members::Members,
         /// The guests whose disks the current command has changed.
         changed: BTreeSet<GuestKey>,
@@ -65,8 +76,8 @@ impl Feature for Leader {
     }
 
     fn health(&self, view: &View, checks: &mut Vec<HealthCheck>) {
-        checks.extend(status::lost_backups_check(view.state));
-        checks.extend(status::unprotected_disks_check(view.state));
+        checks.extend(status::lost_backups_checks(view.state));
+        checks.extend(status::unprotected_disks_checks(view.state));
     }
 }
 
@@ -74,9 +85,14 @@ struct Reactions;
 
 impl Hooks for Reactions {
     fn verify(&self, state: &MetaState) -> Result<(), &'static str> {
-        let all_exist =
-            state.features.plans.assignments.keys().all(|volume| state.any_volume(*volume).is_some());
-        if all_exist { Ok(()) } else { Err("a plan is assigned to a missing volume") }
+        let Tables { assignments, guests, guest_members, .. } = &state.features.plans;
+        if !assignments.keys().chain(guest_members.keys()).all(|volume| state.any_volume(*volume).is_some()) {
+            return Err("a plan or a guest is assigned to a missing volume");
+        }
+        if !guest_members.values().filter_map(|row| row.guest).all(|guest| guests.contains_key(&guest)) {
+            return Err("a volume belongs to a missing guest");
+        }
+        Ok(())
     }
 
     fn on(&self, state: &mut MetaState, fact: Fact) {
@@ -87,10 +103,23 @@ impl Hooks for Reactions {
                 }
                 state.features.plans.changed.clear();
             }
-            Fact::VolumeChanged(volume) => members::index(state, volume),
-            Fact::CommandEnded { at } => assignments::follow_changes(state, at),
+            Fact::LevelRaised { at, from }
+                if from < FeatureLevel::V0_4 && state.level() >= FeatureLevel::V0_4 =>
+            {
+                identity::derive_rows(state, at);
+            }
+            Fact::VolumeChanged(volume) => {
+                members::index(state, volume);
+                identity::note(state, volume, Cause::Changed);
+            }
+            Fact::GuestNamed(volume) => identity::note(state, volume, Cause::Labelled),
+            Fact::CommandEnded { at, caller } => {
+                identity::follow_changes(state, at, caller);
+                assignments::follow_changes(state, at);
+            }
             Fact::VolumeErased(volume) => {
                 state.features.plans.assignments.remove(&volume);
+                identity::forget(state, volume);
             }
             _ => {}
         }

@@ -2,7 +2,6 @@
 
 use crate::core::calls::call::Result;
 use crate::core::commands::validate::{check_name, check_volume_name};
-use crate::features::protection::backups::check_writable;
 use crate::features::protection::backups::context::BackupContext;
 use crate::state::MetaState;
 use crate::stored::TakeSnapshots;
@@ -105,6 +104,9 @@ pub(super) fn check(cx: &BackupContext, spec: &PlanSpec) -> Result<()> {
             format!("{target:.200} is not cluster, project:NAME, class:NAME or guest:NAME"),
         ));
     }
+    if spec.needs_no_backups && !spec.backups.is_empty() {
+        return Err(invalid(spec, "it makes backups, although it says that its guests need none"));
+    }
     if spec.rewind_ms != 0 && !(MINUTE..=REWIND_MAX_MS).contains(&spec.rewind_ms) {
         return Err(invalid(spec, "it can rewind by 1m to 48h"));
     }
@@ -133,7 +135,6 @@ fn check_backups(cx: &BackupContext, spec: &PlanSpec, entry: &v1::PlanBackups) -
     if cx.tables.find::<RepositoryConfig>(&repository).is_some_and(|config| config.as_of_ms.is_some()) {
         return Err(invalid(spec, format!("repository {repository} is read-only")));
     }
-    check_writable(cx, &repository)?;
     check_schedule(spec, &entry.schedule)?;
     if Series::new(&entry.schedule, entry.keep).keep.keeps_all() {
         return Err(invalid(
@@ -186,5 +187,6 @@ pub(super) fn suggested(state: &MetaState) -> PlanSpec {
         rewind_ms: 6 * HOUR,
         snapshots: Some(v1::PlanSnapshots { schedule: "hourly".into(), keep }),
         backups: Vec::from_iter(backups),
+        needs_no_backups: false,
     }
 }

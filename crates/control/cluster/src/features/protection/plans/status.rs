@@ -1,6 +1,7 @@
 //! Describes guests and plans, and warns of guests that are protected less than it seems.
 
 use super::assignments::{Targets, assignment, plan_of};
+use super::identity::{confirmation, member};
 use super::members::{disks_of, display_name, guest_name, is_captured, is_listed, labelled};
 use super::spec::{keeps_anything, suggested};
 use crate::core::calls::call::{Call, Result};
@@ -8,14 +9,15 @@ use crate::core::schedules::action::WHOLE_CLUSTER;
 use crate::core::schedules::due::overdue;
 use crate::core::sessions::in_use::Part;
 use crate::features::projects;
+use crate::features::protection::backups::check_writable;
 use crate::features::protection::backups::context::BackupContext;
 use crate::features::protection::backups::policies::Policy;
-use crate::features::protection::snapshots::policy::commands::{is_manual, policy_of};
+use crate::features::protection::snapshots::policy::commands::is_manual;
 use crate::features::protection::snapshots::policy::late_reason;
 use crate::features::protection::{guests, restore, rewind};
 use crate::registry::View;
 use crate::state::MetaState;
-use crate::stored::TakeSnapshots;
+use crate::stored::{SnapshotState, TakeSnapshots};
 use errors::health_codes;
 use protection_rules::backups::health::Overdue;
 use protection_rules::backups::{policy_name, volume_record_name};
@@ -25,7 +27,7 @@ use proto::{ScheduleId, VolumeId};
 use schedule::calendar::MINUTE;
 use schema::guests::GuestKey;
 use schema::rows::{Catalog, CatalogEntry, DrillResult, GuestRecord, StartBackups, VolumeStatus};
-use schema::v1::{self, GuestKind, GuestState, HealthCheck, PlanSpec};
+use schema::v1::{self, GuestKind, GuestState, HealthCheck, PlanSpec, SnapshotPurpose};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// When overdue work was due, by its policy and its volume.
@@ -47,17 +49,25 @@ struct Runs<'a> {
     late_tests: DueTimes<'a>,
 }
 
-/// The intact backups with their repositories, by the present names of their volumes.
-type Backups<'a> = BTreeMap<&'a str, Vec<(&'a str, &'a CatalogEntry)>>;
+/// The backups of a volume, each with its repository.
+#[derive(Default)]
+struct VolumeBackups<'a> {
+    intact: Vec<(&'a str, &'a CatalogEntry)>,
+    damaged: Vec<(&'a str, &'a CatalogEntry)>,
+}
 
-fn intact_backups<'a>(cx: &'a BackupContext) -> Backups<'a> {
+/// The backups by the present names of their volumes.
+type Backups<'a> = BTreeMap<&'a str, VolumeBackups<'a>>;
+
+fn listed_backups<'a>(cx: &'a BackupContext) -> Backups<'a> {
     let mut found = Backups::new();
     for catalog in cx.tables.values::<Catalog>() {
         let damaged = cx.damaged(&catalog.repository);
-        for backup in catalog.backups.iter().filter(|backup| !damaged.contains(&backup.id)) {
-            if let Some(volume) = cx.owner(backup) {
-                found.entry(volume).or_default().push((catalog.repository.as_str(), backup));
-            }
+        for backup in &catalog.backups {
+            let Some(volume) = cx.owner(backup) else { continue };
+            let own = found.entry(volume).or_default();
+            let list = if backup.is_damaged(damaged) { &mut own.damaged } else { &mut own.intact };
+            list.push((catalog.repository.as_str(), backup));
         }
     }
     found
@@ -91,6 +101,9 @@ impl<'a> Runs<'a> {
         }
         for entry in &plan.backups {
             let repository = &entry.repository;
+            if let Err(refusal) = check_writable(self.cx, repository) {
+                problems.push(format!("The backups of {name} are paused; {}", refusal.failure().fix));
+            }
             let policy = policy_name(&plan.name, repository);
             let row = volume_record_name(repository, name);
             let status =
@@ -117,40 +130,91 @@ impl<'a> Runs<'a> {
         problems
     }
 
+    /// Compares the backups that exist with those that the plan asks for. Returns whether none is lacking.
+    ///
+    /// A run that has succeeded proves nothing, because its backup may have been damaged or deleted since.
+    fn check_backups(
+        &self,
+        backups: &Backups,
+        plan: &PlanSpec,
+        disks: &[VolumeId],
+        problems: &mut Vec<String>,
+    ) -> bool {
+        let state = self.view.state;
+        let mut has_all = !plan.backups.is_empty();
+        for repository in plan.backups.iter().map(|entry| entry.repository.as_str()) {
+            let newest_ms = last_backup_ms(state, backups, disks, |own, _| own == repository);
+            let damaged = disks.iter().filter_map(|disk| backups.get(state.volumes()[disk].name.as_str()));
+            let is_newest_damaged = damaged
+                .flat_map(|own| &own.damaged)
+                .any(|(own, backup)| *own == repository && Some(backup.taken_ms) > newest_ms);
+            let policy = policy_name(&plan.name, repository);
+            let due_ms =
+                newest_ms.and_then(|ms| self.cx.backups().missed_backup_ms(&policy, ms, self.cx.now_ms));
+
+            if is_newest_damaged {
+                problems.push(format!("Its newest backup in {repository} is damaged or has vanished"));
+            } else if let Some(due_ms) = due_ms.filter(|_| problems.is_empty()) {
+                problems.push(format!(
+                    "The backup that was due at {} is not in {repository}",
+                    format_date(due_ms)
+                ));
+            }
+            has_all &= newest_ms.is_some() && due_ms.is_none() && !is_newest_damaged;
+        }
+        has_all
+    }
+
     fn summary(&self, backups: &Backups, guest: &GuestKey) -> v1::GuestSummary {
         let state = self.view.state;
         let disks = disks_of(state, guest);
         let captured = Vec::from_iter(disks.iter().copied().filter(|disk| is_captured(state, *disk)));
+        let measured = if captured.is_empty() { &disks } else { &captured };
         let (source, plan) = self.targets.resolve(state, guest).unzip();
         let mut summary = v1::GuestSummary {
             plan: plan.map(|plan| plan.name.clone()).unwrap_or_default(),
             plan_source: source.unwrap_or_default().into(),
-            last_backup_ms: last_backup_ms(
-                state,
-                backups,
-                if captured.is_empty() { &disks } else { &captured },
-            ),
+            last_minute_ms: measured.iter().map(|disk| rewind::last_minute(state, *disk)).min().flatten(),
+            last_snapshot_ms: last_snapshot_ms(state, measured),
+            last_backup_ms: last_backup_ms(state, backups, measured, |_, _| true),
+            last_verified_backup_ms: last_backup_ms(state, backups, measured, |_, backup| {
+                backup.verified_ms.is_some()
+            }),
+            needs_no_backup: plan.is_some_and(|plan| plan.needs_no_backups),
             ..identity(state, guest, &disks)
         };
-        let mut verdict = if disks.is_empty() { GuestState::Absent } else { GuestState::Unprotected };
-        if let Some(plan) = plan.filter(|plan| keeps_anything(plan) && !captured.is_empty()) {
-            summary.problems.extend(captured.iter().flat_map(|disk| self.problems(plan, *disk)));
-            let lacks_snapshot = captured.iter().any(|disk| {
-                let run = policy_of(state, *disk).and_then(|policy| state.schedule_run(policy, *disk));
-                run.is_some_and(|run| run.last_run_ms.is_none())
-            });
-            verdict = if !summary.problems.is_empty() {
-                GuestState::Behind
-            } else if lacks_snapshot || (!plan.backups.is_empty() && summary.last_backup_ms.is_none()) {
-                GuestState::Waiting
-            } else if !summary.unprotected_disks.is_empty() || captured.len() < disks.len() {
-                GuestState::Partial
-            } else {
-                GuestState::Protected
-            };
-        }
+
+        let verdict = match plan {
+            _ if disks.is_empty() => GuestState::Absent,
+            _ if disks.iter().all(|disk| is_standby(state, *disk)) => GuestState::Standby,
+            Some(plan) if !keeps_anything(plan) => GuestState::Exempt,
+            Some(plan) if !captured.is_empty() => {
+                summary.problems.extend(captured.iter().flat_map(|disk| self.problems(plan, *disk)));
+                let has_backups = self.check_backups(backups, plan, &captured, &mut summary.problems);
+                let is_whole = is_whole(state, guest, &disks);
+                summary.is_backed_up = has_backups && is_whole;
+                let lacks_point = (plan.rewind_ms > 0 && summary.last_minute_ms.is_none())
+                    || (plan.snapshots.is_some() && summary.last_snapshot_ms.is_none())
+                    || (!plan.backups.is_empty() && !has_backups);
+
+                if !summary.problems.is_empty() {
+                    GuestState::Behind
+                } else if lacks_point {
+                    GuestState::Waiting
+                } else if !is_whole {
+                    GuestState::Partial
+                } else if has_backups {
+                    GuestState::Protected
+                } else {
+                    GuestState::LocalOnly
+                }
+            }
+            _ => GuestState::Unprotected,
+        };
         summary.set_state(verdict);
-        summary.problems.extend(remarks(state, backups, plan, &disks));
+        if verdict != GuestState::Standby {
+            summary.problems.extend(remarks(state, backups, plan, &disks));
+        }
         summary
     }
 
@@ -200,6 +264,16 @@ fn unprotected_slots(guest: &GuestKey, record: &GuestRecord) -> Vec<String> {
     record.outside.iter().chain(foreign.map(|disk| &disk.slot)).cloned().collect()
 }
 
+fn is_standby(state: &MetaState, disk: VolumeId) -> bool {
+    state.hold(disk).is_some_and(|hold| hold.kind() == v1::HoldKind::Standby)
+}
+
+/// Returns whether a plan captures all disks of the guest.
+fn is_whole(state: &MetaState, guest: &GuestKey, disks: &[VolumeId]) -> bool {
+    disks.iter().all(|disk| is_captured(state, *disk))
+        && record_of(state, guest).is_none_or(|record| unprotected_slots(guest, record).is_empty())
+}
+
 /// Describes a guest without its protection.
 fn identity(state: &MetaState, guest: &GuestKey, disks: &[VolumeId]) -> v1::GuestSummary {
     let record = record_of(state, guest);
@@ -235,12 +309,41 @@ fn identity(state: &MetaState, guest: &GuestKey, disks: &[VolumeId]) -> v1::Gues
     }
 }
 
-/// Returns the time of the newest instant of which one repository has all of these disks.
-fn last_backup_ms(state: &MetaState, backups: &Backups, disks: &[VolumeId]) -> Option<u64> {
+/// Returns the time of the newest snapshot that has all of these disks, and has lost no data.
+fn last_snapshot_ms(state: &MetaState, disks: &[VolumeId]) -> Option<u64> {
+    let mut instants = BTreeMap::<_, usize>::new();
+    let mut newest_ms = None;
+    for (view, row) in disks.iter().flat_map(|disk| state.snapshots_of(*disk)) {
+        // A safety snapshot holds the state that a restore has replaced, and that of a standby is newer than its data.
+        let is_point = !matches!(
+            row.purpose(),
+            SnapshotPurpose::Safety | SnapshotPurpose::Incomplete | SnapshotPurpose::Standby
+        );
+        if !is_point || row.state() != SnapshotState::Sealed || state.is_view_damaged(view) {
+            continue;
+        }
+        let found = instants.entry(row.group.ok_or(view)).or_default();
+        *found += 1;
+        if *found == disks.len() {
+            newest_ms = Option::max(newest_ms, Some(row.created_ms));
+        }
+    }
+    newest_ms
+}
+
+/// Returns the time of the newest instant of which one repository has intact backups of all of these disks. It considers
+/// only the backups that `counts` accepts, given the repository.
+fn last_backup_ms(
+    state: &MetaState,
+    backups: &Backups,
+    disks: &[VolumeId],
+    counts: impl Fn(&str, &CatalogEntry) -> bool,
+) -> Option<u64> {
     let mut instants = BTreeMap::<_, BTreeSet<VolumeId>>::new();
     let mut newest_ms = None;
     for disk in disks {
-        for &(repository, backup) in backups.get(state.volumes()[disk].name.as_str()).into_iter().flatten() {
+        let intact = backups.get(state.volumes()[disk].name.as_str()).into_iter().flat_map(|own| &own.intact);
+        for &(repository, backup) in intact.filter(|(repository, backup)| counts(repository, backup)) {
             let found =
                 instants.entry((repository, backup.instant.as_ref().unwrap_or(&backup.id))).or_default();
             found.insert(*disk);
@@ -266,6 +369,9 @@ fn remarks(
     let mut remarks = BTreeSet::new();
     for &disk in disks {
         let name = state.volumes()[&disk].name.as_str();
+        if member(state, disk).is_some_and(|row| row.is_unconfirmed) {
+            remarks.insert(confirmation(state, disk));
+        }
         if let Some(hold) = state.hold(disk) {
             remarks.insert(format!("Volume {name} is not captured while it is {}", hold.reason));
             continue;
@@ -281,7 +387,8 @@ fn remarks(
         {
             remarks.insert("The snapshots of its former plan stay until you delete them".to_owned());
         }
-        let mut policies = backups.get(name).into_iter().flatten().map(|(_, backup)| &backup.policy);
+        let mut policies =
+            backups.get(name).into_iter().flat_map(|own| &own.intact).map(|(_, backup)| &backup.policy);
         if policies.any(|policy| !policy.is_empty() && !current.contains(policy)) {
             remarks.insert("The backups of its former plan stay until you delete them".to_owned());
         }
@@ -292,19 +399,53 @@ fn remarks(
 /// Describes one guest, in words that the members of its project may read.
 pub(crate) fn summary(view: &View, guest: &GuestKey) -> v1::GuestSummary {
     let cx = &BackupContext::new(view.core, view.state, None);
-    Runs::new(view, cx, false).summary(&intact_backups(cx), guest)
+    Runs::new(view, cx, false).summary(&listed_backups(cx), guest)
 }
 
 fn listed<'a>(state: &'a MetaState, call: &Call) -> Vec<&'a GuestKey> {
     labelled(state).keys().filter(|guest| call.contains(&guest.name) && is_listed(state, guest)).collect()
 }
 
+/// Whether a guest would survive the loss of the cluster.
+pub(super) enum Coverage {
+    BackedUp,
+    NotBackedUp,
+    NotNeeded,
+}
+
+/// Returns the name and the coverage of each guest that the caller sees. Every status asks, so this reads no snapshot.
+pub(super) fn coverage(view: &View, call: &Call) -> Vec<(String, Coverage)> {
+    let state = view.state;
+    let cx = &BackupContext::new(view.core, state, None);
+    let runs = Runs::new(view, cx, false);
+    let backups = listed_backups(cx);
+    let describe = |guest: &GuestKey| {
+        let disks = disks_of(state, guest);
+        let coverage = match runs.targets.resolve(state, guest) {
+            // The data of a standby or a cold guest is in a repository already, and no plan runs on it.
+            _ if !disks.iter().any(|disk| is_captured(state, *disk)) => Coverage::NotNeeded,
+            Some((_, plan)) if plan.needs_no_backups || !keeps_anything(plan) => Coverage::NotNeeded,
+            Some((_, plan))
+                if is_whole(state, guest, &disks)
+                    && runs.check_backups(&backups, plan, &disks, &mut Vec::new()) =>
+            {
+                Coverage::BackedUp
+            }
+            _ => Coverage::NotBackedUp,
+        };
+        (display_name(state, guest), coverage)
+    };
+    listed(state, call).into_iter().map(describe).collect()
+}
+
 pub(super) fn list_guests(view: &View, call: &Call, _: v1::ListRequest) -> Result<v1::Guests> {
     let cx = &BackupContext::new(view.core, view.state, None);
     let runs = Runs::new(view, cx, call.project().is_none());
-    let backups = intact_backups(cx);
-    let existing = listed(view.state, call).into_iter().map(|guest| runs.summary(&backups, guest));
-    Ok(v1::Guests { guests: existing.chain(restore::absent_guests(view, call)).collect() })
+    let backups = listed_backups(cx);
+    let mut guests =
+        Vec::from_iter(listed(view.state, call).into_iter().map(|guest| runs.summary(&backups, guest)));
+    guests.extend(restore::absent_guests(view, call));
+    Ok(v1::Guests { guests })
 }
 
 pub(super) fn list_plans(view: &View, call: &Call, _: v1::ListRequest) -> Result<v1::ProtectionPlans> {
@@ -340,30 +481,32 @@ pub(super) fn list_plans(view: &View, call: &Call, _: v1::ListRequest) -> Result
     })
 }
 
-/// Warns of the guests whose backups have ended as a side effect.
-pub(super) fn lost_backups_check(state: &MetaState) -> Option<HealthCheck> {
+/// Warns of each guest whose backups have ended as a side effect.
+pub(super) fn lost_backups_checks(state: &MetaState) -> Vec<HealthCheck> {
     let rows = state.features.plans.assignments.iter();
     let lost = rows.filter(|(disk, row)| row.has_lost_backups && is_captured(state, **disk));
-    let names = Vec::from_iter(BTreeSet::from_iter(lost.map(|(disk, _)| guest_name(state, *disk))));
-    let action = format!("give it a plan: blockctl plan set NAME --for guest:{}", names.first()?);
-    let text = format!("No plan backs up {} any more", abbreviate(&names));
-    Some(HealthCheck::warning(health_codes::BACKUP_UNCOVERED, text, action))
+    let warn = |name: String| {
+        let text = format!("No plan backs up {name} any more");
+        let action = format!("give it a plan: blockctl plan set NAME --for guest:{name}");
+        HealthCheck::warning(health_codes::BACKUP_UNCOVERED, text, action).incident(name)
+    };
+    BTreeSet::from_iter(lost.map(|(disk, _)| guest_name(state, *disk))).into_iter().map(warn).collect()
 }
 
-/// Warns of the guests whose plan captures only some of their disks.
-pub(super) fn unprotected_disks_check(state: &MetaState) -> Option<HealthCheck> {
-    let mut names = Vec::new();
+/// Warns of each guest whose plan captures only some of its disks.
+pub(super) fn unprotected_disks_checks(state: &MetaState) -> Vec<HealthCheck> {
+    let mut checks = Vec::new();
     for (guest, disks) in labelled(state) {
         let slots =
             record_of(state, guest).map(|record| unprotected_slots(guest, record)).unwrap_or_default();
-        if !slots.is_empty() && disks.iter().any(|disk| plan_of(state, *disk).is_some_and(keeps_anything)) {
-            names.push(format!("{} ({})", display_name(state, guest), slots.join(", ")));
+        if slots.is_empty() || !disks.iter().any(|disk| plan_of(state, *disk).is_some_and(keeps_anything)) {
+            continue;
         }
+        let name = display_name(state, guest);
+        let text = format!("Some disks are not protected with their guest: {name} ({})", abbreviate(&slots));
+        let action =
+            "move them to the storage of the guest's other disks, or set backup=0 on them in Proxmox VE";
+        checks.push(HealthCheck::warning(health_codes::GUEST_DISKS_UNPROTECTED, text, action).incident(name));
     }
-    if names.is_empty() {
-        return None;
-    }
-    let text = format!("Some disks are not protected with their guests: {}", abbreviate(&names));
-    let action = "move them to the storage of the guest's other disks, or set backup=0 on them in Proxmox VE";
-    Some(HealthCheck::warning(health_codes::GUEST_DISKS_UNPROTECTED, text, action))
+    checks
 }

@@ -139,7 +139,9 @@ impl Hooks for Reactions {
                 state.features.restore.predecessors.remove(&volume);
             }
             Fact::GuestAttached(branch) => rights::note_guest(state, state.branches()[&branch].volume),
-            Fact::LevelRaised { from } if from < FeatureLevel::V0_4 => rights::record_earlier_restores(state),
+            Fact::LevelRaised { from, .. } if from < FeatureLevel::V0_4 => {
+                rights::record_earlier_restores(state)
+            }
             _ => {}
         }
     }

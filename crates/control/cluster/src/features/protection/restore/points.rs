@@ -1,10 +1,10 @@
 //! Computes the points of a guest from the snapshots, the catalogs and the trash, and judges whether each is whole.
 
-use super::subject::{Member, Standing, Subject, replaced, vmid_in};
+use super::subject::{Member, Standing, Subject, guest_of_backup, replaced, vmid_in};
 use crate::features::protection::backups::context::BackupContext;
 use crate::features::protection::backups::order;
 use crate::features::protection::backups::order::Found;
-use crate::features::protection::guests;
+use crate::features::protection::{guests, plans};
 use crate::state::MetaState;
 use crate::stored::{Snapshot, SnapshotState};
 use errors::{ErrorCode, Failure};
@@ -16,6 +16,9 @@ use schema::rows::{CatalogEntry, Position, RecordedDisk};
 use schema::v1::{self, GuestKind, PointKind, SnapshotPurpose};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+
+/// The entry of a restore's `allow` that accepts a point which lacks a disk.
+pub(super) const MISSING_DISKS: &str = "missing-disks";
 
 type ViewKey = (BranchId, Generation);
 
@@ -54,6 +57,12 @@ pub(super) struct Point<'a> {
     pub problem: Option<Failure>,
     /// Whether `latest-snapshot` or `latest-backup` selects it.
     pub is_latest: bool,
+    /// Whether it is an update of a standby.
+    pub is_standby: bool,
+    /// The number of disks that the guest had, if the backup from which the point was written says so.
+    described_disks: Option<usize>,
+    /// Whether its only problem is that it lacks a disk.
+    pub is_incomplete: bool,
 }
 
 impl<'a> Disk<'a> {
@@ -239,6 +248,11 @@ impl<'a> Finder<'a> {
             let mut point = Point::new(kind, format!("@{}", first.name), first.created_ms, disks);
             point.shown.frozen =
                 rows.iter().any(|row| row.marks.as_ref().is_some_and(|marks| marks.quiesced));
+            point.is_standby = first.purpose() == SnapshotPurpose::Standby;
+            if let Some(backup) = self.backup_in(first).filter(|_| point.is_standby) {
+                point.shown.taken_ms = backup.taken_ms;
+                point.described_disks = backup.guest.as_ref().map(|guest| guest.disks as usize);
+            }
             let mut point = self.judge(point);
             if rows.len() > 1 && first.group.is_none() && point.problem.is_none() {
                 point.problem = Some(self.taken_in_turn(&point, &first.name));
@@ -251,6 +265,13 @@ impl<'a> Finder<'a> {
             points.push(point);
         }
         points
+    }
+
+    /// Returns a listed backup that has the snapshot's contents.
+    fn backup_in(&self, snapshot: &Snapshot) -> Option<&'a CatalogEntry> {
+        let ids = &snapshot.marks.as_ref()?.backups;
+        let mut listed = self.subject.backups.iter().map(|(found, _)| found);
+        Some(listed.find(|found| ids.get(found.repository) == Some(&found.backup.id))?.backup)
     }
 
     /// Explains snapshots that share only their name. Proxmox VE takes such snapshots, and usually freezes or pauses
@@ -352,8 +373,8 @@ impl<'a> Finder<'a> {
             point.shown.frozen =
                 all.iter().any(|entry| entry.guest.as_ref().is_some_and(|guest| guest.frozen));
             point.shown.verified_ms = all.iter().map(|entry| entry.verified_ms).min().flatten();
-            let guest =
-                backup.guest.as_ref().filter(|guest| !subject.is_disk && guest.name == subject.key.name);
+            let is_of_subject = !subject.is_disk && guest_of_backup(cx, backup).name == subject.key.name;
+            let guest = backup.guest.as_ref().filter(|_| is_of_subject);
             if let Some(guest) = guest {
                 point.owner = &guest.owner;
                 point.shown.has_configuration = guest.has_configuration;
@@ -432,8 +453,12 @@ impl<'a> Finder<'a> {
                 project_of(&recorded.volume) == project && !point.disks.iter().any(|disk| disk.is(recorded))
             }));
             self.require(&mut point, missing.into_iter().map(|recorded| recorded.volume.as_str()));
-        } else {
+        } else if point.described_disks.is_none() {
             self.require_contemporaries(&mut point);
+            self.require_former_disks(&mut point);
+        }
+        if let Some(expected) = point.described_disks {
+            self.require_count(&mut point, expected);
         }
         point.shown.other_guest = self.is_other_guest(&point, record.map_or("", |(_, record)| &record.uuid));
         point
@@ -458,6 +483,28 @@ impl<'a> Finder<'a> {
         }
     }
 
+    /// Requires the disks that the guests of a snapshot or a minute had at its time, and have lost since.
+    fn require_former_disks(&self, point: &mut Point) {
+        let time = point.shown.taken_ms;
+        let members = Vec::from_iter(
+            point.disks.iter().filter(|disk| disk.view().is_some()).filter_map(|disk| disk.member),
+        );
+        let mut missing = Vec::new();
+        for former in members.iter().flat_map(|member| plans::former_disks(self.state, member.volume)) {
+            let is_lacking = members.iter().all(|member| member.volume != former.volume);
+            if is_lacking
+                && former.joined_ms < time
+                && time < former.left_ms
+                && !missing.contains(&former.name)
+            {
+                missing.push(former.name.clone());
+            }
+        }
+        if !missing.is_empty() {
+            self.mark_incomplete(point, format!("it lacks {}", abbreviate(&missing)));
+        }
+    }
+
     fn require<'n>(&self, point: &mut Point, names: impl Iterator<Item = &'n str>) {
         let missing = names.filter(|name| point.disks.iter().all(|disk| disk.name != *name));
         let missing = Vec::from_iter(missing.map(String::from));
@@ -476,9 +523,10 @@ impl<'a> Finder<'a> {
     fn mark_incomplete(&self, point: &mut Point, cause: String) {
         if !self.subject.is_disk && point.problem.is_none() {
             let fix = format!(
-                "choose another point, or restore one disk: blockctl timeline {}",
+                "choose another point, add --allow {MISSING_DISKS}, or restore one disk: blockctl timeline {}",
                 point.disks[0].name
             );
+            point.is_incomplete = true;
             point.problem = Some(self.problem(ErrorCode::NOT_CAPTURED_TOGETHER, cause).fix(fix));
         }
     }

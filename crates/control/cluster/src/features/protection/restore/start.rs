@@ -10,6 +10,7 @@ use crate::core::calls::scope::changes_readers;
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::sessions::in_use::Part;
+use crate::features::projects;
 use crate::features::protection::backups::context::BackupContext;
 use crate::features::protection::backups::jobs;
 use crate::features::protection::backups::jobs::plan_restore;
@@ -53,17 +54,24 @@ pub(super) fn restore(
         if let Some(until) = cx.core.wait_for_guests(state, call, &volumes, Part::Contents) {
             return Ok(Reply::Wait(until));
         }
+        if call.project().is_some() {
+            volumes.iter().try_for_each(|volume| projects::check_rollback_chunks(state, *volume))?;
+        }
     }
 
     let backups = BackupContext::new(cx.core, state, Some(call));
     let subject = Subject::find(&backups, &request.name)?;
-    let point = timeline::select(&backups, &subject, &request.point, request.skip_damaged)?;
+    let point = timeline::select(&backups, &subject, &request)?;
     let is_configured = point.shown.has_configuration && !request.disks_only;
     if is_configured {
         call.require(CONFIGURE)?;
     } else if !request.storage.is_empty() {
         let message = "a storage can be chosen only if a configuration is restored";
         return Err(Failure::usage(message, "omit --storage").into());
+    }
+    if request.configuration_only && (copy || !is_configured) {
+        let message = format!("point {} has no configuration to restore in place", point.shown.id);
+        return Err(Failure::usage(message, "omit --configuration-only").into());
     }
     if point.disks.len() > GROUP_MAX {
         return Err(AdminRefusal::BadGroup { max: GROUP_MAX as u64 });
@@ -86,6 +94,9 @@ pub(super) fn restore(
         draft.aim_at_copy(&request.new_name, is_configured)?;
     } else {
         draft.aim_in_place()?;
+        if request.configuration_only {
+            draft.keep_contents()?;
+        }
         for disk in &mut draft.work.disks {
             draft.notes.extend(disk.prefer_overwrite(&backups));
         }
@@ -236,6 +247,20 @@ impl Draft<'_> {
         Ok(())
     }
 
+    /// Leaves the disks as they are. A promoted standby has the point's contents, and a rollback would only add a layer.
+    fn keep_contents(&mut self) -> Result<()> {
+        if let Some(disk) = self.work.disks.iter().find(|disk| disk.route() != DiskRoute::Stay) {
+            let cause = format!("disk {} of the point is not one of the guest's present disks", disk.name);
+            return Err(self
+                .work
+                .refusal(cause, "choose a minute or a snapshot, or omit --configuration-only"));
+        }
+        for disk in &mut self.work.disks {
+            disk.view = None;
+        }
+        Ok(())
+    }
+
     /// Adds the steps of Proxmox VE, if a configuration is restored or if a guest must be kept from starting.
     fn involve_proxmox(
         &mut self,
@@ -261,6 +286,12 @@ impl Draft<'_> {
             .keys()
             .any(|id| label(state, *id, PVE_OWNER).is_some_and(|own| own == point.owner));
         let existing = subject.key.owner.clone().filter(|_| subject.exists());
+        let mut owner = existing.or(has_owner.then(|| point.owner.into()));
+        let is_standby = point.is_standby && is_configured && state.level() >= FeatureLevel::V0_4;
+        // The labels of a standby name the other site's cluster of Proxmox VE, which has no host here.
+        if is_standby && owner.as_deref() == Some(point.owner) {
+            owner = None;
+        }
         let disks = point.disks.iter().filter(|disk| !disk.slot.is_empty()).map(|disk| RecordedDisk {
             slot: disk.slot.into(),
             volume: disk.name.into(),
@@ -273,7 +304,8 @@ impl Draft<'_> {
             backup: found.map(|found| found.backup.id.clone()),
             copy,
             vmid,
-            owner: existing.or(has_owner.then(|| point.owner.into())),
+            owner,
+            is_standby: is_standby.then_some(true),
             storage: non_empty(request.storage),
             disks: disks.collect(),
             current: if subject.exists() { self.current_disks() } else { Vec::new() },
@@ -408,6 +440,7 @@ impl Apply for RecoverStart {
     fn level(&self) -> FeatureLevel {
         let mut restores = self.work.disks.iter().filter_map(|disk| disk.restore.as_ref());
         if self.work.overwrites()
+            || self.work.guest.as_ref().is_some_and(|guest| guest.is_standby.is_some())
             || restores.any(|work| work.in_place.is_some() || work.skips_damaged.is_some())
         {
             return FeatureLevel::V0_4;

@@ -81,7 +81,10 @@ pub(super) fn proxmox_labels(owner: &str, vmid: u32) -> BTreeMap<String, String>
 /// Returns the guest to which a volume belongs, or belonged last.
 pub(super) fn last_guest(state: &MetaState, volume: VolumeId) -> Option<GuestKey> {
     if let Some(row) = replaced(state, volume) {
-        return Some(GuestKey { name: row.guest.clone(), owner: row.owner.clone() });
+        // The guest may have been renamed since. One of Proxmox VE never is.
+        let stored = plans::guest_id(state, volume).and_then(|id| plans::guest_with_id(state, id));
+        let named = GuestKey { name: row.guest.clone(), owner: row.owner.clone() };
+        return Some(stored.filter(|_| row.owner.is_none()).unwrap_or(named));
     }
     // Proxmox VE removes the label when it detaches or deletes a disk.
     if [PVE_GUEST, LABEL].iter().all(|key| label(state, volume, key).is_none())
@@ -92,7 +95,15 @@ pub(super) fn last_guest(state: &MetaState, volume: VolumeId) -> Option<GuestKey
     plans::guest_of(state, volume)
 }
 
-pub(super) fn guest_of_backup(backup: &CatalogEntry) -> GuestKey {
+/// Returns the guest of a backup, under its present name if it still exists.
+pub(super) fn guest_of_backup(cx: &BackupContext, backup: &CatalogEntry) -> GuestKey {
+    let id = backup.guest.as_ref().and_then(|guest| guest.id).filter(|_| cx.is_own(backup));
+    // The ID is from a repository, so it must not lead into another project.
+    if let Some(key) = id.and_then(|id| plans::guest_with_id(cx.state, id))
+        && project_of(&key.name) == project_of(&backup.volume)
+    {
+        return key;
+    }
     match backup.guest.as_ref().filter(|guest| project_of(&guest.name) == project_of(&backup.volume)) {
         Some(guest) => GuestKey {
             name: guest.name.clone(),
@@ -207,7 +218,7 @@ impl<'a> Subject<'a> {
             let is_named = if is_disk {
                 !has_left && backup.volume == key.name
             } else {
-                (!has_left || is_needed) && is_guest(guest_of_backup(backup))
+                (!has_left || is_needed) && is_guest(guest_of_backup(cx, backup))
             };
             if member.is_some() || is_named {
                 backups.push((found, member));

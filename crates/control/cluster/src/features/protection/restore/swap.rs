@@ -163,6 +163,13 @@ impl Restore {
             self.progress.previous = Some(format!("before:{}", self.job));
         }
         let mut disks = std::mem::take(&mut self.work.disks);
+        if self.work.guest.as_ref().is_some_and(|guest| guest.is_standby()) {
+            // The disks of a promoted standby stay in place, but pass to this site's cluster of Proxmox VE.
+            for disk in disks.iter().filter(|disk| disk.route() == DiskRoute::Stay) {
+                let Some(volume) = disk.volume else { continue };
+                self.relabel(state, volume, &[PVE_BRANCH], disk.labels.clone());
+            }
+        }
         for disk in disks.iter_mut().filter(|disk| disk.route() != DiskRoute::Stay) {
             self.settle(state, disk);
         }
@@ -232,6 +239,7 @@ impl Restore {
         }
         if !self.work.copy {
             disk.record_predecessors(state, volume);
+            plans::note_restored(state, volume, disk.occupant);
         }
         if let Some(backup) = &disk.backup
             && let Some(source) = own_volume(state, backup)

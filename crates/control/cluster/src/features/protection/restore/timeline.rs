@@ -125,16 +125,16 @@ fn may_have_donors(subject: &Subject) -> bool {
         || (1..subject.backups.len()).any(|index| repository_of(index) != repository_of(0))
 }
 
-/// Returns the point that `word` denotes, unless it has a problem. A damaged backup is accepted with `skips_damaged`, or
+/// Returns the point that the request names, unless it has a problem. A damaged backup is accepted with `skip_damaged`, or
 /// if its restore may find the lost data elsewhere.
 pub(super) fn select<'a>(
     cx: &BackupContext<'a>,
     subject: &'a Subject<'a>,
-    word: &str,
-    skips_damaged: bool,
+    request: &v1::RestoreGuestRequest,
 ) -> Result<Point<'a>> {
     check_known(subject)?;
-    let accepts_damaged = skips_damaged || may_have_donors(subject);
+    let word = request.point.as_str();
+    let accepts_damaged = request.skip_damaged || may_have_donors(subject);
     let mut points = points::collect(cx, subject);
     if word == "latest-backup"
         && let Some(index) = newer_damaged_backup(&points)
@@ -185,7 +185,10 @@ pub(super) fn select<'a>(
             Failure::new(ErrorCode::NOT_RECOVERED, format!("{} has several points {word}", subject.name));
         return Err(failure.fix(format!("name one disk, or choose one of {}", abbreviate(&ids))).into());
     }
-    let point = named.into_iter().next().ok_or_else(|| unknown_point(subject, word, &others))?;
+    let mut point = named.into_iter().next().ok_or_else(|| unknown_point(subject, word, &others))?;
+    if point.is_incomplete && request.allow.iter().any(|entry| entry == points::MISSING_DISKS) {
+        point.problem = None;
+    }
     let mut point = accept(point, accepts_damaged)?;
     if let Some(minute_ms) = minute_ms {
         point.shown.id = format_minute(minute_ms);
@@ -293,7 +296,7 @@ pub(crate) fn absent_guests(view: &View, call: &Call) -> Vec<v1::GuestSummary> {
         if volume.is_some_and(|volume| state.volumes().contains_key(&volume)) {
             continue;
         }
-        let name = guest_of_backup(backup).name;
+        let name = guest_of_backup(&cx, backup).name;
         let found = instants
             .entry((name.clone(), repository, backup.instant.as_ref().ok_or(&backup.id)))
             .or_default();

@@ -3,13 +3,13 @@
 use super::commands::{history, rewind_window_ms};
 use super::lookup::{group_members, histories_on};
 use super::recorder::history_obstacle;
+use crate::features::protection::plans;
 use crate::registry::View;
 use crate::stored::RewindPoint;
 use errors::health_codes;
 use proto::VolumeId;
-use proto::text::{abbreviate, count};
 use schedule::calendar::MINUTE;
-use schema::v1::{self, Health, HealthCheck};
+use schema::v1::{self, HealthCheck};
 use std::collections::BTreeSet;
 
 /// More consecutive minutes than this without a point raise a warning.
@@ -59,19 +59,11 @@ pub(super) fn history_checks(view: &View, checks: &mut Vec<HealthCheck>) {
     let state = view.state;
     let recorder = &view.features.rewind.recorder;
     let mut warn = |code: &str, volumes: BTreeSet<VolumeId>, problem: &str, action: &str| {
-        let names: Vec<String> =
-            volumes.into_iter().filter_map(|id| Some(state.any_volume(id)?.name.clone())).collect();
-        checks.extend((!names.is_empty()).then(|| HealthCheck {
-            health: Health::Warn.into(),
-            code: code.into(),
-            text: format!(
-                "The rewind history of {} {problem}: {}",
-                count(names.len(), "volume"),
-                abbreviate(&names)
-            ),
-            action: action.into(),
-            ..Default::default()
-        }));
+        let guests = BTreeSet::from_iter(volumes.into_iter().map(|id| plans::guest_name(state, id)));
+        for guest in guests.into_iter().filter(|name| !name.is_empty()) {
+            let text = format!("The rewind history of {guest} {problem}");
+            checks.push(HealthCheck::warning(code, text, action).incident(guest));
+        }
     };
     let filling = state.drives().iter().filter(|(_, row)| row.fill.is_some());
     warn(

@@ -218,7 +218,7 @@ fn delete(
     let volume = find_volume(cx.state, &name.volume)?;
     let (key, name) = find_expected(cx.state, &name, &request.expected_id)?;
     // A reader that has just disconnected counts until its node has reported that.
-    if let Some(until) = cx.core.wait_for_clients(cx.state, call, &[volume], Part::Snapshot(key)) {
+    if let Some(until) = cx.core.wait_for_guests(cx.state, call, &[volume], Part::Snapshot(key)) {
         return Ok(Reply::Wait(until));
     }
     let (branch, generation) = key;

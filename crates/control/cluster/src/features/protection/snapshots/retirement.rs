@@ -39,7 +39,7 @@ fn retire(
     request: v1::RetireVolumeRequest,
 ) -> Result<Reply<v1::Done>> {
     let volume = find_volume(cx.state, &request.name)?;
-    if let Some(until) = cx.core.wait_for_clients(cx.state, call, &[volume], Part::Whole) {
+    if let Some(until) = cx.core.wait_for_guests(cx.state, call, &[volume], Part::Whole) {
         return Ok(Reply::Wait(until));
     }
     Ok(Reply::propose(VolumeRetire { volume }))
@@ -54,7 +54,7 @@ fn release_snapshot(
     require_erase_if_safety(cx.state, call, &request.volume, &request.snapshot)?;
     let volume = find_volume(cx.state, &request.volume)?;
     if let Some((key, _)) = cx.state.snapshot_named(volume, &request.snapshot)
-        && let Some(until) = cx.core.wait_for_clients(cx.state, call, &[volume], Part::Snapshot(key))
+        && let Some(until) = cx.core.wait_for_guests(cx.state, call, &[volume], Part::Snapshot(key))
     {
         return Ok(Reply::Wait(until));
     }

@@ -157,7 +157,7 @@ fn move_to_tier(
     let tier = tier_of(request.tier())?;
     let name = request.name;
     let id = find_volume(cx.state, &name)?;
-    if let Some(until) = cx.core.wait_for_clients(cx.state, call, &[id], Part::Whole) {
+    if let Some(until) = cx.core.wait_for_guests(cx.state, call, &[id], Part::Whole) {
         return Ok(Reply::Wait(until));
     }
     let cx = &BackupContext::new(cx.core, cx.state, Some(call));

@@ -7,22 +7,84 @@ use crate::core::sessions::in_use::Part;
 use crate::features::protection::backups::check_may_hold;
 use crate::features::protection::backups::context::{BackupContext, invalid};
 use crate::features::protection::backups::transaction::Transaction;
+use crate::features::protection::plans;
 use crate::registry::Context;
 use errors::{ErrorCode, Failure};
 use protection_rules::backups::matches_pattern;
-use protection_rules::backups::state::{BackupTables, Stored, Task};
-use protection_rules::tiers::{StandbyLag, StandbySelection, is_pattern};
+use protection_rules::backups::state::{Stored, Task};
+use protection_rules::tiers::{StandbyLag, StandbySelection, guest_of, is_pattern};
 use proto::protobuf::Sorted;
 use schema::rows::task_work::Work;
-use schema::rows::{PromoteWork, RemoveStandbysWork, RepositoryConfig, Standby, StandbySource, SyncWork};
+use schema::rows::{
+    CatalogEntry, PromoteWork, RemoveStandbysWork, RepositoryConfig, Standby, StandbySource, SyncWork,
+};
 use schema::v1::{self, EventKind};
 use std::collections::{BTreeMap, BTreeSet};
+
+/// Returns the newest backup of each volume in the repository. One that was renamed also has a catalog under its old name.
+fn newest_backups<'a>(cx: &BackupContext<'a>, repository: &str) -> Vec<&'a CatalogEntry> {
+    let mut newest = Vec::from_iter(cx.catalogs(repository).filter_map(|catalog| catalog.backups.last()));
+    newest.retain(|backup| !backup.is_metadata);
+    newest.sort_by_key(|backup| (&backup.lineage, std::cmp::Reverse(backup.sequence)));
+    newest.dedup_by(|a, b| a.lineage == b.lineage);
+    newest
+}
+
+/// Returns the name of a standby's guest. Until its volume exists, the backups tell.
+fn guest_of_standby(cx: &BackupContext, name: &str, standby: &Standby) -> String {
+    let local = cx.state.volume_named(name).and_then(|(volume, _)| plans::guest_of(cx.state, volume));
+    let listed = || {
+        let catalog = cx.catalogs(&standby.repository).find(|catalog| catalog.volume == name)?;
+        catalog.backups.last().map(guest_of)
+    };
+    local
+        .filter(|_| standby.point.is_some())
+        .map(|guest| guest.name)
+        .or_else(listed)
+        .unwrap_or_else(|| name.into())
+}
+
+/// Returns the disks that the guests with these names, or with disks of these names, have in their newest backups.
+fn disks_to_follow(cx: &BackupContext, repository: &str, names: &[String]) -> Result<BTreeSet<String>> {
+    let newest = newest_backups(cx, repository);
+    let mut disks = BTreeSet::new();
+    for name in names {
+        let source = StandbySource { patterns: Sorted([name.clone()].into()), ..StandbySource::default() };
+        let selected = newest.iter().filter(|backup| source.selects(&backup.volume, &guest_of(backup)));
+        let guests = BTreeSet::from_iter(selected.map(|backup| guest_of(backup)));
+        let is_standby = cx.tables.find::<Standby>(name).is_some();
+        if guests.is_empty() && !is_pattern(name) && !is_standby {
+            let message = format!("repository {repository} has no backup of a guest or a disk {name}");
+            let fix =
+                format!("see `blockctl timeline`; to wait for its first backup, give the pattern '{name}*'");
+            return Err(Failure::new(ErrorCode::BACKUP_NOT_FOUND, message).fix(fix).into());
+        }
+        disks.extend(is_standby.then(|| name.clone()));
+
+        for guest in guests {
+            let own = Vec::from_iter(newest.iter().filter(|backup| guest_of(backup) == guest));
+            let latest_ms = own.iter().map(|backup| backup.taken_ms).max();
+            let current = own.iter().filter(|backup| Some(backup.taken_ms) == latest_ms);
+            let described =
+                current.filter_map(|backup| backup.guest.as_ref()).map(|guest| guest.disks as usize);
+            // The backups of a removed disk stay in the repository, and are older than those of the present disks.
+            let mut by_age = own.clone();
+            by_age.sort_by_key(|backup| std::cmp::Reverse(backup.taken_ms));
+            let present = by_age.into_iter().take(described.max().unwrap_or(usize::MAX));
+            let named = own.iter().copied().filter(|backup| backup.volume == *name);
+            disks.extend(present.chain(named).map(|backup| backup.volume.clone()));
+        }
+    }
+    Ok(disks)
+}
 
 pub fn list_standbys(cx: &BackupContext, _: v1::ListRequest) -> Result<v1::Standbys> {
     let standbys = cx.tables.named::<Standby>().map(|(volume, standby)| {
         let point = standby.point.as_ref();
         v1::Standby {
             volume: volume.into(),
+            guest: guest_of_standby(cx, volume, standby),
+            detached: standby.is_detached(),
             repository: standby.repository.clone(),
             state: standby.state(cx.now_ms).into(),
             lag_ms: standby.lag_ms(cx.now_ms),
@@ -52,7 +114,7 @@ fn check_names(names: &[String]) -> Result<()> {
     if names.is_empty() || !names.iter().all(is_valid) {
         return Err(invalid(
             format!("{names:?} does not name standbys"),
-            "give names of volumes, optionally with * and ?",
+            "give names of guests, optionally with * and ?",
         ));
     }
     Ok(())
@@ -65,7 +127,7 @@ pub fn add_standbys(
     request: v1::AddStandbysRequest,
 ) -> Result<Reply<v1::Accepted>> {
     let replaced = Vec::from_iter(request.replace.iter().filter_map(|name| find_volume(cx.state, name).ok()));
-    if let Some(until) = cx.core.wait_for_clients(cx.state, call, &replaced, Part::Contents) {
+    if let Some(until) = cx.core.wait_for_guests(cx.state, call, &replaced, Part::Contents) {
         return Ok(Reply::Wait(until));
     }
     let cx = &BackupContext::new(cx.core, cx.state, Some(call));
@@ -79,22 +141,16 @@ fn plan_standbys<'a>(cx: &'a BackupContext, request: v1::AddStandbysRequest) -> 
             .map_err(|problem| invalid(problem, "correct the pattern"))?;
     }
     let repository = cx.repository(request.repository.as_deref())?;
-    let (patterns, mut names): (BTreeSet<_>, BTreeSet<_>) =
-        request.names.iter().cloned().partition(|name| is_pattern(name));
-    let added = StandbySource { patterns: Sorted(patterns), ..StandbySource::default() };
-    // A volume that was renamed also has a catalog under its old name.
-    let mut newest = Vec::from_iter(cx.catalogs(&repository).filter_map(|catalog| catalog.backups.last()));
-    newest.retain(|backup| !backup.is_metadata);
-    newest.sort_by_key(|backup| (&backup.lineage, std::cmp::Reverse(backup.sequence)));
-    newest.dedup_by(|a, b| a.lineage == b.lineage);
-    names.extend(newest.iter().map(|backup| backup.volume.clone()).filter(|name| added.selects(name)));
+    let patterns = Vec::from_iter(request.names.iter().filter(|name| is_pattern(name)).cloned());
+    let names = disks_to_follow(cx, &repository, &request.names)?;
 
     let mut source: StandbySource = cx.tables.value(&repository).unwrap_or_default();
-    source.excluded.retain(|name| !request.names.iter().any(|pattern| matches_pattern(pattern, name)));
+    source.excluded.retain(|name| {
+        !names.contains(name) && !patterns.iter().any(|pattern| matches_pattern(pattern, name))
+    });
     source.interval_ms = request.interval_ms.unwrap_or(source.interval_ms);
-    source.max_lag_ms =
-        request.max_lag_ms.filter(|_| !added.patterns.is_empty()).unwrap_or(source.max_lag_ms);
-    source.patterns.extend(added.patterns);
+    source.max_lag_ms = request.max_lag_ms.filter(|_| !patterns.is_empty()).unwrap_or(source.max_lag_ms);
+    source.patterns.extend(patterns);
 
     let mut transaction =
         Transaction::new(cx).depend_on::<RepositoryConfig>(&repository).put(&repository, &source);
@@ -146,19 +202,53 @@ fn plan_standbys<'a>(cx: &'a BackupContext, request: v1::AddStandbysRequest) -> 
     })
 }
 
-/// Returns the standbys that match `names`. Each name must match one.
-fn select(tables: &BackupTables, names: &[String]) -> Result<Vec<Stored<Standby>>> {
+/// Returns the standbys that match `names`, by their own names or by those of their guests. Each name must match one.
+fn select(cx: &BackupContext, names: &[String]) -> Result<Vec<Stored<Standby>>> {
     check_names(names)?;
-    let mut standbys = tables.all::<Standby>();
-    if let Some(name) =
-        names.iter().find(|name| !standbys.iter().any(|standby| matches_pattern(name, &standby.name)))
-    {
+    let matches = |name: &String, standby: &Stored<Standby>| {
+        matches_pattern(name, &standby.name)
+            || matches_pattern(name, &guest_of_standby(cx, &standby.name, &standby.value))
+    };
+    let mut standbys = cx.tables.all::<Standby>();
+    if let Some(name) = names.iter().find(|name| !standbys.iter().any(|standby| matches(name, standby))) {
         return Err(Failure::new(ErrorCode::NOT_A_STANDBY, format!("no standby matches {name}"))
             .fix("blockctl standby list")
             .into());
     }
-    standbys.retain(|standby| names.iter().any(|name| matches_pattern(name, &standby.name)));
+    standbys.retain(|standby| names.iter().any(|name| matches(name, standby)));
     Ok(standbys)
+}
+
+/// Like [`select`], and adds the other disks of their guests.
+fn select_guests(cx: &BackupContext, names: &[String]) -> Result<Vec<Stored<Standby>>> {
+    let guest = |standby: &Stored<Standby>| guest_of_standby(cx, &standby.name, &standby.value);
+    let guests = BTreeSet::from_iter(select(cx, names)?.iter().map(guest));
+    let mut standbys = cx.tables.all::<Standby>();
+    standbys.retain(|standby| guests.contains(&guest(standby)));
+    Ok(standbys)
+}
+
+/// Refuses standbys whose latest update lacks a disk of its guest.
+fn check_whole(cx: &BackupContext, standbys: &[Stored<Standby>]) -> Result<()> {
+    let held = |standby: &Stored<Standby>| {
+        let point = standby.value.point.as_ref().filter(|_| !standby.value.is_detached())?;
+        let mut listed = cx.catalogs(&standby.value.repository).flat_map(|catalog| &catalog.backups);
+        listed.find(|backup| backup.id == point.backup)
+    };
+    let backups = Vec::from_iter(standbys.iter().filter_map(held));
+    for backup in &backups {
+        let Some(guest) = &backup.guest else { continue };
+        let is_sibling =
+            |other: &&&CatalogEntry| other.instant == backup.instant && guest_of(other) == guest.name;
+        let found = backups.iter().filter(is_sibling).count();
+        if found < guest.disks as usize {
+            let message =
+                format!("the standby of {} has only {found} of its {} disks", guest.name, guest.disks);
+            let fix = "promote it without --offline, or add --latest to do without the others";
+            return Err(Failure::new(ErrorCode::STANDBY_INCOMPLETE, message).fix(fix).into());
+        }
+    }
+    Ok(())
 }
 
 fn by_repository(standbys: &[Stored<Standby>]) -> BTreeMap<String, Vec<String>> {
@@ -170,7 +260,7 @@ fn by_repository(standbys: &[Stored<Standby>]) -> BTreeMap<String, Vec<String>> 
 }
 
 pub fn sync_standbys<'a>(cx: &'a BackupContext, request: v1::StandbysRequest) -> Result<Transaction<'a>> {
-    let selected = select(cx.tables, &request.names)?;
+    let selected = select_guests(cx, &request.names)?;
     let mut standbys = cx.tables.all::<Standby>();
     let group =
         |standby: &Stored<Standby>| standby.value.point.as_ref().and_then(|point| point.group.clone());
@@ -198,10 +288,10 @@ pub fn promote_standbys<'a>(
     request: v1::PromoteStandbysRequest,
 ) -> Result<Transaction<'a>> {
     let v1::PromoteStandbysRequest { names, offline, latest, .. } = request;
-    if offline && latest {
-        return Err(invalid("an offline promotion cannot fetch the latest backups", "choose one of the two"));
+    let standbys = select_guests(cx, &names)?;
+    if offline && !latest {
+        check_whole(cx, &standbys)?;
     }
-    let standbys = select(cx.tables, &names)?;
     let promote = |(repository, volumes)| Work::Promote(PromoteWork { repository, volumes, offline, latest });
     let transaction = if offline { cancel_updates(cx, &standbys) } else { Transaction::new(cx) };
     Ok(transaction.start(by_repository(&standbys).into_iter().map(promote)))
@@ -214,10 +304,11 @@ pub fn remove_standbys<'a>(cx: &'a BackupContext, request: v1::StandbysRequest) 
     let mut standbys = Vec::new();
     for StandbySource { patterns, excluded, .. } in sources.iter_mut().map(|source| &mut source.value) {
         removed.extend(patterns.extract_if(.., |pattern| request.names.contains(pattern)));
-        excluded.retain(|name| patterns.iter().any(|pattern| matches_pattern(pattern, name)));
+        // An exclusion also keeps a disk from joining its guest's standby, so it ends only with its own pattern.
+        excluded.retain(|name| !removed.iter().any(|pattern: &String| matches_pattern(pattern, name)));
     }
     for name in &request.names {
-        match select(cx.tables, std::slice::from_ref(name)) {
+        match select(cx, std::slice::from_ref(name)) {
             Err(_) if removed.contains(name) => {}
             selected => standbys.extend(selected?),
         }

@@ -52,7 +52,7 @@ impl Site {
 
     fn share_volume(&mut self, name: &str) -> Result<(), AdminRefusal> {
         let request = v1::CreateShareRequest { name: name.into(), hosts: all_hosts(), ..Default::default() };
-        self.fleet.call(rpc::CreateShare, request).map(drop)
+        self.fleet.admin_delayed(crate::Request::new(rpc::CreateShare, request)).map(drop)
     }
 
     fn create(&mut self, name: &str) {

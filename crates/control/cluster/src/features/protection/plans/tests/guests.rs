@@ -27,7 +27,7 @@ fn the_most_specific_plan_applies_but_no_disk_unprotects_its_guest() {
     fleet.define(Owner::Project, "lab", "").unwrap();
     fleet.create_with("lab/vm-1-disk-0", 8, "class=standard").unwrap();
     assert_eq!([fleet.show("v").plan, fleet.show("lab/vm-1-disk-0").plan], ["all", "off"]);
-    assert_eq!(listed(&mut fleet, "lab/vm-1").state(), GuestState::Unprotected);
+    assert_eq!(listed(&mut fleet, "lab/vm-1").state(), GuestState::Exempt);
 
     fleet.create_with("lab/vm-1-disk-1", 8, "").unwrap();
     assert_eq!(fleet.show("lab/vm-1-disk-0").plan, "lab");
@@ -98,7 +98,7 @@ fn a_disk_that_joins_while_a_run_is_being_committed_is_part_of_its_instant() {
     run_to(&mut fleet, 2);
     let views = Vec::from_iter(fleet.state.snapshots().keys().copied());
     assert!(views.len() == 2 && are_one_instant(&fleet.state, &views), "{views:?}");
-    assert_eq!(listed(&mut fleet, "vm-1").state(), GuestState::Protected);
+    assert_eq!(listed(&mut fleet, "vm-1").state(), GuestState::LocalOnly);
 }
 
 #[test]
@@ -133,7 +133,7 @@ fn a_small_quota_refuses_a_plan_or_stops_only_the_snapshots_of_its_guest() {
 
     fleet.code(quota_request("v", 2)).unwrap();
     run_to(&mut fleet, 3);
-    assert_eq!(listed(&mut fleet, "shop").state(), GuestState::Protected);
+    assert_eq!(listed(&mut fleet, "shop").state(), GuestState::LocalOnly);
 }
 
 #[test]
@@ -223,8 +223,13 @@ fn no_plan_uses_a_repository_from_a_kit_before_it_is_taken_over() {
         RepositoryConfig { connected: true, recovered_from: Some("old".into()), ..Default::default() };
     fleet.admin(row_request("r", &config)).unwrap();
     assert!(fleet.read(rpc::ListPlans).suggested.unwrap().backups.is_empty());
-    let request = plan_request(backup_plan("p", "cluster", "daily", 3));
-    assert_eq!(fleet.code(request), Err(ErrorCode::REPOSITORY_NOT_TAKEN_OVER));
+    fleet.code(plan_request(backup_plan("p", "cluster", "* * * * *", 3))).unwrap();
+    run_to(&mut fleet, 3);
+    assert!(
+        fleet.state.snapshots().is_empty()
+            && fleet.state.jobs().values().all(|job| job.kind() != v1::JobKind::Backup)
+    );
+    assert!(listed(&mut fleet, "v").problems[0].starts_with("The backups of v are paused"));
 }
 
 #[test]

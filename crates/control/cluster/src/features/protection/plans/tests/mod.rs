@@ -1,6 +1,7 @@
 //! Tests of plans.
 
 mod guests;
+mod identity;
 mod shortening;
 
 use crate::testing::fleet::Fleet;
