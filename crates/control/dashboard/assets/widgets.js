@@ -70,6 +70,7 @@ const TONES = {
     'lagging',
     'warning',
     'unprotected',
+    'local-only',
     'behind',
     'partial',
     'expired',

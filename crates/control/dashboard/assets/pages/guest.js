@@ -69,14 +69,20 @@ function describePoint(name, point) {
 }
 
 /** @param {Api.GuestSummary} guest */
-function properties({ title, state, plan, plan_source: source, last_backup_ms: backedUp, in_use: isInUse }) {
+function properties(guest) {
+  const { title, state, plan, plan_source: source, in_use: isInUse } = guest;
+  /** @param {number | null} ms */
+  const newest = (ms) => (ms ? time(ms) : muted('None'));
   return facts(
     title && ['Name', title],
     ['Plan', h('a', { href: '#/plans' }, plan ?? 'None')],
     source && ['Plan applies to', targetText(source)],
-    ['Last backup', backedUp ? time(backedUp) : muted('None')],
+    ['Last minute', newest(guest.last_minute_ms)],
+    ['Last snapshot', newest(guest.last_snapshot_ms)],
+    ['Last backup', newest(guest.last_backup_ms)],
+    ['Last verified backup', newest(guest.last_verified_backup_ms)],
     ['In use', isInUse ? 'Yes' : 'No'],
-    state === 'waiting' && ['Waiting for', 'The first snapshot or backup of its plan'],
+    state === 'waiting' && ['Waiting for', 'A minute, snapshot or backup that its plan asks for'],
   );
 }
 

@@ -107,6 +107,13 @@ export function open({ reload }) {
   };
 }
 
+/** @param {Api.ProtectionSummary | null} summary */
+function protection(summary) {
+  if (!summary) return null;
+  const lines = [summary.text, ...summary.details].map(format.sentence);
+  return h('p', h('a', { href: '#/guests' }, lines[0]), ' ', lines.slice(1).join(' '));
+}
+
 /** @param {Overview} overview */
 function health({ health: level, cluster }) {
   const voters = cluster.metads.filter((metad) => metad.voter);
@@ -141,7 +148,7 @@ function health({ health: level, cluster }) {
     h(
       'div.summary',
       h('span.emblem', { class: tone(level) }, icon(tone(level))),
-      h('div.verdict', h('h2', { 'aria-live': 'polite' }, HEADLINES[level]), h('p', redundancy, resync)),
+      h('div.verdict', h('h2', { 'aria-live': 'polite' }, HEADLINES[level]), h('p', redundancy, resync), protection(cluster.protection)),
       h(
         'div.tallies',
         tally('Volumes', 'volumes', cluster.volumes - cluster.volumes_unhealthy, cluster.volumes, 'healthy'),

@@ -17,6 +17,7 @@ import {
 import { h } from '../dom.js';
 import * as format from '../format.js';
 import { effects, notice } from '../widgets.js';
+import { protectGuests } from './plans.js';
 import { finish, jobDialog } from './jobs.js';
 
 const MEGABYTE = 1e6;
@@ -121,6 +122,15 @@ async function checkNodes(name, success) {
   return { title: success, fields: notice('warn', 'The latest check of some hosts has failed', ...failures) };
 }
 
+/**
+ * Nothing backs up to a new repository by itself, so this offers to change the cluster's plan.
+ * @param {string} title
+ */
+function offerToUse(title) {
+  const offer = h('p', h('button.primary', { type: 'button', onclick: () => protectGuests() }, 'Back up the guests'));
+  return { title, fields: [notice('warn', 'No plan backs up to it yet'), offer] };
+}
+
 export const addRepository = task(async () => {
   const kinds = await locationKinds();
   // All attempts use one key, so that a retry can open a repository that a failed attempt has created.
@@ -155,7 +165,9 @@ export const addRepository = task(async () => {
         bwlimit: Math.round(Number(values.limit) * MEGABYTE) || null,
       });
       await finish(accepted, show);
-      return checkNodes(values.name, `Added repository ${values.name}`);
+      const added = `Added repository ${values.name}`;
+      const checked = await checkNodes(values.name, added);
+      return checked === added ? offerToUse(added) : checked;
     },
   };
 });

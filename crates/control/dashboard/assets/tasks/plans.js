@@ -262,13 +262,17 @@ function planDialog(spec, choices, isNew) {
    * @param {Values} values
    * @returns {Api.PlanSpec}
    */
-  const read = (values) => ({
-    name: isNew ? values.name.trim() : spec.name,
-    applies_to: targets.read(values),
-    rewind_ms: Number(values.rewind),
-    snapshots: snapshots.read(values),
-    backups: backups.map((part) => part.read(values)).filter(Boolean),
-  });
+  function read(values) {
+    const entries = backups.map((part) => part.read(values)).filter(Boolean);
+    return {
+      name: isNew ? values.name.trim() : spec.name,
+      applies_to: targets.read(values),
+      rewind_ms: Number(values.rewind),
+      snapshots: snapshots.read(values),
+      backups: entries,
+      needs_no_backups: !entries.length && Boolean(values.needsNoBackups),
+    };
+  }
 
   /** @param {Api.PlanSpec} wanted */
   function obstacle({ name, applies_to: chosen }) {
@@ -286,6 +290,8 @@ function planDialog(spec, choices, isNew) {
       field('Rewind', select('rewind', rewinds, String(spec.rewind_ms)), 'For how long every minute is kept.'),
       snapshots.fields(values),
       backups.map((part) => part.fields(values)),
+      !backups.some((part) => part.read(values)) &&
+        checkbox('These guests need no backups', 'needsNoBackups', { checked: spec.needs_no_backups }),
       !backups.length && notice('warn', 'No backups', 'Add a repository on the Backups page, then edit this plan.'),
     ],
     async preview(values) {
