@@ -104,6 +104,17 @@ subtest 'a hibernated VM resumes only on the disk that it left' => sub {
     deactivate($disk);
 };
 
+subtest 'a volume of a lower role is used only after an administrator has handed it over' => sub {
+    ctl("user create ops --role operator --output $WORK_DIR/ops");
+    run($PVE::Storage::Custom::Blockd::Blockctl::COMMAND[0], '--config', "$WORK_DIR/ops/blockctl.toml",
+        qw(volume create vm-830-disk-0 --size 1MiB));
+    configure_guest(1, 830, "scsi0: $STORE:vm-830-disk-0\n");
+    my $error = error_of { activate('vm-830-disk-0') };
+    my ($label) = $error =~ /was created by ops.*'blockctl (volume label [^']+)'/ or return fail($error);
+    ctl($label);
+    is(error_of { activate('vm-830-disk-0') }, 'no error');
+};
+
 subtest 'a volume without an owner is deleted only as the disk of a guest' => sub {
     ctl('volume create vm-820-disk-0 --size 1MiB');
     configure_guest(1, 820, "unused0: $STORE:vm-820-disk-0\n");

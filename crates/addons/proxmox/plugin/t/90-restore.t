@@ -41,7 +41,7 @@ sub work_for($text, $file = $VM) {
     remove($file);
     my $id = 0;
     my @disks = map { +{ %$_, volume_id => ++$id } } $record->{disks}->@*;
-    my %lists = (guests => ['vm-100', 'vm-101'], current => [], allow => [], omit => []);
+    my %lists = (guests => ['vm-100', 'vm-101'], current => [], allow => [], omit => [], is_own_record => 1);
     return { restore => 7, vmid => 100, record => $record, disks => \@disks, volumes => {}, %lists };
 }
 
@@ -114,6 +114,34 @@ subtest 'each setting that reaches the host needs a decision about its value' =>
     is(get($CT), "${ROOTFS}unprivileged: 1\n", 'so does a privileged container');
     $work = work_for("${CONFIG}future: 1\n");
     is(restore($work, allow => [restore($work)->{undecided}->[0]->{id}])->{kind}, 'refused');
+};
+
+subtest 'other networks, firewall rules and onboot need a decision' => sub {
+    my $work = { work_for($CONFIG)->%*, is_own_record => 0 };
+    $work->{current} = $work->{disks};
+    $work->{record}->{firewall} = "[OPTIONS]\nenable: 0\n";
+    my $present = $CONFIG =~ s/vmbr0/dmz/r =~ s/onboot: 1\n//r;
+    my $rules = "[OPTIONS]\nenable: 1\n";
+    put($VM, $present);
+    put('firewall/100.fw', $rules);
+    is_deeply([map { $_->{name} } restore($work)->{undecided}->@*], [qw(net0 onboot firewall)]);
+
+    my @all = qw(networks onboot firewall);
+    restore($work, omit => \@all);
+    is_deeply([get($VM), get('firewall/100.fw')], [$present, $rules]);
+    restore($work, allow => \@all);
+    is_deeply([get($VM), get('firewall/100.fw')], [$CONFIG, $work->{record}->{firewall}]);
+
+    remove($VM, 'firewall/100.fw');
+    restore($work, current => [], omit => \@all);
+    like(get($VM), qr/^net0: .*link_down=1$/m, 'a guest from a repository starts disconnected');
+    unlike(get($VM), qr/onboot/);
+    remove('firewall/100.fw');
+};
+
+subtest 'a rehearsal of a standby is disconnected' => sub {
+    restore(work_for($CONFIG), copy => 1, vmid => 102, is_standby => 1);
+    like(get($COPY), qr/^net0: .*link_down=1$/m);
 };
 
 subtest 'a forged configuration reaches no other data' => sub {

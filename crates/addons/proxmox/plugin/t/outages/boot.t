@@ -41,6 +41,21 @@ for my $late ('n1', 'n2 n3') {
     };
 }
 
+subtest 'after a boot, a guest waits until blockd knows whether it was promoted elsewhere' => sub {
+    no warnings 'once';
+    local $PVE::Storage::Custom::Blockd::Wait::OWNERS_FILE = "$WORK_DIR/owners";
+    local $PVE::Storage::Custom::Blockd::Wait::BOOT_TIMEOUT = PVE::Storage::Custom::Blockd::Wait::now() + 600;
+    my $write = sub($text) {
+        open(my $file, '>', "$WORK_DIR/owners") or die "cannot write the verdict: $!\n";
+        print {$file} $text;
+    };
+    $write->('pending');
+    my $task = start_task(sub { activate($disk) });
+    like(scalar(<$task>), qr/checking whether another site has promoted/);
+    $write->('');
+    ok(task_succeeds($task));
+};
+
 my $missing = start_task(sub { activate('vm-100-disk-9') });
 like(scalar(<$missing>), qr/^blockd: cannot use/, 'a missing volume is no reason to wait');
 

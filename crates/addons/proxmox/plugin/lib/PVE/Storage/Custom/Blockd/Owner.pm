@@ -5,6 +5,9 @@ package PVE::Storage::Custom::Blockd::Owner;
 # The label pve.owner is set when a volume is created. A volume without it, such as one from
 # blockctl, is claimed once a guest of this cluster has it as a disk. The plugin never replaces the
 # label of another cluster.
+#
+# A volume that a role below administrator has created is never claimed, because that role could
+# then read or change a guest's disk. An administrator hands it over by setting the label.
 
 use v5.36;
 
@@ -47,8 +50,10 @@ sub identity() {
     return $identity;
 }
 
-# Returns whether a volume, as blockctl describes it, belongs to another cluster than $identity.
+# Returns whether a volume, as blockctl describes it, belongs to a lower role or to another cluster
+# than $identity.
 sub is_foreign($shown, $identity) {
+    return 1 if defined($shown->{created_by});
     return ($shown->{labels}->{'pve.owner'} // $identity) ne $identity;
 }
 
@@ -60,6 +65,10 @@ sub check($volid, $volume, %options) {
     my @show = (qw(volume show), $volume, '--chunks=0');
     my $shown = blockctl("use volume $volume", \@show, missing_ok => $options{missing_ok})
         or return undef;
+    die "blockd: volume $volume was created by $shown->{created_by}, who is not an administrator of"
+        . " the cluster; fix: if you trust its contents and its grants, run"
+        . " 'blockctl volume label $volume pve.owner=" . identity() . "'\n"
+        if defined($shown->{created_by});
     my $owner = $shown->{labels}->{'pve.owner'};
     my $may_claim = !defined($owner)
         && grep { $_->{volids}->{$volid} } PVE::Storage::Custom::Blockd::Guests::list();

@@ -105,11 +105,22 @@ my sub choose_names($work, $vmid) {
     return \@names;
 }
 
+# Returns the guest with whose networks and firewall those of the point are compared, or undef.
+my sub baseline($work, $guest) {
+    if ($work->{copy}) {
+        my $stored = $work->{record};
+        $guest = first { $_->{id} == $stored->{vmid} } PVE::Storage::Custom::Blockd::Guests::list();
+    }
+    return undef if !$guest || is_stub($work, $guest);
+    my $file = PVE::Storage::Custom::Blockd::Records::firewall_file($guest->{id});
+    return { config => $guest->{config}, firewall => PVE::Storage::Custom::Blockd::Owner::read_file($file) // '' };
+}
+
 my sub build($work, $vmid, $names, $guest) {
     my $fix = 'add its storage to Proxmox VE, or add --copy';
     my @volids = map { volid_of($_) // refuse('refused', "no storage contains $_", $fix) } @$names;
     my $present = $guest ? $guest->{config} : {};
-    return PVE::Storage::Custom::Blockd::Settings::build($work, $vmid, \@volids, $present);
+    return PVE::Storage::Custom::Blockd::Settings::build($work, $vmid, \@volids, $present, baseline($work, $guest));
 }
 
 my sub check_stopped($work, $guest) {
@@ -235,8 +246,8 @@ my sub finish($work, $class, $vmid, $guest) {
         return (undecided => $built->{undecided}) if $built->{undecided}->@*;
         @notes = $built->{notes}->@*;
         push @notes, keep_sections($work, $class, $guest, $built->{config}) if !is_stub($work, $guest);
-        # The rules must be in place before the guest can start. Present ones are never just removed.
-        my $rules = $work->{record}->{firewall};
+        # The rules must be in place before the guest can start.
+        my $rules = $built->{firewall};
         write_file(PVE::Storage::Custom::Blockd::Records::firewall_file($vmid), $rules) if length($rules);
         my $file = snapshots_file($vmid, $work->{volumes}->%{ $work->{names}->@* });
         my $returned = $work->{swapped} && PVE::Storage::Custom::Blockd::Owner::read_file($file);

@@ -5,6 +5,10 @@ package PVE::Storage::Custom::Blockd::Settings;
 # Anyone who can write backups can forge the stored text. A setting is therefore restored only if it
 # is known to be harmless or an administrator has allowed it, and if Proxmox VE accepts it. Values
 # may be secret, and every viewer can read errors and notes, so those contain only names.
+#
+# The networks, the firewall and the start at boot cannot harm the host, but can expose the guest or
+# start it twice. They need a decision if they differ from the baseline: the guest that is replaced,
+# or the original of a copy. Without a baseline, they need one if the text is from a repository.
 
 use v5.36;
 
@@ -27,6 +31,8 @@ our @EXPORT_OK = qw(refuse);
 
 # The undecided settings and the notes must fit into the row of a job.
 use constant SETTINGS_MAX => 400;
+# The most characters of a firewall's rules that a question shows.
+use constant QUESTION_MAX => 2000;
 
 my $DRIVE_KEY = $PVE::Storage::Custom::Blockd::Guests::DRIVE_KEY;
 my $CLOUD_INIT = qr{[:/](?:vm-[0-9]+-)?cloudinit(?:\.\w+)?\z};
@@ -101,9 +107,73 @@ my sub split_lines($record) {
     return (\@comments, \@settings);
 }
 
+my sub id_of($key, $value) {
+    return "$key:" . substr(sha256_hex($value), 0, 32);
+}
+
+# Returns whether the stored $value of a network, the firewall or onboot may replace the baseline's
+# value $old. An empty text stands for no value. $kind answers for all such changes at once.
+my sub may_change($draft, $kind, $key, $old, $value) {
+    my $work = $draft->{work};
+    return 1 if $old eq $value || (!$draft->{baseline} && $work->{is_own_record});
+    my $id = id_of($key, $value);
+    if (any { $_ eq $id || $_ eq $kind } $work->{omit}->@*) {
+        push $draft->{notes}->@*, "The setting $key was not restored.";
+        return 0;
+    }
+    if (any { $_ eq $id || $_ eq $kind } $work->{allow}->@*) {
+        push $draft->{notes}->@*, "The setting $key has changed." if $draft->{baseline};
+        return 1;
+    }
+    my $reason = {
+        networks => 'It changes the networks to which the guest is connected.',
+        firewall => "It replaces the guest's firewall rules.",
+        onboot => 'It changes whether the guest starts when its host boots.',
+    }->{$kind};
+    $reason .= " To answer for all such settings, give the id $kind.";
+    push $draft->{undecided}->@*,
+        { id => $id, name => $key, value => substr($value, 0, QUESTION_MAX), reason => $reason };
+    return 0;
+}
+
+my sub disconnected($value) {
+    return join(',', (grep { !/\Alink_down=/ } split(/,/, $value)), 'link_down=1');
+}
+
+# Returns the setting of a network device, or undef.
+my sub network($draft, $key, $value) {
+    my $work = $draft->{work};
+    # The original is running at the other site, perhaps in the same network.
+    return disconnected($value) if $work->{copy} && $work->{is_standby};
+    my $old = $draft->{baseline} ? $draft->{baseline}->{config}->{$key} : undef;
+    return $value if may_change($draft, 'networks', $key, $old // '', $value);
+    return $draft->{baseline} ? $old : disconnected($value);
+}
+
+# Decides on the settings that the stored text can also change by lacking them. Returns their lines.
+my sub exposure_lines($draft, $settings) {
+    return if $draft->{work}->{copy};
+    my %stored = map { @$_ } @$settings;
+    my $old = $draft->{baseline} ? $draft->{baseline}->{config} : {};
+    my @lines = map { "$_: $old->{$_}" }
+        grep { !defined($stored{$_}) && !may_change($draft, 'networks', $_, $old->{$_}, '') }
+        grep { /\Anet[0-9]/ } sort keys %$old;
+    my ($was_on, $is_on) = map { ($_ // '0') =~ /\A(?:0|off|no|false)\z/i ? 0 : 1 } $old->{onboot}, $stored{onboot};
+    my $onboot = may_change($draft, 'onboot', 'onboot', $was_on, $is_on) ? $stored{onboot} : $old->{onboot};
+    return (@lines, defined($onboot) ? "onboot: $onboot" : ());
+}
+
+# Returns the firewall's rules to write, or an empty text. Present ones are never just removed.
+my sub firewall($draft) {
+    my $rules = $draft->{work}->{record}->{firewall};
+    return $rules if !length($rules) || !$draft->{baseline};
+    my $old = $draft->{baseline}->{firewall};
+    return may_change($draft, 'firewall', 'firewall', $old, $rules) ? $rules : $old;
+}
+
 # Returns the value if the administrator has allowed it.
 my sub if_allowed($draft, $key, $value) {
-    my $id = "$key:" . substr(sha256_hex($value), 0, 32);
+    my $id = id_of($key, $value);
     if (any { $_ eq $id } $draft->{work}->{omit}->@*) {
         if ($key eq 'unprivileged') {
             push $draft->{notes}->@*,
@@ -151,7 +221,6 @@ my sub drive($draft, $key, $value) {
 }
 
 my sub for_copy($draft, $key, $value) {
-    return undef if $key eq 'onboot';
     return $value =~ s/(?:^|,)uuid=\K[^,]*/PVE::QemuServer::generate_uuid()/er if $key eq 'smbios1';
     return $value if $key !~ /\A(?:net|ipconfig)[0-9]/;
     push $draft->{notes}->@*, "$key has the IP address of the original." if $value =~ m{\bip6?=[^,]+/};
@@ -167,6 +236,9 @@ my sub restored_value($draft, $key, $value) {
         push $draft->{notes}->@*, 'The template was restored as an ordinary guest.' if $value;
         return undef;
     }
+    # exposure_lines() decides on it, and a copy never starts by itself.
+    return undef if $key eq 'onboot';
+    $value = network($draft, $key, $value) // return undef if $key =~ /\Anet[0-9]/;
     my $harmless = $HARMLESS{ $key =~ s/[0-9]+\z//r };
     return if_allowed($draft, $key, $value) if !$harmless || $value !~ $harmless;
     # This tells the guest that it has gone back in time.
@@ -215,9 +287,10 @@ my sub add_other_disks($draft, $config) {
     return;
 }
 
-# Returns a hash with the keys config, notes and undecided. $volids has the volume ID for each disk
-# of the work, and $present has the settings of the guest that is replaced.
-sub build($work, $vmid, $volids, $present) {
+# Returns a hash with the keys config, firewall, notes and undecided. $volids has the volume ID for
+# each disk of the work, and $present has the settings of the guest that is replaced. $baseline is
+# undef, or a hash with the keys config and firewall.
+sub build($work, $vmid, $volids, $present, $baseline = undef) {
     my $kind = $work->{record}->{kind};
     my ($lines, $settings) = split_lines($work->{record});
     my $draft = {
@@ -226,6 +299,7 @@ sub build($work, $vmid, $volids, $present) {
         volids => $volids,
         slots => { map { $work->{disks}->[$_]->{slot} => $volids->[$_] } keys @$volids },
         present => $present,
+        baseline => $baseline,
         notes => [],
         undecided => [],
     };
@@ -234,9 +308,11 @@ sub build($work, $vmid, $volids, $present) {
         parse($kind, $vmid, $line) or reject("has a setting $setting->[0] that Proxmox VE refuses");
         push @$lines, $line;
     }
+    push @$lines, exposure_lines($draft, $settings);
+    my $firewall = firewall($draft);
     my $config = parse($kind, $vmid, join("\n", @$lines)) or reject('is refused by Proxmox VE');
     add_other_disks($draft, $config);
-    return { config => $config, $draft->%{qw(notes undecided)} };
+    return { config => $config, firewall => $firewall, $draft->%{qw(notes undecided)} };
 }
 
 1;

@@ -25,6 +25,10 @@ use constant {
 our $TIMEOUT = 180;
 our $BOOT_TIMEOUT = 900;
 
+# blockd-backup writes "pending" into this file until it has looked whether another site has promoted
+# any guest, and then a warning if it could not tell.
+our $OWNERS_FILE = '/run/blockd-backup/owners';
+
 # When a process last gave up on a volume.
 my %gave_up;
 
@@ -86,6 +90,11 @@ my sub belongs_to_local_guest($volid) {
     return @users && !grep { !$_->{is_local} } @users;
 }
 
+my sub owners_verdict() {
+    open(my $handle, '<', $OWNERS_FILE) or return '';
+    return readline($handle) // '';
+}
+
 # In a task, waits until the cluster responds to a query for the volume.
 sub until_reachable($volume) {
     retry($volume, sub($) { show($volume); return }) if may_wait();
@@ -97,6 +106,8 @@ sub until_reachable($volume) {
 sub until_usable($volid, $volume, $acquire) {
     return $acquire->() if !may_wait();
     my $attempt = sub($is_last) {
+        return 'blockd is checking whether another site has promoted its guest'
+            if !$is_last && now() < $BOOT_TIMEOUT && owners_verdict() eq 'pending';
         $acquire->();
         return if !belongs_to_local_guest($volid) || local_node()->{open}->{$volume};
         my $obstacle = read_obstacle($volume);
@@ -106,7 +117,11 @@ sub until_usable($volid, $volume, $acquire) {
         return if $in_sync >= $needed;
         return "writes need $needed copies in sync, and it has $in_sync";
     };
-    return retry($volume, $attempt);
+    retry($volume, $attempt);
+    my $verdict = owners_verdict();
+    warn "blockd: another site may have promoted volume $volume; the check has not succeeded: $verdict\n"
+        if length($verdict) && now() < $BOOT_TIMEOUT;
+    return;
 }
 
 1;
