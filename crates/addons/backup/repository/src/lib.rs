@@ -46,6 +46,7 @@ mod renewal;
 mod restore;
 mod run;
 mod scrub;
+pub mod site;
 mod storage;
 mod summary;
 #[cfg(test)]

@@ -55,7 +55,8 @@ fn a_shared_verb_is_defined_and_has_its_short_form() {
     for (name, command) in all.iter().filter(|(_, command)| !command.has_subcommands()) {
         let verb = command.get_name();
         assert!(seen.insert(verb) || defined.contains(verb), "`{name}` shares a verb that has no definition");
-        let may_restore = name == "blockctl restore" || name == "blockctl backup restore";
+        let may_restore =
+            ["blockctl restore", "blockctl backup restore", "blockctl kit restore"].contains(&name.as_str());
         assert!(verb != "restore" || may_restore, "`{name}` is a further way to restore");
         let short = match verb {
             "list" => "ls",

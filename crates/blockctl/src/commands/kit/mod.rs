@@ -1,5 +1,7 @@
 //! `blockctl kit`: the one file with which a lost site can be recovered from its repositories.
 
+mod restore;
+
 use super::backup::access;
 use super::{job, key};
 use crate::prelude::*;
@@ -39,6 +41,7 @@ pub enum Command {
         /// File that `kit save` wrote.
         file: PathBuf,
     },
+    Restore(restore::Restore),
 }
 
 impl Command {
@@ -47,6 +50,7 @@ impl Command {
             Command::Save { file } => save(context, &file).await,
             Command::Verify { file } => Ok(verify(context, &read(&file)?).await),
             Command::Import { file } => Ok(import(context, &read(&file)?).await),
+            Command::Restore(restore) => restore.run(context).await,
         }
     }
 }
