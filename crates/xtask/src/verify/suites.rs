@@ -198,7 +198,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "backups",
         description: "Backups on two real S3 servers, standby clusters and cold volumes",
-        needs_root: false,
+        needs_root: true,
         needs: &[Need::Programs, Need::Tool("garage"), Need::Tool("minio")],
         queue: Queue::Clusters,
         work: Work::Tests(&["e2e::backups::", "repository::tests::garage::"]),

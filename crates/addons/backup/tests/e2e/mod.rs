@@ -2,6 +2,7 @@
 
 mod damage;
 mod directory;
+mod failover;
 mod guests;
 mod https;
 mod in_place;

@@ -109,13 +109,45 @@ fn a_kit_brings_back_an_encrypted_vm_that_is_newer_than_it() -> Result<()> {
     let new = start_site("new")?;
     with_passphrase(&new, &format!("kit import {kit}"))?.success()?;
     assert_eq!(new.json("timeline vm-100")?["points"][0]["frozen"], true);
-    new.ctl("restore vm-100 latest-backup --yes")?;
+    new.refused("restore vm-100 latest-backup --yes", "E2861")?.mentions(&["net0", "onboot"])?;
+    new.ctl("restore vm-100 latest-backup --yes --allow networks --allow onboot")?;
     assert_eq!(configuration(&new, 100)?, CONFIGURATION);
     check_disks(&new, 100, &images)?;
     for disk in DISKS {
         let shown = new.show(disk)?;
         ensure!(shown["key"].is_string() && shown["labels"]["pve.owner"] == "new", "{shown}");
     }
+    new.destroy()?;
+    old.destroy()
+}
+
+#[test]
+#[ignore = "needs two clusters"]
+fn a_standby_is_rehearsed_without_a_network_and_its_promotion_creates_the_vm() -> Result<()> {
+    let old = start_site("old")?;
+    let url = old.path("repo").display().to_string();
+    add_repository(&old, &url)?;
+    let disks = start_vm(&old, "")?;
+    old.ctl("backup create vm-100")?;
+    let images = stop_vm(&old, disks)?;
+    old.ctl("dev down")?;
+
+    let new = start_site("new")?;
+    new.ctl(&format!("repository add r {url} --key-file {}", old.path("key").display()))?;
+    new.ctl("standby add vm-*")?;
+    std::fs::rename(old.path("repo"), old.path("gone"))?;
+    new.ctl("restore vm-100 latest-snapshot --copy")?;
+    let rehearsal = configuration(&new, 101)?;
+    ensure!(rehearsal.contains("link_down=1") && !rehearsal.contains("onboot"), "{rehearsal}");
+    check_disks(&new, 101, &images)?;
+
+    // Without an answer about the network, only the disks are promoted.
+    let promoted = new.command("standby promote vm-100 --offline --yes").outcome()?.exit_code(1)?.text();
+    let (_, advice) = promoted.rsplit_once("Then run: blockctl ").with_context(|| promoted.clone())?;
+    new.ctl(&format!("{} --yes --allow networks --allow onboot", advice.lines().next().unwrap_or_default()))?;
+    assert_eq!(configuration(&new, 100)?, CONFIGURATION);
+    check_disks(&new, 100, &images)?;
+    assert_eq!(new.show(DISKS[1])?["labels"]["pve.owner"], "new");
     new.destroy()?;
     old.destroy()
 }

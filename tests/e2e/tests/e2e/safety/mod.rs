@@ -1,5 +1,6 @@
 //! Nothing that blockd does by itself may lose data or harm a guest.
 
+mod claims;
 mod exports;
 mod full_repository;
 mod hosts;

@@ -3,11 +3,14 @@
 //! The model knows the contents of everything that must exist: volumes, snapshots, backups that no retention may have
 //! expired, and standbys. All of it is read back at the end. A job must also succeed unless its fault explains a failure.
 //!
+//! `tenants.rs` has a second model, for guests with several disks, roles and the truth of the status.
+//!
 //! `BLOCKD_MODEL_SEEDS=1..51` chooses the seeds. A seed fixes the operations, but not the timing of the faults.
 
 mod faults;
 mod history;
 mod operations;
+mod tenants;
 mod world;
 
 use anyhow::{Context, Result};
@@ -66,8 +69,22 @@ fn a_short_random_history_loses_nothing() -> Result<()> {
 #[test]
 #[ignore = "needs faketime, and takes a minute for each seed"]
 fn long_random_histories_lose_nothing() -> Result<()> {
+    for_each_seed(|seed| run(seed, 24, true))
+}
+
+#[test]
+fn a_short_random_history_of_tenants_breaks_no_promise() -> Result<()> {
+    tenants::run(1, 6)
+}
+
+#[test]
+#[ignore = "takes minutes for each seed"]
+fn long_random_histories_of_tenants_break_no_promise() -> Result<()> {
+    for_each_seed(|seed| tenants::run(seed, 30))
+}
+
+fn for_each_seed(run: impl Fn(u64) -> Result<()>) -> Result<()> {
     let seeds = std::env::var("BLOCKD_MODEL_SEEDS").unwrap_or_else(|_| "6..11".into());
     let (first, end) = seeds.split_once("..").context("BLOCKD_MODEL_SEEDS must have the form FIRST..END")?;
-    (first.parse()?..end.parse()?)
-        .try_for_each(|seed| run(seed, 24, true).with_context(|| format!("seed {seed}")))
+    (first.parse()?..end.parse()?).try_for_each(|seed| run(seed).with_context(|| format!("seed {seed}")))
 }
