@@ -126,9 +126,9 @@ fn one_bad_bit_costs_one_chunk() -> Result<()> {
     erase(&cluster, "shop-disk-0")?;
     corrupt_an_object(&cluster)?;
     // Another guest's copy of the data must not be used, or a restore would reveal that it exists.
-    cluster.create_volume("stranger", "8MiB")?;
-    site::fill(&cluster, "stranger", &image)?;
-    cluster.ctl("snapshot create stranger@s")?;
+    cluster.create_volume("unrelated", "8MiB")?;
+    site::fill(&cluster, "unrelated", &image)?;
+    cluster.ctl("snapshot create unrelated@s")?;
 
     let url = cluster.path("repo").display().to_string();
     let to_file = format!("backup restore {id} --to-file raw --key-file key");

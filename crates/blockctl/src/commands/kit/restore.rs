@@ -52,7 +52,7 @@ fn parse_address(text: &str) -> Result<(String, String), &'static str> {
     Ok((name.into(), url.into()))
 }
 
-/// What the repositories say about the lost site.
+/// The lost site, as the repositories describe it.
 #[derive(Default)]
 struct Findings {
     site: Site,

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 const VERDICT_FILE: &str = "owners";
 const PENDING: &str = "pending";
 /// For how long after the cluster has come up the guests wait for a repository. A NAS boots within that time.
-const PATIENCE: Duration = Duration::from_secs(120);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 /// The owners are read again after this time, because a site can also return by its network.
 const INTERVAL: Duration = Duration::from_secs(600);
@@ -40,14 +40,14 @@ fn write_verdict(socket: &std::path::Path, text: &str) {
 }
 
 pub async fn schedule(daemon: &Daemon) {
-    // Without a leader no guest can start, so the patience begins with its first answer.
+    // Without a leader no guest can start, so the timeout begins with its first answer.
     while volumes::list(daemon).await.is_err() {
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
 
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + STARTUP_TIMEOUT;
     let warning = loop {
-        let warning = match tokio::time::timeout(PATIENCE, check(daemon)).await {
+        let warning = match tokio::time::timeout(STARTUP_TIMEOUT, check(daemon)).await {
             Ok(Ok(true)) => break String::new(),
             // The sessions from before a power failure take a moment to end.
             Ok(Ok(false)) => "a volume that another site has promoted is in use here".to_owned(),

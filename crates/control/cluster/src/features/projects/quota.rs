@@ -27,7 +27,7 @@ const VOLUMES_GRANTED: u64 = 1000;
 /// whole quota thus fits into the smallest chunks, and takes half of the records that a drive of 2 TiB has for that space.
 const QUOTA_PER_CHUNK: u64 = 1 << CHUNK_SHIFT_MIN;
 
-/// What a volume uses up of something that the cluster has only so much of.
+/// A finite resource of the cluster that a volume uses, and that a quota must bound.
 #[derive(Clone, Copy)]
 enum Resource {
     /// Space on the drives.

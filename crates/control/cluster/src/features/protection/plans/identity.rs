@@ -34,7 +34,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The most former disks that a guest's row lists. If it had more, two old entries are merged.
 const FORMER_DISKS_MAX: usize = 64;
 
-/// What the current command has done to a volume. A later variant overrides an earlier one.
+/// The change that the current command has made to a volume. A later variant overrides an earlier one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Cause {
     /// It was created, renamed, deleted or undeleted, or a setting has changed.
@@ -635,7 +635,7 @@ fn intruders(state: &MetaState) -> BTreeSet<VolumeId> {
         for &disk in &disks {
             let Some(user) = provisioner_of(state, disk) else { continue };
             let is_own = !has_namesake && disks.iter().all(|other| state.access().may_write(&user, *other));
-            // A disk that a VM's configuration lists holds that VM's data, whoever has created it.
+            // A disk that a VM's configuration lists holds that VM's data, even if a provisioner has created it.
             if !is_own && latest_record(state, disk).is_none() {
                 found.insert(disk);
             }
