@@ -37,6 +37,8 @@ pub struct UsageCounter {
     /// A difference array: for each view, the change in the number of referenced pages from the previous
     /// view.
     deltas: Vec<i64>,
+    /// The pages of the current chain that several views read, and that no estimate has claimed yet.
+    shared: u64,
     survivors: Survivors,
     savings: Savings,
 }
@@ -52,6 +54,7 @@ impl UsageCounter {
             usage: Usage { views, ..Usage::default() },
             deltas: vec![0; retained.len() + 1],
             retained,
+            shared: 0,
             survivors: Survivors::default(),
             savings: Savings::default(),
         }
@@ -91,7 +94,7 @@ impl UsageCounter {
             (0, false) => self.usage.unreferenced += pages,
             (0, true) => self.usage.head.exclusive += pages,
             (1, false) => self.usage.views[first].exclusive += pages,
-            _ => {}
+            _ => self.shared += pages,
         }
 
         // The savings are the pages that only snapshots read, and that no view which must survive needs.
@@ -108,6 +111,13 @@ impl UsageCounter {
                 *self.savings.exclusive_in_history.entry(self.retained[first]).or_default() += pages;
             }
         }
+    }
+
+    /// Returns at most `pages` of the chain's shared pages. The parts of a replica's space would otherwise exceed its total.
+    fn claim_shared(&mut self, pages: u32) -> u64 {
+        let claimed = self.shared.min(pages.into());
+        self.shared -= claimed;
+        claimed
     }
 
     /// Finishes the count and returns the result in pages.
@@ -210,6 +220,7 @@ impl Disk {
             if *budget == 0 {
                 return Some(extent);
             }
+            counter.shared = 0;
             *budget = budget.saturating_sub(self.count_chain(newest, counter));
             self.count_compression_by_merges(newest, counter);
             counter.savings.memory += self.memory_saved_by_merges(newest, counter);
@@ -244,7 +255,7 @@ impl Disk {
                 own = own.over(MergedLayers::of(layer, &entry));
                 oldest = entry.generation;
             }
-            counter.usage.unreferenced += u64::from(own.pages_saved(ratio));
+            counter.usage.unreferenced += counter.claim_shared(own.pages_saved(ratio));
 
             // Deleting this view merges its layers with those of the next one, unless rewind points keep them apart.
             let is_kept_apart = counter
@@ -257,8 +268,8 @@ impl Disk {
                 && !is_kept_apart
             {
                 let apart = own.pages_saved(ratio) + next.pages_saved(ratio);
-                counter.usage.views[view].exclusive +=
-                    u64::from(next.over(own).pages_saved(ratio).saturating_sub(apart));
+                let gain = counter.claim_shared(next.over(own).pages_saved(ratio).saturating_sub(apart));
+                counter.usage.views[view].exclusive += gain;
             }
             newer = Some((view, own));
         }
