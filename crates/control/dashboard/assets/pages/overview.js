@@ -148,7 +148,12 @@ function health({ health: level, cluster }) {
     h(
       'div.summary',
       h('span.emblem', { class: tone(level) }, icon(tone(level))),
-      h('div.verdict', h('h2', { 'aria-live': 'polite' }, HEADLINES[level]), h('p', redundancy, resync), protection(cluster.protection)),
+      h(
+        'div.verdict',
+        h('h2', { 'aria-live': 'polite' }, HEADLINES[level]),
+        h('p', redundancy, resync),
+        protection(cluster.protection),
+      ),
       h(
         'div.tallies',
         tally('Volumes', 'volumes', cluster.volumes - cluster.volumes_unhealthy, cluster.volumes, 'healthy'),

@@ -17,8 +17,8 @@ import {
 import { h } from '../dom.js';
 import * as format from '../format.js';
 import { effects, notice } from '../widgets.js';
-import { protectGuests } from './plans.js';
 import { finish, jobDialog } from './jobs.js';
+import { protectGuests } from './plans.js';
 
 const MEGABYTE = 1e6;
 
