@@ -467,7 +467,7 @@ impl Recovery {
 
         // The mount's own flush has covered all replayed batches.
         disk.journal.flush_to(next_seq - 1);
-        disk.records.on_mounted(next.doubt_at, next.unclean_at);
+        disk.records.on_mounted(next.doubt_at, next.unclean_at, disk.superblock.unclean_at);
         disk.space.assume_undiscarded(next.high_water);
         store.cx.is_replayed = true;
         let count = next.mount_count;

@@ -309,10 +309,9 @@ impl Step<'_> {
             add_to_fingerprint(&mut summary, extent, &entries);
             entries.clear();
 
-            // A snapshot flushes all replicas, even if no watermark has recorded that yet. Versions from
-            // after the mount prove nothing, because a drive that lost older writes has received them too.
+            // A snapshot flushes all replicas, even if no watermark has recorded that yet.
             for (_, entry) in &lister.layers {
-                if entry.generation < first_unsealed && entry.version <= branch.newest_at_mount {
+                if entry.generation < first_unsealed && entry.version <= branch.newest_provable {
                     summary.flushed = summary.flushed.max(entry.version);
                 }
             }

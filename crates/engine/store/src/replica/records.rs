@@ -54,6 +54,10 @@ pub struct Branch {
     pub uncompared: bool,
     /// The newest version of the branch that the mount found, in a layer or in the committed watermark.
     pub newest_at_mount: Version,
+    /// A sealed layer up to this version proves that its replica has every older write.
+    ///
+    /// A later layer proves nothing, because reconciliation also writes to a replica that has lost older writes.
+    pub newest_provable: Version,
     /// The durable watermark that the mount found, if it also found the branch in doubt, and otherwise zero. A session
     /// that goes on with this drive alone raises the stored one, whatever the drive has lost.
     pub durable_in_doubt: Version,
@@ -410,13 +414,23 @@ impl Records {
     /// `doubt_at` is the first batch after the last possible loss of the drive's cache, and `unclean_at` the
     /// first after the last unclean mount. A mark applies unless a session has cleared it in that batch or a
     /// later one. Both numbers come from the superblock, so a second restart does not lose the marks.
-    pub fn on_mounted(&mut self, doubt_at: u64, unclean_at: u64) {
+    ///
+    /// `earlier_unclean_at` is the value that `unclean_at` had before this mount.
+    pub fn on_mounted(&mut self, doubt_at: u64, unclean_at: u64, earlier_unclean_at: u64) {
         for (_, branch) in &mut self.branches {
             branch.in_doubt = branch.record.clear_seq < doubt_at;
             branch.uncompared = branch.record.compared_seq < unclean_at;
             branch.newest_at_mount = branch.newest_at_mount.max(branch.record.watermarks.committed);
             if branch.in_doubt {
                 branch.durable_in_doubt = branch.record.watermarks.durable;
+            }
+
+            // If the branch was already uncompared, a session may have reconciled it since the earlier mount. Such a
+            // session sends no durable watermark before the comparison, so the watermark's epoch is older than its writes.
+            branch.newest_provable = branch.newest_at_mount;
+            if branch.record.compared_seq < earlier_unclean_at {
+                let end_of_epoch = Version::new(branch.record.watermarks.durable.epoch, u64::MAX);
+                branch.newest_provable = branch.newest_provable.min(end_of_epoch);
             }
         }
     }
@@ -517,6 +531,7 @@ impl Records {
             in_doubt: false,
             uncompared: false,
             newest_at_mount: Version::ZERO,
+            newest_provable: Version::ZERO,
             durable_in_doubt: Version::ZERO,
             replicas: BTreeMap::new(),
             incomplete: BTreeSet::new(),

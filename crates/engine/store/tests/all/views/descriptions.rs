@@ -174,3 +174,32 @@ fn a_fingerprint_omits_only_the_unsealed_views_of_unflushed_extents() {
         );
     }
 }
+
+#[test]
+fn a_sealed_write_from_between_two_crashes_is_no_evidence_in_a_comparison() {
+    let claimed = |bench: &mut Bench| {
+        let request = Request::Fingerprint {
+            views: Generations::default(),
+            include_head: true,
+            first_unsealed: g(2),
+            unflushed: vec![],
+        };
+        match describe(bench, request).0 {
+            Reply::Fingerprint(fingerprint) => fingerprint.flushed.seq,
+            other => panic!("{other:?}"),
+        }
+    };
+
+    // No watermark covers the first write, but its snapshot has flushed it on all replicas.
+    let mut bench = Bench::new(false);
+    assert_eq!(bench.write_filler(1, 5, 0), []);
+    bench.request(Request::Flush);
+    bench.restart(true);
+    assert_eq!(claimed(&mut bench), 5);
+
+    // Reconciliation writes before the comparison, and so also to a replica that has lost flushed writes.
+    assert_eq!(bench.write_filler(1, 9, 1), []);
+    bench.request(Request::Flush);
+    bench.restart(true);
+    assert!(claimed(&mut bench) < 9);
+}
