@@ -49,6 +49,11 @@ impl Corruption {
     pub fn is_endangered(&self, key: ChunkKey, block: u32) -> bool {
         self.endangered_chunks.contains(&key) || self.endangered_blocks.contains(&(key, block))
     }
+
+    /// Notes that something other than blockd has destroyed the last intact version of the block.
+    pub fn endanger(&mut self, key: ChunkKey, block: u32) {
+        self.endangered_blocks.insert((key, block));
+    }
 }
 
 impl World {

@@ -2,7 +2,8 @@
 //!
 //! Unless a fault may have destroyed that version (`faults::corruption`), a block that is unreadable on all in-sync
 //! replicas must be intact on a stale replica, or on one that has left the chunk. This covers every way in which a replica
-//! could lose the block: an erasure, a resync, garbage collection and a new replica that takes its place.
+//! could lose the block: an erasure, a resync, garbage collection and a new replica that takes its place. The guest itself
+//! may overwrite the block on a resync target, with a write that fails before it reaches an in-sync replica.
 //!
 //! REPAIR: at the end, every bad block that some drive has intact is repaired, and metad lists exactly the branches that
 //! have lost other blocks.
@@ -13,7 +14,7 @@ use crate::faults::corruption::ChunkKey;
 use crate::world::World;
 use proto::message::View;
 use proto::record::Checksum;
-use proto::{BranchId, Configuration, DriveId};
+use proto::{BranchId, Configuration, DriveId, Member, MemberState};
 use std::collections::BTreeSet;
 
 impl World {
@@ -60,9 +61,23 @@ impl World {
             return;
         }
         self.counts.checked(Property::Last, 1);
-        if !self.may_survive(key, (block, view), checksum) {
+        if self.may_survive(key, (block, view), checksum) {
+            return;
+        }
+        if view == View::Head && self.is_overwritten_by_guest(key, config, block) {
+            self.corruption.endanger(key, block);
+        } else {
             self.fail("LAST", format!("no drive has block {block} of {branch} {chunk} in {view:?} any more"));
         }
+    }
+
+    /// Returns whether a replica holds the guest's latest write to the block, although that was never acknowledged.
+    fn is_overwritten_by_guest(&self, (branch, chunk): ChunkKey, config: &Configuration, block: u32) -> bool {
+        let Some(volume) = self.volume_of_branch(branch) else { return false };
+        let Some(written) = self.properties.unacknowledged_write(volume, chunk, block) else { return false };
+        let stored = |member: &Member| self.stored_block_in(member.location, branch, chunk, block, View::Head);
+        let mut stale = config.members.iter().filter(|member| member.state == MemberState::Stale);
+        stale.any(|member| stored(member) == Some(written))
     }
 
     fn may_survive(&self, key: ChunkKey, place: (u32, View), checksum: Checksum) -> bool {

@@ -59,6 +59,13 @@ fn distance(a: (ChunkIndex, u32), b: (ChunkIndex, u32)) -> usize {
 }
 
 impl PropertyState {
+    /// Returns the contents of a guest's latest write to a block, if that write is in flight or has failed.
+    pub fn unacknowledged_write(&self, volume: usize, chunk: ChunkIndex, block: u32) -> Option<Block> {
+        let &(ticket, contents) = self.ackset.history.get(&(volume, chunk, block))?.last()?;
+        let (_, acknowledged) = self.times.get(&(volume, ticket))?;
+        acknowledged.is_none().then_some(contents)
+    }
+
     /// Names the latest request that wrote `held` to a block, for use in messages.
     pub fn writer_of(&self, volume: usize, chunk: ChunkIndex, block: u32, held: Block) -> String {
         let history = self.ackset.history.get(&(volume, chunk, block));
