@@ -287,6 +287,9 @@ pub enum Request {
         /// The number of credits requested.
         wanted: u32,
         /// If set, at most one credit is granted, for exactly these blocks.
+        ///
+        /// A probe for a write that wants no credit is a *trial*, and may span extents. It is refused with
+        /// [`Refusal::NoSpace`] if the drive has room for only a part of the write. Drives of 0.3.0 refuse no trial.
         probe: Option<SpaceProbe>,
     },
     /// Requests the state of blocks, for NBD block status. The reply is [`Reply::Map`].

@@ -75,7 +75,8 @@ impl World {
     fn is_overwritten_by_guest(&self, (branch, chunk): ChunkKey, config: &Configuration, block: u32) -> bool {
         let Some(volume) = self.volume_of_branch(branch) else { return false };
         let Some(written) = self.properties.unacknowledged_write(volume, chunk, block) else { return false };
-        let stored = |member: &Member| self.stored_block_in(member.location, branch, chunk, block, View::Head);
+        let stored =
+            |member: &Member| self.stored_block_in(member.location, branch, chunk, block, View::Head);
         let mut stale = config.members.iter().filter(|member| member.state == MemberState::Stale);
         stale.any(|member| stored(member) == Some(written))
     }

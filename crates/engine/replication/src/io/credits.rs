@@ -10,6 +10,9 @@
 //! only within the same *generation*, the interval between two snapshots. If the probe fails, metad may still
 //! be able to free some space.
 //!
+//! A request that spans several extents would be stored in part if only some of its operations found space. Unless the
+//! stocks cover it, it therefore begins with a *trial*: a probe for its whole range in each chunk, which reserves nothing.
+//!
 //! Zero writes carry no credits. They need space only where they hide data of a snapshot or a parent. If that
 //! is possible, they are always probed, and the drive reserves the space until the write arrives.
 
@@ -20,6 +23,7 @@ use crate::context::{Context, Phase, TICK};
 use crate::index::{DriveIx, OpId, SlotSet, Table};
 use crate::rpc::Purpose;
 use proto::bugs::Bug;
+use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::{Request, SpaceProbe};
 use proto::{DriveId, Generation, Refusal, Span, Time};
 
@@ -121,6 +125,18 @@ impl Credits {
             return None;
         }
 
+        if matches!(op.kind, OpKind::Trial) {
+            let range = op.piece.range;
+            let extents = range.end().div_ceil(BLOCKS_PER_EXTENT) - range.extent();
+            let lacking =
+                cx.members[chunk].select(required, |replica| self.stocks[replica.drive].credits < extents);
+            if cleared || lacking.is_empty() {
+                return Some(SlotSet::EMPTY);
+            }
+            self.probe(cx, id, op, lacking);
+            return None;
+        }
+
         // A resync target gets a credit if there is one, but the guest does not wait for that.
         self.take_from_stocks(cx, op);
         let missing = required - op.space.credits;
@@ -159,6 +175,7 @@ impl Credits {
         let reachable =
             cx.members[op.piece.chunk].select(slots, |replica| cx.peers.is_reachable(replica.drive));
         let zero = matches!(op.kind, OpKind::Zero);
+        let wants_credit = !matches!(op.kind, OpKind::Zero | OpKind::Trial);
         for slot in reachable.iter() {
             let probe = Some(SpaceProbe {
                 generation: cx.generation,
@@ -166,7 +183,7 @@ impl Credits {
                 zero,
                 optional: op.is_discard,
             });
-            let request = Request::Credit { wanted: u32::from(!zero), probe };
+            let request = Request::Credit { wanted: u32::from(wants_credit), probe };
             cx.call_replica(op.piece.chunk, slot, Purpose::Probe(id), request);
         }
 
@@ -195,11 +212,12 @@ impl Credits {
         let space = &mut op.space;
         let slot = cx.members[chunk].slot_of(drive);
         let required = slot.is_some_and(|slot| cx.members[chunk].required.contains(slot));
-        let is_full = matches!(
-            response,
-            ProbeResponse::Credits { granted: 0, allocated: false }
-                | ProbeResponse::Refused(Refusal::NoSpace | Refusal::SpacePending)
-        );
+        let is_full = match response {
+            // A trial asks for no credit, so only a refusal fails it.
+            ProbeResponse::Credits { granted: 0, allocated: false } => !matches!(op.kind, OpKind::Trial),
+            ProbeResponse::Refused(Refusal::NoSpace | Refusal::SpacePending) => true,
+            _ => false,
+        };
         if is_full && let Some(slot) = slot {
             space.full.insert(slot);
         }
@@ -322,6 +340,7 @@ impl Credits {
     pub fn refilled(&mut self, cx: &mut Context, drive: DriveIx, granted: u32) {
         self.stocks[drive].refilling = false;
         self.stocks[drive].credits += granted;
+        cx.peers.set_ample_space(drive, granted >= BATCH_MIN);
         if granted == 0 {
             cx.peers.back_off(drive, cx.now + FULL_RETRY);
         }

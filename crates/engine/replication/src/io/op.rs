@@ -37,6 +37,8 @@ pub(crate) enum OpKind {
     Write(Payload),
     Zero,
     MarkLost,
+    /// Asks the drives whether a write of all these blocks would fit. It takes no lock.
+    Trial,
     /// A zero write that is not sent, because its blocks read as zeroes as of the write with this sequence
     /// number.
     AlreadyZero(u64),

@@ -180,6 +180,24 @@ impl Request {
         self.bytes.end - self.bytes.start <= SHORT_REQUEST_MAX
     }
 
+    /// Whether the request could run out of space after some of its operations have been sent.
+    ///
+    /// Only writes with a payload count. The others can be gigabytes long, and are expected to stop where the space ends.
+    fn needs_trial(&self, cx: &Context) -> bool {
+        let Range { start, end } = self.bytes;
+        let spans_extents = start / EXTENT as u64 != (end - 1) / EXTENT as u64;
+        if !spans_extents || !matches!(self.data, Some(WriteData::Payload(..))) {
+            return false;
+        }
+
+        // A long write can exceed even a full refill.
+        let has_ample_space = |byte| {
+            let chunk = &cx.members[cx.geometry.locate(byte).0];
+            chunk.replicas(chunk.required).all(|replica| cx.peers[replica.drive].has_ample_space)
+        };
+        !self.is_short() || !has_ample_space(start) || !has_ample_space(end - 1)
+    }
+
     /// Whether the request keeps the lock of a write that is ending, because it still waits for other writes
     /// or a flush.
     ///
@@ -312,7 +330,7 @@ pub(crate) struct Requests {
     pattern: FlushPattern,
     ops: Arena<OpId, Op>,
     lock: RangeLock,
-    /// The writes in progress that are not short, with their bytes.
+    /// The writes in progress that are not short or began with a trial, with their bytes.
     long_writes: Vec<(Ticket, Range<u64>)>,
     /// Writes that overlap a long write or an earlier entry, in order of arrival. They have no operations
     /// yet.
@@ -431,6 +449,7 @@ impl Requests {
 
     /// Creates the request's first operations, unless it must wait for a long write.
     fn start_or_defer(&mut self, cx: &mut Context, request: Request) {
+        let needs_trial = request.needs_trial(cx);
         if request.writes() {
             let overlaps =
                 |bytes: &Range<u64>| bytes.start < request.bytes.end && request.bytes.start < bytes.end;
@@ -440,13 +459,45 @@ impl Requests {
                 self.deferred.push(request);
                 return;
             }
-            if !request.is_short() {
+
+            // A trial takes no locks, so later writes must be kept from overtaking it in the same way.
+            if !request.is_short() || needs_trial {
                 self.long_writes.push((request.ticket, request.bytes.clone()));
             }
         }
 
         let id = self.requests.insert(request);
-        self.split(cx, id);
+        if needs_trial {
+            self.begin_trial(cx, id);
+        } else {
+            self.split(cx, id);
+        }
+    }
+
+    /// Creates the operations of a [trial](super::credits), one for each chunk.
+    fn begin_trial(&mut self, cx: &Context, id: RequestId) {
+        let request = &mut self.requests[id];
+        let Range { start, end } = request.bytes;
+        let mut splitter = Splitter::new(PieceKind::Map, start, end - start);
+        while let Some(piece) = splitter.next(cx.geometry) {
+            request.ops_in_progress += 1;
+            self.ready.push_back(self.ops.insert(Op::new(Owner::Guest(id, 0), piece, OpKind::Trial)));
+        }
+    }
+
+    /// Ends an operation of a trial. After the last one, the request starts or fails.
+    fn end_trial(&mut self, cx: &mut Context, id: RequestId, result: OpResult) {
+        let request = &mut self.requests[id];
+        request.record(0, result);
+        if request.ops_in_progress > 0 {
+            return;
+        }
+
+        if request.error.is_some() {
+            self.end_request(cx, id);
+        } else {
+            self.split(cx, id);
+        }
     }
 
     /// Accepts the requests that arrived during recovery, once the session serves.
@@ -739,6 +790,10 @@ impl Requests {
         }
 
         match op.owner {
+            Owner::Guest(id, _) if matches!(op.kind, OpKind::Trial) => {
+                self.end_trial(cx, id, result);
+                None
+            }
             Owner::Guest(id, position) => {
                 let request = &mut self.requests[id];
                 request.record(position, result);

@@ -78,6 +78,8 @@ pub(crate) struct Drive {
     /// The drive had no space or refused a fence. It gets no credit request, fence or repeated write before
     /// this time.
     pub retry_after: Time,
+    /// The last refill request got at least the smallest batch of credits, which takes 64 MiB of free space.
+    pub has_ample_space: bool,
     /// The volume size in the drive's record of the branch, in bytes; 0 if unknown.
     pub recorded_size: u64,
     pub reads: ReadLoad,
@@ -274,6 +276,10 @@ impl Peers {
     /// Sets the drive's [`retry_after`](Drive::retry_after).
     pub fn back_off(&mut self, drive: DriveIx, until: Time) {
         self.drives[drive].retry_after = until;
+    }
+
+    pub fn set_ample_space(&mut self, drive: DriveIx, is_ample: bool) {
+        self.drives[drive].has_ample_space = is_ample;
     }
 
     pub fn record_size(&mut self, drive: DriveIx, size: u64) {

@@ -11,6 +11,7 @@
 //! | operation | stages after the range lock |
 //! | --- | --- |
 //! | write, zero, mark as lost | get the edge blocks if unaligned, wait for the links, a seal or a comparison, reserve space, send |
+//! | trial of a write | probe the drives whose stocks of credits do not cover it |
 //! | zero that may take space | first map the range, and wait for the leases instead if it reads as zeroes |
 //! | read | fetch, wait for overlapping writes and for the leases |
 //! | map | query one replica, then the parents, then wait like a read |
@@ -91,7 +92,7 @@ impl Session {
                     self.requests.stall(id);
                 }
             }
-            OpKind::Write(_) | OpKind::Zero | OpKind::MarkLost => self.send_op(id),
+            OpKind::Write(_) | OpKind::Zero | OpKind::MarkLost | OpKind::Trial => self.send_op(id),
             OpKind::AlreadyZero(_) => unreachable!("the operation has already run"),
             OpKind::Read(_) => self.fetch(id, FetchKind::Guest, piece.range),
             OpKind::Map(_) | OpKind::Fill { .. } => self.start_map(id, piece),
@@ -129,7 +130,20 @@ impl Session {
     pub(super) fn send_op(&mut self, id: OpId) {
         match self.requests[id].kind {
             OpKind::Write(_) => self.backlog.push(&self.requests, id),
+            OpKind::Trial => self.try_space(id),
             _ => self.send_op_now(id),
+        }
+    }
+
+    /// Ends an operation of a trial if its blocks fit. If it must wait, the operation comes through `send_op` again.
+    fn try_space(&mut self, id: OpId) {
+        let op = &mut self.requests[id];
+        let chunk = op.piece.chunk;
+
+        // A write to a chunk with too few replicas is parked or fails, which a trial must not delay.
+        let is_degraded = !self.cx.meets_minimum(chunk, self.cx.members[chunk].counted());
+        if op.cancelled || is_degraded || self.credits.reserve(&mut self.cx, id, op).is_some() {
+            self.end_op(id, Ok(Output::Written(0)));
         }
     }
 

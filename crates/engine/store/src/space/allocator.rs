@@ -33,6 +33,7 @@ use proto::bugs::Bug;
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::{Reply, Scope, SpaceProbe};
 use proto::{BlockRange, Generation, Refusal, Set, Span, Time, Version};
+use std::ops::Range;
 
 /// When space is short, the credits of a session that has not requested any for this long are revoked,
 /// because the session may have ended. If it has not, its writes are still admitted while any space remains.
@@ -190,6 +191,27 @@ fn overwrites_packed(disk: &Disk, replica: ReplicaIndex, extent: u32, probe: Spa
     })
 }
 
+/// Returns the space that the probed write needs in these logical extents.
+fn demand_of(disk: &Disk, replica: ReplicaIndex, mut extents: Range<u32>, probe: SpaceProbe) -> Demand {
+    let has_room =
+        |extent| disk.has_room_in(disk.find(replica, extent, probe.generation), mask_of(extent, probe.range));
+    if extents.clone().all(has_room) {
+        Demand::Nothing
+    } else if extents.clone().all(|extent| write_frees_older(disk, replica, extent, probe)) {
+        Demand::UntilMerge
+    } else if extents.all(|extent| overwrites_packed(disk, replica, extent, probe)) {
+        Demand::OverPacked
+    } else {
+        Demand::NewSpace
+    }
+}
+
+/// Returns the number of extents that are free, or that the overwrites in flight may return.
+fn returning_extents(cx: &Context) -> u64 {
+    let disk = cx.disk();
+    disk.free_extents() + disk.promised_pages.div_ceil(16) + cx.intake.large_count() as u64
+}
+
 impl Allocator {
     pub fn new() -> Allocator {
         Allocator { full_percent: proto::limits::FULL_PERCENT_DEFAULT, ..Allocator::default() }
@@ -321,6 +343,21 @@ impl Allocator {
         let now = cx.now;
         cx.disk().check_epoch(&scope)?;
 
+        if let Some(probe) = probe
+            && !probe.zero
+            && wanted == 0
+        {
+            let replica = cx.disk().check_replica(&scope)?;
+            if probe.range.end() > cx.disk().chunk_blocks(replica) {
+                return Err(Refusal::Invalid);
+            }
+            if !is_freeing && !self.fits(cx, replica, probe) {
+                return Err(Refusal::NoSpace);
+            }
+            cx.reply(to, Reply::Credit { granted: 0, allocated: false });
+            return Ok(());
+        }
+
         let demand = match probe {
             Some(probe) => self.evaluate_probe(cx, to.source, &scope, probe)?,
             None => Demand::NewSpace,
@@ -377,6 +414,20 @@ impl Allocator {
         Ok(())
     }
 
+    /// Returns false if a write of several extents would run out of space before its end.
+    fn fits(&self, cx: &Context, replica: ReplicaIndex, probe: SpaceProbe) -> bool {
+        let disk = cx.disk();
+        let room = returning_extents(cx).saturating_sub(self.reserved_extents(cx.now) + self.headroom(disk));
+        let room = room.max(disk.records.branch_of(replica).credits);
+
+        // The other kinds of demand borrow from the headroom, and return what they take.
+        let extents = probe.range.extent()..probe.range.end().div_ceil(BLOCKS_PER_EXTENT);
+        let is_new = |&extent: &u32| demand_of(disk, replica, extent..extent + 1, probe) == Demand::NewSpace;
+        extents.len() as u64 <= room
+            || extents.filter(is_new).count() as u64 <= room
+            || cx.now < self.borrowed_until
+    }
+
     /// Takes back the branch's credits from an earlier session or connection. If space is short, it also
     /// takes back those of other branches whose sessions are idle.
     fn revoke_unused_credits(&mut self, cx: &mut Context, request: &CreditRequest) {
@@ -404,7 +455,7 @@ impl Allocator {
         probe: SpaceProbe,
     ) -> Result<Demand, Refusal> {
         let disk = cx.disk();
-        let SpaceProbe { generation, range, zero, .. } = probe;
+        let SpaceProbe { range, zero, .. } = probe;
         let replica = disk.check_replica(scope)?;
         if range.end() > disk.chunk_blocks(replica) {
             return Err(Refusal::Invalid);
@@ -415,19 +466,7 @@ impl Allocator {
             return Ok(if is_reserved { Demand::Nothing } else { Demand::NewSpace });
         }
 
-        let mut extents = range.extent()..range.end().div_ceil(BLOCKS_PER_EXTENT);
-        let allocated = extents
-            .clone()
-            .all(|extent| disk.has_room_in(disk.find(replica, extent, generation), mask_of(extent, range)));
-        Ok(if allocated {
-            Demand::Nothing
-        } else if extents.clone().all(|extent| write_frees_older(disk, replica, extent, probe)) {
-            Demand::UntilMerge
-        } else if extents.all(|extent| overwrites_packed(disk, replica, extent, probe)) {
-            Demand::OverPacked
-        } else {
-            Demand::NewSpace
-        })
+        Ok(demand_of(disk, replica, range.extent()..range.end().div_ceil(BLOCKS_PER_EXTENT), probe))
     }
 
     /// Decides on one credit for a write that a guest is waiting for.
@@ -461,10 +500,8 @@ impl Allocator {
             return Ok(Grant::Granted);
         }
 
-        // Overwrites in flight return their space. So do credits, if their writes need none or their session
-        // is idle.
-        let returning =
-            disk.free_extents() + disk.promised_pages.div_ceil(16) + cx.intake.large_count() as u64;
+        // Credits return too, if their writes need no space or their session is idle.
+        let returning = returning_extents(cx);
         let space_pending = cx.now < self.borrowed_until
             || is_freeing
             || (returning > full_at && returning + self.credits > promised);

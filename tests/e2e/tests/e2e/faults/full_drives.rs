@@ -4,7 +4,7 @@
 //! See `docs/internals/consistency.md#full-drives`.
 
 use crate::MIB;
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use e2e::{Cluster, Host, Json, eventually, prerequisites, qemu, wait_until};
 
 const ENOSPC: u64 = 28;
@@ -89,5 +89,23 @@ fn full_cluster_recovers_ten_times_when_space_is_discarded() -> Result<()> {
         wait_for_drive_full(&cluster, false)?;
     }
     assert_eq!(cluster.pids(None)?, pids, "a daemon has exited or restarted");
+    cluster.destroy()
+}
+
+#[test]
+fn a_write_that_does_not_fit_changes_nothing_and_leaves_the_space_to_others() -> Result<()> {
+    let cluster = Host::shared()?.cluster(3).drive_size("256MiB").start()?;
+    cluster.create_volume("filler", "256MiB")?;
+    cluster.create_volume("refused", "32MiB")?;
+    let capacity = cluster.json("drive list")?["drives"][0]["capacity_bytes"].as_u64();
+    let limit = capacity.context("a drive has a capacity")? / 100 * 95 / MIB;
+    let filler = cluster.uri("n1", "filler");
+    qemu::io(&filler, &[&format!("write -P 1 0 {}M", limit - 12)])?;
+
+    let refused = cluster.uri("n2", "refused");
+    let error = qemu::io(&refused, &["write -P 2 0 32M"]).err().context("the write has fitted")?;
+    ensure!(format!("{error:#}").contains("No space left"), "{error:#}");
+    qemu::io(&refused, &["read -P 0 0 32M"])?;
+    qemu::io(&filler, &[&format!("write -P 3 {}M 4M", limit - 12)])?;
     cluster.destroy()
 }
