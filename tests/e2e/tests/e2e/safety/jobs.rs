@@ -104,7 +104,7 @@ fn backups_and_standbys_follow_the_volume_and_not_its_name() -> Result<()> {
     ensure!(old.iter().all(|id| all.contains(id)), "the new volume has expired the backups of the old one");
     first.refused("backup delete --volume vm-2 --yes", "E2827")?;
     wait_until("the warning", 60, || warns(&second, "STANDBY_LAGGING"))?;
-    second.ctl("standby promote vm-1 --yes")?;
+    ensure!(second.ctl("standby promote vm-1 --yes")?.contains("has renamed to vm-2"));
     check(&second, "vm-1", &vec![3; SIZE])?;
 
     // The way back leads over an unrelated volume that has the name by now.

@@ -630,13 +630,26 @@ pub async fn promote(job: &Job, repository: &str, names: &[String], latest: bool
         }
         _ => error,
     };
-    promote_online(job, repository, names, latest).await.map_err(advise)?;
+    let renamed = promote_online(job, repository, names, latest).await.map_err(advise)?;
     Ok(outcome(job, |name, point| {
-        format!("Promoted {name} with {}", point.unwrap_or_else(|| "its current contents".into()))
+        let point = point.unwrap_or_else(|| "its current contents".into());
+        match renamed.get(name) {
+            // The user may mean another volume, to which the other site has given this name since.
+            Some(source) => {
+                format!("Promoted {name}, which the other site has renamed to {source}, with {point}")
+            }
+            None => format!("Promoted {name} with {point}"),
+        }
     }))
 }
 
-async fn promote_online(job: &Job, repository: &str, names: &[String], latest: bool) -> Result<()> {
+/// Promotes the standbys. Returns the present names of the originals that were renamed, by the standby's name.
+async fn promote_online(
+    job: &Job,
+    repository: &str,
+    names: &[String],
+    latest: bool,
+) -> Result<BTreeMap<String, String>> {
     let daemon = &*job.daemon;
     let repo = repositories::open(daemon, repository).await?;
     let mut failures = Failures::default();
@@ -684,7 +697,10 @@ async fn promote_online(job: &Job, repository: &str, names: &[String], latest: b
         };
         failures.note(names_of(&group), promoted)?;
     }
-    failures.into_result(job, names.len())
+    failures.into_result(job, names.len())?;
+
+    let sources = taken.iter().map(|standby| (standby.name.clone(), index.source(standby).to_owned()));
+    Ok(sources.filter(|(name, source)| name != source).collect())
 }
 
 fn lacks_disks(group: &[&Manifest], expected: usize) -> Error {
