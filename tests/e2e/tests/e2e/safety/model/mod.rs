@@ -74,13 +74,13 @@ fn long_random_histories_lose_nothing() -> Result<()> {
 
 #[test]
 fn a_short_random_history_of_tenants_breaks_no_promise() -> Result<()> {
-    tenants::run(1, 6)
+    tenants::run(1, 6, false)
 }
 
 #[test]
-#[ignore = "takes minutes for each seed"]
+#[ignore = "needs root and nfs-ganesha, and takes minutes for each seed"]
 fn long_random_histories_of_tenants_break_no_promise() -> Result<()> {
-    for_each_seed(|seed| tenants::run(seed, 30))
+    for_each_seed(|seed| tenants::run(seed, 30, seed.is_multiple_of(2)))
 }
 
 fn for_each_seed(run: impl Fn(u64) -> Result<()>) -> Result<()> {

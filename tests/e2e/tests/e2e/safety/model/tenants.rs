@@ -12,12 +12,17 @@ use crate::TestRng;
 use crate::safety::site;
 use anyhow::{Context, Result, ensure};
 use client::nbd_client::{Client, Settings};
-use e2e::{Cluster, Json, Outcome, Run, eventually};
+use e2e::{Cluster, Json, Outcome, Run, ShareDaemon, eventually, prerequisites};
 use rand::{RngCore, SeedableRng};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::PathBuf;
 
 const SIZE: usize = 64 << 10;
+/// The first bytes of the only file in the share. The stamp follows.
+const SHARE_MAGIC: &[u8; 16] = b"a tenant's stamp";
 /// Each user with its role. The first one is the cluster's administrator, and needs no certificate.
 const USERS: [(&str, &str); 7] = [
     ("root", ""),
@@ -35,12 +40,23 @@ const ENDINGS: [&str; 5] = ["", "-disk-0", "-disk-1", "-disk-2", "-cloudinit"];
 /// The contents of a disk. No two writes have the same.
 type Stamp = u64;
 
+/// The volume to which a stamp was written.
+#[derive(Clone)]
+struct Origin {
+    project: String,
+    /// The user that has created the volume.
+    creator: &'static str,
+    /// The volume's first stamp, which identifies it through renames and restores.
+    first: Stamp,
+}
+
 struct Tenants {
     cluster: Cluster,
     standby: Cluster,
     rng: TestRng,
-    /// For each stamp, the project of its volume and the user that has created that volume.
-    origins: BTreeMap<Stamp, (String, &'static str)>,
+    /// The server of the only share, if the history has one.
+    share_daemon: Option<ShareDaemon>,
+    origins: BTreeMap<Stamp, Origin>,
     /// The disks that a guest had, by the name of its snapshot or the ID of any of its backups.
     points: BTreeMap<String, BTreeSet<Stamp>>,
     copies: usize,
@@ -51,10 +67,20 @@ fn project_of(name: &str) -> &str {
 }
 
 fn stamp_in(mut client: Client) -> Result<Stamp> {
-    let data = client.read(0, SIZE)?;
+    let data = client.read(0, client.size().try_into()?)?;
     client.disconnect();
+    if data.len() > SIZE {
+        // The file is overwritten in place, so its file system need not be mounted.
+        let file = data.chunks(1024).find(|block| block.starts_with(SHARE_MAGIC));
+        return Ok(file.map_or(0, stamp_in_file));
+    }
+
     ensure!(data == data[..8].repeat(SIZE / 8), "a disk is a mixture");
     Ok(Stamp::from_le_bytes(data[..8].try_into()?))
+}
+
+fn stamp_in_file(contents: &[u8]) -> Stamp {
+    Stamp::from_le_bytes(contents[SHARE_MAGIC.len()..][..8].try_into().expect("a stamp has eight bytes"))
 }
 
 fn read_stamp(cluster: &Cluster, volume: &str) -> Result<Stamp> {
@@ -96,7 +122,52 @@ impl Tenants {
         cluster.ctl("plan set p --for cluster --backups yearly --keep-backups last=9")?;
         standby.ctl("standby add * --interval 2s")?;
         let rng = TestRng::seed_from_u64(seed);
-        Ok(Tenants { cluster, standby, rng, origins: BTreeMap::new(), points: BTreeMap::new(), copies: 0 })
+        let (origins, points) = Default::default();
+        Ok(Tenants { cluster, standby, rng, share_daemon: None, origins, points, copies: 0 })
+    }
+
+    fn create_share(&mut self) -> Result<()> {
+        prerequisites::require(prerequisites::SHARES)?;
+        self.share_daemon = Some(ShareDaemon::start(&self.cluster, "n1")?);
+        let name = self.choose(&["files", "a/files", "b/files"]).unwrap_or_default();
+        self.run("root", &format!("share create {name} --size 64MiB --hosts all"))?.success()?;
+        self.write(name, None, "root")
+    }
+
+    /// Returns the present name of the share.
+    fn share(&self) -> Result<Option<String>> {
+        if self.share_daemon.is_none() {
+            return Ok(None);
+        }
+        Ok(self.cluster.json("share list")?.strings("shares", "name")?.pop())
+    }
+
+    /// Returns the path of the file that holds the volume's stamp, if the volume is the share.
+    fn stamp_file(&self, volume: &str) -> Result<Option<PathBuf>> {
+        match &self.share_daemon {
+            Some(daemon) if self.share()?.is_some_and(|share| share == volume) => {
+                Ok(Some(daemon.files()?.join("stamp")))
+            }
+            _ => Ok(None),
+        }
+    }
+
+    fn current_stamp(&self, volume: &str) -> Result<Stamp> {
+        match self.stamp_file(volume)? {
+            Some(path) => Ok(stamp_in_file(&fs::read(path)?)),
+            None => read_stamp(&self.cluster, volume),
+        }
+    }
+
+    /// Lets a user try to admit more clients to the share.
+    fn open_up_share(&mut self) -> Result<()> {
+        let Some(share) = self.share()? else { return Ok(()) };
+        let (user, role) = self.choose(&USERS[1..]).unwrap_or_default();
+        let hosts = self.choose(&["all", "n1"]).unwrap_or_default();
+        let is_done = self.run(user, &format!("share set {share} --hosts {hosts}"))?.status.success();
+        let may_do_so = role == "operator" || role.ends_with(&format!("--project {}", project_of(&share)));
+        ensure!(may_do_so || !is_done, "{user} has changed the clients of {share}");
+        Ok(())
     }
 
     fn choose<T: Clone>(&mut self, all: &[T]) -> Option<T> {
@@ -155,17 +226,28 @@ impl Tenants {
         Ok(())
     }
 
-    fn write(&mut self, volume: &str, creator: &'static str) -> Result<()> {
+    /// Writes a new stamp to a volume. `previous` is the stamp that it had, unless it is new.
+    fn write(&mut self, volume: &str, previous: Option<Stamp>, creator: &'static str) -> Result<()> {
         let stamp = self.origins.len() as Stamp + 1;
-        self.origins.insert(stamp, (project_of(volume).into(), creator));
-        site::fill(&self.cluster, volume, &stamp.to_le_bytes().repeat(SIZE / 8))
+        let origin = match previous {
+            Some(previous) => self.origins[&previous].clone(),
+            None => Origin { project: project_of(volume).into(), creator, first: stamp },
+        };
+        self.origins.insert(stamp, origin);
+
+        let Some(path) = self.stamp_file(volume)? else {
+            return site::fill(&self.cluster, volume, &stamp.to_le_bytes().repeat(SIZE / 8));
+        };
+        let mut file = File::options().write(true).create(true).truncate(false).open(path)?;
+        file.write_all(&[SHARE_MAGIC, &stamp.to_le_bytes()[..], &[0; 1000]].concat())?;
+        Ok(file.sync_all()?)
     }
 
     fn create(&mut self) -> Result<()> {
         let project = self.choose(&["", "", "a", "a", "b"]).unwrap_or_default();
         let (name, user) = (self.new_name(project), self.user_for(project));
         if self.run(user, &format!("volume create {name} --size {SIZE}"))?.status.success() {
-            self.write(&name, user)?;
+            self.write(&name, None, user)?;
         }
         Ok(())
     }
@@ -178,8 +260,8 @@ impl Tenants {
 
     fn overwrite(&mut self) -> Result<()> {
         let Some((volume, _)) = self.target()? else { return Ok(()) };
-        let (_, creator) = self.origins[&read_stamp(&self.cluster, &volume)?];
-        self.write(&volume, creator)
+        let previous = self.current_stamp(&volume)?;
+        self.write(&volume, Some(previous), self.origins[&previous].creator)
     }
 
     fn rename(&mut self) -> Result<()> {
@@ -202,7 +284,7 @@ impl Tenants {
     }
 
     fn stamps_of(&self, guest: &Value) -> Result<BTreeSet<Stamp>> {
-        guest.strings("disks", "volume")?.iter().map(|disk| read_stamp(&self.cluster, disk)).collect()
+        guest.strings("disks", "volume")?.iter().map(|disk| self.current_stamp(disk)).collect()
     }
 
     fn snapshot(&mut self) -> Result<()> {
@@ -234,12 +316,16 @@ impl Tenants {
     /// Returns the known points that are listed without a problem, each with its guest.
     fn usable_points(&self) -> Result<Vec<(String, Value)>> {
         let mut found = Vec::new();
+        let share = self.share()?;
         for guest in guests_of(&self.cluster)? {
             let name = guest.string("name")?;
             // The timeline of a single volume is that of the disk, which may have been a part of a guest.
             for point in self.cluster.json(&format!("timeline {name}"))?.list("points")? {
                 let id = point.string("id")?.split(':').next().unwrap_or_default();
-                if point["problem"].is_null() && self.points.contains_key(id) && guest["kind"] != "volume" {
+                let Some(stamps) = self.points.get(id) else { continue };
+                let is_whole =
+                    guest["kind"] != "volume" || (share.as_deref() == Some(name) && stamps.len() == 1);
+                if point["problem"].is_null() && is_whole {
                     found.push((name.to_owned(), point.clone()));
                 }
             }
@@ -254,7 +340,14 @@ impl Tenants {
     fn restore(&mut self) -> Result<()> {
         let Some((guest, point)) = self.choose(&self.usable_points()?) else { return Ok(()) };
         let user = self.user_for(project_of(&guest));
+        let share = self.share()?.filter(|share| *share == guest);
+        if let Some(share) = &share {
+            self.run("root", &format!("share stop {share}"))?.success()?;
+        }
         let outcome = self.run(user, &format!("restore {guest} {}", point.string("id")?))?;
+        if let Some(share) = &share {
+            self.run("root", &format!("share start {share} --trust"))?.success()?;
+        }
         if outcome.status.success() {
             let restored = self.stamps_of(&outcome.json()?)?;
             ensure!(
@@ -304,27 +397,47 @@ impl Tenants {
             );
         }
         let Some((guest, point)) = self.choose(&points) else { return Ok(()) };
-        self.copies += 1;
-        let copy = format!("{}copy{}", &guest[..guest.find('/').map_or(0, |slash| slash + 1)], self.copies);
-        let found = read_copy(&self.cluster, &guest, point.string("id")?, &copy)?;
+        let found = self.read_point(&guest, &point)?;
         ensure!(found == *self.expected(&point)?, "{guest} has {found:?} in {point}");
         Ok(())
     }
 
-    fn check_words(&self) -> Result<()> {
+    fn read_point(&mut self, guest: &str, point: &Value) -> Result<BTreeSet<Stamp>> {
+        self.copies += 1;
+        let copy = format!("{}copy{}", &guest[..guest.find('/').map_or(0, |slash| slash + 1)], self.copies);
+        read_copy(&self.cluster, guest, point.string("id")?, &copy)
+    }
+
+    /// Returns whether one of the backups has data of each present disk of the guest.
+    fn is_backed_up(&mut self, guest: &Value, backups: &[&Value]) -> Result<bool> {
+        let present = self.stamps_of(guest)?;
+        for point in backups.iter().filter(|point| point["problem"].is_null()) {
+            let id = point.string("id")?.split(':').next().unwrap_or_default();
+            let stored = match self.points.get(id) {
+                Some(stamps) => stamps.clone(),
+                // The plan has made this backup by itself.
+                None => self.read_point(guest.string("name")?, point)?,
+            };
+
+            // A disk can be captured before its first write.
+            let first = |stamp: &Stamp| self.origins.get(stamp).map(|origin| origin.first);
+            let has = |disk: &Stamp| stored.iter().any(|stamp| *stamp == 0 || first(stamp) == first(disk));
+            if present.iter().all(has) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn check_words(&mut self) -> Result<()> {
         let mut has_damage = false;
         for guest in guests_of(&self.cluster)? {
             let timeline = self.cluster.json(&format!("timeline {}", guest.string("name")?))?;
             let backups =
                 Vec::from_iter(timeline.list("points")?.iter().filter(|point| point["kind"] == "backup"));
             has_damage |= backups.iter().any(|point| point["damaged"] == true);
-            let disks = guest.strings("disks", "volume")?;
-            let is_whole = |point: &&Value| {
-                point["problem"].is_null()
-                    && point.strings("disks", "volume").is_ok_and(|own| own.len() >= disks.len())
-            };
             let claims_backup = guest["state"] == "protected" || guest["is_backed_up"] == true;
-            ensure!(!claims_backup || backups.iter().any(is_whole), "no backup bears out {timeline}");
+            ensure!(!claims_backup || self.is_backed_up(&guest, &backups)?, "no backup bears out {timeline}");
         }
         // The status can be two seconds old.
         eventually(20, || {
@@ -346,7 +459,7 @@ impl Tenants {
                     self.cluster.path(user).display()
                 );
                 let Ok(client) = Client::connect(&uri.parse()?, Settings::default()) else { continue };
-                let (project, creator) = &self.origins[&stamp_in(client)?];
+                let Origin { project, creator, .. } = &self.origins[&stamp_in(client)?];
                 let is_member = role.ends_with(&format!("--project {project}"));
                 ensure!(
                     is_member || (*user == "k8s" && creator == user),
@@ -382,7 +495,7 @@ impl Tenants {
 type Operation = fn(&mut Tenants) -> Result<()>;
 
 /// Each operation with its weight.
-const OPERATIONS: [(usize, Operation); 10] = [
+const OPERATIONS: [(usize, Operation); 11] = [
     (6, Tenants::create),
     (2, Tenants::overwrite),
     (4, Tenants::rename),
@@ -393,10 +506,14 @@ const OPERATIONS: [(usize, Operation); 10] = [
     (4, Tenants::restore),
     (1, Tenants::damage_repository),
     (1, Tenants::exhaust_quota),
+    (1, Tenants::open_up_share),
 ];
 
-pub fn run(seed: u64, steps: usize) -> Result<()> {
+pub fn run(seed: u64, steps: usize, has_share: bool) -> Result<()> {
     let mut tenants = Tenants::start(seed)?;
+    if has_share {
+        tenants.create_share()?;
+    }
     let choices = Vec::from_iter(OPERATIONS.iter().flat_map(|(weight, operation)| vec![*operation; *weight]));
     (0..8).try_for_each(|_| tenants.create())?;
     tenants.back_up()?;
@@ -407,6 +524,7 @@ pub fn run(seed: u64, steps: usize) -> Result<()> {
         tenants.check_access()?;
     }
     tenants.check_standbys()?;
+    drop(tenants.share_daemon);
     tenants.standby.destroy()?;
     tenants.cluster.destroy()
 }
