@@ -111,8 +111,12 @@ impl Reads {
             return;
         }
 
-        // A replica that cannot be read at present may have a good copy.
-        if !tried.is_superset(cx.members[chunk].in_sync) {
+        // A replica that cannot be read at present may have a good copy. So may a resync target that is required, and
+        // that Raft may already list as in-sync. A repair does not wait for that, because it is tried again anyway.
+        let members = &cx.members[chunk];
+        let candidates =
+            if excluded.is_empty() { members.in_sync | members.required } else { members.in_sync };
+        if !tried.is_superset(candidates) {
             self.stall(cx, segment);
             self.fetches[fetch].outstanding += 1;
             return;
