@@ -514,6 +514,9 @@ impl MetaState {
             }
         }
         self.set_chunks(at, view.branch, &changes);
+        if self.level() >= proto::compat::FeatureLevel::V0_4 {
+            self.forget_staleness_times(view.branch, pass.page, |chunk| changes.contains_key(&chunk));
+        }
 
         pass.page += 1;
         pass.incomplete.push(view);

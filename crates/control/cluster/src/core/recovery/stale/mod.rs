@@ -59,6 +59,23 @@ impl MetaState {
         }
     }
 
+    /// Forgets since when the stale replicas of the accepted chunks in one page have been stale.
+    ///
+    /// As resync targets, they may have received writes that the administrator has now given up. An examination would take
+    /// those for proof that the accepted replica's drive loses flushed writes, but skips a replica without a time.
+    fn forget_staleness_times(
+        &mut self,
+        branch: BranchId,
+        page: u32,
+        is_accepted: impl Fn(ChunkIndex) -> bool,
+    ) {
+        let Some(records) = self.staleness.get_mut(&(branch, page)) else { return };
+        let affected = records.replicas.iter().filter(|(replica, _)| is_accepted(replica.chunk));
+        for (replica, record) in Vec::from_iter(affected.map(|(replica, record)| (*replica, *record))) {
+            records.replicas.insert(replica, Staleness { since_ms: None, ..record });
+        }
+    }
+
     /// Removes the records in one page that belong to no stale member.
     pub(super) fn prune_staleness(&mut self, branch: BranchId, page: u32) {
         let Some(records) = self.staleness.get_mut(&(branch, page)) else { return };
