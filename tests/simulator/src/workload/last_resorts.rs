@@ -206,7 +206,9 @@ impl World {
         }
     }
 
-    /// Returns whether all members of some chunk are gone, and no remaining drive stores a replica of it.
+    /// Returns whether a member of some chunk is gone, and no remaining drive stores a replica of it.
+    ///
+    /// A restored configuration may also list members that have left the chunk since the backup.
     fn has_chunk_on_no_drive(&self, branch: BranchId) -> bool {
         let may_be_stored = |chunk| {
             let hosts = self.hosts.iter().enumerate();
@@ -217,7 +219,7 @@ impl World {
             })
         };
         self.metad.configurations(branch).iter().any(|(chunk, config)| {
-            config.members.iter().all(|member| self.is_gone(member.location.drive)) && !may_be_stored(*chunk)
+            config.members.iter().any(|member| self.is_gone(member.location.drive)) && !may_be_stored(*chunk)
         })
     }
 
