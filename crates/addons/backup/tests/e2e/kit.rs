@@ -75,7 +75,7 @@ fn a_kit_brings_back_encrypted_disks_that_are_newer_than_it() -> Result<()> {
     new.ctl("repository set r --take-over --yes")?;
     new.ctl("backup create vm-1-disk-0")?;
     old.ctl("dev up --backup")?;
-    old.refused("backup create vm-1-disk-1 --repository r", "E2828")?;
+    refuses_as_former_owner(&old, "backup create vm-1-disk-1 --repository r")?;
     new.destroy()?;
     old.destroy()
 }

@@ -169,3 +169,14 @@ pub fn edit_row<T: protection_rules::backups::state::SharedRow>(
         Ok(client::backup_rows::Commit::new().put(name, &value).send(client.control()).await.map(drop)?)
     })
 }
+
+/// Fails unless a backup is refused because another cluster has taken its volume over.
+///
+/// The repository refuses it, until the cluster has noticed the takeover and has put the volume on hold.
+fn refuses_as_former_owner(cluster: &Cluster, command: &str) -> Result<()> {
+    let outcome = cluster.command(command).outcome()?;
+    let text = outcome.text();
+    let is_expected = text.contains("E2828") || text.contains("it is promoted at another site");
+    ensure!(!outcome.status.success() && is_expected, "{text}");
+    Ok(())
+}

@@ -169,7 +169,7 @@ fn fail_back(first: &Cluster, second: &Cluster, diverged: &[u8]) -> Result<()> {
     // This also closes the volume. Otherwise the node would remember this process as a guest that expects these contents.
     ensure!(read(first, "db")? == diverged, "the first cluster has lost writes");
     first.wait("db", "detached")?;
-    first.refused("backup create db", "E2828")?;
+    refuses_as_former_owner(first, "backup create db")?;
     let added = first.json("standby add db --yes")?;
     ensure!(added.uint("standbys/0/downloaded_bytes")? < 3 * MIB, "{added}");
     ensure!(read(first, added.string("safety_snapshots/0")?)? == diverged, "the divergent writes are lost");
@@ -178,7 +178,7 @@ fn fail_back(first: &Cluster, second: &Cluster, diverged: &[u8]) -> Result<()> {
     second.ctl("backup create db")?;
     first.ctl("standby promote db --yes")?;
     ensure!(read(first, "db")? == image, "the volume has come back with other data");
-    second.refused("backup create db", "E2828")?;
+    refuses_as_former_owner(second, "backup create db")?;
     first.wait("db", "detached")?;
     overwrite(first, "db", 3)?;
     ensure!(first.json("backup create db")?.uint("backups/0/read_bytes")? <= MIB);
