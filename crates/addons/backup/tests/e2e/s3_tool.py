@@ -139,6 +139,9 @@ class Relay(http.server.BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True
 
+    def log_message(self, *_):
+        """Logs nothing. The test reads this program's output only at its end, so a full pipe would block every request."""
+
     def forward(self):
         body = self.rfile.read(int(self.headers.get("content-length", 0)))
         with open("requests", "a") as log:
