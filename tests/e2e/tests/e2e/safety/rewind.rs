@@ -91,6 +91,11 @@ fn a_small_history_outlasts_a_neighbour_that_fills_the_drive() -> Result<()> {
     let run = |volume: &str, command: &str| qemu::io(&cluster.uri("n1", volume), &[command.to_owned()]);
     run("db", "write -P 1 0 128k")?;
     ensure!(run("scratch", "write -P 1 0 256M").is_err(), "the drive is not full");
+    // A refused request has left up to 32 MiB.
+    let rest =
+        Vec::from_iter((0..1024).map(|extent| format!("write -q -P 1 {}k 64k", (256 << 10) + 64 * extent)));
+    let is_refused = |writes: &[String]| qemu::io(&cluster.uri("n1", "scratch"), writes).is_err();
+    ensure!(rest.chunks(16).any(is_refused), "the drive is not full");
     assert_eq!(cluster.show("db")?.uint("rewind/ranges/0/first_ms")?, oldest);
 
     // Dropping the history would free too little for its own guest as well.
