@@ -81,11 +81,9 @@ fn backups_and_standbys_follow_the_volume_and_not_its_name() -> Result<()> {
     second.ctl("standby add vm-1 --interval 1s")?;
 
     first.ctl("volume rename vm-1 other")?;
-    wait_until("the warning", 60, || warns(&first, "BACKUP_UNCOVERED"))?;
+    assert_eq!(first.json("timeline other")?.string("guest/plan")?, "p", "a rename changes no protection");
     first.ctl("backup restore other --as copy")?;
     check(&first, "copy", &vec![2; SIZE])?;
-    first.ctl("plan set exempt --for guest:other --rewind none")?;
-    wait_until("the warning to end", 60, || Ok(!warns(&first, "BACKUP_UNCOVERED")?))?;
     first.ctl("volume rename other vm-2")?;
     run("vm-2", 9)?;
     // The standby pins the backup that it holds, which would outlast the retention.
