@@ -80,8 +80,12 @@ impl Capture {
     fn of(manifest: &Manifest) -> Option<(Capture, usize)> {
         let guest = repository::guest::decode(manifest)?;
         let instant = repository::guest::instant(manifest).unwrap_or_else(|| manifest.id.clone());
-        let name = format!("{}:{}", guest.name, guest.owner);
-        Some((Capture { cluster: manifest.cluster.clone(), guest: name, instant }, guest.disks as usize))
+        // A new guest with a deleted one's name must not pass for it. Only the backups of 0.3.0 lack the ID.
+        let identity = match guest.id {
+            Some(id) => id.to_string(),
+            None => format!("{}:{}", guest.name, guest.owner),
+        };
+        Some((Capture { cluster: manifest.cluster.clone(), guest: identity, instant }, guest.disks as usize))
     }
 }
 
