@@ -239,10 +239,9 @@ fn check_objects(cluster: &Cluster, backup: &str) -> Result<()> {
         cluster.verify(volume)?;
     }
     let made = cluster.json("backup create --plan p")?;
-    ensure!(
-        made.uint("backups/0/uploaded_bytes")? < BLOCK_SIZE as u64,
-        "the backup is not incremental: {made}"
-    );
+    let template = made.list("backups")?.iter().find(|backup| backup["volume"] == "template");
+    let uploaded = template.context("the plan has not backed up its volume")?.uint("uploaded_bytes")?;
+    ensure!(uploaded < BLOCK_SIZE as u64, "the backup is not incremental: {made}");
     ensure!(cluster.show("clone")?["plan"] == "nightly", "the plan has lost its volume");
     Ok(())
 }

@@ -175,8 +175,8 @@ pub fn edit_row<T: protection_rules::backups::state::SharedRow>(
 /// The repository refuses it, until the cluster has noticed the takeover and has put the volume on hold.
 fn refuses_as_former_owner(cluster: &Cluster, command: &str) -> Result<()> {
     let outcome = cluster.command(command).outcome()?;
-    let text = outcome.text();
-    let is_expected = text.contains("E2828") || text.contains("it is promoted at another site");
-    ensure!(!outcome.status.success() && is_expected, "{text}");
+    let is_expected =
+        ["E2828", "it is promoted at another site"].iter().any(|text| outcome.stderr.contains(text));
+    ensure!(!outcome.status.success() && is_expected, "{outcome}");
     Ok(())
 }

@@ -162,7 +162,8 @@ fn an_interrupted_update_is_undone(first: &Cluster, second: &Cluster) -> Result<
 fn fail_back(first: &Cluster, second: &Cluster, diverged: &[u8]) -> Result<()> {
     second.wait("db", "detached")?;
     overwrite(second, "db", 1)?;
-    ensure!(second.json("backup create db")?.uint("backups/0/read_bytes")? <= MIB);
+    // A standby follows only the backups that have all disks of the guest.
+    ensure!(second.json("backup create shop")?.uint("backups/0/read_bytes")? <= MIB);
     second.ctl("backup prune db --keep-last 1 --yes")?;
     first.start("all")?;
     first.wait("db", "healthy")?;
@@ -175,12 +176,12 @@ fn fail_back(first: &Cluster, second: &Cluster, diverged: &[u8]) -> Result<()> {
     ensure!(read(first, added.string("safety_snapshots/0")?)? == diverged, "the divergent writes are lost");
 
     let image = overwrite(second, "db", 2)?;
-    second.ctl("backup create db")?;
+    second.ctl("backup create shop")?;
     first.ctl("standby promote db --yes")?;
     ensure!(read(first, "db")? == image, "the volume has come back with other data");
     refuses_as_former_owner(second, "backup create db")?;
     first.wait("db", "detached")?;
     overwrite(first, "db", 3)?;
-    ensure!(first.json("backup create db")?.uint("backups/0/read_bytes")? <= MIB);
+    ensure!(first.json("backup create shop")?.uint("backups/0/read_bytes")? <= MIB);
     Ok(())
 }
