@@ -60,6 +60,8 @@ struct Tenants {
     /// The disks that a guest had, by the name of its snapshot or the ID of any of its backups.
     points: BTreeMap<String, BTreeSet<Stamp>>,
     copies: usize,
+    /// How often a user could open a volume over the network.
+    remote_reads: usize,
 }
 
 fn project_of(name: &str) -> &str {
@@ -106,7 +108,7 @@ impl Tenants {
     fn start(seed: u64) -> Result<Tenants> {
         eprintln!("seed {seed}");
         let cluster = site::start(1)?;
-        cluster.enable_nbd_tcp("n1")?;
+        cluster.enable_plain_nbd_tcp("n1")?;
         let standby = site::start_second(&cluster)?;
         for project in ["a quota=8GiB", "b quota=1GiB"] {
             cluster.ctl(&format!("project create {project}"))?;
@@ -123,7 +125,7 @@ impl Tenants {
         standby.ctl("standby add * --interval 2s")?;
         let rng = TestRng::seed_from_u64(seed);
         let (origins, points) = Default::default();
-        Ok(Tenants { cluster, standby, rng, share_daemon: None, origins, points, copies: 0 })
+        Ok(Tenants { cluster, standby, rng, share_daemon: None, origins, points, copies: 0, remote_reads: 0 })
     }
 
     fn create_share(&mut self) -> Result<()> {
@@ -364,7 +366,12 @@ impl Tenants {
         };
         eprintln!("  the repository loses {}", object.display());
         std::fs::remove_file(object)?;
-        self.run("root", "backup verify").map(drop)
+        self.run("root", "backup verify")?;
+
+        // The object may belong to any backup, so a sample of the points would not do.
+        let mut points = self.usable_points()?;
+        points.retain(|(_, point)| point["kind"] == "backup");
+        points.iter().try_for_each(|(guest, point)| self.check_point(guest, point))
     }
 
     /// Lets project `a` use up all that it may, with volumes that hold no data.
@@ -375,6 +382,10 @@ impl Tenants {
             while rounds < 24 && self.run("ann", &create)?.status.success() {
                 self.run("ann", "volume delete a/hog")?.success()?;
                 rounds += 1;
+            }
+            // A creation that has failed halfway must not keep the name from the smaller ones.
+            if self.cluster.volumes()?.iter().any(|volume| volume == "a/hog") {
+                self.run("root", "volume delete a/hog --now")?.success()?;
             }
         }
         let created = self.run("bob", "volume create b/modest --size 512MiB --chunk-size 16MiB")?;
@@ -397,8 +408,12 @@ impl Tenants {
             );
         }
         let Some((guest, point)) = self.choose(&points) else { return Ok(()) };
-        let found = self.read_point(&guest, &point)?;
-        ensure!(found == *self.expected(&point)?, "{guest} has {found:?} in {point}");
+        self.check_point(&guest, &point)
+    }
+
+    fn check_point(&mut self, guest: &str, point: &Value) -> Result<()> {
+        let found = self.read_point(guest, point)?;
+        ensure!(found == *self.expected(point)?, "{guest} has {found:?} in {point}");
         Ok(())
     }
 
@@ -450,7 +465,7 @@ impl Tenants {
         })
     }
 
-    fn check_access(&self) -> Result<()> {
+    fn check_access(&mut self) -> Result<()> {
         let address = self.cluster.address("n1", "nbd")?;
         for volume in self.cluster.volumes()? {
             for (user, role) in &USERS[1..] {
@@ -459,6 +474,7 @@ impl Tenants {
                     self.cluster.path(user).display()
                 );
                 let Ok(client) = Client::connect(&uri.parse()?, Settings::default()) else { continue };
+                self.remote_reads += 1;
                 let Origin { project, creator, .. } = &self.origins[&stamp_in(client)?];
                 let is_member = role.ends_with(&format!("--project {project}"));
                 ensure!(
@@ -523,6 +539,10 @@ pub fn run(seed: u64, steps: usize, has_share: bool) -> Result<()> {
         tenants.check_words()?;
         tenants.check_access()?;
     }
+    ensure!(
+        tenants.remote_reads > 0,
+        "no user could open a volume, so the check of access has proved nothing"
+    );
     tenants.check_standbys()?;
     drop(tenants.share_daemon);
     tenants.standby.destroy()?;
