@@ -293,7 +293,7 @@ export function open({ reload }) {
 
   const clusterSections = () => [
     section('Latest backups', null, BACKUPS, matching(data.volumes, backupState)),
-    section('Waiting for a first backup', null, SCHEDULED, covered('waiting')),
+    section('Waiting for a usable backup', null, SCHEDULED, covered('waiting')),
     section(
       'Standbys',
       null,
