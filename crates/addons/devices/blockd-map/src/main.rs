@@ -150,7 +150,7 @@ fn mount(arguments: Mount) -> anyhow::Result<ExitCode> {
     let Mount { share, dir, mut options, fake, verbose, sloppy, no_mtab, socket } = arguments;
     if let Some(option) = options.iter().find(|option| is_reserved_option(option)) {
         anyhow::bail!(
-            "cannot mount share {share} with the option {option}, which would break its failover; remove it"
+            "cannot mount share {share} with the option {option}, which would break its failover or its safety; remove it"
         );
     }
     let relay = Client::new(&socket).relay(&RelayRequest { share, host: None })?;

@@ -45,11 +45,15 @@ impl Relay {
     }
 
     /// Returns the options for that mount, which the kernel understands without `mount.nfs`.
+    ///
+    /// Other clients create the files, so none of them may give rights on this host.
     #[must_use]
     pub fn mount_options(&self) -> String {
         let address = self.address.ip();
         let port = self.address.port();
-        format!("vers=4.1,proto=tcp,hard,sec=sys,addr={address},port={port},clientaddr=127.0.0.1")
+        format!(
+            "vers=4.1,proto=tcp,hard,sec=sys,addr={address},port={port},clientaddr=127.0.0.1,nosuid,nodev"
+        )
     }
 }
 
@@ -58,7 +62,7 @@ impl Relay {
 #[must_use]
 pub fn is_reserved_option(option: &str) -> bool {
     const RESERVED: &str = "soft softerr softreval vers nfsvers minorversion v2 v3 v4 v4.0 v4.1 v4.2 proto udp rdma \
-                            sec addr port clientaddr noresvport xprtsec";
+                            sec addr port clientaddr noresvport xprtsec suid dev";
     let key = option.split('=').next().unwrap_or_default();
     RESERVED.split(' ').any(|reserved| reserved == key)
 }
