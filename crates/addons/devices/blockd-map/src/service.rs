@@ -11,6 +11,7 @@ use kernel_devices::record::{Device, Method, Phase, Record};
 use kernel_devices::usage::{self, Obstacle};
 use kernel_devices::{launch, program};
 use std::path::Path;
+use std::pin::pin;
 use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -71,6 +72,7 @@ async fn serve(directory: &Directory) -> Result<()> {
     let (stop, stopping) = watch::channel(directory.unmap_requested());
     let export = published::export_name(&directory.name, &record);
     let id = record.id;
+    let mut abandoned = pin!(until_abandoned(directory, record.options.is_share()));
     let connector = Arc::new(Connector::new(
         &export,
         record.label(),
@@ -93,6 +95,10 @@ async fn serve(directory: &Directory) -> Result<()> {
                     Blockd::new(&socket, id, stopping).map(|blockd| blockd.close())
                 });
             }
+            () = &mut abandoned, if !*stop.borrow() => {
+                tracing::warn!("removing the fenced device of a share, which its daemon has left behind");
+                stop.send_replace(true);
+            }
             _ = wake.readable() => {
                 while wake.try_read(&mut [0; 64]).is_ok() {}
                 if directory.unmap_requested() {
@@ -112,6 +118,25 @@ async fn serve(directory: &Directory) -> Result<()> {
         directory.clear()?;
     }
     Ok(())
+}
+
+/// Waits until the device of a share has been fenced for so long that its daemon must be dead.
+///
+/// Such a device holds its requests forever. A killed daemon with a thread in one of them would never finish exiting, and
+/// would keep its lock and its ports from every successor.
+async fn until_abandoned(directory: &Directory, is_share: bool) {
+    /// The daemon's lease has long expired by then, so no client sees the errors that follow.
+    const FENCED_LIMIT_SECS: u32 = 10;
+
+    if !is_share {
+        return std::future::pending().await;
+    }
+    let mut fenced_secs = 0;
+    while fenced_secs < FENCED_LIMIT_SECS {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let is_fenced = matches!(directory.load(), Ok(Some(Record { phase: Phase::Fenced, .. })));
+        fenced_secs = if is_fenced { fenced_secs + 1 } else { 0 };
+    }
 }
 
 fn start_supervisor(
