@@ -6830,6 +6830,9 @@ pub struct Share {
     /// The volumes that were this share until a restore replaced them, oldest first. Their backups are its own.
     #[prost(message, repeated, tag = "9")]
     pub predecessors: ::prost::alloc::vec::Vec<::proto::VolumeId>,
+    /// The time of the latest restart of its NFS server that the event log has, by the clock of that server's host.
+    #[prost(uint64, optional, tag = "10")]
+    pub restarted_ms: ::core::option::Option<u64>,
 }
 impl ::prost::Name for Share {
     const NAME: &'static str = "Share";
@@ -6890,6 +6893,9 @@ pub struct ShareAddress {
     /// The networks that may connect, each in the form `ADDRESS/LENGTH`.
     #[prost(string, repeated, tag = "2")]
     pub networks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The networks among those whose user root is root in the share, in the same form.
+    #[prost(string, repeated, tag = "3")]
+    pub root_networks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 impl ::prost::Name for ShareAddress {
     const NAME: &'static str = "ShareAddress";
@@ -7081,6 +7087,29 @@ impl ::prost::Name for ShareMounted {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.stored.ShareMounted".into()
+    }
+}
+/// Logs that the server of a share has restarted nfs-ganesha, unless that restart is logged already.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct ShareRestarted {
+    #[prost(message, required, tag = "1")]
+    pub volume: ::proto::VolumeId,
+    #[prost(message, required, tag = "2")]
+    pub node: ::proto::NodeId,
+    /// The time on the node's clock, which identifies the restart.
+    #[prost(uint64, required, tag = "3")]
+    pub restarted_ms: u64,
+    #[prost(string, required, tag = "4")]
+    pub reason: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ShareRestarted {
+    const NAME: &'static str = "ShareRestarted";
+    const PACKAGE: &'static str = "blockd.stored";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.stored.ShareRestarted".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.stored.ShareRestarted".into()
     }
 }
 redacted!(Hold);

@@ -444,6 +444,10 @@ health_codes! {
     /// another machine uses its floating address, or its file system has found damage and no longer accepts writes.
     SHARE_IMPAIRED "A share works only in part"
 
+    /// Less than a tenth of the share's space or of its inodes is free. A file system has one inode for each 16 KiB, and
+    /// every file or directory takes one. When either runs out, clients get `ENOSPC`. Growing the share adds both.
+    SHARE_NEARLY_FULL "A share is nearly full"
+
     /// No host has served the share for a minute, or its file system does not mount. Its clients wait, and continue
     /// when it is served again. `blockctl share show NAME` gives the reason, and `journalctl -u blockd-share` on its
     /// host has the details.

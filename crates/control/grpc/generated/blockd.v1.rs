@@ -791,7 +791,7 @@ pub mod cluster_service_client {
         ) -> std::result::Result<tonic::Response<super::Share>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.ShareService/ShowShare", request.into_request()).await
         }
-        /// Makes a share of a volume that no client has opened yet. An empty volume is formatted, and a clone of a share keeps
+        /// Makes a share of a volume that no client has opened yet. It needs at least 16 MiB. An empty volume is formatted, and a clone of a share keeps
         /// its files. From then on, only the share's server can write to the volume.
         pub async fn create_share(
             &mut self,
@@ -1126,7 +1126,8 @@ pub mod cluster_service_client {
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.TierService/SyncStandbys", request.into_request()).await
         }
-        /// Takes standbys over from the other cluster, and makes them writable.
+        /// Takes standbys over from the other cluster, and makes them writable. To create a promoted guest in Proxmox VE,
+        /// restore its newest snapshot afterwards with `configuration_only`.
         pub async fn promote_standbys(
             &mut self,
             request: impl tonic::IntoRequest<super::PromoteStandbysRequest>,

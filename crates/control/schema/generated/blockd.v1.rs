@@ -1385,6 +1385,8 @@ pub enum EventKind {
     ShareMoved = 901,
     /// The file system of a share does not mount.
     ShareFailed = 902,
+    /// The NFS server of a share was restarted on its host, which has paused its clients.
+    ShareRestarted = 904,
 }
 impl EventKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1547,6 +1549,7 @@ impl EventKind {
             Self::ShareChanged => "EVENT_KIND_SHARE_CHANGED",
             Self::ShareMoved => "EVENT_KIND_SHARE_MOVED",
             Self::ShareFailed => "EVENT_KIND_SHARE_FAILED",
+            Self::ShareRestarted => "EVENT_KIND_SHARE_RESTARTED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1706,6 +1709,7 @@ impl EventKind {
             "EVENT_KIND_SHARE_CHANGED" => Some(Self::ShareChanged),
             "EVENT_KIND_SHARE_MOVED" => Some(Self::ShareMoved),
             "EVENT_KIND_SHARE_FAILED" => Some(Self::ShareFailed),
+            "EVENT_KIND_SHARE_RESTARTED" => Some(Self::ShareRestarted),
             _ => None,
         }
     }
@@ -6535,7 +6539,7 @@ impl ::prost::Name for MinuteRange {
     }
 }
 /// A share.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Share {
     /// Name of its volume.
     #[prost(string, tag = "1")]
@@ -6573,6 +6577,12 @@ pub struct Share {
     /// Whether an administrator has stopped it.
     #[prost(bool, tag = "12")]
     pub stopped: bool,
+    /// The number of files and directories that can still be created. Unset while it is not served.
+    #[prost(uint64, optional, tag = "13")]
+    pub available_inodes: ::core::option::Option<u64>,
+    /// The machines that its floating address has refused in the last ten minutes, and not admitted since. At most 16.
+    #[prost(message, repeated, tag = "14")]
+    pub refused: ::prost::alloc::vec::Vec<RefusedClient>,
 }
 impl ::prost::Name for Share {
     const NAME: &'static str = "Share";
@@ -6582,6 +6592,26 @@ impl ::prost::Name for Share {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.Share".into()
+    }
+}
+/// A machine that the floating address of a share has refused.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RefusedClient {
+    /// Its IP address.
+    #[prost(string, tag = "1")]
+    pub address: ::prost::alloc::string::String,
+    /// Why it was refused.
+    #[prost(string, tag = "2")]
+    pub reason: ::prost::alloc::string::String,
+}
+impl ::prost::Name for RefusedClient {
+    const NAME: &'static str = "RefusedClient";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.RefusedClient".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.RefusedClient".into()
     }
 }
 /// A set of storage hosts.
@@ -6604,8 +6634,7 @@ impl ::prost::Name for ShareHosts {
         "/blockd.v1.ShareHosts".into()
     }
 }
-/// An address that moves with a share's server, for clients without blockd. Their traffic is not encrypted, and their
-/// user root has the rights of user ID 65534.
+/// An address that moves with a share's server, for clients without blockd. Their traffic is not encrypted.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FloatingAddress {
     /// An unused IPv4 address in a network of the storage hosts, such as `10.0.0.50`.
@@ -6614,6 +6643,10 @@ pub struct FloatingAddress {
     /// The networks or single addresses that may connect, such as `10.0.0.0/24`. There are 1 to 64.
     #[prost(string, repeated, tag = "2")]
     pub networks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Up to 64 networks or addresses within those, whose user root is root in the share. Elsewhere, that user has the
+    /// rights of user ID 65534.
+    #[prost(string, repeated, tag = "3")]
+    pub root_networks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 impl ::prost::Name for FloatingAddress {
     const NAME: &'static str = "FloatingAddress";
@@ -6903,7 +6936,7 @@ impl ::prost::Name for ReportSharesRequest {
     }
 }
 /// The state of a share on its server.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ShareReport {
     /// Id of its volume.
     #[prost(uint64, tag = "1")]
@@ -6929,6 +6962,21 @@ pub struct ShareReport {
     /// The bytes that its files can still use.
     #[prost(uint64, optional, tag = "8")]
     pub available: ::core::option::Option<u64>,
+    /// The number of free inodes.
+    #[prost(uint64, optional, tag = "9")]
+    pub available_inodes: ::core::option::Option<u64>,
+    /// The number of inodes of its file system.
+    #[prost(uint64, optional, tag = "10")]
+    pub inodes: ::core::option::Option<u64>,
+    /// When nfs-ganesha was last restarted in this round, as Unix time in milliseconds on the host's clock.
+    #[prost(uint64, optional, tag = "11")]
+    pub restarted_ms: ::core::option::Option<u64>,
+    /// The reason for that restart.
+    #[prost(string, tag = "12")]
+    pub restart_reason: ::prost::alloc::string::String,
+    /// The machines that its floating address has recently refused.
+    #[prost(message, repeated, tag = "13")]
+    pub refused: ::prost::alloc::vec::Vec<RefusedClient>,
 }
 impl ::prost::Name for ShareReport {
     const NAME: &'static str = "ShareReport";

@@ -57,6 +57,9 @@ pub struct ShareClients {
     pub address: String,
     /// The networks that may use that address.
     pub allow: Vec<String>,
+    /// The networks among those whose user root is root in the share.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub allow_root: Vec<String>,
 }
 
 /// A user's permission to open a volume.

@@ -96,7 +96,11 @@ fn create_unserved_share(cluster: &Cluster, name: &str, address: &str) -> Result
             client::Cluster::connect_to(&[&cluster.dir().join("m1/admin.sock").to_string_lossy()]).await?;
         let report = v1::ReportSharesRequest { node: 1, address: "127.0.0.1:1".into(), ..Default::default() };
         client.control().call(report, Rpc::report_shares).await?;
-        let floating = v1::FloatingAddress { address: address.into(), networks: vec!["192.0.2.0/24".into()] };
+        let floating = v1::FloatingAddress {
+            address: address.into(),
+            networks: vec!["192.0.2.0/24".into()],
+            ..Default::default()
+        };
         let request = v1::CreateShareRequest {
             name: name.into(),
             floating: Some(floating),

@@ -117,6 +117,7 @@ impl Serving {
             file_system_failure: notes.file_system_failure.clone().unwrap_or_default(),
             warning: server.and_then(|server| server.warning.clone()).or(taken).unwrap_or_default(),
             available: server.and_then(|server| server.available),
+            ..ShareReport::default()
         }
     }
 

@@ -433,13 +433,18 @@ async fn restore_share(control: &Control, volume: v1::Volume) -> Result<String> 
 }
 
 /// Returns the command that admits a share's former clients, if it had any.
-fn admit_clients(share: &str, ShareClients { hosts, address, allow }: &ShareClients) -> Option<String> {
+fn admit_clients(
+    share: &str,
+    ShareClients { hosts, address, allow, allow_root }: &ShareClients,
+) -> Option<String> {
     let or_none = |value: &str| quoted(if value.is_empty() { "none" } else { value });
     let (hosts, allow) = (or_none(&hosts.join(",")), or_none(&allow.join(",")));
     let share = quoted(share);
     if !address.is_empty() && address != "none" {
+        let roots =
+            text_if(!allow_root.is_empty(), format!(" --allow-root {}", quoted(&allow_root.join(","))));
         return Some(format!(
-            "blockctl share set {share} --hosts {hosts} --address {} --allow {allow}",
+            "blockctl share set {share} --hosts {hosts} --address {} --allow {allow}{roots}",
             quoted(address)
         ));
     }

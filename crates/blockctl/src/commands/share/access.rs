@@ -14,6 +14,10 @@ pub struct Access {
     /// Networks or addresses that may connect to `--address`, separated by commas.
     #[arg(long, value_name = "NETWORKS", value_delimiter = ',')]
     allow: Vec<String>,
+    /// Networks or addresses among those whose user root is root in the share, or `none`. Anyone who can use such an
+    /// address can read and change every file.
+    #[arg(long, value_name = "NETWORKS", value_delimiter = ',')]
+    allow_root: Vec<String>,
 }
 
 impl Access {
@@ -26,8 +30,15 @@ impl Access {
     pub fn floating(&self, current: Option<v1::FloatingAddress>) -> Result<Option<v1::FloatingAddress>> {
         let admits_none = self.allow == ["none"];
         match self.address.as_deref() {
-            None if self.allow.is_empty() => return Ok(None),
-            None | Some("none") if admits_none || self.allow.is_empty() => {
+            None if self.allow.is_empty() && self.allow_root.is_empty() => return Ok(None),
+            None if admits_none => return Ok(Some(v1::FloatingAddress::default())),
+            Some("none") if !self.allow_root.is_empty() && self.allow_root != ["none"] => {
+                return Err(Failure::usage(
+                    "--allow-root needs a floating address",
+                    "leave out --address none",
+                ));
+            }
+            Some("none") if admits_none || self.allow.is_empty() => {
                 return Ok(Some(v1::FloatingAddress::default()));
             }
             _ => {}
@@ -41,7 +52,10 @@ impl Access {
                 "give both, as in --address 10.0.0.50 --allow 10.0.0.0/24",
             ));
         }
-        Ok(Some(v1::FloatingAddress { address, networks }))
+        let mut root_networks =
+            if self.allow_root.is_empty() { current.root_networks } else { self.allow_root.clone() };
+        root_networks.retain(|network| network != "none");
+        Ok(Some(v1::FloatingAddress { address, networks, root_networks }))
     }
 }
 
@@ -53,6 +67,7 @@ mod tests {
         v1::FloatingAddress {
             address: address.into(),
             networks: networks.split_terminator(',').map(Into::into).collect(),
+            root_networks: Vec::new(),
         }
     }
 

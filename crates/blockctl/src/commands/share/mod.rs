@@ -92,7 +92,7 @@ fn switch(name: &str, stopped: bool) -> v1::SetShareRequest {
     "share set media --address 10.0.0.50 --allow 10.0.0.0/24,10.0.7.3",
     "share set media --hosts n1,n2 --address none",
 ))]
-#[command(group = clap::ArgGroup::new("access").args(["hosts", "address", "allow"]).multiple(true).required(true))]
+#[command(group = clap::ArgGroup::new("access").args(["hosts", "address", "allow", "allow_root"]).multiple(true).required(true))]
 pub struct Set {
     /// Name of the share.
     share: String,

@@ -17,6 +17,7 @@ pub fn format_list(listed: &v1::Shares) -> Output {
         "NAME" => share.name,
         "SIZE" => format_size(share.size),
         "FREE" => share.available.map(format_size).unwrap_or_default(),
+        "FREE INODES" => share.available_inodes.map(|count| count.to_string()).unwrap_or_default(),
         "STATE" => share.state(),
         "SERVER" => share.server,
         "HOSTS" => abbreviate(&host_words(share)),
@@ -52,12 +53,18 @@ pub fn to_text(share: &v1::Share) -> String {
         ("Problem", share.problem.clone()),
         ("Server", share.server.clone()),
         ("Size", format!("{}{free}", exact_size(share.size))),
+        ("Free inodes", share.available_inodes.map(|count| count.to_string()).unwrap_or_default()),
         ("Hosts", list(&host_words(share))),
         ("Address", floating.unwrap_or_default()),
+        (
+            "Root for",
+            share.floating.as_ref().map(|floating| list(&floating.root_networks)).unwrap_or_default(),
+        ),
         ("Kubernetes", abbreviate(&share.attached)),
         ("Clients", list(&share.clients)),
     ]);
-    format!("{properties}\n\n{}", next_steps(share))
+    let refusal = |client: &v1::RefusedClient| format!("Refused {}: {}\n", client.address, client.reason);
+    format!("{properties}\n\n{}{}", String::from_iter(share.refused.iter().map(refusal)), next_steps(share))
 }
 
 /// Says how to mount the share, or what must happen first.
@@ -72,7 +79,7 @@ pub fn next_steps(share: &v1::Share) -> String {
         let place = if hosts == ["all"] { "any storage host".to_owned() } else { abbreviate(&hosts) };
         lines.push(format!("To mount it on {place}, run there: mount -t blockd {name} DIRECTORY"));
     }
-    if let Some(v1::FloatingAddress { address, networks }) = &share.floating {
+    if let Some(v1::FloatingAddress { address, networks, .. }) = &share.floating {
         let place = abbreviate(networks);
         lines.push(format!(
             "To mount it in {place}, run there: mount -t nfs4 -o vers=4.1,hard {address}:/ DIRECTORY"
@@ -101,8 +108,11 @@ mod tests {
         assert!(next_steps(&share).starts_with("No client may mount it yet"));
         share.hosts = Some(v1::ShareHosts { all: false, names: vec!["n1".into()] });
         assert_eq!(next_steps(&share), "To mount it on n1, run there: mount -t blockd media DIRECTORY");
-        share.floating =
-            Some(v1::FloatingAddress { address: "10.0.0.50".into(), networks: vec!["10.0.0.0/24".into()] });
+        share.floating = Some(v1::FloatingAddress {
+            address: "10.0.0.50".into(),
+            networks: vec!["10.0.0.0/24".into()],
+            ..Default::default()
+        });
         assert!(next_steps(&share).ends_with("vers=4.1,hard 10.0.0.50:/ DIRECTORY"));
         share.stopped = true;
         assert!(next_steps(&share).ends_with("blockctl share start media"));

@@ -83,8 +83,10 @@ export const shareCard = (share) =>
         ['Server', serverOf(share)],
         ['Clients', clientsOf(share)],
         ['Free', freeSpaceOf(share)],
+        ['Free inodes', share.available_inodes?.toLocaleString() ?? muted(format.NONE)],
       ),
     ),
+    share.refused.map(({ address, reason }) => notice('warn', `Refused ${address}`, format.sentence(reason))),
     mountInstructions(share),
   );
 

@@ -33,13 +33,20 @@ function accessFields(values, { hosts, floating }) {
         value: floating?.networks.join(', '),
         placeholder: '10.0.0.0/24',
       }),
+    Boolean(values.address) &&
+      optionalField(
+        'Networks whose root is root in the share',
+        'roots',
+        floating?.root_networks.join(', '),
+        'For chown and containers. Anyone who can use such an address can read and change every file.',
+      ),
   ];
 }
 
 /** @param {Values} values */
-const accessOf = ({ hosts, names = '', address, networks = '' }) => ({
+const accessOf = ({ hosts, names = '', address, networks = '', roots = '' }) => ({
   hosts: { all: hosts === 'all', names: words(names) },
-  floating: isAdmin() ? { address: address.trim(), networks: words(networks) } : undefined,
+  floating: isAdmin() ? { address: address.trim(), networks: words(networks), root_networks: words(roots) } : undefined,
 });
 
 export function createShare() {

@@ -17,23 +17,29 @@ pub struct ShareEntry {
     address: String,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     allow: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    allow_root: Vec<String>,
 }
 
 impl ShareEntry {
     pub fn of(share: &v1::Share) -> ShareEntry {
-        let v1::FloatingAddress { address, networks } = share.floating.clone().unwrap_or_default();
-        ShareEntry { hosts: host_words(share), address, allow: networks }
+        let v1::FloatingAddress { address, networks, root_networks } =
+            share.floating.clone().unwrap_or_default();
+        ShareEntry { hosts: host_words(share), address, allow: networks, allow_root: root_networks }
     }
 
     /// Returns each key with its value. Lists that mean the same have the same text.
-    fn values(&self) -> [(&'static str, String); 3] {
+    fn values(&self) -> [(&'static str, String); 4] {
         let join = |words: BTreeSet<&str>| Vec::from_iter(words).join(",");
         let hosts = self.hosts.iter().map(String::as_str).filter(|host| *host != "none");
-        let networks = self.allow.iter().map(|network| network.strip_suffix("/32").unwrap_or(network));
+        let networks = |all: &[String]| {
+            join(all.iter().map(|network| network.strip_suffix("/32").unwrap_or(network)).collect())
+        };
         [
             ("hosts", join(hosts.collect())),
             ("address", self.address.clone()),
-            ("allow", join(networks.collect())),
+            ("allow", networks(&self.allow)),
+            ("allow_root", networks(&self.allow_root)),
         ]
     }
 
@@ -50,8 +56,11 @@ impl ShareEntry {
             if *key == "hosts" {
                 hosts = Some(parse_hosts(&self.hosts));
             } else {
-                floating =
-                    Some(v1::FloatingAddress { address: self.address.clone(), networks: self.allow.clone() });
+                floating = Some(v1::FloatingAddress {
+                    address: self.address.clone(),
+                    networks: self.allow.clone(),
+                    root_networks: self.allow_root.clone(),
+                });
             }
         }
         let request = if old.is_some() {

@@ -327,6 +327,7 @@ fn cluster_with_share() -> State {
         floating: Some(v1::FloatingAddress {
             address: "10.0.0.50".into(),
             networks: vec!["10.0.0.0/24".into(), "10.1.0.7/32".into()],
+            root_networks: Vec::new(),
         }),
         ..Default::default()
     });

@@ -42,6 +42,7 @@ pub(crate) use old_data::{
 pub(crate) use privileges::{changes_limits, default_class};
 pub(crate) use quota::{
     NewVolume, check_arrival, check_growth, check_joint_demand, check_rename, check_rollback_chunks,
+    check_share_arrival, check_share_count,
 };
 pub use quota::{check_new_name, check_new_size};
 pub use resolve::{

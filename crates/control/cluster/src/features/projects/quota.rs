@@ -271,6 +271,41 @@ fn check_count(state: &MetaState, project: &str, quota: u64, earlier: usize) -> 
         .into())
 }
 
+/// Refuses to give a share the name `name` if that moves it into a project which has as many as its quota allows.
+///
+/// Only the leader checks this, because a metad of 0.3.0 would apply the command without the check.
+pub(crate) fn check_share_arrival(
+    state: &MetaState,
+    volume: VolumeId,
+    name: &str,
+) -> Result<(), AdminRefusal> {
+    if state.is_share(volume) && changes_project(state, volume, name) {
+        check_share_count(state, name)?;
+    }
+    Ok(())
+}
+
+/// Refuses to make the volume `name` a share if its project has as many as its quota allows.
+///
+/// Each share costs a host a server process and a device, however small it is. All projects' servers have one memory limit.
+pub(crate) fn check_share_count(state: &MetaState, name: &str) -> Result<(), AdminRefusal> {
+    const SHARES_GRANTED: u64 = 8;
+    const QUOTA_PER_SHARE: u64 = 4 << 30;
+
+    let quota = layers(state, name, None).number(Property::Quota);
+    let Some((project, (quota, _))) = project_of(name).zip(quota) else { return Ok(()) };
+    let trashed = state.trash().iter().filter(|(_, row)| project_of(&row.volume.name) == Some(project));
+    let volumes = volumes_of_project(state, project).chain(trashed.map(|(volume, _)| *volume));
+    let max = SHARES_GRANTED + quota / QUOTA_PER_SHARE;
+    if (volumes.filter(|volume| state.is_share(*volume)).count() as u64) < max {
+        return Ok(());
+    }
+    Err(Failure::new(ErrorCode::PROJECT_QUOTA, format!("Project {project} has too many shares"))
+        .cause(format!("its quota allows {max}, including those in the trash"))
+        .fix("delete shares and purge the trash, or raise the quota by 4 GiB for each further share")
+        .into())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

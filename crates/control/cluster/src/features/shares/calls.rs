@@ -78,18 +78,31 @@ fn parse_hosts(state: &MetaState, hosts: &v1::ShareHosts) -> Result<ShareNodes> 
     Ok(ShareNodes { all: hosts.all, ids: ids.into_iter().collect() })
 }
 
+/// Returns the address and the prefix length of a network or a single address.
+fn split_network(text: &str) -> Option<(Ipv4Addr, u32)> {
+    let (address, length) = text.split_once('/').unwrap_or((text, "32"));
+    Some((address.parse().ok()?, length.parse().ok().filter(|length| *length <= 32)?))
+}
+
 /// Returns `ADDRESS/LENGTH` for a network or a single address. A network with host bits is probably a mistake.
 fn parse_network(text: &str) -> Option<String> {
-    let (address, length) = text.split_once('/').unwrap_or((text, "32"));
-    let address: Ipv4Addr = address.parse().ok()?;
-    let length: u32 = length.parse().ok().filter(|length| *length <= 32)?;
+    let (address, length) = split_network(text)?;
     (address.to_bits().trailing_zeros() >= 32 - length).then(|| format!("{address}/{length}"))
+}
+
+/// Returns whether the network `inner` lies within `outer`.
+fn contains(outer: &str, inner: &str) -> bool {
+    let (Some((outer, length)), Some((inner, inner_length))) = (split_network(outer), split_network(inner))
+    else {
+        return false;
+    };
+    inner_length >= length && (outer.to_bits() ^ inner.to_bits()).leading_zeros() >= length
 }
 
 /// Checks a floating address. An empty one, which stands for none, stays empty.
 fn parse_floating(state: &MetaState, floating: &v1::FloatingAddress) -> Result<ShareAddress> {
-    let v1::FloatingAddress { address, networks } = floating;
-    if address.is_empty() && networks.is_empty() {
+    let v1::FloatingAddress { address, networks, root_networks } = floating;
+    if *floating == v1::FloatingAddress::default() {
         return Ok(ShareAddress::default());
     }
     let refuse = |cause: String| {
@@ -114,7 +127,22 @@ fn parse_floating(state: &MetaState, floating: &v1::FloatingAddress) -> Result<S
         parse_network(text).ok_or_else(|| refuse(format!("{text:.40} is not an IPv4 network")))
     };
     let networks: BTreeSet<String> = networks.iter().map(parse).collect::<Result<_>>()?;
-    Ok(ShareAddress { address: ip.to_string(), networks: networks.into_iter().collect() })
+
+    if root_networks.len() > NETWORKS_MAX {
+        return Err(refuse(format!("at most {NETWORKS_MAX} networks may use root")));
+    }
+    let root_networks: BTreeSet<String> = root_networks.iter().map(parse).collect::<Result<_>>()?;
+    let is_allowed = |inner: &&String| networks.iter().any(|outer| contains(outer, inner));
+    if let Some(outside) = root_networks.iter().find(|network| !is_allowed(network)) {
+        return Err(refuse(format!(
+            "{outside} may use root, but is in none of the networks that may connect"
+        )));
+    }
+    Ok(ShareAddress {
+        address: ip.to_string(),
+        networks: networks.into_iter().collect(),
+        root_networks: root_networks.into_iter().collect(),
+    })
 }
 
 fn create(

@@ -13,7 +13,8 @@ use crate::core::commands::op::Op;
 use crate::features::hosts::procedure::maintaining_job;
 use crate::registry::Context;
 use crate::state::MetaState;
-use crate::stored::{Share, ShareAssign, ShareMounted};
+use crate::stored::{Share, ShareAssign, ShareMounted, ShareRestarted};
+use proto::compat::FeatureLevel;
 use proto::{LogIndex, NodeId, Span, Time, VolumeId};
 use schema::v1::{self, JobKind};
 use std::collections::BTreeMap;
@@ -149,7 +150,8 @@ impl Chooser {
             if is_frozen || cx.core.is_in_flight(ProposalKey::Share(volume)) {
                 continue;
             }
-            let op = self.mount_result(state, now, volume, row);
+            let op =
+                self.mount_result(state, now, volume, row).or_else(|| self.restart(state, now, volume, row));
             if let Some(op) = op.or_else(|| self.next_move(cx, volume, row, &mut loads).map(Op::from)) {
                 cx.core.propose_internal(ProposalKey::Share(volume), op);
             }
@@ -185,6 +187,17 @@ impl Chooser {
             return None;
         };
         Some(ShareMounted { volume, round: row.round, failure }.into())
+    }
+
+    /// Returns the command that logs the latest restart of the share's nfs-ganesha, if the log lacks it.
+    fn restart(&self, state: &MetaState, now: Time, volume: VolumeId, row: &Share) -> Option<Op> {
+        let report = self.report(state, now, volume)?;
+        if state.level() < FeatureLevel::V0_4 || report.restarted_ms == row.restarted_ms {
+            return None;
+        }
+        let node = server(state, volume)?.node;
+        let reason = report.restart_reason.clone();
+        Some(ShareRestarted { volume, node, restarted_ms: report.restarted_ms?, reason }.into())
     }
 
     /// Returns the command that gives the share another server or none, if that is due now.

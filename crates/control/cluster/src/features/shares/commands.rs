@@ -4,22 +4,25 @@ use super::{Leader, needs_server, share, trust};
 use crate::core::commands::answer::AdminResponse;
 use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::sessions::in_use::Part;
-use crate::features::publications;
+use crate::features::{projects, publications};
 use crate::registry::{Registry, View};
 use crate::state::MetaState;
 use crate::stored::{
     Share, ShareAddress, ShareAssign, ShareAttach, ShareCreate, ShareDetach, ShareMounted, ShareNodes,
-    ShareServer, ShareSet,
+    ShareRestarted, ShareServer, ShareSet,
 };
 use errors::{ErrorCode, Failure};
 use proto::VolumeId;
 use proto::compat::FeatureLevel;
+use proto::text::format_size;
 use schema::refusal::{AdminRefusal, ObjectKind};
 use schema::rows::{CatalogEntry, NewEvent};
 use schema::v1::EventKind;
 
 /// The most hosts of orchestrators that one share can have. It is Kubernetes' limit on the nodes of a cluster.
 const ATTACHMENTS_MAX: usize = 5000;
+/// The smallest share in bytes. `mke2fs` omits the journal below half of this, and the journal takes 4 MiB.
+const SIZE_MIN: u64 = 16 << 20;
 
 pub(super) fn register(registry: &mut Registry<Leader>) {
     registry.command::<ShareCreate>();
@@ -28,6 +31,7 @@ pub(super) fn register(registry: &mut Registry<Leader>) {
     registry.command::<ShareDetach>();
     registry.command::<ShareAssign>();
     registry.command::<ShareMounted>();
+    registry.command::<ShareRestarted>();
 }
 
 /// Returns the name and the row of a share outside the trash.
@@ -140,6 +144,25 @@ fn has_file_system_by_lineage(state: &MetaState, volume: VolumeId, name: &str) -
     Err(untrusted_volume(name, cause))
 }
 
+/// Refuses a volume that is too small for a journal, without which one failover would damage its file system.
+fn check_size(state: &MetaState, volume: VolumeId) -> Result<(), AdminRefusal> {
+    let name = state.live_name(volume)?;
+    if state.size_of(volume) >= SIZE_MIN {
+        return Ok(());
+    }
+    let failure = Failure::new(ErrorCode::CANNOT_BE_SHARE, format!("Volume {name} is too small for a share"));
+    let failure = failure.cause("its file system would have no room for a journal");
+    Err(failure.fix(format!("choose a size of at least {}", format_size(SIZE_MIN))).into())
+}
+
+/// Returns the feature level that a floating address needs.
+fn level_of(floating: Option<&ShareAddress>) -> FeatureLevel {
+    match floating {
+        Some(floating) if !floating.root_networks.is_empty() => FeatureLevel::V0_4,
+        _ => FeatureLevel::FIRST,
+    }
+}
+
 fn untrusted_volume(name: &str, cause: &str) -> AdminRefusal {
     let failure = Failure::new(ErrorCode::CANNOT_BE_SHARE, format!("Volume {name} cannot become a share"));
     let fix = format!(
@@ -192,9 +215,17 @@ impl Apply for ShareCreate {
         Ok(AdminResponse::Done)
     }
 
+    fn level(&self) -> FeatureLevel {
+        level_of(self.floating.as_ref())
+    }
+
     fn check_proposal(&self, view: &View) -> Result<(), AdminRefusal> {
         let state = view.state;
         super::calls::check_servers(view, self.volume)?;
+        if share(state, self.volume).is_none() {
+            check_size(state, self.volume)?;
+            projects::check_share_count(state, &state.live_name(self.volume)?)?;
+        }
         // Level 14 would trust a clone by its lineage. No volume has the record there, so this admits only empty ones.
         if !trust::is_recorded(state) && !self.existing && share(state, self.volume).is_none() {
             has_trusted_file_system(state, self.volume, &state.live_name(self.volume)?)?;
@@ -253,7 +284,7 @@ impl Apply for ShareSet {
     }
 
     fn level(&self) -> FeatureLevel {
-        if self.trust.is_some() { FeatureLevel::V0_4 } else { FeatureLevel::FIRST }
+        if self.trust.is_some() { FeatureLevel::V0_4 } else { level_of(self.floating.as_ref()) }
     }
 
     fn request_text(&self, _: &MetaState) -> Option<String> {
@@ -402,5 +433,31 @@ impl Apply for ShareMounted {
         }
         store(state, self.volume, row);
         true
+    }
+}
+
+impl Apply for ShareRestarted {
+    type Output = bool;
+
+    fn hold(&self, _: &MetaState) -> HoldRule {
+        HoldRule::Free
+    }
+
+    fn apply(&self, state: &mut MetaState, at: u64) -> bool {
+        let Ok((name, row)) = live_share(state, self.volume) else { return false };
+        if row.restarted_ms == Some(self.restarted_ms) {
+            return false;
+        }
+        let row = Share { restarted_ms: Some(self.restarted_ms), ..row.clone() };
+        store(state, self.volume, row);
+
+        let host = state.node_name(self.node);
+        let text = format!("Restarted the NFS server of share {name} on {host}: {}", self.reason);
+        state.log_event(at, NewEvent::warning(EventKind::ShareRestarted, &text).about(&name));
+        true
+    }
+
+    fn level(&self) -> FeatureLevel {
+        FeatureLevel::V0_4
     }
 }

@@ -5,6 +5,7 @@ use super::{live_shares, needs_server, server, share, trust};
 use crate::registry::View;
 use crate::stored::{Share, ShareAddress};
 use errors::health_codes;
+use proto::text::format_size;
 use proto::{Span, VolumeId};
 use schema::v1::{self, Health, HealthCheck, ProblemSubject, ShareState};
 
@@ -12,13 +13,16 @@ use schema::v1::{self, Health, HealthCheck, ProblemSubject, ShareState};
 const UNSERVED_LIMIT: Span = Span::secs(60);
 /// After this time, a server that has reported no problem must be waiting for its volume.
 const START_LIMIT: Span = Span::secs(30);
+/// A share is nearly full if less than this fraction of its bytes or its inodes is free.
+const FREE_DIVISOR: u64 = 10;
 
 pub(super) fn chooser<'a>(view: &View<'a>) -> &'a Chooser {
     &view.features.shares.chooser
 }
 
 pub(super) fn floating_view(floating: &ShareAddress) -> v1::FloatingAddress {
-    v1::FloatingAddress { address: floating.address.clone(), networks: floating.networks.clone() }
+    let ShareAddress { address, networks, root_networks } = floating.clone();
+    v1::FloatingAddress { address, networks, root_networks }
 }
 
 /// Describes a volume outside the trash as a share, if it is one.
@@ -42,6 +46,8 @@ pub(crate) fn describe(view: &View, volume: VolumeId) -> Option<v1::Share> {
         clients: report.map(|report| report.clients.clone()).unwrap_or_default(),
         problem: problem(view, volume, row).unwrap_or_default(),
         available: report.and_then(|report| report.available),
+        available_inodes: report.and_then(|report| report.available_inodes),
+        refused: report.map(|report| report.refused.clone()).unwrap_or_default(),
         stopped: row.is_stopped,
     })
 }
@@ -139,10 +145,34 @@ pub(super) fn add_checks(view: &View, checks: &mut Vec<HealthCheck>) {
             checks.push(check.about(ProblemSubject::of_volume(name)));
         }
         if is_serving {
+            checks.extend(space_check(view, volume, name));
             first_served.get_or_insert(volume);
         }
     }
     checks.extend(first_served.and_then(|volume| no_successor_check(view, volume)));
+}
+
+/// Warns before the file system of a share runs out of space or inodes.
+fn space_check(view: &View, volume: VolumeId, name: &str) -> Option<HealthCheck> {
+    let report = chooser(view).report(view.state, view.core.now, volume)?;
+    let size = view.state.size_of(volume);
+    let free = report.available?;
+    let text = match (report.available_inodes, report.inodes) {
+        (Some(free), Some(all)) if free < all / FREE_DIVISOR => {
+            format!("Share {name} has room for only {free} more files, out of {all}")
+        }
+        _ if free < size / FREE_DIVISOR => {
+            format!("Share {name} has only {} of {} free", format_size(free), format_size(size))
+        }
+        _ => return None,
+    };
+
+    // Growth adds inodes too.
+    let action = format!("delete files, or run `blockctl volume resize {name} --size SIZE`");
+    Some(
+        HealthCheck::warning(health_codes::SHARE_NEARLY_FULL, text, action)
+            .about(ProblemSubject::of_volume(name)),
+    )
 }
 
 /// Warns if only the server of `volume` can serve shares. A host that is down has its own warning.

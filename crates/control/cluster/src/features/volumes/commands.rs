@@ -7,6 +7,7 @@ use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::{check_size, check_volume_name};
 use crate::core::sessions::in_use::Part;
 use crate::features::projects;
+use crate::registry::View;
 use crate::state::MetaState;
 use crate::stored::{LossAccept, LossAcceptAll, Phase, VolumeDelete, VolumeRename, VolumeResize};
 use errors::{ErrorCode, Failure};
@@ -155,6 +156,10 @@ impl Apply for VolumeRename {
 
     fn hold(&self, _: &MetaState) -> HoldRule {
         HoldRule::Never(self.volume)
+    }
+
+    fn check_proposal(&self, view: &View) -> Result<(), AdminRefusal> {
+        projects::check_share_arrival(view.state, self.volume, &self.to)
     }
 
     fn apply(&self, state: &mut MetaState, at: u64) -> Decision {

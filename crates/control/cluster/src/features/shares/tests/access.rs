@@ -115,7 +115,7 @@ fn a_floating_address_is_valid_and_belongs_to_one_share() {
     site.create("t");
     let mut set = |name: &str, address: &str, network: &str| {
         let networks = network.split_terminator(',').map(String::from).collect();
-        let floating = Some(v1::FloatingAddress { address: address.into(), networks });
+        let floating = Some(v1::FloatingAddress { address: address.into(), networks, ..Default::default() });
         let request = v1::SetShareRequest { name: name.into(), floating, ..Default::default() };
         site.fleet.call(rpc::SetShare, request).map(drop).map_err(|refusal| refusal.code())
     };
@@ -167,4 +167,20 @@ fn only_its_own_past_can_replace_a_share() {
     assert!(check_replacement(state, second, first, None).is_ok());
     state.features.shares.shares.remove(&first);
     assert!(check_replacement(state, second, plain, Some(&backup_of(first))).is_ok());
+}
+
+#[test]
+fn only_networks_that_may_connect_can_use_root() {
+    let (mut site, _) = Site::serving();
+    for (root, is_valid) in
+        [("10.0.0.7", true), ("10.0.0.0/24", true), ("10.0.0.0/23", false), ("10.0.1.7", false)]
+    {
+        let floating = Some(v1::FloatingAddress {
+            address: "10.0.0.50".into(),
+            networks: vec!["10.0.0.0/24".into()],
+            root_networks: vec![root.into()],
+        });
+        let request = v1::SetShareRequest { name: "s".into(), floating, ..Default::default() };
+        assert_eq!(site.fleet.call(rpc::SetShare, request).is_ok(), is_valid, "{root}");
+    }
 }

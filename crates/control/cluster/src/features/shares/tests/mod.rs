@@ -2,6 +2,7 @@
 
 mod access;
 mod moves;
+mod resources;
 mod trust;
 
 use crate::testing::fleet::{Fleet, Purpose};

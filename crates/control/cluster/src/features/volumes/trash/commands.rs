@@ -13,6 +13,7 @@ use crate::core::commands::op::{Apply, Decision, HoldRule};
 use crate::core::commands::validate::check_volume_name;
 use crate::features::volumes::commands::check_delete;
 use crate::features::{keys, projects};
+use crate::registry::View;
 use crate::state::MetaState;
 use crate::stored::{TrashEvict, Trashed, Volume, VolumePurge, VolumeRestore, VolumeTrash, VolumeTrashed};
 use errors::{ErrorCode, Failure};
@@ -63,6 +64,10 @@ impl Apply for VolumeRestore {
 
     fn hold(&self, _: &MetaState) -> HoldRule {
         HoldRule::Free
+    }
+
+    fn check_proposal(&self, view: &View) -> Result<(), AdminRefusal> {
+        projects::check_share_arrival(view.state, self.volume, &self.name)
     }
 
     fn apply(&self, state: &mut MetaState, at: u64) -> Decision {
