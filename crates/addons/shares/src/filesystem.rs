@@ -6,8 +6,11 @@
 //! | `state/IDENTITY/` | nfs-ganesha's records of the clients that may reclaim their locks |
 //! | `epoch` | The epoch of the latest server, in decimal |
 //! | `commit` | An empty file whose sync commits the journal |
+//! | `reserve/` | Empty files that [keep inodes](crate::reserve) for the records |
 
 use crate::error::{Error, run};
+use crate::isolation::marked_record;
+use rustix::fs::IFlags;
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags};
 use std::ffi::CString;
@@ -57,6 +60,8 @@ pub(crate) fn format_if_new(device: &Path, contents: Contents) -> Result<(), Err
     let mut mke2fs = Command::new("mke2fs");
     // The type `default` keeps the ratio of inodes that suits a share after it has grown, however small it starts.
     mke2fs.args(["-q", "-t", "ext4", "-T", "default", "-b", "4096", "-m", "1"]);
+    // The host's `mke2fs.conf` may enable this feature, which would make every commit slow. See `Journal::Fast`.
+    mke2fs.args(["-O", "^fast_commit"]);
     // A new volume reads as zeroes, so its inode tables and its journal need not be written.
     mke2fs.args(["-E", "nodiscard,assume_storage_prezeroed=1"]);
     run(mke2fs.arg(device), "e2fsprogs").map(drop)
@@ -65,12 +70,11 @@ pub(crate) fn format_if_new(device: &Path, contents: Contents) -> Result<(), Err
 /// Mounts the device at the directory `at`.
 pub(crate) fn mount(device: &Path, at: &Path) -> Result<(), Error> {
     // Clients create the files, so none of them may act on this host.
-    let inert = MountFlags::NODEV | MountFlags::NOSUID | MountFlags::NOSYMFOLLOW;
-    // NFS requires that a created, renamed or removed file is durable before the reply. nfs-ganesha syncs neither
-    // those nor its recovery records, whose loss in a crash would cost a client its locks.
-    let flags = inert | MountFlags::DIRSYNC;
-    // With `discard`, a deleted file returns its space to the cluster.
-    let options = format!("discard,errors=remount-ro,resuid={RESERVE_ID},resgid={RESERVE_ID}");
+    let flags = MountFlags::NODEV | MountFlags::NOSUID | MountFlags::NOSYMFOLLOW;
+    // With `discard`, a deleted file returns its space to the cluster. By default, ext4 would also sleep before a commit,
+    // in order to gather more changes. The gate has gathered them already.
+    let options =
+        format!("discard,max_batch_time=0,errors=remount-ro,resuid={RESERVE_ID},resgid={RESERVE_ID}");
     let options = CString::new(options).expect("the text has no NUL");
     rustix::mount::mount(device, at, "ext4", flags, &*options).map_err(|errno| match errno {
         Errno::INVAL | Errno::UCLEAN | Errno::BADMSG => {
@@ -79,6 +83,50 @@ pub(crate) fn mount(device: &Path, at: &Path) -> Result<(), Error> {
         Errno::IO => Error::device(errno.into()),
         _ => Error::host("mount ext4")(errno),
     })
+}
+
+/// The kind of journal that a file system has.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Journal {
+    /// 0.3.0 has formatted shares below 8 MiB without one.
+    Absent,
+    /// The sync of any changed file commits all earlier changes.
+    Full,
+    /// It has the feature `fast_commit`, with which the sync of a file leaves out the attributes of directories.
+    Fast,
+}
+
+/// Reads the kind of journal from the superblock of the ext4 file system on a device.
+pub(crate) fn journal(device: &Path) -> Result<Journal, Error> {
+    /// The offset of `s_feature_compat` on the device, and its flags `COMPAT_HAS_JOURNAL` and `COMPAT_FAST_COMMIT`.
+    const FEATURES_AT: u64 = 1024 + 0x5c;
+    const HAS_JOURNAL: u32 = 0x4;
+    const FAST_COMMIT: u32 = 0x400;
+
+    let mut features = [0; 4];
+    File::open(device)
+        .and_then(|file| file.read_exact_at(&mut features, FEATURES_AT))
+        .map_err(Error::device)?;
+    let features = u32::from_le_bytes(features);
+    if features & HAS_JOURNAL == 0 {
+        Ok(Journal::Absent)
+    } else if features & FAST_COMMIT != 0 {
+        Ok(Journal::Fast)
+    } else {
+        Ok(Journal::Full)
+    }
+}
+
+/// Makes every change of the recovery records durable at once. New directories inherit that.
+///
+/// nfs-ganesha also removes a record without any call, when its client has expired. If a crash brought the record back,
+/// that client could reclaim a lock which another has had meanwhile.
+pub(crate) fn make_records_synchronous(root: &Path) -> io::Result<()> {
+    for path in recovery_records(root) {
+        let directory = File::open(path)?;
+        rustix::fs::ioctl_setflags(&directory, rustix::fs::ioctl_getflags(&directory)? | IFlags::DIRSYNC)?;
+    }
+    Ok(())
 }
 
 /// A second mount of the file system on top of the first, which confines the clients to the volume.
@@ -223,6 +271,13 @@ fn prepare_recovery(state: &Path, identity: &str) -> io::Result<PathBuf> {
     let interrupted = recovery.join("v4old");
     if interrupted.try_exists()? {
         move_into(&interrupted, &recovery.join("v4recov"))?;
+    }
+
+    // The clients of the floating address must find their records under the names that the gate now gives them.
+    for entry in Vec::from_iter(fs::read_dir(recovery.join("v4recov")).into_iter().flatten().flatten()) {
+        if let Some(name) = entry.file_name().to_str().and_then(marked_record) {
+            move_into(&entry.path(), &entry.path().with_file_name(name))?;
+        }
     }
     Ok(recovery)
 }

@@ -93,6 +93,7 @@ fn configuration(identity: &str, layout: &Layout, major_version: u32) -> String 
     let authenticated = Client::Authenticated.address();
     let reader = Client::Reader.address();
     let anonymous = Client::Anonymous.address();
+    let anonymous_root = Client::AnonymousRoot.address();
     format!(
         r#"NFS_CORE_PARAM {{
     Protocols = 4;
@@ -131,6 +132,7 @@ EXPORT {{
     CLIENT {{ Clients = {authenticated}; Protocols = 4; Access_Type = RW; Squash = no_root_squash; }}
     CLIENT {{ Clients = {reader}; Protocols = 4; Access_Type = RO; Squash = no_root_squash; }}
     CLIENT {{ Clients = {anonymous}; Protocols = 4; Access_Type = RW; Squash = root_squash; }}
+    CLIENT {{ Clients = {anonymous_root}; Protocols = 4; Access_Type = RW; Squash = no_root_squash; }}
     Anonymous_Uid = 65534;
     Anonymous_Gid = 65534;
 }}

@@ -1,23 +1,32 @@
 //! The only way to nfs-ganesha: a forwarder that passes data only while the server's [`Lease`] is valid.
+//!
+//! The gate also holds each reply until its changes are [durable](crate::replies), and [confines](crate::isolation) the
+//! clients that have no certificate.
 
-use crate::Error;
+use crate::calls::Call;
 use crate::clock::WallClock;
-use crate::ganesha;
-use crate::keeper::CommitRequest;
+use crate::isolation::Issued;
+use crate::keeper::{Task, TaskRequest};
 use crate::lease::{self, Lease};
-use crate::replies::Replies;
-use crate::session::Session;
+use crate::replies::{Named, Unanswered};
+use crate::session::{RENEWAL_INTERVAL, Session};
+use crate::xdr::{CALL_BYTES_MAX, REPLY_BYTES_MAX, read_record};
+use crate::{Error, Restart, Space, ganesha};
+use os::locked;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::mpsc;
-use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use std::sync::{Arc, Mutex, mpsc};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::{TcpSocket, TcpStream};
-use tokio::sync::{broadcast, oneshot, watch};
+use tokio::sync::{Mutex as AsyncMutex, broadcast, mpsc as queue, oneshot, watch};
 
-/// The buffer for each direction of a connection. An NFS request of 1 MiB passes in four pieces.
-const BUFFER_BYTES: usize = 256 << 10;
+/// The buffer for the small records of each direction of a connection. Large ones bypass it.
+const BUFFER_BYTES: usize = 16 << 10;
+/// The most replies of a connection that wait for a commit without holding up the others. It exceeds a session's slots.
+const HELD_MAX: usize = 256;
+/// The longest of those replies. A client could otherwise fill the daemon's memory with reads that it joins to a change.
+const HELD_BYTES_MAX: usize = 4 << 10;
 
 /// The trust that a connection gets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -28,9 +37,16 @@ pub enum Client {
     Reader,
     /// A machine that is known only by its address. Its user root is mapped to user ID 65534.
     Anonymous,
+    /// Such a machine whose user root an administrator has admitted as root.
+    AnonymousRoot,
 }
 
 impl Client {
+    /// Returns whether the client is known only by its address.
+    pub(crate) fn is_anonymous(self) -> bool {
+        matches!(self, Client::Anonymous | Client::AnonymousRoot)
+    }
+
     /// Returns the address from which nfs-ganesha sees the client.
     ///
     /// The address is part of the client's recovery record, so it must be the same on every server, and in every
@@ -40,6 +56,7 @@ impl Client {
             Client::Authenticated => Ipv4Addr::new(127, 0, 0, 2),
             Client::Anonymous => Ipv4Addr::new(127, 0, 0, 3),
             Client::Reader => Ipv4Addr::new(127, 0, 0, 4),
+            Client::AnonymousRoot => Ipv4Addr::new(127, 0, 0, 5),
         }
     }
 }
@@ -58,10 +75,12 @@ pub(crate) struct State {
     pub clock: WallClock,
     /// The paths of the clients' recovery records, as they were before any such jump.
     pub records: Vec<PathBuf>,
-    /// When the running commit of the journal began, on the clock of the lease.
-    pub committing_since: Option<Duration>,
-    /// The bytes that files can still use, once the file system is mounted.
-    pub available: Option<u64>,
+    /// The latest restart of nfs-ganesha by this server.
+    pub restart: Option<Restart>,
+    /// The free space of the file system, once it is mounted.
+    pub space: Option<Space>,
+    /// Whether the [reserve](crate::reserve) of inodes is complete, so that a client may take any free inode.
+    pub has_full_reserve: bool,
     /// A problem of the file system that does not stop the server.
     pub warning: Option<String>,
 }
@@ -83,7 +102,8 @@ pub(crate) type SocketRequest = oneshot::Sender<io::Result<TcpSocket>>;
 pub struct Gate {
     pub(crate) state: watch::Receiver<State>,
     pub(crate) sockets: mpsc::Sender<SocketRequest>,
-    pub(crate) commits: mpsc::Sender<CommitRequest>,
+    pub(crate) tasks: mpsc::Sender<TaskRequest>,
+    pub(crate) issued: Arc<Mutex<Issued>>,
     /// Announces each session that a connection begins to use.
     pub(crate) arrivals: broadcast::Sender<Session>,
 }
@@ -98,7 +118,7 @@ impl Gate {
     ///
     /// # Errors
     ///
-    /// Fails if the client's host has gone silent, or if nfs-ganesha cannot be reached.
+    /// Fails if the client's host has gone silent, if the client violates the protocol, or if nfs-ganesha cannot be reached.
     pub async fn forward(
         &self,
         stream: impl AsyncRead + AsyncWrite,
@@ -107,16 +127,17 @@ impl Gate {
         use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
 
         let mut state = self.state.clone();
-        let mut replies = Replies::default();
+        let connection =
+            Connection { gate: self, client, unanswered: Mutex::default(), session: Mutex::default() };
         let result = tokio::select! {
             biased;
             _ = state.wait_for(|state| state.is_closed) => return Ok(None),
-            result = self.connect_and_copy(stream, client, &mut replies) => result,
+            result = connection.run(stream) => result,
         };
         match result {
             // These are the ways in which the connection of a killed process ends.
             Err(error) if !matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof) => Err(error),
-            _ => Ok(replies.session()),
+            _ => Ok(*locked(&connection.session)),
         }
     }
 
@@ -152,71 +173,182 @@ impl Gate {
         Ok(server)
     }
 
-    async fn connect_and_copy(
-        &self,
-        stream: impl AsyncRead + AsyncWrite,
-        client: Client,
-        replies: &mut Replies,
-    ) -> io::Result<()> {
-        let mut server = self.connect(client).await?;
-        let (from_client, to_client) = tokio::io::split(stream);
-        let (from_server, to_server) = server.split();
-        // NFS has no use for a half-closed connection.
-        tokio::select! {
-            result = copy(from_client, to_server, self.state.clone(), None) => result,
-            result = copy(from_server, to_client, self.state.clone(), Some((self, replies))) => result,
-        }
-    }
-
-    /// Takes the next bytes from nfs-ganesha. Waits until any change of attributes that they report is durable.
-    async fn inspect(&self, replies: &mut Replies, bytes: &[u8]) -> io::Result<()> {
-        let previous = replies.session();
-        let needs_commit = replies.needs_commit(bytes);
-        if let Some(session) = replies.session().filter(|session| Some(*session) != previous) {
-            let _ = self.arrivals.send(session);
-        }
-        if needs_commit {
-            let (request, committed) = oneshot::channel();
-            let _ = self.commits.send(request);
-            // Without the reply, the client repeats its request to the next server.
-            committed.await.map_err(io::Error::other)?;
-        }
-        Ok(())
+    /// Passes a task to the keeper. The result fails if the server ends first.
+    fn request(&self, task: Task) -> oneshot::Receiver<()> {
+        let (done, result) = oneshot::channel();
+        let _ = self.tasks.send(TaskRequest { task, done });
+        result
     }
 }
 
-/// Copies until `from` ends or the server closes. With `replies`, the gate inspects the data first.
-async fn copy(
-    mut from: impl AsyncRead + Unpin,
-    mut to: impl AsyncWrite + Unpin,
-    mut state: watch::Receiver<State>,
-    mut replies: Option<(&Gate, &mut Replies)>,
-) -> io::Result<()> {
-    let mut buffer = vec![0; BUFFER_BYTES];
-    loop {
-        let len = from.read(&mut buffer).await?;
-        if let Some((gate, replies)) = &mut replies {
-            gate.inspect(replies, &buffer[..len]).await?;
-        }
-        // The check follows the read, so it proves that the data was produced before any successor responded. Such data
-        // is correct even if this process is then frozen, and sends it much later.
-        let decided = state.wait_for(|state| {
-            state.is_closed || (state.lease.is_valid(lease::now()) && !state.clock.has_jumped())
-        });
-        let is_open = decided.await.is_ok_and(|state| !state.is_closed);
-        if len == 0 || !is_open {
-            return Ok(());
-        }
-        to.write_all(&buffer[..len]).await?;
-        to.flush().await?;
+/// A reply, and the commit for which it waits.
+type HeldReply = (oneshot::Receiver<()>, Vec<u8>);
+
+/// The state that the two directions of a connection share.
+struct Connection<'a> {
+    gate: &'a Gate,
+    client: Client,
+    unanswered: Mutex<Unanswered>,
+    /// The session of the latest reply that had one.
+    session: Mutex<Option<Session>>,
+}
+
+impl Connection<'_> {
+    async fn run(&self, stream: impl AsyncRead + AsyncWrite) -> io::Result<()> {
+        let mut server = self.gate.connect(self.client).await?;
+        let (from_server, to_server) = server.split();
+        self.copy(stream, from_server, to_server).await
     }
+
+    async fn copy(
+        &self,
+        stream: impl AsyncRead + AsyncWrite,
+        from_server: impl AsyncRead + Unpin,
+        to_server: impl AsyncWrite + Unpin,
+    ) -> io::Result<()> {
+        let (from_client, to_client) = tokio::io::split(stream);
+        let to_client = AsyncMutex::new(to_client);
+        let (hold, held) = queue::channel(HELD_MAX);
+
+        // NFS has no use for a half-closed connection.
+        tokio::select! {
+            result = self.copy_calls(from_client, to_server) => result,
+            result = self.copy_replies(from_server, &to_client, &hold) => result,
+            result = self.release_replies(held, &to_client) => result,
+        }
+    }
+
+    async fn copy_calls(
+        &self,
+        from: impl AsyncRead + Unpin,
+        mut to: impl AsyncWrite + Unpin,
+    ) -> io::Result<()> {
+        let violation = |text| io::Error::new(io::ErrorKind::InvalidData, text);
+        let mut from = BufReader::with_capacity(BUFFER_BYTES, from);
+        let mut state = self.gate.state.clone();
+        let mut record = Vec::new();
+        loop {
+            read_record(&mut from, &mut record, CALL_BYTES_MAX).await?;
+            let call = Call::parse(&record)
+                .ok_or_else(|| violation("a call is not plain NFS 4, or states the server's own user"))?;
+            locked(&self.gate.issued).confine(self.client, &call, &mut record);
+            if !locked(&self.unanswered).add(&call) {
+                return Err(violation("too many calls have had no reply"));
+            }
+
+            if call.records_client {
+                self.gate.request(Task::FreeInodes).await.map_err(io::Error::other)?;
+            }
+            let has_full_reserve = state.borrow().has_full_reserve;
+            if call.takes_inode && !has_full_reserve {
+                self.gate.request(Task::FillReserve).await.map_err(io::Error::other)?;
+            }
+            send(&mut state, &mut to, &record).await?;
+        }
+    }
+
+    /// Passes each reply on, or to `hold` if it must wait. It then delays no other, so the client can renew its lease.
+    async fn copy_replies(
+        &self,
+        from: impl AsyncRead + Unpin,
+        to: &AsyncMutex<impl AsyncWrite + Unpin>,
+        hold: &queue::Sender<HeldReply>,
+    ) -> io::Result<()> {
+        let mut from = BufReader::with_capacity(BUFFER_BYTES, from);
+        let mut state = self.gate.state.clone();
+        let mut record = Vec::new();
+        loop {
+            read_record(&mut from, &mut record, REPLY_BYTES_MAX).await?;
+            self.note(Named::of(&record));
+
+            let needs_commit = locked(&self.unanswered).answer(&record);
+            if needs_commit {
+                let committed = self.gate.request(Task::Commit);
+                if record.len() <= HELD_BYTES_MAX {
+                    hold.send((committed, record.clone())).await.map_err(io::Error::other)?;
+                    continue;
+                }
+                self.wait_for_commit(committed).await?;
+            }
+            send(&mut state, &mut *to.lock().await, &record).await?;
+        }
+    }
+
+    fn note(&self, named: Named) {
+        if named.client.is_some() || named.created.is_some() {
+            locked(&self.gate.issued).note(self.client, named);
+        }
+        if let Some(session) = named.used
+            && locked(&self.session).replace(session) != Some(session)
+        {
+            let _ = self.gate.arrivals.send(session);
+        }
+    }
+
+    async fn release_replies(
+        &self,
+        mut held: queue::Receiver<HeldReply>,
+        to: &AsyncMutex<impl AsyncWrite + Unpin>,
+    ) -> io::Result<()> {
+        let mut state = self.gate.state.clone();
+        while let Some((committed, record)) = held.recv().await {
+            self.wait_for_commit(committed).await?;
+            send(&mut state, &mut *to.lock().await, &record).await?;
+        }
+        Ok(())
+    }
+
+    /// Fails if the commit does. Without its reply, the client repeats its request to the next server.
+    async fn wait_for_commit(&self, committed: oneshot::Receiver<()>) -> io::Result<()> {
+        tokio::select! {
+            result = committed => result.map_err(io::Error::other),
+            never = self.renew_lease() => match never {},
+        }
+    }
+
+    /// Keeps the client's locks during a long commit. The replies that wait may occupy all slots of its session.
+    async fn renew_lease(&self) -> std::convert::Infallible {
+        loop {
+            tokio::time::sleep(RENEWAL_INTERVAL).await;
+            let session = *locked(&self.session);
+            if let Some(session) = session
+                && let Ok(server) = self.gate.connect(self.client).await
+            {
+                let _ = session.keep_alive(server).await;
+            }
+        }
+    }
+}
+
+/// Sends a record once the lease is valid. Fails with `BrokenPipe` if the server closes first.
+async fn send(
+    state: &mut watch::Receiver<State>,
+    to: &mut (impl AsyncWrite + Unpin),
+    record: &[u8],
+) -> io::Result<()> {
+    // The record has been read already, so the check proves that it was produced before any successor responded. Such
+    // data is correct even if this process is then frozen, and sends it much later.
+    let decided = state.wait_for(|state| {
+        state.is_closed || (state.lease.is_valid(lease::now()) && !state.clock.has_jumped())
+    });
+    let is_open = decided.await.is_ok_and(|state| !state.is_closed);
+    if !is_open {
+        return Err(io::ErrorKind::BrokenPipe.into());
+    }
+    to.write_all(record).await?;
+    to.flush().await
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::calls::op;
+    use crate::calls::tests::compound;
+    use crate::replies::tests::reply;
     use std::pin::pin;
     use std::task::{Context, Poll, Waker};
+    use std::time::Duration;
+    use tokio::io::{AsyncReadExt, duplex};
 
     /// Runs a future that does no real I/O for as long as it makes progress.
     fn poll<T>(future: std::pin::Pin<&mut impl Future<Output = T>>) -> Poll<T> {
@@ -236,9 +368,9 @@ mod tests {
 
     #[test]
     fn data_waits_while_the_lease_has_expired_and_passes_after_its_renewal() {
-        let (sender, state) = watch::channel(read_at(Duration::ZERO));
-        let (to, mut client) = tokio::io::duplex(64);
-        let mut copying = pin!(copy(&b"reply"[..], to, state, None));
+        let (sender, mut state) = watch::channel(read_at(Duration::ZERO));
+        let (mut to, mut client) = duplex(64);
+        let mut copying = pin!(send(&mut state, &mut to, b"reply"));
         let mut received = [0; 5];
 
         assert!(poll(copying.as_mut()).is_pending());
@@ -254,9 +386,43 @@ mod tests {
     fn a_closed_server_sends_nothing_although_its_lease_is_valid() {
         let mut closed = read_at(LATE);
         closed.close(Some(Error::Device("fenced".into())));
-        let (_sender, state) = watch::channel(closed);
+        let (_sender, mut state) = watch::channel(closed);
         let mut received = Vec::new();
-        assert!(poll(pin!(copy(&b"reply"[..], &mut received, state, None))).is_ready());
+        assert!(poll(pin!(send(&mut state, &mut received, b"reply"))).is_ready());
         assert_eq!(received, b"");
+    }
+
+    #[tokio::test]
+    async fn a_reply_that_waits_for_a_commit_holds_back_no_other() {
+        let (_sender, state) = watch::channel(read_at(LATE));
+        let (tasks, requests) = mpsc::channel();
+        let arrivals = broadcast::Sender::new(1);
+        let gate = Gate { state, sockets: mpsc::channel().0, tasks, issued: Arc::default(), arrivals };
+        let client = Client::Authenticated;
+        let connection =
+            Connection { gate: &gate, client, unanswered: Mutex::default(), session: Mutex::default() };
+        let ((mut client, stream), (mut server, upstream)) = (duplex(4096), duplex(4096));
+        let (from_server, to_server) = tokio::io::split(upstream);
+
+        let exchange = async {
+            let mut record = Vec::new();
+            let mut harmless = compound(&[&[op::GETFH]]);
+            harmless[7] = 8;
+            for call in [compound(&[&[op::REMOVE, 0]]), harmless] {
+                client.write_all(&call).await.unwrap();
+                read_record(&mut server, &mut record, CALL_BYTES_MAX).await.unwrap();
+            }
+            server.write_all(&[reply(7, &[]), reply(8, &[])].concat()).await.unwrap();
+
+            read_record(&mut client, &mut record, CALL_BYTES_MAX).await.unwrap();
+            assert_eq!(record, reply(8, &[]));
+            requests.try_recv().unwrap().done.send(()).unwrap();
+            read_record(&mut client, &mut record, CALL_BYTES_MAX).await.unwrap();
+            assert_eq!(record, reply(7, &[]));
+        };
+        tokio::select! {
+            result = connection.copy(stream, from_server, to_server) => panic!("{result:?}"),
+            () = exchange => {}
+        }
     }
 }

@@ -14,26 +14,32 @@
 //! | `server` | the threads that supervise nfs-ganesha and probe the device |
 //! | `lease`, `gate` | when a server may respond, and the forwarder that enforces it |
 //! | `clock` | jumps of the date, by which nfs-ganesha would expire its clients |
-//! | `replies` | which replies must wait for a commit of the journal |
+//! | `xdr`, `calls`, `replies` | the protocol, and which replies must wait for a commit of the journal |
+//! | `isolation` | keeping clients without a certificate away from the state of those with one |
 //! | `session` | keeping a client's locks while its relay restarts |
 //! | `filesystem`, `keeper` | formatting and mounting, the state for the next server, commits and growth |
+//! | `reserve` | the inodes for the recovery records of new clients |
 //! | `ganesha` | the versions, configuration and command line of nfs-ganesha |
 #![warn(missing_docs)]
 
+mod calls;
 mod clock;
 pub mod daemon;
 mod error;
 mod filesystem;
 mod ganesha;
 mod gate;
+mod isolation;
 mod keeper;
 mod lease;
 mod replies;
+mod reserve;
 mod server;
 mod session;
+mod xdr;
 
 pub use error::Error;
 pub use filesystem::Contents;
 pub use gate::{Client, Gate};
-pub use server::{Server, Settings, Status};
+pub use server::{Restart, Server, Settings, Space, Status};
 pub use session::Session;

@@ -1,144 +1,135 @@
-//! Finds the replies of nfs-ganesha that report a change of a file's attributes, and the session of a connection.
+//! Matches the replies of nfs-ganesha with their calls, and finds the client and the session that they name.
 //!
-//! NFS requires such a change to be durable before its reply, so a client sends no request for an `fsync` that follows a
-//! truncation. nfs-ganesha leaves the change in ext4's running transaction, which a crash would lose. The gate therefore
-//! commits the journal before it passes the reply on.
-//!
-//! The formats are those of RFC 5531 (records and RPC) and RFC 8881 (NFS 4.1). Anything else needs no commit.
+//! NFS requires a change to be durable before its reply, so a client sends no request for an `fsync` that follows a
+//! truncation. nfs-ganesha leaves the change in ext4's running transaction, which a crash would lose. A reply therefore
+//! waits for a commit of the journal, unless its call is known to need none.
 
+use crate::calls::{Call, REPLY, op};
 use crate::session::Session;
+use crate::xdr::Reader;
+use std::collections::BTreeMap;
 
-/// The bytes at the start of a record that contain the result of interest. Linux sends no tag.
-const HEAD_BYTES: usize = 256;
-pub(crate) const LAST_FRAGMENT: u32 = 1 << 31;
+/// The most unanswered calls that are remembered for a connection. A session has at most a few hundred slots.
+const UNANSWERED_MAX: usize = 4096;
 
-const OP_OPEN: u32 = 18;
-const OP_PUTFH: u32 = 22;
-const OP_SETATTR: u32 = 34;
-pub(crate) const OP_SEQUENCE: u32 = 53;
-/// The length in words of `SEQUENCE4resok` after the session's ID.
-const SEQUENCE_WORDS: usize = 5;
-/// The length in words of `OPEN4resok` before `attrset`.
-const OPEN_WORDS: usize = 10;
-
-/// Follows the stream of one connection's replies.
+/// The calls of one connection that have had no reply yet, by transaction ID.
 #[derive(Default)]
-pub(crate) struct Replies {
-    /// The part of a fragment's header that has arrived.
-    mark: Vec<u8>,
-    /// The bytes of the current fragment that are still to come.
-    left: usize,
-    is_last_fragment: bool,
-    /// The start of the current record.
-    head: Vec<u8>,
-    session: Option<Session>,
+pub(crate) struct Unanswered(BTreeMap<u32, Calls>);
+
+/// The unanswered calls with one transaction ID. Their replies cannot be told apart.
+#[derive(Default)]
+struct Calls {
+    count: u64,
+    needs_commit: bool,
 }
 
-impl Replies {
-    /// Returns the session of the latest reply that had one.
-    pub fn session(&self) -> Option<Session> {
-        self.session
+impl Unanswered {
+    /// Remembers a call before it is passed on. Returns false if the connection has too many, and must be closed.
+    #[must_use]
+    pub fn add(&mut self, call: &Call) -> bool {
+        if let Some(xid) = call.xid {
+            let calls = self.0.entry(xid).or_default();
+            calls.count += 1;
+            calls.needs_commit |= call.needs_commit;
+        }
+        self.0.len() <= UNANSWERED_MAX
     }
 
-    /// Takes the next bytes of the stream. Returns whether they complete a reply that must wait for a commit.
-    pub fn needs_commit(&mut self, mut bytes: &[u8]) -> bool {
-        let mut needs_commit = false;
-        while !bytes.is_empty() {
-            if self.left == 0 {
-                let (part, rest) = bytes.split_at(bytes.len().min(4 - self.mark.len()));
-                bytes = rest;
-                self.mark.extend_from_slice(part);
-                let Ok(mark) = <[u8; 4]>::try_from(&*self.mark).map(u32::from_be_bytes) else { break };
-                self.mark.clear();
-                self.is_last_fragment = mark & LAST_FRAGMENT != 0;
-                self.left = (mark & !LAST_FRAGMENT) as usize;
-            }
-            let (part, rest) = bytes.split_at(bytes.len().min(self.left));
-            bytes = rest;
-            self.left -= part.len();
-            let room = HEAD_BYTES - self.head.len();
-            self.head.extend_from_slice(&part[..part.len().min(room)]);
-            if self.left == 0 && self.is_last_fragment {
-                needs_commit |= changes_attributes(&self.head, &mut self.session) == Some(true);
-                self.head.clear();
-            }
+    /// Forgets the call that a record from nfs-ganesha answers. Returns whether the record must wait for a commit.
+    pub fn answer(&mut self, record: &[u8]) -> bool {
+        let mut reader = Reader::new(record);
+        // The server's callbacks share the connection.
+        let (Some(xid), Some(REPLY)) = (reader.word(), reader.word()) else { return false };
+        let Some(calls) = self.0.get_mut(&xid) else { return true };
+
+        let needs_commit = calls.needs_commit;
+        calls.count -= 1;
+        if calls.count == 0 {
+            self.0.remove(&xid);
         }
         needs_commit
     }
 }
 
-/// Returns `None` if the record is no reply with a change of attributes in its usual form. Stores its session in `session`.
-fn changes_attributes(record: &[u8], session: &mut Option<Session>) -> Option<bool> {
-    let mut words = record.as_chunks().0.iter().map(|word| u32::from_be_bytes(*word));
-    let skip = |words: &mut dyn Iterator<Item = u32>, count: usize| words.take(count).for_each(drop);
+/// The identifiers at the start of a reply.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Named {
+    /// The session within which the call has run.
+    pub used: Option<Session>,
+    /// The session that the call has created.
+    pub created: Option<Session>,
+    /// The client ID that the server has assigned.
+    pub client: Option<[u8; 8]>,
+}
 
-    // The transaction ID is followed by REPLY and MSG_ACCEPTED. The server's callbacks share the connection.
-    if (words.nth(1)?, words.next()?) != (1, 0) {
-        return None;
+impl Named {
+    pub fn of(record: &[u8]) -> Named {
+        let mut named = Named::default();
+        named.parse(&mut Reader::new(record));
+        named
     }
-    let verifier_bytes = words.nth(1)?;
-    skip(&mut words, verifier_bytes.div_ceil(4) as usize);
-    // The status of the call and that of the compound precede the tag. A later operation may have failed.
-    let tag_bytes = words.nth(2)?;
-    skip(&mut words, tag_bytes.div_ceil(4) as usize + 1);
-    loop {
-        match (words.next()?, words.next()?) {
-            (OP_SEQUENCE, 0) => {
-                *session = Some(Session([words.next()?, words.next()?, words.next()?, words.next()?]));
-                skip(&mut words, SEQUENCE_WORDS);
-            }
-            (OP_PUTFH, 0) => {}
-            (OP_SETATTR, 0) => return Some(true),
-            // An open that truncates names the attributes that it has set.
-            (OP_OPEN, 0) => {
-                let bitmap_words = words.nth(OPEN_WORDS)?;
-                return Some(words.take(bitmap_words as usize).any(|word| word != 0));
-            }
-            _ => return None,
+
+    fn parse(&mut self, reader: &mut Reader) -> Option<()> {
+        // The transaction ID is followed by REPLY and MSG_ACCEPTED.
+        reader.skip_words(1)?;
+        if (reader.word()?, reader.word()?) != (REPLY, 0) {
+            return None;
         }
+
+        // The verifier, the status of the call and of the compound, the tag, and the number of results.
+        reader.skip_words(1)?;
+        reader.skip_opaque()?;
+        reader.skip_words(2)?;
+        reader.skip_opaque()?;
+        reader.skip_words(1)?;
+
+        let mut result = (reader.word()?, reader.word()?);
+        if result == (op::SEQUENCE, 0) {
+            self.used = Some(Session(reader.array()?));
+            reader.skip_words(5)?;
+            result = (reader.word()?, reader.word()?);
+        }
+        match result {
+            (op::EXCHANGE_ID, 0) => self.client = reader.array(),
+            (op::CREATE_SESSION, 0) => self.created = reader.array().map(Session),
+            _ => {}
+        }
+        Some(())
     }
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
+    use crate::calls::CALL;
+    use crate::xdr::record_of;
 
-    /// Returns a record with the reply to SEQUENCE, PUTFH and one more operation, in two fragments.
-    fn reply(result: &[u32]) -> Vec<u8> {
-        let rpc = [7, 1, 0, 0, 0, 0];
-        let compound = [0, 0, 3, OP_SEQUENCE, 0, 1, 2, 3, 4, 5, 6, 7, 8, 9, OP_PUTFH, 0];
-        let second = [&compound[..], result].concat();
-        let mark = LAST_FRAGMENT | u32::try_from(4 * second.len()).unwrap();
-        [&[24], &rpc[..], &[mark], &second].concat().into_iter().flat_map(u32::to_be_bytes).collect()
-    }
-
-    fn open(attributes: &[u32]) -> Vec<u8> {
-        reply(&[&[OP_OPEN, 0], &[9; OPEN_WORDS][..], attributes, &[0]].concat())
+    pub fn reply(xid: u32, results: &[u32]) -> Vec<u8> {
+        record_of(&[&[xid, REPLY, 0, 0, 0, 0, 0, 0, 1], results].concat())
     }
 
     #[test]
-    fn only_a_change_of_attributes_needs_a_commit() {
-        const OP_READ: u32 = 25;
-        let mut replies = Replies::default();
-        assert!(replies.needs_commit(&reply(&[OP_SETATTR, 0, 1, 16])));
-        assert!(!replies.needs_commit(&reply(&[OP_SETATTR, 13, 0])));
-        assert!(replies.needs_commit(&open(&[2, 16, 0])));
-        assert!(!replies.needs_commit(&open(&[2, 0, 0])));
-        assert!(!replies.needs_commit(&open(&[0])));
-        assert!(!replies.needs_commit(&reply(&[&[OP_READ, 0], &[OP_SETATTR, 0].repeat(1000)[..]].concat())));
-        assert_eq!(replies.session(), Some(Session([1, 2, 3, 4])));
-    }
-
-    #[test]
-    fn the_commit_precedes_the_last_byte_of_its_reply_however_the_stream_is_cut() {
-        let stream = [open(&[0]), reply(&[OP_SETATTR, 0, 0]), open(&[0])].concat();
-        let last_byte = stream.len() - open(&[0]).len() - 1;
-        for size in 1..stream.len() {
-            let mut replies = Replies::default();
-            let verdicts = stream.chunks(size).map(|chunk| replies.needs_commit(chunk));
-            let waiting =
-                Vec::from_iter(verdicts.enumerate().filter(|(_, waits)| *waits).map(|(index, _)| index));
-            assert_eq!(waiting, [last_byte / size], "pieces of {size} bytes");
+    fn only_the_reply_to_a_harmless_call_passes_without_a_commit() {
+        let mut unanswered = Unanswered::default();
+        for (xid, needs_commit) in [(1, false), (2, true), (3, true), (3, false)] {
+            assert!(unanswered.add(&Call { xid: Some(xid), needs_commit, ..Call::default() }));
         }
+        assert!(!unanswered.answer(&record_of(&[2, CALL])));
+
+        // The second reply with the ID 1 has no call.
+        let waits = [1, 1, 2, 3, 3].map(|xid| unanswered.answer(&reply(xid, &[])));
+        assert_eq!(waits, [false, true, true, true, true]);
+        assert!(unanswered.0.is_empty());
+    }
+
+    #[test]
+    fn a_reply_names_an_identifier_only_if_its_operation_has_succeeded() {
+        let sequence = [op::SEQUENCE, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0];
+        let named = Named::of(&reply(1, &[&sequence[..], &[op::EXCHANGE_ID, 0, 0, 5]].concat()));
+        assert_eq!(
+            named,
+            Named { used: Some(Session([0; 16])), created: None, client: Some(5u64.to_be_bytes()) }
+        );
+        assert_eq!(Named::of(&reply(1, &[op::CREATE_SESSION, 10022, 1, 2, 3, 4])), Named::default());
     }
 }

@@ -7,19 +7,20 @@
 
 use crate::clock::WallClock;
 use crate::error::{Error, run};
-use crate::filesystem::{self, Contents, ExportMount, Layout};
+use crate::filesystem::{self, Contents, ExportMount, Journal, Layout};
 use crate::gate::{Gate, SocketRequest, State};
-use crate::keeper::{CommitRequest, Keeper};
+use crate::isolation::Issued;
+use crate::keeper::{Keeper, TaskRequest};
 use crate::session::Session;
-use crate::{ganesha, lease};
+use crate::{ganesha, lease, reserve};
 use rustix::mount::{MountFlags, MountPropagationFlags, UnmountFlags};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
-use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver};
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 use tokio::net::TcpSocket;
@@ -29,7 +30,7 @@ use tokio::sync::{broadcast, oneshot, watch};
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the supervisor checks whether nfs-ganesha has started or exited, and whether it must stop.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long the gate may be paused before nfs-ganesha is restarted.
+/// How long the gate may be paused before nfs-ganesha is restarted. It pauses only while the volume answers no read at all.
 ///
 /// The clients cannot renew their leases meanwhile, and after a third of the lease time nfs-ganesha may take their locks
 /// away for good. A new process lets them reclaim their locks instead.
@@ -42,10 +43,40 @@ const ARRIVALS_MAX: usize = 256;
 pub struct Status {
     /// Whether clients get responses.
     pub is_serving: bool,
-    /// The bytes that files can still use.
-    pub available: Option<u64>,
+    /// The free space of the file system, once it is mounted.
+    pub space: Option<Space>,
     /// A problem of the file system that does not stop the server.
     pub warning: Option<String>,
+    /// The latest restart of nfs-ganesha by this server.
+    pub restart: Option<Restart>,
+}
+
+/// The resources of a share's file system.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Space {
+    /// The bytes that files can still use.
+    pub available_bytes: u64,
+    /// The number of files and directories that can still be created.
+    pub available_inodes: u64,
+    /// The number of files and directories that the file system can hold.
+    pub inodes: u64,
+}
+
+/// A restart of nfs-ganesha, after which its clients reconnect and resend their uncommitted writes.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Restart {
+    /// The Unix time in milliseconds.
+    pub time_ms: u64,
+    /// Why it was necessary.
+    pub reason: String,
+}
+
+impl Restart {
+    /// Describes a restart that begins now.
+    #[must_use]
+    pub fn now(reason: String) -> Restart {
+        Restart { time_ms: os::wall_ms(), reason }
+    }
 }
 
 /// The device and the identity of a share.
@@ -67,7 +98,8 @@ pub struct Settings {
 pub struct Server {
     state: watch::Sender<State>,
     sockets: mpsc::Sender<SocketRequest>,
-    commits: mpsc::Sender<CommitRequest>,
+    tasks: mpsc::Sender<TaskRequest>,
+    issued: Arc<Mutex<Issued>>,
     arrivals: broadcast::Sender<Session>,
     unmounted: oneshot::Receiver<Result<(), Error>>,
 }
@@ -83,11 +115,12 @@ impl Server {
     pub async fn start(settings: Settings) -> Result<Server, Error> {
         let state = watch::Sender::new(State::default());
         let (sockets, requests) = mpsc::channel();
-        let (commits, commit_requests) = mpsc::channel();
+        let (tasks, task_requests) = mpsc::channel();
         let (on_unmounted, unmounted) = oneshot::channel();
         let (on_started, started) = oneshot::channel();
         let arrivals = broadcast::Sender::new(ARRIVALS_MAX);
-        let server = Server { state: state.clone(), sockets, commits, arrivals, unmounted };
+        let server =
+            Server { state: state.clone(), sockets, tasks, issued: Arc::default(), arrivals, unmounted };
 
         let mut options = File::options();
         let device = options.read(true).custom_flags(libc::O_DIRECT).open(&settings.device);
@@ -100,7 +133,7 @@ impl Server {
         spawn("share-proofs", move || follow_proofs(&proof, &renewed))?;
         spawn("share-supervisor", move || {
             let supervisor = Supervisor { settings, device, state, requests };
-            let _ = on_unmounted.send(supervisor.run(on_started, commit_requests));
+            let _ = on_unmounted.send(supervisor.run(on_started, task_requests));
         })?;
 
         match started.await {
@@ -115,7 +148,8 @@ impl Server {
         Gate {
             state: self.state.subscribe(),
             sockets: self.sockets.clone(),
-            commits: self.commits.clone(),
+            tasks: self.tasks.clone(),
+            issued: self.issued.clone(),
             arrivals: self.arrivals.clone(),
         }
     }
@@ -127,7 +161,8 @@ impl Server {
         let state = self.state.borrow();
         Status {
             is_serving: is_open && state.is_ready,
-            available: state.available,
+            space: state.space,
+            restart: state.restart.clone(),
             warning: state.warning.clone(),
         }
     }
@@ -203,17 +238,25 @@ struct Supervisor {
 
 impl Supervisor {
     /// Serves until the server closes, and returns the result of the unmount.
-    fn run(&self, on_started: oneshot::Sender<()>, commits: Receiver<CommitRequest>) -> Result<(), Error> {
+    fn run(&self, on_started: oneshot::Sender<()>, tasks: Receiver<TaskRequest>) -> Result<(), Error> {
         let root = Path::new(ganesha::RUN_DIR).join("volume");
-        if let Err(error) = self.mount(&root) {
-            self.fail(error);
-            return Ok(());
-        }
+        let journal = match self.mount(&root) {
+            Ok(journal) => journal,
+            Err(error) => {
+                self.fail(error);
+                return Ok(());
+            }
+        };
         let mut on_started = Some(on_started);
-        let keeper =
-            Keeper { device: &self.device, path: &self.settings.device, root: &root, state: &self.state };
+        let keeper = Keeper {
+            device: &self.device,
+            path: &self.settings.device,
+            root: &root,
+            state: &self.state,
+            journal,
+        };
         thread::scope(|scope| {
-            scope.spawn(move || keeper.run(&commits));
+            scope.spawn(move || keeper.run(&tasks));
             while !self.is_closed() {
                 if self.is_paused_too_long() {
                     thread::sleep(POLL_INTERVAL);
@@ -239,22 +282,25 @@ impl Supervisor {
         // simpler than two.
         let _ = ganesha.kill();
         let _ = ganesha.wait();
-        if self.state.borrow().clock.has_jumped() {
-            tracing::warn!(
-                "the clock has jumped; restarting nfs-ganesha, so that its clients keep their locks"
-            );
+        let has_jumped = self.state.borrow().clock.has_jumped();
+        if has_jumped {
             // It may have expired clients in the instant after the jump. The gate has hidden that from them.
             records.iter().for_each(|record| drop(fs::create_dir_all(record)));
+        }
+
+        if result.is_ok() && !self.is_closed() {
+            let reason = match has_jumped {
+                true => "the host's clock has jumped".to_owned(),
+                false => format!("its volume has answered no read for over {} s", PAUSE_LIMIT.as_secs()),
+            };
+            tracing::warn!(reason, "restarting nfs-ganesha, so that its clients keep their locks");
+            self.state.send_modify(|state| state.restart = Some(Restart::now(reason)));
         }
         result
     }
 
     fn is_paused_too_long(&self) -> bool {
-        let state = self.state.borrow();
-        let now = lease::now();
-        // All replies on a connection wait behind one that needs a commit.
-        let commit_time = state.committing_since.map_or(Duration::ZERO, |since| now.saturating_sub(since));
-        state.lease.expired_for(now).max(commit_time) >= PAUSE_LIMIT
+        self.state.borrow().lease.expired_for(lease::now()) >= PAUSE_LIMIT
     }
 
     fn fail(&self, error: Error) {
@@ -265,14 +311,17 @@ impl Supervisor {
         self.state.borrow().is_closed
     }
 
-    fn mount(&self, root: &Path) -> Result<(), Error> {
+    /// Mounts the file system, and returns its kind of journal.
+    fn mount(&self, root: &Path) -> Result<Journal, Error> {
         let Settings { device, contents, .. } = &self.settings;
         ganesha::check_installed()?;
         enter_namespaces().map_err(Error::host("create the server's namespaces"))?;
         run(Command::new("ip").args(["link", "set", "lo", "up"]), "iproute2")?;
         filesystem::format_if_new(device, *contents)?;
         fs::create_dir(root).map_err(Error::host("create the mount point"))?;
-        filesystem::mount(device, root)
+        let journal = filesystem::journal(device)?;
+        filesystem::mount(device, root)?;
+        Ok(journal)
     }
 
     fn identity(&self) -> String {
@@ -285,7 +334,12 @@ impl Supervisor {
             Some(libc::EIO | libc::EROFS) => Error::device(error),
             _ => Error::FileSystem(format!("cannot update the server's state on it ({error})")),
         };
+        // Some versions of nfs-ganesha need a further file in each record.
+        let records = filesystem::recovery_records(root).len() as u64;
+        self.state.send_modify(|state| state.has_full_reserve = false);
+        reserve::release(root, records + reserve::INODES_PER_RECORD);
         let layout = filesystem::prepare(root, &self.identity(), os::wall_ms() / 1000).map_err(classify)?;
+        filesystem::make_records_synchronous(root).map_err(classify)?;
         self.state.send_modify(|state| state.clock = WallClock::read());
         Ok(layout)
     }

@@ -1,21 +1,22 @@
-//! Renews the NFS lease of a client whose relay is not running.
+//! Renews the NFS lease of a client whose relay is not running, or that waits for a slow commit.
 //!
 //! The kernel's client cannot renew its own lease while its host's mapping service restarts. nfs-ganesha would then give
 //! its locks away, and its programs would get I/O errors. The formats are those of RFC 5531 and RFC 8881.
 
+use crate::calls::{CALL, op};
 use crate::ganesha::LEASE_SECS;
-use crate::replies::{LAST_FRAGMENT, OP_SEQUENCE};
+use crate::xdr::{REPLY_BYTES_MAX, read_record, record_of};
 use std::io;
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(LEASE_SECS as u64 / 6);
+pub(crate) const RENEWAL_INTERVAL: Duration = Duration::from_secs(LEASE_SECS as u64 / 6);
 const NFS4ERR_BADSLOT: u32 = 10053;
 
-/// The ID of an NFS session, in four words.
+/// The ID of an NFS session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Session(pub(crate) [u32; 4]);
+pub struct Session(pub(crate) [u8; 16]);
 
 impl Session {
     /// Renews the client's lease over a connection to nfs-ganesha, until the session no longer exists.
@@ -23,9 +24,8 @@ impl Session {
         let call = self.renewal();
         loop {
             server.write_all(&call).await?;
-            let length = server.read_u32().await? & !LAST_FRAGMENT;
             let mut reply = Vec::new();
-            (&mut server).take(length.into()).read_to_end(&mut reply).await?;
+            read_record(&mut server, &mut reply, REPLY_BYTES_MAX).await?;
             // The reply ends with the status of its only operation.
             if !reply.ends_with(&NFS4ERR_BADSLOT.to_be_bytes()) {
                 return Ok(());
@@ -42,15 +42,14 @@ impl Session {
         const NFS_PROGRAM: u32 = 100_003;
         const NO_SLOT: u32 = 1 << 30;
         // The transaction ID, CALL, RPC version 2, NFS version 4, and the procedure COMPOUND.
-        let call = [1, 0, 2, NFS_PROGRAM, 4, 1];
+        let call = [1, CALL, 2, NFS_PROGRAM, 4, 1];
         // AUTH_SYS with 20 bytes for root, and an empty verifier.
         let credential = [1, 20, 0, 0, 0, 0, 0, 0, 0];
         // No tag, minor version 1, and one operation.
-        let compound = [0, 1, 1, OP_SEQUENCE];
+        let compound = [0, 1, 1, op::SEQUENCE];
         // The sequence ID, the slot, the highest slot, and no caching of the reply.
         let slot = [0, NO_SLOT, NO_SLOT, 0];
-        let words = [&call[..], &credential, &compound, &self.0, &slot].concat();
-        let mark = LAST_FRAGMENT | u32::try_from(4 * words.len()).expect("the call is short");
-        std::iter::once(mark).chain(words).flat_map(u32::to_be_bytes).collect()
+        let id = Vec::from_iter(self.0.as_chunks().0.iter().copied().map(u32::from_be_bytes));
+        record_of(&[&call[..], &credential, &compound, &id, &slot].concat())
     }
 }

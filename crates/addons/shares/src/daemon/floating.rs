@@ -27,6 +27,10 @@ const LIFETIME: &str = "4";
 const ANNOUNCEMENTS: u32 = 5;
 /// How long the address may be unusable before that is reported. The previous server may have it for a few seconds.
 const REPORT_AFTER: Duration = Duration::from_secs(10);
+/// The most connections from one machine. The mount option `nconnect` allows 16, and each network namespace has its own.
+const CONNECTIONS_PER_MACHINE: usize = 32;
+/// The most connections of a floating address. nfs-ganesha accepts 1,024, and the rest are kept for the certified hosts.
+const CONNECTIONS_MAX: usize = 512;
 
 /// Why a share lacks its address.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -173,35 +177,63 @@ async fn keep(address: Ipv4Addr, interface: &str, gate: &Gate) -> Problem {
     }
 }
 
-fn admits(order: &Option<ShareOrder>, client: SocketAddr) -> bool {
-    let IpAddr::V4(ip) = client.ip() else { return false };
-    let networks = floating_of(order).into_iter().flat_map(|floating| &floating.networks);
-    let mut networks = networks.filter_map(|network| network.parse::<Ipv4Net>().ok());
-    client.port() < FIRST_UNPRIVILEGED_PORT && networks.any(|network| network.contains(&ip))
+/// Returns the trust that a machine gets, or the reason why it is refused.
+fn admit(order: &Option<ShareOrder>, client: SocketAddr) -> Result<Client, &'static str> {
+    const NOT_ALLOWED: &str = "it is in none of the allowed networks";
+    let (IpAddr::V4(ip), Some(floating)) = (client.ip(), floating_of(order)) else { return Err(NOT_ALLOWED) };
+    let is_in = |networks: &[String]| {
+        networks.iter().any(|network| network.parse::<Ipv4Net>().is_ok_and(|network| network.contains(&ip)))
+    };
+
+    if !is_in(&floating.networks) {
+        Err(NOT_ALLOWED)
+    } else if client.port() >= FIRST_UNPRIVILEGED_PORT {
+        // Any user of that machine could otherwise state any user ID.
+        Err("its source port is above 1023, as behind NAT or with the mount option noresvport")
+    } else if is_in(&floating.root_networks) {
+        Ok(Client::AnonymousRoot)
+    } else {
+        Ok(Client::Anonymous)
+    }
 }
 
 async fn accept(serving: &Serving, gate: &Gate, listener: &TcpListener) -> Infallible {
     let mut connections = JoinSet::new();
-    let mut clients = Vec::new();
+    let mut clients: Vec<(_, IpAddr, _)> = Vec::new();
     loop {
-        tokio::select! {
-            accepted = listener.accept() => match accepted {
-                Ok((stream, client)) if admits(&serving.order.borrow(), client) && tune(&stream).is_ok() => {
-                    let gate = gate.clone();
-                    let mut order = serving.order.subscribe();
-                    let task = connections.spawn(async move {
-                        tokio::select! {
-                            _ = gate.forward(stream, Client::Anonymous) => {}
-                            _ = async { order.wait_for(|order| !admits(order, client)).await.is_ok() } => {}
-                        }
-                    });
-                    clients.push((task.id(), serving.count_client(client.ip().to_string())));
-                }
-                Ok((_, client)) => tracing::debug!(share = serving.name, %client, "refused a client"),
-                Err(_) => sleep(ACCEPT_RETRY).await,
-            },
-            Some(Ok((ended, ()))) = connections.join_next_with_id() => clients.retain(|(id, _)| *id != ended),
-        }
+        let accepted = tokio::select! {
+            accepted = listener.accept() => accepted,
+            Some(Ok((ended, ()))) = connections.join_next_with_id() => {
+                clients.retain(|(id, ..)| *id != ended);
+                continue;
+            }
+        };
+        let Ok((stream, address)) = accepted else {
+            sleep(ACCEPT_RETRY).await;
+            continue;
+        };
+
+        let own = clients.iter().filter(|(_, ip, _)| *ip == address.ip()).count();
+        let verdict = if own >= CONNECTIONS_PER_MACHINE {
+            Err("it has too many connections")
+        } else if clients.len() >= CONNECTIONS_MAX {
+            Err("the floating address has too many connections")
+        } else {
+            admit(&serving.order.borrow(), address)
+        };
+        serving.note_refusal(address.ip(), verdict.err());
+        let (Ok(client), Ok(())) = (verdict, tune(&stream)) else { continue };
+
+        // A client whose rights have changed reconnects, and then gets the new ones.
+        let gate = gate.clone();
+        let mut order = serving.order.subscribe();
+        let task = connections.spawn(async move {
+            tokio::select! {
+                _ = gate.forward(stream, client) => {}
+                _ = async { order.wait_for(|order| admit(order, address) != verdict).await.is_ok() } => {}
+            }
+        });
+        clients.push((task.id(), address.ip(), serving.count_client(address.ip().to_string())));
     }
 }
 
@@ -224,11 +256,15 @@ mod tests {
 
     #[test]
     fn a_client_needs_an_allowed_network_and_a_privileged_port() {
-        let floating = FloatingAddress { address: "10.0.0.50".into(), networks: vec!["10.0.0.0/24".into()] };
+        let floating = FloatingAddress {
+            address: "10.0.0.50".into(),
+            networks: vec!["10.0.0.0/24".into()],
+            root_networks: vec!["10.0.0.8/32".into(), "10.0.1.7/32".into()],
+        };
         let order = Some(ShareOrder { floating: Some(floating), ..ShareOrder::default() });
-        let verdicts =
-            ["10.0.0.7:1023", "10.0.0.7:1024", "10.0.1.7:700"].map(|at| admits(&order, at.parse().unwrap()));
-        assert_eq!(verdicts, [true, false, false]);
-        assert!(!admits(&None, "10.0.0.7:700".parse().unwrap()));
+        let verdicts = ["10.0.0.7:1023", "10.0.0.8:700", "10.0.0.8:1024", "10.0.1.7:700"]
+            .map(|at| admit(&order, at.parse().unwrap()).ok());
+        assert_eq!(verdicts, [Some(Client::Anonymous), Some(Client::AnonymousRoot), None, None]);
+        assert!(admit(&None, "10.0.0.7:700".parse().unwrap()).is_err());
     }
 }

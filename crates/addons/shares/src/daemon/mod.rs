@@ -11,7 +11,7 @@ mod floating;
 mod port;
 mod serving;
 
-use crate::ganesha;
+use crate::{Restart, ganesha};
 use anyhow::{Context, Result, ensure};
 use client::control::{Control, Rpc};
 use grpc::pki::{Credential, Tls};
@@ -62,6 +62,8 @@ struct Daemon {
     servings: Mutex<BTreeMap<u64, Arc<Serving>>>,
     /// Why this host cannot start to serve a share, or empty.
     problem: Mutex<String>,
+    /// The shares that the previous daemon was serving when it died, until the leader's first orders.
+    abandoned: Mutex<Vec<String>>,
     /// Makes the daemon report before its next turn.
     changed: Notify,
 }
@@ -118,7 +120,7 @@ pub async fn run(mut options: Options) -> Result<()> {
         sleep(REPORT_INTERVAL).await;
     };
     let _lock = lock(&options)?;
-    serving::remove_leftovers(&options).await?;
+    let abandoned = serving::remove_leftovers(&options).await?;
 
     let tls = Tls::new(options.load_credential()?)?;
     let address = Address::with_default_port(&blockd.data_address, 0).map_err(anyhow::Error::msg)?;
@@ -131,6 +133,7 @@ pub async fn run(mut options: Options) -> Result<()> {
         options,
         servings: Mutex::default(),
         problem: Mutex::default(),
+        abandoned: Mutex::new(abandoned),
         changed: Notify::new(),
     });
     daemon.check_programs().await;
@@ -197,8 +200,12 @@ impl Daemon {
         orders.retain(|order| {
             servings.values().all(|serving| serving.id != order.id && serving.name != order.name)
         });
+        let abandoned = std::mem::take(&mut *locked(&self.abandoned));
         for order in orders {
             let serving = Arc::new(Serving::new(order));
+            if abandoned.contains(&serving.name) {
+                serving.note_restart(Restart::now("the share daemon has crashed or was killed".into()));
+            }
             servings.insert(serving.id, serving.clone());
             let daemon = self.clone();
             tokio::spawn(async move {

@@ -4,12 +4,13 @@
 //! closes, nfs-ganesha is killed, and only then does the removal of the device fail the requests. No client sees that.
 
 use super::{Daemon, Options, floating};
-use crate::{Contents, Error, Gate, Server, Settings, Status};
+use crate::{Contents, Error, Gate, Restart, Server, Settings, Status};
 use anyhow::Context;
-use grpc::v1::{ShareOrder, ShareReport};
+use grpc::v1::{RefusedClient, ShareOrder, ShareReport};
 use kernel_devices::{Mapping, Phase};
 use os::locked;
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Mutex;
 use std::time::Duration;
@@ -28,6 +29,9 @@ const FAILURES_MAX: u32 = 3;
 const SLOW_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// A server that has run for this long ends a series of failures.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
+/// How long a refused client is reported, and how many are at most.
+const REFUSAL_SHOWN_FOR: Duration = Duration::from_secs(600);
+const REFUSALS_MAX: usize = 16;
 
 type Mapped = Result<kernel_devices::Status, kernel_devices::Error>;
 
@@ -52,6 +56,11 @@ struct Notes {
     host_failure: Option<String>,
     file_system_failure: Option<String>,
     address: Option<floating::Problem>,
+    /// Whether the current attempt has responded to clients.
+    has_served: bool,
+    restart: Option<Restart>,
+    /// The machines that the floating address has refused, each with the time and the reason of its latest refusal.
+    refused: BTreeMap<IpAddr, (Instant, &'static str)>,
 }
 
 /// Counts a client as connected until it is dropped.
@@ -100,14 +109,39 @@ impl Serving {
         locked(&self.notes).address = problem;
     }
 
+    /// Notes why the floating address has refused a machine, or with `None` that it has admitted it.
+    pub fn note_refusal(&self, client: IpAddr, reason: Option<&'static str>) {
+        let refused = &mut locked(&self.notes).refused;
+        refused.remove(&client);
+        if let Some(reason) = reason {
+            refused.insert(client, (Instant::now(), reason));
+        }
+        if refused.len() > REFUSALS_MAX
+            && let Some((&oldest, _)) = refused.iter().min_by_key(|(_, (at, _))| *at)
+        {
+            refused.remove(&oldest);
+        }
+    }
+
+    /// Notes a restart of nfs-ganesha for the cluster's event log.
+    pub fn note_restart(&self, restart: Restart) {
+        locked(&self.notes).restart = Some(restart);
+    }
+
     pub fn report(&self) -> ShareReport {
-        let notes = locked(&self.notes);
+        let mut notes = locked(&self.notes);
+        notes.refused.retain(|_, (at, _)| at.elapsed() < REFUSAL_SHOWN_FOR);
         let (unusable, taken) = match notes.address.clone() {
             Some(floating::Problem::Host(text)) => (Some(text), None),
             Some(floating::Problem::Taken(text)) => (None, Some(text)),
             None => (None, None),
         };
         let server = notes.server.as_ref();
+        let space = server.and_then(|server| server.space);
+        let refusal = |(address, (_, reason)): (&IpAddr, &(Instant, &str))| RefusedClient {
+            address: address.to_string(),
+            reason: (*reason).into(),
+        };
         ShareReport {
             id: self.id,
             round: self.round,
@@ -116,8 +150,12 @@ impl Serving {
             host_failure: notes.host_failure.clone().or(unusable).unwrap_or_default(),
             file_system_failure: notes.file_system_failure.clone().unwrap_or_default(),
             warning: server.and_then(|server| server.warning.clone()).or(taken).unwrap_or_default(),
-            available: server.and_then(|server| server.available),
-            ..ShareReport::default()
+            available: space.map(|space| space.available_bytes),
+            available_inodes: space.map(|space| space.available_inodes),
+            inodes: space.map(|space| space.inodes),
+            restarted_ms: notes.restart.as_ref().map(|restart| restart.time_ms),
+            restart_reason: notes.restart.as_ref().map(|restart| restart.reason.clone()).unwrap_or_default(),
+            refused: notes.refused.iter().map(refusal).collect(),
         }
     }
 
@@ -139,6 +177,10 @@ impl Serving {
                 daemon.changed.notify_one();
                 self.ended().await;
                 break;
+            }
+            // No client notices the end of a server that has never responded.
+            if std::mem::take(&mut locked(&self.notes).has_served) {
+                self.note_restart(Restart::now(error.to_string()));
             }
             let has_given_up = failures >= FAILURES_MAX;
             locked(&self.notes).host_failure = has_given_up.then(|| error.to_string());
@@ -230,9 +272,13 @@ impl Serving {
         loop {
             let status = server.status();
             let is_serving = status.is_serving;
+            if let Some(restart) = status.restart.clone() {
+                self.note_restart(restart);
+            }
             let previous = locked(&self.notes).server.replace(status);
             if is_serving && !previous.is_some_and(|previous| previous.is_serving) {
                 locked(&self.notes).host_failure = None;
+                locked(&self.notes).has_served = true;
                 daemon.changed.notify_one();
             }
             sleep(CHECK_INTERVAL).await;
@@ -295,14 +341,16 @@ async fn remove_device(options: &Options, name: &str) {
     }
 }
 
-/// Removes the devices of a previous daemon. Its servers have ended with it.
-pub(super) async fn remove_leftovers(options: &Options) -> anyhow::Result<()> {
+/// Removes the devices of a previous daemon. Its servers have ended with it. Returns the names of their shares.
+pub(super) async fn remove_leftovers(options: &Options) -> anyhow::Result<Vec<String>> {
     let mappings = kernel_devices::list(&options.blockd_socket).context("cannot list this host's devices")?;
     let mut removals = tokio::task::JoinSet::new();
     for status in mappings.into_iter().filter(|status| status.record.options.is_share()) {
         let options = options.clone();
-        removals.spawn(async move { remove_device(&options, &status.name).await });
+        removals.spawn(async move {
+            remove_device(&options, &status.name).await;
+            status.name
+        });
     }
-    removals.join_all().await;
-    Ok(())
+    Ok(removals.join_all().await)
 }
