@@ -18,6 +18,7 @@ const OP_OPEN: u32 = 18;
 const OP_PUTFH: u32 = 22;
 const OP_PUTROOTFH: u32 = 24;
 const OP_READ: u32 = 25;
+const OP_SETATTR: u32 = 34;
 const OP_WRITE: u32 = 38;
 const OP_EXCHANGE_ID: u32 = 42;
 const OP_CREATE_SESSION: u32 = 43;
@@ -99,7 +100,12 @@ pub struct Session {
 impl Session {
     /// Creates a session for a new client.
     pub fn create(stream: TcpStream) -> Result<Session> {
-        let exchange = [words(&[OP_EXCHANGE_ID, 0, 1]), opaque(b"test"), words(&[0, 0, 0])].concat();
+        Session::create_after_boot(stream, 1)
+    }
+
+    /// Like [`Session::create`]. If `boot` is a new number, the server drops all state of the clients with this name.
+    pub fn create_after_boot(stream: TcpStream, boot: u32) -> Result<Session> {
+        let exchange = [words(&[OP_EXCHANGE_ID, 0, boot]), opaque(b"test"), words(&[0, 0, 0])].concat();
         let client = compound(&stream, &[exchange]).context("EXCHANGE_ID has failed")?;
         let channel = words(&[0, MESSAGE_BYTES_MAX, MESSAGE_BYTES_MAX, 4096, 16, 1, 0]);
         // The ID of the client and its sequence number follow the operation and its status.
@@ -107,6 +113,12 @@ impl Session {
         let create = [create.concat(), words(&[1 << 30, 1, 0])].concat();
         let session = compound(&stream, &[create]).context("CREATE_SESSION has failed")?;
         Ok(Session { stream, id: session[8..24].to_vec(), sequence: 0 })
+    }
+
+    /// Returns a session that has the same ID and uses another connection, as an attacker who has guessed the ID would.
+    #[must_use]
+    pub fn impersonate(&self, stream: TcpStream) -> Session {
+        Session { stream, id: self.id.clone(), sequence: self.sequence }
     }
 
     /// Like [`compound`], within the session.
@@ -150,6 +162,13 @@ impl Session {
         let write = [write, words(&[FILE_SYNC]), opaque(data)].concat();
         let close = [words(&[OP_CLOSE, 0]), words(&CURRENT_STATE)].concat();
         self.execute(&[words(&[OP_PUTROOTFH]), open, write, close]).map(drop)
+    }
+
+    /// Truncates a file at the top of the export. Unlike Linux, this looks the file up in the same call.
+    pub fn truncate(&mut self, name: &str) -> Result<()> {
+        let look_up = [words(&[OP_LOOKUP]), opaque(name.as_bytes())].concat();
+        let set_size = words(&[OP_SETATTR, 0, 0, 0, 0, 1, 1 << 4, 8, 0, 0]);
+        self.execute(&[words(&[OP_PUTROOTFH]), look_up, set_size]).map(drop)
     }
 
     /// Reads at most 1 MiB from a file at the top of the export.

@@ -10,7 +10,7 @@ use std::process::Command;
 /// The packages in the image, besides the essential ones.
 const PACKAGES: &str = "systemd,systemd-sysv,dbus,udev,kmod,fio,e2fsprogs,iproute2,procps,busybox-static,swtpm,\
     lvm2,mdadm,perl,thin-provisioning-tools,nfs-kernel-server,ksmbd-tools,cifs-utils,\
-    nfs-ganesha-vfs,iputils-arping,\
+    nfs-ganesha-vfs,iputils-arping,rsync,sqlite3,\
     qemu-utils/bookworm-backports";
 const ADD_KERNEL: &str = include_str!("../scripts/add-kernel.sh");
 /// Debian 12's own ZFS is too old for Linux 6.12, and apt would still choose its versions of two libraries.

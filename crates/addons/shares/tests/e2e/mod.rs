@@ -1,5 +1,7 @@
 //! The share daemon and the relay, with a real nfs-ganesha. The suite `shares` adds the kernel's NFS client.
 
+mod faults;
+
 use anyhow::{Context, Result, ensure};
 use e2e::nfs::{Session, call_null};
 use e2e::shares::{connect_privileged, start_relays};

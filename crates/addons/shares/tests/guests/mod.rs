@@ -6,6 +6,8 @@ mod failover;
 mod floating;
 mod own_host;
 mod partition;
+mod power_cuts;
+mod recording;
 
 use anyhow::{Result, ensure};
 use e2e::shares::connect_privileged;

@@ -48,7 +48,8 @@ fn a_host_writes_four_times_its_memory_to_its_own_share_and_shuts_down() -> Resu
     get_a_deleted_file_back(&mut vm)?;
     println!("a deleted file is back");
 
-    vm.sh("blockctl volume resize s --size 3GiB")?;
+    // An emulated host on a busy machine can miss its heartbeats, and then counts as down.
+    wait_for(&mut vm, "blockctl volume resize s --size 3GiB")?;
     wait_for(&mut vm, "[ $(df --output=size -BM /srv/s | tr -dc 0-9) -gt 2800 ]")?;
     println!("its file system has grown");
 
