@@ -75,7 +75,7 @@ pub enum Benchmark {
     Simulator,
     /// Backup and restore of 1 GiB with a repository in a directory, beside nbdcopy
     Backups,
-    /// Throughput and small files in a share, beside nfs-ganesha on a local directory (needs root)
+    /// The flushes and the rate of small files that a Linux guest copies into a share (needs root)
     Shares,
     /// Drive bytes, space, memory, mounts and restarts with large volumes (16 GB of disk)
     Store(Options),

@@ -1,133 +1,83 @@
-//! `cargo xtask bench shares`: a share beside the same nfs-ganesha on a local directory.
+//! `cargo xtask bench shares`: the cost of files that Linux copies into a share.
 //!
-//! The client is that of the tests, because an emulated kernel would be the bottleneck. Each has one request in flight.
+//! The packages run in a guest, as a cluster of one host that mounts its own share. The client is therefore that of Linux,
+//! and the share's device is the kernel's NBD device. The counts hold on any machine. The rates are those of an emulated
+//! CPU, and serve only to compare two versions.
 
+use crate::package;
 use anyhow::{Context, Result};
-use e2e::nfs::Session;
-use e2e::shares::{connect_privileged, start_relays};
-use e2e::{Cluster, Host, Json, Process, Run, ShareDaemon, eventually, prerequisites};
-use rand::{RngCore, SeedableRng};
-use std::io::{BufRead, BufReader, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::os::unix::net::UnixStream;
-use std::path::Path;
+use e2e::{binaries, eventually};
+use guests::{Init, Machine, Vm};
+use std::path::PathBuf;
 use std::time::Instant;
 
 const ROUNDS: usize = 3;
-const MIB: u32 = 1 << 20;
-/// The size of each client's large file.
-const LARGE_MIB: u32 = 64;
-/// The number of each client's small files.
-const SMALL_FILES: u32 = 300;
-const ROWS: [&str; 3] =
-    ["1 MiB durable writes, MiB/s", "1 MiB cached reads, MiB/s", "New durable files of 4 KiB per second"];
+/// The number of files of 4 KiB that each program copies.
+const FILES: u32 = 100;
+const TIMEOUT_SECS: u64 = 300;
+/// The programs, and their commands in an empty directory of the share.
+const PROGRAMS: [(&str, &str); 3] =
+    [("cp", "cp /root/tree/* ."), ("tar", "tar xf /root/tree.tar"), ("rsync", "rsync -a /root/tree/ .")];
+
+/// The fields of a device's `stat` that count its writes, their sectors and its flushes, from Linux's `block/stat.rst`.
+const COUNTERS: [usize; 3] = [4, 6, 15];
 
 pub fn run() -> Result<()> {
-    prerequisites::require(prerequisites::SHARES)?;
-    let cluster = Host::optimized()?.cluster(3).drive_size("4GiB").start()?;
-    let daemon = ShareDaemon::start(&cluster, "n1")?;
-    cluster.ctl("share create s --size 2GiB --hosts all")?;
-    let (relays, socket) = start_relays(&cluster, "n2")?;
-    let (ganesha, local) = serve_directory(&cluster)?;
-    let servers = [eventually(120, || relay_address(&socket))?, local];
+    let options = package::Options { bin_dir: Some(binaries::optimized()?), ..Default::default() };
+    let packages = [package::build(&options)?, package::build_share(&options)?];
+    let machine = Machine::new(Init::Systemd)?.scratch_disk("drive", 4 << 30)?;
+    let mut vm = machine.boot(&[])?;
+    mount_share(&mut vm, &packages)?;
+    vm.sh(&format!(
+        "mkdir /root/tree; cd /root/tree; head -c {}K /dev/urandom | split -b 4K; tar cf ../tree.tar *",
+        4 * FILES
+    ))?;
 
-    println!("| Workload | Clients | Share | Local directory |\n| --- | ---: | ---: | ---: |");
-    for clients in [1, 4] {
-        let mut samples: [[Vec<f64>; 2]; 3] = Default::default();
-        for round in 0..ROUNDS {
-            for (column, server) in servers.into_iter().enumerate() {
-                let rates = measure(server, clients, &format!("{clients}-{round}"))?;
-                samples.iter_mut().zip(rates).for_each(|(row, rate)| row[column].push(rate));
-            }
-        }
-        for (name, row) in ROWS.into_iter().zip(samples) {
-            let [share, local] = row.map(|mut rates| {
-                rates.sort_by(f64::total_cmp);
-                rates[ROUNDS / 2]
-            });
-            println!("| {name} | {clients} | {share:.0} | {local:.0} |");
-        }
+    println!("| Program | Files per second | Writes per file | KiB per file | Flushes per file |");
+    println!("| --- | ---: | ---: | ---: | ---: |");
+    for (name, command) in PROGRAMS {
+        let mut samples = (0..ROUNDS).map(|_| measure(&mut vm, command)).collect::<Result<Vec<_>>>()?;
+        samples.sort_by(|a, b| a[0].total_cmp(&b[0]));
+        let [rate, writes, kib, flushes] = samples[ROUNDS / 2];
+        println!("| `{name}` | {rate:.1} | {writes:.1} | {kib:.0} | {flushes:.1} |");
     }
-    drop((ganesha, relays, daemon));
-    cluster.destroy()
+    Ok(())
 }
 
-/// Asks the mapping service for the share's address. xtask must build without the crate that has its client.
-fn relay_address(socket: &Path) -> Result<SocketAddr> {
-    let mut stream = UnixStream::connect(socket)?;
-    writeln!(stream, "{}", serde_json::json!({"call": "relay", "share": "s"}))?;
-    let response =
-        BufReader::new(stream).lines().next().context("the mapping service has not responded")??;
-    Ok(serde_json::from_str::<serde_json::Value>(&response)?.string("Ok/address")?.parse()?)
-}
+/// Installs the packages, and mounts a new share at `/mnt`.
+fn mount_share(vm: &mut Vm, packages: &[PathBuf]) -> Result<()> {
+    let uploaded = packages.iter().map(|package| vm.upload(package)).collect::<Result<Vec<_>>>()?;
+    vm.sh(&format!("dpkg -i {}", uploaded.join(" ")))?;
+    let drive = vm.disk("drive")?;
 
-/// Starts nfs-ganesha on a directory of the disk that also has the cluster's drives.
-fn serve_directory(cluster: &Cluster) -> Result<(Process, SocketAddr)> {
-    let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
-    let files = cluster.path("files");
-    std::fs::create_dir(&files)?;
-    let configuration = format!(
-        "NFS_CORE_PARAM {{ Protocols = 4; Bind_addr = 127.0.0.1; NFS_Port = {}; Enable_NLM = false;
-             Enable_RQUOTA = false; Enable_UDP = false; }}
-         NFSv4 {{ Minor_Versions = 1; Graceless = true; RecoveryRoot = {:?}; Only_Numeric_Owners = true; }}
-         EXPORT {{ Export_Id = 1; Path = {files:?}; Pseudo = /; Protocols = 4; SecType = sys; Access_Type = RW;
-             Squash = no_root_squash; FSAL {{ Name = VFS; }} }}",
-        address.port(),
-        cluster.path("recovery"),
-    );
-    std::fs::write(cluster.path("ganesha.conf"), configuration)?;
-    let mut ganesha = cluster.program("ganesha.nfsd");
-    for (option, file) in [("-f", "ganesha.conf"), ("-p", "ganesha.pid"), ("-L", "ganesha.log")] {
-        ganesha.arg(option).arg(cluster.path(file));
+    // Under emulation, a daemon can take longer to start than a command waits.
+    for step in [
+        "blockctl cluster init --address 127.0.0.1",
+        &format!("blockctl drive add {drive} --yes"),
+        "blockctl volume show s || blockctl volume create s --size 1GiB",
+        "blockctl share show s || blockctl share create s --hosts all --no-wait",
+        "mount -t blockd s /mnt",
+    ] {
+        eventually(TIMEOUT_SECS, || vm.sh(step))?;
     }
-    Ok((ganesha.arg("-F").start()?, address))
+    Ok(())
 }
 
-/// Returns the rates of [`ROWS`]. The names of all files begin with `prefix`.
-fn measure(server: SocketAddr, clients: u32, prefix: &str) -> Result<[f64; 3]> {
-    let connect = |client| {
-        eventually(120, || {
-            let mut session = Session::create(connect_privileged(Ipv4Addr::LOCALHOST.into(), server)?)?;
-            // All sessions belong to one NFS client, for which the server accepts this only once.
-            let _ = session.complete_reclaim();
-            let file = format!("{prefix}-{client}");
-            session.write(&file, 0, &[])?;
-            Ok((session, file))
-        })
-    };
-    let mut sessions = (0..clients).map(connect).collect::<Result<Vec<_>>>()?;
-    let mut data = vec![0; MIB as usize];
-    rand_xoshiro::Xoshiro256PlusPlus::seed_from_u64(1).fill_bytes(&mut data);
-    let offset = |number: u32| u64::from(number * MIB);
-    Ok([
-        rate(&mut sessions, LARGE_MIB, |session, file, number| session.write(file, offset(number), &data))?,
-        rate(&mut sessions, LARGE_MIB, |session, file, number| {
-            (session.read(file, offset(number), MIB)? == data)
-                .then_some(())
-                .context("a read has returned wrong data")
-        })?,
-        rate(&mut sessions, SMALL_FILES, |session, file, number| {
-            session.write(&format!("{file}-{number}"), 0, &data[..4096])
-        })?,
-    ])
-}
-
-/// Sends `count` requests in each session, and returns the total per second.
-fn rate(
-    sessions: &mut [(Session, String)],
-    count: u32,
-    request: impl Fn(&mut Session, &str, u32) -> Result<()> + Sync,
-) -> Result<f64> {
-    let total = count * u32::try_from(sessions.len())?;
+/// Returns the files per second, and the device's writes, KiB and flushes per file.
+fn measure(vm: &mut Vm, command: &str) -> Result<[f64; 4]> {
+    let directory = vm.sh("mktemp -d -p /mnt")?;
+    let before = counters(vm)?;
     let start = Instant::now();
-    let request = &request;
-    std::thread::scope(|scope| {
-        let clients = sessions.iter_mut().map(|(session, file)| {
-            scope.spawn(move || (0..count).try_for_each(|number| request(session, file, number)))
-        });
-        Vec::from_iter(clients)
-            .into_iter()
-            .try_for_each(|client| client.join().expect("a client does not panic"))
-    })?;
-    Ok(f64::from(total) / start.elapsed().as_secs_f64())
+    vm.sh(&format!("cd {directory}; {command}"))?;
+    let rate = f64::from(FILES) / start.elapsed().as_secs_f64();
+
+    let after = counters(vm)?;
+    let [writes, sectors, flushes] = [0, 1, 2].map(|at| (after[at] - before[at]) / f64::from(FILES));
+    Ok([rate, writes, sectors / 2.0, flushes])
+}
+
+fn counters(vm: &mut Vm) -> Result<Vec<f64>> {
+    let stat = vm.sh("cat /sys/block/$(basename /sys/fs/ext4/nbd*)/stat")?;
+    let fields = Vec::from_iter(stat.split_whitespace());
+    COUNTERS.iter().map(|at| Ok(fields.get(*at).context("a counter is missing")?.parse()?)).collect()
 }
