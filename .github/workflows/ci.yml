@@ -19,7 +19,7 @@ jobs:
     timeout-minutes: 45
     # The tests need io_uring, FUSE and network namespaces.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged
       # Loop devices appear only in the host's /dev.
       volumes:
@@ -40,13 +40,16 @@ jobs:
   lints:
     runs-on: ubuntu-24.04
     timeout-minutes: 20
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     steps:
       - uses: actions/checkout@v4
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: Swatinem/rust-cache@v2
         with:
           save-if: ${{ github.ref == 'refs/heads/main' }}
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
       - run: rustup component add clippy
       - run: cargo xtask verify --suite clippy,rustdoc,javascript
 
@@ -54,7 +57,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 45
     # A package that is built on Debian 12 installs on Debian 12 and 13.
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     steps:
       - uses: actions/checkout@v4
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"

@@ -16,7 +16,7 @@ jobs:
     # The suites need root on Debian 12, with io_uring, FUSE, loop devices and network namespaces. Booted hosts
     # need a cgroup hierarchy that they may write to, and overlay mounts need a file system that is not one itself.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init --cgroupns=host
       volumes:
         - /dev:/dev
@@ -31,6 +31,9 @@ jobs:
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           rustup component add clippy rustfmt
           apt-get update -q
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
       - uses: mamba-org/setup-micromamba@v2
       - uses: Swatinem/rust-cache@v2
         with:
@@ -57,7 +60,7 @@ jobs:
     continue-on-error: true
     # The demo needs io_uring.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
     # There is no cache, because a release publishes these files.
     steps:

@@ -33,7 +33,7 @@ jobs:
       GH_REPO: ${{ github.repository }}
     # A package that is built on Debian 12 installs on Debian 12 and 13. mmdebstrap mounts file systems.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
     # There is no cache, so that a release is built from nothing but its source.
     steps:

@@ -75,6 +75,9 @@ impl Build {
 /// The number of optional fields that later releases can append to one type.
 const APPENDED_MAX: usize = 64;
 
+/// The reason why bytes are not the postcard encoding of a value.
+pub type PostcardError = postcard::DeserializerError<postcard::UnexpectedEnd, std::convert::Infallible>;
+
 /// Decodes a control message or a row from postcard, and allows for optional fields at its very end.
 ///
 /// A field that an older writer did not know is `None`. A field that a newer writer has appended is ignored if it is
@@ -83,11 +86,13 @@ const APPENDED_MAX: usize = 64;
 /// # Errors
 ///
 /// Fails if the bytes are malformed, or if an unknown field has a value.
-pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> postcard::Result<T> {
+pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, PostcardError> {
     match postcard::take_from_bytes(bytes) {
         Ok((value, rest)) if rest.iter().all(|byte| *byte == 0) => Ok(value),
-        Ok(_) => Err(postcard::Error::DeserializeBadEncoding),
-        Err(postcard::Error::DeserializeUnexpectedEnd) if !bytes.is_empty() => {
+        Ok(_) => Err(PostcardError::TrailingBytes),
+        Err(PostcardError::Decode(postcard::DecodeError::Pop(postcard::UnexpectedEnd)))
+            if !bytes.is_empty() =>
+        {
             postcard::from_bytes(&[bytes, &[0; APPENDED_MAX]].concat())
         }
         Err(error) => Err(error),
@@ -116,8 +121,8 @@ mod tests {
         type Old = (u32, String);
         type New = (u32, String, Option<u64>);
         let old: Old = (300, "a".into());
-        let new = |value| postcard::to_stdvec::<New>(&(300, "a".into(), value)).unwrap();
-        assert_eq!(decode::<New>(&postcard::to_stdvec(&old).unwrap()), Ok((300, "a".into(), None)));
+        let new = |value| postcard::to_vec::<New>(&(300, "a".into(), value)).unwrap();
+        assert_eq!(decode::<New>(&postcard::to_vec(&old).unwrap()), Ok((300, "a".into(), None)));
         assert_eq!(decode::<Old>(&new(None)), Ok(old));
         assert!(decode::<Old>(&new(Some(0))).is_err());
         assert!(decode::<Old>(&[]).is_err());

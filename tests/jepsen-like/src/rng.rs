@@ -1,7 +1,7 @@
 //! Seeded random numbers.
 
 use rand_xoshiro::SplitMix64;
-use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+use rand_xoshiro::rand_core::{Rng as _, SeedableRng};
 
 /// A SplitMix64 generator. Ranges and shuffles are derived here instead of with `rand`, whose results may
 /// change between versions, because a recorded seed must keep producing the same schedule.

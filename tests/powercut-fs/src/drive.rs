@@ -7,7 +7,7 @@
 //! A drive that ignores flushes records its writes in a [`LyingCache`] instead.
 
 use crate::lying_cache::LyingCache;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use rustix::fs::FallocateFlags;
 use std::collections::{BTreeMap, HashMap};

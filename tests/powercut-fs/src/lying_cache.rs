@@ -6,7 +6,7 @@
 
 use crate::drive::{PAGE, PowerCut, SECTOR};
 use anyhow::{Context, Result, bail};
-use rand::Rng;
+use rand::RngExt;
 use std::collections::VecDeque;
 use std::str::FromStr;
 use std::time::{Duration, Instant};
@@ -81,7 +81,7 @@ impl LyingCache {
     }
 
     /// Empties the cache. Returns what was lost, and the patches that take it out of the files, in order.
-    pub fn cut_power(&mut self, now: Instant, rng: &mut impl Rng) -> (PowerCut, Vec<Patch>) {
+    pub fn cut_power(&mut self, now: Instant, rng: &mut impl RngExt) -> (PowerCut, Vec<Patch>) {
         self.store_old_writes(now);
         let writes = std::mem::take(&mut self.writes);
         let mut cut = PowerCut { unflushed: writes.len(), ..PowerCut::default() };

@@ -6,8 +6,8 @@ use anyhow::{Context, Result};
 use fuser::{
     BackgroundSession, Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation,
     INodeNo, LockOwner, MountOption, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
-    ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, TimeOrNow,
-    WriteFlags,
+    ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, SecurityContext,
+    SetAttr, WriteFlags,
 };
 use rustix::fs::{CWD, FallocateFlags, FileType as Kind, Mode, OFlags};
 use std::ffi::OsStr;
@@ -16,7 +16,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 /// The kernel must not cache names or attributes, because they can change in the backing directory.
 const TTL: Duration = Duration::ZERO;
@@ -114,25 +114,15 @@ impl Filesystem for Disk {
         &self,
         _: &Request,
         inode: INodeNo,
-        mode: Option<u32>,
-        _: Option<u32>,
-        _: Option<u32>,
-        size: Option<u64>,
-        _: Option<TimeOrNow>,
-        _: Option<TimeOrNow>,
-        _: Option<SystemTime>,
+        SetAttr { mode, size, .. }: SetAttr,
         _: Option<FileHandle>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<fuser::BsdFileFlags>,
         _: bool,
         reply: ReplyAttr,
     ) {
         let set = |d: &mut Drive| {
             let path = d.path(inode.0)?;
             if let Some(mode) = mode {
-                std::fs::set_permissions(path, Permissions::from_mode(mode & 0o7777))?;
+                std::fs::set_permissions(path, Permissions::from_mode(mode.bits().into()))?;
             }
             if let Some(size) = size {
                 OpenOptions::new().write(true).open(path)?.set_len(size)?;
@@ -150,15 +140,20 @@ impl Filesystem for Disk {
         _: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        _: u32,
+        kind: FileType,
+        mode: fuser::Mode,
+        _: fuser::Mode,
         _: u32,
         _: fuser::Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
+        if kind != FileType::Socket {
+            return reply.error(Errno::EOPNOTSUPP);
+        }
         let create = |d: &mut Drive| {
             let path = d.child(parent.0, name)?;
-            rustix::fs::mknodat(CWD, &path, Kind::from_raw_mode(mode), Mode::from_raw_mode(mode), 0)?;
+            rustix::fs::mknodat(CWD, &path, Kind::Socket, Mode::from_raw_mode(mode.bits().into()), 0)?;
             register(d, path)
         };
         entry(reply, self.with(create));
@@ -168,14 +163,15 @@ impl Filesystem for Disk {
         _: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        mode: fuser::Mode,
+        umask: fuser::Mode,
         _: fuser::Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let create = |d: &mut Drive| {
             let path = d.child(parent.0, name)?;
-            std::fs::DirBuilder::new().mode(mode & !umask).create(&path)?;
+            std::fs::DirBuilder::new().mode(mode.difference(umask).bits().into()).create(&path)?;
             register(d, path)
         };
         entry(reply, self.with(create));
@@ -215,18 +211,25 @@ impl Filesystem for Disk {
         _: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
-        open_flags: i32,
+        mode: fuser::Mode,
+        umask: fuser::Mode,
+        open_flags: OpenFlags,
         _: bool,
         _: fuser::Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let create = |d: &mut Drive| {
             let path = d.child(parent.0, name)?;
-            let new = flags(open_flags).contains(OFlags::EXCL);
+            let new = flags(open_flags.0).contains(OFlags::EXCL);
             let mut options = OpenOptions::new();
-            options.read(true).write(true).create(!new).create_new(new).truncate(false).mode(mode & !umask);
+            options
+                .read(true)
+                .write(true)
+                .create(!new)
+                .create_new(new)
+                .truncate(false)
+                .mode(mode.difference(umask).bits().into());
             let file = options.open(&path)?;
             let attr = register(d, path)?;
             Ok((attr, d.opened(attr.ino.0, file)))
@@ -313,10 +316,10 @@ impl Filesystem for Disk {
         handle: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: fuser::FallocateFlags,
         reply: ReplyEmpty,
     ) {
-        let mode = FallocateFlags::from_bits_retain(mode.cast_unsigned());
+        let mode = FallocateFlags::from_bits_retain(mode.bits().cast_unsigned());
         reply_empty(reply, self.with(|d| d.allocate(handle.0, mode, offset, length)));
     }
     fn readdir(&self, _: &Request, inode: INodeNo, _: FileHandle, offset: u64, mut reply: ReplyDirectory) {

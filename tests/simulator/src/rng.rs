@@ -2,7 +2,7 @@
 
 use proto::RequestId;
 use rand_xoshiro::SplitMix64;
-use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+use rand_xoshiro::rand_core::{Rng as _, SeedableRng};
 
 /// A seeded generator. Ranges are derived here instead of with `rand`, whose results may change between
 /// versions and would change what each seed does.

@@ -34,7 +34,7 @@ pub fn details(properties: &[(&str, String)]) -> String {
 }
 
 fn align(mut table: Table) -> String {
-    table.load_preset(presets::NOTHING);
+    table.load_style(presets::NOTHING);
     for column in table.column_iter_mut() {
         column.set_padding((0, 2));
     }

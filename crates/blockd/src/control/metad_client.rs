@@ -297,7 +297,7 @@ impl MetadClient {
 
     /// Sends one request and returns the response, or `Unavailable` on any failure.
     pub async fn call(&self, request: &MetaRequest) -> MetaResponse {
-        let bytes = postcard::to_stdvec(request).expect("encoding to a vector cannot fail");
+        let bytes = postcard::to_vec(request).expect("encoding to a vector cannot fail");
         let call = |c| {
             let request = NodeRequest { request: bytes.clone(), wall_ms: os::wall_ms() };
             async move { node_service(c).call(request).await }

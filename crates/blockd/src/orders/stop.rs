@@ -139,7 +139,10 @@ impl Stopper {
             sys::exit_now(1);
         }
         match std::env::current_exe() {
-            Ok(program) => Command::new(program).args(std::env::args_os().skip(1)).exec(),
+            // The new program keeps the process ID, and would take other descriptors for the sockets from systemd.
+            Ok(program) => {
+                Command::new(program).args(std::env::args_os().skip(1)).env_remove("LISTEN_FDS").exec()
+            }
             Err(error) => error,
         }
     }

@@ -140,7 +140,7 @@ impl NodeService for FakeMetad {
             MetaRequest::Clients { .. } => MetaResponse::Ok,
             _ => panic!("the fake host sends no other request"),
         };
-        let response = postcard::to_stdvec(&response).unwrap();
+        let response = postcard::to_vec(&response).unwrap();
         Ok(Response::new(NodeResponse { response, metad: Vec::new() }))
     }
     async fn adopt_drive(
@@ -187,7 +187,7 @@ impl NodeService for FakeMetad {
         // Nothing listens at this address, so the fake node's dial fails and it reports "link closed".
         let peer =
             NodeSummary { node: NodeId(9), name: "n9".into(), address: "localhost:1".into(), up: true };
-        let update = postcard::to_stdvec(&WatchUpdate::Nodes(vec![peer])).unwrap();
+        let update = postcard::to_vec(&WatchUpdate::Nodes(vec![peer])).unwrap();
         let events = tokio_stream::iter([Ok(WatchEvent { update })]);
         Ok(Response::new(Box::pin(tokio_stream::StreamExt::merge(events, tokio_stream::pending()))))
     }

@@ -12,6 +12,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// Returns the time on `CLOCK_BOOTTIME`. That clock keeps running during suspend, so a suspend cannot extend
@@ -66,8 +67,12 @@ pub fn is_writable(file: &File) -> bool {
 
 /// Takes the sockets that systemd has passed to this process. Later calls return none.
 pub fn inherited_sockets() -> io::Result<Vec<OwnedFd>> {
-    // SAFETY: systemd has opened these descriptors for this process, and nothing else in it knows them.
-    // `listen_fds` removes its environment variables, so it yields each descriptor only once.
+    static ARE_TAKEN: AtomicBool = AtomicBool::new(false);
+    if ARE_TAKEN.swap(true, Ordering::Relaxed) {
+        return Ok(Vec::new());
+    }
+
+    // SAFETY: systemd has opened these descriptors for this process, and only the first call takes them.
     Ok(sd_notify::listen_fds()?.map(|fd| unsafe { OwnedFd::from_raw_fd(fd) }).collect())
 }
 

@@ -19,7 +19,7 @@ use proto::control::{MetaRequest, MetaResponse};
 use proto::limits::HEARTBEAT_INTERVAL;
 use proto::{BranchId, Epoch, RequestId, Span, Time};
 use rand_xoshiro::SplitMix64;
-use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
 use std::collections::BTreeMap;
 
 /// A request is sent again if it has had no response for this long.

@@ -9,7 +9,7 @@ mod common;
 
 use proto::message::{Request, RequestFrame, Scope};
 use proto::*;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use std::collections::VecDeque;
 use store::layout::{Layout, Region};

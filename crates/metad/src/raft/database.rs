@@ -243,7 +243,7 @@ impl Db {
         let bounds = (range.start_bound().cloned(), range.end_bound().cloned());
         let mut entries = Vec::new();
         let mut total_bytes = 0;
-        for row in table.range::<u64>(bounds).map_err(redb)? {
+        for row in table.range(bounds).map_err(redb)? {
             let (_, value) = row.map_err(redb)?;
             entries.push(encoding::get_entry(value.value())?);
             total_bytes += value.value().len();

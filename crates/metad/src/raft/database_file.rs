@@ -20,33 +20,33 @@ impl DatabaseFile {
     /// Opens or creates a file that lies directly in the state directory.
     pub fn open(path: &Path) -> Result<DatabaseFile, DatabaseError> {
         let file = File::options().read(true).write(true).create(true).truncate(false).open(path);
-        let file = FileBackend::new(file.map_err(StorageError::Io)?)?;
+        let file = FileBackend::new(file.map_err(StorageError::Io)?);
         Ok(DatabaseFile { file, state_dir: path.with_file_name("") })
     }
 }
 
 impl StorageBackend for DatabaseFile {
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        reserve::retry(&self.state_dir, || self.file.set_len(len))
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
+        Ok(reserve::retry(&self.state_dir, || self.file.set_len(len).map_err(io::Error::from))?)
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        reserve::retry(&self.state_dir, || self.file.write(offset, data))
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
+        Ok(reserve::retry(&self.state_dir, || self.file.write(offset, data).map_err(io::Error::from))?)
     }
 
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.file.len()
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.file.read(offset, out)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.file.sync_data()
     }
 
-    fn close(&self) -> io::Result<()> {
+    fn close(&self) -> Result<(), BackendError> {
         self.file.close()
     }
 

@@ -20,7 +20,7 @@ pub enum DecodeError {
     )]
     Format { kind: &'static str, format: u8 },
     #[error("cannot decode {kind}: {source}")]
-    Malformed { kind: &'static str, source: postcard::Error },
+    Malformed { kind: &'static str, source: proto::compat::PostcardError },
     #[error("{kind} is empty")]
     Empty { kind: &'static str },
 }
@@ -72,7 +72,9 @@ struct DiskMeta {
 }
 
 fn put<T: Serialize>(value: &T) -> Vec<u8> {
-    postcard::to_extend(value, vec![FORMAT]).expect("writing to a vector does not fail")
+    let mut bytes = vec![FORMAT];
+    postcard::to_extend(value, &mut bytes).expect("writing to a vector does not fail");
+    bytes
 }
 
 fn get<T: DeserializeOwned>(kind: &'static str, bytes: &[u8]) -> Result<T, DecodeError> {

@@ -261,7 +261,7 @@ pub enum CallError {
     #[error("metadata server {0}: {1}")]
     Refused(MetadId, Box<Status>),
     #[error("cannot decode the response of metadata server {0}: {1}")]
-    Malformed(MetadId, postcard::Error),
+    Malformed(MetadId, proto::compat::PostcardError),
     #[error("this leader is giving way, or the other metadata servers may be unable to connect to it")]
     Muted,
     #[error("request to metadata server {0} timed out")]
@@ -283,7 +283,7 @@ impl From<CallError> for StreamingError<Types, Fatal<MetadId>> {
 }
 
 pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("writing to a vector does not fail")
+    postcard::to_vec(value).expect("writing to a vector does not fail")
 }
 
 impl Peer {

@@ -92,7 +92,7 @@ pub struct DamageQuery {
 impl DamageQuery {
     /// Identifies the query by its content. Returns `None` for an empty query, which only cancels the previous one.
     pub fn digest(&self) -> Option<u64> {
-        let bytes = postcard::to_stdvec(&self.runs).expect("writing to a vector does not fail");
+        let bytes = postcard::to_vec(&self.runs).expect("writing to a vector does not fail");
         (!self.runs.is_empty()).then(|| xxh3(0, &bytes))
     }
 }

@@ -71,7 +71,7 @@ impl_message!(key: WrappedKey {
 macro_rules! control_values {
     ($($type:ty),+) => {$(
         impl_message!(value: $type {
-            1: bytes = postcard::to_stdvec(value).expect("writing to a vector does not fail"),
+            1: bytes = postcard::to_vec(value).expect("writing to a vector does not fail"),
                 |bytes: Vec<u8>| *value = compat::decode(&bytes).ok()?;
         });
 

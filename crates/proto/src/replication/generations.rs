@@ -238,7 +238,7 @@ mod tests {
             prop_assert!(set.above(p).iter().map(|g| g.0).eq(model.range(probe + 1..).copied()));
             prop_assert!(set.above(p).is_subset(&set));
             prop_assert_eq!(set.is_subset(&set.below(p)), set.last() < Some(p));
-            let bytes = postcard::to_stdvec(&set).unwrap();
+            let bytes = postcard::to_vec(&set).unwrap();
             prop_assert_eq!(postcard::from_bytes::<Generations>(&bytes).unwrap(), set.clone());
             prop_assert_eq!(model.into_iter().map(Generation).collect::<Generations>(), set);
         }
@@ -254,7 +254,7 @@ mod tests {
             vec![(5, 6), (1, 2)],
             vec![(1, u32::MAX), (7, 8)],
         ] {
-            let bytes = postcard::to_stdvec(&ranges).unwrap();
+            let bytes = postcard::to_vec(&ranges).unwrap();
             assert!(postcard::from_bytes::<Generations>(&bytes).is_err(), "{ranges:?}");
         }
     }

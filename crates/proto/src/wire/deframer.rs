@@ -171,7 +171,7 @@ fn take<'a>(input: &mut &'a [u8], want: usize) -> &'a [u8] {
 }
 
 /// Later versions may append fields after the shard, so trailing bytes are ignored.
-fn decode_hello(body: &[u8]) -> postcard::Result<Hello> {
+fn decode_hello(body: &[u8]) -> Result<Hello, crate::compat::PostcardError> {
     let (mut hello, rest): (Hello, _) = postcard::take_from_bytes(body)?;
     if !rest.is_empty() {
         hello.shard = postcard::take_from_bytes(rest)?.0;

@@ -440,8 +440,7 @@ impl FrameBuilder<'_> {
     }
     /// Completes a frame whose body is the postcard encoding of `body`.
     fn postcard(self, kind: Kind, body: impl Serialize) {
-        let buffer = std::mem::take(self.out);
-        *self.out = postcard::to_extend(&body, buffer).expect("writing to a Vec cannot fail");
+        postcard::to_extend(&body, self.out).expect("writing to a Vec cannot fail");
         self.end(kind);
     }
     /// Completes the frame by writing its header. The caller must append `payload`.

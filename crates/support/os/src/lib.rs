@@ -92,12 +92,12 @@ pub fn abort_on_panic() {
 
 /// Notifies systemd that the daemon is ready. Does nothing if `NOTIFY_SOCKET` is unset or unreachable.
 pub fn notify_ready() {
-    let _ = sd_notify::notify(false, &[NotifyState::Ready]);
+    let _ = sd_notify::notify(&[NotifyState::Ready]);
 }
 
 /// Notifies systemd that the daemon is shutting down, under the same conditions as [`notify_ready`].
 pub fn notify_stopping() {
-    let _ = sd_notify::notify(false, &[NotifyState::Stopping]);
+    let _ = sd_notify::notify(&[NotifyState::Stopping]);
 }
 
 /// Returns how often to call [`notify_alive`], which is a quarter of the service's `WatchdogSec=`, or `None` if
@@ -111,7 +111,7 @@ pub fn watchdog_interval() -> Option<Duration> {
 
 /// Resets systemd's watchdog. Call it only after the daemon's event loops have proved that they run.
 pub fn notify_alive() {
-    let _ = sd_notify::notify(false, &[NotifyState::Watchdog]);
+    let _ = sd_notify::notify(&[NotifyState::Watchdog]);
 }
 
 /// Returns this host's name without its domain.

@@ -53,11 +53,7 @@ impl Page {
     /// Adds a metric with one time series per label set. All values must be of the same variant. A metric
     /// without any time series is omitted.
     pub fn add_family(&mut self, name: &str, help: &str, series: impl IntoIterator<Item = (Labels, Value)>) {
-        let mut series: Vec<_> = series.into_iter().collect();
-        // prometheus-client writes label values verbatim, and paths may contain any character.
-        for (_, value) in series.iter_mut().flat_map(|(labels, _)| labels) {
-            *value = value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
-        }
+        let series: Vec<_> = series.into_iter().collect();
         if let Some((_, value)) = series.first() {
             if matches!(value, Value::Counter(_) | Value::FloatCounter(_)) {
                 self.counters.insert(name.into());

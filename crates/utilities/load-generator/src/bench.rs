@@ -7,7 +7,7 @@ use crate::histogram::Histogram;
 use client::nbd_client::{Client, Error, Settings};
 use client::uri::Uri;
 use nbd::client::{Command, Outcome};
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use serde::Serialize;
 use std::collections::BTreeMap;

@@ -13,7 +13,7 @@ use client::nbd_client::{Client, Completion, Error, Settings};
 use client::uri::Uri;
 use nbd::client::Command;
 use proto::limits::BLOCK;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use serde::Serialize;
 use std::collections::BTreeMap;

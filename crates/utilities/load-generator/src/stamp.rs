@@ -13,7 +13,7 @@
 //! | 40 | pseudo-random bytes seeded from the fields above, so that every sector differs between writes |
 
 use proto::limits::BLOCK;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 
 const MAGIC: [u8; 8] = *b"blkdload";

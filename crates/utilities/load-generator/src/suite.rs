@@ -3,7 +3,7 @@
 use crate::bench::{Job, Measurement, Pattern, run_cancellable};
 use client::nbd_client::{Client, Settings};
 use client::uri::Uri;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use std::sync::mpsc::Sender;
 use std::time::Duration;

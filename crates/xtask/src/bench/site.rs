@@ -9,7 +9,7 @@ use clap::ValueEnum;
 use e2e::clock::{Clock, MINUTE_MS};
 use e2e::vhost_user::Client;
 use e2e::{Cluster, Host, Json, Run, process_memory, settled, site, wait_until};
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use std::thread::sleep;
 use std::time::Duration;

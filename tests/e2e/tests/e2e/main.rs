@@ -36,7 +36,7 @@ mod volumes;
 
 use anyhow::Result;
 use e2e::Cluster;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus as TestRng;
 use std::collections::BTreeMap;
 

@@ -21,7 +21,7 @@ use crate::{MIB, TestRng};
 use anyhow::{Context, Result, ensure};
 use client::nbd_client::{Client, Settings};
 use e2e::{Cluster, Json, Run};
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use std::collections::BTreeMap;
 
 const CHUNK: usize = 1 << 20;

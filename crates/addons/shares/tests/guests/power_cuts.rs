@@ -10,7 +10,7 @@ use e2e::shares::start_relays;
 use e2e::{Cluster, Host, Process, Run, ShareDaemon, eventually, prerequisites, send_signal, wait_until};
 use guests::{Init, Machine, Vm};
 use kernel_devices::host::{Client, RelayRequest};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use rustix::process::Signal;
 use std::collections::BTreeMap;

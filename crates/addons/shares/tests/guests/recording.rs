@@ -4,7 +4,7 @@
 
 use anyhow::{Context, Result, ensure};
 use e2e::Cluster;
-use rand::Rng;
+use rand::RngExt;
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::Shutdown;
@@ -98,7 +98,7 @@ impl Recording {
 
     /// Returns the contents of a new volume of `size` bytes after a loss of power at `time`. Each block of a write that
     /// was not durable by then is kept with the probability `survival`.
-    pub fn crash_state(&self, size: usize, time: u64, survival: f64, random: &mut impl Rng) -> Vec<u8> {
+    pub fn crash_state(&self, size: usize, time: u64, survival: f64, random: &mut impl RngExt) -> Vec<u8> {
         let log = self.log();
         let completed = |request: &Request| request.completed.filter(|completed| *completed <= time);
         // A flush covers the writes that had completed when it was sent.

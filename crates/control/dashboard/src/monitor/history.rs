@@ -207,7 +207,7 @@ impl History {
 
     /// Returns a function that writes the present contents to metad's state directory.
     pub fn saver(&self) -> impl FnOnce(&Path) -> io::Result<()> + use<> {
-        let bytes = postcard::to_stdvec(self).map_err(io::Error::other);
+        let bytes = postcard::to_vec(self).map_err(io::Error::other);
         move |dir| os::files::replace(dir, FILE, bytes?)
     }
 

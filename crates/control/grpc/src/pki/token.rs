@@ -73,7 +73,7 @@ pub struct Token {
 
 impl fmt::Display for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut bytes = postcard::to_stdvec(self).map_err(|_| fmt::Error)?;
+        let mut bytes = postcard::to_vec(self).map_err(|_| fmt::Error)?;
         bytes.extend_from_slice(&Fingerprint::of(&bytes).0[..CHECK_BYTES]);
         write!(f, "{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
     }

@@ -41,7 +41,7 @@ use proto::control::{MetaRefusal, MetaRequest, WatchUpdate};
 use proto::limits::IDLE_CLOSE_DELAY;
 use proto::message::{BlockState, View};
 use proto::{BranchId, ChunkIndex, Epoch, ExportId, Generation, NodeId, Span};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use replication::{GuestError, GuestOp, GuestReply};
 use store::event::Failure;

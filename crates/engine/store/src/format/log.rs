@@ -83,7 +83,7 @@ pub enum LogRecord {
 }
 
 fn put(out: &mut Vec<u8>, value: impl serde::Serialize) {
-    postcard::to_io(&value, out).expect("a vector accepts all bytes");
+    postcard::to_extend(&value, out).expect("a vector accepts all bytes");
 }
 
 fn take<'a, T: serde::Deserialize<'a>>(bytes: &mut &'a [u8]) -> Option<T> {

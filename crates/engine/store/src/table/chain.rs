@@ -454,7 +454,7 @@ fn bytes_for(index: &ExtentIndex, extent: u32) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     const REPLICA: ReplicaIndex = ReplicaIndex(0);
 

@@ -23,7 +23,7 @@ pub async fn create_user(metad: &TestMetad, name: &str, role: &str) -> Tls {
 }
 
 pub fn node_request(request: &MetaRequest) -> v1::NodeRequest {
-    v1::NodeRequest { request: postcard::to_stdvec(request).unwrap(), wall_ms: 0 }
+    v1::NodeRequest { request: postcard::to_vec(request).unwrap(), wall_ms: 0 }
 }
 
 /// Tries to obtain a token, erase a volume, take a backup, report a node as stopped, and vote. Returns the codes.

@@ -168,7 +168,7 @@ async fn a_probe_counts_only_if_its_sender_is_the_process_at_the_members_address
         let envelope =
             Some(v1::RaftEnvelope { to: receiver.id, from: sender.id, process, ..Default::default() });
         // A leader's probe has an address, no log position and no vote.
-        let payload = postcard::to_stdvec(&(&sender.address, None::<()>, None::<()>)).unwrap();
+        let payload = postcard::to_vec(&(&sender.address, None::<()>, None::<()>)).unwrap();
         let mut client = RaftServiceClient::new(receiver.channel(&sender.tls()));
         // The first verdict is `Unreachable`.
         client.probe(v1::RaftRequest { envelope, payload }).await.unwrap().into_inner().payload != [0]

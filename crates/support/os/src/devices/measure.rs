@@ -7,7 +7,7 @@
 use super::{open, open_exclusive, signature};
 use proto::PageBuf;
 use proto::limits::BLOCK;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use rustix::fs::OFlags;
 use std::fs::File;

@@ -4,7 +4,7 @@ use super::frame::SECTOR;
 use super::*;
 use proptest::prelude::*;
 use rand_xoshiro::Xoshiro256PlusPlus;
-use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
 const SIZE: u64 = 64 << 20;
 

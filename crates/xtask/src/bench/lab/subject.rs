@@ -4,7 +4,7 @@ use crate::bench::scenario::{Job, Layout, Step};
 use anyhow::{Result, ensure};
 use e2e::files::LoopDevice;
 use e2e::{Cluster, Host, Json, Run, qemu, wait_until};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use std::fs::File;
 use std::io::{Read, Write};

@@ -10,7 +10,7 @@ use client::nbd_client::{Client, Error};
 use e2e::{Cluster, Json, eventually, wait_until};
 use nbd::Errno;
 use nbd::client::Command;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 
 /// The bytes in each write.
 const PIECE: usize = 256 << 10;

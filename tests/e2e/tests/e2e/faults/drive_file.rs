@@ -3,7 +3,7 @@
 use crate::{BLOCK_SIZE, TestRng};
 use anyhow::Result;
 use e2e::{Cluster, Host, Json, Run, qemu, wait_until};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -12,7 +12,7 @@ use crate::{TestRng, compressible_bytes};
 use anyhow::{Context, Result};
 use e2e::{Cluster, Host, Json, Run, prerequisites, send_signal, wait_until};
 use powercut_fs::{Disk, NEEDS};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rustix::process::Signal;
 
 const SEED: u64 = 20;

@@ -8,7 +8,7 @@ use e2e::webdriver::{Browser, ENTER};
 use e2e::{Cluster, Host, Json, Process, Run, binaries, eventually, prerequisites};
 use serde_json::{Value, json};
 
-const PACKAGE: &str = "oidc-provider@8.8.1";
+const PACKAGE: &str = "oidc-provider@9.17.0";
 
 #[test]
 #[ignore = "needs Node.js and Chromium"]

@@ -4,7 +4,7 @@ use crate::{MIB, TestRng};
 use anyhow::{Result, ensure};
 use client::nbd_client::{Client, Settings};
 use e2e::{Host, Json, Run, namespaces, prerequisites};
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use std::process::Command;
 
 #[test]

@@ -3,7 +3,7 @@
 use crate::TestRng;
 use anyhow::Result;
 use e2e::{Host, Json, Run, prerequisites, qemu};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::fs;
 
 #[test]

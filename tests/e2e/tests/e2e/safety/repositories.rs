@@ -6,7 +6,7 @@ use crate::{MIB, TestRng};
 use anyhow::{Context, Result, ensure};
 use client::nbd_client::{Client, Settings};
 use e2e::{Cluster, Host, Json, Run, eventually, prerequisites, wait_until};
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use std::fs::rename;
 use std::time::{Duration, Instant};
 

@@ -9,7 +9,7 @@ use history_checker::history::Span;
 use history_checker::{Checker, Entry, History, OpId, OpKind, Outcome, SnapshotNumber, VolumeNumber};
 use load_generator::{BlockContent, Stamp};
 use os::locked;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};

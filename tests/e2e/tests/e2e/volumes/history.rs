@@ -9,7 +9,7 @@ use client::nbd_client::Client;
 use e2e::clock::{Clock, MINUTE_MS};
 use e2e::{Cluster, Host, Json, Run, eventually, wait_until};
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use std::time::{Duration, Instant};
 

@@ -3,7 +3,7 @@
 use crate::TestRng;
 use anyhow::{Result, ensure};
 use e2e::{Cluster, Host, Json, Run, prerequisites, qemu};
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use std::fs::{self, File};
 
 const DISK_BYTES: usize = 4 << 20;

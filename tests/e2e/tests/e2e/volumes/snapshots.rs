@@ -6,7 +6,7 @@ use crate::{BLOCK_SIZE, EXTENT_SIZE, MIB, REPLICAS, TestRng};
 use anyhow::{Result, ensure};
 use e2e::fio::Fio;
 use e2e::{Cluster, Host, Run, eventually, prerequisites, qemu, wait_until};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 

@@ -6,7 +6,7 @@ use crate::{MIB, TestRng, snapshot_content};
 use anyhow::Result;
 use client::nbd_client::{Client, Settings};
 use e2e::{Cluster, Host, Json, Run, prerequisites, qemu, wait_until};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::fs;
 use std::time::Duration;
 

@@ -8,7 +8,7 @@ use std::cell::RefCell;
 use std::path::PathBuf;
 use std::process::Command;
 
-const AXE_PACKAGE: &str = "axe-core@4.10.2";
+const AXE_PACKAGE: &str = "axe-core@4.14.2";
 /// The last one stays in effect.
 const SCREENS: [(u32, u32, &str); 4] =
     [(390, 844, "light"), (390, 844, "dark"), (1440, 900, "dark"), (1440, 900, "light")];

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use e2e::{Json, Run};
 use hosts::{Host, Lab};
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use std::fs::File;
 use std::os::unix::fs::FileExt;

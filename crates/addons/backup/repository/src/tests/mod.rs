@@ -25,7 +25,7 @@ use std::sync::Mutex;
 
 use bytes::Bytes;
 use rand_xoshiro::Xoshiro256PlusPlus;
-use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+use rand_xoshiro::rand_core::{Rng as _, SeedableRng};
 use tempfile::TempDir;
 
 use crate::backup::is_zero;

@@ -62,7 +62,7 @@ fn bind(path: &Path) -> anyhow::Result<UnixListener> {
 fn inherit() -> anyhow::Result<UnixListener> {
     let descriptor = sd_notify::listen_fds()?.next();
     let descriptor = descriptor.context("there is no socket: give --socket, or start blockd-mapd.socket")?;
-    // SAFETY: systemd has opened the descriptor for this process, and `listen_fds` yields it only once.
+    // SAFETY: systemd has opened the descriptor for this process, which calls this function only once, at its start.
     Ok(unsafe { UnixListener::from_raw_fd(descriptor) })
 }
 

@@ -19,7 +19,7 @@ use proto::{
     BranchId, ChunkIndex, ClusterId, DriveId, ExportId, MountId, NodeId, Payload, ProcessNumber, Span,
     Ticket, Time,
 };
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use replication::{GuestData, GuestError, GuestOp, GuestReply, GuestRequest, ReadPiece};
 use std::collections::{BTreeMap, BTreeSet};

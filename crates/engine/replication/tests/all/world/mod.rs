@@ -29,7 +29,7 @@ use proto::control::SessionKind;
 use proto::message::{DriveHello, Reply, ReplyFrame, RequestFrame, View};
 use proto::*;
 use rand_xoshiro::SplitMix64;
-use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+use rand_xoshiro::rand_core::{Rng as _, SeedableRng};
 use replica::Drive;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -5,7 +5,7 @@
 use super::bench::{BRANCH, Bench, params, refusal};
 use fake_drive::Medium;
 use proto::{Payload, Refusal, Span, Time};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use std::collections::BTreeSet;
 use store::event::Failure;

@@ -7,7 +7,7 @@ use super::tools::{Damage, is_read, remount};
 use crate::common::{self, CHUNK, INCARNATION, noisy_page};
 use proto::message::{BlockState, Reply, Request, Run, SpaceProbe, View};
 use proto::*;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use store::{Effect, Event, IoOp, UsageCounter};
 

@@ -7,7 +7,7 @@ use super::bench::{BLOCKS, BRANCH, Bench, CHUNK, EXTENTS, SESSION, extents, g, l
 use proto::message::{Request, RequestFrame, View};
 use proto::record::Checksum;
 use proto::{BlockRange, Payload, RecordKind, Span};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use std::collections::{BTreeMap, BTreeSet};
 use store::{Effect, Event, IoOp};
@@ -132,7 +132,7 @@ fn drain(bench: &mut Bench) {
     bench.request(Request::Flush);
 }
 
-fn random_writes(model: &mut Model, bench: &mut Bench, rng: &mut impl Rng) {
+fn random_writes(model: &mut Model, bench: &mut Bench, rng: &mut impl RngExt) {
     for _ in 0..rng.random_range(0..4) {
         let first = rng.random_range(0..BLOCKS);
         match rng.random_range(0..8usize) {

@@ -3,7 +3,7 @@
 use super::world::{BRANCH, World};
 use proto::message::View;
 use proto::{ChunkIndex, Span};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use store::Event;
 

@@ -8,7 +8,7 @@ use crate::common::{self, BRANCH, CHUNK, INCARNATION, SESSION, formatted, mount_
 use fake_drive::Medium;
 use proto::message::{BlockState, Reply, Request, RequestFrame, Scope, View};
 use proto::*;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use std::collections::{BTreeMap, BTreeSet};
 use store::{Effect, Event, MountParams, Store};

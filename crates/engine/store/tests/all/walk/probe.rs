@@ -5,7 +5,7 @@ use crate::common::mount_params;
 use fake_drive::Medium;
 use proto::message::View;
 use proto::{Payload, Time};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use store::format::superblock::Superblock;
 use store::layout::Layout;
@@ -33,7 +33,7 @@ pub fn mount(medium: &mut Medium, params: MountParams) -> Result<Store, String> 
 }
 
 /// Damages one copy of a superblock, a log page or a checksum page, provided that the other copy is intact.
-pub fn damage_metadata(medium: &mut Medium, rng: &mut impl Rng) {
+pub fn damage_metadata(medium: &mut Medium, rng: &mut impl RngExt) {
     let Ok((_, superblock)) =
         inspect::superblock(&mut |offset, blocks| Ok::<_, ()>(medium.get(offset, blocks)))
     else {

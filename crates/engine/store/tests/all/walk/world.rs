@@ -6,7 +6,7 @@ use crate::common::{self, DRIVE, formatted, mount_params, pages};
 use fake_drive::Medium;
 use proto::message::{BlockState, Reply, ReplyFrame, ReportedRun, Request, RequestFrame, Run, Scope, View};
 use proto::*;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use store::event::FetchedExtent;

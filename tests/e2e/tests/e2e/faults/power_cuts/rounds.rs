@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use e2e::{Cluster, Host, Json, Run, prerequisites, wait_until};
 use load_generator::{BlockContent, Stamp};
 use rand::seq::{IndexedRandom, SliceRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 

@@ -6,7 +6,7 @@ use crate::BLOCK_SIZE;
 use crate::safety::site;
 use anyhow::{Context, Result};
 use e2e::Json;
-use rand::RngCore;
+use rand::Rng;
 use serde_json::Value;
 
 /// A new volume ends in the middle of a chunk of the repository.

@@ -13,7 +13,7 @@ use crate::safety::site;
 use anyhow::{Context, Result, ensure};
 use client::nbd_client::{Client, Settings};
 use e2e::{Cluster, Json, Outcome, Run, ShareDaemon, eventually, prerequisites};
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};

@@ -5,7 +5,7 @@ use crate::safety::site;
 use anyhow::{Context, Result};
 use client::nbd_client::{Client, Settings};
 use e2e::{Cluster, eventually};
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use std::collections::BTreeMap;
 
 /// The number of each volume's backups that the plan retains.

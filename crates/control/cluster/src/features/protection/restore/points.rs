@@ -383,6 +383,8 @@ impl<'a> Finder<'a> {
                 self.require(&mut point, undescribed.iter().copied());
             } else {
                 self.require_contemporaries(&mut point);
+                // A disk that has come from another guest brings its backups, but not those of that guest's other disks.
+                self.require_count(&mut point, backup.guest.as_ref().map_or(0, |guest| guest.disks as usize));
             }
             point.shown.other_guest = self.is_other_guest(&point, guest.map_or("", |guest| &guest.uuid));
             self.mark_damaged(&mut point, &all, cx.damaged(repository));
