@@ -71,7 +71,6 @@ use std::io::Write;
 use std::process::ExitCode;
 
 /// Runs `blockctl` with the arguments of this process and returns its exit code.
-#[must_use]
 pub fn main() -> ExitCode {
     if let Some(exit) = os::manual::write_if_requested::<Cli>() {
         return exit;

@@ -142,7 +142,7 @@ impl Medium {
             return bytes.clone();
         }
         let mut out = PageBuf::for_overwrite(blocks as usize);
-        for (i, chunk) in out.bytes_mut().chunks_exact_mut(BLOCK).enumerate() {
+        for (i, chunk) in out.bytes_mut().as_chunks_mut::<BLOCK>().0.iter_mut().enumerate() {
             match self.newest(first + i as u64) {
                 Some(bytes) => chunk.copy_from_slice(bytes.bytes()),
                 None => chunk.fill(0),
@@ -383,7 +383,7 @@ impl Medium {
         if (first..first + u64::from(blocks)).any(|at| racing(at).is_some()) {
             // A read that races a write returns half of each version, to expose code that allows such a race.
             let mut page = PageBuf::copy_of(out.bytes());
-            for (i, chunk) in page.bytes_mut().chunks_exact_mut(BLOCK).enumerate() {
+            for (i, chunk) in page.bytes_mut().as_chunks_mut::<BLOCK>().0.iter_mut().enumerate() {
                 if let Some(write) = racing(first + i as u64) {
                     chunk[BLOCK / 2..].copy_from_slice(&write.bytes.bytes()[BLOCK / 2..]);
                 }

@@ -72,7 +72,7 @@ pub fn frames(data: &[u8]) {
     pages.resize(2 * BLOCK, 0);
     assert_eq!(codec.decode(frame, &pages[..BLOCK], &pages[BLOCK..]).unwrap().bytes(), block);
 
-    for change in damage.chunks_exact(3) {
+    for change in damage.as_chunks::<3>().0 {
         pages[usize::from(offset + u16::from_le_bytes([change[0], change[1]]) % length)] ^= change[2];
     }
     assert!(codec.decode(frame, &pages[..BLOCK], &pages[BLOCK..]).is_none_or(|found| found.len() == BLOCK));

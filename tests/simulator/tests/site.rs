@@ -1,5 +1,4 @@
 //! The latencies and speeds that blockd promises for 10 Gbit/s and data-centre drives, in simulated time.
-#![expect(clippy::unwrap_used, reason = "a panic is how a test helper reports failure")]
 
 use proto::Span;
 use simulator::site::{Case, Figures, Hardware};

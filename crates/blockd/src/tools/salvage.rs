@@ -175,7 +175,7 @@ pub struct Salvage {
 fn read(file: &Reader, offset: u64, blocks: usize) -> PageBuf {
     let mut buf = PageBuf::zeroed(blocks);
     if file.read_exact_at(buf.bytes_mut(), offset).is_err() {
-        for (at, page) in (offset..).step_by(BLOCK).zip(buf.bytes_mut().chunks_exact_mut(BLOCK)) {
+        for (at, page) in (offset..).step_by(BLOCK).zip(buf.bytes_mut().as_chunks_mut::<BLOCK>().0) {
             if file.read_exact_at(page, at).is_err() {
                 page.fill(0);
             }

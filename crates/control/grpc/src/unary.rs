@@ -118,7 +118,6 @@ pub(crate) fn serve<
 /// # Panics
 ///
 /// Never, because tonic calls the handler once.
-#[must_use]
 pub fn serve_encoded(request: http::Request<Body>, limits: Limits, handler: Handler) -> Served {
     let mut handler = Some(handler);
     let service =

@@ -704,7 +704,7 @@ impl ReadJob {
             return single.clone();
         }
         let mut buffer = PageBuf::zeroed(count);
-        for (to, from) in buffer.bytes_mut().chunks_exact_mut(BLOCK).zip(data()) {
+        for (to, from) in buffer.bytes_mut().as_chunks_mut::<BLOCK>().0.iter_mut().zip(data()) {
             to.copy_from_slice(from.bytes());
         }
         buffer.freeze()

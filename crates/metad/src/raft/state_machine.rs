@@ -48,6 +48,7 @@ impl StateMachine {
         StateMachine { db, snapshots, machine }
     }
 
+    #[expect(clippy::result_large_err, reason = "openraft requires this error type")]
     async fn call<T>(&self, call: impl FnOnce(oneshot::Sender<T>) -> MachineCall) -> Result<T, StorageError> {
         let (done, wait) = oneshot::channel();
         self.machine.send(call(done)).await.map_err(|_| write_error(ShuttingDown))?;
@@ -71,6 +72,7 @@ fn snapshot_error(e: impl std::error::Error + Send + Sync + 'static) -> StorageE
 }
 
 /// Runs blocking or CPU-intensive work on a separate thread at normal priority.
+#[expect(clippy::result_large_err, reason = "openraft requires this error type")]
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, StorageError> {
     tokio::task::spawn_blocking(|| os::priority::at_normal_priority(work)).await.map_err(snapshot_error)
 }

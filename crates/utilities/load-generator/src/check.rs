@@ -367,7 +367,7 @@ fn read_back(history: &mut History, client: &mut Client, timeout: Duration) -> R
             in_flight.remove(&cookie).expect("the NBD client only completes submitted requests");
         match result {
             Ok(Outcome::Read(data)) => {
-                for (block, bytes) in (first..).zip(data.chunks_exact(BLOCK)) {
+                for (block, bytes) in (first..).zip(data.as_chunks::<BLOCK>().0) {
                     history.check_block(block, bytes);
                 }
             }

@@ -297,7 +297,7 @@ impl Runner<'_> {
         let offset = first * BLOCK as u64;
         let len = count * BLOCK as u64;
         let data = &mut self.buffer[..usize::try_from(len).expect("a write has at most 64 KiB")];
-        for (i, block) in data.chunks_exact_mut(BLOCK).enumerate() {
+        for (i, block) in data.as_chunks_mut::<BLOCK>().0.iter_mut().enumerate() {
             Stamp { run: self.run, offset: offset + (i * BLOCK) as u64, sequence }.fill(block);
         }
         let fua = sequence.is_multiple_of(FUA_EVERY);

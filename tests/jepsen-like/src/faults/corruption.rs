@@ -52,7 +52,7 @@ fn guest_block_offsets(file: &File, start: u64) -> Result<Vec<u64>> {
             Err(e) => return Err(e.into()),
         };
         let len = file.read_at(&mut piece, at)?;
-        let blocks = piece[..len].chunks_exact(BLOCK).zip((at..).step_by(BLOCK));
+        let blocks = piece[..len].as_chunks::<BLOCK>().0.iter().zip((at..).step_by(BLOCK));
         all.extend(blocks.filter(|(b, _)| b.starts_with(MAGIC)).map(|(_, offset)| offset));
         at += PIECE;
     }

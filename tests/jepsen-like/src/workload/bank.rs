@@ -30,10 +30,10 @@ fn block(words: Words) -> Vec<u8> {
 
 fn words(block: &[u8]) -> Option<Words> {
     let mut words = [0; 4];
-    for (word, bytes) in words.iter_mut().zip(block.chunks_exact(8)) {
-        *word = u64::from_le_bytes(bytes.try_into().ok()?);
+    for (word, bytes) in words.iter_mut().zip(block.as_chunks::<8>().0) {
+        *word = u64::from_le_bytes(*bytes);
     }
-    block.chunks_exact(32).all(|c| *c == block[..32]).then_some(words)
+    block.as_chunks::<32>().0.iter().all(|c| *c == block[..32]).then_some(words)
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -61,7 +61,7 @@ impl Disk {
     /// Parses the journal block and the account blocks that follow it.
     fn read(data: &[u8]) -> Result<Disk, String> {
         let mut all = Vec::new();
-        for (i, bytes) in data.chunks_exact(BLOCK).enumerate() {
+        for (i, bytes) in data.as_chunks::<BLOCK>().0.iter().enumerate() {
             all.push(words(bytes).ok_or_else(|| format!("block {i} is torn"))?);
         }
         let [number, from, to, amount] = all[0];

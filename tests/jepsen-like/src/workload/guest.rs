@@ -265,7 +265,7 @@ impl Guest<'_> {
 
     fn bytes(&self, span: Span, value: u64) -> Vec<u8> {
         let mut data = vec![0; span.registers().count() * BLOCK];
-        for (block, bytes) in span.registers().zip(data.chunks_exact_mut(BLOCK)) {
+        for (block, bytes) in span.registers().zip(data.as_chunks_mut::<BLOCK>().0) {
             Stamp { run: self.run, offset: block * BLOCK as u64, sequence: value }.fill(bytes);
         }
         data
@@ -303,7 +303,7 @@ impl Guest<'_> {
 /// Decodes the stamps in the data of a read.
 pub fn decode_stamps(run: u64, span: Span, data: &[u8]) -> Outcome {
     let mut values = Vec::new();
-    for (block, bytes) in span.registers().zip(data.chunks_exact(BLOCK)) {
+    for (block, bytes) in span.registers().zip(data.as_chunks::<BLOCK>().0) {
         match Stamp::read(bytes, block * BLOCK as u64) {
             BlockContent::Zeroes => values.push(0),
             BlockContent::Stamped(s) if s.run == run => values.push(s.sequence),

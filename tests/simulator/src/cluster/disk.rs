@@ -163,7 +163,7 @@ impl Disk {
         if self.corrupt_blocks.is_empty() {
             return;
         }
-        let pages = pieces.iter().flat_map(|p| p.bytes().chunks_exact(BLOCK));
+        let pages = pieces.iter().flat_map(|p| p.bytes().as_chunks::<BLOCK>().0);
         for (at, page) in (*offset..).step_by(BLOCK).zip(pages) {
             self.corrupt_blocks.retain(|r| r.at != at || r.corrupt.bytes() != page);
         }

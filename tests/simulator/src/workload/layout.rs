@@ -105,7 +105,7 @@ impl Layout {
         let end = (offset + len).div_ceil(BLOCK as u64);
         let blocks = usize::try_from(end - first).expect("the request fits in memory");
         let mut buf = PageBuf::zeroed(blocks);
-        for (i, bytes) in buf.bytes_mut().chunks_exact_mut(SECTOR).enumerate() {
+        for (i, bytes) in buf.bytes_mut().as_chunks_mut::<SECTOR>().0.iter_mut().enumerate() {
             let sector = first * SECTORS + i as u64;
             let at = sector * SECTOR as u64;
             let in_range = at >= offset && at < offset + len;
@@ -129,7 +129,7 @@ impl Layout {
                 ReadPiece::Zero { bytes } => sectors.extend(vec![(0, 0); *bytes as usize / SECTOR]),
                 ReadPiece::Data { payload, skip, len } => {
                     let bytes = &payload.bytes()[*skip as usize..(*skip + *len) as usize];
-                    sectors.extend(bytes.chunks_exact(SECTOR).map(stamp));
+                    sectors.extend(bytes.as_chunks::<SECTOR>().0.iter().map(stamp));
                 }
             }
         }
@@ -217,7 +217,7 @@ pub fn block_at((chunk, block): (ChunkIndex, u32)) -> u64 {
     u64::from(chunk.0) * CHUNK_BLOCKS + u64::from(block)
 }
 
-fn stamp(sector: &[u8]) -> (u64, u64) {
+fn stamp(sector: &[u8; SECTOR]) -> (u64, u64) {
     let word = |i: usize| u64::from_le_bytes(sector[i..i + 8].try_into().expect("eight bytes"));
     (word(0), word(8))
 }

@@ -262,10 +262,10 @@ impl Repository {
 
     async fn load_read_times(&self) -> Result<HashMap<u64, u64>> {
         let content = split_damage(self.get_sealed(READ_TIMES).await)?.ok().flatten().unwrap_or_default();
-        let decode = |entry: &[u8]| {
+        let decode = |entry: &[u8; ENTRY_SIZE]| {
             Some((u64::from_le_bytes(*entry.first_chunk()?), u64::from_le_bytes(*entry.last_chunk()?)))
         };
-        Ok(content.chunks_exact(ENTRY_SIZE).filter_map(decode).collect())
+        Ok(content.as_chunks::<ENTRY_SIZE>().0.iter().filter_map(decode).collect())
     }
 
     async fn save_read_times(&self, scrub: &Scrub) {

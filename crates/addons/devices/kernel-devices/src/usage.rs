@@ -110,7 +110,6 @@ fn is_gone(device: Device) -> bool {
 }
 
 /// Implements `blockd-map --flush DEVICE`.
-#[must_use]
 pub fn flush(device: &Path) -> ExitCode {
     // An exclusive open fails if the kernel uses the device or a partition, in any mount namespace.
     match File::options().read(true).custom_flags(libc::O_EXCL).open(device).and_then(|file| file.sync_all())

@@ -147,8 +147,8 @@ impl FromStr for Head {
             let length = length.parse().ok()?;
             let (hash, missing) = hash.split_once('/').unwrap_or((hash, "0"));
             let missing = missing.parse().ok()?;
-            Some(Head { dropped, length, missing, hash: json::parse_hash(hash).ok()? })
-                .filter(|_| dropped <= length)
+            let hash = json::parse_hash(hash).ok()?;
+            (dropped <= length).then_some(Head { dropped, length, missing, hash })
         };
         parse().ok_or("expected FIRST-LAST:HASH, as `audit export` and `audit verify` print it")
     }

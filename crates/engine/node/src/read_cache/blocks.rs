@@ -54,7 +54,7 @@ pub(super) fn split_reply(range: BlockRange, reply: &Reply) -> Option<Vec<Extent
     }
 
     // The payload and the checksums cover only the blocks that have data.
-    let mut data = checksums.iter().zip(payload.bytes().chunks_exact(BLOCK));
+    let mut data = checksums.iter().zip(payload.bytes().as_chunks::<BLOCK>().0);
     let mut extents = Vec::from_iter(extents_of(range).map(Extent::unknown));
     let states = runs.iter().flat_map(|run| (0..run.count).map(|_| run.state));
     for (number, state) in (range.first..).zip(states) {

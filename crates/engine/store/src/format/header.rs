@@ -117,7 +117,8 @@ impl Header {
         bytes[..RECORD_BYTES].copy_from_slice(raw.as_bytes());
         fill(&mut bytes[RECORD_BYTES..(units + 1) * RECORD_BYTES]);
         let page_list = &mut bytes[(units + 1) * RECORD_BYTES..];
-        for (item, pages) in page_list.chunks_exact_mut(size_of::<RawPages>()).zip(payload) {
+        for (item, pages) in page_list.as_chunks_mut::<{ size_of::<RawPages>() }>().0.iter_mut().zip(payload)
+        {
             let raw = RawPages { physical: pages.physical.into(), mask: pages.mask.into() };
             item.copy_from_slice(raw.as_bytes());
         }

@@ -363,7 +363,7 @@ impl LogReader {
     pub fn supply(&mut self, bytes: &Payload, mut each: impl FnMut(u64, LogRecord)) -> Result<(), u64> {
         let is_retry = self.failures > 0;
         self.failures += 1;
-        for (index, page) in (self.at.index..).zip(bytes.bytes().chunks_exact(BLOCK)) {
+        for (index, page) in (self.at.index..).zip(bytes.bytes().as_chunks::<BLOCK>().0) {
             // The log may continue at another location than the next one of this read.
             if index != self.at.index {
                 break;

@@ -190,7 +190,7 @@ impl Walk {
         } else if self.checks.is_none() {
             self.window.extend_from_slice(bytes.bytes());
         } else {
-            for page in bytes.bytes().chunks_exact(BLOCK) {
+            for page in bytes.bytes().as_chunks::<BLOCK>().0 {
                 if self.judge(Some(page)) != DataVerdict::Take {
                     break;
                 }

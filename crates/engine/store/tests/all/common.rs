@@ -55,7 +55,7 @@ pub fn page(value: u64) -> Vec<u8> {
 pub fn noisy_page(value: u64, noise: usize) -> Vec<u8> {
     let mut page = value.to_le_bytes().repeat(limits::BLOCK / 8);
     let mut state = value;
-    for word in page.chunks_exact_mut(8).skip(1).take(noise / 8) {
+    for word in page.as_chunks_mut::<8>().0.iter_mut().skip(1).take(noise / 8) {
         state = proto::checksum::xxh3(value, &state.to_le_bytes());
         word.copy_from_slice(&state.to_le_bytes());
     }

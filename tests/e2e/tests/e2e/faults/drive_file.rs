@@ -99,7 +99,7 @@ impl DriveFile {
         for start in range.clone().step_by(buffer.len()) {
             let len = buffer.len().min(usize::try_from(range.end - start)?);
             self.file.read_exact_at(&mut buffer[..len], start)?;
-            let blocks = (start..).step_by(BLOCK_SIZE).zip(buffer[..len].chunks_exact(BLOCK_SIZE));
+            let blocks = (start..).step_by(BLOCK_SIZE).zip(buffer[..len].as_chunks::<BLOCK_SIZE>().0);
             for (position, block) in blocks.filter(|(_, block)| block.starts_with(magic)) {
                 let word = |index: usize| u64::from_le_bytes(block.as_chunks().0[index]);
                 found.push((position, [1, 2, 3].map(word)));

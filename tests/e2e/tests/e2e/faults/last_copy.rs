@@ -32,7 +32,7 @@ fn hosts_that_return_after_a_rebuild_repair_a_bad_sector_under_load() -> Result<
     qemu::io(&uri, &["write -P 0x58 8M 1M", "flush"])?;
     wait_until_idle(&cluster, "n1")?;
     let drive = DriveFile::open(&cluster, "n1")?;
-    for fill in [b'Y', b'Z'] {
+    for fill in *b"YZ" {
         let blocks = drive.scan(drive.data_start..256 * crate::MIB, &[fill; 64])?;
         drive.flip_bit(blocks.first().context("the drive lacks the data")?.0)?;
     }

@@ -173,7 +173,7 @@ impl World {
         }
         let mut wrong = None;
         let mut checked = 0;
-        for (b, bytes) in (first..).zip(bytes.chunks_exact(BLOCK)) {
+        for (b, bytes) in (first..).zip(bytes.as_chunks::<BLOCK>().0) {
             let (chunk, block) = locate_block(b);
             let Some(kept) = image.seen.get(&(chunk, block)).map(|s| s.block) else { continue };
             checked += 1;

@@ -562,7 +562,7 @@ impl MetaState {
             down: self.drives_down(),
             keys: self.keys_to_read(branch),
             is_provisional: row.is_provisional(),
-            unexamined: self.unexamined_for_session(branch, &[0..=u32::MAX]),
+            unexamined: self.unexamined_for_session(branch, std::slice::from_ref(&(0..=u32::MAX))),
         })
     }
 

@@ -133,7 +133,7 @@ impl Fleet {
     }
 
     fn process_updates(&mut self, id: NodeId) {
-        let inbox: Vec<WatchUpdate> = self.node_mut(id.0).inbox.drain(..).collect();
+        let inbox = std::mem::take(&mut self.node_mut(id.0).inbox);
         for update in inbox {
             match update {
                 WatchUpdate::SessionCreated(a) => self.opened(id, &a),

@@ -93,8 +93,12 @@ impl Bench {
         let Reply::ReadDone { runs, payload, .. } = frame.reply else {
             panic!("{:?}: {:?}", frame.reply, self.failure())
         };
-        let mut data =
-            payload.bytes().chunks_exact(4096).inspect(|block| assert!(**block == [block[0]; 4096]));
+        let mut data = payload
+            .bytes()
+            .as_chunks::<4096>()
+            .0
+            .iter()
+            .inspect(|block| assert!(**block == [block[0]; 4096]));
         let fill = |state| match state {
             BlockState::Data => Some(data.next().unwrap()[0]),
             BlockState::Zero | BlockState::Absent => Some(0),
