@@ -347,7 +347,14 @@ fn last_backup_ms(
             let found =
                 instants.entry((repository, backup.instant.as_ref().unwrap_or(&backup.id))).or_default();
             found.insert(*disk);
-            if found.len() == disks.len() {
+
+            // A disk that has come from another guest brings its backups, but a restore would lack that guest's other disks.
+            let is_foreign_part = backup.guest.as_ref().is_some_and(|guest| {
+                guest.id.is_some()
+                    && guest.id != super::guest_id(state, *disk)
+                    && guest.disks as usize > disks.len()
+            });
+            if found.len() == disks.len() && !is_foreign_part {
                 newest_ms = Option::max(newest_ms, Some(backup.taken_ms));
             }
         }
