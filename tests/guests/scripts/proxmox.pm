@@ -184,6 +184,9 @@ sub qm($command, $id, %options) {
         . ' --export nbd,id=disk,node-name=disk,writable=on');
 }
 
+# The file with the only storage of the type dir.
+my $DIRECTORY = '/etc/pve/directory.json';
+
 sub pvesh($, $path, @) {
     my $nodes = slurp('/etc/pve/storage-nodes') =~ s/\n//r;
     my %replies = (
@@ -192,7 +195,10 @@ sub pvesh($, $path, @) {
             { storage => 'local-lvm', type => 'lvmthin', vgname => 'pve', thinpool => 'data', nodes => $nodes },
             { storage => 'second', type => 'lvmthin', vgname => 'second', thinpool => 'data' },
             { storage => 'zfs', type => 'zfspool', pool => $PLACES{zfs}, sparse => 1 },
+            -e $DIRECTORY ? decode_json(slurp($DIRECTORY)) : (),
         ]),
+        '/cluster/firewall/ipset' => '[]',
+        '/cluster/firewall/rules' => '[]',
         '/cluster/replication' => '[]',
         '/cluster/backup-info/not-backed-up' => '[{"vmid": 102}]',
     );
@@ -200,7 +206,13 @@ sub pvesh($, $path, @) {
 }
 
 # The hosts share no file system, and only the first one reads the list of storages.
-sub pvesm($command, $object, $option = '', $nodes = '') {
+sub pvesm($command, $object, $option = '', $nodes = '', @more) {
+    return unlink $DIRECTORY if $command eq 'remove';
+    if ($command eq 'add') {
+        my %options = ($nodes, @more);
+        my $storage = { storage => $option, type => $object, path => $options{'--path'}, content => $options{'--content'} };
+        return sh("echo '" . encode_json($storage) . "' > $DIRECTORY");
+    }
     return PVE::Storage::vdisk_free(undef, $object) if $command eq 'free';
     die "unknown command\n" if "$command $option" !~ /^set --(nodes|disable)$/;
     $nodes = 'none' if $option eq '--disable';

@@ -273,7 +273,7 @@ pub const SUITES: &[Suite] = &[
         needs_root: true,
         needs: &[Need::Programs, Need::Package],
         queue: Queue::Exclusive,
-        work: Work::Tests(&["e2e::shares::", "guests::shares::"]),
+        work: Work::Tests(&["e2e::shares::", "guests::shares::", "guests::adoption::share::"]),
     },
     Suite {
         name: "adoption",

@@ -2,6 +2,7 @@
 //!
 //! The disks get two copies. Drives this small spend so much on metadata that three would not fit.
 
+mod share;
 mod zfs;
 
 use anyhow::{Result, ensure};
