@@ -110,7 +110,7 @@ fn seconds(nanos: u64) -> f64 {
 }
 
 fn histogram(totals: &Totals) -> Value {
-    let bounds = LATENCY_BOUNDS_US.iter().map(|micros| *micros as f64 / 1e6).chain([f64::MAX]);
+    let bounds = LATENCY_BOUNDS_US.iter().map(|micros| *micros as f64 / 1e6).chain([f64::INFINITY]);
     Value::Histogram { sum: seconds(totals.latency_ns), buckets: bounds.zip(totals.buckets).collect() }
 }
 
