@@ -381,10 +381,14 @@ impl<'a> Finder<'a> {
                 self.require_count(&mut point, guest.disks as usize);
             } else if point.disks[0].member.is_none() {
                 self.require(&mut point, undescribed.iter().copied());
+            } else if let Some(other) = &backup.guest {
+                // A disk that has come from another guest brings its backups, but not those of that guest's other disks.
+                // The disks that this guest has given up have never been beside it.
+                let earlier = subject.present().filter(|member| member.created_ms < backup.taken_ms);
+                self.require(&mut point, earlier.map(|member| member.name.as_str()));
+                self.require_count(&mut point, other.disks as usize);
             } else {
                 self.require_contemporaries(&mut point);
-                // A disk that has come from another guest brings its backups, but not those of that guest's other disks.
-                self.require_count(&mut point, backup.guest.as_ref().map_or(0, |guest| guest.disks as usize));
             }
             point.shown.other_guest = self.is_other_guest(&point, guest.map_or("", |guest| &guest.uuid));
             self.mark_damaged(&mut point, &all, cx.damaged(repository));
