@@ -320,7 +320,7 @@ pub struct Accepted {
     #[prost(string, tag = "1")]
     pub message: ::prost::alloc::string::String,
     /// The jobs that were started. `WatchJob` follows one.
-    #[prost(uint64, repeated, packed = "false", tag = "2")]
+    #[prost(uint64, repeated, tag = "2")]
     pub jobs: ::prost::alloc::vec::Vec<u64>,
 }
 impl ::prost::Name for Accepted {
@@ -2623,7 +2623,7 @@ pub struct AssignDrivesRequest {
     #[prost(string, tag = "1")]
     pub pool: ::prost::alloc::string::String,
     /// Drive ids.
-    #[prost(uint64, repeated, packed = "false", tag = "2")]
+    #[prost(uint64, repeated, tag = "2")]
     pub drives: ::prost::alloc::vec::Vec<u64>,
     /// If true, the pool is created first and must not exist yet.
     #[prost(bool, tag = "3")]
@@ -2834,7 +2834,7 @@ pub struct Node {
     #[prost(bool, tag = "7")]
     pub draining: bool,
     /// Ids of the node's drives.
-    #[prost(uint64, repeated, packed = "false", tag = "8")]
+    #[prost(uint64, repeated, tag = "8")]
     pub drives: ::prost::alloc::vec::Vec<u64>,
     /// Number of chunk replicas on the node.
     #[prost(uint64, tag = "9")]
@@ -3176,7 +3176,7 @@ pub struct Pool {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
     /// Ids of its drives.
-    #[prost(uint64, repeated, packed = "false", tag = "2")]
+    #[prost(uint64, repeated, tag = "2")]
     pub drives: ::prost::alloc::vec::Vec<u64>,
     /// The known media types of those drives.
     #[prost(enumeration = "Media", repeated, tag = "303")]
@@ -13569,7 +13569,7 @@ pub struct ShardActivity {
     #[prost(double, tag = "1")]
     pub cpu_cores: f64,
     /// The ids of its drives.
-    #[prost(uint64, repeated, packed = "false", tag = "2")]
+    #[prost(uint64, repeated, tag = "2")]
     pub drives: ::prost::alloc::vec::Vec<u64>,
     /// The number of volumes and snapshots that clients have open on it.
     #[prost(uint32, tag = "3")]
@@ -15338,25 +15338,25 @@ pub struct IoHistory {
     #[prost(message, optional, tag = "1")]
     pub axis: ::core::option::Option<HistoryAxis>,
     /// Reads per second.
-    #[prost(float, repeated, packed = "false", tag = "2")]
+    #[prost(float, repeated, tag = "2")]
     pub read_iops: ::prost::alloc::vec::Vec<f32>,
     /// Writes per second.
-    #[prost(float, repeated, packed = "false", tag = "3")]
+    #[prost(float, repeated, tag = "3")]
     pub write_iops: ::prost::alloc::vec::Vec<f32>,
     /// Bytes read per second.
-    #[prost(float, repeated, packed = "false", tag = "4")]
+    #[prost(float, repeated, tag = "4")]
     pub read_bytes_per_second: ::prost::alloc::vec::Vec<f32>,
     /// Bytes written per second.
-    #[prost(float, repeated, packed = "false", tag = "5")]
+    #[prost(float, repeated, tag = "5")]
     pub write_bytes_per_second: ::prost::alloc::vec::Vec<f32>,
     /// The mean latency of reads.
-    #[prost(float, repeated, packed = "false", tag = "6")]
+    #[prost(float, repeated, tag = "6")]
     pub read_latency_seconds: ::prost::alloc::vec::Vec<f32>,
     /// The mean latency of writes.
-    #[prost(float, repeated, packed = "false", tag = "7")]
+    #[prost(float, repeated, tag = "7")]
     pub write_latency_seconds: ::prost::alloc::vec::Vec<f32>,
     /// The 99th percentile of the latency of all operations.
-    #[prost(float, repeated, packed = "false", tag = "8")]
+    #[prost(float, repeated, tag = "8")]
     pub p99_latency_seconds: ::prost::alloc::vec::Vec<f32>,
 }
 impl ::prost::Name for IoHistory {
@@ -15393,13 +15393,13 @@ pub struct CapacityHistory {
     #[prost(message, optional, tag = "1")]
     pub axis: ::core::option::Option<HistoryAxis>,
     /// The data in volumes, snapshots and the trash, counting one copy.
-    #[prost(double, repeated, packed = "false", tag = "2")]
+    #[prost(double, repeated, tag = "2")]
     pub stored_bytes: ::prost::alloc::vec::Vec<f64>,
     /// The data that the cluster could hold.
-    #[prost(double, repeated, packed = "false", tag = "3")]
+    #[prost(double, repeated, tag = "3")]
     pub usable_bytes: ::prost::alloc::vec::Vec<f64>,
     /// The sum of the sizes of the volumes.
-    #[prost(double, repeated, packed = "false", tag = "4")]
+    #[prost(double, repeated, tag = "4")]
     pub provisioned_bytes: ::prost::alloc::vec::Vec<f64>,
 }
 impl ::prost::Name for CapacityHistory {
