@@ -31,7 +31,7 @@ pub enum Value {
     Histogram {
         /// Sum of all observations.
         sum: f64,
-        /// The upper bound and the non-cumulative count of each bucket. The last bound is `f64::MAX`.
+        /// The upper bound and the non-cumulative count of each bucket. The last bound is infinite.
         buckets: Vec<(f64, u64)>,
     },
 }
