@@ -40,6 +40,21 @@ struct TestMetad {
     database_lock: Box<dyn Fn() -> Option<redb::WriteTransaction> + Send + Sync>,
     stop: oneshot::Sender<()>,
     task: JoinHandle<anyhow::Result<()>>,
+    _runtime: OwnRuntime,
+}
+
+/// The runtime of one metad. Dropping it ends all tasks and connections of that metad, as the end of a process does.
+///
+/// On a shared runtime, a half-open connection from a stopped peer would keep the database open forever.
+struct OwnRuntime(Option<tokio::runtime::Runtime>);
+
+impl Drop for OwnRuntime {
+    fn drop(&mut self) {
+        // The usual drop waits, which is not allowed within a test's runtime.
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
+        }
+    }
 }
 
 async fn start(dir: &Path, id: u64) -> TestMetad {
@@ -53,10 +68,15 @@ async fn start_at(dir: &Path, id: u64, ip: &str) -> TestMetad {
 async fn start_configured(dir: &Path, id: u64, ip: &str, config: &str) -> TestMetad {
     let text = format!("id = {id}\nstate_dir = 'm{id}'\nadmin_socket = 'm{id}/sock'\naddress = '{ip}:0'\n");
     let config = Config::parse(&(text + config), &dir.join("metad.toml")).unwrap();
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    let handle = runtime.handle().clone();
+    let _runtime = OwnRuntime(Some(runtime));
+
     let started = Instant::now();
     let host = loop {
-        match Host::open(&config).await {
-            // The aborted tasks of a stopped metad can hold its database for a moment. A real restart ends the process.
+        let config = config.clone();
+        match handle.spawn(async move { Host::open(&config).await }).await.unwrap() {
+            // The runtime of a stopped metad can hold its database for a moment.
             Err(error) if format!("{error:#}").contains("already open") && started.elapsed() < TIMEOUT => {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
@@ -67,8 +87,8 @@ async fn start_configured(dir: &Path, id: u64, ip: &str, config: &str) -> TestMe
     let raft = Box::new(host.raft());
     let database_lock = Box::new(host.database_lock());
     let (stop, stopped) = oneshot::channel();
-    let task = tokio::spawn(host.serve(async { drop(stopped.await) }));
-    TestMetad { id, address, state_dir: config.state_dir, raft, database_lock, stop, task }
+    let task = handle.spawn(host.serve(async { drop(stopped.await) }));
+    TestMetad { id, address, state_dir: config.state_dir, raft, database_lock, stop, task, _runtime }
 }
 
 /// Creates a cluster of three voters, whose leader is the first.

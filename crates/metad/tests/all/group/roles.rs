@@ -285,7 +285,8 @@ async fn send(channel: &Channel, token: Option<&str>, call: &str, message: &[u8]
     // metad closes the connections of clients that are not members after some seconds.
     for _ in 0..5 {
         let request = axum::http::Request::post(&path).header("content-type", "application/grpc");
-        let request = token.into_iter().fold(request, |request, name| request.header(CALLER_HEADER, name));
+        let request =
+            token.into_iter().fold(request, |request, name| request.header(CALLER_HEADER, name.as_bytes()));
         let body = tonic::body::Body::new(axum::body::Body::from(frame.clone()));
         let request = request.header(grpc::dry_run::HEADER, run.as_str()).body(body).unwrap();
         if let Ok(response) = channel.clone().oneshot(request).await {
