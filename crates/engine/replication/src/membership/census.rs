@@ -124,6 +124,11 @@ impl Census {
         self.drives[drive].stale > 0
     }
 
+    /// The number of stale replicas on the drive.
+    pub fn stale_on(&self, drive: DriveIx) -> usize {
+        self.drives[drive].stale.unsigned_abs() as usize
+    }
+
     /// Whether the drive has an in-sync replica that is in doubt.
     pub fn has_in_doubt(&self, peers: &Peers, drive: DriveIx) -> bool {
         peers[drive].in_doubt

@@ -786,6 +786,27 @@ impl Resync {
         Some(attempt)
     }
 
+    /// Clears the doubt of a drive if only metad's decisions keep its replicas stale.
+    ///
+    /// Such replicas are complete and get every write. If the session ended just after the promotion, its successor would
+    /// otherwise find them in doubt, and could undo an acknowledged write that one of them cannot read.
+    pub fn end_doubt_if_proposed(&self, cx: &mut Context, drive: DriveIx) {
+        let census = cx.members.census();
+        if !cx.peers[drive].in_doubt || census.has_in_doubt(&cx.peers, drive) {
+            return;
+        }
+
+        // An attempt from before the drive's latest loss of power proves nothing.
+        let is_complete = |attempt: &&Attempt| {
+            attempt.step == Step::Proposed
+                && attempt.target_drive(cx) == drive
+                && attempt.doubt_episode == cx.peers[drive].doubt_episode
+        };
+        if self.attempts().filter(is_complete).count() == census.stale_on(drive) {
+            cx.call_drive(drive, Purpose::EndDoubt, Request::ClearDoubt);
+        }
+    }
+
     /// Ends the chunk's attempt because a new configuration has been adopted, which may be its promotion.
     pub fn configuration_changed(&mut self, cx: &mut Context, chunk: ChunkIndex) {
         let Some(attempt) = self.end(cx, chunk) else { return };

@@ -372,14 +372,22 @@ impl Session {
         }
 
         self.resync.begin_round(self.cx.now);
+        let mut targets = BTreeSet::new();
         for AttemptId { chunk, .. } in self.resync.select(|_| true) {
             let Session { cx, resync, window, flusher, provisioner, .. } = self;
             match resync.advance(cx, chunk, window, flusher, provisioner, leases) {
                 Some(Action::Abort) => self.abort_attempt(chunk),
                 Some(Action::Fail(attempt)) => self.fail_attempt(attempt.number, Refusal::ShuttingDown),
-                Some(Action::Propose(change)) => self.propose(chunk, change),
+                Some(Action::Propose(change)) => {
+                    targets.insert(self.cx.members[chunk][change.slot].drive);
+                    self.propose(chunk, change);
+                }
                 None => {}
             }
+        }
+        // One round can propose hundreds of promotions, so each drive is examined only once.
+        for drive in targets {
+            self.resync.end_doubt_if_proposed(&mut self.cx, drive);
         }
 
         // The change of generation would abort an attempt that began during a seal.
