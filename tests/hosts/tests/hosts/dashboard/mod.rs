@@ -151,6 +151,8 @@ fn add_backups(host: &Host, page: &Page) -> Result<()> {
     page.choose("kind", "directory")?;
     page.fill(&[("url", "/mnt/nas/blockd")])?;
     page.submit("Added repository nas")?;
+    page.wait_for_text("No plan backs up to it yet")?;
+    page.close()?;
     page.press("Test")?;
     page.submit("Repository nas is readable")?;
 
