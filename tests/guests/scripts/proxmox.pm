@@ -187,7 +187,8 @@ sub qm($command, $id, %options) {
 # The file with the only storage of the type dir.
 my $DIRECTORY = '/etc/pve/directory.json';
 
-sub pvesh($, $path, @) {
+sub pvesh($command, $path, @) {
+    return if $command eq 'create' && $path =~ m{^/cluster/firewall/};
     my $nodes = slurp('/etc/pve/storage-nodes') =~ s/\n//r;
     my %replies = (
         '/storage' => encode_json([
