@@ -15,20 +15,14 @@ fn wait_for(vm: &mut Vm, script: &str) -> Result<String> {
     })
 }
 
-/// Follows the section "Get a deleted file back" of the guide.
+/// Runs the commands of the guide's section "Get a deleted file back".
 fn get_a_deleted_file_back(vm: &mut Vm) -> Result<()> {
     vm.sh("blockctl plan set default --for cluster; cp /usr/bin/blockd-map /srv/s/debian.iso")?;
     // The copy is complete before this time. A busy host can be late with a minute, or miss it.
     let earliest = vm.sh("date -d '+70 seconds' +%s")?;
-    let minute = wait_for(
-        vm,
-        &format!(
-            "[ $(date +%s) -ge {earliest} ]; minute=$(date +%H:%M)
-             blockctl --dry-run volume clone s@$minute old >&2; echo $minute"
-        ),
-    )?;
-    vm.sh("rm /srv/s/debian.iso")?;
-    vm.sh(&format!("blockctl share create old --from s@{minute} --hosts all; mkdir /mnt/old"))?;
+    wait_for(vm, &format!("[ $(date +%s) -ge {earliest} ]"))?;
+    wait_for(vm, "blockctl share show old || blockctl share create old --from s@$(date +%H:%M) --hosts all")?;
+    vm.sh("rm /srv/s/debian.iso; mkdir /mnt/old")?;
     vm.sh("mount -t blockd old /mnt/old; cp -a /mnt/old/debian.iso /srv/s/; umount /mnt/old")?;
     vm.sh("blockctl share delete old --yes; cmp /usr/bin/blockd-map /srv/s/debian.iso").map(drop)
 }
