@@ -16,7 +16,7 @@ const UNANSWERED_MAX: usize = 4096;
 #[derive(Default)]
 pub(crate) struct Unanswered(BTreeMap<u32, Calls>);
 
-/// The unanswered calls with one transaction ID. Their replies cannot be told apart.
+/// The unanswered calls with one transaction ID. Their replies are indistinguishable.
 #[derive(Default)]
 struct Calls {
     count: u64,
