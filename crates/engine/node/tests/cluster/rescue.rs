@@ -457,6 +457,28 @@ fn a_volume_that_all_its_drives_have_forgotten_is_listed() {
 }
 
 #[test]
+fn a_volume_that_only_refused_drives_remember_is_rescued() {
+    let mut world = World::new(3, 8);
+    world.cluster.host(1).media[0].ignore_flushes();
+    let new = world.cluster.metad.create("new", CHUNK_BYTES, &[1, 2, 3]);
+    wait_created(&mut world.cluster, new, 1);
+
+    let before = [2, 3].map(|node| (node, journal_headers(world.cluster.medium(node)).len()));
+    world.commit(12);
+    world.cut_power(1, |medium, _| medium.power_loss(&mut |_| 0));
+    for (node, before) in before {
+        let lost = journal_headers(world.cluster.medium(node))[before + 4];
+        world.cut_power(node, |medium, _| medium.flip_bit(lost, 2000));
+    }
+    world.start(&[1, 2, 3]);
+
+    let plan = world.rescue(false);
+    assert!(plan.volumes.iter().any(|volume| volume.name == "new"), "{plan:?}");
+    world.cluster.open(3, 2, "new");
+    assert_eq!(world.cluster.read(3, 2, 0, 4096), [0; 4096]);
+}
+
+#[test]
 fn bad_blocks_come_from_other_replicas_or_keep_their_snapshots_from_verifying() {
     let mut world = World::new(3, 6);
     let old = world.snapshot("old");

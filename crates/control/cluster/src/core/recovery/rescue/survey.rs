@@ -42,6 +42,8 @@ const ORDERS_PER_DRIVE: usize = 256;
 
 /// The drives that can be read, each with its mount.
 type Readable = BTreeMap<DriveId, Option<MountId>>;
+/// The paused mounts, each with the time of its last report.
+type Damaged = BTreeMap<DriveId, (MountId, Time)>;
 
 /// The findings about one chunk.
 #[derive(Debug)]
@@ -86,11 +88,14 @@ impl ChunkSurvey {
         }
     }
 
-    /// Returns whether the readable drives have lost all their in-sync replicas, as if the chunk had never been created.
-    fn is_forgotten(&self) -> bool {
+    /// Returns whether a drive has lost its in-sync replica, as if it had never been created, and no drive that serves has
+    /// another. A replica on a `damaged` drive does not count, because only the rescue can bring it back.
+    fn is_forgotten(&self, damaged: &Damaged) -> bool {
+        let members = self.members.iter().filter(|(member, _)| member.in_sync());
+        let mut found = self.candidates.iter().map(|candidate| candidate.member).filter(Member::in_sync);
         self.undescribed.is_empty()
-            && self.members.iter().any(|(member, _)| member.in_sync())
-            && !self.candidates.iter().any(|candidate| candidate.member.in_sync())
+            && found.clone().count() < members.count()
+            && found.all(|member| damaged.contains_key(&member.location.drive))
     }
 
     /// Returns the outcome, unless the chunk is unavailable or its survey is unfinished.
@@ -135,8 +140,8 @@ pub(crate) struct BranchSurvey {
 }
 
 impl BranchSurvey {
-    fn has_forgotten_chunk(&self) -> bool {
-        self.chunks.values().any(ChunkSurvey::is_forgotten)
+    fn has_forgotten_chunk(&self, damaged: &Damaged) -> bool {
+        self.chunks.values().any(|chunk| chunk.is_forgotten(damaged))
     }
 }
 
@@ -151,8 +156,7 @@ pub(crate) struct Survey {
     announce_at: Time,
     /// Until this time, further damaged drives may be reported.
     mounting_until: Time,
-    /// The paused mounts, each with the time of its last report.
-    damaged: BTreeMap<DriveId, (MountId, Time)>,
+    damaged: Damaged,
     pub branches: BTreeMap<BranchId, BranchSurvey>,
     /// Whether the last pass has found the drives and the automatic recoveries at rest.
     is_settled: bool,
@@ -173,7 +177,7 @@ impl Survey {
     pub fn is_ready(&self) -> bool {
         // The next pass makes a subject of a branch with a forgotten chunk.
         let is_complete = |branch: &BranchSurvey| {
-            branch.open.is_empty() && (branch.is_subject || !branch.has_forgotten_chunk())
+            branch.open.is_empty() && (branch.is_subject || !branch.has_forgotten_chunk(&self.damaged))
         };
         self.is_settled && self.branches.values().all(is_complete)
     }
@@ -334,7 +338,7 @@ impl Core {
         }
 
         // A drive does not report a branch that it has forgotten as in doubt, so only the survey finds this.
-        if survey.branches.get(&branch).is_some_and(BranchSurvey::has_forgotten_chunk) {
+        if survey.branches.get(&branch).is_some_and(|found| found.has_forgotten_chunk(&survey.damaged)) {
             return true;
         }
 
