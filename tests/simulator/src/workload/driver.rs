@@ -276,7 +276,7 @@ impl World {
 
     pub fn export_opened(&mut self, host: HostIndex, run_id: u64, export: ExportId, info: &ExportInfo) {
         self.check_no_intruder(export);
-        if self.reader_opened((host, run_id, export)) {
+        if self.reader_opened((host, run_id, export), info.point) {
             return;
         }
         let Some(v) = self.volume_of(host, run_id, export) else { return };

@@ -10,7 +10,7 @@ use crate::workload::operator::SnapshotRow;
 use crate::workload::readers::{ExportKey, ReadKind, Reader};
 use crate::world::{Phase, Scheduled, World};
 use history_checker::ZERO;
-use node::Event;
+use node::{Event, ResumePoint};
 use proto::limits::BLOCK;
 use proto::message::{BlockState, Run};
 use proto::record::Checksum;
@@ -37,6 +37,7 @@ impl World {
             name: name.clone(),
             volume: row.volume,
             key: (row.branch, row.generation),
+            id: None,
             in_flight: BTreeMap::new(),
             next: 0,
             since: self.now,
@@ -57,12 +58,13 @@ impl World {
     }
 
     /// Starts reading if the opened export belongs to a reader, and returns whether it does.
-    pub fn reader_opened(&mut self, at: ExportKey) -> bool {
-        let known = self.readers.open.contains_key(&at);
-        if known {
-            self.reader_next_request(at);
+    pub fn reader_opened(&mut self, at: ExportKey, point: ResumePoint) -> bool {
+        let Some(reader) = self.readers.open.get_mut(&at) else { return false };
+        if let ResumePoint::Snapshot { id, .. } = point {
+            reader.id = Some(id);
         }
-        known
+        self.reader_next_request(at);
+        true
     }
 
     fn reader_next_request(&mut self, at: ExportKey) {
@@ -116,6 +118,8 @@ impl World {
         let kind = reader.kind;
         let volume = reader.volume;
         let asked_at = reader.asked_at;
+        let current_id = self.metad.state.snapshots().get(&key).map(|row| row.id.0);
+        let has_new_id = reader.id.zip(current_id).is_some_and(|(opened, current)| opened != current);
         let chunks = (first..first + count).map(|block| locate_block(block).0).collect();
         match result {
             Ok(GuestReply::Read(pieces)) => {
@@ -128,6 +132,8 @@ impl World {
             }
             // The node is shutting down, or the snapshot was deleted.
             Err(GuestError::SessionClosed) => {}
+            // `accept-stale` or a rescue has replaced the snapshot, and the reader must not mix the two.
+            Err(GuestError::Io) if has_new_id => self.close_reader(at),
             Err(_) if matches!(kind, ReadKind::Changes(since) if !self.metad.state.retained(key.0).contains(since)) =>
             {
                 self.close_reader(at);

@@ -27,6 +27,8 @@ struct Reader {
     name: String,
     volume: usize,
     key: (BranchId, Generation),
+    /// The ID that the snapshot had when the export opened.
+    id: Option<u128>,
     kind: ReadKind,
     /// The requests in flight, as (first block, block count).
     in_flight: BTreeMap<Ticket, (u64, u64)>,
