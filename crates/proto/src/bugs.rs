@@ -173,6 +173,7 @@ bugs! {
         TrustUnpromoted = "trust the watermark of a replica whose drive has no record of its promotion",
         KeepUnpromotedWrite = "leave a write in place that only a replica without a record of its promotion has",
         ReconcileFromOutdated = "reconcile from an uncompared replica that is behind another's durable watermark",
+        ReplaceFlushedWithOlder = "replace an unreadable flushed write with the older data of a replica that has lost it",
         WriteDespiteDoubt = "write to a replica in doubt until it is dropped",
         WatermarkBeforeComparison = "send the durable watermark to a drive that has not been compared",
         ReadBackInDoubt = "erase a removed replica after the read-back of a replica in doubt",

@@ -83,7 +83,8 @@ pub struct Observer {
     provers: Set,
     /// A drive has lost its cache after the session has made its undecided proposal.
     has_lost_since_proposal: bool,
-    /// The blocks whose flushed write reconciliation could not read from any replica that has it.
+    /// The blocks whose flushed write reconciliation could not read from any replica that has it, and whose extent no
+    /// durable watermark covered.
     unread: Set,
     /// The blocks in which reconciliation has found a write that an earlier session had undone.
     revived: Set,
@@ -204,7 +205,11 @@ impl World {
         if let Step::Rewrite { extent, .. } = step {
             for block in blocks_of(extent) {
                 let holders = self.having(block, self.observer.flushed[block], bounds) & self.metad.in_sync;
-                if !holders.iter().any(|replica| self.drives[replica].can_read(block)) {
+                let is_evident = |replica: usize| {
+                    let drive = &self.drives[replica];
+                    drive.can_read(block) || self.is_known_flushed(drive.now.versions[extent])
+                };
+                if !holders.iter().any(is_evident) {
                     self.observer.unread.insert(block);
                 }
 

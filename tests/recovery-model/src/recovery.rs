@@ -233,6 +233,12 @@ impl World {
             && self.baseline(in_sync).is_some()
     }
 
+    /// Whether a replica that has recorded its promotion has reported a durable watermark which covers the version.
+    pub fn is_known_flushed(&self, version: Stamp) -> bool {
+        let mut reports = self.session.in_sync.iter().filter_map(|replica| self.session.reports[replica]);
+        reports.any(|report| !report.unpromoted && version <= report.marks.durable)
+    }
+
     fn reports_of(&self, extent: usize) -> Vec<Report> {
         let describe = |slot: usize| Report {
             slot,

@@ -13,6 +13,7 @@ fn quick() -> Vec<(Bug, Bounds, Violation)> {
         (Bug::EraseUnproven, Bounds::new(2, 1, &[Outage, BadBlock]).with_move(), LastCopyErased),
         (Bug::EraseUnreadableDonor, Bounds::new(1, 1, &[ReadError]).with_move(), LastCopyErased),
         (Bug::ReconcileFromOutdated, Bounds::new(2, 2, &[Liar, PowerLoss]), FlushedWriteLost),
+        (Bug::ReplaceFlushedWithOlder, Bounds::new(2, 2, &[Liar, PowerLoss, ReadError]), FlushedWriteLost),
         (Bug::WriteDespiteDoubt, Bounds::new(2, 2, &[Liar, Remount, Remount]), FlushedWriteLost),
         (Bug::UncomparedIsComplete, Bounds::new(1, 1, &[Liar, PowerLoss]).with_move(), FlushedWriteLost),
         (Bug::ProofDespiteUnflushed, Bounds::new(2, 1, &[PowerLoss]), SilentLoss),

@@ -195,6 +195,7 @@ impl Plan {
             Bug::TrustUnpromoted
             | Bug::KeepUnpromotedWrite
             | Bug::ReconcileFromOutdated
+            | Bug::ReplaceFlushedWithOlder
             | Bug::WriteDespiteDoubt
             | Bug::WatermarkBeforeComparison
             | Bug::ReadBackInDoubt

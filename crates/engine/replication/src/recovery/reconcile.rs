@@ -46,7 +46,7 @@ const EXAMINED_PER_STEP: usize = 2048;
 const MAX_READING: usize = 32;
 /// A replica is given up once this many of its responses for one extent were malformed or damaged in transit.
 const MAX_INVALID: u8 = 3;
-/// How long replicas that are all in doubt may fail to read a block in which they differ. The guest waits
+/// How long a block in which the replicas differ may be unreadable, if no sound replica decides it. The guest waits
 /// meanwhile. Each session begins the wait again, so it must be shorter than a client's timeout for an open.
 const UNREADABLE_WAIT: Span = Span::secs(2);
 const BLOCKS: usize = BLOCKS_PER_EXTENT as usize;
@@ -304,6 +304,10 @@ impl Reconciler {
         assert!(key.generation == self.current, "generations would be rewritten out of order");
 
         let Some(slot) = reading.findings.next_source(Reports(&self.reports(cx, key))) else {
+            if reading.findings.may_undo_unreadable_write() && self.waits_for_unreadable(cx.now) {
+                self.queue_after_pause(cx.now, key);
+                return;
+            }
             self.rewritten += 1;
             rewrite(cx, window, key, reading);
             return;
@@ -320,6 +324,11 @@ impl Reconciler {
         let view = if key.generation >= cx.generation { View::Head } else { View::At(key.generation) };
         let request = Request::Read { view, range: key.range(), bypass_cache: false, source_process: None };
         cx.call_replica(key.chunk, source.slot, Purpose::Reconcile(key, source.slot), request);
+    }
+
+    /// Begins the wait of [`UNREADABLE_WAIT`] if necessary, and returns whether it still lasts.
+    fn waits_for_unreadable(&mut self, now: Time) -> bool {
+        now.since(*self.unreadable_since.get_or_insert(now)) < UNREADABLE_WAIT
     }
 
     /// Discards what has been read of an extent, and starts it again later.
@@ -403,10 +412,9 @@ impl Reconciler {
                     false
                 }
                 Outcome::Unreadable(slot) => {
-                    let since = *self.unreadable_since.get_or_insert(cx.now);
                     // Each extent may name another replica, and the last one must stay.
                     let is_dropping = chunk.replicas(chunk.required).any(|replica| replica.deficient);
-                    if cx.now.since(since) >= UNREADABLE_WAIT && !is_dropping {
+                    if !self.waits_for_unreadable(cx.now) && !is_dropping {
                         cx.dirty |= cx.members.mark_differing(key.chunk, Slot::new(slot));
                     }
                     false

@@ -26,6 +26,10 @@
 //! last write to that block, which the guest saw acknowledged, so we do not copy from B. B is dropped and
 //! resynced instead.
 //!
+//! The same holds if A is in doubt too, but a durable watermark covers its version of the extent and B has an older
+//! one. B has then lost a flushed write. Without such a watermark, A's write may be an unflushed one, and B's block
+//! undoes it. The session first waits for the block for a while, because a read error may pass.
+//!
 //! If two replicas have different versions of a block and neither can be read, they would differ once the
 //! read error has passed, so one of them is dropped too. If all are in doubt, the session first waits for
 //! the block for a while.
@@ -116,6 +120,8 @@ impl Reports<'_> {
             proves_absence: !report.in_doubt || !self.has_sound(),
             may_be_outdated: self.may_be_outdated(report),
             is_unpromoted: self.is_unpromoted(report),
+            version: report.version,
+            flushed_up_to: self.highest_durable(),
         }
     }
 
@@ -154,7 +160,7 @@ pub enum Outcome {
     /// An unreadable block keeps the replica in this slot from being made equal to the others. The extent is read again
     /// until that replica is dropped, or the block is readable.
     Unverifiable(usize),
-    /// The replica in this slot has a block that it must not keep, and that no write can undo. It must be dropped.
+    /// The replica in this slot differs in a block that no write can make equal. It must be dropped.
     Differs(usize),
     /// The replicas may differ in a block that none can read. All are in doubt, so each is as good as another. The extent
     /// is read again for a while, and then the replica in this slot is dropped.
@@ -227,12 +233,21 @@ impl<D, const BLOCKS: usize> Reading<D, BLOCKS> {
         if self.untried(reports).next().is_some() {
             return Outcome::Continue;
         }
+        if let Some(slot) = self.blocks.iter().find_map(Block::outdated_replica) {
+            return Outcome::Differs(slot);
+        }
         // Left alone, the block would read differently from the replicas as soon as it is readable again.
         match self.blocks.iter().find_map(Block::diverged_replica) {
             None => Outcome::Continue,
             Some(slot) if reports.has_sound() => Outcome::Unverifiable(slot),
             Some(slot) => Outcome::Unreadable(slot),
         }
+    }
+
+    /// Whether the rewrite would undo an unreadable write on the word of a replica that may have lost it. The extent is
+    /// then read again for a while.
+    pub fn may_undo_unreadable_write(&self) -> bool {
+        self.blocks.iter().any(|block| block.is_replacement_doubtful)
     }
 
     /// Returns the contents that are written to all replicas. A block with `None` is left as it is.
@@ -261,6 +276,10 @@ struct Block<D> {
     /// The replica to drop if nothing can be written over the bad block, because it may differ from the
     /// others.
     diverged: Option<usize>,
+    /// A replica that lacks a flushed write to the bad block's extent.
+    lacks_flushed: Option<usize>,
+    /// The bad block is replaced with another version, from a replica that is in doubt or may be outdated.
+    is_replacement_doubtful: bool,
     /// The number of replicas that do not have the block in this generation.
     absent: u8,
     /// The number of replicas that have data for it in this generation, but may be outdated.
@@ -280,6 +299,22 @@ struct Source {
     /// The replica may have lost flushed writes to the extent, so it only replaces bad blocks.
     may_be_outdated: bool,
     is_unpromoted: bool,
+    /// The version of the extent in the replica's report.
+    version: Version,
+    /// All replicas have reported the writes up to this version as flushed.
+    flushed_up_to: Version,
+}
+
+impl Source {
+    /// Whether the replica, whose block has the version `found`, has lost the flushed write with the version `wanted`.
+    fn has_lost(self, wanted: Version, found: Version) -> bool {
+        // A discard may leave its version only in the report.
+        let newest = self.version.max(found);
+        self.may_be_outdated
+            && wanted <= self.flushed_up_to
+            && newest < wanted
+            && !Bug::ReplaceFlushedWithOlder.fires()
+    }
 }
 
 impl<D> Block<D> {
@@ -290,6 +325,8 @@ impl<D> Block<D> {
         bad_on_sound: false,
         first_bad: None,
         diverged: None,
+        lacks_flushed: None,
+        is_replacement_doubtful: false,
         absent: 0,
         outdated: 0,
         on_unpromoted: false,
@@ -305,6 +342,17 @@ impl<D> Block<D> {
         if let Some((holder, bad_age)) = self.first_bad
             && found.age != bad_age
         {
+            // Its block would silently replace flushed data that may be readable again in a moment.
+            if source.has_lost(bad_age.1, found.age.1) {
+                self.lacks_flushed.get_or_insert(source.slot);
+                return;
+            }
+
+            let is_first_replacement =
+                self.content.is_none() && self.older.is_none() && found.content.is_some();
+            self.is_replacement_doubtful |=
+                is_first_replacement && (!source.is_sound || source.may_be_outdated);
+
             // A replica that kept power has all acknowledged writes, so the other one can go. So can the holder of a
             // write that was never flushed, which leaves the block readable.
             let is_unflushed = source.proves_absence && !source.may_be_outdated && !found.in_this_generation;
@@ -367,6 +415,11 @@ impl<D> Block<D> {
     /// Whether the block may hold an acknowledged write that no replica read so far could supply.
     fn hides_acknowledged_write(&self) -> bool {
         self.bad_on_sound && self.content.is_none() && self.older.is_none()
+    }
+
+    /// Returns a replica that has lost a flushed write, if there is nothing to write over the block.
+    fn outdated_replica(&self) -> Option<usize> {
+        if self.content.is_some() || self.older.is_some() { None } else { self.lacks_flushed }
     }
 
     /// Returns the replica that may differ from the others, if there is nothing to write over the block.

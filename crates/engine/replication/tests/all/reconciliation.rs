@@ -171,3 +171,36 @@ fn a_block_that_stays_unreadable_does_not_keep_the_volume_closed() {
     }
     world.check_replicas_equal().unwrap();
 }
+
+/// Returns a world in which all replicas are in doubt. Only node 3 has the second write to block 5, and cannot read it.
+fn only_copy_unreadable() -> World {
+    let mut world = written_world(5, 1);
+    write(&mut world, 0, 5, 2);
+    world.exchange(&[3]);
+    world.kill_session(0);
+    for node in [1, 2, 3] {
+        world.drive_of(node).in_doubt = true;
+    }
+    world.drive_of(3).distort_reads = Some(fail_reads);
+
+    world.attach(NodeId(1), SessionKind::Guest);
+    world.run_rounds(200);
+    world
+}
+
+#[test]
+fn replicas_in_doubt_do_not_undo_a_write_during_a_short_read_error() {
+    let mut world = only_copy_unreadable();
+    world.drive_of(3).distort_reads = None;
+    world.run_rounds(200);
+    assert!(world.session().is_serving());
+    assert_eq!([1, 2, 3].map(|node| world.drive_of(node).value(0, 5)), [2; 3]);
+}
+
+#[test]
+fn an_unflushed_write_that_stays_unreadable_is_undone() {
+    let mut world = only_copy_unreadable();
+    world.run_rounds(600);
+    assert!(world.session().is_serving());
+    assert_eq!([1, 2, 3].map(|node| world.drive_of(node).value(0, 5)), [1; 3]);
+}
