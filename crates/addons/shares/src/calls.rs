@@ -58,9 +58,9 @@ pub(crate) mod op {
 /// The message types of RPC.
 pub(crate) const CALL: u32 = 0;
 pub(crate) const REPLY: u32 = 1;
-const PROCEDURE_NULL: u32 = 0;
+pub(crate) const PROCEDURE_NULL: u32 = 0;
 /// The RPC program of NFS, and its version.
-const NFS_4: (u32, u32) = (100_003, 4);
+pub(crate) const NFS_4: (u32, u32) = (100_003, 4);
 /// The kinds of credential that are accepted. With any other, the arguments may be wrapped.
 const AUTH_NONE: u32 = 0;
 const AUTH_SYS: u32 = 1;

@@ -13,6 +13,7 @@
 //! | [`daemon`] | the leader's orders, the devices, and who may connect |
 //! | `server` | the threads that supervise nfs-ganesha and probe the device |
 //! | `lease`, `gate` | when a server may respond, and the forwarder that enforces it |
+//! | `watchdog` | telling a hung nfs-ganesha from a slow one |
 //! | `clock` | jumps of the date, by which nfs-ganesha would expire its clients |
 //! | `xdr`, `calls`, `replies` | the protocol, and which replies must wait for a commit of the journal |
 //! | `isolation` | keeping clients without a certificate away from the state of those with one |
@@ -36,6 +37,7 @@ mod replies;
 mod reserve;
 mod server;
 mod session;
+mod watchdog;
 mod xdr;
 
 pub use error::Error;

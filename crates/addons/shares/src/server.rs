@@ -12,6 +12,7 @@ use crate::gate::{Gate, SocketRequest, State};
 use crate::isolation::Issued;
 use crate::keeper::{Keeper, TaskRequest};
 use crate::session::Session;
+use crate::watchdog::{self, Watchdog};
 use crate::{ganesha, lease, reserve};
 use rustix::mount::{MountFlags, MountPropagationFlags, UnmountFlags};
 use std::fs::{self, File};
@@ -270,7 +271,7 @@ impl Supervisor {
         rustix::mount::unmount(&root, UnmountFlags::empty()).map_err(Error::host("unmount the file system"))
     }
 
-    /// Runs one process of nfs-ganesha, until the server closes or has been paused for too long.
+    /// Runs one process of nfs-ganesha, until the server closes or the process must be restarted.
     fn run_ganesha(&self, root: &Path, on_started: &mut Option<oneshot::Sender<()>>) -> Result<(), Error> {
         let layout = self.prepare(root)?;
         let export = ExportMount::new(root)?;
@@ -278,8 +279,8 @@ impl Supervisor {
         let result = self.serve(&mut ganesha, root, export, on_started);
         let records = self.state.borrow().records.clone();
         self.state.send_modify(|state| state.is_ready = false);
-        // The gate is closed or paused, so no client notices that the process ends as in a crash. One way to end is
-        // simpler than two.
+        // The gate is closed or paused, or the process is hung, so no client notices that it ends as in a crash. One way
+        // to end is simpler than two.
         let _ = ganesha.kill();
         let _ = ganesha.wait();
         let has_jumped = self.state.borrow().clock.has_jumped();
@@ -288,15 +289,11 @@ impl Supervisor {
             records.iter().for_each(|record| drop(fs::create_dir_all(record)));
         }
 
-        if result.is_ok() && !self.is_closed() {
-            let reason = match has_jumped {
-                true => "the host's clock has jumped".to_owned(),
-                false => format!("its volume has answered no read for over {} s", PAUSE_LIMIT.as_secs()),
-            };
+        if let Some(reason) = result? {
             tracing::warn!(reason, "restarting nfs-ganesha, so that its clients keep their locks");
             self.state.send_modify(|state| state.restart = Some(Restart::now(reason)));
         }
-        result
+        Ok(())
     }
 
     fn is_paused_too_long(&self) -> bool {
@@ -344,39 +341,54 @@ impl Supervisor {
         Ok(layout)
     }
 
-    /// Creates sockets for the gate, until the server closes or nfs-ganesha must end.
+    /// Creates sockets for the gate, until the server closes. Returns earlier with the reason if nfs-ganesha must be restarted.
     fn serve(
         &self,
         ganesha: &mut Child,
         root: &Path,
         mut export: ExportMount,
         on_started: &mut Option<oneshot::Sender<()>>,
-    ) -> Result<(), Error> {
-        let mut is_ready = false;
-        while !self.is_closed() && !self.is_paused_too_long() {
+    ) -> Result<Option<String>, Error> {
+        // It exists once nfs-ganesha is ready.
+        let mut watchdog: Option<Watchdog> = None;
+        while !self.is_closed() {
             let mut clock = self.state.borrow().clock;
             if !clock.follow() {
-                break;
+                return Ok(Some("the host's clock has jumped".into()));
             }
+            if self.is_paused_too_long() {
+                return Ok(Some(format!(
+                    "its volume has answered no read for over {} s",
+                    PAUSE_LIMIT.as_secs()
+                )));
+            }
+
             self.state.send_modify(|state| state.clock = clock);
             if let Some(status) = ganesha.try_wait().map_err(Error::host("wait for nfs-ganesha"))? {
                 return Err(Error::Exited(status.to_string()));
             }
-            if is_ready {
+
+            if let Some(watchdog) = &mut watchdog {
+                if watchdog.is_hung() {
+                    return Ok(Some(format!(
+                        "nfs-ganesha has hung for {} s",
+                        watchdog::SILENCE_LIMIT.as_secs()
+                    )));
+                }
                 if let Ok(request) = self.requests.recv_timeout(POLL_INTERVAL) {
                     let _ = request.send(TcpSocket::new_v4());
                 }
             } else if ganesha::is_ready(ganesha, root)? {
                 // No client has a connection before this.
                 export.detach()?;
-                is_ready = true;
+                watchdog = Some(Watchdog::new(ganesha.id()));
                 self.state.send_modify(|state| state.is_ready = true);
                 let _ = on_started.take().map(|started| started.send(()));
             } else {
                 thread::sleep(POLL_INTERVAL);
             }
         }
-        Ok(())
+        Ok(None)
     }
 }
 
