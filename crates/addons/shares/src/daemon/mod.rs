@@ -62,8 +62,8 @@ struct Daemon {
     servings: Mutex<BTreeMap<u64, Arc<Serving>>>,
     /// Why this host cannot start to serve a share, or empty.
     problem: Mutex<String>,
-    /// The shares that the previous daemon was serving when it died, until the leader's first orders.
-    abandoned: Mutex<Vec<String>>,
+    /// The names of the previous daemon's shares, each with the reason for its end. The leader's first orders clear them.
+    interrupted: Mutex<BTreeMap<String, &'static str>>,
     /// Makes the daemon report before its next turn.
     changed: Notify,
 }
@@ -72,6 +72,11 @@ impl Options {
     /// Returns the directory with the daemon's lock, and with the links to its devices.
     fn run_dir(&self) -> PathBuf {
         self.blockd_socket.with_file_name("shares")
+    }
+
+    /// Returns the file in which a daemon that stops leaves the names of its shares, one per line.
+    fn stopped_file(&self) -> PathBuf {
+        self.run_dir().join(".stopped")
     }
 
     fn load_credential(&self) -> Result<Credential> {
@@ -120,7 +125,7 @@ pub async fn run(mut options: Options) -> Result<()> {
         sleep(REPORT_INTERVAL).await;
     };
     let _lock = lock(&options)?;
-    let abandoned = serving::remove_leftovers(&options).await?;
+    let interrupted = take_over(&options).await?;
 
     let tls = Tls::new(options.load_credential()?)?;
     let address = Address::with_default_port(&blockd.data_address, 0).map_err(anyhow::Error::msg)?;
@@ -133,7 +138,7 @@ pub async fn run(mut options: Options) -> Result<()> {
         options,
         servings: Mutex::default(),
         problem: Mutex::default(),
-        abandoned: Mutex::new(abandoned),
+        interrupted: Mutex::new(interrupted),
         changed: Notify::new(),
     });
     daemon.check_programs().await;
@@ -164,6 +169,21 @@ fn lock(options: &Options) -> Result<File> {
         dir.display()
     );
     Ok(lock)
+}
+
+/// Removes what the previous daemon has left. Returns the names of its shares, each with the reason for its end.
+async fn take_over(options: &Options) -> Result<BTreeMap<String, &'static str>> {
+    let mut interrupted = BTreeMap::new();
+    for name in serving::remove_leftovers(options).await? {
+        interrupted.insert(name, "the share daemon has crashed or was killed");
+    }
+
+    // The file is missing after a crash and after a boot.
+    for name in fs::read_to_string(options.stopped_file()).unwrap_or_default().lines() {
+        interrupted.insert(name.into(), "the share daemon was restarted");
+    }
+    let _ = fs::remove_file(options.stopped_file());
+    Ok(interrupted)
 }
 
 impl Daemon {
@@ -200,11 +220,11 @@ impl Daemon {
         orders.retain(|order| {
             servings.values().all(|serving| serving.id != order.id && serving.name != order.name)
         });
-        let abandoned = std::mem::take(&mut *locked(&self.abandoned));
+        let interrupted = std::mem::take(&mut *locked(&self.interrupted));
         for order in orders {
             let serving = Arc::new(Serving::new(order));
-            if abandoned.contains(&serving.name) {
-                serving.note_restart(Restart::now("the share daemon has crashed or was killed".into()));
+            if let Some(&reason) = interrupted.get(&serving.name) {
+                serving.note_restart(Restart::now(reason.into()));
             }
             servings.insert(serving.id, serving.clone());
             let daemon = self.clone();
@@ -217,6 +237,12 @@ impl Daemon {
     }
 
     async fn end_servings(self: &Arc<Daemon>) {
+        let names =
+            String::from_iter(locked(&self.servings).values().map(|serving| format!("{}\n", serving.name)));
+        if let Err(error) = fs::write(self.options.stopped_file(), names) {
+            tracing::warn!(%error, "the next daemon cannot report that its shares were restarted");
+        }
+
         self.follow(Vec::new());
         let all_ended = async {
             while !locked(&self.servings).is_empty() {

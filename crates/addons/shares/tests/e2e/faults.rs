@@ -132,6 +132,28 @@ fn a_slow_commit_restarts_nothing_and_a_crash_of_the_server_is_an_event() -> Res
 
 #[test]
 #[ignore = "takes a minute"]
+fn a_hung_server_is_restarted_and_each_restart_has_its_reason() -> Result<()> {
+    if !can_serve()? {
+        return Ok(());
+    }
+    let mut site = Site::start(1, "--size 64MiB")?;
+    let await_reason = |site: &Site, reason: &str| {
+        wait_until(reason, TIMEOUT_SECS, || Ok(site.restarts()?.iter().any(|text| text.contains(reason))))
+    };
+
+    send_signal(site.daemon.ganesha().context("nfs-ganesha is not running")?, Signal::STOP)?;
+    await_reason(&site, "nfs-ganesha has hung")?;
+    site.session()?;
+
+    drop(site.daemon);
+    site.daemon = ShareDaemon::start(&site.cluster, "n1")?;
+    await_reason(&site, "the share daemon was restarted")?;
+    assert_eq!(site.restarts()?.len(), 2);
+    site.destroy()
+}
+
+#[test]
+#[ignore = "takes a minute"]
 fn a_daemon_that_is_killed_during_a_commit_does_not_block_its_successor() -> Result<()> {
     if !can_serve()? {
         return Ok(());
