@@ -262,8 +262,12 @@ impl Tenants {
 
     fn overwrite(&mut self) -> Result<()> {
         let Some((volume, _)) = self.target()? else { return Ok(()) };
-        let previous = self.current_stamp(&volume)?;
-        self.write(&volume, Some(previous), self.origins[&previous].creator)
+        self.overwrite_volume(&volume)
+    }
+
+    fn overwrite_volume(&mut self, volume: &str) -> Result<()> {
+        let previous = self.current_stamp(volume)?;
+        self.write(volume, Some(previous), self.origins[&previous].creator)
     }
 
     fn rename(&mut self) -> Result<()> {
@@ -361,14 +365,22 @@ impl Tenants {
     }
 
     fn damage_repository(&mut self) -> Result<()> {
-        let Some(object) = self.choose(&Vec::from_iter(site::data_objects(&self.cluster)?)) else {
-            return Ok(());
-        };
-        eprintln!("  the repository loses {}", object.display());
-        std::fs::remove_file(object)?;
+        let objects = site::data_objects(&self.cluster)?;
+
+        // Verification repairs what the cluster still has, which would hide a point that it fails to mark.
+        for volume in self.cluster.volumes()? {
+            self.overwrite_volume(&volume)?;
+        }
+        self.back_up()?;
+
+        let stride = self.choose(&[1, 2, 4]).unwrap_or(1);
+        for object in objects.iter().step_by(stride).filter(|object| object.exists()) {
+            eprintln!("  the repository loses {}", object.display());
+            fs::remove_file(object)?;
+        }
         self.run("root", "backup verify")?;
 
-        // The object may belong to any backup, so a sample of the points would not do.
+        // An object may belong to any backup, so a sample of the points would not do.
         let mut points = self.usable_points()?;
         points.retain(|(_, point)| point["kind"] == "backup");
         points.iter().try_for_each(|(guest, point)| self.check_point(guest, point))
@@ -520,7 +532,7 @@ const OPERATIONS: [(usize, Operation); 11] = [
     (3, Tenants::snapshot),
     (3, Tenants::back_up),
     (4, Tenants::restore),
-    (1, Tenants::damage_repository),
+    (2, Tenants::damage_repository),
     (1, Tenants::exhaust_quota),
     (1, Tenants::open_up_share),
 ];
