@@ -40,8 +40,8 @@ use crate::table::{Allocation, Holder, TableEntry};
 use crate::write::intake::ExtentRange;
 use crate::write::op::Completion;
 use proto::bugs::Bug;
-use proto::{Generation, Set, Span, Time};
-use std::collections::{BTreeMap, VecDeque};
+use proto::{BranchId, Generation, Set, Span, Time};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 
 /// The effort of one step. A level that cannot have garbage costs 1.
@@ -120,6 +120,8 @@ pub(crate) struct GarbageCollector {
     expects_garbage: bool,
     /// True if a merge was skipped for lack of space.
     has_skipped_merge: bool,
+    /// The branches in which a merge was skipped until their doubt ends.
+    held_by_doubt: BTreeSet<BranchId>,
 }
 
 impl GarbageCollector {
@@ -205,6 +207,17 @@ impl GarbageCollector {
         }
     }
 
+    /// Schedules the branches again whose doubt has held up a merge, and has ended.
+    fn resume_after_doubt(&mut self, cx: &Context) {
+        let records = &cx.disk().records;
+        let is_over = |id: &BranchId| records.branch(*id).is_none_or(|branch| !branch.in_doubt);
+        for id in Vec::from_iter(self.held_by_doubt.extract_if(.., is_over)) {
+            if let (Some(index), Some(branch)) = (records.branch_index(id), records.branch(id)) {
+                self.schedule_generations(cx.now, index, Generation::FIRST..=branch.record.retention.head);
+            }
+        }
+    }
+
     /// Schedules the merges into unsealed generations, which a resync of the replica has held up.
     pub fn on_attempt_ended(&mut self, cx: &mut Context, replica: ReplicaIndex) {
         let records = &mut cx.disk_mut().records;
@@ -278,6 +291,9 @@ impl GarbageCollector {
             // The schedule has forgotten those merges, so the collector starts over as after a mount.
             self.has_skipped_merge = false;
             self.on_mounted(cx);
+        }
+        if !self.held_by_doubt.is_empty() {
+            self.resume_after_doubt(cx);
         }
         if cx.phase != Phase::Running || cx.now < self.deadline() {
             return;
@@ -462,6 +478,10 @@ impl GarbageCollector {
     ) {
         let MergeCandidate { replica, extent, source, target, .. } = candidate;
         let generations = (source.generation, target.generation);
+        if candidate.hides_flushed_version(cx) {
+            self.held_by_doubt.insert(cx.disk().records.branch_of(replica).record.branch);
+            return;
+        }
         if candidate.lacks_space(cx, deps.allocator) {
             self.has_skipped_merge = true;
             return;

@@ -194,6 +194,20 @@ impl MergeCandidate {
             && !allocator.has_spare(cx)
     }
 
+    /// Returns true if the merge would give flushed data the version of a write that may be unflushed, in a branch that is
+    /// in doubt. An [examination](proto::holdings) could then no longer prove that the other replicas have lost that data.
+    pub fn hides_flushed_version(&self, cx: &Context) -> bool {
+        let disk = cx.disk();
+        let branch = disk.records.branch_of(self.replica);
+        if !branch.in_doubt || self.moves_marker() {
+            return false;
+        }
+
+        let durable = branch.durable_in_doubt;
+        let target = disk.version(self.target.layer);
+        disk.version(self.source.layer) <= durable && durable < target && target <= branch.newest_at_mount
+    }
+
     pub fn moves_marker(&self) -> bool {
         self.blocks == 0
     }

@@ -146,6 +146,26 @@ fn random_writes(model: &mut Model, bench: &mut Bench, rng: &mut impl RngExt) {
     }
 }
 
+#[test]
+fn a_flushed_layer_keeps_its_version_until_the_doubt_has_ended() {
+    let mut bench = Bench::sized(160 << 20, false);
+    let mut model = Model::new();
+    model.write(&mut bench, 0, &[1, 2]);
+    model.snapshot(&mut bench);
+    bench.make_durable(model.seq);
+
+    // This write survives the power loss, but no watermark covers it.
+    model.write(&mut bench, 1, &[3]);
+    drain(&mut bench);
+    bench.restart(true);
+    model.delete(&mut bench, 1);
+    bench.advance(Span::secs(40));
+    assert_eq!(extents(&bench), [(0, g(1)), (0, g(2))]);
+
+    bench.request(Request::ClearDoubt);
+    model.check(&mut bench);
+}
+
 /// Creates snapshots and deletes them in random order, interleaved with writes and crashes.
 fn create_and_delete_snapshots(snapshots: u32, seed: u64) {
     let mut bench = Bench::sized(160 << 20, false);
@@ -169,6 +189,7 @@ fn create_and_delete_snapshots(snapshots: u32, seed: u64) {
             if rng.random_bool(0.5) {
                 drain(&mut bench);
                 bench.restart(rng.random_bool(0.5));
+                bench.request(Request::ClearDoubt);
             }
             model.check(&mut bench);
             rounds += 1;

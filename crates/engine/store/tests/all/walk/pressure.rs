@@ -199,6 +199,9 @@ impl Run {
         self.configure();
         assert_eq!(hash(self), before);
         self.verify();
+
+        // As a session does after its recovery. Some merges wait for that.
+        assert_eq!(self.call(Request::ClearDoubt), Reply::Done);
     }
 
     fn verify(&mut self) {
