@@ -132,7 +132,7 @@ impl Core {
         let down_since_ms = drive.down.or(node.and_then(|n| n.down).map(|down| down.since_ms));
         let label = if drive.rolled_back {
             DriveState::RolledBack
-        } else if drive.mounts.is_empty() {
+        } else if drive.mounts.is_empty() && drive.down.is_none() {
             DriveState::Unconfirmed
         } else if down_since_ms.is_some() {
             DriveState::Down

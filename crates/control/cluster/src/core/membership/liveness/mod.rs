@@ -354,10 +354,13 @@ impl Core {
     /// Proposes to mark the node's drives down or up, according to its last heartbeat.
     fn check_drives(&mut self, state: &MetaState, node: NodeId, period: Span) {
         let now = self.now;
-        // A drive without a confirmed mount is not expected to serve yet.
-        for (&id, drive) in
-            state.drives().iter().filter(|(_, row)| row.node == node && !row.mounts.is_empty())
-        {
+        for (&id, drive) in state.drives().iter().filter(|(_, row)| row.node == node) {
+            // A new drive is not expected to serve yet. A restore of the metadata forgets the mounts of the used drives too,
+            // and one of them may never return.
+            if drive.mounts.is_empty() && state.replicas_on(id) == 0 && state.garbage(id, 1).is_empty() {
+                continue;
+            }
+
             let status = self.liveness.drive(node, id);
             let failed = status.is_some_and(|s| s.failed);
             let serves = status.is_some_and(|s| s.serving && !s.failed);

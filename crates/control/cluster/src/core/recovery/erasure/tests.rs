@@ -69,6 +69,21 @@ fn a_drain_keeps_a_needed_replica_and_says_so_until_the_block_is_repaired() {
 }
 
 #[test]
+fn a_drive_that_never_returns_after_a_metadata_restore_goes_down_and_can_be_removed() {
+    let (mut fleet, branch) = Fleet::with_volume(4, 16);
+    fleet.raise_level();
+    let dead = (1..=4).find(|n| fleet.replicas_on_node(branch, *n) > 0).expect("some host has a copy");
+    // A restore forgets the mounts.
+    fleet.state.drives.get_mut(&drive(dead)).unwrap().mounts.clear();
+    fleet.node_mut(dead).drives_missing = true;
+    fleet.until("the drive to be marked down", 10, |fleet| fleet.state.drive_down(drive(dead)));
+
+    fleet.admin(drain_node_request(dead, true)).expect("the drain starts");
+    fleet.until("the end of the drain", 60, |fleet| fleet.state.pending_jobs().next().is_none());
+    fleet.admin(remove_node_request(&format!("node-{dead}"))).expect("the host is removed");
+}
+
+#[test]
 fn a_drive_with_a_needed_replica_cannot_be_removed_even_under_a_new_leader() {
     let (mut fleet, _, source) = with_kept_replica(4);
     for _ in 0..2 {
