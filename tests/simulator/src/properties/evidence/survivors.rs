@@ -48,7 +48,7 @@ impl World {
             }
             self.counts.checked(Property::Survivors, 1);
             let objection = if change.only_if_down.contains(&at.drive) {
-                self.objection_to((branch, chunk), &old, &staying)
+                self.objection_to((branch, chunk), epoch, &old, &staying)
             } else {
                 Some("Raft has given no verdict".into())
             };
@@ -65,13 +65,18 @@ impl World {
     fn objection_to(
         &self,
         key: ChunkKey,
+        epoch: Epoch,
         old: &Configuration,
         survivors: &[ReplicaLocation],
     ) -> Option<String> {
         if self.metad.state.branches().get(&key.0)?.loss_accepted {
             return None;
         }
-        if let Some(block) = self.differing_flushed_extent(key.0, key.1, survivors) {
+
+        // If two replicas are absent, one of them stays in-sync for now, but the session cannot have compared it.
+        let is_fenced = |at: &ReplicaLocation| self.stored_epoch(*at, key.0) == Some(epoch);
+        let fenced = Vec::from_iter(survivors.iter().copied().filter(is_fenced));
+        if let Some(block) = self.differing_flushed_extent(key.0, key.1, &fenced) {
             return Some(format!("the others differ in the extent at block {block}"));
         }
         if survivors.iter().all(|at| self.is_known_liar(at.drive)) {
