@@ -145,6 +145,7 @@ counted! {
         Fua = "FUA writes",
         Discard = "discards",
         Zeroes = "write zeroes",
+        Mark = "marks of lost blocks",
         Flush = "flushes",
         Map = "block status",
         Unanswered = "requests with unknown outcome",

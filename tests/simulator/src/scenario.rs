@@ -266,6 +266,8 @@ pub enum Focus {
     Blackouts,
     /// All drives ignore flushes and lose a random part of their caches, and the whole cluster often loses power.
     Rescues,
+    /// The guests mark blocks as lost, as a restore of a damaged backup does. There are no clones.
+    Marks,
 }
 
 impl Focus {
@@ -273,7 +275,7 @@ impl Focus {
     fn adjust(self, small_drives: bool, snapshots: u64, clones: u64) -> (u64, u64) {
         // Small drives have no capacity for additional volumes.
         let clones = match (small_drives, snapshots) {
-            _ if matches!(self, Focus::Restores | Focus::Publications | Focus::Shares) => 0,
+            _ if matches!(self, Focus::Restores | Focus::Publications | Focus::Shares | Focus::Marks) => 0,
             (true, _) => 0,
             _ if self == Focus::Clones => 700,
             (_, 0) => 0,
@@ -288,6 +290,7 @@ impl Focus {
             | Focus::Publications
             | Focus::Shares
             | Focus::Rescues
+            | Focus::Marks
             | Focus::Blackouts => (snapshots, clones),
             Focus::Snapshots | Focus::Clones | Focus::Large => (snapshots.max(4), clones),
         }
@@ -329,6 +332,10 @@ impl Scenario {
         if scenario.publications || scenario.shares {
             scenario.keep_claims();
         }
+        if focus == Focus::Marks {
+            let share = Rng::new(seed ^ 0x1057).pick(&[5, 20, 60]);
+            scenario.volumes.iter_mut().for_each(|(_, mix)| mix.marks = share);
+        }
         scenario.add_blackout(focus);
         if focus == Focus::Large {
             if is_ordinary {
@@ -351,6 +358,7 @@ impl Scenario {
             discard: 5,
             zeroes: 0,
             no_hole: 0,
+            marks: 0,
             flush: 2,
             map: 0,
             fua: 0,
@@ -784,6 +792,7 @@ pub fn draw_mix(rng: &mut Rng) -> RequestMix {
         discard: rng.pick(&[0, 4, 10, 20]),
         zeroes: rng.pick(&[0, 2, 8]),
         no_hole: 0,
+        marks: 0,
         flush: rng.pick(&[1, 4, 12]),
         map: 0,
         fua: rng.pick(&[0, 30, 200]),
@@ -842,6 +851,8 @@ pub struct RequestMix {
     pub zeroes: u64,
     /// The share of zeroing requests, per mille, that keep their space allocated.
     pub no_hole: u64,
+    /// The share of requests, per mille, that mark blocks as lost.
+    pub marks: u64,
     pub flush: u64,
     /// The weight of block status and changed-blocks queries.
     pub map: u64,

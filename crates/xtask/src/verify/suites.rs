@@ -19,7 +19,7 @@ pub const CLEAN_ROOM: &str = "clean-room";
 /// The distance between the first simulator seeds of two consecutive days.
 const SEEDS_PER_DAY: u64 = 1_000_000;
 /// The simulator's runs: the number of seeds, and the option that forces one kind of scenario.
-const SIMULATOR_RUNS: [(u32, &str); 12] = [
+const SIMULATOR_RUNS: [(u32, &str); 13] = [
     (1000, ""),
     (200, "--snapshots"),
     (200, "--pools"),
@@ -30,6 +30,7 @@ const SIMULATOR_RUNS: [(u32, &str); 12] = [
     (200, "--shares"),
     (200, "--blackouts"),
     (150, "--rescues"),
+    (200, "--marks"),
     (50, "--large"),
     (200, "--schedules"),
 ];
@@ -152,7 +153,7 @@ pub const SUITES: &[Suite] = &[
     },
     Suite {
         name: "simulator",
-        description: "3,000 simulator seeds that differ every day",
+        description: "3,200 simulator seeds that differ every day",
         needs_root: false,
         needs: &[],
         queue: Queue::Background,

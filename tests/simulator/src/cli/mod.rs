@@ -127,6 +127,9 @@ pub struct Cli {
     /// Let all drives ignore flushes, and cut their power, in every scenario
     #[arg(long, group = "focus")]
     rescues: bool,
+    /// Let the guests mark blocks as lost in every scenario
+    #[arg(long, group = "focus")]
+    marks: bool,
     /// Run several shards per node in every scenario
     #[arg(long)]
     shards: bool,
@@ -183,6 +186,7 @@ impl Cli {
             (self.large, Focus::Large),
             (self.blackouts, Focus::Blackouts),
             (self.rescues, Focus::Rescues),
+            (self.marks, Focus::Marks),
         ];
         flags.into_iter().find_map(|(set, focus)| set.then_some(focus)).unwrap_or_default()
     }
@@ -215,6 +219,7 @@ impl Cli {
             Focus::Large => " --large",
             Focus::Blackouts => " --blackouts",
             Focus::Rescues => " --rescues",
+            Focus::Marks => " --marks",
         };
         let shards = if options.shards { " --shards" } else { "" };
         format!("{command} --seed {seed}{nodes}{focus}{shards}{scenario}{bug} --steps")
@@ -357,6 +362,7 @@ impl Cli {
         zeroes.retain(|z| PUBLICATION_COUNTERS.contains(z) == self.publications);
         zeroes.retain(|z| SHARE_COUNTERS.contains(z) == self.shares);
         zeroes.retain(|z| (*z == Operator::Aged.name()) == self.large);
+        zeroes.retain(|z| (*z == Guest::Mark.name()) == self.marks);
         zeroes.retain(|z| BLACKOUT_COUNTERS.contains(z) == self.blackouts);
         // These scenarios exclude clones, so require only the event that they focus on.
         match self.focus() {

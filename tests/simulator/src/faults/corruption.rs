@@ -34,7 +34,7 @@ const SAMPLING_SLACK: Span = Span::millis(200);
 /// The effects of the injected faults on whole chunks.
 #[derive(Debug, Default)]
 pub struct Corruption {
-    /// The chunks that corruption or a read error has ever hit. Only these may have blocks that were copied as bad.
+    /// The chunks that corruption, a read error or a mark has ever hit. Only these may have blocks that were copied as bad.
     pub affected: BTreeSet<ChunkKey>,
     /// The blocks that were corrupted while no other in-sync replica was known to have them intact and flushed.
     endangered_blocks: BTreeSet<(ChunkKey, u32)>,
@@ -410,9 +410,12 @@ impl World {
         hosts.find_map(|(index, host)| Some((index, host.disks.iter().find(|disk| disk.id == drive)?)))
     }
 
-    /// Returns whether a replica has a block that is corrupt or was copied as bad.
+    /// Returns whether a replica has a block that is corrupt or was copied as bad. A block that is marked lost does not count.
     pub fn has_unreadable_block(&self, drive: DriveId, key: ChunkKey) -> bool {
-        self.corruption.affected.contains(&key) && !self.unreadable_blocks(drive, key).is_empty()
+        let Some((host, _)) = self.find_disk(drive) else { return false };
+        let is_damaged = |place| self.checksum_of((host, drive), key, place) != Some(Checksum::LOST);
+        self.corruption.affected.contains(&key)
+            && self.unreadable_blocks(drive, key).into_iter().any(is_damaged)
     }
 
     /// Records the present time if the injected faults can make a read of the chunk fail on every in-sync replica.

@@ -40,8 +40,8 @@ impl World {
             self.check_not_replaced(volume, claimed, request.at);
         }
         self.check_one(volume, &request);
-        if matches!(request.op, GuestOp::Write { .. } | GuestOp::Discard { .. } | GuestOp::WriteZeroes { .. })
-        {
+        if request.op.writes() {
+            self.note_change_of_marks(volume, &request);
             self.check_min(volume, host, &request);
             self.check_ackset(volume, ticket, &request);
         }

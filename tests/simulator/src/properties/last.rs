@@ -50,7 +50,7 @@ impl World {
         let Some(Some(Block::Data(checksum))) = stored.next() else { return };
         let is_settled = stored.all(|other| other == Some(Block::Data(checksum)));
         let is_excused = self.corruption.is_endangered(key, block) || self.promise.breach(key).is_some();
-        if !is_needed || !is_settled || is_excused {
+        if !is_needed || !is_settled || is_excused || checksum == Checksum::LOST {
             return;
         }
 

@@ -22,6 +22,7 @@ mod kept;
 mod last;
 mod live;
 mod load;
+mod marks;
 mod min;
 mod one;
 mod placed;
@@ -61,6 +62,7 @@ pub struct PropertyState {
     flushed_rewrites: BTreeMap<(DriveId, usize, u64), Version>,
     stores_checked_at: Time,
     overwrites: full::Overwrites,
+    marks: marks::Marks,
     /// The honest drives that a comparison has found outdated in one of the known exceptions.
     misjudged: BTreeSet<DriveId>,
     /// When each drive was first seen recorded as losing flushes.

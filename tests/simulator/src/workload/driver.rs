@@ -99,6 +99,7 @@ impl World {
         let ticket = c.ticket;
         let key = self.key_named(&self.volumes[volume].name);
         self.note_overwrite(volume, request.ticket, &request.op);
+        self.note_mark(volume, &request.op);
         self.properties.record_request(self.now, (volume, key), (client, ticket), &request);
         if let GuestOp::Write { offset, fua: true, .. } = request.op
             && self.rng.permille(500)
@@ -188,7 +189,8 @@ impl World {
         let is_partial =
             request.op.writes() && blocks_of(&request.op).count() > whole_blocks_of(&request.op).count();
         let chunks = blocks_of(&request.op).map(|(chunk, _)| chunk).collect();
-        (is_read || is_partial) && self.may_be_unreadable(branch, &chunks, request.at)
+        (is_read || is_partial)
+            && (self.may_have_met_mark(v, request) || self.may_be_unreadable(branch, &chunks, request.at))
     }
 
     fn volume_of(&mut self, host: HostIndex, run_id: u64, export: ExportId) -> Option<usize> {

@@ -336,6 +336,14 @@ impl Volume {
         counts: &mut Counts,
     ) -> Generated {
         let mix = &self.mix;
+        if may_change && mix.marks > 0 && rng.permille(mix.marks) {
+            counts.guest(Guest::Mark);
+            let (offset, len) = self.range(false, blocks, rng);
+            let fua = rng.permille(mix.fua);
+            let kind = OpKind::Write { span: self.layout.registers(offset, len), value: op.0, fua };
+            return Generated { op: GuestOp::MarkLost { offset, len, fua }, kind, since: None, offset, len };
+        }
+
         let total = if may_change {
             mix.read + mix.write + mix.discard + mix.zeroes + mix.flush + mix.map
         } else {

@@ -134,6 +134,7 @@ impl World {
         volume.parent = Some(parent);
         let v = self.volumes.len();
         self.volumes.push(volume);
+        self.inherit_marks(v, source);
         match before {
             // After a rollback, exports that are still opening move to the new volume.
             Some(before) => {
@@ -159,7 +160,7 @@ impl World {
         let mut values = vec![];
         for b in layout.each() {
             let seen = image.and_then(|i| i.seen.get(&locate_block(b)));
-            let of = |(i, r): (usize, u64)| (r, seen.map(|s| s.values[i]));
+            let of = |(i, r): (usize, u64)| (r, seen.and_then(|s| s.values.get(i).copied()));
             values.extend(layout.of_block(b).registers().enumerate().map(of));
         }
         self.record(Entry::InitialValues { volume: number, values });

@@ -33,13 +33,10 @@ impl AckSet {
             // Zeroes that keep their space allocated are stored as data.
             GuestOp::WriteZeroes { no_hole: true, .. } => stored(block, &[0; proto::limits::BLOCK]),
             GuestOp::Write { data, .. } => stored(block, data.payload.block(i)),
+            GuestOp::MarkLost { .. } => Block::Data(Checksum::LOST),
             _ => Block::Zero,
         };
-        let changes = matches!(
-            request.op,
-            GuestOp::Write { .. } | GuestOp::Discard { .. } | GuestOp::WriteZeroes { .. }
-        );
-        if !changes {
+        if !request.op.writes() {
             return;
         }
         let first = blocks_of(&request.op).next();

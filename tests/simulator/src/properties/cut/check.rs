@@ -203,6 +203,8 @@ impl World {
                 let beyond = !(layout.first..layout.first + layout.blocks).contains(&block);
                 Ok(if beyond { Some(zero) } else { parent.seen.get(&at).cloned() })
             }
+            // No read returns a value for a mark.
+            Block::Data(Checksum::LOST) => Ok(Some(VisibleBlock { block: held, values: Vec::new() })),
             Block::Data(_) => {
                 let view = View::At(generation);
                 let Some(payload) = self.bytes_in(location, branch, at.0, at.1, view) else {

@@ -17,6 +17,7 @@ use proto::record::Checksum;
 use proto::{BranchId, ExportId, Generation, Payload, Span, Ticket};
 use replication::{GuestError, GuestOp, GuestReply, GuestRequest, ReadPiece};
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 /// Blocks per request.
 const BLOCKS_PER_READ: u64 = 24;
@@ -138,6 +139,9 @@ impl World {
             {
                 self.close_reader(at);
             }
+            Err(GuestError::Io) if kind == ReadKind::Data && self.has_mark(key, first..first + count) => {
+                self.reader_next_request(at);
+            }
             // Such a read can fail before the node has learned of a deletion, and the export then stays open.
             Err(GuestError::Io)
                 if kind == ReadKind::Data && self.may_be_unreadable(key.0, &chunks, asked_at) =>
@@ -161,6 +165,16 @@ impl World {
             }
         }
         true
+    }
+
+    /// Returns whether the snapshot may have a block in this range that is marked lost.
+    fn has_mark(&self, key: (BranchId, Generation), blocks: Range<u64>) -> bool {
+        let Some(image) = self.properties.cuts.images.get(&key) else { return false };
+        blocks.filter(|block| self.was_ever_marked(image.volume, *block)).any(|block| {
+            let seen = image.seen.get(&locate_block(block));
+            seen.is_none_or(|seen| seen.block == Block::Data(Checksum::LOST))
+                || self.may_read_old_snapshot(key.0, block)
+        })
     }
 
     fn check_reader_data(
@@ -236,7 +250,7 @@ impl World {
             let Some(seen) = image.seen.get(&at) else { continue };
             let good = match (kind, state) {
                 (ReadKind::Status, BlockState::Zero | BlockState::Absent) => {
-                    seen.values.iter().all(|v| *v == ZERO)
+                    seen.block != Block::Data(Checksum::LOST) && seen.values.iter().all(|v| *v == ZERO)
                 }
                 (ReadKind::Changes(_), BlockState::Absent) => {
                     older.and_then(|o| o.seen.get(&at)).is_none_or(|o| o.values == seen.values)
