@@ -6,6 +6,7 @@
 //! applied late.
 
 use crate::counts::Operator;
+use crate::faults::FaultStep;
 use crate::scenario::{self, RequestMix};
 use crate::workload::guest::{ClientState, Volume};
 use crate::workload::layout::{Layout, locate_block};
@@ -145,6 +146,10 @@ impl World {
         }
         if self.volumes[source].parent.is_some() {
             self.counts.operator(Operator::Deep);
+        }
+        // A rescue can replace a volume before the operator has grown it.
+        if size < (layout.first + layout.blocks) * BLOCK as u64 {
+            self.schedule_step(Span(1), FaultStep::Grow { volume: v });
         }
         self.record_initial_contents(v, parent);
         self.schedule(Span(1), Scheduled::Attach { volume: v, host: None, force: false });
