@@ -139,7 +139,9 @@ impl World {
             {
                 self.close_reader(at);
             }
-            Err(GuestError::Io) if kind == ReadKind::Data && self.has_mark(key, first..first + count) => {
+            Err(GuestError::Io)
+                if kind == ReadKind::Data && self.has_mark(volume, key, first..first + count) =>
+            {
                 self.reader_next_request(at);
             }
             // Such a read can fail before the node has learned of a deletion, and the export then stays open.
@@ -168,8 +170,11 @@ impl World {
     }
 
     /// Returns whether the snapshot may have a block in this range that is marked lost.
-    fn has_mark(&self, key: (BranchId, Generation), blocks: Range<u64>) -> bool {
-        let Some(image) = self.properties.cuts.images.get(&key) else { return false };
+    fn has_mark(&self, volume: usize, key: (BranchId, Generation), mut blocks: Range<u64>) -> bool {
+        // A deleted snapshot has no image, but its export stays open until the node learns of the deletion.
+        let Some(image) = self.properties.cuts.images.get(&key) else {
+            return blocks.any(|block| self.was_ever_marked(volume, block));
+        };
         blocks.filter(|block| self.was_ever_marked(image.volume, *block)).any(|block| {
             let seen = image.seen.get(&locate_block(block));
             seen.is_none_or(|seen| seen.block == Block::Data(Checksum::LOST))
