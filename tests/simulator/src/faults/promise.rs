@@ -181,6 +181,12 @@ impl World {
         for chunk in USED_CHUNKS {
             self.leave_promise((branch, chunk), false, "the operator has confirmed a rescue");
         }
+
+        // A rescue also sets aside replicas of chunks that no guest uses. The statistics do not count those.
+        for (chunk, _) in self.metad.configurations(branch) {
+            let breach = Breach { since: self.now, may_be_silent: false };
+            self.promise.breaches.entry((branch, chunk)).or_insert(breach);
+        }
     }
 
     fn leave_promise(&mut self, key: ChunkKey, may_be_silent: bool, why: &str) {
