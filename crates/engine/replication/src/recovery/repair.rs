@@ -22,6 +22,7 @@ use crate::rpc::Purpose;
 use proto::message::{BadBlock, BlockState, Request};
 use proto::{BlockRange, ChunkIndex, Generation, Incarnation, Payload};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 
 const MAX_IN_FLIGHT: usize = 16;
 /// Reports beyond this many blocks are dropped. The replicas will repeat them.
@@ -127,7 +128,13 @@ impl Repairs {
     /// The first queued repair of an in-sync replica. Other replicas are not repaired until they are
     /// promoted.
     fn next(&self, cx: &Context) -> Option<Repair> {
-        self.queued.values().find(|repair| repair.is_in_sync(cx)).copied()
+        let mut repair = self.queued.values().next()?;
+        // A stale replica can fill the queue, and every event gets here, so its blocks are skipped together.
+        while !repair.is_in_sync(cx) {
+            let last_of_replica = (repair.chunk, repair.slot, u32::MAX, Generation(u32::MAX));
+            (_, repair) = self.queued.range((Bound::Excluded(last_of_replica), Bound::Unbounded)).next()?;
+        }
+        Some(*repair)
     }
 
     pub fn has_work(&self, cx: &Context) -> bool {
