@@ -193,7 +193,9 @@ impl World {
     fn mark_members_complete(&mut self, branch: BranchId) {
         for (chunk, config) in self.metad.configurations(branch) {
             for m in config.in_sync() {
-                if !self.in_doubt(m.location, branch) {
+                // A drive that was made to fail serves until its next request, which recovery cannot foresee.
+                let is_failing = self.find_disk(m.location.drive).is_some_and(|(_, disk)| disk.failing);
+                if !is_failing && !self.in_doubt(m.location, branch) {
                     self.damage.mark_complete(branch, chunk, m.location.drive);
                 }
             }
