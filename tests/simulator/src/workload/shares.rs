@@ -114,7 +114,8 @@ impl World {
                 self.call_from_host(HostCall::ReportShares { host, call }, request);
             }
             ShareEvent::Orders { host, call, orders } => {
-                let index = |order: &v1::ShareOrder| self.volumes.iter().position(|v| v.name == order.name);
+                // A rescue can replace a volume by a later one of the same name.
+                let index = |order: &v1::ShareOrder| self.volumes.iter().rposition(|v| v.name == order.name);
                 let orders = orders.into_iter().filter_map(|order| Some((index(&order)?, order))).collect();
                 let daemon = &mut self.shares.daemons[host];
                 if daemon.call == call {
