@@ -46,8 +46,11 @@ const BACKLOG: usize = MAX_TRACKED / 2;
 const MAX_TRACKED_MARKS: usize = BACKLOG / 4 * 3;
 /// The time without a repair after which the scrub stops waiting, because the blocks may be lost.
 const BACKLOG_TIMEOUT: Span = Span::secs(30);
-/// Maximum blocks in one report frame.
-const BLOCKS_PER_FRAME: usize = 256;
+/// The most blocks that one step reports. Each takes a lookup through the layers of its extent, so reporting all of them at
+/// once would stall the guests of the thread.
+const BLOCKS_PER_STEP: usize = 256;
+/// The pause between two steps of a report.
+const STEP_INTERVAL: Span = Span::millis(1);
 /// The delay before a branch's report is first repeated. It doubles with each repetition.
 const INITIAL_BACKOFF: Span = Span::secs(10);
 const MAX_BACKOFF: Span = Span::secs(3600);
@@ -274,7 +277,7 @@ impl BadBlockReporter {
         if self.unreported_due <= cx.now {
             let mut blocks = std::mem::take(&mut self.unreported);
             blocks.retain(|address| cx.disk().bad_blocks.contains_key(address));
-            broadcast(cx, &blocks);
+            self.report_in_steps(cx, &blocks);
         }
 
         let mut due = Vec::new();
@@ -302,7 +305,21 @@ impl BadBlockReporter {
         if blocks.is_empty() {
             self.reminders.remove(&branch);
         }
-        broadcast(cx, &blocks);
+
+        // The queue would otherwise grow with each session that fences while an earlier report is unfinished.
+        if blocks.len() > BLOCKS_PER_STEP {
+            self.unreported.retain(|address| blocks.binary_search(address).is_err());
+        }
+        self.report_in_steps(cx, &blocks);
+    }
+
+    /// Reports the first blocks now, and queues the others.
+    fn report_in_steps(&mut self, cx: &mut Context, blocks: &[BlockAddress]) {
+        let (first, others) = blocks.split_at(blocks.len().min(BLOCKS_PER_STEP));
+        broadcast(cx, first);
+        for address in others {
+            self.report_at(*address, cx.now + STEP_INTERVAL);
+        }
     }
 }
 
@@ -332,9 +349,7 @@ fn broadcast(cx: &mut Context, blocks: &[BlockAddress]) {
 
     for (replica, blocks) in by_replica {
         let ReplicaRecord { branch, chunk, incarnation, .. } = cx.disk().records.replica(replica).record;
-        for blocks in blocks.chunks(BLOCKS_PER_FRAME) {
-            let reply = Reply::BadBlocks { chunk, incarnation, blocks: blocks.to_vec() };
-            cx.emit(Effect::Broadcast { frame: ReplyFrame { token: 0, branch, drive: cx.drive(), reply } });
-        }
+        let reply = Reply::BadBlocks { chunk, incarnation, blocks };
+        cx.emit(Effect::Broadcast { frame: ReplyFrame { token: 0, branch, drive: cx.drive(), reply } });
     }
 }

@@ -94,6 +94,33 @@ fn the_scrub_finds_exactly_the_flipped_lost_and_misdirected_blocks() {
 }
 
 #[test]
+fn a_long_list_of_bad_blocks_is_reported_in_steps() {
+    const EXTENTS: u32 = 20;
+    let mut bench = Bench::new(false);
+    for extent in 0..EXTENTS {
+        bench.write_filler(1, u64::from(extent) + 1, extent);
+    }
+    bench.make_durable(u64::from(EXTENTS));
+    bench.advance(Span::secs(40));
+    for block in 0..EXTENTS * 16 {
+        corrupt_block(&mut bench, block);
+    }
+    for extent in 0..EXTENTS {
+        bench.request(read(View::Head, extent * 16, 16));
+    }
+    reported(&mut bench);
+
+    // The reminder is due at the end of this time.
+    bench.advance(Span::secs(10));
+    let mut blocks = reported(&mut bench);
+    assert_eq!(blocks.len(), 256);
+    bench.advance(Span::millis(1));
+    blocks.extend(reported(&mut bench));
+    blocks.sort_by_key(|bad| bad.block);
+    assert!(blocks.iter().map(|bad| bad.block).eq(0..EXTENTS * 16));
+}
+
+#[test]
 fn a_bad_block_is_repaired_once_with_its_original_data_and_version() {
     let mut bench = written();
     let at = corrupt_block(&mut bench, 5);
