@@ -44,7 +44,8 @@ impl Untracked {
             chunk: owner.chunk,
             blocks: BlockRange::new(entry.chunk_block(block), 1),
             from: entry.generation,
-            until: overwrites(disk, entry.replica, entry.extent.into(), entry.generation)[block as usize],
+            until: overwrites(disk, entry.replica, entry.extent.into(), entry.generation, 1 << block)
+                [block as usize],
         };
 
         run.add_to(&mut self.regions, (owner.branch, owner.chunk));
@@ -171,7 +172,9 @@ fn tracked_blocks(disk: &Disk) -> BTreeMap<BranchId, DamageReport> {
         let (layer, _) = in_layer[0];
         let Some(owner) = disk.live_owner(layer) else { continue };
         let entry = disk.table.get(layer);
-        let until = overwrites(disk, entry.replica, entry.extent.into(), entry.generation);
+        // Every heartbeat repeats this for each damaged layer, so the intact blocks are not looked up.
+        let bad = in_layer.iter().fold(0, |mask, (_, block)| mask | 1 << block);
+        let until = overwrites(disk, entry.replica, entry.extent.into(), entry.generation, bad);
 
         let report = reports.entry(owner.branch).or_default();
         for &(_, block) in in_layer {
@@ -208,15 +211,16 @@ fn read_job(disk: &Disk, branch: BranchId, run: &BadRun) -> Option<ReadJob> {
     Some(ReadJob::new(Purpose::Damage, run.blocks.first, blocks))
 }
 
-/// Returns for each block of an extent the oldest generation above `base` that has written it, or
-/// [`BadRun::CURRENT`]. Generation 0 stands for the parent.
+/// Returns for each block of an extent that is in the mask `wanted` the oldest generation above `base` that has
+/// written it, or [`BadRun::CURRENT`]. Generation 0 stands for the parent.
 fn overwrites(
     disk: &Disk,
     replica: ReplicaIndex,
     extent: u32,
     base: Generation,
+    wanted: u16,
 ) -> [Generation; BLOCKS_PER_EXTENT as usize] {
-    let oldest = disk.table.overwriters(&disk.records.replica(replica).index, extent, base);
+    let oldest = disk.table.overwriters(&disk.records.replica(replica).index, extent, base, wanted);
     oldest.map(|layer| if layer.is_none() { BadRun::CURRENT } else { disk.table.get(layer).generation })
 }
 
@@ -227,7 +231,7 @@ fn inherited_runs(disk: &Disk, branch: BranchId, lost: &[BadRun]) -> Vec<BadRun>
         let Some(replica) = replica_of(disk, branch, run) else { continue };
         for extent in run.blocks.first / BLOCKS_PER_EXTENT..run.blocks.end().div_ceil(BLOCKS_PER_EXTENT) {
             for (block, until) in
-                (extent * BLOCKS_PER_EXTENT..).zip(overwrites(disk, replica, extent, Generation(0)))
+                (extent * BLOCKS_PER_EXTENT..).zip(overwrites(disk, replica, extent, Generation(0), u16::MAX))
             {
                 let next = BadRun { blocks: BlockRange::new(block, 1), until, ..*run };
                 // No view precedes the first generation.

@@ -220,17 +220,23 @@ impl Table {
         found
     }
 
-    /// Returns for each block the oldest entry above `generation` that has it.
-    pub fn overwriters(&self, index: &ExtentIndex, extent: u32, generation: Generation) -> Providers {
+    /// Returns for each block of `wanted` the oldest entry above `generation` that has it. The others get [`LayerId::NONE`].
+    pub fn overwriters(
+        &self,
+        index: &ExtentIndex,
+        extent: u32,
+        generation: Generation,
+        wanted: u16,
+    ) -> Providers {
         if let Some(directory) = index.directories.get(&extent) {
-            return directory.overwriters(Rank::layer(generation));
+            return directory.overwriters(Rank::layer(generation), wanted);
         }
         let mut found = [LayerId::NONE; 16];
         for (layer, entry) in
             self.walk(index.get(extent)).take_while(|(_, entry)| entry.generation > generation)
         {
             // The walk runs towards older entries, so the oldest one is assigned last.
-            for block in blocks_in(entry.states.present_mask()) {
+            for block in blocks_in(entry.states.present_mask() & wanted) {
                 found[block as usize] = layer;
             }
         }
@@ -532,7 +538,9 @@ mod tests {
         let providers: Providers = std::array::from_fn(|block| layer_of(below.iter().find(has(block))));
         let overwriters: Providers = std::array::from_fn(|block| layer_of(above.iter().rfind(has(block))));
         assert_eq!(table.providers(index, 0, view, u16::MAX), providers);
-        assert_eq!(table.overwriters(index, 0, view), overwriters);
+        assert_eq!(table.overwriters(index, 0, view, u16::MAX), overwriters);
+        let only_third = std::array::from_fn(|block| if block == 2 { overwriters[2] } else { LayerId::NONE });
+        assert_eq!(table.overwriters(index, 0, view, 1 << 2), only_third);
         assert_eq!(
             table.around(index, 0, Rank::layer(view)),
             (layer_of(above.last()), layer_of(below.first()))

@@ -132,15 +132,17 @@ impl Directory {
         }
     }
 
-    /// Returns the oldest entry above `rank` for each block.
-    pub fn overwriters(&self, rank: Rank) -> Providers {
+    /// Returns the oldest entry above `rank` for each block of `wanted`.
+    pub fn overwriters(&self, rank: Rank, mut wanted: u16) -> Providers {
         let mut found = [Listed::NONE; 16];
-        let mut wanted = u16::MAX;
         let (first_page, _) = self.locate(rank);
         for page in &self.pages[first_page..] {
             Unit::Layer.count(1);
             if page.blocks & wanted != 0 {
                 claim(page.entries.iter().filter(|entry| entry.rank() > rank), &mut wanted, &mut found);
+            }
+            if wanted == 0 {
+                break;
             }
         }
         found.map(|entry| entry.layer)
