@@ -19,14 +19,16 @@ use super::reconstruct::Draft;
 use crate::core::branches::backlog::{SNAPSHOT_BATCH, SNAPSHOT_COST};
 use crate::state::MetaState;
 use crate::stored::{FoundPage, PageCursor};
+use proto::compat::FeatureLevel;
 use proto::pages::PAGE_CHUNKS;
 use proto::work::Unit;
 use proto::{BranchId, DriveId, NodeId, SortedSet};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The facts about drives on which all reconstructions rest.
+/// The facts on which all reconstructions rest.
 #[derive(PartialEq, Eq, Debug)]
 pub(crate) struct Basis {
+    level: FeatureLevel,
     reported: SortedSet<DriveId>,
     lost: SortedSet<DriveId>,
     /// Each drive, its node, and whether it was rolled back.
@@ -41,6 +43,7 @@ impl MetaState {
         }
         let recovery = self.recovery()?;
         Some(Basis {
+            level: self.level(),
             reported: recovery.reported.clone(),
             lost: recovery.lost_drives.clone(),
             drives: self.drives.iter().map(|(id, row)| (*id, row.node, row.rolled_back)).collect(),

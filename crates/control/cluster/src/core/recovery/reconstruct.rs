@@ -20,6 +20,7 @@ use crate::core::branches::chunks::Chunks;
 use crate::core::branches::layouts::Layout;
 use crate::state::MetaState;
 use crate::stored::{Branch, Phase, Recovery};
+use proto::compat::FeatureLevel;
 use proto::inventory::{BranchInventory, ReplicaInventory, StoredRetention};
 use proto::limits::LINEAGE_BITS;
 use proto::pages::PAGE_CHUNKS;
@@ -229,7 +230,10 @@ impl Sources<'_> {
             return Err(Blocker::Missing);
         }
 
-        let requirement = self.requirement(chunk, &in_sync).ok_or(Blocker::Missing)?;
+        let number = ConfigNumber(newest.number.0 + CONFIG_NUMBER_GAP);
+        let Some(requirement) = self.requirement(chunk, &in_sync) else {
+            return self.lost_chunk(chunk, &newest, number).map(Some).ok_or(Blocker::Missing);
+        };
         let resolve = |member: &Member| {
             let is_current =
                 self.progress(chunk, member).is_some_and(|progress| requirement.is_met_by(progress));
@@ -239,13 +243,43 @@ impl Sources<'_> {
                 Member { state: MemberState::Stale, ..*member }
             }
         };
-        let number = ConfigNumber(newest.number.0 + CONFIG_NUMBER_GAP);
         let mut config = Configuration { number, members: members.into_iter().map(resolve).collect() };
         debug_assert!(config.in_sync().next().is_some(), "some member always meets the requirement");
 
         // The drives learn that one of them has moved to another node only from the next session.
         self.state.readdress(&mut config);
         Ok(Some(config))
+    }
+
+    /// Returns the configuration of a chunk whose in-sync members were all declared lost, if a stale replica remains.
+    ///
+    /// The lost members stay in-sync, so the chunk is unavailable until an administrator accepts a stale replica. That is not
+    /// possible while the branch is frozen.
+    fn lost_chunk(
+        &self,
+        chunk: ChunkIndex,
+        newest: &Configuration,
+        number: ConfigNumber,
+    ) -> Option<Configuration> {
+        // Only the backup knows which stale replicas have ever been complete.
+        if self.state.level() < FeatureLevel::V0_4 || self.row.is_none() {
+            return None;
+        }
+
+        // A drive that has reported without its replica is up, so its chunk would not count as lost.
+        let is_gone = |member: &Member| {
+            self.is_lost(chunk, member)
+                && (!self.recovery.reported.contains(&member.location.drive) || self.is_rolled_back(member))
+        };
+        let has_replica = |member: &Member| self.progress(chunk, member).is_some();
+        if !newest.in_sync().all(is_gone) || !newest.members.iter().any(has_replica) {
+            return None;
+        }
+
+        let members = newest.members.iter().filter(|member| member.in_sync() || has_replica(member));
+        let mut config = Configuration { number, members: members.copied().collect() };
+        self.state.readdress(&mut config);
+        Some(config)
     }
 
     /// Returns the members of the chunk's newest known configuration, without those that are lost or have

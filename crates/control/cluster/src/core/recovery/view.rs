@@ -33,7 +33,7 @@ impl MetaState {
                 format!("waiting for drive {}{more} to report its copies", named.join(", "))
             }
             Blocker::Missing => {
-                "its drives no longer store it; it was deleted, or moved to drives that are offline"
+                "its drives no longer store it; it was deleted, or is on drives that are offline or were declared lost"
                     .to_owned()
             }
             Blocker::Pending => "the cluster is examining its copies; try again in a few seconds".to_owned(),

@@ -4,12 +4,13 @@
 //! `World`: the replicated state, checked against its stored rows.
 
 use super::restore::{inventory_of, report_inventory, restore};
-use crate::stored::{DetachParent, Flatten, NodeRemove, StaleAccept, VolumeCreate};
+use crate::stored::{DetachParent, DriveLost, Flatten, LevelRaise, NodeRemove, StaleAccept, VolumeCreate};
 use crate::testing::fleet::{Fleet, Purpose};
 use crate::testing::*;
 use crate::{AdminRefusal, AdminResponse};
 use errors::ErrorCode;
 use proto::MemberState::{self, InSync, Stale};
+use proto::compat::FeatureLevel;
 use proto::control::{ChangeCause, MetaRefusal, MetaRequest, MetaResponse, SessionKind};
 use proto::{BranchId, ChunkIndex, NodeId, ProcessNumber, SnapshotId, Span, VolumeId};
 use schema::event::EventKind;
@@ -79,6 +80,34 @@ fn later_sessions_learn_that_a_replica_was_dropped_for_its_contents() {
     world.set_member(branch, 0, 3, InSync);
     world.detach(branch, second.epoch);
     assert!(!world.guest(branch, 4).has_outdated);
+}
+
+#[test]
+fn a_stale_replica_can_be_accepted_after_the_metadata_and_the_in_sync_drive_were_lost() {
+    let (mut world, volume, branch) = World::with_volume(4, 32 * MIB);
+    let backup = world.state.clone();
+    drop_replicas(&mut world, branch, &[(0, 2), (0, 3)]);
+    let truth = restore(&mut world, &backup);
+    for node in 2..=4 {
+        world.up(node, 2);
+        report_inventory(&mut world, node, inventory_of(&truth, drive_of(node)));
+    }
+    assert!(world.state.is_frozen(branch));
+
+    assert_eq!(world.admin(DriveLost { drive: drive_of(1) }), Ok(AdminResponse::Done));
+    assert!(world.state.is_frozen(branch), "a metad of 0.3.0 would decide otherwise");
+    assert!(world.internal(LevelRaise { to: FeatureLevel::V0_4 }));
+    assert!(!world.state.is_frozen(branch));
+    assert_eq!(
+        members(&world, branch, 0),
+        [(1, InSync), (2, Stale), (3, Stale)],
+        "nothing is accepted unasked"
+    );
+    assert_eq!(members(&world, branch, 1), [(2, InSync), (3, InSync)]);
+
+    assert_eq!(plan(&world, volume).ranges.len(), 1);
+    accept(&mut world, volume);
+    assert_eq!(members(&world, branch, 0), [(2, Stale), (3, InSync)]);
 }
 
 #[test]
