@@ -49,6 +49,8 @@ impl World {
             let surviving_blocks = self.prefers_surviving_blocks();
             let request = Request::new(rpc::PlanRescue, v1::PlanRescueRequest { surviving_blocks });
             self.call_from_host(HostCall::PlanRescue, request);
+        } else {
+            self.shares.is_stopped_for_rescue = false;
         }
     }
 
@@ -62,6 +64,10 @@ impl World {
             return self.allow_for_absence_wait();
         }
         if plan.volumes.iter().any(|volume| volume.outcome() != RescueOutcome::Unavailable) {
+            // The guide says to stop the guests and shares first, because the rescue fences them.
+            if !self.stop_shares_for_rescue() {
+                return;
+            }
             let request = v1::RescueRequest {
                 fingerprint: plan.fingerprint,
                 surviving_blocks: self.prefers_surviving_blocks(),
@@ -71,6 +77,7 @@ impl World {
             return self.call(rpc::Rescue, request);
         }
 
+        self.shares.is_stopped_for_rescue = false;
         for (host, disk) in self.drives_awaiting_rescue() {
             self.hosts[host].disks[disk].awaits_rescue = false;
             self.schedule_replacement(self.hosts[host].disks[disk].id);
@@ -91,6 +98,7 @@ impl World {
     /// Notes that Raft has begun a rescue, and has fenced the guests.
     pub fn rescue_started(&mut self, start: &RescueStart) {
         self.counts.beyond(Beyond::Rescues, 1);
+        self.shares.is_stopped_for_rescue = false;
         for &branch in &start.branches {
             self.give_up_promise(branch);
             self.loss_recorded(branch);

@@ -95,6 +95,8 @@ pub struct Shares {
     pub formatted: BTreeSet<VolumeId>,
     /// When a share last got another server or none.
     moved_at: Time,
+    /// The administrator is about to confirm a rescue, and starts no share until then.
+    pub is_stopped_for_rescue: bool,
 }
 
 impl World {
@@ -187,7 +189,7 @@ impl World {
         let mut request = v1::SetShareRequest { name, ..Default::default() };
         let is_needed = shares::needs_server(&self.metad.state, id);
         match self.rng.below(1000) {
-            0..40 if !is_needed => {
+            0..40 if !is_needed && !self.shares.is_stopped_for_rescue => {
                 request.stopped = Some(false);
                 request.hosts = hosts(true);
             }
@@ -199,6 +201,23 @@ impl World {
             _ => return,
         }
         self.call(rpc::SetShare, request);
+    }
+
+    /// Stops all shares. Returns whether none of them has a server any more.
+    pub fn stop_shares_for_rescue(&mut self) -> bool {
+        self.shares.is_stopped_for_rescue = true;
+        let mut are_stopped = true;
+        for volume in self.live_volumes() {
+            let Some(id) = self.share_id(volume) else { continue };
+            if shares::needs_server(&self.metad.state, id) || self.chosen_host(volume).is_some() {
+                are_stopped = false;
+                let name = self.volumes[volume].name.clone();
+                let request =
+                    v1::SetShareRequest { name, stopped: Some(true), force: true, ..Default::default() };
+                self.call(rpc::SetShare, request);
+            }
+        }
+        are_stopped
     }
 
     fn administer_maintenance(&mut self, has_faults: bool) {
