@@ -159,9 +159,13 @@ impl Waiting {
         method: impl AsyncFn(&mut Rpc, tonic::Request<R>) -> RpcResult<v1::Accepted>,
     ) -> Result<Output> {
         let Some(accepted) = change.send(request, method).await? else { return Ok(change.preview()) };
+        self.finish(change, schema, &accepted).await
+    }
 
+    /// Like [`Waiting::run`], for a request that has been sent.
+    pub async fn finish(self, change: &Change, schema: &str, accepted: &v1::Accepted) -> Result<Output> {
         let names = Vec::from_iter(accepted.jobs.iter().map(|id| format!("j{id}")));
-        let started = |text: String| Ok(Output::new("job.started/1", json::of(&accepted), text));
+        let started = |text: String| Ok(Output::new("job.started/1", json::of(accepted), text));
         match &names[..] {
             [name] if self.no_wait => {
                 return started(format!("Started job {name}\nTo follow it, run: blockctl job wait {name}"));
@@ -174,7 +178,7 @@ impl Waiting {
             }
             _ => {}
         }
-        let mut output = Output::new(schema, json::of(&accepted), &accepted.message);
+        let mut output = Output::new(schema, json::of(accepted), &accepted.message);
         let mut failed = Vec::new();
         let mut first_error = None;
         for (id, name) in accepted.jobs.iter().zip(&names) {

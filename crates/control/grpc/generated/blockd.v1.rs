@@ -1127,8 +1127,8 @@ pub mod cluster_service_client {
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.TierService/SyncStandbys", request.into_request()).await
         }
-        /// Takes standbys over from the other cluster, and makes them writable. To create a promoted guest in Proxmox VE,
-        /// restore its newest snapshot afterwards with `configuration_only`.
+        /// Takes standbys over from the other cluster, makes them writable, and creates their guests in Proxmox VE. If a guest
+        /// cannot be created, the job fails, but the disks stay promoted. The job's result is a `StandbysResult` even then.
         pub async fn promote_standbys(
             &mut self,
             request: impl tonic::IntoRequest<super::PromoteStandbysRequest>,

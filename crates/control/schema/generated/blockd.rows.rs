@@ -2001,6 +2001,9 @@ pub struct PromoteWork {
     pub offline: bool,
     #[prost(bool, required, tag = "4")]
     pub latest: bool,
+    /// Set if the guests are then created in Proxmox VE. From level 15.
+    #[prost(message, optional, tag = "615")]
+    pub guests: ::core::option::Option<GuestDecisions>,
 }
 impl ::prost::Name for PromoteWork {
     const NAME: &'static str = "PromoteWork";
@@ -2010,6 +2013,24 @@ impl ::prost::Name for PromoteWork {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.rows.PromoteWork".into()
+    }
+}
+/// The answers to the questions that the restore of a configuration asks, as in `RestoreGuestRequest`.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct GuestDecisions {
+    #[prost(string, repeated, tag = "1")]
+    pub allow: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(string, repeated, tag = "2")]
+    pub omit: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for GuestDecisions {
+    const NAME: &'static str = "GuestDecisions";
+    const PACKAGE: &'static str = "blockd.rows";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.rows.GuestDecisions".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.rows.GuestDecisions".into()
     }
 }
 /// Turns the standbys into ordinary volumes, without taking them over.
@@ -2155,6 +2176,9 @@ pub struct Checkpoint {
     /// The IDs of the disks that the guest has gained between the submission of its backup and the snapshots.
     #[prost(uint64, repeated, packed = "false", tag = "615")]
     pub joined_volumes: ::prost::alloc::vec::Vec<u64>,
+    /// The guests that a promotion has begun to create. From level 15.
+    #[prost(message, repeated, tag = "616")]
+    pub promoted_guests: ::prost::alloc::vec::Vec<PromotedGuest>,
 }
 impl ::prost::Name for Checkpoint {
     const NAME: &'static str = "Checkpoint";
@@ -2447,6 +2471,9 @@ pub struct StandbysResult {
     /// The snapshots that keep their previous contents.
     #[prost(string, repeated, tag = "2")]
     pub safety_snapshots: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The guests that a promotion has created in Proxmox VE, or has tried to. From level 15.
+    #[prost(message, repeated, tag = "615")]
+    pub guests: ::prost::alloc::vec::Vec<PromotedGuest>,
 }
 impl ::prost::Name for StandbysResult {
     const NAME: &'static str = "StandbysResult";
@@ -2456,6 +2483,29 @@ impl ::prost::Name for StandbysResult {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.rows.StandbysResult".into()
+    }
+}
+/// The creation of a guest in Proxmox VE after a promotion.
+#[derive(Clone, PartialEq, Eq, ::prost::Message)]
+pub struct PromotedGuest {
+    /// The name of the guest.
+    #[prost(string, required, tag = "1")]
+    pub guest: ::prost::alloc::string::String,
+    /// The id of the point that has its configuration.
+    #[prost(string, required, tag = "2")]
+    pub point: ::prost::alloc::string::String,
+    /// The id of the job that restores the configuration.
+    #[prost(uint64, required, tag = "3")]
+    pub job: u64,
+}
+impl ::prost::Name for PromotedGuest {
+    const NAME: &'static str = "PromotedGuest";
+    const PACKAGE: &'static str = "blockd.rows";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.rows.PromotedGuest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.rows.PromotedGuest".into()
     }
 }
 /// The result of moving a volume or a snapshot to the cold tier.

@@ -9877,6 +9877,15 @@ pub struct PromoteStandbysRequest {
     /// that lacks a disk.
     #[prost(bool, tag = "3")]
     pub latest: bool,
+    /// Whether to create no guest in Proxmox VE.
+    #[prost(bool, tag = "5")]
+    pub disks_only: bool,
+    /// As in `RestoreGuestRequest`, for all guests.
+    #[prost(string, repeated, tag = "6")]
+    pub allow: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// As in `RestoreGuestRequest`, for all guests.
+    #[prost(string, repeated, tag = "7")]
+    pub omit: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Request id, 16 random bytes. A retry with the same id returns the original response.
     #[prost(bytes = "vec", tag = "4")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,

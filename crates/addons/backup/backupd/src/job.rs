@@ -124,6 +124,11 @@ impl Job {
         self.task().checkpoint = Some(Any::of(&checkpoint));
     }
 
+    /// Sets the result that the task shows if it fails after a part of its work.
+    pub fn set_partial_result(&self, result: &impl prost::Name) {
+        self.task().result = Some(Any::of(result));
+    }
+
     /// Sends `commit`, provided that the task still belongs to this daemon.
     ///
     /// # Errors

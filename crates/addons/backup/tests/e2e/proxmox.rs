@@ -142,12 +142,36 @@ fn a_standby_is_rehearsed_without_a_network_and_its_promotion_creates_the_vm() -
     check_disks(&new, 101, &images)?;
 
     // Without an answer about the network, only the disks are promoted.
-    let promoted = new.command("standby promote vm-100 --offline --yes").outcome()?.exit_code(1)?.text();
-    let (_, advice) = promoted.rsplit_once("Then run: blockctl ").with_context(|| promoted.clone())?;
+    let promoted = new.refused("standby promote vm-100 --offline --yes", "E2861")?.text();
+    let (_, advice) = promoted.rsplit_once("run: blockctl ").with_context(|| promoted.clone())?;
     new.ctl(&format!("{} --yes --allow networks --allow onboot", advice.lines().next().unwrap_or_default()))?;
     assert_eq!(configuration(&new, 100)?, CONFIGURATION);
     check_disks(&new, 100, &images)?;
     assert_eq!(new.show(DISKS[1])?["labels"]["pve.owner"], "new");
+    new.destroy()?;
+    old.destroy()
+}
+
+#[test]
+#[ignore = "needs two clusters"]
+fn a_promotion_creates_the_vm_even_if_no_client_waits_for_it() -> Result<()> {
+    let old = start_site("old")?;
+    let url = old.path("repo").display().to_string();
+    add_repository(&old, &url)?;
+    let disks = start_vm(&old, "")?;
+    old.ctl("backup create vm-100")?;
+    let images = stop_vm(&old, disks)?;
+    old.ctl("dev down")?;
+
+    let new = start_site("new")?;
+    new.ctl(&format!("repository add r {url} --key-file {}", old.path("key").display()))?;
+    new.ctl("standby add vm-100")?;
+    // The command makes the one call that a client of the API would make.
+    let started = new.json("standby promote vm-100 --yes --no-wait --allow networks --allow onboot")?;
+    let job = started["jobs"][0].to_string().replace('"', "");
+    ensure!(new.ctl(&format!("job wait {job}"))?.contains("Created vm-100 in Proxmox VE"));
+    assert_eq!(configuration(&new, 100)?, CONFIGURATION);
+    check_disks(&new, 100, &images)?;
     new.destroy()?;
     old.destroy()
 }

@@ -6,7 +6,11 @@ use crate::commands::restore::{Decisions, run_until_decided};
 use crate::commands::volume::select::describe;
 use crate::prelude::*;
 use protection_rules::backups::matches_pattern;
+use schema::rows::{PromotedGuest, StandbysResult};
 use std::collections::BTreeSet;
+use std::io::IsTerminal;
+
+const PROMOTE_SCHEMA: &str = "standby.promote/1";
 
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {
@@ -179,71 +183,69 @@ impl Promote {
             "guests that still run at the other site are not stopped, and their writes will be missing here";
         let change =
             context.destructive_change(&format!("make {objects} writable, {consequence} ({risk})"), &word)?;
-        let request =
-            v1::PromoteStandbysRequest { names: names.clone(), offline, latest, request_id: request_id() };
-        let promoted = self.waiting.run(&change, "standby.promote/1", request, Rpc::promote_standbys).await;
-        if self.disks_only || context.dry_run {
-            return promoted;
+        let v1::RestoreGuestRequest { allow, omit, .. } = self.decisions.request();
+        let request = v1::PromoteStandbysRequest {
+            names,
+            offline,
+            latest,
+            disks_only: self.disks_only,
+            allow,
+            omit,
+            request_id: request_id(),
+        };
+        let Some(accepted) = change.send(request, Rpc::promote_standbys).await? else {
+            return Ok(change.preview());
+        };
+        match self.waiting.finish(&change, PROMOTE_SCHEMA, &accepted).await {
+            Err(failure) if is_undecided(&failure) && std::io::stdin().is_terminal() => {
+                ask_and_create(&change, &accepted.jobs, &self.decisions).await
+            }
+            ended => ended,
         }
-        if self.waiting.no_wait {
-            let mut output = promoted?;
-            output.text += "\nThen create each guest of Proxmox VE with: blockctl restore GUEST latest-snapshot --configuration-only";
-            return Ok(output);
-        }
-
-        // The failure of one guest must not keep the others from being created.
-        let (lines, are_created) = create_guests(&change, &names, &self.decisions).await?;
-        let mut output = promoted.map_err(|failure| lines.iter().fold(failure, Failure::cause))?;
-        output.text.extend(lines.iter().map(|line| format!("\n{line}")));
-        output.json.insert("guests".into(), json!(lines));
-        Ok(output.fail_unless(are_created))
     }
 }
 
-/// Creates the guests of the promoted disks in Proxmox VE. Returns a line for each, and whether none has failed.
-async fn create_guests(
-    change: &Change,
-    disks: &[String],
-    decisions: &Decisions,
-) -> Result<(Vec<String>, bool)> {
-    let control = change.control();
-    let mut volumes = control.call(v1::ListVolumesRequest {}, Rpc::list_volumes).await?.volumes;
-    volumes.retain(|volume| disks.contains(&volume.name) && volume.hold.is_none());
-    let mut lines = Vec::new();
-    let mut are_created = true;
-    for guest in BTreeSet::from_iter(volumes.into_iter().map(|volume| volume.guest)) {
-        let timeline =
-            control.call(v1::ShowTimelineRequest { name: guest.clone() }, Rpc::show_timeline).await?;
-        let mut snapshots =
-            timeline.points.into_iter().filter(|point| point.kind() == v1::PointKind::Snapshot);
-        let Some(point) = snapshots.next().filter(|point| point.has_configuration) else { continue };
+fn is_undecided(failure: &Failure) -> bool {
+    failure.code == ErrorCode::HOST_SETTINGS_UNCONFIRMED
+}
 
-        let request = v1::RestoreGuestRequest {
-            name: guest.clone(),
-            point: point.id.clone(),
-            configuration_only: true,
-            ..decisions.request()
-        };
-        match run_until_decided(change, request).await {
-            Ok(restored) => {
-                lines.push(format!("Created {guest} in Proxmox VE. It was not started"));
-                lines.extend(
-                    restored.unwrap_or_default().notes.iter().map(|note| note.replace(char::is_control, " ")),
-                );
-            }
-            Err(failure) => {
-                are_created = false;
-                lines.push(format!(
-                    "The disks of {guest} are promoted, but Proxmox VE does not have it: {}\n  Fix: {}\n  \
-                     Then run: blockctl restore {guest} {} --configuration-only",
-                    failure.summary(),
-                    failure.fix,
-                    point.id
-                ));
-            }
+/// Asks about the settings for which these promotions could not create their guests, and creates them.
+async fn ask_and_create(change: &Change, promotions: &[u64], decisions: &Decisions) -> Result<Output> {
+    let control = change.control();
+    let mut lines = Vec::new();
+    let mut other_failure = None;
+    for &id in promotions {
+        if let Err(failure) = job::succeed(control, id).await
+            && !is_undecided(&failure)
+        {
+            other_failure.get_or_insert(failure);
+        }
+
+        let promotion = control.call(v1::ShowJobRequest { id }, Rpc::show_job).await?;
+        let result: StandbysResult = promotion.result().unwrap_or_default();
+        lines.extend(result.standbys.iter().map(|standby| format!("Promoted {}", standby.volume)));
+        for PromotedGuest { guest, point, job } in result.guests {
+            let restored = match job::succeed(control, job).await {
+                Ok(restore) => restore.result(),
+                Err(failure) if is_undecided(&failure) => {
+                    let command = format!("blockctl restore {guest} {point} --configuration-only");
+                    let request = v1::RestoreGuestRequest {
+                        name: guest.clone(),
+                        point,
+                        configuration_only: true,
+                        ..decisions.request()
+                    };
+                    eprintln!("The disks of {guest} are promoted");
+                    run_until_decided(change, request).await.map_err(|failure| failure.fix(command))?
+                }
+                Err(_) => continue,
+            };
+            lines.push(format!("Created {guest} in Proxmox VE. It was not started"));
+            let notes = restored.unwrap_or_default().notes;
+            lines.extend(notes.iter().map(|note| note.replace(char::is_control, " ")));
         }
     }
-    Ok((lines, are_created))
+    other_failure.map_or_else(|| Ok(Output::message(PROMOTE_SCHEMA, lines.join("\n"))), Err)
 }
 
 async fn remove(context: &Context, names: &[String]) -> Result<Output> {

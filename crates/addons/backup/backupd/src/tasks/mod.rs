@@ -8,7 +8,7 @@ mod restore;
 mod upkeep;
 mod verify;
 
-use crate::tiers::{archive, lifecycle, recall, standby};
+use crate::tiers::{archive, failover, lifecycle, recall, standby};
 use crate::{Error, Job, Outcome, Result, guests, volumes};
 use client::backup_rows::Commit;
 use errors::{ErrorCode, Failure};
@@ -56,10 +56,7 @@ pub async fn run(job: &Job, work: &Work) -> Result<Outcome> {
         Work::Prune(work) => Box::pin(upkeep::prune(job, work)).await,
         Work::Delete(work) => Box::pin(upkeep::delete(job, work)).await,
         Work::Sync(work) => Box::pin(standby::sync(job, &work.repository, &work.volumes)).await,
-        Work::Promote(work) if work.offline => Box::pin(standby::promote_offline(job, &work.volumes)).await,
-        Work::Promote(work) => {
-            Box::pin(standby::promote(job, &work.repository, &work.volumes, work.latest)).await
-        }
+        Work::Promote(work) => Box::pin(failover::run(job, work)).await,
         Work::RemoveStandbys(work) => Box::pin(standby::remove(job, &work.volumes)).await,
         Work::Archive(work) => Box::pin(archive::volume(job, &work.volume, work.rule.as_deref())).await,
         Work::ArchiveSnapshot(work) => {

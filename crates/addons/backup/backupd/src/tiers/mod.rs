@@ -7,6 +7,7 @@
 //! | --- | --- |
 //! | `follow` | choosing the backup that each standby should hold, and starting its updates |
 //! | `standby` | updating, promoting and removing standbys |
+//! | `failover` | promoting standbys, and then creating their guests in Proxmox VE |
 //! | `promoted` | holding the volumes that another site has promoted |
 //! | `cold_copy` | the pins that describe a cold volume |
 //! | `archive`, `recall` | moving a volume to the cold tier, and back |
@@ -16,6 +17,7 @@
 
 pub(crate) mod archive;
 mod cold_copy;
+pub(crate) mod failover;
 mod follow;
 mod held;
 pub(crate) mod lifecycle;

@@ -67,7 +67,8 @@ fn outcome(job: &Job, describe: impl Fn(&str, Option<String>) -> String) -> Outc
             .map(|property| format!("This cluster refuses the property {property}, which was left out")),
     );
     reports.truncate(LINES_MAX);
-    Outcome::new(lines.join("\n"), &StandbysResult { standbys: reports, safety_snapshots: preserved })
+    let result = StandbysResult { standbys: reports, safety_snapshots: preserved, guests: Vec::new() };
+    Outcome::new(lines.join("\n"), &result)
 }
 
 async fn load(daemon: &Daemon, name: &str) -> Result<Stored<Standby>> {

@@ -44,6 +44,7 @@ fn level_of(value: &Any) -> FeatureLevel {
         Some(Work::Backup(work)) => work.extra_run_of.is_some(),
         Some(Work::Restore(work)) => work.in_place.is_some() || work.skips_damaged.is_some(),
         Some(Work::Guest(work)) => work.is_standby.is_some(),
+        Some(Work::Promote(work)) => work.guests.is_some(),
         Some(Work::Verify(work)) => work.is_scrub.is_some(),
         Some(Work::Delete(work)) => work.is_expiry.is_some(),
         _ => false,

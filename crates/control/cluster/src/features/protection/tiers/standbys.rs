@@ -13,10 +13,12 @@ use errors::{ErrorCode, Failure};
 use protection_rules::backups::matches_pattern;
 use protection_rules::backups::state::{Stored, Task};
 use protection_rules::tiers::{StandbyLag, StandbySelection, guest_of, is_pattern};
+use proto::compat::FeatureLevel;
 use proto::protobuf::Sorted;
 use schema::rows::task_work::Work;
 use schema::rows::{
-    CatalogEntry, PromoteWork, RemoveStandbysWork, RepositoryConfig, Standby, StandbySource, SyncWork,
+    CatalogEntry, GuestDecisions, PromoteWork, RemoveStandbysWork, RepositoryConfig, Standby, StandbySource,
+    SyncWork,
 };
 use schema::v1::{self, EventKind};
 use std::collections::{BTreeMap, BTreeSet};
@@ -287,12 +289,18 @@ pub fn promote_standbys<'a>(
     cx: &'a BackupContext,
     request: v1::PromoteStandbysRequest,
 ) -> Result<Transaction<'a>> {
-    let v1::PromoteStandbysRequest { names, offline, latest, .. } = request;
+    let v1::PromoteStandbysRequest { names, offline, latest, disks_only, allow, omit, .. } = request;
     let standbys = select_guests(cx, &names)?;
     if offline && !latest {
         check_whole(cx, &standbys)?;
     }
-    let promote = |(repository, volumes)| Work::Promote(PromoteWork { repository, volumes, offline, latest });
+
+    // Below this level, a standby has no configuration.
+    let creates_guests = !disks_only && cx.state.level() >= FeatureLevel::V0_4;
+    let guests = creates_guests.then_some(GuestDecisions { allow, omit });
+    let promote = |(repository, volumes)| {
+        Work::Promote(PromoteWork { repository, volumes, offline, latest, guests: guests.clone() })
+    };
     let transaction = if offline { cancel_updates(cx, &standbys) } else { Transaction::new(cx) };
     Ok(transaction.start(by_repository(&standbys).into_iter().map(promote)))
 }
