@@ -142,7 +142,7 @@ fn a_standby_is_rehearsed_without_a_network_and_its_promotion_creates_the_vm() -
     check_disks(&new, 101, &images)?;
 
     // Without an answer about the network, only the disks are promoted.
-    let promoted = new.refused("standby promote vm-100 --offline --yes", "E2861")?.text();
+    let promoted = new.refused("standby promote vm-100 --offline --yes", "E2861")?.stderr;
     let (_, advice) = promoted.rsplit_once("run: blockctl ").with_context(|| promoted.clone())?;
     new.ctl(&format!("{} --yes --allow networks --allow onboot", advice.lines().next().unwrap_or_default()))?;
     assert_eq!(configuration(&new, 100)?, CONFIGURATION);
