@@ -1,13 +1,11 @@
 //! Makes every gRPC call with every role, in and out of its project. The expectations are written out here and do not
-//! use the table of roles, so that a mistake there fails the test. An [ordinary](is_ordinary) call needs no entry.
+//! use the table of roles, so that a mistake there fails the test.
 
 use super::access::create_user;
 use super::volumes::{create_volumes, grant};
 use super::*;
 use grpc::tokens::{ADDRESS_HEADER, CALLER_HEADER};
 use prost::Message;
-use schema::calls::Call;
-use schema::roles::Principal;
 use std::collections::BTreeSet;
 use tower::ServiceExt;
 
@@ -226,26 +224,7 @@ fn limit_calls() -> Vec<Case> {
     }
 }
 
-fn principal(caller: &str) -> Principal {
-    match caller {
-        "anonymous" => Principal::Anonymous,
-        "node" => Principal::Node,
-        "root" => Principal::Root,
-        role => Principal::Holder(role.parse().unwrap()),
-    }
-}
-
-/// Returns whether the leader handles the call, and it is open to at most the operators, or for a read the viewers.
-/// The tests of isolation in `cluster` make each of the leader's calls from another project.
-fn is_ordinary(name: &str, call: &Call) -> bool {
-    let admits = |callers: &str| callers.split(' ').any(|caller| call.callers.include(&principal(caller)));
-    let is_read = !call.has_dry_run() && call.routes.iter().all(|route| route.method == "GET");
-    cluster::Service::handles(name)
-        && !admits("anonymous node nbd provisioner")
-        && (is_read || !admits("viewer viewer:lab"))
-}
-
-/// Returns all cases, and checks that they cover the calls in the `.proto` files that are not ordinary.
+/// Returns all cases, and checks that they cover the calls in the `.proto` files.
 fn all_cases() -> Vec<(&'static str, String, Vec<u8>)> {
     let plain =
         PLAIN_CALLS.iter().flat_map(|(callers, calls)| calls.split(' ').map(|call| (call, *callers, vec![])));
@@ -265,9 +244,9 @@ fn all_cases() -> Vec<(&'static str, String, Vec<u8>)> {
     for name in &known {
         assert!(schema::calls::all().contains_key(*name), "the schema has no call {name}");
     }
-    for (name, call) in schema::calls::all() {
+    for name in schema::calls::all().keys() {
         // The tests of the web server cover the calls that it answers by itself.
-        let needs_case = !name.starts_with("MonitorService/") && !is_ordinary(name, call);
+        let needs_case = !name.starts_with("MonitorService/");
         assert!(!needs_case || known.contains(name.as_str()), "add {name} and its callers to this test");
     }
 
@@ -306,12 +285,6 @@ async fn walk(caller: &str, channel: &Channel, token: Option<&str>) {
         let is_expected = callers == "anyone" || callers.split(' ').any(|admitted| admitted == caller);
         let request = String::from_utf8_lossy(&request);
         assert_eq!(!is_denial(status.as_ref()), is_expected, "{caller} calls {call} {request:?}: {status:?}");
-    }
-    for (name, call) in schema::calls::all() {
-        if is_ordinary(name, call) && !call.callers.include(&principal(caller)) {
-            let status = send(channel, token, name, &[]).await;
-            assert!(is_denial(status.as_ref()), "{caller} calls {name}: {status:?}");
-        }
     }
 }
 
