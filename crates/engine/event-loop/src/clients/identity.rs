@@ -102,6 +102,8 @@ impl ClientId {
             }
             ClientId::Process { pid, start, .. } => match start_time(*pid) {
                 Ok(found) if found == Some(*start) => Presence::Running,
+                // With `hidepid`, a process that blockd has seen as root is invisible to it as another user.
+                Ok(None) if exists(*pid) => Presence::Unknown,
                 // The process has exited, and another one may have its id.
                 Ok(_) => Presence::Gone,
                 Err(_) => Presence::Unknown,
@@ -137,6 +139,12 @@ fn start_time(pid: u32) -> io::Result<Option<u64>> {
     parse_start_time(&stat)
         .map(Some)
         .ok_or_else(|| io::Error::other(format!("cannot parse /proc/{pid}/stat")))
+}
+
+/// Returns whether a process has this id, even if `/proc` hides it.
+fn exists(pid: u32) -> bool {
+    let pid = i32::try_from(pid).ok().and_then(rustix::process::Pid::from_raw);
+    pid.is_some_and(|pid| rustix::process::test_kill_process(pid) != Err(rustix::io::Errno::SRCH))
 }
 
 /// Extracts field 22 of `proc_pid_stat(5)`. Field 2 is the process's name in parentheses, and may hold any bytes.
