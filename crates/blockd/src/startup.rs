@@ -33,7 +33,6 @@ use event_loop::{Shard, StopOutcome};
 use grpc::pki::{Credential, Subject};
 use grpc::v1::{RegisterRequest, RegistrationAttempt};
 use node::NodeParams;
-use os::fingerprint::Fingerprint;
 use os::logging::FilterHandle;
 use os::reserve::Reserve;
 use os::state_dir::CLONE_FILE;
@@ -87,7 +86,7 @@ pub fn run<C: StateMachine>(
     let owns_nbd_socket = inherited_nbd.is_none();
     let ring = Ring::new().context("cannot set up io_uring")?;
     let mut state = StateDir::open(&config.state_dir).context("cannot open state_dir")?;
-    state.check_machine(Fingerprint::of_machine(Path::new("/sys")))?;
+    state.check_machine(os::helper::machine_fingerprint().context("cannot identify this machine")?)?;
     let _reserve = Reserve::keep(&config.state_dir, || RESERVE_BYTES).context("cannot start a thread")?;
     let runtime = thread::runtime().context("cannot start the control thread")?;
     // The listener for other nodes is bound first, because the registration includes its address.

@@ -197,6 +197,9 @@ impl Add {
                 context.confirm(&format!("format {place} and add it as a drive{risk}"), &path)?
             }
         };
+        if !self.no_format {
+            consent(context, self.node.as_deref(), &path, self.force.is_some()).await;
+        }
         let slices = self.slices.map_or(0, u32::from);
         let Some(added) = self.send(context, path.clone(), serial, slices).await? else {
             return Ok(preview.unwrap_or_default());
@@ -288,11 +291,28 @@ impl Replace {
         let (place, serial) = identify(context, &old.node_name, &path, serial).await?;
         let action = format!("format {place}, and replace drive {}{disk} with it", drive_id(old.id));
         let change = context.destructive_change(&action, &path)?.patient(ADD_TIMEOUT);
+        consent(context, Some(&old.node_name), &path, force.is_some()).await;
         let force = force.unwrap_or_default();
         let request = v1::ReplaceDriveRequest { drive: old.id, path, serial, force };
         let Some(job) = change.send(request, Rpc::replace_drive).await? else { return Ok(change.preview()) };
         procedure::follow(context, "drive.replace/1", job, waiting).await
     }
+}
+
+/// Lets this host's blockd format `path`, if `node` is this host or is not given. Without root's consent, the helper gives it
+/// only an empty disk.
+async fn consent(context: &Context, node: Option<&str>, path: &str, overwrite: bool) {
+    if context.dry_run || context.dir.is_some() {
+        return;
+    }
+    if let Some(node) = node {
+        let own = local::status(Path::new(local::DEFAULT_SOCKET)).await;
+        if !own.is_ok_and(|own| own.name == node) {
+            return;
+        }
+    }
+    // blockd gets the same error, and explains it better.
+    let _ = os::helper::consent(Path::new(path), overwrite);
 }
 
 async fn grow(context: &Context, query: &str, force: Option<String>) -> Result<Output> {
@@ -350,10 +370,10 @@ fn local_devices() -> Result<v1::HostDevices> {
         model: device.model,
         serial: device.serial,
         size: device.size,
-        signature: device.signature.map(String::from),
         available: device.reason.is_none(),
         is_only_occupied: device.is_only_occupied,
-        has_blockd_drive: device.signature == Some(os::devices::signature::BLOCKD),
+        has_blockd_drive: device.signature.as_deref() == Some(os::devices::signature::BLOCKD),
+        signature: device.signature,
         reason: device.reason,
     });
     Ok(v1::HostDevices { devices: devices.collect() })

@@ -132,7 +132,7 @@ impl Daemon {
         self.state_dir().join("join-token")
     }
 
-    /// Writes the [token file](Daemon::token_file), which only its owner can read.
+    /// Writes the [token file](Daemon::token_file), which only blockd can read.
     pub fn write_token(&self, token: &str) -> Result<()> {
         let path = self.token_file();
         std::fs::DirBuilder::new()
@@ -140,12 +140,7 @@ impl Daemon {
             .mode(0o700)
             .create(self.state_dir())
             .and_then(|()| {
-                files::replace_with_mode(
-                    &self.state_dir(),
-                    "join-token",
-                    format!("{token}\n").as_bytes(),
-                    0o600,
-                )
+                files::replace_for_owner(&self.state_dir(), "join-token", format!("{token}\n").as_bytes())
             })
             .map_err(|error| Failure::io(path.display(), &error))
     }

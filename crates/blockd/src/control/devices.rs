@@ -185,7 +185,12 @@ impl BlockdDevices for Devices {
         let v1::ServeUblkRequest { id, index, queue_depth } = request.into_inner();
         let depth = u16::try_from(queue_depth).ok().filter(|depth| (1..=UBLK_DEPTH_MAX).contains(depth));
         let depth = depth.ok_or_else(|| Status::invalid_argument("the queue depth is out of range"))?;
-        from_shard(self.mappings.serve_ublk(id, index, depth)).await?.map_err(|cause| {
+        let shared = tokio::task::spawn_blocking(move || os::helper::share_ublk(index)).await;
+        let served = match shared.unwrap_or_else(|error| Err(error.into())) {
+            Ok(()) => from_shard(self.mappings.serve_ublk(id, index, depth)).await?,
+            refused => refused,
+        };
+        served.map_err(|cause| {
             let message = format!("blockd cannot serve /dev/ublkc{index}: {cause}");
             grpc::error::refusal(
                 Failure::new(ErrorCode::UBLK_FAILED, message)

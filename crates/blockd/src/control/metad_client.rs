@@ -161,7 +161,7 @@ impl MetadClient {
 
     /// Adds the addresses that the address file currently lists.
     fn reload(&self) {
-        let Some(text) = self.file.as_ref().and_then(|f| std::fs::read_to_string(f).ok()) else { return };
+        let Some(text) = self.file.as_ref().and_then(|f| os::helper::read_file(f).ok()) else { return };
         let lines = text.split_whitespace().filter(|l| os::config::is_endpoint(l)).map(String::from);
         locked(&self.directory).add(lines);
     }

@@ -17,7 +17,6 @@ use event_loop::device::claims::{Claim, Claims};
 use event_loop::device::{self, Access, DeviceError, Drive};
 use event_loop::to_shard::ToShard;
 use node::RetryStatus;
-use os::fingerprint::Fingerprint;
 use os::locked;
 use proto::{DriveId, MountId};
 use std::collections::BTreeMap;
@@ -213,7 +212,11 @@ pub fn check(
     let _claim =
         (path.exists() || options.is_none()).then(|| member.mounts.claims.claim(path)).transpose()?;
     if let Some(options) = options {
-        return Ok(format::prepare(path, options).map(drop)?);
+        return match format::prepare(path, options) {
+            // Root does not consent to a dry run, which would let a compromised blockd overwrite the device.
+            Err(FormatError::NeedsConsent { .. }) => Ok(()),
+            prepared => Ok(prepared.map(drop)?),
+        };
     }
     let drive = device::open(path, Access::ReadWrite, device::LOCK_WAIT)?;
     own_slices(member, drive).map(drop)
@@ -362,7 +365,8 @@ fn mount(
         return Err(MountError::NotRetried(path.into()));
     }
     // A cleanly stopped drive may move, because metad knows whether it has been mounted since.
-    let fingerprint = Fingerprint::of_device(path);
+    let fingerprint = os::helper::device_fingerprint(path)
+        .map_err(|source| MountError::Io { path: path.into(), source })?;
     if expected.is_some()
         && slices.iter().any(|(_, superblock)| !superblock.clean)
         && member.state.device(mounted.drive)?.is_other_device(&fingerprint)

@@ -27,6 +27,7 @@ fn error_code(error: &MountError) -> ErrorCode {
         | MountError::Format(FormatError::Io { source, .. })
         | MountError::Superblock(SuperblockError::Io { source, .. }) => of_io(source),
         MountError::Format(FormatError::NoSize { .. }) => ErrorCode::DRIVE_NOT_FOUND,
+        MountError::Format(FormatError::NeedsConsent { .. }) => ErrorCode::PERMISSION_DENIED,
         MountError::Format(FormatError::Used { .. }) => ErrorCode::DRIVE_IN_USE,
         MountError::Format(FormatError::Occupied { .. }) => ErrorCode::DRIVE_NOT_EMPTY,
         MountError::Format(FormatError::Layout { .. })
@@ -59,7 +60,9 @@ pub fn refusal(error: &MountError) -> Status {
     let text = error.to_string();
     let default_fix = match code {
         ErrorCode::DRIVE_NOT_FOUND => "check the path",
-        ErrorCode::PERMISSION_DENIED => "give the user that runs blockd read and write access to it",
+        ErrorCode::PERMISSION_DENIED => {
+            "let the user that runs blockd, normally blockd-node, enter its directories"
+        }
         ErrorCode::DRIVE_IN_USE | ErrorCode::DRIVE_UNUSABLE => "choose another block device or file",
         _ => "see blockd's log for details",
     };

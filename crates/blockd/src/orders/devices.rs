@@ -15,7 +15,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 fn all() -> Result<Vec<Device>, Failure> {
-    inventory::list().map_err(|error| Failure::io("the block devices", &error))
+    os::helper::list_devices().map_err(|error| Failure::io("the block devices", &error))
 }
 
 /// Lists the host's devices. This blocks.
@@ -26,10 +26,10 @@ pub fn list() -> Result<Vec<v1::HostDevice>, Failure> {
             model,
             serial,
             size,
-            signature: signature.map(String::from),
             available: reason.is_none(),
             is_only_occupied,
-            has_blockd_drive: signature == Some(BLOCKD),
+            has_blockd_drive: signature.as_deref() == Some(BLOCKD),
+            signature,
             reason,
         };
     Ok(all()?.into_iter().map(describe).collect())
@@ -70,6 +70,10 @@ fn check(request: &v1::AddDeviceRequest) -> Result<(), Failure> {
     let path = Path::new(&request.path).canonicalize().map_err(unreadable)?;
     let is_file = path.is_file();
     let device = match is_file {
+        // The helper describes no files, and the format examines this one anyway.
+        true if os::helper::is_configured() && request.force.is_empty() => {
+            Some(inventory::unread(&path).map_err(unreadable)?)
+        }
         true => Some(inventory::at(&path).map_err(unreadable)?),
         // The list leaves out mapped volumes and the devices of other storage systems.
         false => {
@@ -95,14 +99,17 @@ fn objection(
     let reason = device.reason.clone().filter(|_| !request.no_format)?;
     if !device.is_only_occupied {
         Some((reason, choose))
-    } else if is_file || device.signature == Some(BLOCKD) {
+    } else if is_file || device.signature.as_deref() == Some(BLOCKD) {
         // A failed drive may hold the last copy of a volume.
         Some((
             reason,
             "to overwrite it, run blockctl drive add PATH --force=REASON on its host, without --host",
         ))
     } else {
-        request.force.is_empty().then_some((reason, "to overwrite it, add --force=REASON"))
+        request.force.is_empty().then_some((
+            reason,
+            "to overwrite it, add --force=REASON, and run the command as root on its host",
+        ))
     }
 }
 
@@ -121,6 +128,7 @@ mod tests {
             ("contains a blockd drive", Some("a blockd drive"), true, false, false),
             ("a disk of a Proxmox VE guest", None, false, false, false),
         ] {
+            let signature = signature.map(String::from);
             let device =
                 Device { reason: Some(reason.into()), signature, is_only_occupied, ..Device::default() };
             assert_eq!(objection(Some(&device), is_file, &forced).is_none(), is_allowed, "{reason}");

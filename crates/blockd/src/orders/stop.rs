@@ -11,7 +11,7 @@ use grpc::v1::{HostAction, HostOrder, HostState};
 use std::io::{self, Write};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -150,10 +150,14 @@ impl Stopper {
 
 /// When Proxmox VE loses its quorum, it resets every host that runs a guest under high availability.
 fn reboot_obstacle() -> Option<String> {
-    let corosync = std::fs::read_to_string("/etc/corosync/corosync.conf").ok()?;
-    let members = std::fs::read_to_string("/etc/pve/.members").unwrap_or_default();
-    (std::path::Path::new("/etc/pve").exists() && !has_spare_vote(&members, &corosync))
-        .then(|| "Proxmox VE could lose its quorum without this host; see pvecm status".into())
+    let corosync = Path::new("/etc/corosync/corosync.conf");
+    if !Path::new("/etc/pve").exists() || corosync.try_exists().is_ok_and(|exists| !exists) {
+        return None;
+    }
+    // A file that cannot be read shows no spare vote.
+    let files = [Path::new("/etc/pve/.members"), corosync].map(os::helper::read_file);
+    let is_safe = matches!(files, [Ok(members), Ok(corosync)] if has_spare_vote(&members, &corosync));
+    (!is_safe).then(|| "Proxmox VE could lose its quorum without this host; see pvecm status".into())
 }
 
 /// Returns whether corosync's quorum survives the loss of any one online node. `members` does not show votes, so an

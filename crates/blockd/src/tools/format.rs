@@ -5,7 +5,8 @@
 
 use event_loop::device::slices::{self, Reader};
 use event_loop::device::{self, Access, DeviceError, Drive, growth, signature};
-use os::devices::usage::{self, Users};
+use os::devices::usage;
+use os::helper::Refusal;
 use proto::limits::{BLOCK, DRIVE_MIN};
 use proto::text::format_size;
 use proto::{ClusterId, DriveId, NodeId, PageBuf};
@@ -21,7 +22,8 @@ use store::inspect::InspectError;
 use store::layout::{Layout, LayoutError, SUPERBLOCK_PAGES};
 
 /// Combined size in bytes of the two superblock copies at the start of a drive.
-const SUPERBLOCK_BYTES: u64 = 2 * SUPERBLOCK_PAGES * BLOCK as u64;
+pub(super) const SUPERBLOCK_BYTES: u64 = 2 * SUPERBLOCK_PAGES * BLOCK as u64;
+const _: () = assert!(2 * signature::SUPERBLOCK_OFFSETS[1] as u64 == SUPERBLOCK_BYTES);
 /// Number of pages zeroed per write.
 const ZERO_BATCH_PAGES: usize = 256;
 
@@ -41,6 +43,9 @@ pub enum FormatError {
     /// The drive holds the data that `contents` describes, and formatting was not forced.
     #[error("{path}: contains {contents}. Nothing was changed. To overwrite it: {}", .tool.force())]
     Occupied { path: PathBuf, contents: String, tool: Tool },
+    /// The request is valid, but the helper opens this device or file only if root on the host has made the request.
+    #[error("{path}: {refusal}")]
+    NeedsConsent { path: PathBuf, refusal: Refusal },
     /// The device has a user, or may have one. Force does not override this, because the user would overwrite the drive.
     #[error(
         "{path}: is {usage}. Nothing was changed, and --force does not override this. Choose a device that `blockctl \
@@ -134,10 +139,11 @@ pub(crate) fn prepare(path: &Path, options: &FormatOptions) -> Result<(File, u64
         layout(path, size, options.slices)?;
         device::create_file(path, size, options.preallocate).map_err(failed)?;
     }
-    if let Some(usage) = Users::read().of(path) {
+    if let Some(usage) = os::helper::find_user(path) {
         return Err(FormatError::Used { path: path.into(), usage });
     }
-    let drive = device::open(path, Access::ReadWrite, Duration::from_secs(1))?;
+    let drive = device::open(path, Access::ReadWrite, Duration::from_secs(1));
+    let drive = drive.map_err(|error| explain_refusal(error, options))?;
     let size = drive.size;
     let layout = layout(path, size, options.slices)?;
     let file = File::from(drive.fd);
@@ -147,6 +153,20 @@ pub(crate) fn prepare(path: &Path, options: &FormatOptions) -> Result<(File, u64
         return Err(FormatError::Occupied { path: path.into(), contents, tool: options.tool });
     }
     Ok((file, size, layout))
+}
+
+/// Converts the error of an open, which the helper may have refused.
+fn explain_refusal(error: DeviceError, options: &FormatOptions) -> FormatError {
+    let DeviceError::Io { path, source } = &error else { return error.into() };
+    match Refusal::of(source) {
+        Some(Refusal::NeedsConsent(Some(contents))) if !options.force => {
+            FormatError::Occupied { path: path.clone(), contents: contents.clone(), tool: options.tool }
+        }
+        Some(refusal @ Refusal::NeedsConsent(_)) => {
+            FormatError::NeedsConsent { path: path.clone(), refusal: refusal.clone() }
+        }
+        _ => error.into(),
+    }
 }
 
 /// Formats the drive at `path`, creating a file if the path does not exist.

@@ -3,18 +3,21 @@
 //! Most of them belong to something else, so they are opened read-only and without a lock. Each is read on its
 //! own thread, because a broken device can block a read indefinitely.
 
-use crate::tools::format::{self, SuperblockError};
+use crate::tools::format;
+use event_loop::device;
 use event_loop::device::claims::Identity;
-use event_loop::device::{Access, DeviceError};
 use os::devices::usage::is_mapped_volume;
+use proto::Payload;
 use proto::limits::DRIVE_MIN;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use store::format::superblock::Superblock;
+use store::inspect::InspectError;
 
 /// How long a scan waits for the reads.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
@@ -87,20 +90,23 @@ fn probe(path: &Path) -> Result<(Identity, Superblock), NoDrive> {
         denied: error.kind() == io::ErrorKind::PermissionDenied,
         faulty: error.raw_os_error() == Some(libc::EIO),
     };
-    let drive =
-        event_loop::device::open(path, Access::ReadOnlyShared, Duration::ZERO).map_err(
-            |error| match error {
-                DeviceError::Io { source, .. } => failed(source),
-                other => because(other.to_string()),
-            },
-        )?;
-    let superblock = format::drive_superblock(&drive).map_err(|error| match error {
-        SuperblockError::Io { source, .. } => failed(source),
-        SuperblockError::Truncated { size, .. } => because(format!("not a blockd drive: only {size} bytes")),
-        SuperblockError::Bad { source, .. } => because(source.to_string()),
-        SuperblockError::NotFirstSlice { .. } | SuperblockError::BadSlice { .. } => {
-            because(error.to_string())
-        }
+    // Opening a FIFO would block.
+    let kind = path.metadata().map_err(failed)?.file_type();
+    if !kind.is_block_device() && !kind.is_file() {
+        return Err(because("not a block device or a regular file".into()));
+    }
+    if let Some(size) = device::current_size(path).filter(|size| *size < format::SUPERBLOCK_BYTES) {
+        return Err(because(format!("not a blockd drive: only {size} bytes")));
+    }
+
+    let copies = os::helper::read_superblocks(path).map_err(failed)?;
+    let read = &mut |offset: u64, _: u32| match &copies[usize::from(offset > 0)] {
+        Ok(page) => Ok(Payload::copy_of(page)),
+        Err(errno) => Err(io::Error::from_raw_os_error(*errno)),
+    };
+    let (_, superblock) = store::inspect::superblock(read).map_err(|error| match error {
+        InspectError::Read(source) => failed(source),
+        InspectError::Format(failure) => because(failure.to_string()),
     })?;
     Ok((Identity::of(path).map_err(failed)?, superblock))
 }

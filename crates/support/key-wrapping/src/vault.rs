@@ -25,7 +25,7 @@ pub(super) struct VaultKey {
 }
 
 fn read(path: &Path) -> Result<String, Error> {
-    std::fs::read_to_string(path).map_err(|error| Error(format!("cannot read {}: {error}", path.display())))
+    os::helper::read_file(path).map_err(|error| Error(format!("cannot read {}: {error}", path.display())))
 }
 
 impl VaultKey {

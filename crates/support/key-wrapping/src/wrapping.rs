@@ -108,7 +108,7 @@ impl WrappingKeys {
     pub fn load(path: &Path) -> Result<WrappingKeys, Error> {
         let unreadable = |error| Error(format!("cannot read the key file {}: {error}", path.display()));
         let invalid = |problem: &str| Error(format!("the key file {} {problem}", path.display()));
-        let mut file = File::open(path).map_err(unreadable)?;
+        let mut file = os::helper::open_file(path).map_err(unreadable)?;
         let mut text = String::new();
         if file.metadata().map_err(unreadable)?.mode() & 0o007 != 0 {
             return Err(invalid("is open to all users; restrict it with chmod 600"));

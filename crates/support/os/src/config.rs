@@ -23,7 +23,7 @@ pub enum ConfigError {
 /// # Errors
 /// Fails if the file is unreadable or is not UTF-8.
 pub fn read(path: &Path) -> Result<String, ConfigError> {
-    std::fs::read_to_string(path).map_err(|error| ConfigError::Read(path.into(), error))
+    crate::helper::read_file(path).map_err(|error| ConfigError::Read(path.into(), error))
 }
 
 /// Parses `text`, the contents of the file at `path`, and passes the result to `validate` together with the

@@ -2,7 +2,7 @@
 
 use std::fs::{File, TryLockError};
 use std::io::{self, Write};
-use std::os::unix::fs::{FileTypeExt, PermissionsExt};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -58,6 +58,18 @@ pub fn replace(dir: &Path, name: &str, content: impl AsRef<[u8]>) -> io::Result<
 /// # Errors
 /// Fails like [`replace`].
 pub fn replace_with_mode(dir: &Path, name: &str, content: &[u8], mode: u32) -> io::Result<()> {
+    replace_as(dir, name, content, mode, None)
+}
+
+/// Like [`replace`], for a secret that root passes to a daemon. Only the owner of `dir` can read the file.
+///
+/// # Errors
+/// Fails like [`replace`].
+pub fn replace_for_owner(dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
+    replace_as(dir, name, content, 0o600, Some(dir.metadata()?.uid()))
+}
+
+fn replace_as(dir: &Path, name: &str, content: &[u8], mode: u32, owner: Option<u32>) -> io::Result<()> {
     // With a fixed name, crashes leave at most one temporary file behind.
     let temporary = format!("{name}.new");
     let _ = std::fs::remove_file(dir.join(&temporary));
@@ -66,6 +78,9 @@ pub fn replace_with_mode(dir: &Path, name: &str, content: &[u8], mode: u32) -> i
         .rand_bytes(0)
         .permissions(PermissionsExt::from_mode(mode))
         .tempfile_in(dir)?;
+    if owner.is_some() {
+        std::os::unix::fs::fchown(file.as_file(), owner, None)?;
+    }
     file.as_file_mut().write_all(content)?;
     file.as_file().sync_all()?;
     file.persist(dir.join(name))?;

@@ -5,6 +5,7 @@
 
 use crate::devices::inventory::{attribute, numbers, serial};
 use rustix::ioctl::{Opcode, Updater, ioctl, opcode};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::ffi::CStr;
 use std::fmt::Display;
@@ -16,7 +17,7 @@ use std::path::{Path, PathBuf};
 const PLACEHOLDER_UUID: &str = "03000200-0400-0500-0006-000700080009";
 
 /// A set of properties, each of which is a kind, a space and a value. A kind can have several values.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Fingerprint(pub BTreeSet<String>);
 
 impl Fingerprint {

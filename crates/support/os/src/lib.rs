@@ -7,6 +7,7 @@
 //! - [`files`] locks and durably replaces the files of a state directory.
 //! - [`fingerprint`] tells a machine or a device from its copies.
 //! - [`heap`] returns a daemon's free memory to the kernel.
+//! - [`helper`] does what needs root, for the daemons that run as ordinary users.
 //! - [`logging`] writes rate-limited logfmt or JSON lines to stderr.
 //! - [`manual`] generates a program's manual pages.
 //! - [`metrics`] renders the `/metrics` page.
@@ -24,6 +25,7 @@ pub mod devices;
 pub mod files;
 pub mod fingerprint;
 pub mod heap;
+pub mod helper;
 mod log_rotation;
 pub mod logging;
 pub mod manual;
@@ -69,6 +71,14 @@ pub fn finish(result: anyhow::Result<ExitCode>) -> ExitCode {
             if !outer.to_string().ends_with(&cause.to_string()) {
                 eprintln!("cause: {cause}");
             }
+        }
+        let mut os_errors =
+            error.chain().filter_map(|cause| cause.downcast_ref::<std::io::Error>()?.raw_os_error());
+        if os_errors.any(|errno| errno == libc::EACCES) && helper::is_configured() {
+            let user = std::env::var("USER").unwrap_or_default();
+            eprintln!(
+                "fix: let the user {user} enter the directories in that path, and write to the last one"
+            );
         }
         match error.downcast_ref() {
             Some(state_dir::StateError::Format { .. }) => ExitCode::from(EXIT_OTHER_FORMAT),

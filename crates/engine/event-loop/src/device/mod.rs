@@ -117,8 +117,7 @@ pub fn open(path: &Path, access: Access, wait: Duration) -> Result<Drive, Device
 
     // A block device is locked by opening it, and a file afterwards.
     let locked = access != Access::ReadOnlyShared;
-    let exclusive = if kind.is_block_device() && locked { libc::O_EXCL } else { 0 };
-    let file = open_when_free(path, access, libc::O_DIRECT | exclusive, wait)?;
+    let file = open_when_free(path, access, kind.is_block_device(), wait)?;
     if kind.is_file() && locked && !os::files::lock(&file, wait).map_err(failed)? {
         return Err(DeviceError::InUse { path: path.into(), waited: wait });
     }
@@ -151,12 +150,19 @@ pub fn open(path: &Path, access: Access, wait: Duration) -> Result<Drive, Device
     })
 }
 
-/// Opens `path` with `flags`, and retries for up to `wait` while another process has the device open exclusively.
-fn open_when_free(path: &Path, access: Access, flags: i32, wait: Duration) -> Result<File, DeviceError> {
+/// Opens `path`, and retries for up to `wait` while another process has the device open exclusively.
+fn open_when_free(path: &Path, access: Access, is_device: bool, wait: Duration) -> Result<File, DeviceError> {
     let deadline = Instant::now() + wait;
     loop {
-        let opened =
-            OpenOptions::new().read(true).write(access == Access::ReadWrite).custom_flags(flags).open(path);
+        let opened = match access {
+            Access::ReadWrite => os::helper::open_drive(path, is_device),
+            Access::ReadOnlyShared => os::helper::reopen_drive(path),
+            // Only the offline tools open a drive in this way, and they have no helper.
+            Access::ReadOnly => {
+                let flags = libc::O_DIRECT | if is_device { libc::O_EXCL } else { 0 };
+                OpenOptions::new().read(true).custom_flags(flags).open(path)
+            }
+        };
         let error = match opened {
             Ok(file) => return Ok(file),
             Err(error) => error,

@@ -41,9 +41,16 @@ impl KeyFile {
         result.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
     }
 
+    /// Returns whether the file is known not to exist. One that is only inaccessible must not be left out of a kit.
+    async fn is_absent(&self) -> bool {
+        let path = self.path.clone();
+        let status = tokio::task::spawn_blocking(move || os::helper::file_metadata(&path)).await;
+        matches!(status, Ok(Err(error)) if error.kind() == std::io::ErrorKind::NotFound)
+    }
+
     /// Returns the names and the secrets of the keys. A cluster without encrypted volumes need not have any.
     pub(crate) async fn names_and_secrets(&self) -> Result<(Vec<String>, Vec<String>), String> {
-        if !self.path.exists() {
+        if self.is_absent().await {
             return Ok(Default::default());
         }
         self.with(|file| Ok((file.names(), file.secrets()))).await
@@ -62,7 +69,7 @@ impl KeyFile {
 
     /// Checks the file and its key service. Without `samples`, a metad need not have a file at all.
     pub(crate) async fn check(&self, samples: Vec<WrappedKey>) {
-        let is_unused = samples.is_empty() && !self.path.exists();
+        let is_unused = samples.is_empty() && self.is_absent().await;
         let result = if is_unused { Ok(()) } else { self.with(move |file| file.check(&samples)).await };
         self.record(result.as_ref().err());
     }

@@ -5,6 +5,7 @@ use super::{open, open_exclusive};
 use proto::limits::{BLOCK, DRIVE_MIN};
 use proto::text::format_size;
 use rustix::fs::{OFlags, major, minor};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -20,7 +21,7 @@ const HIDDEN: [&str; 7] = ["fd", "sr", "ram", "zram", "rbd", "drbd", "zd"];
 const SECTOR: u64 = 512;
 
 /// A block device or a file.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Device {
     /// The path under which it can be opened.
     pub path: PathBuf,
@@ -35,7 +36,7 @@ pub struct Device {
     /// How the device treats writes that are not flushed yet.
     pub cache: Cache,
     /// A description of the data on the device, or `None` if it looks empty or could not be read.
-    pub signature: Option<&'static str>,
+    pub signature: Option<String>,
     /// Why the device cannot become a drive as it is, or `None` if it can.
     pub reason: Option<String>,
     /// Whether only the data in `signature` keeps the device from becoming a drive. False for a partitioned disk,
@@ -44,7 +45,7 @@ pub struct Device {
 }
 
 /// A device's write cache, as the kernel reports it.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum Cache {
     /// The device reports that completed writes are durable.
     NonVolatile,
@@ -69,17 +70,28 @@ pub fn list() -> io::Result<Vec<Device>> {
     }
     let mut devices = Vec::new();
     for entry in std::fs::read_dir("/sys/class/block")?.flatten() {
-        let name = entry.file_name().to_string_lossy().into_owned();
         let dir = entry.path();
         let node = attribute(&dir, "dev").and_then(|numbers| nodes.get(&numbers));
-        let is_hidden = HIDDEN.iter().any(|prefix| name.starts_with(prefix)) || usage::is_mapped_volume(&dir);
-        let Some(node) = node.filter(|_| !is_hidden) else { continue };
+        let Some(node) = node.filter(|_| !is_hidden(&dir)) else { continue };
         let mapped = attribute(&dir, "dm/name").map(|name| Path::new("/dev/mapper").join(name));
         devices.push(describe(&dir, mapped.filter(|path| path.exists()).unwrap_or_else(|| node.clone())));
     }
     devices.retain(|device| device.size > 0);
     devices.sort_by(|a, b| a.path.cmp(&b.path));
     Ok(examine_all(devices))
+}
+
+/// Returns whether `path` is a block device of a kind that [`list`] includes.
+///
+/// # Errors
+/// Fails if the path or sysfs cannot be read.
+pub fn is_listed(path: &Path) -> io::Result<bool> {
+    Ok(usage::sysfs_dir(path)?.is_some_and(|dir| !is_hidden(&dir)))
+}
+
+fn is_hidden(sysfs_dir: &Path) -> bool {
+    let name = usage::file_name(sysfs_dir);
+    HIDDEN.iter().any(|prefix| name.starts_with(prefix)) || usage::is_mapped_volume(sysfs_dir)
 }
 
 /// Describes the block device or regular file at `path`. Nothing is written to it.
@@ -184,12 +196,12 @@ fn examine_all(mut devices: Vec<Device>) -> Vec<Device> {
 fn examine(mut device: Device) -> Device {
     let path = &device.path;
     let contents = open(path, OFlags::RDONLY).and_then(|(file, size)| usage::contents(path, &file, size));
-    device.signature = contents.as_ref().ok().copied().flatten();
+    device.signature = contents.as_ref().ok().copied().flatten().map(String::from);
     if device.reason.is_some() {
         return device;
     }
     // An exclusive open of a partitioned disk would make its partitions look busy to the other threads.
-    if device.signature == Some(usage::PARTITIONS) {
+    if device.signature.as_deref() == Some(usage::PARTITIONS) {
         return Device { reason: Some("has partitions".into()), ..device };
     }
     device.reason = match (contents, open_exclusive(path, OFlags::RDONLY)) {

@@ -1,5 +1,6 @@
 //! Detects existing data on a drive, so that formatting does not destroy it by accident.
 
+use crate::helper::protocol::Superblocks;
 use proto::PageBuf;
 use proto::limits::BLOCK;
 use std::fs::File;
@@ -17,12 +18,15 @@ pub const HEAD_BYTES: usize = 256 << 10;
 /// covers all four labels of ZFS, and the start of blockd's journal.
 const EDGE_BYTES: usize = 1 << 20;
 
+/// The byte offsets of a drive's two superblocks (`docs/internals/disk-format.md`).
+pub const SUPERBLOCK_OFFSETS: [usize; 2] = [0, 16 * BLOCK];
+
 /// Known signatures: the name of a format, a byte offset, and the bytes there that identify it.
 /// blockd comes first, because a damaged superblock may match a short signature by chance.
 /// The MBR signature comes last because several other formats also contain it.
 const MAGICS: &[(&str, usize, &[u8])] = &[
-    (BLOCKD, 0, b"BLOCKDSB"),
-    (BLOCKD, 16 * BLOCK, b"BLOCKDSB"),
+    (BLOCKD, SUPERBLOCK_OFFSETS[0], b"BLOCKDSB"),
+    (BLOCKD, SUPERBLOCK_OFFSETS[1], b"BLOCKDSB"),
     ("an ext2, ext3 or ext4 file system", 1080, &[0x53, 0xef]),
     ("an xfs file system", 0, b"XFSB"),
     ("a btrfs file system", 0x1_0040, b"_BHRfS_M"),
@@ -76,6 +80,19 @@ pub fn find_known_at(file: &File, offset: u64) -> io::Result<Option<&'static str
     let mut head = PageBuf::zeroed(HEAD_BYTES / BLOCK);
     file.read_exact_at(head.bytes_mut(), offset)?;
     Ok(known(head.bytes()))
+}
+
+/// Reads the pages at [`SUPERBLOCK_OFFSETS`] separately, because a bad sector in one must not hide the other. Bytes beyond the end
+/// of `file` are zero.
+#[must_use]
+pub fn read_superblocks(file: &File) -> Superblocks {
+    SUPERBLOCK_OFFSETS.map(|offset| {
+        let mut page = PageBuf::zeroed(1);
+        match file.read_exact_at(page.bytes_mut(), offset as u64).map_err(|error| error.raw_os_error()) {
+            Err(Some(errno)) => Err(errno),
+            Ok(()) | Err(None) => Ok(page.bytes().to_vec()),
+        }
+    })
 }
 
 /// Names the known format of a drive that begins with the bytes `head`, if any.
