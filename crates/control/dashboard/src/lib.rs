@@ -20,13 +20,14 @@ pub mod login;
 mod manual;
 pub mod monitor;
 mod prometheus;
+mod proxy;
 mod routes;
 mod sessions;
 mod v1;
 
 use crate::monitor::Monitor;
 use axum::http::{HeaderValue, header};
-use axum::middleware::map_response;
+use axum::middleware::{map_request_with_state, map_response};
 use axum::response::Response;
 use std::sync::Arc;
 
@@ -42,18 +43,23 @@ const SECURITY_HEADERS: [(&str, &str); 5] = [
     ("x-content-type-options", "nosniff"),
 ];
 
-/// Returns all routes, for [`grpc::https::serve`].
+/// Returns all routes, for [`grpc::https::serve`]. `web_url` is the configured address of the dashboard, whose host
+/// may be a reverse proxy.
 ///
 /// # Panics
 /// Panics outside a Tokio runtime, because it starts a task that follows `monitor`.
-pub fn router(monitor: Arc<Monitor>) -> axum::Router {
+pub fn router(monitor: Arc<Monitor>, web_url: Option<&str>) -> axum::Router {
     let app = Arc::new(app::App::new(monitor));
     tokio::spawn(app.targets.follow(app.monitor.view()));
     tokio::spawn(app.clone().follow_site());
     tokio::spawn(auth::follow_revocations(app.clone()));
-    routes::router(&app)
+    let router = routes::router(&app)
         .layer(map_response(async |response| with_headers(error::ensure_json(response).await)))
-        .with_state(app)
+        .with_state(app);
+    match web_url.and_then(|url| url.parse().ok()) {
+        Some(url) => router.layer(map_request_with_state(proxy::follow(url), proxy::identify_client)),
+        None => router,
+    }
 }
 
 fn with_headers(mut response: Response) -> Response {

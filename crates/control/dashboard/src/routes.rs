@@ -140,7 +140,7 @@ mod tests {
         let control = Control::new(Vec::new(), Duration::ZERO).unwrap();
         let monitor =
             Arc::new(Monitor::new(control, Arc::new(Voter(tokens.to_vec())), "/nonexistent".into()));
-        let router = crate::router(monitor.clone());
+        let router = crate::router(monitor.clone(), None);
         let app = App::new(monitor.clone());
         // Reads wait for the first poll, which fails.
         tokio::spawn(async move { monitor.run().await });

@@ -28,7 +28,7 @@ const STREAMS_MAX: u32 = 32;
 /// The client of a request. The server adds it to each request's extensions.
 #[derive(Clone, Debug, Default)]
 pub struct Client {
-    /// Its IP address, which is that of the proxy if there is one.
+    /// Its IP address. The server sets that of the connection, which may be a proxy's.
     pub address: Option<std::net::IpAddr>,
     needs_renewal: Arc<AtomicBool>,
 }

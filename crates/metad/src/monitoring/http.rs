@@ -84,13 +84,16 @@ impl OwnCertificate {
     }
 
     fn modified(files: &[PathBuf; 2]) -> [Option<SystemTime>; 2] {
-        files.each_ref().map(|file| file.metadata().and_then(|metadata| metadata.modified()).ok())
+        files
+            .each_ref()
+            .map(|file| os::helper::file_metadata(file).and_then(|metadata| metadata.modified()).ok())
     }
 
     fn read([chain, key]: &[PathBuf; 2]) -> anyhow::Result<Arc<ServerConfig>> {
-        let read =
-            |path: &PathBuf| std::fs::read(path).with_context(|| format!("cannot read {}", path.display()));
-        grpc::pki::web_server_from_pem(&read(chain)?, &read(key)?)
+        let read = |path: &PathBuf| {
+            os::helper::read_file(path).with_context(|| format!("cannot read {}", path.display()))
+        };
+        grpc::pki::web_server_from_pem(read(chain)?.as_bytes(), read(key)?.as_bytes())
             .with_context(|| format!("cannot use {} with {}", chain.display(), key.display()))
     }
 
@@ -128,6 +131,7 @@ impl Web {
         let socket = std::path::absolute(&config.admin_socket)?.display().to_string();
         let control = Control::new(vec![socket], DEFAULT_TIMEOUT)?;
         let state_dir = config.state_dir.clone();
+        let web_url = config.web_url.clone();
         let (stop, stopping) = oneshot::channel::<()>();
         let (done, stopped) = oneshot::channel::<()>();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -139,7 +143,7 @@ impl Web {
                 tokio::select! {
                     () = monitor.run() => {}
                     () = crate::features::alerts::notifier::run(members, monitor.view(), state_dir) => {}
-                    () = serve(site, tls, monitor.clone()) => {}
+                    () = serve(site, tls, monitor.clone(), web_url) => {}
                     _ = stopping => {}
                 }
                 monitor.save().await;
@@ -159,7 +163,7 @@ impl Web {
 }
 
 /// Serves the dashboard. Never returns.
-async fn serve(site: Option<Site>, tls: grpc::pki::Tls, monitor: Arc<Monitor>) {
+async fn serve(site: Option<Site>, tls: grpc::pki::Tls, monitor: Arc<Monitor>, web_url: Option<String>) {
     if let Some(Site { listener, certificate }) = site {
         let shared = monitor.clone();
         let config = move || {
@@ -168,7 +172,8 @@ async fn serve(site: Option<Site>, tls: grpc::pki::Tls, monitor: Arc<Monitor>) {
         };
         let server = async {
             let listener = tokio::net::TcpListener::from_std(listener)?;
-            anyhow::Ok(grpc::https::serve(listener, config, dashboard::router(monitor)).await?)
+            let router = dashboard::router(monitor, web_url.as_deref());
+            anyhow::Ok(grpc::https::serve(listener, config, router).await?)
         };
         if let Err(error) = server.await {
             tracing::error!(%error, "the dashboard's server failed");

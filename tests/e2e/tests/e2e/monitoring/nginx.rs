@@ -43,6 +43,38 @@ fn the_requests_that_a_proxy_passes_on_are_served() -> Result<()> {
 }
 
 #[test]
+fn the_clients_of_a_configured_proxy_have_their_own_limits_on_logins() -> Result<()> {
+    let cluster = Host::shared()?.cluster(1).start()?;
+    let proxy = Https::new(&cluster)?.with_token(None);
+    // An attempt counts even if its body is wrong, and is then refused without the work for a password.
+    let is_throttled = |client: &str| {
+        let headers = [("sec-fetch-site", "same-origin"), ("x-forwarded-for", client)];
+        let reply = proxy.send("POST", "/api/v1/session/password", &headers, Some(&serde_json::json!({})))?;
+        ensure!([400, 429].contains(&reply.status), "{}", reply.body);
+        Ok(reply.status == 429)
+    };
+    let exhaust = |client: &dyn Fn(u8) -> String| {
+        for attempt in 0..200 {
+            if is_throttled(&client(attempt))? {
+                return Ok(());
+            }
+        }
+        anyhow::bail!("the attempts have no limit")
+    };
+    exhaust(&|attempt| format!("192.0.2.{attempt}")).context("without a proxy")?;
+
+    cluster.edit_config("m1", "", "web_url = \"https://127.0.0.1/blockd\"\n")?;
+    cluster.kill("m1")?;
+    cluster.start("m1")?;
+    eventually(60, || is_throttled("192.0.2.1"))?;
+    exhaust(&|attempt| format!("198.51.100.{attempt}, 192.0.2.1")).context("behind the proxy")?;
+    for other in 2..10 {
+        ensure!(!is_throttled(&format!("192.0.2.{other}"))?, "one client has locked out another");
+    }
+    cluster.destroy()
+}
+
+#[test]
 #[ignore = "needs nginx and Chromium"]
 fn a_browser_logs_in_and_sees_a_dead_host_and_lost_data() -> Result<()> {
     prerequisites::require(&["chromium", "chromedriver", "nginx", "openssl", "qemu-io"])?;
