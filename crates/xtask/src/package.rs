@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The options with which cargo selects the packages of the programs.
-pub const PACKAGES: &str = "-p blockd -p metad -p blockctl -p blockd-map -p backupd -p shares";
+pub const PACKAGES: &str = "-p blockd -p metad -p blockctl -p blockd-map -p backupd -p shares -p helper";
 /// Debian requires a maintainer with an email address, and the project has none. RFC 2606 reserves `.invalid`, so mail to
 /// this address is never delivered. The field `Homepage` of a published package leads to the repository instead.
 const MAINTAINER: &str = "The blockd authors <noreply@blockd.invalid>";
@@ -28,7 +28,7 @@ const MAINTAINER: &str = "The blockd authors <noreply@blockd.invalid>";
 const MANUAL_DIR: &str = "usr/share/blockd/docs";
 
 /// The files of `deploy/debian` that are installed unchanged, each with its destination and mode.
-const FILES: [(&str, &str, u32); 24] = [
+const FILES: [(&str, &str, u32); 26] = [
     ("postinst", "DEBIAN/postinst", 0o755),
     ("prerm", "DEBIAN/prerm", 0o755),
     ("postrm", "DEBIAN/postrm", 0o755),
@@ -36,6 +36,8 @@ const FILES: [(&str, &str, u32); 24] = [
     ("blockd.service", "lib/systemd/system/blockd.service", 0o644),
     ("blockd.socket", "lib/systemd/system/blockd.socket", 0o644),
     ("blockd-backup.service", "lib/systemd/system/blockd-backup.service", 0o644),
+    ("blockd-helper.socket", "lib/systemd/system/blockd-helper.socket", 0o644),
+    ("blockd-helper.service", "lib/systemd/system/blockd-helper.service", 0o644),
     ("blockd-power.socket", "lib/systemd/system/blockd-power.socket", 0o644),
     ("blockd-power@.service", "lib/systemd/system/blockd-power@.service", 0o644),
     ("blockd-smart.service", "lib/systemd/system/blockd-smart.service", 0o644),
@@ -149,6 +151,7 @@ pub fn build(options: &Options) -> Result<PathBuf> {
         tree.write(&format!("usr/share/blockd/monitoring/{name}"), content, 0o644)?;
     }
     tree.add_programs(&bin_dir, &binaries::PACKAGED)?;
+    strip(&bin_dir.join(binaries::HELPER), &tree.directory("usr/libexec/blockd")?.join("helper"))?;
     tree.add_completions()?;
     tree.directory("etc/blockd/hooks")?;
     let time = source_time()?;
@@ -176,6 +179,15 @@ fn changelog(version: &str, time: &str) -> Result<(&'static str, String)> {
     );
     // Debian expects another name if the version has a revision.
     Ok((if version.contains('-') { "changelog.Debian" } else { "changelog" }, text))
+}
+
+/// Copies a program without its symbols.
+fn strip(from: &Path, to: &Path) -> Result<()> {
+    Command::new("strip")
+        .words("--strip-unneeded --remove-section=.comment -o")
+        .args([to, from])
+        .run()
+        .map(drop)
 }
 
 /// The directory that becomes the package.
@@ -206,9 +218,7 @@ impl Tree {
         let bin = self.directory("usr/bin")?;
         let manual = self.directory("usr/share/man/man1")?;
         for program in programs {
-            let mut strip = Command::new("strip");
-            strip.words("--strip-unneeded --remove-section=.comment -o").arg(bin.join(program));
-            strip.arg(bin_dir.join(program)).run()?;
+            strip(&bin_dir.join(program), &bin.join(program))?;
             Command::new(bin.join(program)).arg("--write-manual").arg(&manual).run()?;
         }
         self.shell("gzip -9n usr/share/man/man1/*").run().map(drop)

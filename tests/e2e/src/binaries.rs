@@ -27,6 +27,8 @@ pub fn cargo(args: &str) -> Command {
 
 /// The programs of the Debian package.
 pub const PACKAGED: [&str; 5] = ["blockd", "metad", "blockctl", "blockd-map", "blockd-backup"];
+/// The program that the Debian package has in `/usr/libexec`. A development cluster does not use it.
+pub const HELPER: &str = "blockd-helper";
 /// The program of the package `blockd-share`.
 pub const SHARE_DAEMON: &str = "blockd-share";
 /// The further programs that tests start.
@@ -49,8 +51,11 @@ pub fn dev() -> Result<PathBuf> {
     prebuilt_or(|| {
         // Cargo compiles a library once per set of features. It picks the same sets as `cargo test` only if all
         // packages and at least one test target are selected.
-        let programs =
-            PACKAGED.iter().chain(&[SHARE_DAEMON]).chain(&TEST_TOOLS).map(|name| format!("--bin={name}"));
+        let programs = PACKAGED
+            .iter()
+            .chain(&[HELPER, SHARE_DAEMON])
+            .chain(&TEST_TOOLS)
+            .map(|name| format!("--bin={name}"));
         cargo("build --quiet --workspace --test e2e").args(programs).run_attached()?;
         Ok(target_dir().join("debug"))
     })
@@ -68,7 +73,7 @@ pub fn optimized_with_test_tools() -> Result<PathBuf> {
         std::fs::create_dir_all(&dir)?;
         let dist = build_dist()?;
         link_programs(&PACKAGED, &dist, &dir)?;
-        link_programs(&[SHARE_DAEMON], &dist, &dir)?;
+        link_programs(&[HELPER, SHARE_DAEMON], &dist, &dir)?;
         link_programs(&TEST_TOOLS, &dev()?, &dir)?;
         Ok(dir)
     })
@@ -89,7 +94,7 @@ fn link_programs(names: &[&str], from: &Path, to: &Path) -> Result<()> {
 
 /// Builds the programs of the Debian packages and returns their directory.
 pub fn build_dist() -> Result<PathBuf> {
-    build_for_installation(&[&PACKAGED[..], &[SHARE_DAEMON]].concat())
+    build_for_installation(&[&PACKAGED[..], &[HELPER, SHARE_DAEMON]].concat())
 }
 
 /// Builds `programs` in the `dist` profile and returns their directory.
@@ -97,7 +102,7 @@ pub fn build_for_installation(programs: &[&str]) -> Result<PathBuf> {
     // The selected packages decide the libraries' features. A fixed selection lets all programs share one build of each
     // library. `--workspace` would also compile the simulator's seeded bugs into the daemons.
     let mut build = cargo(
-        "build --profile dist -p blockd -p metad -p blockctl -p blockd-map -p backupd -p shares -p csi",
+        "build --profile dist -p blockd -p metad -p blockctl -p blockd-map -p backupd -p shares -p csi -p helper",
     );
     build.args(programs.iter().map(|name| format!("--bin={name}")));
     // Only blockd is on the data path, so only blockd gets link-time optimization. That step reads the libraries'

@@ -216,9 +216,11 @@ impl<'lab> Host<'lab> {
         self.sh(script).map(drop)
     }
 
-    /// Returns the end of the logs of blockd and metad, to explain a failure.
+    /// Returns the end of the logs of blockd, metad and their helper, to explain a failure.
     pub fn logs(&self) -> String {
-        let log = self.sh("journalctl --no-pager --lines 40 --output short-precise -u blockd -u metad");
+        let log = self.sh(
+            "journalctl --no-pager --lines 40 --output short-precise -u blockd -u metad -u blockd-helper",
+        );
         format!("---- {}\n{}\n", self.name(), log.unwrap_or_else(|_| "(not running)".into()))
     }
 }

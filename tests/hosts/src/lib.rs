@@ -58,7 +58,7 @@ pub fn share_package() -> Result<PathBuf> {
     path_in("BLOCKD_SHARE_PACKAGE")
 }
 
-/// Returns the path of the package that upgrades start from. It has the same programs and a lower version.
+/// Returns the path of the package that upgrades start from. Unless it is an earlier release, it has the same programs.
 pub fn previous_package() -> Result<PathBuf> {
     path_in("BLOCKD_PREVIOUS_PACKAGE")
 }

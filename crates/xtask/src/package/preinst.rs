@@ -11,6 +11,7 @@ pub fn script() -> String {
     include_str!("../../../../deploy/debian/preinst")
         .replace("@STATE_FORMAT@", &STATE_FORMAT.to_string())
         .replace("@REMEDY@", REMEDY)
+        .replace("@SYSUSERS@", include_str!("../../../../deploy/debian/sysusers.conf").trim_end())
 }
 
 #[cfg(test)]

@@ -295,6 +295,8 @@ fn provide(need: Need) -> Result<Variables> {
             release::build(&release::Options { bin_dir, ..Default::default() }, &dir)?;
             vec![("BLOCKD_RELEASE", dir.into())]
         }
+        // The caller has the package of an earlier release.
+        Need::PreviousPackage if std::env::var_os("BLOCKD_PREVIOUS_PACKAGE").is_some() => Vec::new(),
         Need::PreviousPackage => {
             let options = package::Options {
                 bin_dir: Some(binaries::optimized()?),

@@ -10,6 +10,7 @@ mod dashboard;
 mod guest;
 mod installation;
 mod package;
+mod privileges;
 mod procedures;
 mod proxmox_setup;
 mod release;

@@ -60,12 +60,13 @@ fn the_package_keeps_its_promises_on_debian_12_and_13() -> Result<()> {
             host.sh("systemd-analyze verify --man=no metad.service blockd.service blockd.socket")?;
             host.sh("systemd-analyze verify --man=no blockd-smart.service blockd-smart.timer")?;
             host.sh("systemd-analyze verify --man=no blockd-backup.service blockd-upgrade.socket")?;
+            host.sh("systemd-analyze verify --man=no blockd-helper.service blockd-helper.socket")?;
             host.sh("zgrep -q EXAMPLES /usr/share/man/man1/blockctl-volume-create.1.gz")?;
             host.sh(&format!("blockctl cluster init --address {}", host.address()))?;
             host.sh(&format!("blockctl drive add {} --yes", host.drives()[0]))?;
             host.sh("blockctl volume create data --size 64MiB")?;
             write(host, "data", 1)?;
-            check_confinement(host)?;
+            check_socket_group(host)?;
             check_fuse_keeper(host)?;
             check_restarts(host)?;
             check_other_format(host)?;
@@ -132,21 +133,7 @@ fn main_pid(host: &Host, unit: &str) -> Result<String> {
     host.sh(&format!("systemctl show --value --property MainPID {unit}"))
 }
 
-fn check_confinement(host: &Host) -> Result<()> {
-    let blockd = main_pid(host, "blockd")?;
-    let as_blockd = |script: &str| {
-        let enter = format!("nsenter --target {blockd} --mount setpriv --bounding-set -all,+ipc_lock");
-        Ok::<_, anyhow::Error>(host.shell(&format!("{enter} {script}")).outcome()?.status.success())
-    };
-    ensure!(as_blockd("cat /var/lib/blockd/credential.pem /proc/1/stat")?);
-    let through_proc = format!("cat /proc/{}/root/var/lib/metad/credential.pem", main_pid(host, "metad")?);
-    for script in
-        ["cat /var/lib/metad/credential.pem", &through_proc, "ls /run/metad/admin.sock", "touch /etc/x"]
-    {
-        host.sh(script)?;
-        ensure!(!as_blockd(script)?, "blockd can run `{script}`");
-    }
-
+fn check_socket_group(host: &Host) -> Result<()> {
     let query = |groups: &str| {
         host.shell(&format!("setpriv --reuid 65534 --regid 65534 {groups} qemu-img info {}", uri("data")))
     };

@@ -1,9 +1,9 @@
-//! Upgrades of three nodes and a witness, between two packages of the current programs.
+//! Upgrades of three nodes and a witness, from the previous package to the current one.
 
 use crate::dashboard::page::Page;
 use crate::dashboard::{PASSWORD, accept_invitation};
 use crate::guest::Guest;
-use crate::{prepare, wait_for_cluster, with_logs};
+use crate::{prepare, read, wait_for_cluster, with_logs, write};
 use anyhow::{Context, Result, ensure};
 use e2e::webdriver::ENTER;
 use e2e::{Json, Run, eventually, prerequisites};
@@ -182,5 +182,55 @@ fn hosts_take_turns_after_apt_and_one_restarts_without_a_quorum() -> Result<()> 
         hosts[0].sh("systemctl try-restart metad blockd; ! ls /run/blockd-upgrade/pending-*")?;
         hosts[1..].iter().try_for_each(|host| host.sh("systemctl start metad").map(drop))?;
         wait_until_upgraded(hosts)
+    })
+}
+
+/// With the package of version 0.3.0, each step changes the daemons' users and the owners of their files.
+#[test]
+#[ignore = "boots hosts"]
+fn a_guest_survives_an_interrupted_upgrade_and_the_way_back() -> Result<()> {
+    with_cluster(|_, hosts| {
+        let host = &hosts[0];
+        host.sh("blockctl config set hold_level=on
+            blockctl volume create idle --size 64MiB; blockctl volume attach --vhost-user idle")?;
+        write(host, "idle", 7)?;
+        let guest = Guest::start(host)?;
+        host.upload(&hosts::package()?, "/root/new.deb")?;
+        host.upload(&hosts::previous_package()?, "/root/old.deb")?;
+        let users = || {
+            host.sh("for unit in metad blockd; do stat -c %U /proc/$(systemctl show --value -p MainPID $unit); done")
+        };
+        let previous_users = users()?;
+        let restart = |expected_users: &str| {
+            host.sh("systemctl restart metad blockd")?;
+            ensure!(users()? == expected_users, "the daemons run as {}", users()?);
+            host.sh("blockctl volume attach --list | grep -v failed | grep idle.sock")?;
+            wait_for_cluster(host, 3, 3, 3)
+        };
+        // The cluster would otherwise restart the daemons at any time.
+        host.sh("systemctl mask --now blockd-upgrade.socket")?;
+        // A running daemon must still be able to write its state, as it does for a new client.
+        let check_running = |pattern| write(host, "idle", pattern).and_then(|()| read(host, "idle", pattern));
+
+        // The installation ends before postinst, and the change of the owners after one file.
+        host.sh("dpkg --unpack /root/new.deb")?;
+        check_running(8)?;
+        host.sh("systemctl daemon-reload; systemd-tmpfiles --create blockd.conf
+            systemctl stop metad; chown blockd-meta:blockd-meta /var/lib/metad /var/lib/metad/format")?;
+        restart("blockd-meta\nblockd-node")?;
+        host.sh("dpkg --configure -a")?;
+        restart("blockd-meta\nblockd-node")?;
+
+        host.sh("dpkg --install /root/old.deb")?;
+        check_running(9)?;
+        restart(&previous_users)?;
+        host.sh("dpkg --install /root/new.deb; ! ls /etc/systemd/system/*/owned-by-root.conf")?;
+        check_running(10)?;
+        restart("blockd-meta\nblockd-node")?;
+        restart("blockd-meta\nblockd-node")?;
+        guest.finish()?;
+
+        host.sh("apt-get remove -y blockd; dpkg --install /root/old.deb")?;
+        eventually(120, || read(host, "idle", 10))
     })
 }
