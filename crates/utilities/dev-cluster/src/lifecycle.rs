@@ -10,7 +10,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// The time that a daemon may take to become ready.
-pub(super) const READY_TIMEOUT: Duration = Duration::from_secs(60);
+///
+/// metad keeps a node that has failed repeatedly down for up to 60 seconds. With a timeout of that length, each start
+/// would give up just before the node is admitted, and the next start would begin the wait again.
+pub(super) const READY_TIMEOUT: Duration = Duration::from_secs(90);
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
 /// The daemons exit within 10 seconds of SIGTERM. The rest is a margin.
 const TERM_TIMEOUT: Duration = Duration::from_secs(15);
