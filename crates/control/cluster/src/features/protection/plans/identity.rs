@@ -120,7 +120,7 @@ pub(crate) fn created_by(state: &MetaState, volume: VolumeId) -> Option<&str> {
     Some(&member(state, volume)?.creator.as_ref()?.name)
 }
 
-/// Returns the disks that the volume's guest has lost.
+/// Returns the disks that the volume's guest has lost, and those that its disks have left in other guests.
 pub(crate) fn former_disks(state: &MetaState, volume: VolumeId) -> &[FormerDisk] {
     let guest = guest_id(state, volume).and_then(|id| state.features.plans.guests.get(&id));
     guest.map_or(&[], |guest| &guest.former_disks)
@@ -137,14 +137,54 @@ fn leave(state: &mut MetaState, volume: VolumeId) {
     let former = FormerDisk { volume, name: row.name.clone(), joined_ms: row.joined_ms, left_ms };
 
     let id = row.guest.expect("a present disk has a guest");
-    let disks = &mut state.features.plans.guests.get_mut(&id).expect("the guest has a member").former_disks;
-    disks.push(former);
+    add_former_disk(state, id, former);
+}
+
+fn add_former_disk(state: &mut MetaState, guest: u64, mut former: FormerDisk) {
+    let disks =
+        &mut state.features.plans.guests.get_mut(&guest).expect("the guest has a member").former_disks;
+    // The disks of a guest that move one after the other would otherwise list each other many times.
+    let overlaps = |other: &FormerDisk| {
+        other.volume == former.volume
+            && other.joined_ms <= former.left_ms
+            && former.joined_ms <= other.left_ms
+    };
+    if let Some(index) = disks.iter().position(overlaps) {
+        let other = disks.remove(index);
+        former.joined_ms = former.joined_ms.min(other.joined_ms);
+        former.left_ms = former.left_ms.max(other.left_ms);
+    }
+
+    disks.insert(disks.partition_point(|other| other.left_ms <= former.left_ms), former);
     if disks.len() > FORMER_DISKS_MAX {
         // No point has the volume 0, so the merged time marks too many points as incomplete rather than too few.
         let oldest = disks.remove(0);
         disks[0].joined_ms = disks[0].joined_ms.min(oldest.joined_ms);
         disks[0].volume = VolumeId(0);
     }
+}
+
+/// Returns the disks that have been beside the volume in its guest, each with that time.
+fn companions(state: &MetaState, at: u64, volume: VolumeId) -> Vec<FormerDisk> {
+    let Some(id) = guest_id(state, volume) else { return Vec::new() };
+    let mut disks = former_disks(state, volume).to_vec();
+    for (&disk, row) in state.features.plans.guest_members.iter() {
+        if row.guest == Some(id) && !row.is_former {
+            disks.push(FormerDisk {
+                volume: disk,
+                name: row.name.clone(),
+                joined_ms: row.joined_ms,
+                left_ms: at,
+            });
+        }
+    }
+
+    let created_ms = state.any_volume(volume).map_or(0, |row| row.created_ms);
+    disks.retain(|disk| disk.volume != volume && disk.left_ms > created_ms);
+    for disk in &mut disks {
+        disk.joined_ms = disk.joined_ms.max(created_ms);
+    }
+    disks
 }
 
 fn is_present(state: &MetaState, volume: VolumeId) -> bool {
@@ -254,6 +294,13 @@ fn join(state: &mut MetaState, at: u64, volume: VolumeId, key: &GuestKey) {
     // A guest that returns from the trash keeps its ID.
     let own = guest_id(state, volume).filter(|id| guest_with_id(state, *id).as_ref() == Some(key));
     let id = holder.or(own).unwrap_or_else(|| add_guest(state, at, volume, key));
+
+    // The volume brings its snapshots and minutes, which would otherwise look complete without the disks that it leaves.
+    if guest_id(state, volume) != Some(id) {
+        for companion in companions(state, at, volume) {
+            add_former_disk(state, id, companion);
+        }
+    }
 
     leave(state, volume);
     let row = row_mut(state, volume);

@@ -212,10 +212,20 @@ fn a_point_says_that_it_lacks_a_disk_which_has_left_since() {
     label_as(&mut fleet, Role::Admin, "shop-disk-1", "guest=other").unwrap();
     snapshot(&mut fleet, "one");
 
-    let points =
-        fleet.call(rpc::ShowTimeline, v1::ShowTimelineRequest { name: "shop".into() }).unwrap().points;
-    let problems = Vec::from_iter(points.iter().map(|point| point.problem.split(';').next().unwrap()));
-    assert_eq!(problems, ["", "it lacks shop-disk-1", "it lacks shop-disk-2, shop-disk-1"]);
+    let problems = |fleet: &mut Fleet, guest: &str| {
+        let points =
+            fleet.call(rpc::ShowTimeline, v1::ShowTimelineRequest { name: guest.into() }).unwrap().points;
+        Vec::from_iter(points.iter().map(|point| point.problem.split(';').next().unwrap().to_owned()))
+    };
+    assert_eq!(
+        problems(&mut fleet, "shop"),
+        ["", "it lacks shop-disk-1", "it lacks shop-disk-2, shop-disk-1"]
+    );
+    assert_eq!(problems(&mut fleet, "other"), ["it lacks shop-disk-0", "it lacks shop-disk-2, shop-disk-0"]);
+
+    // The point of two disks is whole again once they are together.
+    label_as(&mut fleet, Role::Admin, "shop-disk-0", "guest=other").unwrap();
+    assert_eq!(problems(&mut fleet, "other")[1..], ["", "it lacks shop-disk-2"]);
 }
 
 #[test]
