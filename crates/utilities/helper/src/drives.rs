@@ -2,7 +2,7 @@
 //!
 //! | It is | blockd gets it |
 //! | --- | --- |
-//! | A drive, by its superblock | Always. Whoever wrote that superblock could write the whole device anyway |
+//! | A drive, by its superblock | Unless it is [evidently](usage::evident_user) a guest's. Whoever wrote that superblock could write the whole device anyway |
 //! | A disk that is [unused](os::devices::usage) and empty | Always, so that the dashboard can add it |
 //! | Another unused device, a file, or one that holds data | Only with root's recent consent |
 //! | In use | Never |
@@ -119,6 +119,9 @@ impl Drives {
             Err(Refusal::NotADrive) => self.check_may_format(&pinned)?,
             other => drop(other?),
         }
+        if let Some(user) = usage::evident_user(&pinned.path()) {
+            return Err(Refusal::Forbidden(format!("is {user}")));
+        }
 
         let file = pinned.open_exclusive(OFlags::RDWR)?;
         // A drive must serve even if /run is full. It only cannot grow or be probed then.
@@ -206,6 +209,9 @@ mod tests {
                 read_superblocks(&path).is_ok() && drives.open(&path).is_ok() && drives.reopen(&path).is_ok()
             );
         }
+
+        let nested = create(dir.path(), "vm-100-disk-0.raw", &[(0, MAGIC)]);
+        assert!(matches!(drives.open(&nested), Err(Refusal::Forbidden(_))), "a guest runs blockd itself");
 
         let reused = create(dir.path(), "reused", &[(512, b"EFI PART"), (SECOND_COPY, MAGIC)]);
         assert_eq!(read_superblocks(&reused), Err(Refusal::NotADrive));

@@ -53,6 +53,13 @@ impl GuestDisks {
         Ok(disks)
     }
 
+    /// Returns those that their names give away. Unlike `/etc/pve`, the names are there at boot, and cannot hang.
+    pub fn named(root: &Path) -> io::Result<GuestDisks> {
+        let mut disks = GuestDisks::default();
+        disks.add_zvols(&root.join("dev/zvol"))?;
+        Ok(disks)
+    }
+
     fn add_config(&mut self, root: &Path, config: &str, description: &'static str) {
         for line in config.lines().filter(|line| !line.starts_with('#')) {
             if line.starts_with("hostpci") {

@@ -84,7 +84,6 @@ pub fn find_known_at(file: &File, offset: u64) -> io::Result<Option<&'static str
 
 /// Reads the pages at [`SUPERBLOCK_OFFSETS`] separately, because a bad sector in one must not hide the other. Bytes beyond the end
 /// of `file` are zero.
-#[must_use]
 pub fn read_superblocks(file: &File) -> Superblocks {
     SUPERBLOCK_OFFSETS.map(|offset| {
         let mut page = PageBuf::zeroed(1);

@@ -195,5 +195,5 @@ pub fn consent(path: &Path, overwrite: bool) -> io::Result<()> {
     if !rustix::process::geteuid().is_root() || !Path::new(SOCKET).exists() {
         return Ok(());
     }
-    Ok(exchange(Path::new(SOCKET), &Request::Consent { path: path.into(), overwrite })?.0)
+    exchange::<()>(Path::new(SOCKET), &Request::Consent { path: path.into(), overwrite }).map(drop)
 }

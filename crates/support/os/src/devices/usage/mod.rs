@@ -127,6 +127,18 @@ impl Users {
     }
 }
 
+/// Describes the use of a device or file by a guest or by another program, as far as locks and names show it.
+///
+/// This is the check for something that looks like a drive already. A guest can write a superblock onto its own disk. Unlike
+/// [`Users::of`], it returns `None` in case of doubt, because a real drive must serve.
+#[must_use]
+pub fn evident_user(path: &Path) -> Option<String> {
+    let root = Path::new("/");
+    let by_name = || GuestDisks::named(root).ok()?.usage(&sysfs_dir(path).ok()??).ok()?;
+    let users = Users { root: root.into(), guests: Ok(GuestDisks::default()) };
+    users.of_inode(path).ok().flatten().or_else(|| by_name().map(String::from))
+}
+
 /// Describes what formatting would destroy, or returns `None` if the device looks empty. `file` is the open `path`, and
 /// `size` is its size in bytes, a multiple of the block size.
 ///
