@@ -1,6 +1,7 @@
 //! The services of the host that all programs use. The crate knows nothing about replication or clusters.
 //!
 //! - [`Address`] is a configured IP address or host name with a port, and [`Resolver`] resolves those of peers.
+//! - [`channel`] carries messages and descriptors between processes of different users.
 //! - [`clock`] measures durations independently of time servers.
 //! - [`config`] loads a TOML file and reports errors with the offending key.
 //! - [`devices`] lists, examines and measures block devices.
@@ -13,12 +14,14 @@
 //! - [`metrics`] renders the `/metrics` page.
 //! - [`priority`] raises the scheduling priority of latency-sensitive threads.
 //! - [`state_dir`] is the locked directory in which a daemon keeps its state, and [`state_format`] numbers its format.
+//! - [`users`] names the users of the package, and gives up root.
 //!
 //! The crate root holds the helpers for starting and ending a process, the wall clock and random ids.
 #![deny(unsafe_code)]
 #![warn(missing_docs)]
 
 mod address;
+pub mod channel;
 pub mod clock;
 pub mod config;
 pub mod devices;
@@ -36,6 +39,7 @@ pub mod reserve;
 pub mod state_dir;
 pub mod state_format;
 mod tick;
+pub mod users;
 
 pub use address::{Address, OptionalPort, Resolver};
 pub use tick::until_tick;

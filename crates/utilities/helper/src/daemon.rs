@@ -1,12 +1,11 @@
 //! The user of each daemon, and the files that root has named in its configuration.
 
-use anyhow::{Context, Result, ensure};
+use anyhow::Result;
 use os::helper::Refusal;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
-use std::process::Command;
 
 /// The kernel has the same limit for the symbolic links in one path.
 const LINKS_MAX: u32 = 40;
@@ -48,10 +47,7 @@ impl Daemon {
     /// Looks up the daemon's user on this host.
     pub fn installed(kind: Kind) -> Result<Daemon> {
         let user = kind.user();
-        let found = Command::new("id").args(["-u", user]).output().context("cannot run id")?;
-        let uid = String::from_utf8_lossy(&found.stdout).trim().parse().unwrap_or(0);
-        ensure!(uid != 0, "the user {user} does not exist. Run systemd-sysusers blockd.conf");
-        Ok(Daemon { kind, uid, config_dir: "/etc/blockd".into() })
+        Ok(Daemon { kind, uid: os::users::find(user)?.uid, config_dir: "/etc/blockd".into() })
     }
 
     fn config_file(&self) -> PathBuf {
