@@ -523,8 +523,7 @@ pub fn dry_run_id() -> u128 {
 
 fn channel(endpoint: &str, tls: Option<&Tls>) -> Result<Channel, ControlError> {
     let channel = if is_socket(endpoint) {
-        Endpoint::from_shared(format!("unix://{endpoint}"))
-            .map(|socket| with_keepalive(socket).connect_lazy())
+        grpc::unix::channel(endpoint.as_ref(), with_keepalive)
     } else {
         let tls = tls.ok_or_else(|| ControlError::NoCredential(endpoint.into()))?;
         grpc::tls::channel(endpoint, Security::AnyMetad(tls.clone()), KEEPALIVE)

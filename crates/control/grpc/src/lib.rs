@@ -1,6 +1,6 @@
 //! The gRPC clients and servers of the control plane. The crate [`schema`] defines their calls and messages.
 //!
-//! [`tls`] connects to metad, [`enroll`] obtains a certificate, and [`listener`] protects a server from hostile
+//! [`tls`] and [`unix`] connect to metad, [`enroll`] obtains a certificate, and [`listener`] protects a server from hostile
 //! connections. [`https`] and [`tokens`] are the server and the authentication of the dashboard and the metrics pages.
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
@@ -18,6 +18,7 @@ pub mod pki;
 pub mod tls;
 pub mod tokens;
 pub mod unary;
+pub mod unix;
 
 pub use schema::{audit, telemetry};
 
