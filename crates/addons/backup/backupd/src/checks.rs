@@ -82,7 +82,7 @@ fn pause(state: &BackupState, need: &Need, has_passed: bool) -> Duration {
 async fn check(daemon: &Daemon, need: &Need) -> Result<()> {
     match need.kind() {
         NeedKind::Repository => check_repository(daemon, &need.name).await,
-        NeedKind::Hook => hooks::locate(&daemon.options, &need.name).map(drop),
+        NeedKind::Hook => hooks::check(&daemon.options, &need.name).await,
         NeedKind::Redis => check_redis(daemon, need.name.clone()).await,
     }
 }

@@ -1,148 +1,72 @@
-//! Runs the executables that root has installed in the hooks directory.
-//!
-//! A policy gives only a name. The file and its directory must belong to root, or to the user
-//! of the daemon, and must not be writable by other users.
+//! Runs the executables that root has installed, through [`backup_helper::hooks`].
 //!
 //! A thaw must run even if the daemon dies. It is therefore noted in the state directory before the freeze starts,
 //! and the daemon runs the thaws that it finds there when it starts.
 
+use crate::helper::{self, Call};
 use crate::{Error, Options, Result};
+use backup_helper::Request;
+pub use backup_helper::hooks::Invocation;
+use backup_helper::hooks::{Failure, KILL_TIMEOUT};
 use errors::ErrorCode;
-use proto::text::format_duration;
-use rustix::process::{Pid, Signal, geteuid, kill_process_group};
 use schema::rows::Hooks;
-use serde::{Deserialize, Serialize};
-use std::fs::File;
-use std::io::{Read, Seek, SeekFrom};
-use std::os::unix::fs::MetadataExt;
-use std::os::unix::process::CommandExt;
+use std::io;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// How much of the end of a failed hook's output is reported, in bytes.
-const OUTPUT_BYTES: u64 = 400;
 const THAW_PREFIX: &str = "thaw-";
-const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+/// The time that the helper gets for starting and killing a hook on a busy host.
+const HELPER_MARGIN: Duration = Duration::from_secs(15);
 
-/// One run of a hook.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Invocation {
-    pub name: String,
-    pub arguments: Vec<String>,
-    pub environment: Vec<(String, String)>,
-    pub timeout_ms: u64,
+/// Fails unless the hook `name` is safe to run.
+pub async fn check(options: &Options, name: &str) -> Result<()> {
+    outcome(options, name, helper::ask(options, Request::CheckHook { name: name.into() }).await)
 }
 
-/// Returns the path of the hook `name`, if it is safe to run.
-pub fn locate(options: &Options, name: &str) -> Result<PathBuf> {
-    let dir = &options.hooks_dir;
-    let path = options.hooks_dir.join(name);
-    let refuse = |cause: String| {
-        Error::new(ErrorCode::UNUSABLE_HOOK, format!("cannot run the hook {name}"))
-            .cause(cause)
-            .fix(format!("on every host: install -o root -m 755 FILE {}", path.display()))
-    };
-    if !protection_rules::backups::is_valid_name(name) {
-        return Err(refuse("the name is not that of a file in the hooks directory".into()));
-    }
-    let target = path.canonicalize().map_err(|error| refuse(format!("{}: {error}", path.display())))?;
-    for part in [dir.as_path(), target.parent().unwrap_or(dir), &target] {
-        let metadata = part.metadata().map_err(|error| refuse(format!("{}: {error}", part.display())))?;
-        if ![0, geteuid().as_raw()].contains(&metadata.uid()) {
-            return Err(refuse(format!("{} does not belong to root", part.display())));
-        } else if metadata.mode() & 0o022 != 0 {
-            return Err(refuse(format!("users other than its owner can write to {}", part.display())));
-        } else if metadata.mode() & 0o100 == 0 {
-            return Err(refuse(format!("{} is not executable", part.display())));
+/// Converts the helper's reply about the hook `name`.
+fn outcome(options: &Options, name: &str, reply: io::Result<Option<Failure>>) -> Result<()> {
+    let failed =
+        |cause: String| Error::new(ErrorCode::HOOK_FAILED, format!("the hook {name} failed")).cause(cause);
+    match reply {
+        Ok(None) => Ok(()),
+        Ok(Some(Failure::Unusable(cause))) => {
+            let path = options.hooks_dir.join(name);
+            Err(Error::new(ErrorCode::UNUSABLE_HOOK, format!("cannot run the hook {name}"))
+                .cause(cause)
+                .fix(format!("on every host: install -o root -m 755 FILE {}", path.display())))
         }
+        Ok(Some(Failure::Failed(cause))) => {
+            Err(failed(cause).fix("run the hook by hand on the host that `blockctl job show` names"))
+        }
+        Err(error) => Err(failed(error.to_string()).temporary()),
     }
-    Ok(path)
 }
 
-/// A running hook. Dropping it kills the hook with its children, unless it has exited by itself. A freeze may thus
-/// leave a process behind that holds a lock until the thaw.
-struct Process {
-    child: Child,
-    output: File,
-    name: String,
-    timeout: Duration,
-    started: Instant,
-}
+/// A running hook. Dropping it kills the hook, so that a freeze cannot take effect after its thaw.
+struct Running(Call);
 
-impl Drop for Process {
+impl Drop for Running {
     fn drop(&mut self) {
-        if matches!(self.child.try_wait(), Ok(None)) {
-            let _ = kill_process_group(Pid::from_child(&self.child), Signal::KILL);
-            // A process that is blocked on a frozen file system does not die, so the wait is limited.
-            let killed = Instant::now();
-            while matches!(self.child.try_wait(), Ok(None)) && killed.elapsed() < Duration::from_secs(1) {
-                std::thread::sleep(POLL_INTERVAL);
-            }
-        }
+        self.0.cancel(5 * KILL_TIMEOUT);
     }
 }
 
-impl Process {
-    fn spawn(options: &Options, hook: &Invocation) -> Result<Process> {
-        let path = locate(options, &hook.name)?;
-        let spawn = || {
-            let output = tempfile::tempfile_in(&options.state_dir)?;
-            let mut command = Command::new(std::path::absolute(&path)?);
-            command
-                .args(&hook.arguments)
-                .env_clear()
-                .env("PATH", PATH)
-                .envs(hook.environment.iter().cloned());
-            command.current_dir("/").process_group(0).stdin(Stdio::null());
-            std::io::Result::Ok((
-                command.stdout(output.try_clone()?).stderr(output.try_clone()?).spawn()?,
-                output,
-            ))
-        };
-        let (child, output) =
-            spawn().map_err(|error| failed(&hook.name, format!("it cannot be started: {error}")))?;
-        let timeout = Duration::from_millis(hook.timeout_ms);
-        Ok(Process { child, output, name: hook.name.clone(), timeout, started: Instant::now() })
-    }
-
-    /// Returns the result once the hook has exited or has run out of time.
-    fn poll(&mut self) -> Option<Result<()>> {
-        let problem = match self.child.try_wait() {
-            Ok(Some(status)) if status.success() => return Some(Ok(())),
-            Ok(Some(status)) => format!("it ended with {status}"),
-            Ok(None) if self.started.elapsed() < self.timeout => return None,
-            Ok(None) => format!("it was killed after {}", format_duration(self.timeout)),
-            Err(error) => error.to_string(),
-        };
-        let mut tail = Vec::new();
-        let start = self.output.metadata().map_or(0, |metadata| metadata.len().saturating_sub(OUTPUT_BYTES));
-        let _ = self.output.seek(SeekFrom::Start(start));
-        let _ = (&self.output).take(OUTPUT_BYTES).read_to_end(&mut tail);
-        let tail =
-            Vec::from_iter(String::from_utf8_lossy(&tail).split_whitespace().map(String::from)).join(" ");
-        let cause =
-            if tail.is_empty() { problem } else { format!("{problem}; its output ends with: {tail}") };
-        Some(Err(failed(&self.name, cause)))
-    }
+/// Returns how long the helper may take for a hook. It enforces the hook's own limit, unless it hangs itself.
+fn patience(hook: &Invocation) -> Duration {
+    Duration::from_millis(hook.timeout_ms).saturating_add(HELPER_MARGIN)
 }
 
-fn failed(name: &str, cause: String) -> Error {
-    Error::new(ErrorCode::HOOK_FAILED, format!("the hook {name} failed"))
-        .cause(cause)
-        .fix("run the hook by hand on the host that `blockctl job show` names")
+fn silence() -> io::Error {
+    io::Error::other("the backup helper does not respond")
 }
 
 /// Runs a hook to its end.
 pub async fn run(options: &Options, hook: &Invocation) -> Result<()> {
-    let mut process = Process::spawn(options, hook)?;
-    loop {
-        if let Some(result) = process.poll() {
-            return result;
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+    let reply = async {
+        let running = Running(Call::start(options, Request::RunHook(hook.clone()))?);
+        Ok(tokio::time::timeout(patience(hook), running.0.reply()).await.map_err(|_| silence())??.0)
+    };
+    outcome(options, &hook.name, reply.await)
 }
 
 /// A thaw that is owed. If this is dropped, as when the task is cancelled, the thaw runs then.
@@ -156,7 +80,10 @@ impl PendingThaw<'_> {
     async fn run(mut self) -> Result<()> {
         let Some(hook) = &self.hook else { return Ok(()) };
         let result = run(self.options, hook).await;
-        self.hook = None;
+        // If the helper has died, the destructor tries again with its successor.
+        if !result.as_ref().is_err_and(Error::is_temporary) {
+            self.hook = None;
+        }
         result
     }
 }
@@ -164,16 +91,20 @@ impl PendingThaw<'_> {
 impl Drop for PendingThaw<'_> {
     fn drop(&mut self) {
         let run_blocking = |hook: &Invocation| {
-            let mut process = Process::spawn(self.options, hook)?;
-            loop {
-                if let Some(result) = process.poll() {
-                    return result;
-                }
-                std::thread::sleep(POLL_INTERVAL);
-            }
+            let call = Call::start(self.options, Request::RunHook(hook.clone()));
+            outcome(
+                self.options,
+                &hook.name,
+                call.and_then(|call| call.reply_within(patience(hook)).ok_or_else(silence)?),
+            )
         };
         if let Some(Err(error)) = self.hook.as_ref().map(run_blocking) {
             tracing::error!(%error, "an application may still be frozen");
+            // The hook has not run. systemd restarts the helper together with this daemon, which then finds the note.
+            if error.is_temporary() && backup_helper::is_configured() {
+                os::logging::flush();
+                std::process::exit(1);
+            }
         }
         let _ = std::fs::remove_file(&self.note);
     }
@@ -194,7 +125,9 @@ pub async fn while_frozen<T>(
         timeout_ms: hooks.timeout_ms,
     };
     // Nothing is frozen unless the thaw can run.
-    hooks.freeze.iter().chain(&hooks.thaw).try_for_each(|name| locate(options, name).map(drop))?;
+    for name in hooks.freeze.iter().chain(&hooks.thaw) {
+        check(options, name).await?;
+    }
     let hook = hooks.thaw.as_ref().map(|name| invocation(name, "thaw"));
     let note = format!("{THAW_PREFIX}{tag}");
     if let Some(hook) = &hook {
@@ -235,6 +168,7 @@ pub async fn thaw_leftovers(options: &Options) {
 mod tests {
     use super::*;
     use std::os::unix::fs::PermissionsExt;
+    use std::process::Command;
 
     fn install(dir: &Path, name: &str, script: &str, mode: u32) {
         // A shell writes the file, because a descriptor that another thread's child inherits would make it busy.

@@ -26,7 +26,7 @@
 //! | `space` | reserving the space of a restore, and keeping its data thin |
 //! | `history` | the backups that belong to one volume, under all its names |
 //! | `guests` | recording, freezing and restoring the guests of Proxmox VE |
-//! | `hooks` | the executables that root has installed |
+//! | `hooks`, `helper` | the executables that root has installed, and the way to all that needs root |
 //! | `export`, `cache` | serving backups over NBD, and caching their chunks |
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
@@ -40,6 +40,7 @@ pub mod error;
 mod export;
 pub mod format;
 mod guests;
+mod helper;
 mod history;
 mod hooks;
 pub mod job;

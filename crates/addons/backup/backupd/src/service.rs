@@ -30,11 +30,11 @@ pub struct Options {
     /// Directory in which the daemon notes the thaw hooks that still have to run.
     #[arg(long, value_name = "DIR", default_value = "/var/lib/blockd-backup")]
     pub state_dir: PathBuf,
-    /// Directory with the executables that policies and restore tests can name.
-    #[arg(long, value_name = "DIR", default_value = "/etc/blockd/hooks")]
+    /// Directory with the executables that policies and restore tests can name. The packaged service always uses the default.
+    #[arg(long, value_name = "DIR", default_value = backup_helper::server::HOOKS_DIR)]
     pub hooks_dir: PathBuf,
     /// Program that lists, freezes and restores the guests of Proxmox VE. Other hosts do not have it.
-    #[arg(long, value_name = "PATH", default_value = "/usr/libexec/blockd-pve/guest", hide = true)]
+    #[arg(long, value_name = "PATH", default_value = backup_helper::server::PROXMOX_PROGRAM, hide = true)]
     pub proxmox_helper: PathBuf,
     /// Number of scheduled tasks that this host runs at once. As many again can run for restores and commands.
     #[arg(long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..=64))]

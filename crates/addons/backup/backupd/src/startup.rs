@@ -23,11 +23,10 @@ const RENAME_INTERVAL: Duration = Duration::from_secs(5);
 /// Waits until metad has accepted the local blockd, and returns its status. On a clone of a host, this daemon would
 /// otherwise take the original's running tasks for those of its own previous process.
 async fn wait_for_blockd(options: &Options) -> v1::BlockdStatus {
-    let uri = format!("unix://{}", options.blockd_socket.display());
     let mut is_first = true;
     loop {
-        if let Ok(mut blockd) = BlockdAdminClient::connect(uri.clone()).await
-            && let Ok(status) = blockd.status(v1::BlockdStatusRequest {}).await
+        if let Ok(channel) = grpc::unix::channel(&options.blockd_socket, |endpoint| endpoint)
+            && let Ok(status) = BlockdAdminClient::new(channel).status(v1::BlockdStatusRequest {}).await
             && !status.get_ref().name.is_empty()
             && !status.get_ref().awaits_admission
         {
@@ -80,6 +79,9 @@ pub async fn run(mut options: Options) -> anyhow::Result<()> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut stop =
         std::pin::pin!(futures_util::future::select(Box::pin(terminate.recv()), Box::pin(interrupt.recv())));
+    if backup_helper::is_configured() {
+        grpc::unix::delegate_to(backup_helper::connect);
+    }
     let _lock = lock_state_dir(&options)?;
     options.socket = std::path::absolute(&options.socket)?;
     let listener = export::listen(&options.socket)

@@ -16,12 +16,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use backup_helper::folder::{Folder, Status, is_foreign, is_top_level_name};
+use backup_helper::nas;
 use bytes::Bytes;
-use rustix::fs::OFlags;
 
 use crate::error::OWN_SHARE;
-use crate::folder::{Folder, Status, is_foreign};
-use crate::nas::{self, Mount};
+use crate::nas::Mount;
 use crate::storage::Entry;
 use crate::workers::{Pulse, Workers};
 use crate::{Error, Result, mount, to_usize};
@@ -51,17 +51,14 @@ enum Root {
 impl Root {
     fn open(&self) -> io::Result<Folder> {
         match self {
-            Self::Path(path) => Folder::open(path),
+            Self::Path(path) => Folder::open_repository(path),
             Self::Share(mount) => mount.top().child(nas::FOLDER.as_ref()),
         }
     }
 
     fn create(&self) -> io::Result<()> {
         match self {
-            Self::Path(path) => {
-                let (parent, name) = path.parent().zip(path.file_name()).ok_or(ErrorKind::NotFound)?;
-                Folder::open(parent)?.create_child(name)
-            }
+            Self::Path(path) => Folder::create_repository(path),
             Self::Share(mount) => mount.top().create_child(nas::FOLDER.as_ref()),
         }
     }
@@ -151,6 +148,11 @@ impl Directory {
     }
 
     pub async fn put(&self, name: &str, content: Bytes) -> Result<()> {
+        // Only a packaged daemon has the helper, so no other test would notice a new folder that the helper refuses.
+        debug_assert!(
+            cfg!(test) || is_top_level_name(&components(name)[0]),
+            "the helper would refuse {name}"
+        );
         let name = name.to_owned();
         self.run(move |this, root, pulse| {
             this.check_changeable(root)?;
@@ -267,7 +269,7 @@ impl Directory {
         }
         // Any other repository has a configuration too. The name of the copy is this one's ID.
         let id = copy.rsplit('/').next().unwrap_or_default();
-        let json = open_file(root, config).and_then(|file| io::read_to_string(file.take(PIECE_BYTES)));
+        let json = open_file(root, config).and_then(|(_, file)| io::read_to_string(file.take(PIECE_BYTES)));
         if json.is_ok_and(|json| json.contains(id)) { Ok(()) } else { Err(self.missing()) }
     }
 
@@ -308,12 +310,12 @@ impl Directory {
     fn create_temporary(&self, folder: &Folder, target: &OsStr) -> io::Result<(File, OsString)> {
         // Dirty pages for an absent server would block sync(2) on the whole host. They would also block the start
         // of a thaw hook, which flushes this process's files as it closes them. NFS needs no alignment.
-        let flags = if self.file_system == FileSystem::Nfs { OFlags::DIRECT } else { OFlags::empty() };
+        let is_direct = self.file_system == FileSystem::Nfs;
         let mut number = 1_u64;
         loop {
             let mut name = target.to_owned();
             name.push(format!("#{number}"));
-            match folder.create_file(&name, flags) {
+            match folder.create_file(&name, is_direct) {
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => number += 1,
                 result => return Ok((result?, name)),
             }
@@ -325,6 +327,10 @@ impl Directory {
     }
 
     fn cannot_create(&self, error: &io::Error) -> Error {
+        // The helper's refusal has its own advice.
+        if error.kind() == ErrorKind::PermissionDenied && error.raw_os_error().is_none() {
+            return Error::Invalid(format!("cannot use {} as a backup repository: {error}", self.url));
+        }
         let advice = if matches!(self.root, Root::Share(_)) {
             "On the NAS, allow writing to the share: for NFS to root on every host, and for SMB to the user"
         } else {
@@ -367,7 +373,7 @@ fn descend(root: &Folder, components: &[OsString]) -> io::Result<Folder> {
     if components.len() > DEPTH_MAX {
         return Err(rustix::io::Errno::NAMETOOLONG.into());
     }
-    components.iter().try_fold(root.try_clone()?, |folder, name| folder.child(name))
+    components.iter().try_fold(root.clone(), |folder, name| folder.child(name))
 }
 
 /// Returns the folder of an object, and the object's name in that folder.
@@ -381,7 +387,7 @@ fn locate(root: &Folder, name: &str) -> io::Result<(Folder, OsString)> {
 fn create_folders(root: &Folder, name: &str) -> io::Result<(Folder, OsString)> {
     let mut components = components(name);
     let file = components.pop().ok_or(ErrorKind::InvalidInput)?;
-    let mut folder = root.try_clone()?;
+    let mut folder = root.clone();
     for name in &components {
         folder.create_child(name)?;
         folder = folder.child(name)?;
@@ -398,14 +404,15 @@ fn describe(root: &Folder, name: &str) -> io::Result<Entry> {
     Ok(entry(&file, &folder.status(&file)?))
 }
 
-fn open_file(root: &Folder, name: &str) -> io::Result<File> {
+/// Returns the length of the file too.
+fn open_file(root: &Folder, name: &str) -> io::Result<(u64, File)> {
     let (folder, file) = locate(root, name)?;
     folder.open_file(&file)
 }
 
 fn read_file(root: &Folder, name: &str, range: &Range<u64>, pulse: &Pulse) -> io::Result<Bytes> {
-    let mut file = open_file(root, name)?;
-    let length = range.end.min(file.metadata()?.len()).saturating_sub(range.start);
+    let (size, mut file) = open_file(root, name)?;
+    let length = range.end.min(size).saturating_sub(range.start);
     let mut content = Vec::new();
     // The server chooses the length, so a failed allocation must not end the process.
     content.try_reserve_exact(to_usize(length))?;

@@ -1,5 +1,6 @@
 //! The errors of all operations.
 
+use backup_helper::folder::FOREIGN_ENTRY;
 use serde::{Deserialize, Serialize};
 
 /// The result of an operation on a repository.
@@ -133,9 +134,6 @@ pub(crate) const CACHING_MOUNT: &str = "its mount lacks the options";
 pub(crate) const FUSE_MOUNT: &str = "its mount uses FUSE";
 /// The reason of an [`Obstacle::OwnShare`].
 pub(crate) const OWN_SHARE: &str = "it is on a share of this cluster";
-/// How the reason of an [`Obstacle::Foreign`] ends.
-pub(crate) const FOREIGN_ENTRY: &str =
-    "is a symbolic link or a special file, which could lead to this host's own files";
 
 /// The cause of an [`Error::Storage`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -25,7 +25,6 @@ mod compare;
 mod control;
 mod directory;
 mod error;
-mod folder;
 mod format;
 pub mod guest;
 mod heal;

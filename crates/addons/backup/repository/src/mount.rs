@@ -3,20 +3,20 @@
 //! A backup and a prune each announce themselves, and then list the other's announcements. With a cached listing, the
 //! prune could delete data that the backup reuses. Reading needs no such care, because all data is authenticated.
 
-use std::fs;
 use std::io;
 use std::net::IpAddr;
 use std::path::Path;
 
+use backup_helper::folder::Folder;
+
 use crate::error::{CACHING_MOUNT, FUSE_MOUNT, OWN_SHARE};
-use crate::folder::Folder;
 
 /// With this file, the administrator accepts the risk of the host's FUSE mounts.
 const FUSE_CONSENT: &str = "/etc/blockd/allow-fuse-repositories";
 
 /// Returns the reason why writing to the directory's mount is unsafe, if it is.
 pub(crate) fn objection(directory: &Folder, floating_addresses: &[IpAddr]) -> io::Result<Option<String>> {
-    let Some(line) = mount_of(directory)? else { return Ok(None) };
+    let Some(line) = directory.mount()? else { return Ok(None) };
     if is_own_share(&line, floating_addresses) {
         return Ok(Some(OWN_SHARE.into()));
     }
@@ -28,7 +28,7 @@ pub(crate) fn objection(directory: &Folder, floating_addresses: &[IpAddr]) -> io
 
 /// Returns whether the directory is on a share of the cluster, or would be if it were created.
 pub(crate) fn is_on_own_share(directory: &Path, floating_addresses: &[IpAddr]) -> bool {
-    let line = directory.ancestors().find_map(|path| mount_of(&Folder::open(path).ok()?).ok()).flatten();
+    let line = directory.ancestors().find_map(|path| Folder::open(path).ok()?.mount().ok()).flatten();
     line.is_some_and(|line| is_own_share(&line, floating_addresses))
 }
 
@@ -37,17 +37,6 @@ pub(crate) fn is_own_server(address: IpAddr, floating_addresses: &[IpAddr]) -> b
     let address = address.to_canonical();
     let is_relay = matches!(address, IpAddr::V4(address) if matches!(address.octets(), [127, 64..=127, ..]));
     is_relay || floating_addresses.contains(&address)
-}
-
-/// Returns the line of `/proc/self/mountinfo` that describes the directory's mount.
-fn mount_of(directory: &Folder) -> io::Result<Option<String>> {
-    // Unlike a comparison of paths, an open folder accounts for symbolic links, automounts and stacked mounts.
-    let id = directory.mount_id()?.to_string();
-    let table = fs::read("/proc/self/mountinfo")?;
-    Ok(String::from_utf8_lossy(&table)
-        .lines()
-        .find(|line| line.split(' ').next() == Some(&id))
-        .map(String::from))
 }
 
 /// The source of an NFS mount may be any name. Its option `addr` is the address that the kernel connects to.

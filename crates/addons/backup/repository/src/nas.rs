@@ -1,44 +1,22 @@
-//! Mounts the share of a NAS for this process alone.
+//! Keeps the mounts of the shares of a NAS, which [`backup_helper::nas`] makes.
 //! `docs/design/protection.md#repositories-on-a-nas` explains the design.
-//!
-//! The mount is in no mount table, and only a file descriptor leads to it. No other program can therefore hang on it or
-//! unmount it, and no local directory can take its place. The kernel removes it when the descriptor is closed.
 
-use std::io::{self, Read};
 use std::net::{IpAddr, ToSocketAddrs};
-use std::os::fd::{AsRawFd, OwnedFd};
-use std::process::{Command, Output, Stdio};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use backup_helper::folder::Folder;
+use backup_helper::nas::Failure;
 use protection_rules::backups::share::{Protocol, Share};
-use rustix::fs::{Mode, OFlags};
 
 use crate::directory::Directory;
-use crate::folder::Folder;
 use crate::format::config;
 use crate::mount::is_own_server;
 use crate::threads::lock;
 use crate::workers::Workers;
 use crate::{Error, Location, Result};
 
-/// The folder in the share that holds the repository. The share may have other contents.
-pub(crate) const FOLDER: &str = "blockd";
-/// `nosharecache` keeps the mount apart from Proxmox VE's own, and `nolock` avoids the need for `rpc.statd`.
-const NFS_OPTIONS: &str = "nosuid,nodev,noexec,hard,noac,lookupcache=none,nosharecache,nolock,retry=0";
-/// With `nosharesock`, each mount logs in by itself, so a test of the credentials cannot pass on an old session.
-const SMB_OPTIONS: &str = "nosuid,nodev,noexec,hard,actimeo=0,cache=none,nohandlecache,nolease,nosharesock";
-/// Runs the mount helper in its arguments, reports success with one byte, and waits for the end of its input.
-/// [`Folder`] follows none of the server's links. With `nosymfollow`, the kernel would not either.
-const SCRIPT: &str = r#"timeout -s KILL 25 "$@" < /dev/null >&2
-mount -n -i -c -o remount,bind,nosuid,nodev,noexec,nosymfollow none /mnt >&2
-cd /mnt
-echo
-read -r _"#;
-/// The exit status of [`SCRIPT`] if the helper is not installed.
-const NOT_INSTALLED: i32 = 127;
-/// The exit status of [`SCRIPT`] if the helper has run out of time.
-const KILLED: i32 = 137;
 /// A mount is kept for this long after it was last opened, which outlasts the pause between a daemon's checks.
 const LINGER: Duration = Duration::from_secs(180);
 /// How long an existing mount has to show the repository, before a new one is tried.
@@ -115,67 +93,38 @@ pub(crate) fn is_own_share(share: &Share, floating_addresses: &[IpAddr]) -> bool
 }
 
 fn mount_share(location: &Location, share: &Share) -> Result<Mount> {
-    let failed = |reason: String, advice: &'static str| Error::Mount {
-        location: location.url.clone(),
-        reason,
-        advice,
-    };
-    if !rustix::process::geteuid().is_root() {
-        let advice = "Run the command as root, or mount the share and give the path of its folder blockd";
-        return Err(failed("only root can mount a share".into(), advice));
-    }
+    static MOUNTED: AtomicU64 = AtomicU64::new(0);
+
+    let user = location.access_key_id.as_deref().unwrap_or_default();
     let password = location.secret_access_key.as_deref().unwrap_or_default();
-    let (descriptor, output) = run_script(command(share, password)).map_err(|error| {
-        failed(error.to_string(), "Check that unshare from util-linux works on this host")
+    let top = backup_helper::nas::mount(&location.url, user, password).map_err(|failure| {
+        let (reason, advice) = explain(failure, share.protocol);
+        Error::Mount { location: location.url.clone(), reason, advice }
     })?;
-    if let Some(descriptor) = descriptor {
-        let key = format!("mount {}", descriptor.as_raw_fd());
-        let is_own_share = is_own_share(share, &location.floating_addresses);
-        return Ok(Mount { key, is_own_share, top: Some(descriptor.into()) });
-    }
-    let reason = match output.status.code() {
-        Some(KILLED) => "the server does not respond".to_owned(),
-        Some(NOT_INSTALLED) => "the mount helper is not installed".to_owned(),
-        _ => String::from_utf8_lossy(&output.stderr)
-            .lines()
-            .next()
-            .unwrap_or("the mount has failed")
-            .to_owned(),
-    };
-    let advice = match (output.status.code(), share.protocol) {
-        (Some(NOT_INSTALLED), Protocol::Nfs) => "On every host, run: apt install nfs-common",
-        (Some(NOT_INSTALLED), Protocol::Smb) => "On every host, run: apt install cifs-utils",
-        (_, Protocol::Nfs) => "Check that the NAS is running, and that it exports this path to every host",
-        (_, Protocol::Smb) => "Check that the NAS is running, and check the share, the user and the password",
-    };
-    Err(failed(reason, advice))
+    let key = format!("mount {}", MOUNTED.fetch_add(1, Ordering::Relaxed));
+    Ok(Mount { key, is_own_share: is_own_share(share, &location.floating_addresses), top: Some(top) })
 }
 
-fn command(share: &Share, password: &str) -> Command {
-    let mut command = Command::new("unshare");
-    // As a slave, the namespace does not keep the host from unmounting its own file systems meanwhile.
-    command.args(["--mount", "--propagation", "slave", "sh", "-ec", SCRIPT, "sh"]);
-    let path = std::env::var("PATH").unwrap_or_else(|_| "/usr/bin:/bin".into());
-    command.current_dir("/").env_clear().env("PATH", format!("{path}:/usr/sbin:/sbin"));
-    let (helper, options) = match share.protocol {
-        Protocol::Nfs => ("mount.nfs", NFS_OPTIONS.to_owned()),
-        Protocol::Smb => {
-            // Every user can read the arguments of root's processes, but not their environment.
-            command.env("PASSWD", password);
-            ("mount.cifs", format!("{SMB_OPTIONS},{}", share.login.join(",")))
+/// Returns the reason of a failure, and the advice.
+fn explain(failure: Failure, protocol: Protocol) -> (String, &'static str) {
+    let not_installed = || "the mount helper is not installed".to_owned();
+    match (failure, protocol) {
+        (Failure::NotRoot, _) => (
+            "only root can mount a share".into(),
+            "Run the command as root, or mount the share and give the path of its folder blockd",
+        ),
+        (Failure::Host(reason), _) => (reason, "Check that unshare from util-linux works on this host"),
+        (Failure::NotInstalled, Protocol::Nfs) => {
+            (not_installed(), "On every host, run: apt install nfs-common")
         }
-    };
-    command.args([helper, share.source.as_str(), "/mnt", "-n", "-o", options.as_str()]);
-    command
-}
-
-/// Runs [`SCRIPT`], and opens its mount if it succeeds. Its namespace ends with it, which detaches the mount.
-fn run_script(mut command: Command) -> io::Result<(Option<OwnedFd>, Output)> {
-    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
-    let is_mounted = child.stdout.take().is_some_and(|mut stdout| stdout.read_exact(&mut [0]).is_ok());
-    let path = format!("/proc/{}/cwd", child.id());
-    let opened = is_mounted.then(|| rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()));
-    // This closes the script's input first.
-    let output = child.wait_with_output()?;
-    Ok((opened.transpose()?, output))
+        (Failure::NotInstalled, Protocol::Smb) => {
+            (not_installed(), "On every host, run: apt install cifs-utils")
+        }
+        (Failure::Server(reason), Protocol::Nfs) => {
+            (reason, "Check that the NAS is running, and that it exports this path to every host")
+        }
+        (Failure::Server(reason), Protocol::Smb) => {
+            (reason, "Check that the NAS is running, and check the share, the user and the password")
+        }
+    }
 }

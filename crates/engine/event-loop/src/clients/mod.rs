@@ -71,12 +71,13 @@ impl Key {
         Key { client, volume, purpose: ReaderPurpose::Guest }
     }
 
-    /// Returns whether a local client that runs as `uid` may declare a purpose. blockd runs as `own_uid`.
+    /// Returns whether a local client that runs as `uid` may declare a purpose. `daemons` are the user IDs of blockd and of
+    /// the backup daemon.
     ///
-    /// Root and blockd's own user control blockd anyway, but root in a container does not, and the service of kernel
+    /// Root and those users control blockd anyway, but root in a container does not, and the service of kernel
     /// devices acts for other users. The writer of a plain volume always needs the protection of a guest.
-    pub(crate) fn may_declare_purpose(&self, uid: u32, own_uid: u32) -> bool {
-        let is_trusted = uid == 0 || uid == own_uid;
+    pub(crate) fn may_declare_purpose(&self, uid: u32, daemons: &[u32]) -> bool {
+        let is_trusted = uid == 0 || daemons.contains(&uid);
         is_trusted && matches!(self.client, ClientId::Process { .. }) && !self.is_plain_volume()
     }
 

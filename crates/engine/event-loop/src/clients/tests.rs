@@ -194,16 +194,16 @@ fn only_a_visible_process_of_a_trusted_user_may_declare_a_purpose() {
     for export in ["v@s", "v:1f"] {
         let reader = Key { volume: export.into(), ..this_process() };
         assert_eq!(
-            [0, OWN_UID, 1000].map(|uid| reader.may_declare_purpose(uid, OWN_UID)),
+            [0, OWN_UID, 1000].map(|uid| reader.may_declare_purpose(uid, &[OWN_UID])),
             [true, true, false]
         );
     }
-    assert!(!this_process().may_declare_purpose(0, OWN_UID), "a plain volume has only guests");
+    assert!(!this_process().may_declare_purpose(0, &[OWN_UID]), "a plain volume has only guests");
     let container = ClientId::HiddenProcess { boot: hex::encode(BOOT), uid: 0, inode: 9 };
     let device = ClientId::Mapping { boot: hex::encode(BOOT), id: 1 };
     for client in [container, device, remote().client] {
         let reader = Key::of_guest(client, "v@s".into());
-        assert!(!reader.may_declare_purpose(0, OWN_UID), "{reader:?}");
+        assert!(!reader.may_declare_purpose(0, &[OWN_UID]), "{reader:?}");
     }
 }
 

@@ -1,4 +1,4 @@
-//! An open folder, through which no operation can reach a file outside of it.
+//! The system calls of a [`Folder`](super::Folder).
 //!
 //! Whoever controls a repository's file system can replace any entry at any moment. With a path, the kernel would follow
 //! a symbolic link to this host's own files, and root would delete them. Every system call here therefore names one entry
@@ -9,12 +9,12 @@ use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::path::{Component, Path};
+use std::path::{Component, Path, PathBuf};
 
 use rustix::fs::{AtFlags, Dir, FileType, FsWord, Mode, OFlags, Stat};
 use rustix::io::Errno;
 
-use crate::error::FOREIGN_ENTRY;
+use super::{Foreign, Status, is_foreign};
 
 /// The kernel has the same limit for the symbolic links in one path.
 const LINKS_MAX: u32 = 40;
@@ -23,29 +23,8 @@ const LOCAL_DISK_FILE_SYSTEMS: [FsWord; 5] = [0xef53, 0x5846_5342, 0x9123_683e, 
 /// Yields a descriptor of the entry itself. It follows no link, and does not open a FIFO or a device.
 const HANDLE: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
-/// An entry that blockd refuses to use.
-#[derive(Debug, thiserror::Error)]
-#[error("{name:?} {FOREIGN_ENTRY}")]
-struct Foreign {
-    name: OsString,
-}
-
 fn foreign(name: &OsStr) -> io::Error {
     io::Error::other(Foreign { name: name.into() })
-}
-
-/// Returns whether a symbolic link or a special file has caused the error.
-pub(crate) fn is_foreign(error: &io::Error) -> bool {
-    matches!(error.get_ref(), Some(cause) if cause.is::<Foreign>())
-}
-
-/// A regular file or a folder.
-pub(crate) struct Status {
-    pub is_folder: bool,
-    /// The length in bytes.
-    pub size: u64,
-    /// The time of the last change, in milliseconds since 1970.
-    pub modified_ms: i64,
 }
 
 impl Status {
@@ -62,15 +41,15 @@ impl Status {
 }
 
 /// An open folder. Its methods take the name of one entry, and refuse a path.
-pub(crate) struct Folder(OwnedFd);
+pub(crate) struct Local(OwnedFd);
 
-impl From<OwnedFd> for Folder {
+impl From<OwnedFd> for Local {
     fn from(descriptor: OwnedFd) -> Self {
         Self(descriptor)
     }
 }
 
-impl Folder {
+impl Local {
     /// Opens an absolute path that an administrator has given.
     ///
     /// The last components of `/mnt/nas/site/blockd` belong to the server, which can give a link any owner. A symbolic
@@ -129,8 +108,19 @@ impl Folder {
         Ok(destination)
     }
 
-    pub fn try_clone(&self) -> io::Result<Self> {
-        self.0.try_clone().map(Self)
+    /// Opens the parent of `path`, and returns the last component too.
+    pub fn open_parent(path: &Path) -> io::Result<(Self, &OsStr)> {
+        let (parent, name) = path.parent().zip(path.file_name()).ok_or(Errno::NOENT)?;
+        Ok((Self::open(parent)?, name))
+    }
+
+    /// Returns the folder's absolute path, which has no links.
+    pub fn path(&self) -> io::Result<PathBuf> {
+        fs::read_link(format!("/proc/self/fd/{}", self.0.as_raw_fd()))
+    }
+
+    pub fn stat(&self) -> io::Result<Stat> {
+        Ok(rustix::fs::fstat(&self.0)?)
     }
 
     /// Opens a folder in this one.
@@ -157,8 +147,8 @@ impl Folder {
         Status::of(name, &rustix::fs::statat(&self.0, single(name)?, AtFlags::SYMLINK_NOFOLLOW)?)
     }
 
-    /// Opens a file for reading. A special file is never opened: a FIFO would block, and a watchdog would start.
-    pub fn open_file(&self, name: &OsStr) -> io::Result<File> {
+    /// Opens a file for reading, and returns its length too. A special file is never opened: a FIFO would block, and a watchdog would start.
+    pub fn open_file(&self, name: &OsStr) -> io::Result<(u64, File)> {
         let open = || {
             let handle = rustix::fs::openat(&self.0, single(name)?, HANDLE, Mode::empty())?;
             Status::of(name, &rustix::fs::fstat(&handle)?)?;
@@ -167,7 +157,8 @@ impl Folder {
             if file.is_err() && !Path::new("/proc/self/fd").exists() {
                 return Err(io::Error::other("/proc is not mounted"));
             }
-            file
+            let file = file?;
+            Ok((file.metadata()?.len(), file))
         };
         match open() {
             // Another NFS client has replaced or deleted the file between the two steps.
@@ -177,7 +168,8 @@ impl Folder {
     }
 
     /// Creates a file for writing. It fails if any entry has that name, even a dangling link.
-    pub fn create_file(&self, name: &OsStr, flags: OFlags) -> io::Result<File> {
+    pub fn create_file(&self, name: &OsStr, is_direct: bool) -> io::Result<File> {
+        let flags = if is_direct { OFlags::DIRECT } else { OFlags::empty() };
         let flags = flags | OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
         Ok(rustix::fs::openat(&self.0, single(name)?, flags, Mode::from_raw_mode(0o666))?.into())
     }
@@ -215,8 +207,19 @@ impl Folder {
         Ok(rustix::fs::fstatfs(&self.0)?.f_type)
     }
 
+    /// Returns the line of `/proc/self/mountinfo` that describes the folder's mount.
+    pub fn mount(&self) -> io::Result<Option<String>> {
+        // Unlike a comparison of paths, an open folder accounts for symbolic links, automounts and stacked mounts.
+        let id = self.mount_id()?.to_string();
+        let table = fs::read("/proc/self/mountinfo")?;
+        Ok(String::from_utf8_lossy(&table)
+            .lines()
+            .find(|line| line.split(' ').next() == Some(&id))
+            .map(String::from))
+    }
+
     /// Returns the number of the folder's mount in `/proc/self/mountinfo`.
-    pub fn mount_id(&self) -> io::Result<u64> {
+    fn mount_id(&self) -> io::Result<u64> {
         let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", self.0.as_raw_fd()))?;
         let id = info.lines().find_map(|line| line.strip_prefix("mnt_id:")?.trim().parse().ok());
         id.ok_or_else(|| io::Error::other("the kernel does not name the folder's mount"))

@@ -1,7 +1,6 @@
 //! Passes the result of `crates/addons/proxmox/plugin/bin/check` on to the cluster's health.
 
-use crate::proxmox_storages::read;
-use crate::{Daemon, Result};
+use crate::{Daemon, Error, Result};
 use schema::rows::DaemonStatus;
 use std::time::Duration;
 
@@ -10,7 +9,8 @@ const RESULT: &str = "/var/lib/blockd-pve/incompatible";
 const INTERVAL: Duration = Duration::from_secs(15);
 
 async fn announce(daemon: &Daemon) -> Result<()> {
-    let features = Vec::from_iter(read(RESULT).await?.lines().map(String::from));
+    let text = os::files::read_optional(RESULT.as_ref()).map_err(|error| Error::io(RESULT, &error))?;
+    let features = Vec::from_iter(text.unwrap_or_default().lines().map(String::from));
     let own = daemon.state().value::<DaemonStatus>(&daemon.node);
     if own.unwrap_or_default().proxmox_incompatible != features {
         daemon.announce(|status| status.proxmox_incompatible.clone_from(&features)).await?;

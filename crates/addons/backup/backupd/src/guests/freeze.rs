@@ -3,9 +3,10 @@
 //! The helper thaws its VM when this daemon releases it, dies or takes too long. If the helper dies too, its note makes
 //! systemd, the next daemon or `blockd-pve-watch.service` thaw.
 
-use super::helper::{Helper, OnDrop};
+use super::helper::Helper;
 use crate::service::RETRY_INTERVAL;
 use crate::{Daemon, Options, Result};
+use backup_helper::proxmox::Action;
 use client::control::Rpc;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use grpc::v1::{self, FreezeState};
@@ -17,7 +18,7 @@ const REFUSED_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Thaws the VMs that an earlier helper has left frozen.
 pub async fn thaw_leftovers(options: &Options) {
-    let thaw = async { Helper::start(options, &["thaw"], OnDrop::Finish)?.finish::<()>("").await };
+    let thaw = async { Helper::start(options, Action::Thaw).await?.finish::<()>("").await };
     if options.proxmox_helper.exists()
         && let Err(error) = thaw.await
     {
@@ -92,8 +93,7 @@ impl Listener<'_> {
     /// Succeeds if the VM was frozen until the leader withdrew the order.
     async fn freeze(&mut self, round: u64) -> Result<()> {
         self.daemon.guests.catch_up().await;
-        let vmid = self.vmid.to_string();
-        let mut helper = Helper::start(&self.daemon.options, &["freeze", vmid.as_str()], OnDrop::Finish)?;
+        let mut helper = Helper::start(&self.daemon.options, Action::Freeze(self.vmid)).await?;
         helper.answer::<()>().await?;
         // The leader holds each response back until its order changes.
         while self.report(round, FreezeState::Frozen).await? == round {}

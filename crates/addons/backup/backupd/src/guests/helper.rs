@@ -1,17 +1,20 @@
 //! Runs the Perl program that uses the code of Proxmox VE. `crates/addons/proxmox/plugin/bin/guest` describes its arguments.
 
+use crate::helper::Call;
 use crate::{Error, Options, Result};
+use backup_helper::Request;
+use backup_helper::proxmox::Action;
 use errors::ErrorCode;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use std::io;
-use std::os::fd::OwnedFd;
-use std::process::{Child, Command};
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(45);
+/// How long a cancellation waits for the confirmation that the program has been killed.
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Deserialize)]
 struct Refusal {
@@ -44,39 +47,35 @@ impl Refusal {
 fn failed(cause: &str) -> Error {
     Error::new(ErrorCode::CONFIGURATION_NOT_RESTORED, "a request to Proxmox VE has failed")
         .cause(format!("{cause:.300}"))
-        .fix("check `pvecm status` and `journalctl -u blockd-backup` on the guest's host")
+        .fix("check `pvecm status` and `journalctl -u 'blockd-backup*'` on the guest's host")
         .temporary()
 }
 
-/// What happens to a helper that still runs when its handle is dropped.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum OnDrop {
-    /// The step of a cancelled restore must not take effect after the step that undoes it.
-    Kill,
-    /// The end of its input makes it thaw its VM.
-    Finish,
-}
-
-/// A running helper.
+/// A running helper. Dropping it kills the program, unless that [has a VM to thaw](Action::thaws).
 pub(super) struct Helper {
-    child: Option<Child>,
     /// Its standard input and output.
     stream: BufReader<UnixStream>,
-    on_drop: OnDrop,
+    _running: Running,
+}
+
+struct Running {
+    call: Call,
+    action: Action,
 }
 
 impl Helper {
-    pub fn start(options: &Options, arguments: &[&str], on_drop: OnDrop) -> Result<Helper> {
-        let start = || -> io::Result<Helper> {
-            let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
-            ours.set_nonblocking(true)?;
-            let stream = BufReader::new(UnixStream::from_std(ours)?);
-            let theirs = OwnedFd::from(theirs);
-            let mut command = Command::new(&options.proxmox_helper);
-            let child = command.args(arguments).stdin(theirs.try_clone()?).stdout(theirs).spawn()?;
-            Ok(Helper { child: Some(child), stream, on_drop })
+    pub async fn start(options: &Options, action: Action) -> Result<Helper> {
+        let start = async {
+            let running = Running { call: Call::start(options, Request::RunProxmox(action))?, action };
+            let ((), socket) = tokio::time::timeout(ANSWER_TIMEOUT, running.call.reply()).await??;
+            let stream = std::os::unix::net::UnixStream::from(socket.ok_or(io::ErrorKind::NotConnected)?);
+            stream.set_nonblocking(true)?;
+            io::Result::Ok(Helper {
+                stream: BufReader::new(UnixStream::from_std(stream)?),
+                _running: running,
+            })
         };
-        start().map_err(|error| failed(&format!("{}: {error}", options.proxmox_helper.display())))
+        start.await.map_err(|error| failed(&format!("{}: {error}", options.proxmox_helper.display())))
     }
 
     /// Sends `input` and its end, and returns the last answer.
@@ -103,13 +102,10 @@ impl Helper {
     }
 }
 
-impl Drop for Helper {
+impl Drop for Running {
     fn drop(&mut self) {
-        let Some(mut child) = self.child.take() else { return };
-        if self.on_drop == OnDrop::Kill {
-            let _ = child.kill();
+        if !self.action.thaws() {
+            self.call.cancel(KILL_TIMEOUT);
         }
-        // A process that waits for a hung /etc/pve does not end, so another thread reaps it.
-        let _ = std::thread::Builder::new().name("reaper".into()).spawn(move || child.wait());
     }
 }

@@ -11,13 +11,15 @@ pub mod restore;
 pub use freeze::thaw_leftovers;
 
 use crate::format::GuestRecord;
-use crate::{Daemon, Result};
+use crate::{Daemon, Error, Result};
+use backup_helper::Request;
+use backup_helper::proxmox::Action;
 use client::control::{Rpc, request_id};
 use grpc::v1;
-use helper::{Helper, OnDrop};
+use helper::Helper;
 use schema::rows::GuestWork;
 use serde::Deserialize;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
@@ -85,25 +87,10 @@ async fn report(daemon: &Daemon, record: GuestRecord) -> Result<()> {
     Ok(daemon.control.call(request, Rpc::report_guest).await.map(drop)?)
 }
 
-/// The checksum of each file. The times of the files in `/etc/pve` have only whole seconds.
-type Checksums = BTreeMap<PathBuf, u64>;
-
-fn checksums(paths: Vec<PathBuf>) -> Checksums {
-    let files = paths.into_iter().flat_map(|path| match std::fs::read_dir(&path) {
-        Ok(entries) => Vec::from_iter(entries.flatten().map(|entry| entry.path())),
-        Err(_) => vec![path],
-    });
-    let with_checksum = |file: PathBuf| {
-        let checksum = std::fs::read(&file).map_or(0, |bytes| proto::checksum::xxh3(0, &bytes));
-        (file, checksum)
-    };
-    files.map(with_checksum).collect()
-}
-
 #[derive(Default)]
 struct Reporter {
-    /// The files as they were before the helper last listed the guests.
-    listed: Option<Checksums>,
+    /// The checksum of the files before the helper last listed the guests.
+    listed: Option<u64>,
     /// When those guests were last reported.
     reported: Option<Instant>,
 }
@@ -134,9 +121,10 @@ impl Reporter {
         }
         let site = &daemon.guests.site;
         let paths = site.borrow().watch.clone();
-        let files = tokio::task::spawn_blocking(move || checksums(paths)).await.unwrap_or_default();
-        if self.listed.as_ref() != Some(&files) {
-            let listed: Site = Helper::start(&daemon.options, &["list"], OnDrop::Kill)?.finish("").await?;
+        let files = crate::helper::ask(&daemon.options, Request::ChecksumProxmoxFiles { paths }).await;
+        let files = files.map_err(|error| Error::io("the files of Proxmox VE", &error))?;
+        if self.listed != Some(files) {
+            let listed: Site = Helper::start(&daemon.options, Action::List).await?.finish("").await?;
             site.send_replace(listed);
             self.listed = Some(files);
             self.reported = None;

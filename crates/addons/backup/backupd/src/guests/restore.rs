@@ -1,8 +1,9 @@
 //! Takes one step of the restore of a guest. The helper decides everything that concerns Proxmox VE.
 
-use super::helper::{Helper, OnDrop};
+use super::helper::Helper;
 use crate::format::{GUEST_RECORD, GuestRecord};
 use crate::{Daemon, Error, Job, Outcome, Result, repositories, volumes};
+use backup_helper::proxmox::Action;
 use client::control::Rpc;
 use errors::ErrorCode;
 use grpc::v1;
@@ -113,14 +114,14 @@ fn unconfirmed(job: &Job, undecided: Vec<HostSetting>) -> Error {
 pub async fn run(job: &Job, work: &GuestWork) -> Result<Outcome> {
     let daemon = &*job.daemon;
     let (action, message) = match work.step() {
-        GuestStep::Prepare => ("prepare", "Prepared the guest for its restore"),
-        GuestStep::Finish => ("finish", "Completed the restore in Proxmox VE"),
-        GuestStep::Abort => ("abort", "Released the guest"),
+        GuestStep::Prepare => (Action::Prepare, "Prepared the guest for its restore"),
+        GuestStep::Finish => (Action::Finish, "Completed the restore in Proxmox VE"),
+        GuestStep::Abort => (Action::Abort, "Released the guest"),
     };
     let input = input(daemon, work).await?.to_string();
     // Opening the repository may have taken long, and a daemon that has lost the task must change nothing.
     job.check_cancelled().await?;
-    let answer: Answer = Helper::start(&daemon.options, &[action], OnDrop::Kill)?.finish(&input).await?;
+    let answer: Answer = Helper::start(&daemon.options, action).await?.finish(&input).await?;
     if !answer.undecided.is_empty() {
         return Err(unconfirmed(job, answer.undecided));
     }

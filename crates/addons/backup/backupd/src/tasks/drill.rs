@@ -30,7 +30,9 @@ fn scratch_name(job: &Job) -> String {
 pub async fn run(job: &Job, work: &DrillWork) -> Result<Outcome> {
     let daemon = &*job.daemon;
     let start = Instant::now();
-    work.command.iter().try_for_each(|name| hooks::locate(&daemon.options, name).map(drop))?;
+    if let Some(name) = &work.command {
+        hooks::check(&daemon.options, name).await?;
+    }
     // A resumed restore would not measure the recovery time.
     erase_scratch(job).await?;
     let repo = repositories::open(daemon, &work.repository).await?;

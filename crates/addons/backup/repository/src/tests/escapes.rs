@@ -6,11 +6,11 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use backup_helper::folder::{Folder, is_foreign};
 use rustix::fs::{CWD, FileType, Mode, OFlags, RenameFlags, inotify};
 
 use super::*;
 use crate::directory::Directory;
-use crate::folder::{Folder, is_foreign};
 
 /// Returns the entries below a directory, with the contents of the files.
 fn tree(root: &Path) -> BTreeMap<PathBuf, Option<Vec<u8>>> {

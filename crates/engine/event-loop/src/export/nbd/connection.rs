@@ -16,7 +16,7 @@ use nbd::{Piece, Query, Server};
 use proto::access::Grant;
 use proto::{BranchId, ExportId, Generation, PageBuf, Payload, ReaderPurpose, Time};
 use std::os::fd::OwnedFd;
-use std::sync::OnceLock;
+use std::sync::{LazyLock, OnceLock};
 
 /// Approximate limit of one send, in bytes. Further output stays in the protocol machine, where it counts
 /// against the client's credit.
@@ -27,6 +27,12 @@ const SEND_MAX: usize = 4 << 20;
 const DIRECT_RECEIVE_MIN: usize = 128 << 10;
 /// The limit of such a receive in bytes, so that the progress of a slow client stays visible.
 const DIRECT_RECEIVE_MAX: usize = 1 << 20;
+
+/// The users of blockd and of the packaged backup daemon. The package creates them before it starts blockd.
+static DAEMON_UIDS: LazyLock<[u32; 2]> = LazyLock::new(|| {
+    let own = rustix::process::geteuid().as_raw();
+    [own, os::users::find(os::users::BACKUP).map_or(own, |user| user.uid)]
+});
 
 pub(super) struct Connection {
     pub server: Server,
@@ -118,7 +124,7 @@ impl Connection {
         let mut key = Key::of_guest(self.client.clone(), self.route.name.clone());
         // The kernel recorded these credentials at the connect, so a setuid program that runs later cannot lend its own.
         if let Ok((_, uid)) = crate::sys::peer_credentials(&ring.descriptor(self.stream.fd()))
-            && key.may_declare_purpose(uid, rustix::process::geteuid().as_raw())
+            && key.may_declare_purpose(uid, &*DAEMON_UIDS)
         {
             key.purpose = self.route.declared;
         }
