@@ -34,6 +34,11 @@ impl Change {
         Change { control: self.control.patient(timeout), ..self }
     }
 
+    /// Returns whether the requests are only checked.
+    pub fn is_dry_run(&self) -> bool {
+        self.dry_run.is_some()
+    }
+
     /// Returns the client for requests that only read.
     pub fn control(&self) -> &Control {
         &self.control

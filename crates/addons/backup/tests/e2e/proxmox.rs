@@ -194,6 +194,10 @@ fn a_restore_in_place_keeps_the_disks_and_the_configuration_that_it_replaces() -
     let copy = format!("restore vm-100 {} --copy --yes", restored.string("previous")?);
     let id = "args:eab6b8b065131cab9718da4fc7c26d8f";
     cluster.refused(&copy, "E2861")?.mentions(&[id])?;
+    // blockctl leaves root's consent only in the real /etc/pve.
+    cluster.refused(&format!("{copy} --allow {id}"), "E2861")?.mentions(&["Only root can allow it"])?;
+    fs::create_dir_all(cluster.path("pve/priv"))?;
+    fs::write(cluster.path(&format!("pve/priv/blockd-allowed-{}", id.replace(':', "-"))), "")?;
     cluster.ctl(&format!("{copy} --allow {id}"))?;
     let text = configuration(&cluster, 101)?;
     ensure!(text.contains("args: -S") && !text.contains("onboot") && !text.contains("lock"), "{text}");

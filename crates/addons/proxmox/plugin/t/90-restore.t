@@ -45,6 +45,12 @@ sub work_for($text, $file = $VM) {
     return { restore => 7, vmid => 100, record => $record, disks => \@disks, volumes => {}, %lists };
 }
 
+# Does what blockctl does for root, and returns the id.
+sub consent($id) {
+    put('priv/blockd-allowed-' . $id =~ s/:/-/r);
+    return $id;
+}
+
 # Takes a step twice, as after a crash, and returns the first answer or the refusal.
 sub step($name, $work) {
     return (map { eval { PVE::Storage::Custom::Blockd::Restore::step($name, $work) } // $@ } 1, 2)[0];
@@ -105,6 +111,8 @@ subtest 'each setting that reaches the host needs a decision about its value' =>
         restore($work, omit => \@ids);
         is(get($file), $base);
         remove($file);
+        like(restore($work, allow => \@ids)->{undecided}->[0]->{reason}, qr/Only root/);
+        consent(@ids);
         restore($work, allow => \@ids);
         like(get($file), qr/^\Q$line\E$/m);
         ok(restore(work_for("$base$line,ro=1\n", $file), allow => \@ids)->{undecided});
@@ -113,7 +121,30 @@ subtest 'each setting that reaches the host needs a decision about its value' =>
     restore($work, omit => [restore($work)->{undecided}->[0]->{id}]);
     is(get($CT), "${ROOTFS}unprivileged: 1\n", 'so does a privileged container');
     $work = work_for("${CONFIG}future: 1\n");
-    is(restore($work, allow => [restore($work)->{undecided}->[0]->{id}])->{kind}, 'refused');
+    is(restore($work, allow => [consent(restore($work)->{undecided}->[0]->{id})])->{kind}, 'refused');
+};
+
+subtest 'a hostile daemon cannot reach the host' => sub {
+    my $line = "hookscript: local:snippets/own\n";
+    my $work = work_for("$CONFIG$line");
+    my $id = restore($work)->{undecided}->[0]->{id};
+    utime(1, 1, "$ENV{BLOCKD_TEST_SITE}/priv/blockd-allowed-" . consent($id) =~ s/:/-/r);
+    ok(restore($work, allow => [$id])->{undecided}, 'an old consent has expired');
+    put($VM, "$CONFIG$line");
+    ok(restore($work, allow => [$id])->{record}, 'a setting that the guest has needs none');
+    like(step(prepare => { %$work, restore => '1/../../x' }), qr/no number/);
+
+    my $devices = "${ROOTFS}unprivileged: 1\nlxc.cgroup2.devices.allow: c 10:200 rwm\n";
+    $work = work_for($devices, $CT);
+    $work->{current} = $work->{disks};
+    put($CT, $devices);
+    ok(restore($work, allow => [restore($work)->{undecided}->[0]->{id}])->{record}, 'nor does one of LXC');
+
+    $work = work_for("${ROOTFS}unprivileged: 1\n", $CT);
+    my $names = step(prepare => $work)->{names};
+    my $record = { $work->{record}->%*, kind => 'vm', configuration => "cores: 1\n" };
+    is(step(finish => { %$work, names => $names, record => $record })->{kind}, 'reused');
+    remove($CT);
 };
 
 subtest 'other networks, firewall rules and onboot need a decision' => sub {

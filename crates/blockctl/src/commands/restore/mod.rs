@@ -2,8 +2,10 @@
 //!
 //! The cluster selects the point and runs the job. The command only asks, and follows that job.
 
+mod consent;
 mod minute;
 
+pub use consent::consent;
 pub use minute::parse_point;
 
 use super::key::export_reminder;
@@ -20,7 +22,8 @@ const SCHEMA: &str = "guest.restore/1";
 /// must be stopped, and its present state is kept as a new point. The guest is never started.
 ///
 /// Stored settings that reach the host, such as a hook script, each need a decision. So do changes of the networks, the
-/// firewall and the start at boot. `--yes` allows none of them.
+/// firewall and the start at boot. `--yes` allows none of them. Only root on a host of Proxmox VE can allow a setting that
+/// reaches the host, unless the guest has it now.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!(
     "restore vm-100 14:32",
@@ -91,6 +94,7 @@ pub async fn run_until_decided(
     let control = change.control();
     loop {
         request.request_id = request_id();
+        consent(change, &request.allow)?;
         let Some(started) = change.send(request.clone(), Rpc::restore_guest).await? else { return Ok(None) };
         match job::succeed(control, started.id).await {
             Err(failure) if failure.code == ErrorCode::HOST_SETTINGS_UNCONFIRMED => {
@@ -138,6 +142,7 @@ impl Restore {
             ..self.decisions.request()
         };
         if self.waiting.no_wait {
+            consent(&change, &request.allow)?;
             let started = change.send(request, Rpc::restore_guest).await?;
             return Ok(started.map_or_else(|| change.preview(), |started| job::started(SCHEMA, &started)));
         }
@@ -208,8 +213,10 @@ async fn key_reminder(control: &Control, result: &v1::GuestRestored, copy: bool)
 /// Escapes the untrusted texts, so that they cannot hide a part of themselves on a terminal.
 fn describe(setting: &v1::HostSetting) -> String {
     let v1::HostSetting { id, value, reason, .. } = setting;
+    let warning =
+        if consent::is_id_of(id, value) { "" } else { ". Do not allow it: this id stands for another value" };
     format!(
-        "{} is \"{}\" ({})",
+        "{} is \"{}\" ({}){warning}",
         id.escape_default(),
         value.escape_default(),
         reason.replace(char::is_control, " ")

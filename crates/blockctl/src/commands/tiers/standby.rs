@@ -184,6 +184,7 @@ impl Promote {
         let change =
             context.destructive_change(&format!("make {objects} writable, {consequence} ({risk})"), &word)?;
         let v1::RestoreGuestRequest { allow, omit, .. } = self.decisions.request();
+        crate::commands::restore::consent(&change, &allow)?;
         let request = v1::PromoteStandbysRequest {
             names,
             offline,

@@ -119,7 +119,14 @@ my sub baseline($work, $guest) {
 my sub build($work, $vmid, $names, $guest) {
     my $fix = 'add its storage to Proxmox VE, or add --copy';
     my @volids = map { volid_of($_) // refuse('refused', "no storage contains $_", $fix) } @$names;
-    my $present = $guest ? $guest->{config} : {};
+    my $present = { $guest ? $guest->{config}->%* : () };
+    # These keys can repeat, so each gets the list of its values.
+    for my $line ($guest ? $guest->{lines}->@* : ()) {
+        push $present->{$1}->@*, $2 if $line =~ /\A(lxc\.[a-z0-9_.-]+)(?::|\s*=)\s*(.*\S|)\s*\z/a;
+    }
+    # The settings of a VM would make a container privileged, because they lack the line that prevents it.
+    refuse('reused', "guest $vmid is of another kind now", 'add --copy')
+        if $guest && ($guest->{is_vm} xor $work->{record}->{kind} eq 'vm');
     return PVE::Storage::Custom::Blockd::Settings::build($work, $vmid, \@volids, $present, baseline($work, $guest));
 }
 
@@ -265,6 +272,8 @@ my sub finish($work, $class, $vmid, $guest) {
 
 # Takes the step with this name. The type Answer of blockd-backup explains the result.
 sub step($name, $work) {
+    # The number becomes a part of a path and of the guest's notes.
+    die "the job has no number\n" if $work->{restore} !~ /\A[0-9]{1,20}\z/;
     PVE::Cluster::cfs_update(1);
     PVE::Cluster::check_cfs_quorum(0);
     my $owner = PVE::Storage::Custom::Blockd::Owner::identity();

@@ -6,6 +6,9 @@ package PVE::Storage::Custom::Blockd::Settings;
 # is known to be harmless or an administrator has allowed it, and if Proxmox VE accepts it. Values
 # may be secret, and every viewer can read errors and notes, so those contain only names.
 #
+# The work itself comes from a daemon that an attacker may control. So a setting that reaches the
+# host also needs root's consent, which blockctl leaves as a file, unless the guest has it now.
+#
 # The networks, the firewall and the start at boot cannot harm the host, but can expose the guest or
 # start it twice. They need a decision if they differ from the baseline: the guest that is replaced,
 # or the original of a copy. Without a baseline, they need one if the text is from a repository.
@@ -25,6 +28,7 @@ use PVE::QemuServer;
 use PVE::Tools;
 
 use PVE::Storage::Custom::Blockd::Guests;
+use PVE::Storage::Custom::Blockd::Owner;
 use PVE::Storage::Custom::Blockd::Records;
 
 our @EXPORT_OK = qw(refuse);
@@ -33,6 +37,8 @@ our @EXPORT_OK = qw(refuse);
 use constant SETTINGS_MAX => 400;
 # The most characters of a firewall's rules that a question shows.
 use constant QUESTION_MAX => 2000;
+# How long root's consent lasts, in seconds. It must outlast the download of the disks.
+use constant CONSENT_SECS => 3 * 86400;
 
 my $DRIVE_KEY = $PVE::Storage::Custom::Blockd::Guests::DRIVE_KEY;
 my $CLOUD_INIT = qr{[:/](?:vm-[0-9]+-)?cloudinit(?:\.\w+)?\z};
@@ -171,6 +177,17 @@ my sub firewall($draft) {
     return may_change($draft, 'firewall', 'firewall', $old, $rules) ? $rules : $old;
 }
 
+# Returns whether root has chosen this value, for the present guest or for a restore.
+my sub has_consent($draft, $key, $value) {
+    my $present = $draft->{present};
+    my $default = $key eq 'unprivileged' && $present->{rootfs} ? '0' : undef;
+    my $values = $present->{$key} // $default;
+    return 1 if any { defined && $_ eq $value } ref($values) ? @$values : $values;
+    my $name = id_of($key, $value) =~ s/:/-/r;
+    my $written = (stat("$PVE::Storage::Custom::Blockd::Owner::PVE_DIR/priv/blockd-allowed-$name"))[9];
+    return defined($written) && abs(time() - $written) < CONSENT_SECS;
+}
+
 # Returns the value if the administrator has allowed it.
 my sub if_allowed($draft, $key, $value) {
     my $id = id_of($key, $value);
@@ -183,8 +200,12 @@ my sub if_allowed($draft, $key, $value) {
         push $draft->{notes}->@*, "The setting $key was left out.";
         return undef;
     }
-    return $value if any { $_ eq $id } $draft->{work}->{allow}->@*;
     my $reason = (first { $key =~ $_->[0] } @REASONS)->[1];
+    if (!has_consent($draft, $key, $value)) {
+        $reason .= ' Only root can allow it, with blockctl on a host of Proxmox VE.';
+    } elsif (any { $_ eq $id } $draft->{work}->{allow}->@*) {
+        return $value;
+    }
     push $draft->{undecided}->@*, { id => $id, name => $key, value => "$value", reason => $reason };
     return undef;
 }
@@ -288,8 +309,8 @@ my sub add_other_disks($draft, $config) {
 }
 
 # Returns a hash with the keys config, firewall, notes and undecided. $volids has the volume ID for
-# each disk of the work, and $present has the settings of the guest that is replaced. $baseline is
-# undef, or a hash with the keys config and firewall.
+# each disk of the work, and $present has the settings of the guest that is replaced, with a list
+# for each key lxc.*. $baseline is undef, or a hash with the keys config and firewall.
 sub build($work, $vmid, $volids, $present, $baseline = undef) {
     my $kind = $work->{record}->{kind};
     my ($lines, $settings) = split_lines($work->{record});

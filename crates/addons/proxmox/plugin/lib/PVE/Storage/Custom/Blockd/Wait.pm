@@ -5,6 +5,7 @@ package PVE::Storage::Custom::Blockd::Wait;
 
 use v5.36;
 
+use Fcntl qw(O_NOFOLLOW O_NONBLOCK O_RDONLY);
 use List::Util qw(max);
 use POSIX qw(ceil);
 
@@ -91,8 +92,11 @@ my sub belongs_to_local_guest($volid) {
 }
 
 my sub owners_verdict() {
-    open(my $handle, '<', $OWNERS_FILE) or return '';
-    return readline($handle) // '';
+    # The daemon is not root, and must not be able to put a secret or an endless pipe in its place.
+    sysopen(my $handle, $OWNERS_FILE, O_RDONLY | O_NOFOLLOW | O_NONBLOCK) or return '';
+    my $text = '';
+    sysread($handle, $text, 1000);
+    return $text =~ s/\n.*//sr;
 }
 
 # In a task, waits until the cluster responds to a query for the volume.
