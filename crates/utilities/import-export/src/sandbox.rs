@@ -30,6 +30,8 @@ const LIBRARIES: [&str; 6] =
     ["/usr/lib", "/usr/lib64", "/usr/local/lib", "/lib", "/lib64", "/etc/ld.so.cache"];
 /// Sets the limits, and moves standard input to descriptor 3, where a server expects its listening socket.
 const LAUNCHER: &str = r#"ulimit -c 0 && ulimit -v "$1" && shift && exec "$@" 3<&0 </dev/null"#;
+/// The arguments with which `setpriv` gives up root. The one capability opens the image, whichever user owns it.
+const AS_NOBODY: &str = "--reuid 65534 --regid 65534 --clear-groups --inh-caps -all,+dac_override --ambient-caps +dac_override --";
 
 /// What a tool finds at a path.
 #[derive(Clone)]
@@ -181,11 +183,21 @@ impl Sandbox {
         // For an ordinary user, bubblewrap adds a user namespace. In one, root could not read other users' images.
         command.args(["--unshare-net", "--unshare-pid", "--unshare-ipc", "--unshare-uts"]);
         command.args(["--new-session", "--die-with-parent", "--cap-drop", "ALL"]);
+        let mut sandbox = self.clone();
+        let mut line = vec![tool.clone().into_os_string()];
         if geteuid().is_root() {
-            command.args(["--cap-add", "CAP_DAC_OVERRIDE"]);
+            let setpriv = find_program("setpriv").ok_or_else(|| missing("setpriv"))?;
+            sandbox.add_file(&setpriv).map_err(io_error)?;
+            command.args(
+                ["CAP_DAC_OVERRIDE", "CAP_SETUID", "CAP_SETGID"].iter().flat_map(|name| ["--cap-add", name]),
+            );
+            line.splice(
+                ..0,
+                [setpriv.into_os_string()].into_iter().chain(AS_NOBODY.split(' ').map(Into::into)),
+            );
         }
-        self.clone().mount(&tool, &mut command).map_err(io_error)?;
-        command.arg("--").arg(tool).args(arguments);
+        sandbox.mount(&tool, &mut command).map_err(io_error)?;
+        command.arg("--").args(line).args(arguments);
 
         // glibc would reserve 64 MiB of the address space for each thread.
         command.env_clear().env("MALLOC_ARENA_MAX", "2");
@@ -311,6 +323,26 @@ mod tests {
         }
         assert!(sandbox.open(&top.join("a/given")).is_ok());
         assert!(sandbox.open(&top.join("a/secret")).is_err());
+    }
+
+    #[test]
+    fn a_tool_is_never_root_but_reads_a_private_image() {
+        if !is_available() {
+            return;
+        }
+        let mut image = tempfile::NamedTempFile::new().unwrap();
+        io::Write::write_all(&mut image, b"private").unwrap();
+        let mut sandbox = Sandbox::default();
+        sandbox.add_file(image.path()).unwrap();
+
+        let uid = if geteuid().is_root() { 65534 } else { geteuid().as_raw() };
+        let output = shell(&sandbox, &format!("echo $EUID $(<'{}')", image.path().display()));
+        assert_eq!(
+            String::from_utf8_lossy(&output.stdout),
+            format!("{uid} private\n"),
+            "{}",
+            output.messages
+        );
     }
 
     #[test]
