@@ -30,8 +30,9 @@ mod supervisor;
 
 use anyhow::Context;
 use clap::{Parser, Subcommand};
+use host::tunnels;
 use kernel_devices::host::shares::is_reserved_option;
-use kernel_devices::host::{Client, RelayRequest};
+use kernel_devices::host::{Client, RelayRequest, worker};
 use kernel_devices::{freezer, keeper, usage};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
@@ -56,7 +57,7 @@ struct Arguments {
     #[command(subcommand)]
     command: Option<Command>,
     /// The mapped volume, or VOLUME@SNAPSHOT
-    #[arg(required_unless_present = "flush")]
+    #[arg(required_unless_present_any = ["flush", "relay"])]
     name: Option<String>,
     /// Path of blockd's admin socket
     #[arg(long, value_name = "PATH", default_value = kernel_devices::DEFAULT_SOCKET)]
@@ -73,6 +74,9 @@ struct Arguments {
     /// Only hold the FUSE connection of the blockd-map that has started this process
     #[arg(long, value_name = "INODE", hide = true)]
     keep: Option<u64>,
+    /// Only carry the NFS traffic for the mapping service that has started this process
+    #[arg(long, hide = true)]
+    relay: bool,
 }
 
 #[derive(Subcommand)]
@@ -188,11 +192,15 @@ fn main() -> ExitCode {
     if let Some(exit) = os::manual::write_if_requested::<Arguments>() {
         return exit;
     }
-    let Arguments { command, name, socket, flush, freeze, thaw, keep } = Arguments::parse();
+    let Arguments { command, name, socket, flush, freeze, thaw, keep, relay } = Arguments::parse();
     if let Some(device) = flush {
         return usage::flush(&device);
     }
     os::abort_on_panic();
+    if relay {
+        let service = worker::enter(tunnels::WORKER).context("cannot give up the rights of root");
+        return os::finish(service.and_then(tunnels::work).map(|()| ExitCode::SUCCESS));
+    }
     os::logging::start("info", os::LogFormat::Logfmt);
     match command {
         Some(Command::Serve(arguments)) => return os::finish(serve(arguments)),

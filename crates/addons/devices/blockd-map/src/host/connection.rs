@@ -1,22 +1,17 @@
 //! One connection of the kernel's NFS client through a relay.
 
-use anyhow::{Context, Result, bail, ensure};
-use grpc::pki::{Subject, Tls};
-use kernel_devices::host::shares::{Admission, Greeting, receive_line, send_line, tune};
+use super::tunnels::{Tunnel, Tunnels};
+use anyhow::{Result, bail, ensure};
+use grpc::pki::Tls;
+use kernel_devices::host::shares::{Admission, Greeting};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
-use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
+use tokio::time::sleep;
 
-/// The limit for TCP, TLS and the greeting together.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// The buffer for each direction. An NFS request of 1 MiB passes in four pieces.
-const BUFFER_BYTES: usize = 256 << 10;
 
 /// The server of a share.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -36,39 +31,19 @@ pub enum Route {
     Detached,
 }
 
-/// Connects to a share daemon. The stream is of use only if the daemon has admitted the host.
-pub async fn dial(
-    address: &str,
-    tls: &Tls,
-    greeting: &Greeting,
-) -> Result<(Admission, TlsStream<TcpStream>)> {
-    let attempt = async {
-        let tcp = TcpStream::connect(address).await?;
-        tune(&tcp)?;
-        let mut stream = TlsConnector::from(tls.client()).connect(grpc::pki::server_name(), tcp).await?;
-        let certificate = grpc::pki::peer(stream.get_ref().1);
-        let subject = certificate.and_then(|peer| peer.identity().map(|identity| identity.subject.clone()));
-        ensure!(matches!(subject, Some(Subject::Node(_))), "its certificate is not that of a storage host");
-        send_line(&mut stream, greeting).await?;
-        Ok((receive_line(&mut stream).await?, stream))
-    };
-    let result =
-        timeout(CONNECT_TIMEOUT, attempt).await.context("it does not respond").and_then(|result| result);
-    result.with_context(|| format!("cannot connect to the share daemon at {address}"))
-}
-
 /// Forwards the client's connection to the share's server, until either closes it or the share moves.
 ///
 /// The connection waits while there is no server. If it were closed instead, the kernel would wait ever longer between
 /// its attempts. Only a host that has lost the share gets errors, so that its programs can end.
 pub async fn forward(
+    tunnels: &Tunnels,
     mut client: TcpStream,
     greeting: &Greeting,
     mut route: watch::Receiver<Route>,
     credential: impl Fn() -> Result<Tls>,
 ) {
     let mut has_warned = false;
-    let mut server = loop {
+    let tunnel = loop {
         let current = route.borrow_and_update().clone();
         if current == Route::Detached {
             tokio::select! {
@@ -77,7 +52,7 @@ pub async fn forward(
             }
         }
         let attempt = async {
-            let result = connect(current, greeting, &credential).await;
+            let result = connect(tunnels, current, greeting, &credential).await;
             if result.is_err() {
                 sleep(RETRY_INTERVAL).await;
             }
@@ -85,7 +60,7 @@ pub async fn forward(
         };
         tokio::select! {
             result = attempt => match result {
-                Ok(server) => break server,
+                Ok(tunnel) => break tunnel,
                 Err(error) if !std::mem::replace(&mut has_warned, true) => {
                     tracing::warn!(share = greeting.share, error = format!("{error:#}"), "waiting for a share");
                 }
@@ -101,7 +76,7 @@ pub async fn forward(
     };
     // A server that has died closes no connection, so only the news of the move makes the client reconnect.
     tokio::select! {
-        _ = tokio::io::copy_bidirectional_with_sizes(&mut client, &mut server, BUFFER_BYTES, BUFFER_BYTES) => {}
+        () = tunnel.carry(client) => {}
         _ = route.changed() => {}
     }
 }
@@ -124,15 +99,16 @@ async fn fail_calls(client: &mut TcpStream) -> std::io::Result<()> {
 }
 
 async fn connect(
+    tunnels: &Tunnels,
     route: Route,
     greeting: &Greeting,
     credential: &impl Fn() -> Result<Tls>,
-) -> Result<TlsStream<TcpStream>> {
+) -> Result<Tunnel> {
     let Route::Server(Location { address, .. }) = route else { bail!("it has no server") };
-    let (admission, stream) = dial(&address, &credential()?, greeting).await?;
+    let (admission, tunnel) = tunnels.dial(&address, &credential()?, greeting).await?;
     ensure!(admission != Admission::Refused, "it is no longer given to this host");
     ensure!(admission == Admission::Admitted, "{address} does not serve it");
-    Ok(stream)
+    Ok(tunnel)
 }
 
 /// Returns whether the client has given the connection up, even if its requests are still unread.

@@ -4,6 +4,7 @@
 //! open for as long as a share is mounted anywhere on the host, so a relay without one is removed after a while.
 
 use super::connection::{self, Location, RETRY_INTERVAL, Route};
+use super::tunnels::Tunnels;
 use crate::published::{Metad, Store};
 use anyhow::{Context, Result};
 use client::control::{Control, DEFAULT_TIMEOUT, Rpc};
@@ -59,7 +60,13 @@ impl Relays {
         let store = server.store();
         let server = server.clone();
         std::thread::Builder::new().name("relays".into()).spawn(move || {
-            let hub = Rc::new(Hub { server, store, directory, relays: RefCell::default() });
+            let hub = Rc::new(Hub {
+                server,
+                store,
+                directory,
+                relays: RefCell::default(),
+                tunnels: Tunnels::default(),
+            });
             LocalSet::new().block_on(&runtime, async {
                 hub.resume();
                 spawn_local(hub.clone().keep_locating(true));
@@ -103,6 +110,7 @@ struct Hub {
     store: Store,
     directory: PathBuf,
     relays: RefCell<Vec<Rc<Running>>>,
+    tunnels: Tunnels,
 }
 
 impl Hub {
@@ -198,7 +206,7 @@ impl Hub {
             let current = route.borrow().clone();
             let admission = match current {
                 Route::Server(Location { address, .. }) => {
-                    connection::dial(&address, &tls, &relay.greeting).await.map(|(admission, _)| admission)
+                    self.tunnels.dial(&address, &tls, &relay.greeting).await.map(|(admission, _)| admission)
                 }
                 Route::Unknown => Ok(Admission::NotServed),
                 Route::Detached => Ok(Admission::Refused),
@@ -250,7 +258,10 @@ impl Hub {
                     let greeting = relay.greeting.clone();
                     let route = relay.route.subscribe();
                     spawn_local(async move {
-                        connection::forward(client, &greeting, route, || hub.credential(&greeting)).await;
+                        connection::forward(&hub.tunnels, client, &greeting, route, || {
+                            hub.credential(&greeting)
+                        })
+                        .await;
                     });
                 }
                 Ok(Err(_)) => sleep(RETRY_INTERVAL).await,

@@ -11,6 +11,7 @@
 
 mod caller;
 pub mod shares;
+pub mod worker;
 
 pub use crate::record::Phase as State;
 pub use caller::Client;
